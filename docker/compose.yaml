@@ -14,7 +14,7 @@ x-node: &node
     context: ..
     dockerfile: docker/Dockerfile
     target: node
-  # The cluster is founded once three nodes have registered.
+  # The cluster is bootstrapped once three nodes have registered.
   command: ["-ra", "http://registry:8080", "--bootstrap-expect", "3"]
   environment: &environment
     # Web pages cannot reach the servers by other names. Add the names that your clients use.

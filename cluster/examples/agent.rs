@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use muster_cluster::runtime::{Cluster, Options, StampFile};
+use muster_cluster::runtime::{Cluster, Options, TimestampFile};
 use muster_cluster::swim::{Config, Event, Member};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::broadcast::error::RecvError;
@@ -104,9 +104,9 @@ fn lines() -> mpsc::Receiver<String> {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let flags = Flags::parse()?;
-    // Without its last stamp, the others would take a restarted member for the failed one.
-    let stamps = StampFile::new(flags.directory.join("stamp"));
-    let mut options = Options::new(Config::lan("agents"), id_in(&flags.directory)?, flags.bind, stamps);
+    // Without its last timestamp, the others could mistake a restarted member for its failed incarnation.
+    let timestamps = TimestampFile::new(flags.directory.join("stamp"));
+    let mut options = Options::new(Config::lan("agents"), id_in(&flags.directory)?, flags.bind, timestamps);
     options.seeds = flags.join;
     options.metadata = flags.metadata.into();
     // UDP and TCP share one port.

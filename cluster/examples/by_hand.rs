@@ -7,8 +7,8 @@
 //! ```
 //!
 //! A driver passes events and the current time to the core, and carries out its outputs. Here the network is a queue
-//! with a delay of one millisecond, and the clock jumps to the next event. So half a minute passes at once, and every
-//! run is the same. A driver with real sockets has the same structure. For tests of your own program, use the better
+//! with a delay of one millisecond, and the clock jumps to the next event. So half a minute passes instantly, and every
+//! run is identical. A driver with real sockets has the same structure. For tests of your own program, use the better
 //! simulator of the feature `sim`.
 
 #![expect(clippy::print_stdout, reason = "a program for a terminal")]
@@ -18,7 +18,7 @@ use std::error::Error;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use muster_cluster::swim::{Config, Event, Identity, Input, Member, Output, Stamp, StreamId, Swim};
+use muster_cluster::swim::{Config, Event, HlcTimestamp, Identity, Input, Member, Output, StreamId, Swim};
 use muster_cluster::time::{Mono, Now, Wall};
 use uuid::Uuid;
 
@@ -31,7 +31,7 @@ struct World {
     /// The numbers of crashed members.
     gone: Vec<usize>,
     time: Mono,
-    /// The time of arrival, the receiver and the event. The order is that of sending, because all delays are equal.
+    /// The time of arrival, the receiver and the event. They are in sending order, because all delays are equal.
     in_flight: VecDeque<(Mono, usize, Input)>,
     /// Maps each end of a stream to the other.
     streams: BTreeMap<(usize, StreamId), (usize, StreamId)>,
@@ -47,7 +47,7 @@ fn name(member: &Member) -> String {
 }
 
 impl World {
-    /// The current time. The wall clock is used only for stamps, and may be wrong.
+    /// The current time. The wall clock is used only for timestamps, and may be wrong.
     fn now(&self) -> Now {
         let wall = 1_750_000_000_000 + u64::try_from(self.time.since_origin().as_millis()).unwrap_or_default();
         Now { mono: self.time, wall: Wall::from_millis(wall) }
@@ -60,7 +60,7 @@ impl World {
             boot: number as u64, // A real program draws a random number for each start.
             address: address(number),
             metadata: format!("member {number}").into(),
-            last_stamp: Stamp::ZERO, // A real program reads it from its disk.
+            last_timestamp: HlcTimestamp::ZERO, // A real program reads it from its disk.
         };
         let swim = Swim::new(Config::lan("by-hand"), identity, number as u64, self.now())?;
         self.members.push(swim);
@@ -105,8 +105,8 @@ impl World {
                 }
             }
             Output::CloseStream { stream } => self.close(member, stream),
-            // A real driver first saves and syncs the stamp.
-            Output::PersistStamp { stamp } => self.send(member, Input::StampPersisted { stamp }),
+            // A real driver first writes and fsyncs the timestamp.
+            Output::PersistTimestamp { timestamp } => self.send(member, Input::TimestampPersisted { timestamp }),
             Output::Event(event) => self.show(member, &event),
         }
     }
@@ -130,8 +130,8 @@ impl World {
     fn show(&self, member: usize, event: &Event) {
         let what = match event {
             Event::Joined(other) => format!("{} joined", name(other)),
-            Event::Suspected(other) => format!("{} does not answer", name(other)),
-            Event::Failed(other) => format!("{} is given up", name(other)),
+            Event::Suspected(other) => format!("{} is suspected", name(other)),
+            Event::Failed(other) => format!("{} marked as failed", name(other)),
             Event::Broadcast { payload, .. } => format!("heard: {}", String::from_utf8_lossy(payload)),
             _ => return,
         };

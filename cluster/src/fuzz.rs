@@ -1,7 +1,6 @@
 //! Entry points for fuzzers, one for each decoder of untrusted bytes (feature `fuzzing`).
 //!
-//! Each takes arbitrary bytes and panics if the code behind it is wrong. `tests/fuzzing` replays the inputs that were
-//! found.
+//! Each takes arbitrary bytes and panics if it finds a bug. `tests/fuzzing` replays the saved corpus.
 
 #[cfg(feature = "runtime")]
 use crate::runtime;
@@ -27,13 +26,13 @@ pub const TARGETS: &[Target] = &[
     #[cfg(feature = "runtime")]
     ("stream_records", runtime::fuzz::stream_records),
     #[cfg(feature = "runtime")]
-    ("stamp", runtime::fuzz::stamp),
+    ("stamp", runtime::fuzz::timestamp),
 ];
 
 /// Runs the entry point with this name.
 ///
 /// # Panics
-/// If there is none, or if it finds an error.
+/// If there is no such entry point, or if it finds a bug.
 pub fn open(name: &str, data: &[u8]) {
     match TARGETS.iter().find(|(target, _)| *target == name) {
         Some((_, run)) => run(data),

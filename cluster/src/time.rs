@@ -1,6 +1,6 @@
-//! Times that the drivers pass to the cores. The cores read no clock.
+//! Time types. The cores never read a clock; their drivers pass the time in.
 //!
-//! Deadlines use the monotonic time, [`Mono`]. Only stamps use the wall clock, [`Wall`], which may jump in either
+//! Deadlines use the monotonic time, [`Mono`]. Only timestamps use the wall clock, [`Wall`], which may jump in either
 //! direction.
 
 use std::fmt;
@@ -27,7 +27,7 @@ impl Mono {
         self.0
     }
 
-    /// The time since `earlier`, or zero if that is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is in the future.
     #[must_use]
     pub const fn saturating_since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)

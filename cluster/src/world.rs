@@ -1,8 +1,8 @@
-//! Sockets, the wall clock, random numbers, hash keys and blocking threads.
+//! The sources of nondeterminism: sockets, the wall clock, random numbers, hash keys and blocking threads.
 //!
-//! The driver and the node use only these, so a whole node can also run in a simulated world (`--cfg simulated`, see
-//! `docs/internals/testing.md`). There, everything follows from one seed. Otherwise this module re-exports the system
-//! and tokio. Time always comes from tokio.
+//! The driver and the node get all of these from this module, so that a whole node can run in a deterministic
+//! simulation (`--cfg simulated`, see `docs/internals/testing.md`). In a normal build, this module re-exports std and
+//! tokio. Monotonic time always comes from tokio.
 
 #[cfg(simulated)]
 pub use simulated::*;
@@ -52,17 +52,17 @@ mod simulated {
     /// A hasher with a fixed key, so that runs are reproducible.
     pub type RandomState = std::hash::BuildHasherDefault<std::hash::DefaultHasher>;
 
-    /// A random number of the current machine.
+    /// Returns a random number from the current simulated machine's generator.
     pub fn random() -> u64 {
         muster_sim_runtime::random()
     }
 
-    /// Runs a function as a task. A thread would make runs differ.
+    /// Runs a function as a task. A real thread would make runs nondeterministic.
     pub fn spawn_blocking<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
         tokio::spawn(async move { run() })
     }
 
-    /// Runs a function at once.
+    /// Runs a function inline.
     pub fn detach(run: impl FnOnce() + Send + 'static) {
         run();
     }

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use muster_cluster::keyring::{KEY_LEN, Key, Keyring};
-use muster_cluster::swim::{Config, Identity, Input, KnownMembers, Output, Stamp, Swim};
+use muster_cluster::swim::{Config, HlcTimestamp, Identity, Input, KnownMembers, Output, Swim};
 use muster_cluster::time::{Mono, Now, Wall};
 use uuid::Uuid;
 
@@ -29,7 +29,7 @@ fn identity(number: u16) -> Identity {
         boot: number.into(),
         address: ([10, 0, 0, 1], number).into(),
         metadata: "a member".into(),
-        last_stamp: Stamp::at(at(Duration::ZERO).wall),
+        last_timestamp: HlcTimestamp::at(at(Duration::ZERO).wall),
     }
 }
 

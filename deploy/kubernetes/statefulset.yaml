@@ -7,7 +7,7 @@ metadata:
 spec:
   replicas: 3
   serviceName: muster-peers
-  # No node is ready until all three have founded the cluster, so they must start together.
+  # No node is ready until all three have bootstrapped the cluster, so they must start together.
   podManagementPolicy: Parallel
   updateStrategy:
     type: RollingUpdate

@@ -1,4 +1,5 @@
-//! The cluster's wall-clock time: this machine's clock, unless that is far from the majority's.
+//! Provides the cluster's wall-clock time. A node uses its own clock, and corrects it only if it is far from the clocks
+//! of a majority of the nodes.
 //!
 //! ```text
 //! health monitor ── offset from the majority ──┐
@@ -6,10 +7,10 @@
 //!                                                   far:  the local time minus the offset
 //! ```
 //!
-//! - A jump of the local clock counts at once, before any probe has seen it.
-//! - While the monitor reaches no majority, the last offset stays in force.
-//! - A node that has never learned its offset, such as one beside nodes of release 3.8, uses the local time. So this time
-//!   alone never decides that stored data is deleted.
+//! - A jump of the local clock takes effect immediately, before any probe has seen it.
+//! - While the monitor cannot reach a majority, the last offset stays in effect.
+//! - A node that has never measured its offset, for example because its peers run release 3.8, uses the local time.
+//!   This clock alone must therefore never decide that stored data is deleted.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,15 +21,16 @@ use muster_cluster::world;
 use parking_lot::RwLock;
 use tokio::time::{Instant, sleep};
 
-/// A clock that differs from the majority's by more than this is not used.
+/// The largest tolerated offset between the local clock and the majority's. Beyond it, the local time is corrected by
+/// the measured offset.
 pub(crate) const FAR: Duration = Duration::from_secs(5);
 /// The wall clock has jumped if it gains or loses this many milliseconds between two measurements.
 const JUMP_MS: u64 = 500;
-/// After a start, the first measurement is expected within this time.
+/// How long after startup callers may wait for the first measurement of the clock offset.
 const FIRST_MEASUREMENT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The clock of one node.
+/// This node's estimate of the cluster's wall-clock time.
 #[derive(Debug)]
 pub(crate) struct ClusterClock {
     started: Instant,
@@ -40,14 +42,15 @@ pub(crate) struct ClusterClock {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Skew(i64);
 
-/// Both clocks of this machine at one moment.
+/// A simultaneous reading of this machine's wall clock and monotonic clock.
 #[derive(Debug, Clone, Copy)]
 struct Reading {
     wall_ms: i64,
     monotonic: Instant,
 }
 
-/// The offset as of one reading; `None`: it was never measured.
+/// The local clock's offset from the majority's at the time of the reading `at`. `offset_ms` is `None` if the offset
+/// was never measured.
 #[derive(Debug, Clone, Copy)]
 struct Estimate {
     at: Reading,
@@ -66,14 +69,15 @@ impl Default for ClusterClock {
 }
 
 impl ClusterClock {
-    /// Records how many milliseconds this machine's clock is ahead of the majority's. Call it after every round of
-    /// probes, with `None` if no majority of the clocks is known to agree. Of two clocks that disagree, each node would
-    /// otherwise adopt the other's.
+    /// Records how many milliseconds this machine's clock is ahead of the majority's. Call this after every round of
+    /// probes. Pass `None` unless a majority of clocks is known to agree, or two nodes that disagree would each adopt
+    /// the other's time.
     pub(crate) fn observe(&self, offset_ms: Option<i64>) {
         self.estimate.write().update(Reading::now(), offset_ms);
     }
 
-    /// Records whether a majority of the clocks is known, but disagrees. Any of them may then be wrong.
+    /// Records whether a majority of nodes reported their clocks but those clocks disagree, in which case any of them
+    /// may be wrong.
     pub(crate) fn set_disputed(&self, is_disputed: bool) {
         self.is_disputed.store(is_disputed, Ordering::Relaxed);
     }
@@ -83,7 +87,7 @@ impl ClusterClock {
         self.is_disputed.load(Ordering::Relaxed)
     }
 
-    /// The time since 1970.
+    /// Returns the cluster's wall-clock time as a duration since the Unix epoch.
     pub(crate) fn now(&self) -> Duration {
         let estimate = *self.estimate.read();
         Duration::from_millis(estimate.time_ms(Reading::now()))
@@ -116,16 +120,17 @@ impl Reading {
 }
 
 impl Estimate {
-    /// The milliseconds that the wall clock has gained on the monotonic clock since this estimate.
-    fn gained_ms(&self, now: Reading) -> i64 {
+    /// Returns how many more milliseconds the wall clock has advanced than the monotonic clock since this estimate was
+    /// made. A large value means that the wall clock has jumped.
+    fn wall_clock_drift_ms(&self, now: Reading) -> i64 {
         now.wall_ms - self.at.wall_ms - now.monotonic.duration_since(self.at.monotonic).as_millis() as i64
     }
 
     fn update(&mut self, now: Reading, measured_ms: Option<i64>) {
-        let gained_ms = self.gained_ms(now);
+        let gained_ms = self.wall_clock_drift_ms(now);
         self.at = now;
         if gained_ms.unsigned_abs() >= JUMP_MS {
-            // The probes may have been answered before the jump, so only the next measurement counts.
+            // The probes may have completed before the jump, so ignore this measurement.
             self.offset_ms = self.offset_ms.map(|offset| offset.saturating_add(gained_ms));
         } else if measured_ms.is_some() {
             self.offset_ms = measured_ms;
@@ -133,7 +138,7 @@ impl Estimate {
     }
 
     fn skew(&self, now: Reading) -> Option<Skew> {
-        Skew::if_far(self.offset_ms.unwrap_or(0).saturating_add(self.gained_ms(now)))
+        Skew::if_far(self.offset_ms.unwrap_or(0).saturating_add(self.wall_clock_drift_ms(now)))
     }
 
     fn time_ms(&self, now: Reading) -> u64 {
@@ -143,7 +148,7 @@ impl Estimate {
 }
 
 impl Skew {
-    /// Returns `None` unless the offset is [far](FAR).
+    /// Returns `offset_ms` as a `Skew` if its magnitude exceeds [`FAR`], and `None` otherwise.
     pub(crate) fn if_far(offset_ms: i64) -> Option<Self> {
         (Duration::from_millis(offset_ms.unsigned_abs()) > FAR).then_some(Self(offset_ms))
     }

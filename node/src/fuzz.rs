@@ -9,8 +9,8 @@
 //!
 //! With the feature `fuzzing`, the target `node` in `testing/fuzz` runs them under coverage-guided fuzzing.
 //!
-//! If the decoder checks a checksum, its target first writes the correct one. Otherwise the checksum would refuse nearly
-//! every mutation.
+//! If the decoder checks a checksum, its target first writes the correct one. Otherwise the checksum would refuse
+//! nearly every mutation.
 
 use std::fs;
 use std::path::PathBuf;
@@ -42,7 +42,7 @@ pub const TARGETS: &[(Target, Samples)] = &[
     (("row", storage::fuzz::row), storage::fuzz::row_samples),
     (("identity", identity), identity_samples),
     (("format", |bytes| storage::fuzz::format(&in_file("format", bytes))), format_samples),
-    (("recovering", |bytes| recovery::fuzz::note(&directory("recovering"), bytes)), recovery::fuzz::note_samples),
+    (("recovering", |bytes| recovery::fuzz::plan(&directory("recovering"), bytes)), recovery::fuzz::plan_samples),
     (("setting_aside", |bytes| quarantine::take_any(&directory("setting_aside"), bytes)), quarantine_samples),
     (("current", |bytes| storage::fuzz::current(&directory("current"), bytes)), storage::fuzz::current_samples),
     (("engine", |bytes| storage::fuzz::engine(&directory("engine"), bytes)), storage::fuzz::engine_samples),
@@ -54,7 +54,7 @@ pub const TARGETS: &[(Target, Samples)] = &[
     (("etcd_snapshot", restore::fuzz::etcd_snapshot), restore::fuzz::etcd_snapshot_samples),
 ];
 
-/// The folder of a target.
+/// The directory of a target.
 fn directory(target: &str) -> PathBuf {
     static DIR: LazyLock<tempfile::TempDir> = LazyLock::new(|| tempfile::tempdir().unwrap());
     let dir = DIR.path().join(format!("{target}-{:?}", std::thread::current().id()));
@@ -62,7 +62,7 @@ fn directory(target: &str) -> PathBuf {
     dir
 }
 
-/// A folder with one file.
+/// A directory with one file.
 fn in_file(name: &str, bytes: &[u8]) -> PathBuf {
     let dir = directory(name);
     fs::write(dir.join(name), bytes).unwrap();
@@ -77,7 +77,7 @@ fn quarantine_samples() -> Vec<Vec<u8>> {
 
 fn identity(bytes: &[u8]) {
     if let Ok(identity) = Identity::open(&in_file("identity.json", bytes), true) {
-        let _ = (identity.id(), identity.ports(), identity.founding());
+        let _ = (identity.id(), identity.ports(), identity.bootstrap_claim());
         assert!(identity.peers().iter().all(|peer| peer.parse::<std::net::SocketAddr>().is_ok()));
     }
 }
@@ -87,10 +87,10 @@ fn identity_samples() -> Vec<Vec<u8>> {
     let mut identity = Identity::open(dir.path(), false).unwrap();
     let read = || fs::read(dir.path().join("identity.json")).unwrap();
     let first = read();
-    identity.keep_ports(8050, 8051).unwrap();
-    identity.set_founding(Some(Uuid::from_u128(7))).unwrap();
-    identity.keep_peers(vec!["10.0.0.1:8051".into(), "[::1]:8051".into()]).unwrap();
-    identity.keep_advertised("host".into()).unwrap();
+    identity.set_ports(8050, 8051).unwrap();
+    identity.set_bootstrap_claim(Some(Uuid::from_u128(7))).unwrap();
+    identity.set_peers(vec!["10.0.0.1:8051".into(), "[::1]:8051".into()]).unwrap();
+    identity.set_advertised("host".into()).unwrap();
     vec![first, read(), br#"{"version":1,"id":"00000000-0000-0000-0000-000000000001"}"#.to_vec()]
 }
 
@@ -136,7 +136,7 @@ pub(crate) fn same_again<T: DeserializeOwned + Serialize>(bytes: &[u8]) {
 #[test]
 fn every_decoder_takes_anything() {
     for (target, samples) in TARGETS {
-        // Targets that read files are slower, and those that sync files are the slowest.
+        // Targets that read files are slower, and those that fsync files are the slowest.
         let few = |target: &str| match target {
             "recovering" | "setting_aside" => 100,
             "identity" | "format" | "current" | "engine" => 300,

@@ -7,12 +7,16 @@
 //! - [`members`]: identity, registries and gossip.
 //! - [`peers`]: connections between nodes, for every protocol between them.
 //! - [`storage`]: the data on disk: log, state, snapshots, and the records of the ring.
-//! - `trace`: notes the key of a request, and where its time goes.
-//! - [`flags`]: the flags.
+//! - `trace`: records the key of a request and where it spends its time.
+//! - [`flags`]: command-line flags and configuration.
 //! - [`model`]: commands, transactions, users and retry sessions, as plain values.
 //! - [`memory`]: fits caches and budgets to the memory limit.
 //! - `clock`: the cluster's wall-clock time, which one wrong clock does not change.
 //! - `uptime`: a clock that also runs while the machine is suspended.
+#![cfg_attr(
+    test,
+    allow(clippy::unwrap_used, clippy::expect_used, reason = "clippy does not take the fuzz targets for tests")
+)]
 
 mod api;
 mod clock;

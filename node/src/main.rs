@@ -1,7 +1,7 @@
 //! `muster-node`: runs a node until it is asked to stop, or runs a command for the data of a stopped node.
 //!
-//! Exit status: 0 after an orderly stop, 2 for a usage error, 1 for any other error, with one line that says what to
-//! do.
+//! The exit status is 0 after a graceful shutdown, 2 for a usage error, and 1 for any other error. Errors are reported
+//! in one line that says what to do.
 
 use std::env;
 use std::fmt::Display;
@@ -13,24 +13,27 @@ use clap::CommandFactory;
 use log::{error, warn};
 use muster_node::flags::{Flags, NodeCommand};
 
-/// The C library's allocator keeps freed memory of short bursts and contends between worker threads.
+/// Use mimalloc, because the C library's allocator retains the memory freed after short bursts and causes lock
+/// contention between worker threads.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const PURGE_DELAY: &str = "MIMALLOC_PURGE_DELAY";
 
 fn main() -> ExitCode {
-    // The manual must not show the name of the host that wrote it.
+    // `--name` defaults to the host name. Hide that default, so that the generated manual does not depend on the
+    // machine.
     let documented = || Flags::command().mut_arg("name", |name| name.hide_default_value(true));
     if let Some(status) = muster_common::manual::write_if_asked(documented) {
         return status;
     }
-    // This comes before anything is read, because a pipe such as `--config <(...)` can be read only once.
-    let restarted = return_freed_memory_at_once();
+    // Re-execute before parsing the flags, because a pipe such as `--config <(...)` can be read only once.
+    let restarted = reexec_with_zero_purge_delay();
     let flags = muster_node::flags::parse();
     #[cfg(target_os = "linux")]
-    small_pages();
-    // The storage opens its files before the client port does, and macOS allows only 256 at first.
+    disable_huge_pages();
+    // Raise the open-file limit now, because the storage opens many files at startup and macOS allows only 256 by
+    // default.
     muster_listener::raise_file_limit();
     muster_listener::make_new_files_private();
     muster_common::logging::start(log::LevelFilter::Info, flags.log_format);
@@ -38,18 +41,22 @@ fn main() -> ExitCode {
         warn!("this node cannot restart itself: {error}; set {PURGE_DELAY}=0, or it may exceed its memory limit");
     }
     match &flags.command {
-        Some(NodeCommand::Recover(how)) => exit(muster_node::startup::recovery::run(&flags.data_dir, how).map(print)),
-        Some(NodeCommand::Restore(how)) => exit(muster_node::startup::restore::run(how, &flags).map(print)),
-        None => exit(muster_node::startup::run(flags)),
+        Some(NodeCommand::Recover(how)) => {
+            to_exit_code(muster_node::startup::recovery::run(&flags.data_dir, how).map(print_to_stdout))
+        }
+        Some(NodeCommand::Restore(how)) => {
+            to_exit_code(muster_node::startup::restore::run(how, &flags).map(print_to_stdout))
+        }
+        None => to_exit_code(muster_node::startup::run(flags)),
     }
 }
 
-fn print(text: String) {
-    // A closed pipe does not undo the command.
+fn print_to_stdout(text: String) {
+    // Ignore write errors: the command has already succeeded, even if stdout is closed.
     let _: Result<_, _> = io::stdout().write_all(text.as_bytes());
 }
 
-fn exit(result: Result<(), impl Display>) -> ExitCode {
+fn to_exit_code(result: Result<(), impl Display>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
@@ -59,9 +66,10 @@ fn exit(result: Result<(), impl Display>) -> ExitCode {
     }
 }
 
-/// mimalloc normally keeps freed pages for a while, which doubles the heap under load. Without unsafe code, only a
-/// variable changes that, and mimalloc reads it before `main`. So a process with a memory limit executes its program again.
-fn return_freed_memory_at_once() -> io::Result<()> {
+/// Re-executes the process with mimalloc's purge delay set to zero if there is a memory limit. By default mimalloc
+/// holds on to freed pages, which doubles the heap under load. Without unsafe code, this can only be changed by an
+/// environment variable that mimalloc reads before `main`.
+fn reexec_with_zero_purge_delay() -> io::Result<()> {
     if muster_node::memory::limit().is_none() || env::var_os(PURGE_DELAY).is_some() {
         return Ok(());
     }
@@ -71,6 +79,6 @@ fn return_freed_memory_at_once() -> io::Result<()> {
 /// Turns huge pages off, if the system allows it. With them, each thread's stack would take 2 MiB of memory, and the
 /// heap twice as much as without.
 #[cfg(target_os = "linux")]
-fn small_pages() {
+fn disable_huge_pages() {
     let _: Result<_, _> = rustix::thread::disable_transparent_huge_pages(true);
 }

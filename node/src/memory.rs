@@ -1,11 +1,12 @@
 //! Fits caches and budgets to the memory limit of the container.
 //!
-//! Their usual sizes suit 1 GiB. Under a lower limit they shrink in proportion: with 128 MiB, a cache of 64 MiB gets 8.
+//! The default sizes assume 1 GiB and shrink proportionally under a lower limit. With 128 MiB, a 64 MiB cache gets 8
+//! MiB.
 
 use std::path::Path;
 use std::sync::LazyLock;
 
-/// The memory for which the usual sizes were chosen.
+/// The amount of memory that the default sizes assume.
 const AMPLE: u64 = 1 << 30;
 /// The least memory that a node needs. Smaller budgets would not hold the largest requests.
 pub(crate) const MIN: u64 = 128 << 20;
@@ -14,18 +15,19 @@ pub(crate) const MIN: u64 = 128 << 20;
 pub fn limit() -> Option<u64> {
     static LIMIT: LazyLock<Option<u64>> = LazyLock::new(|| {
         let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
-        lowest_limit(&groups, Path::new("/sys/fs/cgroup")).filter(|limit| *limit < AMPLE)
+        lowest_cgroup_limit(&groups, Path::new("/sys/fs/cgroup")).filter(|limit| *limit < AMPLE)
     });
     if cfg!(any(test, simulated)) { None } else { *LIMIT }
 }
 
-/// The part of a usual size that fits the limit.
+/// Scales the size `usual`, which assumes 1 GiB of memory, down in proportion to the memory limit, if there is one.
 pub(crate) fn fit(usual: usize) -> usize {
     limit().map_or(usual, |limit| (usual as u64 * limit.max(MIN) / AMPLE) as usize)
 }
 
-/// The lowest limit of a process's group and its ancestors. In a container, only the root of that path may exist.
-fn lowest_limit(groups: &str, root: &Path) -> Option<u64> {
+/// Returns the lowest memory limit of a cgroup and its ancestors. `groups` is the content of `/proc/self/cgroup`.
+/// Missing files are skipped, because a container may see only the root cgroup.
+fn lowest_cgroup_limit(groups: &str, root: &Path) -> Option<u64> {
     let mut files = Vec::new();
     for line in groups.lines() {
         let [_, controllers, group] = line.splitn(3, ':').collect::<Vec<_>>()[..] else { continue };
@@ -53,8 +55,8 @@ mod tests {
             std::fs::create_dir_all(path.parent().unwrap()).unwrap();
             std::fs::write(path, text).unwrap();
         }
-        assert_eq!(lowest_limit("0::/pod/app\n", root.path()), Some(300));
-        assert_eq!(lowest_limit("3:cpu:/\n2:memory:/docker/7f\n", root.path()), Some(200));
-        assert_eq!(lowest_limit("0::/\nnonsense", root.path()), None);
+        assert_eq!(lowest_cgroup_limit("0::/pod/app\n", root.path()), Some(300));
+        assert_eq!(lowest_cgroup_limit("3:cpu:/\n2:memory:/docker/7f\n", root.path()), Some(200));
+        assert_eq!(lowest_cgroup_limit("0::/\nnonsense", root.path()), None);
     }
 }

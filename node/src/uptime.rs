@@ -1,6 +1,7 @@
 //! Points in time on a clock that also counts while the machine is suspended.
 //!
-//! An [`Instant`](std::time::Instant) does not. After a night of suspension, old data would count as fresh.
+//! An [`Instant`](std::time::Instant) stops during a suspension, so after a night of sleep old data would still appear
+//! fresh.
 
 use std::time::Duration;
 
@@ -9,40 +10,40 @@ use std::time::Duration;
 pub(crate) struct Uptime(Duration);
 
 impl Uptime {
-    /// This time after the start.
+    /// Creates a point in time from the time since boot.
     pub(crate) const fn new(since_start: Duration) -> Self {
         Self(since_start)
     }
 
-    /// The present.
+    /// Returns the current time.
     pub(crate) fn now() -> Self {
-        Self(clock())
+        Self(time_since_boot())
     }
 
-    /// The time since the start.
+    /// The time since boot.
     pub(crate) const fn since_start(self) -> Duration {
         self.0
     }
 
-    /// How long ago this was.
+    /// Returns the time that has passed since `self`.
     pub(crate) fn elapsed(self) -> Duration {
-        clock().saturating_sub(self.0)
+        time_since_boot().saturating_sub(self.0)
     }
 }
 
 #[cfg(not(simulated))]
-fn clock() -> Duration {
+fn time_since_boot() -> Duration {
     #[cfg(target_os = "linux")]
     let id = rustix::time::ClockId::Boottime;
     // On macOS, this clock counts during sleep. `Instant` uses another clock there.
     #[cfg(target_os = "macos")]
     let id = rustix::time::ClockId::Monotonic;
     let time = rustix::time::clock_gettime(id);
-    // The clock never shows a time before the start.
+    // The conversion fails only for a negative time, which this clock never returns.
     Duration::try_from(time).unwrap_or_default()
 }
 
 #[cfg(simulated)]
-fn clock() -> Duration {
+fn time_since_boot() -> Duration {
     Duration::from_millis(muster_cluster::world::now())
 }

@@ -1,4 +1,5 @@
-//! Addresses as nodes state them: `host:port`. The host may be a name, or unspecified until the registry completes it.
+//! Parses the `host:port` addresses in a registration. The host is an IP address or a name. If it is `0.0.0.0` or `::`,
+//! the registry replaces it with the node's advertised host or source IP.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -9,9 +10,9 @@ use serde::{Deserialize, Serialize};
 /// An IP address, or a name that is resolved for each connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Host {
-    /// An address.
+    /// An IPv4 or IPv6 address.
     Ip(IpAddr),
-    /// A name.
+    /// A DNS name.
     Name(String),
 }
 
@@ -28,29 +29,29 @@ pub struct Address {
 /// Why a text is not a [`Host`] or not an [`Address`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
-    /// Not a host.
+    /// The text is neither an IP address nor a valid host name.
     #[error("`{0}` is not a host; write an IP address or a host name, without a port")]
     Host(String),
-    /// Not a host and a port.
+    /// The text is not a valid `host:port` pair.
     #[error("`{0}` is not an address; write host:port with a port from 1 to 65535, and an IPv6 address in brackets")]
     Address(String),
 }
 
 impl Host {
-    /// Whether it is `0.0.0.0` or `::`.
+    /// Whether the host is the unspecified address, `0.0.0.0` or `::`.
     pub fn is_unspecified(&self) -> bool {
         matches!(self, Self::Ip(ip) if ip.is_unspecified())
     }
 }
 
 impl Address {
-    /// Replaces an unspecified host by `host`.
-    pub fn completed(self, host: &Host) -> Self {
+    /// Returns this address with `host` in place of `0.0.0.0` or `::`. Any other address is returned unchanged.
+    pub fn with_default_host(self, host: &Host) -> Self {
         if self.host.is_unspecified() { Self { host: host.clone(), port: self.port } } else { self }
     }
 }
 
-/// Follows the rules for host names, and also allows `_`, which container engines use.
+/// Whether `text` is a valid DNS host name. Underscores are allowed too, because container names may contain them.
 fn is_host_name(text: &str) -> bool {
     let text = text.strip_suffix('.').unwrap_or(text);
     let label = |label: &str| {
@@ -156,7 +157,7 @@ mod tests {
     #[test]
     fn only_an_unspecified_host_is_completed() {
         let seen: Host = "172.17.0.3".parse().unwrap();
-        let complete = |text: &str| text.parse::<Address>().unwrap().completed(&seen).to_string();
+        let complete = |text: &str| text.parse::<Address>().unwrap().with_default_host(&seen).to_string();
         assert_eq!(complete("0.0.0.0:8050"), "172.17.0.3:8050");
         assert_eq!(complete("[::]:8050"), "172.17.0.3:8050");
         assert_eq!(complete("10.0.0.1:8050"), "10.0.0.1:8050");

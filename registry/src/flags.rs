@@ -11,12 +11,12 @@ use muster_listener::TlsFlags;
 
 /// The service through which the nodes of a Muster cluster find each other.
 ///
-/// Nodes register here and renew a lease. The registry tells a node that starts where the others are, and chooses the
-/// node that founds a new cluster. It holds no data of the clusters: they run on without it, and their nodes can even
-/// restart without it.
+/// Nodes register here and renew a lease. The registry tells a starting node where the other nodes are, and chooses the
+/// node that bootstraps a new cluster. It stores no cluster data: clusters keep running without it, and their nodes can
+/// even restart without it.
 ///
-/// Every flag can also be set in the environment (MUSTER_HTTP for --http) or in a TOML file (http = "..."). A flag
-/// beats the environment, and the environment beats the file. RUST_LOG sets the log level, info by default.
+/// Every flag can also be set in the environment (MUSTER_HTTP for --http) or in a TOML file (http = "..."). Flags
+/// override the environment, which overrides the file. RUST_LOG sets the log level, info by default.
 #[derive(Parser, Debug, Clone, PartialEq, Eq)]
 #[command(name = "muster-registry", version, max_term_width = 100)]
 pub struct Flags {
@@ -27,14 +27,14 @@ pub struct Flags {
     #[arg(long, value_name = "ADDR", env = "MUSTER_HTTP", default_value = "0.0.0.0:8080")]
     pub http: SocketAddr,
 
-    /// Answer only to these host names, to localhost and to IP addresses.
+    /// Only accept requests for these host names, localhost and IP addresses.
     ///
-    /// This keeps web pages out (DNS rebinding). By default, a registry that is not on loopback answers to every name.
+    /// This protects against DNS rebinding. By default, a registry that is not on loopback accepts any host name.
     #[arg(long, env = "MUSTER_ALLOWED_HOSTS", value_name = "NAME", value_delimiter = ',',
           value_parser = muster_listener::host_name)]
     pub allowed_hosts: Vec<String>,
 
-    /// The directory for the list of nodes and the record of which node founded which cluster.
+    /// The directory for the node list and the bootstrap records.
     ///
     /// It is created if it is missing, and only one registry at a time may use it. If it is lost while nodes run, the
     /// registry learns from them which clusters there are.
@@ -45,30 +45,31 @@ pub struct Flags {
     ///
     /// Between 300ms and 24h. Nodes renew after a third of it, or sooner in a small cluster. With a longer lease there
     /// are fewer requests. With a shorter one, newcomers are sent to fewer dead nodes.
-    #[arg(long, value_name = "DURATION", env = "MUSTER_LEASE", default_value = "5s", value_parser = lease)]
+    #[arg(long, value_name = "DURATION", env = "MUSTER_LEASE", default_value = "5s", value_parser = parse_lease)]
     pub lease: Duration,
 
     /// TLS.
     #[command(flatten)]
     pub tls: TlsFlags,
 
-    /// A file with a token that nodes and clients must name: one word of at least 16 characters.
+    /// A file with a token that nodes and clients must present: one word of at least 16 characters.
     ///
-    /// Without it, every host that reaches the registry can register and remove nodes.
+    /// Without it, any host that can reach the registry can register and remove nodes.
     #[arg(long, value_name = "FILE", env = "MUSTER_REGISTRY_TOKEN")]
     pub registry_token: Option<PathBuf>,
 
-    /// Start without --secret, --registry-token or --tls-client-ca although the data directory was used with one of them.
+    /// Start without --secret, --registry-token or --tls-client-ca although the data directory was used with one of
+    /// them.
     ///
     /// Off by default, so that a forgotten flag cannot open a secured registry.
     #[arg(long, env = "MUSTER_ALLOW_INSECURE")]
     pub allow_insecure: bool,
 
-    /// The format of the log on standard error. Text by default, for people.
+    /// The format of the log on standard error. Text by default.
     #[arg(long, env = "MUSTER_LOG_FORMAT", value_name = "FORMAT", value_enum, default_value_t)]
     pub log_format: LogFormat,
 
-    /// A further address that serves only health checks and /metrics, without TLS or credentials. None by default.
+    /// An additional address that serves only health checks and /metrics, without TLS or credentials. None by default.
     #[arg(long, env = "MUSTER_METRICS_HTTP", value_name = "ADDR")]
     pub metrics_http: Option<SocketAddr>,
 
@@ -84,8 +85,9 @@ impl Flags {
     }
 }
 
-/// Below 300 ms, ordinary scheduling would delay renewals too long. Above 24 h, dead nodes would stay for days.
-fn lease(text: &str) -> Result<Duration, String> {
+/// Parses `--lease`, which must be between 300 ms and 24 h. A shorter lease would expire during ordinary scheduling
+/// delays, and a longer one would keep dead nodes registered for days.
+fn parse_lease(text: &str) -> Result<Duration, String> {
     let Span(lease) = text.parse::<Span>().map_err(|error| error.to_string())?;
     if (Duration::from_millis(300)..=Duration::from_secs(24 * 3600)).contains(&lease) {
         Ok(lease)

@@ -6,7 +6,7 @@
 
 use std::net::Ipv4Addr;
 
-use muster_api::registry::{Founding, Registration};
+use muster_api::registry::{BootstrapRecord, Registration};
 use muster_test_support::fuzz;
 use uuid::Uuid;
 
@@ -16,20 +16,20 @@ use crate::store;
 type Samples = fn() -> Vec<Vec<u8>>;
 
 const TARGETS: &[(fuzz::Target, Samples)] = &[
-    (("nodes", store::take_any_nodes), store::some_nodes),
-    (("foundings", store::take_any_foundings), store::some_foundings),
+    (("nodes", store::fuzz_nodes_file), store::sample_nodes_files),
+    (("foundings", store::fuzz_records_file), store::sample_records_files),
     (("registration", registration), registrations),
 ];
 
-/// The body of a registration, and of a founding.
+/// The body of a registration, and of a bootstrap record.
 fn registration(bytes: &[u8]) {
-    if let Ok(said) = serde_json::from_slice::<Registration>(bytes)
-        && let Ok(member) = Member::new(Uuid::from_u128(1), said, Ipv4Addr::LOCALHOST.into())
+    if let Ok(registration) = serde_json::from_slice::<Registration>(bytes)
+        && let Ok(member) = Member::new(Uuid::from_u128(1), registration, Ipv4Addr::LOCALHOST.into())
     {
         let text = serde_json::to_vec(&member).expect("it is written");
         assert_eq!(serde_json::from_slice::<Member>(&text).expect("and read"), member);
     }
-    let _: Result<Founding, _> = serde_json::from_slice(bytes);
+    let _: Result<BootstrapRecord, _> = serde_json::from_slice(bytes);
 }
 
 fn registrations() -> Vec<Vec<u8>> {

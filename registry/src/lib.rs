@@ -1,12 +1,12 @@
-//! Discovery for Muster: which nodes there are, and which of them founds the cluster. It gives hints and decides
-//! nothing about data.
+//! Muster's discovery service. It tracks which nodes exist and chooses the node that bootstraps a cluster. It only
+//! gives hints, and makes no decisions about data.
 //!
-//! Start reading at [`founding`] and [`registrations`], which hold the rules and do no I/O. [`store`] reads and writes
-//! the files, [`registry`] combines all of them, and [`http`] has the calls.
+//! Start reading at [`bootstrap`] and [`registrations`], which hold the rules and do no I/O. [`store`] reads and writes
+//! the files, [`registry`] ties them together, and [`http`] has the handlers.
 
 pub mod address;
+pub mod bootstrap;
 pub mod flags;
-pub mod founding;
 #[cfg(test)]
 mod fuzz;
 pub mod http;

@@ -7,7 +7,7 @@ use clap::CommandFactory;
 use muster_registry::flags::Flags;
 use muster_registry::startup;
 
-/// It keeps measurably less memory than the system's allocator after many small allocations by several threads.
+/// mimalloc retains measurably less memory than the system's allocator after many small allocations by several threads.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -21,7 +21,7 @@ fn main() -> ExitCode {
     match actix_web::rt::System::new().block_on(startup::run(flags)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // Not through the log, which may be off.
+            // Write to stderr directly, because logging may be turned off.
             let _ = writeln!(std::io::stderr(), "muster-registry: {error}");
             ExitCode::FAILURE
         }

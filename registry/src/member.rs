@@ -1,4 +1,4 @@
-//! A registered node, checked once when it registers.
+//! A registered node, and the validation of its registration request.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -8,51 +8,51 @@ use uuid::Uuid;
 
 use crate::address::{Address, AddressError, Host};
 
-/// A registered node. Its names are valid and its addresses complete.
+/// A registered node. Its names have been validated, and its addresses have no unspecified host such as `0.0.0.0`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its id.
+    /// The node's id.
     pub id: Uuid,
-    /// Its name, for people.
+    /// The node's human-readable name.
     pub name: String,
-    /// The name of its cluster.
+    /// The name of the node's cluster.
     pub cluster: String,
-    /// Its client port as offered to others.
+    /// The `host:port` at which clients reach the node.
     pub http: Address,
-    /// Its peer port as offered to others.
+    /// The `host:port` at which other nodes reach the node.
     pub peer: Address,
-    /// The cluster that it is part of.
+    /// The id of the node's cluster, or `None` if the node has not joined one yet.
     pub cluster_id: Option<Uuid>,
-    /// Its `--bootstrap-expect`: how many nodes without a cluster a founding waits for.
+    /// The node's `--bootstrap-expect`: how many nodes without a cluster must register before the bootstrap.
     pub expect: u32,
-    /// Clusters that were recovered as its own.
+    /// The ids of the earlier clusters that the node's cluster replaced in a recovery or restore.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub replaces: Vec<Uuid>,
-    /// Whether it was restored from a backup.
+    /// Whether the node was restored from a backup.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restored: bool,
-    /// Where its last request came from.
+    /// The source IP of the node's last request.
     pub observed_ip: IpAddr,
 }
 
-/// More recoveries than one cluster goes through. It bounds the memory for each node.
+/// The limit on `replaces`, which bounds the memory per node. No cluster goes through this many recoveries.
 const MAX_REPLACED: usize = 16;
 
 /// Why a registration is refused. Nothing was changed, and the same request will be refused again.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
-    /// The node's or the cluster's name.
+    /// The name of the node or of the cluster is invalid.
     #[error("`{field}`: {source}")]
     Name {
-        /// Which one.
+        /// The name of the field.
         field: &'static str,
         /// The rule that it breaks.
         source: NameError,
     },
-    /// One of the addresses.
+    /// The `http`, `peer` or `advertise` field is invalid.
     #[error("`{field}`: {source}")]
     Address {
-        /// Which one.
+        /// The name of the field.
         field: &'static str,
         /// The rule that it breaks.
         source: AddressError,
@@ -63,24 +63,25 @@ pub enum Malformed {
     /// `bootstrap_expect` is 0.
     #[error("`bootstrap_expect` is at least 1")]
     Expect,
-    /// The nil id, which many programs could send by mistake.
+    /// The node id or cluster id is the nil UUID, which is probably an uninitialized value.
     #[error("the nil UUID is not a valid id")]
     Nil,
 }
 
 impl Member {
-    /// Checks a registration of node `id` that came from `observed_ip`, and completes its addresses.
-    pub fn new(id: Uuid, said: Registration, observed_ip: IpAddr) -> Result<Self, Malformed> {
+    /// Validates the registration of node `id`. An unspecified host in its addresses is replaced by the advertised
+    /// host, or else by `observed_ip`, the source of the request.
+    pub fn new(id: Uuid, registration: Registration, observed_ip: IpAddr) -> Result<Self, Malformed> {
         let observed_ip = observed_ip.to_canonical();
-        if id.is_nil() || said.cluster_id.is_some_and(|id| id.is_nil()) {
+        if id.is_nil() || registration.cluster_id.is_some_and(|id| id.is_nil()) {
             return Err(Malformed::Nil);
         }
-        if said.bootstrap_expect == 0 {
+        if registration.bootstrap_expect == 0 {
             return Err(Malformed::Expect);
         }
-        check_name(&said.name).map_err(|source| Malformed::Name { field: "name", source })?;
-        check_name(&said.cluster).map_err(|source| Malformed::Name { field: "cluster", source })?;
-        let host = match &said.advertise {
+        check_name(&registration.name).map_err(|source| Malformed::Name { field: "name", source })?;
+        check_name(&registration.cluster).map_err(|source| Malformed::Name { field: "cluster", source })?;
+        let host = match &registration.advertise {
             None => Host::Ip(observed_ip),
             Some(text) => text.parse().map_err(|source| Malformed::Address { field: "advertise", source })?,
         };
@@ -88,25 +89,25 @@ impl Member {
             return Err(Malformed::Advertise);
         }
         let complete = |field, text: &str| match text.parse::<Address>() {
-            Ok(address) => Ok(address.completed(&host)),
+            Ok(address) => Ok(address.with_default_host(&host)),
             Err(source) => Err(Malformed::Address { field, source }),
         };
         Ok(Self {
-            http: complete("http", &said.http)?,
-            peer: complete("peer", &said.peer)?,
+            http: complete("http", &registration.http)?,
+            peer: complete("peer", &registration.peer)?,
             id,
-            name: said.name,
-            cluster: said.cluster,
-            cluster_id: said.cluster_id,
-            expect: said.bootstrap_expect,
-            replaces: said.replaces.into_iter().take(MAX_REPLACED).collect(),
-            restored: said.restored,
+            name: registration.name,
+            cluster: registration.cluster,
+            cluster_id: registration.cluster_id,
+            expect: registration.bootstrap_expect,
+            replaces: registration.replaces.into_iter().take(MAX_REPLACED).collect(),
+            restored: registration.restored,
             observed_ip,
         })
     }
 
-    /// The observed address with the client port, for the log.
-    pub fn seen_at(&self) -> SocketAddr {
+    /// Returns the source IP of the node's last request combined with its client port, for log messages.
+    pub fn observed_address(&self) -> SocketAddr {
         SocketAddr::new(self.observed_ip, self.http.port)
     }
 }
@@ -126,7 +127,7 @@ impl From<&Member> for Seed {
 mod tests {
     use super::*;
 
-    fn said() -> Registration {
+    fn registration() -> Registration {
         Registration {
             restored: false,
             name: "n1".to_owned(),
@@ -140,13 +141,13 @@ mod tests {
         }
     }
 
-    fn admit(said: Registration) -> Result<Member, Malformed> {
-        Member::new(Uuid::from_u128(1), said, "::ffff:172.17.0.3".parse().unwrap())
+    fn admit(registration: Registration) -> Result<Member, Malformed> {
+        Member::new(Uuid::from_u128(1), registration, "::ffff:172.17.0.3".parse().unwrap())
     }
 
     #[test]
     fn the_observed_address_completes_what_was_left_open() {
-        let member = admit(said()).unwrap();
+        let member = admit(registration()).unwrap();
         assert_eq!(member.observed_ip, "172.17.0.3".parse::<IpAddr>().unwrap());
         assert_eq!(
             (member.http.to_string(), member.peer.to_string()),
@@ -157,21 +158,22 @@ mod tests {
     #[test]
     fn advertise_beats_the_observed_address_but_not_a_stated_one() {
         let member =
-            admit(Registration { advertise: Some("n1.lan".into()), peer: "10.1.1.1:9".into(), ..said() }).unwrap();
+            admit(Registration { advertise: Some("n1.lan".into()), peer: "10.1.1.1:9".into(), ..registration() })
+                .unwrap();
         assert_eq!((member.http.to_string(), member.peer.to_string()), ("n1.lan:8050".into(), "10.1.1.1:9".into()));
-        assert_eq!(member.seen_at().to_string(), "172.17.0.3:8050");
+        assert_eq!(member.observed_address().to_string(), "172.17.0.3:8050");
     }
 
     #[test]
     fn a_malformed_field_is_refused_by_name() {
-        let refused = |said| admit(said).unwrap_err().to_string();
-        assert!(refused(Registration { name: String::new(), ..said() }).contains("`name`"));
-        assert!(refused(Registration { cluster: "a/b".into(), ..said() }).contains("`cluster`"));
-        assert!(refused(Registration { http: "8050".into(), ..said() }).contains("`http`"));
-        assert!(refused(Registration { peer: "0.0.0.0:0".into(), ..said() }).contains("`peer`"));
-        assert!(refused(Registration { advertise: Some("h:1".into()), ..said() }).contains("`advertise`"));
-        assert!(refused(Registration { advertise: Some("::".into()), ..said() }).contains("`advertise`"));
-        assert!(refused(Registration { bootstrap_expect: 0, ..said() }).contains("`bootstrap_expect`"));
-        assert!(refused(Registration { cluster_id: Some(Uuid::nil()), ..said() }).contains("nil"));
+        let refused = |registration| admit(registration).unwrap_err().to_string();
+        assert!(refused(Registration { name: String::new(), ..registration() }).contains("`name`"));
+        assert!(refused(Registration { cluster: "a/b".into(), ..registration() }).contains("`cluster`"));
+        assert!(refused(Registration { http: "8050".into(), ..registration() }).contains("`http`"));
+        assert!(refused(Registration { peer: "0.0.0.0:0".into(), ..registration() }).contains("`peer`"));
+        assert!(refused(Registration { advertise: Some("h:1".into()), ..registration() }).contains("`advertise`"));
+        assert!(refused(Registration { advertise: Some("::".into()), ..registration() }).contains("`advertise`"));
+        assert!(refused(Registration { bootstrap_expect: 0, ..registration() }).contains("`bootstrap_expect`"));
+        assert!(refused(Registration { cluster_id: Some(Uuid::nil()), ..registration() }).contains("nil"));
     }
 }

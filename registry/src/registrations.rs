@@ -1,46 +1,47 @@
-//! The registered nodes: until when each stays registered, and which of them a newcomer may start from.
+//! Tracks the registered nodes and their leases, and picks seeds for newcomers.
 //!
-//! Each answer depends on the time and the request alone. Time is counted from the start of the registry, a random
-//! number generator is an argument, and there is no I/O.
+//! This module does no I/O. The time, measured from the registry's start, and the random number generator are passed in
+//! as arguments.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster_api::registry::{Cluster, Clusters, Founding, Node, Nodes, Registered, Seed};
+use muster_api::registry::{BootstrapRecord, Cluster, Clusters, Node, Nodes, Registered, Seed};
 use rand::{Rng, RngExt};
 use uuid::Uuid;
 
-use crate::founding::{KnownCluster, Verdict};
+use crate::bootstrap::{KnownCluster, Verdict};
 use crate::member::Member;
 
-/// 65,536 nodes: four times the largest cluster that gossip is built for. At about 1 KiB each, this bounds the memory
-/// too.
+/// The maximum number of registered nodes: four times the largest cluster that gossip is built for. Each node needs
+/// about 1 KiB, so this also bounds the registry's memory.
 pub const MAX_NODES: usize = 65_536;
-/// 4,096 recorded clusters: the file is replaced for each founding, so it has to stay small.
+/// The maximum number of bootstrap records. The whole file is rewritten for each bootstrap, so it must stay small.
 pub const MAX_CLUSTERS: usize = 4_096;
-/// 2 s: how long a registry that started without saved data waits before it offers or records a founding. If a cluster
-/// exists, one of its members registers in that time: see `renewal`. Where the registry's host was silent, a member
-/// waits up to a second for an answer and 600 ms until its next request; a test in `node/src/members/discovery/pace.rs`
-/// compares these times.
+/// The quiet period: how long a registry that started without saved data waits before it allows a bootstrap. If a
+/// cluster already exists, one of its members registers within that time (see `renewal_interval`). This is true even if
+/// the registry's host was unreachable: a member waits at most a second for a response, and 600 ms before it retries. A
+/// test in `node/src/members/discovery/schedule.rs` checks that these delays add up to less than the quiet period.
 pub const QUIET: Duration = Duration::from_secs(2);
-/// 700 ms: how soon a node of a small cluster renews. The rest of [`QUIET`] is longer than the second after which a
-/// broken connection is noticed.
+/// The interval at which the nodes of a small cluster renew their registrations. It is over a second shorter than
+/// [`QUIET`], so that a node has time to notice a broken connection and still register within the quiet period.
 const SOONEST: Duration = Duration::from_millis(700);
-/// 1 ms for each node: at most a thousand renewals a second, until a third of the lease is reached.
+/// How much each registered node adds to the renewal interval of a large cluster. This limits the cluster to 1,000
+/// renewals per second, until the interval reaches its maximum of a third of the lease.
 const PER_NODE: Duration = Duration::from_millis(1);
 
-/// Why a registry does not let a cluster be founded yet.
+/// The reason given for refusing a bootstrap during the quiet period.
 pub const NO_DATA: &str = "this registry started without saved data and is waiting to hear from existing nodes";
-/// Three, since one may be dead and another may be unreachable for the newcomer.
+/// The number of seeds in a response. Three allows for one dead and one unreachable node.
 pub const SEEDS: usize = 3;
 
-/// The kind of a registration.
+/// How a registration request compares with what the registry already knew about the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arrival {
     /// The node was not registered.
     New,
-    /// The node was registered with other data.
+    /// The node was already registered, but its details have changed.
     Changed,
     /// Only the lease was renewed.
     Renewed,
@@ -51,15 +52,15 @@ pub enum Arrival {
 #[error("{MAX_NODES} nodes are registered, which is the maximum; retry when some have gone")]
 pub struct Full;
 
-/// The saved data of a registry that is started again.
+/// The state that a registry loads from disk at startup.
 #[derive(Debug, Default)]
-pub struct Memory {
-    /// Whether it saved anything, if only that there are no clusters.
-    pub remembers: bool,
-    /// The nodes of the last run.
+pub struct SavedState {
+    /// Whether the records file exists, even if it is empty.
+    pub has_records_file: bool,
+    /// The nodes that were registered when the registry last ran.
     pub nodes: Vec<Member>,
-    /// The recorded foundings by cluster name.
-    pub foundings: BTreeMap<String, Founding>,
+    /// The bootstrap records by cluster name.
+    pub records: BTreeMap<String, BootstrapRecord>,
 }
 
 #[derive(Debug)]
@@ -74,20 +75,20 @@ pub struct Registrations {
     lease: Duration,
     quiet_until: Duration,
     nodes: BTreeMap<Uuid, Entry>,
-    /// The same nodes by the time of their last request, to find expired leases.
+    /// An index of `nodes`, ordered by the time of each node's last request, for finding expired leases.
     by_age: BTreeSet<(Duration, Uuid)>,
     clusters: BTreeMap<String, KnownCluster>,
 }
 
 impl Registrations {
-    /// The state at time zero. Every remembered node gets one new lease.
-    pub fn new(lease: Duration, memory: Memory) -> Self {
-        let quiet_until = if memory.remembers { Duration::ZERO } else { QUIET };
+    /// Creates the state at startup. Every node in `saved` starts with a full lease.
+    pub fn new(lease: Duration, saved: SavedState) -> Self {
+        let quiet_until = if saved.has_records_file { Duration::ZERO } else { QUIET };
         let clusters =
-            memory.foundings.into_iter().map(|(name, founding)| (name, KnownCluster::new(Some(founding)))).collect();
+            saved.records.into_iter().map(|(name, record)| (name, KnownCluster::new(Some(record)))).collect();
         let mut registrations = Self { lease, quiet_until, nodes: BTreeMap::new(), by_age: BTreeSet::new(), clusters };
-        for member in memory.nodes {
-            registrations.enter(Duration::ZERO, member, false);
+        for member in saved.nodes {
+            registrations.add_node(Duration::ZERO, member, false);
         }
         registrations
     }
@@ -106,11 +107,12 @@ impl Registrations {
         let id = member.id;
         let cluster = member.cluster.clone();
         let observed_ip = member.observed_ip;
-        let before = self.take(id);
-        self.enter(now, member, true);
+        let before = self.remove_keeping_cluster(id);
+        self.add_node(now, member, true);
         if let Some(before) = before {
-            // Not earlier: the name's data must outlast the renewal of its only node.
-            self.drop_if_blank(&before.cluster);
+            // Clean up only after the node has been added again. Otherwise a renewal by a cluster's only node would
+            // discard the cluster's state.
+            self.drop_cluster_if_empty(&before.cluster);
         }
         let arrival = match known {
             None => Arrival::New,
@@ -119,39 +121,39 @@ impl Registrations {
         };
         let seeds = self.seeds(&cluster, SEEDS, Some(id), rng);
         let quiet = now < self.quiet_until;
-        let renewal = self.renewal(self.clusters.get(&cluster).map_or(0, |cluster| cluster.members().len()));
+        let renewal = self.renewal_interval(self.clusters.get(&cluster).map_or(0, |cluster| cluster.members().len()));
         let cluster = self.clusters.entry(cluster).or_default();
-        let offered = if quiet { None } else { cluster.offer() };
-        let answer = Registered {
+        let offered = if quiet { None } else { cluster.choose_bootstrap_node() };
+        let response = Registered {
             lease_ms: millis(self.lease),
             renew_ms: millis(renewal),
             observed_ip,
             seeds,
-            cluster_id: cluster.standing(),
-            found: offered == Some(id),
-            conflict: cluster.conflict(),
+            cluster_id: cluster.only_cluster_id(),
+            may_bootstrap: offered == Some(id),
+            conflict: cluster.conflicting_ids(),
             forgotten: cluster.is_forgotten(),
-            waits_for: cluster.is_vacant().then(|| match offered {
-                Some(founder) => format!("node {founder} founds the cluster"),
+            waits_for: cluster.is_name_available().then(|| match offered {
+                Some(bootstrap_node) => format!("node {bootstrap_node} is bootstrapping the cluster"),
                 None if quiet => NO_DATA.to_owned(),
-                None => cluster.missing(),
+                None => cluster.describe_bootstrap_progress(),
             }),
         };
-        Ok((answer, arrival))
+        Ok((response, arrival))
     }
 
-    /// How soon each of `count` nodes of one name renews: after a third of the lease at most, so that two renewals may
-    /// be lost.
+    /// Returns the renewal interval for a cluster with `count` registered nodes. It is at most a third of the lease, so
+    /// that a lost renewal does not end the registration.
     ///
-    /// The nodes of a small cluster renew sooner. Otherwise a registry that has lost its data could offer a founding to
-    /// a newcomer before the first member of the running cluster renews.
-    fn renewal(&self, count: usize) -> Duration {
+    /// Small clusters renew sooner. Otherwise a registry that has lost its data could offer the bootstrap to a newcomer
+    /// before any member of the running cluster has renewed.
+    fn renewal_interval(&self, count: usize) -> Duration {
         let spread = PER_NODE.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
         spread.max(SOONEST).min(self.lease / 3)
     }
 
-    /// Forgets all nodes whose lease has run out.
-    pub fn expire(&mut self, now: Duration) -> Vec<Member> {
+    /// Removes and returns all nodes whose lease has expired.
+    pub fn expire_leases(&mut self, now: Duration) -> Vec<Member> {
         let mut gone = Vec::new();
         while let Some((heard_at, id)) = self.by_age.first().copied()
             && heard_at + self.lease <= now
@@ -161,17 +163,17 @@ impl Registrations {
         gone
     }
 
-    /// Up to `limit` other nodes to start from, in random order, members of a cluster before newcomers.
+    /// Returns up to `limit` seed nodes in random order, with cluster members before newcomers.
     ///
-    /// While several clusters have the name, members and newcomers are not sent to each other. Otherwise chance would
-    /// decide which cluster a newcomer joins.
+    /// If several clusters have the name, new nodes get no members as seeds, and members get no new nodes. Otherwise
+    /// chance would decide which cluster a new node joins.
     pub fn seeds(&self, cluster: &str, limit: usize, asker: Option<Uuid>, rng: &mut impl Rng) -> Vec<Seed> {
         let Some(cluster) = self.clusters.get(cluster) else { return Vec::new() };
-        // Node ids are random, so the first one at or after a random id is a fair choice.
+        // Start at a random position in the sorted ids. Node ids are random too, so this spreads the choice of seeds.
         let pivot = Uuid::from_u128(rng.random());
         let ring = || cluster.members().range(pivot..).chain(cluster.members().range(..pivot));
         let asking = asker.and_then(|id| self.nodes.get(&id)).map(|entry| entry.member.cluster_id);
-        let open = LazyCell::new(|| self.open_to_newcomers(cluster));
+        let open = LazyCell::new(|| self.cluster_for_newcomers(cluster));
         let may_meet = |other: &&Entry| match (asking, other.member.cluster_id) {
             (Some(None), Some(id)) | (Some(Some(id)), None) => *open == Some(id),
             (None, _) | (Some(None), None) | (Some(Some(_)), Some(_)) => true,
@@ -182,14 +184,19 @@ impl Registrations {
         settled.chain(newcomers).take(limit).map(|entry| Seed::from(&entry.member)).collect()
     }
 
-    /// The cluster that newcomers join: the only one, or the one that was recovered from all others.
-    fn open_to_newcomers(&self, cluster: &KnownCluster) -> Option<Uuid> {
-        cluster.standing().or_else(|| {
-            let members = cluster.members().iter().filter_map(|id| self.nodes.get(id));
-            let replaced: BTreeSet<Uuid> = members.flat_map(|entry| &entry.member.replaces).copied().collect();
-            let mut left = cluster.conflict().into_iter().filter(|id| !replaced.contains(id));
-            left.next().filter(|_| left.next().is_none())
-        })
+    /// Returns the cluster that newcomers should join: the only cluster, or the one that replaced all others.
+    fn cluster_for_newcomers(&self, cluster: &KnownCluster) -> Option<Uuid> {
+        if let Some(id) = cluster.only_cluster_id() {
+            return Some(id);
+        }
+        let members = cluster.members().iter().filter_map(|id| self.nodes.get(id));
+        let replaced: BTreeSet<Uuid> = members.flat_map(|entry| &entry.member.replaces).copied().collect();
+        let mut remaining = cluster.conflicting_ids();
+        remaining.retain(|id| !replaced.contains(id));
+        match remaining[..] {
+            [only] => Some(only),
+            _ => None,
+        }
     }
 
     /// All registered nodes, or those of one cluster, in order of their ids.
@@ -208,62 +215,68 @@ impl Registrations {
         Nodes { nodes: shown.collect() }
     }
 
-    /// The clusters and records of each name.
+    /// Lists each cluster name with its bootstrap record and the cluster ids that its nodes report.
     pub fn clusters(&self) -> Clusters {
         let shown = self.clusters.iter().map(|(name, cluster)| Cluster {
             name: name.clone(),
-            founding: cluster.recorded().cloned(),
-            seen: cluster.reported().collect(),
+            record: cluster.recorded().cloned(),
+            seen: cluster.reported_cluster_ids().collect(),
         });
         Clusters { clusters: shown.collect() }
     }
 
-    /// How long it is still too early to record a founding, if it is.
-    pub fn quiet_for(&self, now: Duration) -> Option<Duration> {
+    /// Returns how much longer bootstraps are refused after a start without saved data (see [`QUIET`]), or `None` if
+    /// they are allowed.
+    pub fn quiet_time_left(&self, now: Duration) -> Option<Duration> {
         self.quiet_until.checked_sub(now).filter(|left| !left.is_zero())
     }
 
-    /// Whether a founding may be recorded; [`Registrations::set_recorded`] does it once it is on disk.
-    pub fn check(&self, name: &str, wanted: &Founding) -> Verdict {
-        self.clusters.get(name).map_or(Verdict::Record, |cluster| cluster.check(wanted))
+    /// Checks whether a bootstrap record may be stored. Call [`Registrations::set_recorded`] once it is on disk.
+    pub fn check_record(&self, name: &str, wanted: &BootstrapRecord) -> Verdict {
+        self.clusters.get(name).map_or(Verdict::Record, |cluster| cluster.check_record(wanted))
     }
 
-    /// Sets or takes away the record of a name, see [`KnownCluster::set_recorded`].
-    pub fn set_recorded(&mut self, name: &str, founding: Option<Founding>, by_a_person: bool) {
-        self.clusters.entry(name.to_owned()).or_default().set_recorded(founding, by_a_person);
-        self.drop_if_blank(name);
+    /// Sets or deletes the bootstrap record of the cluster `name`. See [`KnownCluster::set_recorded`].
+    pub fn set_recorded(&mut self, name: &str, record: Option<BootstrapRecord>, by_operator: bool) {
+        self.clusters.entry(name.to_owned()).or_default().set_recorded(record, by_operator);
+        self.drop_cluster_if_empty(name);
     }
 
-    /// Whether this node is registered and has no cluster yet.
+    /// Whether the node `id` is registered under the cluster name `name` and has no cluster yet.
     pub fn is_newcomer(&self, name: &str, id: Uuid) -> bool {
         self.clusters.get(name).is_some_and(|cluster| cluster.is_newcomer(id))
     }
 
-    /// Clusters that have members but no record, by name. One of the members stands in for the founder.
-    pub fn unrecorded(&self, now: Duration) -> Vec<(String, Founding)> {
-        if self.quiet_for(now).is_some() {
-            // Another cluster of the name may still report.
+    /// Returns new records for the clusters that have members but no record. One of the members is named as the
+    /// bootstrap node.
+    pub fn missing_records(&self, now: Duration) -> Vec<(String, BootstrapRecord)> {
+        if self.quiet_time_left(now).is_some() {
+            // Members of another cluster with this name may still register.
             return Vec::new();
         }
         let learned = self.clusters.iter().filter_map(|(name, cluster)| {
-            if let Some(successor) = self.successor(cluster) {
+            if let Some(successor) = self.successor_record(cluster) {
                 return Some((name.clone(), successor));
             }
-            let cluster_id = cluster.unrecorded()?;
-            let founder = self.find_member(cluster, |member| member.cluster_id == Some(cluster_id))?;
-            Some((name.clone(), Founding { cluster_id, founder }))
+            let cluster_id = cluster.unrecorded_cluster_id()?;
+            let bootstrap_node = self.find_member(cluster, |member| member.cluster_id == Some(cluster_id))?;
+            Some((name.clone(), BootstrapRecord { cluster_id, bootstrap_node }))
         });
         learned.collect()
     }
 
-    /// The cluster that was recovered from the recorded one, once no member of the old one is left.
-    fn successor(&self, cluster: &KnownCluster) -> Option<Founding> {
+    /// Returns a record for the cluster that replaced the recorded cluster, once no member of the old cluster is
+    /// registered.
+    fn successor_record(&self, cluster: &KnownCluster) -> Option<BootstrapRecord> {
         let recorded = cluster.recorded()?.cluster_id;
-        let mut reported = cluster.reported();
+        let mut reported = cluster.reported_cluster_ids();
         let (Some(cluster_id), None) = (reported.next(), reported.next()) else { return None };
+        if cluster_id == recorded {
+            return None;
+        }
         let replaces = |member: &Member| member.cluster_id == Some(cluster_id) && member.replaces.contains(&recorded);
-        let founder = self.find_member(cluster, replaces).filter(|_| cluster_id != recorded)?;
-        Some(Founding { cluster_id, founder })
+        let bootstrap_node = self.find_member(cluster, replaces)?;
+        Some(BootstrapRecord { cluster_id, bootstrap_node })
     }
 
     fn find_member(&self, cluster: &KnownCluster, matches: impl Fn(&Member) -> bool) -> Option<Uuid> {
@@ -271,15 +284,15 @@ impl Registrations {
         ids.find(|id| self.nodes.get(id).is_some_and(|entry| matches(&entry.member)))
     }
 
-    /// Every recorded founding by name.
-    pub fn foundings(&self) -> BTreeMap<String, Founding> {
+    /// Returns all bootstrap records by name.
+    pub fn records(&self) -> BTreeMap<String, BootstrapRecord> {
         let recorded = |(name, cluster): (&String, &KnownCluster)| Some((name.clone(), cluster.recorded()?.clone()));
         self.clusters.iter().filter_map(recorded).collect()
     }
 
-    /// The names under which more than one id is known, with the ids.
+    /// Returns each cluster name that several clusters share, with the ids of those clusters.
     pub fn conflicts(&self) -> Vec<(String, Vec<Uuid>)> {
-        let clusters = self.clusters.iter().map(|(name, cluster)| (name.clone(), cluster.conflict()));
+        let clusters = self.clusters.iter().map(|(name, cluster)| (name.clone(), cluster.conflicting_ids()));
         clusters.filter(|(_, ids)| !ids.is_empty()).collect()
     }
 
@@ -288,9 +301,9 @@ impl Registrations {
         self.nodes.values().map(|entry| &entry.member)
     }
 
-    fn enter(&mut self, now: Duration, member: Member, heard: bool) {
+    fn add_node(&mut self, now: Duration, member: Member, heard: bool) {
         let cluster = self.clusters.entry(member.cluster.clone()).or_default();
-        cluster.enter(member.id, member.cluster_id, member.expect, heard);
+        cluster.add_node(member.id, member.cluster_id, member.expect, heard);
         if member.restored && member.cluster_id.is_none() {
             cluster.note_restored(member.id, member.replaces.clone());
         }
@@ -298,25 +311,25 @@ impl Registrations {
         self.nodes.insert(member.id, Entry { member, heard_at: now });
     }
 
-    /// Forgets a node. Returns it if it was registered.
+    /// Removes the node `id`, and returns it if it was registered.
     pub fn remove(&mut self, id: Uuid) -> Option<Member> {
-        let member = self.take(id)?;
-        self.drop_if_blank(&member.cluster);
+        let member = self.remove_keeping_cluster(id)?;
+        self.drop_cluster_if_empty(&member.cluster);
         Some(member)
     }
 
-    /// Removes a node, but not what is known under its cluster's name.
-    fn take(&mut self, id: Uuid) -> Option<Member> {
+    /// Removes the node `id`, but keeps the entry for its cluster name even if that entry is now empty.
+    fn remove_keeping_cluster(&mut self, id: Uuid) -> Option<Member> {
         let Entry { member, heard_at } = self.nodes.remove(&id)?;
         self.by_age.remove(&(heard_at, id));
         if let Some(cluster) = self.clusters.get_mut(&member.cluster) {
-            cluster.leave(id, member.cluster_id);
+            cluster.remove_node(id, member.cluster_id);
         }
         Some(member)
     }
 
-    fn drop_if_blank(&mut self, name: &str) {
-        if self.clusters.get(name).is_some_and(KnownCluster::is_blank) {
+    fn drop_cluster_if_empty(&mut self, name: &str) {
+        if self.clusters.get(name).is_some_and(KnownCluster::is_empty) {
             self.clusters.remove(name);
         }
     }
@@ -358,26 +371,30 @@ mod tests {
         }
     }
 
-    fn remembering() -> Memory {
-        Memory { remembers: true, ..Memory::default() }
+    fn with_records_file() -> SavedState {
+        SavedState { has_records_file: true, ..SavedState::default() }
     }
 
     fn say(registrations: &mut Registrations, ms: u64, member: Member) -> Registered {
-        registrations.expire(at(ms));
+        registrations.expire_leases(at(ms));
         registrations.register(at(ms), member, &mut StdRng::seed_from_u64(1)).unwrap().0
     }
 
     #[test]
     fn a_record_passes_to_the_recovered_cluster() {
-        let mut registrations = Registrations::new(LEASE, remembering());
-        registrations.set_recorded("muster", Some(Founding { cluster_id: id(100), founder: id(1) }), false);
+        let mut registrations = Registrations::new(LEASE, with_records_file());
+        registrations.set_recorded(
+            "muster",
+            Some(BootstrapRecord { cluster_id: id(100), bootstrap_node: id(1) }),
+            false,
+        );
         say(&mut registrations, 0, node(1, Some(100), 1));
         say(&mut registrations, 0, node(2, Some(200), 1));
-        assert_eq!(registrations.unrecorded(at(0)), [], "another cluster of the name that replaces nothing");
+        assert_eq!(registrations.missing_records(at(0)), [], "another cluster of the name that replaces nothing");
         let recovered = || Member { replaces: vec![id(100)], ..node(2, Some(200), 1) };
         say(&mut registrations, 0, recovered());
         assert_eq!(
-            registrations.unrecorded(at(0)),
+            registrations.missing_records(at(0)),
             [],
             "a member of the old one is left: both are shown, none is picked"
         );
@@ -390,23 +407,27 @@ mod tests {
         );
         registrations.remove(id(3));
         say(&mut registrations, 4_000, recovered());
-        let expired = registrations.expire(at(5_000));
+        let expired = registrations.expire_leases(at(5_000));
         assert_eq!(expired.len(), 1);
-        let founding = Founding { cluster_id: id(200), founder: id(2) };
-        assert_eq!(registrations.unrecorded(at(5_000)), [("muster".to_owned(), founding.clone())]);
-        registrations.set_recorded("muster", Some(founding), false);
-        assert_eq!((registrations.unrecorded(at(5_000)), registrations.conflicts()), (vec![], vec![]));
+        let record = BootstrapRecord { cluster_id: id(200), bootstrap_node: id(2) };
+        assert_eq!(registrations.missing_records(at(5_000)), [("muster".to_owned(), record.clone())]);
+        registrations.set_recorded("muster", Some(record), false);
+        assert_eq!((registrations.missing_records(at(5_000)), registrations.conflicts()), (vec![], vec![]));
     }
 
     #[test]
     fn a_deleted_record_is_not_learned_again_from_a_renewal() {
-        let mut registrations = Registrations::new(LEASE, remembering());
+        let mut registrations = Registrations::new(LEASE, with_records_file());
         say(&mut registrations, 0, node(1, Some(100), 1));
-        registrations.set_recorded("muster", Some(Founding { cluster_id: id(100), founder: id(1) }), false);
+        registrations.set_recorded(
+            "muster",
+            Some(BootstrapRecord { cluster_id: id(100), bootstrap_node: id(1) }),
+            false,
+        );
         registrations.set_recorded("muster", None, true);
         for ms in [700, 1_400] {
             say(&mut registrations, ms, node(1, Some(100), 1));
-            assert_eq!(registrations.unrecorded(at(ms)), [], "it is not learned again");
+            assert_eq!(registrations.missing_records(at(ms)), [], "it is not learned again");
         }
         say(&mut registrations, 2_100, Member { cluster: "other".into(), ..node(1, Some(100), 1) });
         assert_eq!(
@@ -418,20 +439,20 @@ mod tests {
 
     #[test]
     fn a_node_is_forgotten_unless_it_renews() {
-        let mut registrations = Registrations::new(LEASE, remembering());
+        let mut registrations = Registrations::new(LEASE, with_records_file());
         say(&mut registrations, 0, node(1, None, 9));
         say(&mut registrations, 0, node(2, None, 9));
         say(&mut registrations, 4_000, node(2, None, 9));
-        assert!(registrations.expire(at(4_999)).is_empty());
-        assert_eq!(registrations.expire(at(5_000)).iter().map(|gone| gone.id).collect::<Vec<_>>(), [id(1)]);
+        assert!(registrations.expire_leases(at(4_999)).is_empty());
+        assert_eq!(registrations.expire_leases(at(5_000)).iter().map(|gone| gone.id).collect::<Vec<_>>(), [id(1)]);
         assert_eq!(registrations.nodes(at(6_000), None).nodes[0].age_ms, 2_000);
-        assert_eq!(registrations.expire(at(9_000)).len(), 1);
+        assert_eq!(registrations.expire_leases(at(9_000)).len(), 1);
         assert!(registrations.clusters.is_empty(), "a name without nodes is not kept");
     }
 
     #[test]
     fn a_registration_is_new_or_changed_or_a_renewal() {
-        let mut registrations = Registrations::new(LEASE, remembering());
+        let mut registrations = Registrations::new(LEASE, with_records_file());
         let mut arrive = |member| registrations.register(at(1), member, &mut StdRng::seed_from_u64(1)).unwrap().1;
         assert_eq!(arrive(node(1, None, 9)), Arrival::New);
         assert_eq!(arrive(node(1, None, 9)), Arrival::Renewed);
@@ -441,96 +462,99 @@ mod tests {
     #[test]
     fn a_remembered_node_has_one_new_lease() {
         let nodes = vec![node(1, Some(100), 1)];
-        let mut registrations = Registrations::new(LEASE, Memory { nodes, ..remembering() });
-        assert!(registrations.expire(at(4_999)).is_empty());
+        let mut registrations = Registrations::new(LEASE, SavedState { nodes, ..with_records_file() });
+        assert!(registrations.expire_leases(at(4_999)).is_empty());
         assert_eq!(say(&mut registrations, 4_999, node(2, None, 1)).cluster_id, Some(id(100)));
-        assert_eq!(registrations.expire(at(5_000)).len(), 1);
+        assert_eq!(registrations.expire_leases(at(5_000)).len(), 1);
     }
 
     #[test]
     fn without_saved_data_the_first_offer_waits() {
-        let mut registrations = Registrations::new(LEASE, Memory::default());
-        assert!(!say(&mut registrations, 0, node(1, None, 1)).found);
-        assert_eq!(registrations.quiet_for(at(1_999)), Some(at(1)));
-        assert!(!say(&mut registrations, 1_999, node(1, None, 1)).found);
-        assert_eq!(registrations.quiet_for(at(2_000)), None);
-        assert!(say(&mut registrations, 2_000, node(1, None, 1)).found);
-        assert!(say(&mut Registrations::new(LEASE, remembering()), 0, node(1, None, 1)).found, "with one, at once");
+        let mut registrations = Registrations::new(LEASE, SavedState::default());
+        assert!(!say(&mut registrations, 0, node(1, None, 1)).may_bootstrap);
+        assert_eq!(registrations.quiet_time_left(at(1_999)), Some(at(1)));
+        assert!(!say(&mut registrations, 1_999, node(1, None, 1)).may_bootstrap);
+        assert_eq!(registrations.quiet_time_left(at(2_000)), None);
+        assert!(say(&mut registrations, 2_000, node(1, None, 1)).may_bootstrap);
+        assert!(
+            say(&mut Registrations::new(LEASE, with_records_file()), 0, node(1, None, 1)).may_bootstrap,
+            "with one, at once"
+        );
     }
 
     #[test]
     fn nodes_of_a_small_cluster_renew_sooner() {
-        let registrations = Registrations::new(LEASE, Memory::default());
+        let registrations = Registrations::new(LEASE, SavedState::default());
         assert_eq!(
-            [1, 700, 1_000, 60_000].map(|count| registrations.renewal(count)),
+            [1, 700, 1_000, 60_000].map(|count| registrations.renewal_interval(count)),
             [at(700), at(700), at(1_000), LEASE / 3]
         );
         assert!(SOONEST < QUIET);
         assert_eq!(
-            Registrations::new(at(300), Memory::default()).renewal(1),
+            Registrations::new(at(300), SavedState::default()).renewal_interval(1),
             at(100),
             "never later than a third of the lease"
         );
-        assert_eq!(say(&mut Registrations::new(LEASE, Memory::default()), 0, node(1, None, 1)).renew_ms, 700);
+        assert_eq!(say(&mut Registrations::new(LEASE, SavedState::default()), 0, node(1, None, 1)).renew_ms, 700);
     }
 
     #[test]
     fn a_wiped_registry_learns_the_cluster_from_its_members() {
-        let mut registrations = Registrations::new(LEASE, Memory::default());
+        let mut registrations = Registrations::new(LEASE, SavedState::default());
         say(&mut registrations, 200, node(1, None, 1));
         say(&mut registrations, 500, node(2, Some(100), 1));
-        let answer = say(&mut registrations, 1_500, node(1, None, 1));
-        assert_eq!((answer.found, answer.cluster_id), (false, Some(id(100))));
-        assert_eq!(answer.seeds[0].cluster_id, Some(id(100)));
-        assert_eq!(registrations.unrecorded(at(1_999)), [], "another id may yet be heard");
-        let learned = Founding { cluster_id: id(100), founder: id(2) };
-        assert_eq!(registrations.unrecorded(at(2_000)), [("muster".to_owned(), learned)]);
+        let response = say(&mut registrations, 1_500, node(1, None, 1));
+        assert_eq!((response.may_bootstrap, response.cluster_id), (false, Some(id(100))));
+        assert_eq!(response.seeds[0].cluster_id, Some(id(100)));
+        assert_eq!(registrations.missing_records(at(1_999)), [], "another id may yet be heard");
+        let learned = BootstrapRecord { cluster_id: id(100), bootstrap_node: id(2) };
+        assert_eq!(registrations.missing_records(at(2_000)), [("muster".to_owned(), learned)]);
     }
 
     #[test]
     fn an_offer_lapses_with_the_lease_and_goes_to_another() {
-        let mut registrations = Registrations::new(LEASE, remembering());
-        assert!(say(&mut registrations, 0, node(1, None, 1)).found);
-        assert!(!say(&mut registrations, 2_000, node(2, None, 1)).found);
-        assert!(!say(&mut registrations, 4_999, node(2, None, 1)).found);
-        assert!(say(&mut registrations, 5_000, node(2, None, 1)).found);
-        assert!(!say(&mut registrations, 5_001, node(1, None, 1)).found, "back again, and too late");
+        let mut registrations = Registrations::new(LEASE, with_records_file());
+        assert!(say(&mut registrations, 0, node(1, None, 1)).may_bootstrap);
+        assert!(!say(&mut registrations, 2_000, node(2, None, 1)).may_bootstrap);
+        assert!(!say(&mut registrations, 4_999, node(2, None, 1)).may_bootstrap);
+        assert!(say(&mut registrations, 5_000, node(2, None, 1)).may_bootstrap);
+        assert!(!say(&mut registrations, 5_001, node(1, None, 1)).may_bootstrap, "back again, and too late");
     }
 
     #[test]
     fn a_node_whose_lease_ran_out_is_not_counted() {
-        let mut registrations = Registrations::new(LEASE, remembering());
+        let mut registrations = Registrations::new(LEASE, with_records_file());
         say(&mut registrations, 0, node(1, None, 2));
-        assert!(!say(&mut registrations, 6_000, node(2, None, 2)).found);
-        assert!(!say(&mut registrations, 6_001, node(3, None, 2)).found, "offered to node 2");
-        assert!(say(&mut registrations, 6_002, node(2, None, 2)).found);
+        assert!(!say(&mut registrations, 6_000, node(2, None, 2)).may_bootstrap);
+        assert!(!say(&mut registrations, 6_001, node(3, None, 2)).may_bootstrap, "offered to node 2");
+        assert!(say(&mut registrations, 6_002, node(2, None, 2)).may_bootstrap);
     }
 
     #[test]
-    fn a_recorded_cluster_is_not_founded_again() {
-        let mut registrations = Registrations::new(LEASE, remembering());
-        let founding = Founding { cluster_id: id(100), founder: id(1) };
-        assert_eq!(registrations.check("muster", &founding), Verdict::Record);
-        registrations.set_recorded("muster", Some(founding), false);
-        let answer = say(&mut registrations, 0, node(2, None, 1));
-        assert_eq!((answer.found, answer.cluster_id), (false, Some(id(100))));
+    fn a_recorded_cluster_is_not_bootstrapped_again() {
+        let mut registrations = Registrations::new(LEASE, with_records_file());
+        let record = BootstrapRecord { cluster_id: id(100), bootstrap_node: id(1) };
+        assert_eq!(registrations.check_record("muster", &record), Verdict::Record);
+        registrations.set_recorded("muster", Some(record), false);
+        let response = say(&mut registrations, 0, node(2, None, 1));
+        assert_eq!((response.may_bootstrap, response.cluster_id), (false, Some(id(100))));
         assert!(
-            say(&mut registrations, 0, Member { cluster: "other".into(), ..node(3, None, 1) }).found,
+            say(&mut registrations, 0, Member { cluster: "other".into(), ..node(3, None, 1) }).may_bootstrap,
             "names are apart"
         );
     }
 
     #[test]
     fn a_conflict_names_every_cluster_and_picks_none() {
-        let mut registrations = Registrations::new(LEASE, remembering());
+        let mut registrations = Registrations::new(LEASE, with_records_file());
         say(&mut registrations, 0, node(1, Some(100), 1));
         say(&mut registrations, 0, node(2, Some(200), 1));
-        let answer = say(&mut registrations, 0, node(3, None, 1));
-        assert_eq!((answer.found, answer.cluster_id), (false, None));
-        assert_eq!(answer.conflict, [id(100), id(200)]);
+        let response = say(&mut registrations, 0, node(3, None, 1));
+        assert_eq!((response.may_bootstrap, response.cluster_id), (false, None));
+        assert_eq!(response.conflict, [id(100), id(200)]);
         assert_eq!(registrations.conflicts().len(), 1);
-        let seeds = |answer: &Registered| answer.seeds.iter().map(|seed| seed.id).collect::<Vec<_>>();
-        assert!(answer.seeds.is_empty(), "nor is it sent to one of them");
+        let seeds = |response: &Registered| response.seeds.iter().map(|seed| seed.id).collect::<Vec<_>>();
+        assert!(response.seeds.is_empty(), "nor is it sent to one of them");
         assert_eq!(seeds(&say(&mut registrations, 0, node(1, Some(100), 1))), [id(2)], "nor they to it");
         assert_eq!(seeds(&say(&mut registrations, 0, node(4, None, 1))), [id(3)]);
         let after = say(&mut registrations, 5_000, node(2, Some(200), 1));
@@ -539,7 +563,7 @@ mod tests {
 
     #[test]
     fn seeds_are_random_and_members_come_first() {
-        let mut registrations = Registrations::new(LEASE, remembering());
+        let mut registrations = Registrations::new(LEASE, with_records_file());
         let spread = |n: u128| n << 120;
         for n in 1..=20 {
             say(&mut registrations, 0, node(spread(n), None, 99));
@@ -561,9 +585,9 @@ mod tests {
 
     #[test]
     fn a_full_registry_renews_and_refuses_newcomers() {
-        let mut registrations = Registrations::new(LEASE, remembering());
+        let mut registrations = Registrations::new(LEASE, with_records_file());
         for n in 1..=MAX_NODES as u128 {
-            registrations.enter(at(0), node(n, None, 1), true);
+            registrations.add_node(at(0), node(n, None, 1), true);
         }
         let mut rng = StdRng::seed_from_u64(1);
         assert_eq!(registrations.register(at(1), node(0, None, 1), &mut rng), Err(Full));

@@ -1,19 +1,20 @@
-//! The registry as its HTTP calls see it: the registrations, the files, the clock, counters and the log.
+//! The state behind the HTTP handlers: registrations, files, clock, counters and logging.
 //!
-//! A founding is on disk before it is confirmed. The list of nodes is written within a second of a change. When the
-//! disk is full, registering goes on in memory and `/readyz` says so; foundings are refused until there is room.
+//! A bootstrap record is fsynced before it is confirmed, while the node list is written within a second of a change.
+//! When the disk is full, registration continues in memory and `/readyz` reports the problem, but bootstraps are
+//! refused.
 
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use muster_api::registry::{Clusters, Founding, Nodes, Registered, Registration, Seeds, Standing};
+use muster_api::registry::{BootstrapRecord, Clusters, ExistingCluster, Nodes, Registered, Registration, Seeds};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use uuid::Uuid;
 
-use crate::founding::Verdict;
+use crate::bootstrap::Verdict;
 use crate::member::{Malformed, Member};
 use crate::registrations::{Arrival, Full, MAX_CLUSTERS, NO_DATA, Registrations};
 use crate::store::{Store, StoreError};
@@ -23,60 +24,63 @@ use crate::store::{Store, StoreError};
 pub struct Counters {
     /// Nodes that were not registered before.
     pub registered: u64,
-    /// Renewals, with a change or without.
+    /// Lease renewals, including those that changed the node's details.
     pub renewed: u64,
     /// Nodes forgotten because their lease ran out.
     pub lapsed: u64,
     /// Nodes forgotten at their own request.
     pub deregistered: u64,
-    /// Foundings recorded.
-    pub founded: u64,
+    /// Bootstrap records stored.
+    pub bootstrapped: u64,
 }
 
-/// The state now, for `/metrics` and `/readyz`.
+/// A snapshot of the state, for `/metrics` and `/readyz`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
     /// Counts since the start.
     pub counters: Counters,
     /// Registered nodes.
     pub nodes: usize,
-    /// Recorded foundings.
-    pub foundings: usize,
-    /// Names with more than one cluster id, and the ids.
+    /// The number of bootstrap records.
+    pub records: usize,
+    /// The cluster names that several clusters share, each with the ids of those clusters.
     pub conflicts: Vec<(String, Vec<Uuid>)>,
-    /// Why the list of nodes cannot be written, while that lasts.
-    pub broken: Option<String>,
+    /// Why the last write of the node list failed, or `None` if it succeeded.
+    pub write_error: Option<String>,
 }
 
-/// Why a founding was not recorded.
+/// Why a bootstrap record was not stored or deleted.
 #[derive(Debug, thiserror::Error)]
 pub enum NotRecorded {
-    /// Another cluster is known; `None`: several are. Nothing was recorded, and a retry will not help.
+    /// Another cluster has the name. The value is that cluster, or `None` if there are several. Nothing was recorded,
+    /// and retrying will not help.
     #[error(
-        "another cluster is known under this name; join it, or delete its record with `muster registry -r URL --cluster NAME --forget ID`"
+        "another cluster is known under this name; join it, or delete its record with `muster registry -r URL \
+         --cluster NAME --forget ID`"
     )]
-    Stands(Option<Standing>),
-    /// This registry started without saved data a moment ago. Nothing was recorded; retry after that long.
+    NameTaken(Option<ExistingCluster>),
+    /// The registry has just started without saved data. Nothing was recorded; retry after the given time.
     #[error("{NO_DATA}; nothing was recorded, retry in two seconds")]
     Quiet(Duration),
-    /// Too many names. Nothing was recorded.
+    /// The registry already has `MAX_CLUSTERS` bootstrap records. Nothing was recorded.
     #[error(
-        "{MAX_CLUSTERS} clusters are recorded, which is the maximum; nothing was recorded. Delete one that is gone with `muster registry -r URL --cluster NAME --forget`"
+        "{MAX_CLUSTERS} clusters are recorded, which is the maximum; nothing was recorded. Delete one that is gone \
+         with `muster registry -r URL --cluster NAME --forget`"
     )]
     Full,
-    /// The disk failed. The record may or may not be there after a restart. The same founding may be sent again.
-    #[error("the founding record could not be written to disk ({0}); it is not confirmed, retry")]
+    /// The disk write failed, so the record may or may not survive a restart. The request is safe to retry.
+    #[error("the bootstrap record could not be written to disk ({0}); it is not confirmed, retry")]
     Disk(std::io::Error),
 }
 
-/// The registry. A call that founds or forgets a cluster holds the lock for a disk sync, every other call for
+/// The registry. Storing or deleting a bootstrap record holds the lock during an fsync; every other call holds it for
 /// microseconds.
 #[derive(Debug)]
 pub struct Registry {
     started: Instant,
     store: Store,
     inner: Mutex<Inner>,
-    /// Held while the list of nodes is written. At a stop, a write of the timer may still be under way.
+    /// Serializes writes of the node list, because the write at shutdown may overlap a periodic write.
     saving: Mutex<()>,
 }
 
@@ -87,50 +91,50 @@ struct Inner {
     unsaved: bool,
     rng: StdRng,
     counters: Counters,
-    broken: Option<String>,
+    write_error: Option<String>,
     /// The conflicts that were logged, so that each is logged once.
     logged_conflicts: Vec<(String, Vec<Uuid>)>,
-    /// Whether there is a file of foundings, if only an empty one. Without it, the next start assumes lost data.
-    remembers: bool,
-    /// Whether a failure to write that file was logged.
-    unlearned: bool,
+    /// Whether the records file exists, even if it is empty. Without it, the next start assumes that data was lost.
+    has_records_file: bool,
+    /// Whether a failed background write of the records file has been logged, so that retries don't repeat the message.
+    learn_error_logged: bool,
 }
 
 impl Registry {
     /// Opens the data directory.
     pub fn open(dir: &Path, lease: Duration) -> Result<Self, StoreError> {
-        let (store, memory) = Store::open(dir)?;
-        if memory.remembers {
-            let nodes = memory.nodes.len();
-            let foundings = memory.foundings.len();
-            log::info!("remembered {nodes} nodes and {foundings} foundings from {}", dir.display());
+        let (store, saved) = Store::open(dir)?;
+        if saved.has_records_file {
+            let nodes = saved.nodes.len();
+            let records = saved.records.len();
+            log::info!("loaded {nodes} nodes and {records} bootstrap records from {}", dir.display());
         }
         let inner = Inner {
-            remembers: memory.remembers,
-            registrations: Registrations::new(lease, memory),
+            has_records_file: saved.has_records_file,
+            registrations: Registrations::new(lease, saved),
             unsaved: false,
             rng: StdRng::seed_from_u64(Uuid::new_v4().as_u64_pair().1),
             counters: Counters::default(),
-            broken: None,
+            write_error: None,
             logged_conflicts: Vec::new(),
-            unlearned: false,
+            learn_error_logged: false,
         };
         Ok(Self { started: Instant::now(), store, inner: Mutex::new(inner), saving: Mutex::new(()) })
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // After a panic of one call the others go on.
+        // Keep serving after a handler has panicked.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the lock and forgets nodes whose lease has run out.
-    fn enter(&self) -> (Duration, MutexGuard<'_, Inner>) {
+    /// Locks the state and removes the nodes whose lease has expired. Returns the registry's uptime and the guard.
+    fn lock_and_expire_leases(&self) -> (Duration, MutexGuard<'_, Inner>) {
         let mut inner = self.lock();
         let now = self.started.elapsed();
-        let gone = inner.registrations.expire(now);
+        let gone = inner.registrations.expire_leases(now);
         if !gone.is_empty() {
             for member in &gone {
-                log::info!("Forgot node {} ({}): its lease ran out", member.id, member.name);
+                log::info!("Forgot node {} ({}): its lease expired", member.id, member.name);
             }
             inner.counters.lapsed += gone.len() as u64;
             inner.unsaved = true;
@@ -139,16 +143,16 @@ impl Registry {
         (now, inner)
     }
 
-    /// Does the work that needs no call: forgets nodes, and writes changes to disk.
+    /// Runs the periodic work: expires leases and writes changes to disk.
     pub fn tick(&self) {
-        let (now, mut inner) = self.enter();
-        inner.learn(now, &self.store);
+        let (now, mut inner) = self.lock_and_expire_leases();
+        inner.record_learned_clusters(now, &self.store);
         drop(inner);
-        self.save();
+        self.save_nodes();
     }
 
-    /// Writes the list of nodes if it has changed. Calls are answered meanwhile.
-    pub fn save(&self) {
+    /// Writes the node list if it has changed, without blocking requests.
+    pub fn save_nodes(&self) {
         let _saving = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
         let mut inner = self.lock();
         if !std::mem::take(&mut inner.unsaved) {
@@ -156,34 +160,34 @@ impl Registry {
         }
         let nodes: Vec<Member> = inner.registrations.members().cloned().collect();
         drop(inner);
-        let saved = self.store.keep_nodes(&nodes);
+        let saved = self.store.write_nodes(&nodes);
         let mut inner = self.lock();
         match saved {
-            Ok(()) if inner.broken.take().is_some() => log::info!("the list of nodes can be written again"),
+            Ok(()) if inner.write_error.take().is_some() => log::info!("the list of nodes can be written again"),
             Ok(()) => {}
             Err(error) => {
-                if inner.broken.is_none() {
-                    log::error!("the list of nodes cannot be written ({error}); going on in memory and trying again");
+                if inner.write_error.is_none() {
+                    log::error!("the list of nodes cannot be written ({error}); continuing in memory and retrying");
                 }
-                inner.broken = Some(error.to_string());
+                inner.write_error = Some(error.to_string());
                 inner.unsaved = true;
             }
         }
     }
 
     /// Registers or renews a node.
-    pub fn register(&self, id: Uuid, said: Registration, from: IpAddr) -> Result<Registered, RegisterError> {
-        let member = Member::new(id, said, from)?;
-        let (now, mut inner) = self.enter();
+    pub fn register(&self, id: Uuid, registration: Registration, from: IpAddr) -> Result<Registered, RegisterError> {
+        let member = Member::new(id, registration, from)?;
+        let (now, mut inner) = self.lock_and_expire_leases();
         let Inner { registrations, rng, .. } = &mut *inner;
-        let (answer, arrival) = registrations.register(now, member.clone(), rng)?;
+        let (response, arrival) = registrations.register(now, member.clone(), rng)?;
         match arrival {
             Arrival::New => {
-                log::info!("Registered node {id} at IP {}", member.seen_at());
+                log::info!("Registered node {id} at IP {}", member.observed_address());
                 inner.counters.registered += 1;
             }
             Arrival::Changed => {
-                log::info!("Node {id} at IP {} has changed: {}", member.seen_at(), describe(&member));
+                log::info!("Node {id} at IP {} has changed: {}", member.observed_address(), describe_member(&member));
                 inner.counters.renewed += 1;
             }
             Arrival::Renewed => inner.counters.renewed += 1,
@@ -192,12 +196,12 @@ impl Registry {
             inner.unsaved = true;
             inner.log_conflicts();
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    /// Forgets a node. Returns whether it was there.
+    /// Deregisters a node. Returns whether it was registered.
     pub fn deregister(&self, id: Uuid) -> bool {
-        let (_, mut inner) = self.enter();
+        let (_, mut inner) = self.lock_and_expire_leases();
         let Some(member) = inner.registrations.remove(id) else { return false };
         log::info!("Forgot node {id} ({}) at its own request", member.name);
         inner.counters.deregistered += 1;
@@ -208,83 +212,86 @@ impl Registry {
 
     /// The registered nodes.
     pub fn nodes(&self, cluster: Option<&str>) -> Nodes {
-        let (now, inner) = self.enter();
+        let (now, inner) = self.lock_and_expire_leases();
         inner.registrations.nodes(now, cluster)
     }
 
-    /// Some nodes to start from.
+    /// Returns up to `limit` seed nodes.
     pub fn seeds(&self, cluster: &str, limit: usize) -> Seeds {
-        let (_, mut inner) = self.enter();
+        let (_, mut inner) = self.lock_and_expire_leases();
         let Inner { registrations, rng, .. } = &mut *inner;
         Seeds { seeds: registrations.seeds(cluster, limit, None, rng) }
     }
 
-    /// The clusters and records of each name.
+    /// Lists each cluster name with its bootstrap record and the cluster ids that its nodes report.
     pub fn clusters(&self) -> Clusters {
-        self.enter().1.registrations.clusters()
+        self.lock_and_expire_leases().1.registrations.clusters()
     }
 
-    /// Records a founding, synced to disk. `Ok(true)`: now; `Ok(false)`: it stood already.
-    pub fn found(&self, name: &str, founding: Founding) -> Result<bool, NotRecorded> {
-        let (now, mut inner) = self.enter();
-        match inner.registrations.check(name, &founding) {
-            Verdict::Stands => return Ok(false),
-            Verdict::Refused(standing) => return Err(NotRecorded::Stands(standing)),
+    /// Stores and fsyncs a bootstrap record. Returns `false` if the same record was already stored.
+    pub fn record(&self, name: &str, record: BootstrapRecord) -> Result<bool, NotRecorded> {
+        let (now, mut inner) = self.lock_and_expire_leases();
+        match inner.registrations.check_record(name, &record) {
+            Verdict::AlreadyRecorded => return Ok(false),
+            Verdict::Refused(existing) => return Err(NotRecorded::NameTaken(existing)),
             Verdict::Record => {}
         }
-        if let Some(left) = inner.registrations.quiet_for(now) {
+        if let Some(left) = inner.registrations.quiet_time_left(now) {
             return Err(NotRecorded::Quiet(left));
         }
-        let mut foundings = inner.registrations.foundings();
-        if foundings.len() >= MAX_CLUSTERS {
+        let mut records = inner.registrations.records();
+        if records.len() >= MAX_CLUSTERS {
             return Err(NotRecorded::Full);
         }
-        foundings.insert(name.to_owned(), founding.clone());
-        self.store.record(&foundings).map_err(NotRecorded::Disk)?;
+        records.insert(name.to_owned(), record.clone());
+        self.store.write_records(&records).map_err(NotRecorded::Disk)?;
         log::info!(
-            "Recorded cluster {} under the name {name}, founded by node {}",
-            founding.cluster_id,
-            founding.founder
+            "Recorded cluster {} under the name {name}, bootstrapped by node {}",
+            record.cluster_id,
+            record.bootstrap_node
         );
-        inner.registrations.set_recorded(name, Some(founding), false);
-        inner.counters.founded += 1;
+        inner.registrations.set_recorded(name, Some(record), false);
+        inner.counters.bootstrapped += 1;
         inner.log_conflicts();
         Ok(true)
     }
 
-    /// Deletes the record of a name, or only if it is of cluster `only`. `Ok(false)`: there was none. Without `only`,
-    /// nodes that wait for a cluster of the name then look for another one, even if this registry had lost the record.
+    /// Deletes the bootstrap record of the cluster `name`, and returns whether there was one. If `only` is a cluster
+    /// id, the record must belong to that cluster. If `only` is `None`, nodes that are waiting to join the cluster
+    /// start over, even if the registry had already lost the record.
     pub fn forget(&self, name: &str, only: Option<Uuid>) -> Result<bool, NotRecorded> {
-        let (_, mut inner) = self.enter();
-        let mut foundings = inner.registrations.foundings();
-        let Some(founding) = foundings.remove(name) else {
+        let (_, mut inner) = self.lock_and_expire_leases();
+        let mut records = inner.registrations.records();
+        let Some(record) = records.remove(name) else {
             if only.is_none() {
                 inner.registrations.set_recorded(name, None, true);
             }
             return Ok(false);
         };
-        if only.is_some_and(|only| only != founding.cluster_id) {
-            let standing = Standing { cluster_id: founding.cluster_id, founder: Some(founding.founder) };
-            return Err(NotRecorded::Stands(Some(standing)));
+        if only.is_some_and(|only| only != record.cluster_id) {
+            let existing =
+                ExistingCluster { cluster_id: record.cluster_id, bootstrap_node: Some(record.bootstrap_node) };
+            return Err(NotRecorded::NameTaken(Some(existing)));
         }
-        self.store.record(&foundings).map_err(NotRecorded::Disk)?;
-        log::info!("Deleted the record of cluster {} under the name {name}", founding.cluster_id);
-        // A founder that gives way has no cluster yet.
-        let gives_way = only.is_some() && inner.registrations.is_newcomer(name, founding.founder);
-        inner.registrations.set_recorded(name, None, !gives_way);
+        self.store.write_records(&records).map_err(NotRecorded::Disk)?;
+        log::info!("Deleted the record of cluster {} under the name {name}", record.cluster_id);
+        // Find out who is deleting the record. If its bootstrap node still has no cluster, that node is withdrawing its
+        // own record. Otherwise the request comes from an operator.
+        let is_withdrawal = only.is_some() && inner.registrations.is_newcomer(name, record.bootstrap_node);
+        inner.registrations.set_recorded(name, None, !is_withdrawal);
         inner.log_conflicts();
         Ok(true)
     }
 
-    /// The state now.
+    /// Returns a snapshot of the state.
     pub fn report(&self) -> Report {
-        let (_, inner) = self.enter();
+        let (_, inner) = self.lock_and_expire_leases();
         Report {
             counters: inner.counters,
             nodes: inner.registrations.members().len(),
-            foundings: inner.registrations.foundings().len(),
+            records: inner.registrations.records().len(),
             conflicts: inner.registrations.conflicts(),
-            broken: inner.broken.clone(),
+            write_error: inner.write_error.clone(),
         }
     }
 }
@@ -292,38 +299,40 @@ impl Registry {
 /// Why a registration is refused. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum RegisterError {
-    /// The request is wrong.
+    /// The registration has an invalid field.
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    /// Retry after the lease.
+    /// Too many nodes are registered. Retry after one lease period, when dead nodes have expired.
     #[error(transparent)]
     Full(#[from] Full),
 }
 
 impl Inner {
-    /// Records clusters that only their members know: this registry lost its data, or is younger than they are. Once it
-    /// has waited for members, it also records that there are no clusters, so that the next start need not wait.
-    fn learn(&mut self, now: Duration, store: &Store) {
-        let learned = self.registrations.unrecorded(now);
-        let mut foundings = self.registrations.foundings();
-        let is_news = !learned.is_empty() || (!self.remembers && self.registrations.quiet_for(now).is_none());
-        if !is_news || foundings.len() + learned.len() > MAX_CLUSTERS {
+    /// Writes bootstrap records for clusters that have registered members but no record, for example because the
+    /// registry lost its data. If there are no clusters, it writes an empty records file, so that the next start can
+    /// skip the quiet period.
+    fn record_learned_clusters(&mut self, now: Duration, store: &Store) {
+        let learned = self.registrations.missing_records(now);
+        let mut records = self.registrations.records();
+        let is_news =
+            !learned.is_empty() || (!self.has_records_file && self.registrations.quiet_time_left(now).is_none());
+        if !is_news || records.len() + learned.len() > MAX_CLUSTERS {
             return;
         }
-        foundings.extend(learned.iter().cloned());
-        match store.record(&foundings) {
+        records.extend(learned.iter().cloned());
+        match store.write_records(&records) {
             Ok(()) => {
-                self.remembers = true;
-                self.unlearned = false;
-                for (name, founding) in learned {
-                    let Founding { cluster_id, founder } = &founding;
-                    log::info!("Learned cluster {cluster_id} under the name {name} from node {founder}");
-                    self.registrations.set_recorded(&name, Some(founding), false);
+                self.has_records_file = true;
+                self.learn_error_logged = false;
+                for (name, record) in learned {
+                    let BootstrapRecord { cluster_id, bootstrap_node } = &record;
+                    log::info!("Learned cluster {cluster_id} under the name {name} from node {bootstrap_node}");
+                    self.registrations.set_recorded(&name, Some(record), false);
                 }
             }
-            Err(error) if !self.unlearned => {
-                self.unlearned = true;
-                log::error!("the known clusters cannot be written to disk ({error}); trying again");
+            Err(error) if !self.learn_error_logged => {
+                self.learn_error_logged = true;
+                log::error!("the known clusters cannot be written to disk ({error}); retrying");
             }
             Err(_) => {}
         }
@@ -332,12 +341,12 @@ impl Inner {
     fn log_conflicts(&mut self) {
         let now = self.registrations.conflicts();
         for (name, ids) in now.iter().filter(|conflict| !self.logged_conflicts.contains(conflict)) {
-            // With the id, the call can be repeated without harm.
-            let recorded = self.registrations.foundings().get(name).map(|founding| founding.cluster_id);
+            // With the cluster id, the suggested `--forget` command cannot delete a newer record if it is run twice.
+            let recorded = self.registrations.records().get(name).map(|record| record.cluster_id);
             let record = recorded.map(|id| format!(" {id}")).unwrap_or_default();
             log::warn!(
-                "more than one cluster has the name {name}: {}; newcomers are sent to none of them. Stop the nodes of all but \
-                 one, or delete a wrong record with `muster registry --cluster {name:?} --forget{record}`",
+                "more than one cluster has the name {name}: {}; newcomers are sent to none of them. Stop the nodes of \
+                 all but one, or delete a wrong record with `muster registry --cluster {name:?} --forget{record}`",
                 ids.iter().map(Uuid::to_string).collect::<Vec<_>>().join(", ")
             );
         }
@@ -348,7 +357,7 @@ impl Inner {
     }
 }
 
-fn describe(member: &Member) -> String {
+fn describe_member(member: &Member) -> String {
     let Member { name, cluster, http, peer, cluster_id, .. } = member;
     let part_of = cluster_id.map_or_else(|| "no cluster yet".to_owned(), |id| format!("cluster {id}"));
     format!("name {name}, cluster name {cluster}, http {http}, peer {peer}, {part_of}")
@@ -370,7 +379,7 @@ mod tests {
     }
 
     fn register(registry: &Registry, n: u128, cluster_id: Option<Uuid>) -> Registered {
-        let said = Registration {
+        let registration = Registration {
             restored: false,
             name: "n".to_owned(),
             cluster: "muster".to_owned(),
@@ -381,13 +390,13 @@ mod tests {
             bootstrap_expect: 1,
             replaces: Vec::new(),
         };
-        registry.register(id(n), said, "10.0.0.1".parse().unwrap()).unwrap()
+        registry.register(id(n), registration, "10.0.0.1".parse().unwrap()).unwrap()
     }
 
     /// A registry with saved data, so that it need not wait for nodes.
     fn opened() -> (TempDir, Registry) {
         let dir = TempDir::new().unwrap();
-        Store::open(dir.path()).unwrap().0.record(&BTreeMap::new()).unwrap();
+        Store::open(dir.path()).unwrap().0.write_records(&BTreeMap::new()).unwrap();
         let registry = Registry::open(dir.path(), LEASE).unwrap();
         (dir, registry)
     }
@@ -395,7 +404,9 @@ mod tests {
     #[test]
     fn a_start_that_ended_while_it_waited_saved_nothing() {
         let dir = TempDir::new().unwrap();
-        let is_quiet = |registry: &Registry| registry.enter().1.registrations.quiet_for(Duration::ZERO).is_some();
+        let is_quiet = |registry: &Registry| {
+            registry.lock_and_expire_leases().1.registrations.quiet_time_left(Duration::ZERO).is_some()
+        };
         for _ in 0..2 {
             let registry = Registry::open(dir.path(), LEASE).unwrap();
             registry.tick();
@@ -415,47 +426,47 @@ mod tests {
         let away = dir.path().with_extension("away");
         std::fs::rename(dir.path(), &away).unwrap();
         registry.tick();
-        assert!(registry.report().broken.is_some());
+        assert!(registry.report().write_error.is_some());
         register(&registry, 2, None);
         assert_eq!(registry.nodes(None).nodes.len(), 2);
         registry.deregister(id(1));
         std::fs::rename(&away, dir.path()).unwrap();
         registry.tick();
-        assert_eq!(registry.report().broken, None);
+        assert_eq!(registry.report().write_error, None);
         drop(registry);
         let nodes = Registry::open(dir.path(), LEASE).unwrap().nodes(None).nodes;
         assert_eq!(nodes.iter().map(|node| node.id).collect::<Vec<_>>(), [id(2)]);
     }
 
     #[test]
-    fn a_founding_that_cannot_be_written_is_not_confirmed() {
+    fn a_bootstrap_that_cannot_be_written_is_not_confirmed() {
         let (dir, registry) = opened();
-        let founding = Founding { cluster_id: id(100), founder: id(1) };
+        let record = BootstrapRecord { cluster_id: id(100), bootstrap_node: id(1) };
         let away = dir.path().with_extension("away");
         std::fs::rename(dir.path(), &away).unwrap();
-        assert!(matches!(registry.found("muster", founding.clone()), Err(NotRecorded::Disk(_))));
+        assert!(matches!(registry.record("muster", record.clone()), Err(NotRecorded::Disk(_))));
         assert!(registry.clusters().clusters.is_empty());
         std::fs::rename(&away, dir.path()).unwrap();
-        assert!(registry.found("muster", founding.clone()).unwrap());
-        assert!(!registry.found("muster", founding).unwrap(), "it stands already");
+        assert!(registry.record("muster", record.clone()).unwrap());
+        assert!(!registry.record("muster", record).unwrap(), "it stands already");
     }
 
     #[test]
     fn a_learned_cluster_outlasts_its_nodes_unless_deleted() {
         let (dir, registry) = opened();
-        let founded = Some(id(100));
-        register(&registry, 1, founded);
+        let bootstrapped = Some(id(100));
+        register(&registry, 1, bootstrapped);
         registry.tick();
         registry.deregister(id(1));
         drop(registry);
         let registry = Registry::open(dir.path(), LEASE).unwrap();
-        let answer = register(&registry, 2, None);
-        assert_eq!((answer.found, answer.cluster_id), (false, founded));
-        register(&registry, 1, founded);
+        let response = register(&registry, 2, None);
+        assert_eq!((response.may_bootstrap, response.cluster_id), (false, bootstrapped));
+        register(&registry, 1, bootstrapped);
         assert!(registry.forget("muster", None).unwrap());
         registry.tick();
         registry.deregister(id(1));
-        assert!(register(&registry, 2, None).found, "the deliberate way to start anew");
+        assert!(register(&registry, 2, None).may_bootstrap, "the deliberate way to start anew");
     }
 
     /// A stop writes the list while the timer may write it too.
@@ -466,8 +477,8 @@ mod tests {
             for n in 1..=50 {
                 register(&registry, n, None);
                 scope.spawn(|| {
-                    registry.save();
-                    assert_eq!(registry.report().broken, None);
+                    registry.save_nodes();
+                    assert_eq!(registry.report().write_error, None);
                 });
             }
         });

@@ -10,7 +10,7 @@ use std::time::Duration;
 use actix_web::dev::Server;
 use actix_web::web::{self, ServiceConfig};
 use muster_api::quantity::Span;
-use muster_common::tls::{self, FileError, Renewing};
+use muster_common::tls::{self, FileError, Reloading};
 use muster_listener::{Limits, Outgoing, Site};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -20,36 +20,37 @@ use crate::registry::Registry;
 use crate::store::{self, StoreError};
 
 const LIMITS: Limits = Limits {
-    // A renewal costs microseconds. The second worker answers while the first worker syncs a founding to the disk.
+    // A renewal takes microseconds. The second worker keeps serving while the first waits for the fsync of a bootstrap
+    // record.
     workers: Some(2),
     connections_per_worker: 25_600,
     own_files: 64,
     head: Duration::from_secs(5),
-    // Longer than the third of a lease of a minute, so that a node renews over the connection that it has.
+    // Longer than a third of a one-minute lease, so that a node can reuse its connection for renewals.
     keep_alive: Duration::from_secs(30),
-    // No call waits for more than a disk sync.
-    answer: Duration::from_secs(10),
-    unanswered: 1 << 20,
+    // Ten seconds is ample, because the slowest step of any request is one fsync.
+    response: Duration::from_secs(10),
+    max_pending_bytes: 1 << 20,
     stall: Duration::from_secs(30),
     linger: Duration::from_secs(1),
-    // Longer than the grace below, which decides.
+    // This timeout never fires, because `run_until` stops waiting after the shorter `GRACE`.
     shutdown_seconds: 30,
 };
-/// 128 MiB of answers that clients have not read yet: six full lists of nodes.
-const ANSWER_BUDGET: usize = 128 << 20;
-/// 300 ms: no call waits for anything but a disk sync, so what is in flight then is an idle connection.
+/// The memory budget for responses that clients have not read yet, enough for six full node lists.
+const RESPONSE_BUDGET: usize = 128 << 20;
+/// The shutdown grace period. Requests only wait for an fsync, so any connection still open after this is idle.
 const GRACE: Duration = Duration::from_millis(300);
 
-/// The file with the port that was picked for `--http HOST:0`.
+/// The name of the file that saves the port that the OS picked for `--http HOST:0`.
 const PORT: &str = "http-port";
 
 /// Why the registry stops with status 1. The message says what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The data directory.
+    /// The data directory cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// A certificate, a key or the token.
+    /// A certificate, key or token file cannot be loaded.
     #[error(transparent)]
     File(#[from] FileError),
     /// The address is in use, or this host does not have it.
@@ -60,19 +61,20 @@ pub enum StartError {
         /// The system's error.
         source: io::Error,
     },
-    /// The port that was kept from an earlier start is taken.
+    /// The port that was saved by an earlier start is in use.
     #[error(
-        "cannot listen on {at}, the port kept in {kept}: {source}; stop what listens there, or remove that file to have another port picked"
+        "cannot listen on {at}, the port kept in {kept}: {source}; stop what listens there, or remove that file to \
+         have another port picked"
     )]
     KeptPort {
-        /// Where.
+        /// The address.
         at: SocketAddr,
-        /// The file that says so.
+        /// The file in which the port is saved.
         kept: String,
         /// The system's error.
         source: io::Error,
     },
-    /// Something else of the system.
+    /// Any other OS error.
     #[error("{what}: {source}")]
     System {
         /// The step that failed.
@@ -82,38 +84,39 @@ pub enum StartError {
     },
 }
 
-fn system(what: &'static str) -> impl FnOnce(io::Error) -> StartError {
+fn system_error(what: &'static str) -> impl FnOnce(io::Error) -> StartError {
     move |source| StartError::System { what, source }
 }
 
 /// Runs until SIGTERM or SIGINT.
 pub async fn run(flags: Flags) -> Result<(), StartError> {
-    // Before `ready`, since a reader of that line may send a signal at once.
-    let mut terminate = signal(SignalKind::terminate()).map_err(system("the handler for SIGTERM"))?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(system("the handler for SIGINT"))?;
+    // Install the handlers before logging `ready`, because a supervisor may send a signal as soon as it reads that
+    // line.
+    let mut terminate = signal(SignalKind::terminate()).map_err(system_error("the handler for SIGTERM"))?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(system_error("the handler for SIGINT"))?;
     let serving = Serving::start(&flags)?;
     muster_listener::warn_unless_private("--data-dir", &flags.data_dir);
     if let Some(token) = &flags.registry_token {
         muster_listener::warn_unless_private("--registry-token", token);
     }
     if !flags.is_secured() && !serving.address.ip().is_loopback() {
-        log::warn!("every host that reaches {} can register false nodes; --secret prevents that", serving.address);
+        log::warn!("any host that can reach {} can register fake nodes; --secret prevents that", serving.address);
     }
     log::info!("ready http={} data-dir={} lease={}", serving.address, flags.data_dir.display(), Span(flags.lease));
-    let asked = async {
+    let shutdown = async {
         tokio::select! {
-            _ = terminate.recv() => log::info!("SIGTERM: stopping"),
-            _ = interrupt.recv() => log::info!("SIGINT: stopping"),
+            _ = terminate.recv() => log::info!("received SIGTERM, shutting down"),
+            _ = interrupt.recv() => log::info!("received SIGINT, shutting down"),
         }
     };
-    serving.run_until(asked).await?;
+    serving.run_until(shutdown).await?;
     log::info!("stopped");
     Ok(())
 }
 
-/// A registry that listens.
+/// A running registry server.
 pub struct Serving {
-    /// Where, with the port that was picked for 0.
+    /// The bound address, with the actual port if 0 was requested.
     pub address: SocketAddr,
     registry: Arc<Registry>,
     server: Server,
@@ -121,13 +124,13 @@ pub struct Serving {
 }
 
 impl Serving {
-    /// Opens the data directory and the port, and answers from now on. Must run in a tokio runtime.
+    /// Opens the data directory and starts serving. Must be called from a tokio runtime.
     pub fn start(flags: &Flags) -> Result<Self, StartError> {
         let token =
-            flags.registry_token.clone().map(|path| Renewing::new(vec![path.clone()], move || tls::token(&path)));
+            flags.registry_token.clone().map(|path| Reloading::new(vec![path.clone()], move || tls::token(&path)));
         let metrics_socket = flags.metrics_http.map(muster_listener::bind_metrics).transpose();
         let site = Site {
-            metrics_socket: metrics_socket.map_err(system("the port of --metrics-http"))?,
+            metrics_socket: metrics_socket.map_err(system_error("the port of --metrics-http"))?,
             allowed_hosts: flags.allowed_hosts.clone(),
             tls: flags.tls.load(&flags.allowed_hosts)?,
             token: token.transpose()?.map(Arc::new),
@@ -136,42 +139,42 @@ impl Serving {
         let registry = Arc::new(Registry::open(&flags.data_dir, flags.lease)?);
         let securing = "--secret, --registry-token or --tls-client-ca";
         muster_listener::stay_secured(&flags.data_dir, flags.is_secured(), flags.allow_insecure, securing)?;
-        let listener = listen(flags.http, &flags.data_dir)?;
-        let address = listener.local_addr().map_err(system("the address listened on"))?;
+        let listener = bind_listener(flags.http, &flags.data_dir)?;
+        let address = listener.local_addr().map_err(system_error("the address listened on"))?;
         let data = web::Data::from(registry.clone());
-        let outgoing = web::Data::new(Outgoing::new(ANSWER_BUDGET));
+        let outgoing = web::Data::new(Outgoing::new(RESPONSE_BUDGET));
         let routes = move |routes: &mut ServiceConfig| {
             http::configure(routes.app_data(data.clone()).app_data(outgoing.clone()));
         };
-        let server = muster_listener::serve(listener, LIMITS, site, routes).map_err(system("the HTTP server"))?;
-        // Without calls, a node is forgotten at most a quarter of a lease too late.
+        let server = muster_listener::serve(listener, LIMITS, site, routes).map_err(system_error("the HTTP server"))?;
+        // Even without requests, a node expires at most a quarter of a lease late.
         Ok(Self { address, registry, server, tick: (flags.lease / 4).min(Duration::from_secs(1)) })
     }
 
-    /// Runs until `asked` resolves, and then stops. Threads that still hold an idle connection, and with it the data
-    /// directory, end a moment later or with the process.
-    pub async fn run_until(self, asked: impl Future<Output = ()>) -> Result<(), StartError> {
+    /// Serves requests until `shutdown` resolves, then stops the server and saves the node list. A worker thread with
+    /// an idle connection may outlive this call briefly, and keeps the data directory locked until it ends.
+    pub async fn run_until(self, shutdown: impl Future<Output = ()>) -> Result<(), StartError> {
         let handle = self.server.handle();
         let mut server = pin!(self.server);
-        let mut asked = pin!(asked);
+        let mut shutdown = pin!(shutdown);
         tokio::select! {
-            ended = &mut server => return ended.map_err(system("the HTTP server")),
-            () = keep(&self.registry, self.tick) => {}
-            () = &mut asked => {}
+            ended = &mut server => return ended.map_err(system_error("the HTTP server")),
+            () = run_ticks(&self.registry, self.tick) => {}
+            () = &mut shutdown => {}
         }
-        // The server has to be polled while it stops. After the grace, the process ends with the connections that are
-        // idle.
+        // The server must be polled while it stops. Idle connections that outlast the grace period close when the
+        // process exits.
         let stopping = async { tokio::join!(handle.stop(true), &mut server) };
         if tokio::time::timeout(GRACE, stopping).await.is_err() {
             log::debug!("idle connections end with the process");
         }
-        self.registry.save();
+        self.registry.save_nodes();
         Ok(())
     }
 }
 
-/// Runs what is due without a call, for ever. A disk that hangs holds up this task alone.
-async fn keep(registry: &Arc<Registry>, tick: Duration) {
+/// Runs the registry's periodic work forever. A hung disk only blocks this task.
+async fn run_ticks(registry: &Arc<Registry>, tick: Duration) {
     let mut ticks = tokio::time::interval(tick);
     loop {
         ticks.tick().await;
@@ -180,8 +183,9 @@ async fn keep(registry: &Arc<Registry>, tick: Duration) {
     }
 }
 
-/// Listens. A port that was picked for `0` is kept, so that nodes find the registry again after a restart.
-fn listen(wanted: SocketAddr, data_dir: &Path) -> Result<TcpListener, StartError> {
+/// Binds the HTTP listener. If the port in `wanted` is 0, the port that the OS picks is saved in `data_dir` and reused,
+/// so that nodes find the registry again after a restart.
+fn bind_listener(wanted: SocketAddr, data_dir: &Path) -> Result<TcpListener, StartError> {
     if wanted.port() != 0 {
         return TcpListener::bind(wanted).map_err(|source| StartError::Listen { at: wanted, source });
     }
@@ -192,9 +196,10 @@ fn listen(wanted: SocketAddr, data_dir: &Path) -> Result<TcpListener, StartError
         None => StartError::Listen { at, source },
         Some(_) => StartError::KeptPort { at, kept: file.display().to_string(), source },
     })?;
-    let port = listener.local_addr().map_err(system("the address listened on"))?.port();
+    let port = listener.local_addr().map_err(system_error("the address listened on"))?.port();
     if kept.is_none() {
-        store::replace(data_dir, PORT, &format!("{port}\n")).map_err(system("the file that keeps the port"))?;
+        store::replace_file(data_dir, PORT, &format!("{port}\n"))
+            .map_err(system_error("the file that keeps the port"))?;
     }
     Ok(listener)
 }

@@ -1,27 +1,28 @@
-//! The registry's data directory has two files, which are replaced as a whole:
+//! The registry's data directory. It has two files, each of which is replaced atomically:
 //!
-//! - `foundings`: which node founded which cluster. It is written and synced before a founding is confirmed. A broken
-//!   line is damage, and the registry refuses to start.
-//! - `nodes`: the registered nodes. It is written within a second of a change; renewals change nothing. Broken lines
-//!   are skipped, since running nodes register again within two seconds.
+//! - `foundings`: the bootstrap records. It is fsynced before a bootstrap is confirmed. If a line is corrupt, the
+//!   registry refuses to start.
+//! - `nodes`: the registered nodes. It is written within a second of a change, but not for a renewal. Corrupt lines are
+//!   skipped, since running nodes register again within two seconds.
 //!
-//! Both are text. Under a first line with the kind of file and its version, each line is `<CRC-32 in hex> <JSON>`.
+//! Both are text files. The first line has the kind of file and its version, and every other line is `<CRC-32 in hex>
+//! <JSON>`.
 
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 
-use muster_api::registry::Founding;
+use muster_api::registry::BootstrapRecord;
 use muster_listener::IoCause;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::member::Member;
-use crate::registrations::Memory;
+use crate::registrations::SavedState;
 
-const FOUNDINGS: &str = "foundings";
+const RECORDS: &str = "foundings";
 const NODES: &str = "nodes";
 const VERSION: &str = "1";
 
@@ -29,56 +30,56 @@ const VERSION: &str = "1";
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     /// Another registry runs on the directory.
-    #[error("{} is in use by another registry; stop that one, or give this one its own --data-dir", .0.display())]
+    #[error("{} is in use by another registry; stop that registry, or give this one its own --data-dir", .0.display())]
     Locked(PathBuf),
-    /// A file of a version that this program does not know.
+    /// A file has a newer format than this release can read.
     #[error("{} was written by a newer version (format {found}); run that version, or a newer one, on this --data-dir", .path.display())]
     Newer {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// Its version.
+        /// The format version in the file's header.
         found: String,
     },
-    /// The founding records are not what was written.
+    /// The bootstrap records are corrupt.
     #[error(
-        "{} is damaged in line {line}; restore it from a copy, or, if the clusters' nodes still run, move it away and start again: \
-         their ids are learned from them", .path.display()
+        "{} is corrupt in line {line}; restore it from a copy, or, if the clusters' nodes still run, move it away and \
+         start again: their ids are learned from them", .path.display()
     )]
-    Foundings {
-        /// Which file.
+    CorruptRecords {
+        /// The file.
         path: PathBuf,
-        /// The first line that does not fit.
+        /// The first corrupt line.
         line: usize,
     },
-    /// The file of the nodes does not begin as one.
-    #[error("{} is damaged in its first line; move it away and start again: running nodes register anew by themselves", .0.display())]
+    /// The header of the nodes file is corrupt.
+    #[error("{} is corrupt in its first line; move it away and start again: running nodes register again automatically", .0.display())]
     Nodes(PathBuf),
-    /// The disk or its permissions.
+    /// A file or directory could not be created, locked or read.
     #[error("{}: {source}; {}", .path.display(), IoCause::of(.source))]
     Io {
-        /// Where.
+        /// The path.
         path: PathBuf,
         /// The system's error.
         source: io::Error,
     },
 }
 
-fn io_at(path: &Path) -> impl FnOnce(io::Error) -> StoreError + '_ {
+fn io_error_at(path: &Path) -> impl FnOnce(io::Error) -> StoreError + '_ {
     |source| StoreError::Io { path: path.to_owned(), source }
 }
 
 #[derive(Serialize, Deserialize)]
-struct FoundingLine {
+struct RecordLine {
     name: String,
     #[serde(flatten)]
-    founding: Founding,
+    record: BootstrapRecord,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum NodeLine {
     Entered(Member),
-    /// Up to 2.4 the file was a journal.
+    /// A node was removed. Only releases up to 2.4 wrote such lines, because they appended each change to the file.
     Left(Uuid),
 }
 
@@ -86,87 +87,89 @@ enum NodeLine {
 #[derive(Debug)]
 pub struct Store {
     dir: PathBuf,
-    /// Kept for the lock that it holds.
+    /// The open lock file, which keeps other registries out of the directory until the store is dropped.
     _lock: File,
 }
 
 impl Store {
     /// Opens the directory, creates it if it is missing, and reads both files.
-    pub fn open(dir: &Path) -> Result<(Self, Memory), StoreError> {
-        create_dir(dir).map_err(io_at(dir))?;
+    pub fn open(dir: &Path) -> Result<(Self, SavedState), StoreError> {
+        create_dir_durably(dir).map_err(io_error_at(dir))?;
         let path = dir.join("lock");
-        let lock = OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(io_at(&path))?;
+        let lock =
+            OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(io_error_at(&path))?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(StoreError::Locked(dir.to_owned())),
             Err(TryLockError::Error(source)) => return Err(StoreError::Io { path, source }),
         }
-        let foundings = read_foundings(&dir.join(FOUNDINGS))?;
+        let records = read_records(&dir.join(RECORDS))?;
         let nodes = read_nodes(&dir.join(NODES))?;
-        let memory = Memory { remembers: foundings.is_some(), nodes, foundings: foundings.unwrap_or_default() };
-        Ok((Self { dir: dir.to_owned(), _lock: lock }, memory))
+        let saved = SavedState { has_records_file: records.is_some(), nodes, records: records.unwrap_or_default() };
+        Ok((Self { dir: dir.to_owned(), _lock: lock }, saved))
     }
 
-    /// Replaces the nodes. On an error the old file stands.
-    pub fn keep_nodes(&self, nodes: &[Member]) -> io::Result<()> {
-        let lines = nodes.iter().map(|member| line(&NodeLine::Entered(member.clone())));
-        replace(&self.dir, NODES, &(header(NODES) + &lines.collect::<io::Result<String>>()?))
+    /// Replaces the node list. On error, the old file is unchanged.
+    pub fn write_nodes(&self, nodes: &[Member]) -> io::Result<()> {
+        let lines = nodes.iter().map(|member| encode_line(&NodeLine::Entered(member.clone())));
+        replace_file(&self.dir, NODES, &(header_line(NODES) + &lines.collect::<io::Result<String>>()?))
     }
 
-    /// Replaces the foundings. Confirm a founding only after this has returned `Ok`.
+    /// Replaces the file of bootstrap records. Report a bootstrap as successful only after this has returned `Ok`.
     ///
-    /// On an error the old file stands. If only the sync of the directory failed, a crash may leave either.
-    pub fn record(&self, foundings: &BTreeMap<String, Founding>) -> io::Result<()> {
-        let mut text = header(FOUNDINGS);
-        for (name, founding) in foundings {
-            text += &line(&FoundingLine { name: name.clone(), founding: founding.clone() })?;
+    /// On error, the old file is unchanged. If only the fsync of the directory failed, either version may survive a
+    /// crash.
+    pub fn write_records(&self, records: &BTreeMap<String, BootstrapRecord>) -> io::Result<()> {
+        let mut text = header_line(RECORDS);
+        for (name, record) in records {
+            text += &encode_line(&RecordLine { name: name.clone(), record: record.clone() })?;
         }
-        text += &line(&foundings.len())?;
-        replace(&self.dir, FOUNDINGS, &text)
+        text += &encode_line(&records.len())?;
+        replace_file(&self.dir, RECORDS, &text)
     }
 }
 
-/// Makes a directory and those above it that are missing, and syncs their names: a confirmed founding must not vanish
-/// with its folder.
-fn create_dir(dir: &Path) -> io::Result<()> {
+/// Creates a directory and its missing ancestors. Each parent is fsynced, so that a power failure cannot lose the
+/// directory and the records in it.
+fn create_dir_durably(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
     let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    create_dir(parent)?;
+    create_dir_durably(parent)?;
     match std::fs::create_dir(dir) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
         Ok(()) | Err(_) => File::open(parent)?.sync_all(),
     }
 }
 
-fn header(kind: &str) -> String {
+fn header_line(kind: &str) -> String {
     format!("muster-registry {kind} {VERSION}\n")
 }
 
-fn line(value: &impl Serialize) -> io::Result<String> {
+fn encode_line(value: &impl Serialize) -> io::Result<String> {
     let json = serde_json::to_string(value).map_err(io::Error::other)?;
     Ok(format!("{:08x} {json}\n", crc32fast::hash(json.as_bytes())))
 }
 
-fn parse<T: DeserializeOwned>(line: &[u8]) -> Option<T> {
+fn decode_line<T: DeserializeOwned>(line: &[u8]) -> Option<T> {
     let sum = line.get(..8)?;
     let json = line.get(9..)?;
     let sum_fits = sum == format!("{:08x}", crc32fast::hash(json)).as_bytes() && line.get(8) == Some(&b' ');
     if sum_fits { serde_json::from_slice(json).ok() } else { None }
 }
 
-/// The bytes of a file after its first line, if that is of this version.
+/// The result of checking a file's header line.
 enum Opened<'a> {
     Body(&'a [u8]),
-    /// The first line is cut short.
+    /// The file ends in the middle of its header line.
     Torn,
     Newer(String),
     Corrupt,
 }
 
-fn open_text<'a>(bytes: &'a [u8], kind: &str) -> Opened<'a> {
-    let header = header(kind);
+fn strip_header<'a>(bytes: &'a [u8], kind: &str) -> Opened<'a> {
+    let header = header_line(kind);
     if let Some(body) = bytes.strip_prefix(header.as_bytes()) {
         return Opened::Body(body);
     }
@@ -181,92 +184,93 @@ fn open_text<'a>(bytes: &'a [u8], kind: &str) -> Opened<'a> {
     }
 }
 
-fn read(path: &Path) -> Result<Option<Vec<u8>>, StoreError> {
+fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, StoreError> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(io_at(path)(error)),
+        Err(error) => Err(io_error_at(path)(error)),
     }
 }
 
-fn read_foundings(path: &Path) -> Result<Option<BTreeMap<String, Founding>>, StoreError> {
-    read(path)?.map(|bytes| parse_foundings(path, &bytes)).transpose()
+fn read_records(path: &Path) -> Result<Option<BTreeMap<String, BootstrapRecord>>, StoreError> {
+    read_if_exists(path)?.map(|bytes| parse_records(path, &bytes)).transpose()
 }
 
-fn parse_foundings(path: &Path, bytes: &[u8]) -> Result<BTreeMap<String, Founding>, StoreError> {
-    let corrupt = |line| StoreError::Foundings { path: path.to_owned(), line };
-    let body = match open_text(bytes, FOUNDINGS) {
+fn parse_records(path: &Path, bytes: &[u8]) -> Result<BTreeMap<String, BootstrapRecord>, StoreError> {
+    let corrupt = |line| StoreError::CorruptRecords { path: path.to_owned(), line };
+    let body = match strip_header(bytes, RECORDS) {
         Opened::Body(body) => body,
         Opened::Newer(found) => return Err(StoreError::Newer { path: path.to_owned(), found }),
         Opened::Torn | Opened::Corrupt => return Err(corrupt(1)),
     };
-    // The last line counts the others, so that a file that was cut short is not taken for a whole one.
+    // The last line holds the number of records, which detects a truncated file.
     let lines: Vec<&[u8]> = body.split_inclusive(|byte| *byte == b'\n').collect();
-    let mut foundings = BTreeMap::new();
+    let mut records = BTreeMap::new();
     for (at, text) in lines.iter().enumerate() {
         let Some(text) = text.strip_suffix(b"\n") else { return Err(corrupt(at + 2)) };
         if at + 1 == lines.len() {
-            let whole = parse::<usize>(text) == Some(at);
-            return if whole { Ok(foundings) } else { Err(corrupt(at + 2)) };
+            let whole = decode_line::<usize>(text) == Some(at);
+            return if whole { Ok(records) } else { Err(corrupt(at + 2)) };
         }
-        let FoundingLine { name, founding } = parse(text).ok_or_else(|| corrupt(at + 2))?;
-        foundings.insert(name, founding);
+        let RecordLine { name, record } = decode_line(text).ok_or_else(|| corrupt(at + 2))?;
+        records.insert(name, record);
     }
     Err(corrupt(2))
 }
 
 fn read_nodes(path: &Path) -> Result<Vec<Member>, StoreError> {
-    read(path)?.map_or(Ok(Vec::new()), |bytes| parse_nodes(path, &bytes))
+    read_if_exists(path)?.map_or(Ok(Vec::new()), |bytes| parse_nodes(path, &bytes))
 }
 
 fn parse_nodes(path: &Path, bytes: &[u8]) -> Result<Vec<Member>, StoreError> {
-    let body = match open_text(bytes, NODES) {
+    let body = match strip_header(bytes, NODES) {
         Opened::Body(body) => body,
         Opened::Torn => {
-            log::warn!("{}: cut short in its first line; no node is remembered", path.display());
+            log::warn!("{}: the header is truncated; no nodes were loaded", path.display());
             return Ok(Vec::new());
         }
         Opened::Newer(found) => return Err(StoreError::Newer { path: path.to_owned(), found }),
         Opened::Corrupt => return Err(StoreError::Nodes(path.to_owned())),
     };
     let mut nodes = BTreeMap::new();
-    let mut broken = 0;
+    let mut corrupt = 0;
     for text in body.split_inclusive(|byte| *byte == b'\n') {
-        match text.strip_suffix(b"\n").and_then(parse::<NodeLine>) {
+        match text.strip_suffix(b"\n").and_then(decode_line::<NodeLine>) {
             Some(NodeLine::Entered(member)) => {
                 nodes.insert(member.id, member);
             }
             Some(NodeLine::Left(id)) => {
                 nodes.remove(&id);
             }
-            // The journals of older releases were not synced, so a power cut may have taken any page.
-            None => broken += 1,
+            // Skip corrupt lines instead of failing. Older releases did not fsync this file, so a power failure may
+            // have corrupted any part of it.
+            None => corrupt += 1,
         }
     }
-    if broken > 0 {
-        log::warn!("{}: skipped {broken} broken lines; {} nodes are remembered", path.display(), nodes.len());
+    if corrupt > 0 {
+        log::warn!("{}: skipped {corrupt} corrupt lines; loaded {} nodes", path.display(), nodes.len());
     }
     Ok(nodes.into_values().collect())
 }
 
-/// For fuzzing: any bytes, as they are and with the right checksum before each line.
+/// Fuzz target: parses arbitrary bytes as the nodes file, both unchanged and with valid checksums.
 #[cfg(test)]
-pub(crate) fn take_any_nodes(bytes: &[u8]) {
+pub(crate) fn fuzz_nodes_file(bytes: &[u8]) {
     let path = Path::new("nodes");
     let _: Result<_, _> = parse_nodes(path, bytes);
-    let _: Result<_, _> = parse_nodes(path, &summed(bytes));
+    let _: Result<_, _> = parse_nodes(path, &with_valid_checksums(bytes));
 }
 
-/// For fuzzing, likewise.
+/// Fuzz target: parses arbitrary bytes as the records file, both unchanged and with valid checksums.
 #[cfg(test)]
-pub(crate) fn take_any_foundings(bytes: &[u8]) {
+pub(crate) fn fuzz_records_file(bytes: &[u8]) {
     let path = Path::new("foundings");
-    let _: Result<_, _> = parse_foundings(path, bytes);
-    let _: Result<_, _> = parse_foundings(path, &summed(bytes));
+    let _: Result<_, _> = parse_records(path, bytes);
+    let _: Result<_, _> = parse_records(path, &with_valid_checksums(bytes));
 }
 
 #[cfg(test)]
-fn summed(bytes: &[u8]) -> Vec<u8> {
+fn with_valid_checksums(bytes: &[u8]) -> Vec<u8> {
     let mut lines = bytes.split_inclusive(|byte| *byte == b'\n');
     let mut summed = lines.next().unwrap_or_default().to_vec();
     for line in lines {
@@ -279,15 +283,15 @@ fn summed(bytes: &[u8]) -> Vec<u8> {
 }
 
 #[cfg(test)]
-pub(crate) fn some_nodes() -> Vec<Vec<u8>> {
+pub(crate) fn sample_nodes_files() -> Vec<Vec<u8>> {
     let member = |n: u128| {
-        let said = r#"{"name":"n1","cluster":"muster","http":"0.0.0.0:8050","peer":"[::]:8051"}"#;
-        let said = serde_json::from_str(said).unwrap();
-        Member::new(Uuid::from_u128(n), said, std::net::Ipv4Addr::LOCALHOST.into()).unwrap()
+        let registration = r#"{"name":"n1","cluster":"muster","http":"0.0.0.0:8050","peer":"[::]:8051"}"#;
+        let registration = serde_json::from_str(registration).unwrap();
+        Member::new(Uuid::from_u128(n), registration, std::net::Ipv4Addr::LOCALHOST.into()).unwrap()
     };
     let text = |lines: &[NodeLine]| {
-        let lines: String = lines.iter().map(|entry| line(entry).unwrap()).collect();
-        (header(NODES) + &lines).into_bytes()
+        let lines: String = lines.iter().map(|entry| encode_line(entry).unwrap()).collect();
+        (header_line(NODES) + &lines).into_bytes()
     };
     let entered = |n| NodeLine::Entered(member(n));
     vec![
@@ -298,20 +302,20 @@ pub(crate) fn some_nodes() -> Vec<Vec<u8>> {
 }
 
 #[cfg(test)]
-pub(crate) fn some_foundings() -> Vec<Vec<u8>> {
+pub(crate) fn sample_records_files() -> Vec<Vec<u8>> {
     let text = |many: u128| {
-        let mut text = header(FOUNDINGS);
+        let mut text = header_line(RECORDS);
         for n in 1..=many {
-            let founding = Founding { cluster_id: Uuid::from_u128(n), founder: Uuid::from_u128(n + 1) };
-            text += &line(&FoundingLine { name: format!("c{n}"), founding }).unwrap();
+            let record = BootstrapRecord { cluster_id: Uuid::from_u128(n), bootstrap_node: Uuid::from_u128(n + 1) };
+            text += &encode_line(&RecordLine { name: format!("c{n}"), record }).unwrap();
         }
-        (text + &line(&many).unwrap()).into_bytes()
+        (text + &encode_line(&many).unwrap()).into_bytes()
     };
     (0..3).map(text).collect()
 }
 
-/// Writes and syncs a new file, and renames it to the old one's name.
-pub(crate) fn replace(dir: &Path, name: &str, text: &str) -> io::Result<()> {
+/// Replaces a file atomically: writes and fsyncs a temporary file, and renames it.
+pub(crate) fn replace_file(dir: &Path, name: &str, text: &str) -> io::Result<()> {
     let fresh = dir.join(format!("{name}.new"));
     let mut file = File::create(&fresh)?;
     file.write_all(text.as_bytes())?;
@@ -345,34 +349,34 @@ mod tests {
         }
     }
 
-    fn foundings(n: u128) -> BTreeMap<String, Founding> {
-        (0..n).map(|n| (format!("c{n}"), Founding { cluster_id: id(100 + n), founder: id(n) })).collect()
+    fn records(n: u128) -> BTreeMap<String, BootstrapRecord> {
+        (0..n).map(|n| (format!("c{n}"), BootstrapRecord { cluster_id: id(100 + n), bootstrap_node: id(n) })).collect()
     }
 
     /// A directory with two foundings, and a journal of 2.4: three nodes entered, and one left.
     fn written() -> TempDir {
         let dir = TempDir::new().unwrap();
-        let (store, memory) = Store::open(dir.path()).unwrap();
-        assert!(!memory.remembers);
-        store.record(&foundings(2)).unwrap();
+        let (store, saved) = Store::open(dir.path()).unwrap();
+        assert!(!saved.has_records_file);
+        store.write_records(&records(2)).unwrap();
         let entered = (1..=3).map(|n| NodeLine::Entered(member(n)));
-        let lines = entered.chain([NodeLine::Left(id(2))]).map(|entry| line(&entry).unwrap());
-        std::fs::write(dir.path().join(NODES), header(NODES) + &lines.collect::<String>()).unwrap();
+        let lines = entered.chain([NodeLine::Left(id(2))]).map(|entry| encode_line(&entry).unwrap());
+        std::fs::write(dir.path().join(NODES), header_line(NODES) + &lines.collect::<String>()).unwrap();
         dir
     }
 
-    fn reopen(dir: &TempDir) -> Result<Memory, StoreError> {
-        Store::open(dir.path()).map(|(_, memory)| memory)
+    fn reopen(dir: &TempDir) -> Result<SavedState, StoreError> {
+        Store::open(dir.path()).map(|(_, saved)| saved)
     }
 
     #[test]
     fn what_was_written_is_remembered() {
         let dir = written();
-        let (store, memory) = Store::open(dir.path()).unwrap();
-        assert!(memory.remembers);
-        assert_eq!(memory.foundings, foundings(2));
-        assert_eq!(memory.nodes, [member(1), member(3)]);
-        store.keep_nodes(&[member(2)]).unwrap();
+        let (store, saved) = Store::open(dir.path()).unwrap();
+        assert!(saved.has_records_file);
+        assert_eq!(saved.records, records(2));
+        assert_eq!(saved.nodes, [member(1), member(3)]);
+        store.write_nodes(&[member(2)]).unwrap();
         drop(store);
         assert_eq!(reopen(&dir).unwrap().nodes, [member(2)]);
     }
@@ -411,7 +415,7 @@ mod tests {
         let dir = written();
         let path = dir.path().join(NODES);
         let mut bytes = std::fs::read(&path).unwrap();
-        let begin = header(NODES).len() + line(&NodeLine::Entered(member(1))).unwrap().len() - 20;
+        let begin = header_line(NODES).len() + encode_line(&NodeLine::Entered(member(1))).unwrap().len() - 20;
         bytes[begin..begin + 40].fill(0);
         std::fs::write(&path, &bytes).unwrap();
         assert_eq!(reopen(&dir).unwrap().nodes, [member(3)]);
@@ -422,15 +426,15 @@ mod tests {
         let dir = written();
         let path = dir.path().join(NODES);
         let whole = std::fs::read(&path).unwrap();
-        let first_line = header(NODES).len();
+        let first_line = header_line(NODES).len();
         for at in 0..whole.len() {
             let mut bytes = whole.clone();
             bytes[at] ^= 1 << (at % 8);
             std::fs::write(&path, &bytes).unwrap();
             match reopen(&dir) {
-                Ok(memory) => {
+                Ok(saved) => {
                     assert!(at >= first_line, "flip at {at} went unnoticed");
-                    assert!(memory.nodes.iter().all(|node| (1..=3).any(|n| *node == member(n))));
+                    assert!(saved.nodes.iter().all(|node| (1..=3).any(|n| *node == member(n))));
                 }
                 Err(StoreError::Nodes(_) | StoreError::Newer { .. }) if at < first_line => {}
                 Err(other) => panic!("flip at {at}: {other}"),
@@ -439,14 +443,14 @@ mod tests {
     }
 
     #[test]
-    fn foundings_cut_or_flipped_anywhere_are_refused() {
+    fn records_cut_or_flipped_anywhere_are_refused() {
         let dir = written();
-        let path = dir.path().join(FOUNDINGS);
+        let path = dir.path().join(RECORDS);
         let whole = std::fs::read(&path).unwrap();
         let refuse = |bytes: &[u8], what: &str| {
             std::fs::write(&path, bytes).unwrap();
             let error = reopen(&dir).expect_err(what);
-            assert!(matches!(error, StoreError::Foundings { .. } | StoreError::Newer { .. }), "{what}: {error}");
+            assert!(matches!(error, StoreError::CorruptRecords { .. } | StoreError::Newer { .. }), "{what}: {error}");
         };
         for end in 0..whole.len() {
             refuse(&whole[..end], &format!("cut at {end}"));
@@ -460,7 +464,7 @@ mod tests {
 
     #[test]
     fn a_newer_format_is_named() {
-        for name in [FOUNDINGS, NODES] {
+        for name in [RECORDS, NODES] {
             let dir = written();
             std::fs::write(dir.path().join(name), format!("muster-registry {name} 2\nwhatever\n")).unwrap();
             let message = reopen(&dir).unwrap_err().to_string();

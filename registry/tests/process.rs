@@ -111,10 +111,10 @@ fn after_a_kill_it_remembers_the_nodes_that_are_there() {
     register(&first, A);
     register(&first, B);
     assert!(first.wait_for("Registered node").contains(&format!("Registered node {A} at IP 127.0.0.1:8050")));
-    let founding = format!(r#"{{"cluster_id":"{B}","founder":"{A}"}}"#);
+    let record = format!(r#"{{"cluster_id":"{B}","founder":"{A}"}}"#);
     // Without saved data it waits for two seconds first.
     let until = Instant::now() + DEADLINE;
-    while first.call("PUT", "/clusters/muster", &founding).0 == 503 {
+    while first.call("PUT", "/clusters/muster", &record).0 == 503 {
         assert!(Instant::now() < until);
         register(&first, A);
         register(&first, B);
@@ -127,7 +127,7 @@ fn after_a_kill_it_remembers_the_nodes_that_are_there() {
     let second = Running::start(dir.path(), &["--lease", "2s"]);
     assert_eq!(second.at, at, "the port picked for 0 is kept");
     assert_eq!(second.nodes(), [A, B]);
-    assert_eq!(second.call("PUT", "/clusters/muster", &founding), (200, founding.clone()));
+    assert_eq!(second.call("PUT", "/clusters/muster", &record), (200, record.clone()));
     let other = format!(r#"{{"cluster_id":"{A}","founder":"{A}"}}"#);
     assert_eq!(second.call("PUT", "/clusters/muster", &other).0, 409);
     // A node that does not renew has one lease.
@@ -202,7 +202,7 @@ fn a_torn_journal_of_2_4_is_read() {
     let said = log.find(|line| line.contains("skipped"));
     child.kill().unwrap();
     child.wait().unwrap();
-    assert!(said.is_some_and(|line| line.contains("1 broken lines; 1 nodes are remembered")));
+    assert!(said.is_some_and(|line| line.contains("skipped 1 corrupt lines; loaded 1 nodes")));
 }
 
 #[test]

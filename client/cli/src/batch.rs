@@ -1,7 +1,6 @@
-//! Writes many keys of `/kv` with few transactions, for `revert` and `import`.
+//! Batches writes to `/kv` into transactions, for `revert` and `import`.
 //!
-//! A transaction that is refused is split in halves. So each key that cannot be written is found, and all others are
-//! written.
+//! A rejected transaction is bisected, which isolates the keys that cannot be written while all others are written.
 
 use muster_client::api::txn::{Condition, Operation, Put};
 use muster_client::api::{ErrorCode, Key};
@@ -9,7 +8,7 @@ use muster_client::{Client, Error};
 
 use crate::failure::Failure;
 
-/// The limits of a transaction on a node with default settings.
+/// The maximum number of writes and bytes per batch. They match the transaction limits of a node with default settings.
 const MAX_WRITES: usize = 128;
 const MAX_BYTES: usize = 1 << 20;
 
@@ -17,7 +16,7 @@ const MAX_BYTES: usize = 1 << 20;
 pub(crate) struct KeyWrite {
     pub(crate) key: Key,
     pub(crate) condition: Option<Condition>,
-    /// `None` deletes the key.
+    /// The put to apply, or `None` to delete the key.
     pub(crate) put: Option<Put>,
 }
 
@@ -26,9 +25,9 @@ pub(crate) struct KeyWrite {
 pub(crate) enum Skipped {
     ConditionFailed,
     LeaseEnded,
-    /// The user may not write all keys of the lease.
+    /// The key's lease has other keys that the user may not write.
     LeaseForbidden,
-    /// The lease is the TTL of a key, to which no write can attach.
+    /// The key's lease was created internally for a TTL, and a write cannot attach a key to such a lease.
     Ttl,
     /// The key may belong to a lock.
     Lock,
@@ -46,7 +45,7 @@ impl Skipped {
     }
 }
 
-/// Writes that are not sent yet.
+/// Writes that have not been sent yet.
 #[derive(Default)]
 pub(crate) struct Batch {
     writes: Vec<KeyWrite>,
@@ -71,7 +70,7 @@ impl Batch {
         let mut skipped = Vec::new();
         let mut parts = vec![&writes[..]];
         while let Some(part @ [first, ..]) = parts.pop() {
-            match send_together(client, part).await {
+            match send_as_transaction(client, part).await {
                 Ok(true) => {}
                 Ok(false)
                 | Err(Error::Refused { code: BadRequest | Conflict | Forbidden | NotFound | TooLarge, .. })
@@ -90,7 +89,9 @@ impl Batch {
                 Err(Error::Refused { code: Forbidden, .. }) if first.has_lease() => {
                     skipped.push((first.key.clone(), Skipped::LeaseForbidden));
                 }
-                Err(error) => return Err(Failure::from(error).after(&format!("it stopped at the key {:?}", first.key))),
+                Err(error) => {
+                    return Err(Failure::from(error).with_context(&format!("it stopped at the key {:?}", first.key)));
+                }
             }
         }
         Ok(skipped)
@@ -103,8 +104,8 @@ impl KeyWrite {
     }
 }
 
-/// Returns whether all conditions held.
-async fn send_together(client: &Client, writes: &[KeyWrite]) -> Result<bool, Error> {
+/// Sends `writes` in one transaction. Returns whether all their conditions held.
+async fn send_as_transaction(client: &Client, writes: &[KeyWrite]) -> Result<bool, Error> {
     let mut txn = client.txn();
     for KeyWrite { key, condition, put } in writes {
         if let Some(condition) = condition {

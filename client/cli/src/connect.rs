@@ -1,4 +1,4 @@
-//! The flags that say where the cluster is. Every command takes them.
+//! The global flags for connecting and authenticating to the cluster.
 
 use std::path::PathBuf;
 use std::sync::OnceLock;
@@ -14,13 +14,13 @@ use muster_secret::SecretFile;
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:8050";
 /// A registry that runs with its defaults on this machine.
 const DEFAULT_REGISTRY: &str = "127.0.0.1:8080";
-/// 10 s, the client library's default.
+/// The default of `--timeout`, which equals the client library's default.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Connection")]
 pub(crate) struct Connect {
-    /// A node's client port; repeatable. Any node will do [default: http://127.0.0.1:8050]
+    /// Client address of any node; repeatable [default: http://127.0.0.1:8050]
     #[arg(long, short, global = true, value_name = "URL", env = "MUSTER_ENDPOINT", value_delimiter = ',')]
     endpoint: Vec<String>,
 
@@ -28,7 +28,7 @@ pub(crate) struct Connect {
     #[arg(long, short, global = true, value_name = "URL", env = "MUSTER_REGISTRY_ADDRESS", value_delimiter = ',')]
     registry_address: Vec<String>,
 
-    /// Use only the given endpoints, not the addresses that nodes know of each other
+    /// Use only the given endpoints, and do not discover other nodes
     #[arg(long, global = true, env = "MUSTER_NO_DISCOVERY")]
     no_discovery: bool,
 
@@ -41,15 +41,15 @@ pub(crate) struct Connect {
     #[arg(long, global = true, value_name = "DURATION", env = "MUSTER_TIMEOUT")]
     timeout: Option<Span>,
 
-    /// The cluster's secret. It makes this command root, and all addresses use https
+    /// The cluster's secret. The command then runs as root, and uses https for all addresses
     #[arg(long, global = true, value_name = "FILE", env = "MUSTER_SECRET")]
     secret: Option<PathBuf>,
 
-    /// A folder from `muster user profile`. It takes the place of --secret, --ca, --cert and --key
+    /// A directory written by `muster user profile`. It replaces --secret, --ca, --cert and --key
     #[arg(long, global = true, value_name = "DIR", env = "MUSTER_PROFILE_DIR")]
     profile: Option<PathBuf>,
 
-    /// The user. Without a password here or in MUSTER_PASSWORD, the command asks for it
+    /// The user to log in as. If neither this flag nor MUSTER_PASSWORD has the password, the command prompts for it
     #[arg(
         long = "user",
         short = 'u',
@@ -64,7 +64,7 @@ pub(crate) struct Connect {
     #[arg(long = "token", global = true, value_name = "TOKEN", env = "MUSTER_TOKEN", hide_env_values = true)]
     with_token: Option<String>,
 
-    /// The authorities that may sign the servers' certificates, in PEM [default: those of the system]
+    /// CA certificates that verify the servers, in PEM [default: the system's CAs]
     ///
     /// With --ca or --cert, addresses without a scheme use https.
     #[arg(long, global = true, value_name = "FILE", env = "MUSTER_CA")]
@@ -78,44 +78,48 @@ pub(crate) struct Connect {
     #[arg(long = "key", global = true, value_name = "FILE", env = "MUSTER_KEY")]
     cert_key: Option<PathBuf>,
 
-    /// A file with the token that the registries ask for
+    /// A file with the token that the registries require
     #[arg(long, global = true, value_name = "FILE", env = "MUSTER_REGISTRY_TOKEN")]
     registry_token: Option<PathBuf>,
 
-    /// The command asks for a password only once.
+    /// Caches the login, so that the command prompts for a password only once.
     #[arg(skip)]
     login: OnceLock<Login>,
 }
 
 /// Parses `NAME[:PASSWORD]`. A missing password comes from the environment `variable`, or from the terminal.
-pub(crate) fn login(user: &str, variable: &str) -> Result<Login, Error> {
+pub(crate) fn parse_login(user: &str, variable: &str) -> Result<Login, Error> {
     let (name, given) = match user.split_once(':') {
         Some((name, password)) => (name, Some(password.to_owned())),
         None => (user, std::env::var(variable).ok()),
     };
-    let missing =
-        || Error::Invalid(format!("the password of {name} is missing; write {name}:PASSWORD, or set {variable}"));
-    let password =
-        given.or_else(|| rpassword::prompt_password(format!("Password of {name}: ")).ok()).ok_or_else(missing)?;
+    let Some(password) = given.or_else(|| rpassword::prompt_password(format!("Password of {name}: ")).ok()) else {
+        let message = format!("the password of {name} is missing; write {name}:PASSWORD, or set {variable}");
+        return Err(Error::Invalid(message));
+    };
     Ok(Login::Password(name.to_owned(), password))
 }
 
-/// A certificate with its key.
-pub(crate) fn identity(cert: &Option<PathBuf>, key: &Option<PathBuf>) -> Result<Option<(PathBuf, PathBuf)>, Error> {
-    match cert.is_some() == key.is_some() {
-        true => Ok(cert.clone().zip(key.clone())),
-        false => Err(Error::Invalid("a client certificate requires its private key; give both".to_owned())),
+/// Pairs a certificate with its private key, and fails if only one of them is given.
+pub(crate) fn pair_cert_and_key(
+    cert: &Option<PathBuf>,
+    key: &Option<PathBuf>,
+) -> Result<Option<(PathBuf, PathBuf)>, Error> {
+    match (cert, key) {
+        (Some(cert), Some(key)) => Ok(Some((cert.clone(), key.clone()))),
+        (None, None) => Ok(None),
+        _ => Err(Error::Invalid("a client certificate requires its private key; give both".to_owned())),
     }
 }
 
 impl Connect {
-    /// The credentials without the user.
+    /// Returns the TLS credentials and the registry token, without a login.
     pub(crate) fn certificates(&self) -> Result<Credentials, Error> {
         let registry_token = self.registry_token.clone();
         if let Some(directory) = &self.profile {
             return Ok(Credentials { registry_token, ..Credentials::of_profile(directory) });
         }
-        let identity = identity(&self.cert, &self.cert_key)?;
+        let identity = pair_cert_and_key(&self.cert, &self.cert_key)?;
         let issuer = self.secret()?.map(SecretFile::into_issuer);
         Ok(Credentials { ca: self.ca.clone(), identity, login: None, registry_token, issuer })
     }
@@ -124,7 +128,7 @@ impl Connect {
         self.secret.as_deref().map(SecretFile::open).transpose().map_err(|error| Error::Invalid(error.0))
     }
 
-    /// The same cluster, as a holder of this secret.
+    /// Returns the same connection settings, but authenticated with this secret.
     pub(crate) fn with_secret(self, file: PathBuf) -> Self {
         Self { secret: Some(file), profile: None, ..self }
     }
@@ -133,7 +137,7 @@ impl Connect {
         if let Some(user) = &self.as_user
             && self.login.get().is_none()
         {
-            let _ = self.login.set(login(user, "MUSTER_PASSWORD")?);
+            let _ = self.login.set(parse_login(user, "MUSTER_PASSWORD")?);
         }
         Ok(Credentials {
             login: self.login.get().cloned().or(self.with_token.clone().map(Login::Token)),
@@ -142,11 +146,11 @@ impl Connect {
     }
 
     pub(crate) fn client(&self) -> Result<Client, Error> {
-        self.client_within(self.timeout())
+        self.client_with_timeout(self.timeout())
     }
 
-    /// A client whose calls may each take this long.
-    pub(crate) fn client_within(&self, timeout: Duration) -> Result<Client, Error> {
+    /// Builds a client that uses `timeout` for each call.
+    pub(crate) fn client_with_timeout(&self, timeout: Duration) -> Result<Client, Error> {
         let mut builder = Client::builder()
             .cluster(&self.cluster)
             .credentials(self.credentials()?)
@@ -160,7 +164,7 @@ impl Connect {
         builder.build()
     }
 
-    /// The first given endpoint, or the default.
+    /// Returns the first `--endpoint`, or the default endpoint.
     pub(crate) fn endpoint(&self) -> &str {
         self.endpoint.first().map_or(DEFAULT_ENDPOINT, String::as_str)
     }
@@ -169,7 +173,7 @@ impl Connect {
         self.timeout_or(DEFAULT_TIMEOUT)
     }
 
-    /// The given time-out, or the command's own default.
+    /// Returns the value of `--timeout`, or `default` if the flag is not set.
     pub(crate) fn timeout_or(&self, default: Duration) -> Duration {
         self.timeout.map_or(default, |Span(timeout)| timeout)
     }
@@ -178,7 +182,7 @@ impl Connect {
         &self.cluster
     }
 
-    /// The given registries, or the default.
+    /// Returns clients for the registries in `--registry-address`, or for the default registry.
     pub(crate) fn registries(&self) -> Result<Vec<Registry>, Error> {
         let given = self.given_registries()?;
         if given.is_empty() {

@@ -9,17 +9,17 @@ use muster_client::Error;
 use muster_client::api::{ErrorCode, Outcome};
 use rustix::process::Signal;
 
-/// Why a command failed. The message is empty if standard output has said everything.
+/// Why a command failed. The message is empty if the command's output already explains the failure.
 #[derive(Debug)]
 pub(crate) struct Failure {
     status: u8,
     message: String,
 }
 
-/// The exit status. Scripts depend on it.
+/// The exit status of `muster`. Scripts depend on these numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Status {
-    /// Success, also if the reader of the output has closed it.
+    /// Success. This is also used when the reader of standard output has closed the pipe.
     Done = 0,
     Failed = 1,
     Usage = 2,
@@ -36,30 +36,31 @@ impl Failure {
         Self { status: status as u8, message: message.into() }
     }
 
-    /// Passes on the exit status of another program. After a signal it is 128 plus the signal, as in a shell.
+    /// Creates a failure with the exit status of a child program. If a signal killed the child, the status is 128 plus
+    /// the signal number, as in a shell.
     pub(crate) fn of_program(ended: ExitStatus, message: impl Into<String>) -> Self {
         let status = ended.code().or(ended.signal().map(|signal| 128 + signal)).unwrap_or(1);
         Self { status: status as u8, message: message.into() }
     }
 
-    /// This program ends because it got a signal.
+    /// Reports that this program is exiting because of a signal.
     pub(crate) fn of_signal(signal: Signal, message: impl Into<String>) -> Self {
         Self::of_program(ExitStatus::from_raw(signal.as_raw()), message)
     }
 
-    /// An input file cannot be used. `-` is standard input.
+    /// Reports an input file that cannot be used. The path `-` means standard input.
     pub(crate) fn of_file(path: &Path, error: &io::Error) -> Self {
         let path = if path == "-" { Path::new("standard input") } else { path };
         Self::new(Status::Failed, format!("cannot use {}: {error}", path.display()))
     }
 
-    /// Says what the command did before it failed.
-    pub(crate) fn after(self, what: &str) -> Self {
-        Self { message: format!("{what}; {}", self.message), ..self }
+    /// Prefixes the message with `context`, such as how far the command got before it failed.
+    pub(crate) fn with_context(self, context: &str) -> Self {
+        Self { message: format!("{context}; {}", self.message), ..self }
     }
 
-    /// Whether the same command line can never succeed.
-    pub(crate) fn is_usage(&self) -> bool {
+    /// Returns whether this is a usage error, so that repeating the command cannot succeed.
+    pub(crate) fn is_usage_error(&self) -> bool {
         self.status == Status::Usage as u8
     }
 
@@ -89,7 +90,7 @@ impl From<io::Error> for Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        let status = status(&error);
+        let status = exit_status_for(&error);
         let hint = match status {
             Status::Unknown => {
                 "\nThe change may have taken effect. Check with `muster get`, `muster ring get` or `muster status` before you repeat it."
@@ -107,7 +108,7 @@ impl From<Error> for Failure {
     }
 }
 
-fn status(error: &Error) -> Status {
+fn exit_status_for(error: &Error) -> Status {
     if error.outcome() == Outcome::Unknown {
         return Status::Unknown;
     }
@@ -129,11 +130,11 @@ mod tests {
 
     #[test]
     fn an_unknown_outcome_decides_the_exit_status() {
-        let lost = |outcome| status(&Error::NoAnswer { outcome, tried: Vec::new() });
+        let lost = |outcome| exit_status_for(&Error::NoAnswer { outcome, tried: Vec::new() });
         assert_eq!(lost(Outcome::Unknown), Status::Unknown);
         assert_eq!(lost(Outcome::NotApplied), Status::NoNode);
-        assert_eq!(status(&Error::ConditionFailed { current: None }), Status::ConditionNotMet);
-        assert_eq!(status(&Error::Invalid("".to_owned())), Status::Usage);
+        assert_eq!(exit_status_for(&Error::ConditionFailed { current: None }), Status::ConditionNotMet);
+        assert_eq!(exit_status_for(&Error::Invalid("".to_owned())), Status::Usage);
     }
 
     #[test]

@@ -1,30 +1,132 @@
-//! The help of a command leaves out most global flags, which would be longer than the rest.
+//! Lays out the help of `muster` and its commands.
+//!
+//! | | `-h` | `--help` |
+//! |---|---|---|
+//! | `muster` | one screen, with the names of the commands by group | a line for each command, and all flags |
+//! | `muster put` | only the command's own options | the global flags too |
+//!
+//! clap cannot group subcommands, so this module renders their list itself. It changes a copy of the command tree that
+//! is used only to print help. Parsing, completions and manual pages use the original.
 
 use clap::error::ErrorKind;
-use clap::{Arg, Command};
+use clap::{Arg, Command, Id};
 
-/// Prints the help and ends the process, if the arguments ask for it.
+/// The heading and the commands of each group, in the order of the help.
+const GROUPS: &[(&str, &[&str])] = &[
+    ("Data", &["put", "get", "del", "list", "watch", "txn", "ring"]),
+    ("History", &["history", "revert", "compact"]),
+    ("Coordination", &["lease", "lock", "locks"]),
+    ("Monitoring", &["status", "doctor", "dashboard", "members", "du", "top", "registry", "wait", "ready"]),
+    ("Cluster", &["leader", "config", "leave", "remove", "finalize-upgrade"]),
+    ("Backups", &["backup", "verify", "restore", "export", "import"]),
+    ("Security", &["secret", "user", "role", "login", "keys"]),
+    ("Tools", &["up", "bench", "completions", "help"]),
+];
+
+/// clap's default layout, except that `before-help` holds the list of commands and follows the usage.
+const TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n{before-help}{all-args}{after-help}";
+
+/// Prints the help and exits if the arguments ask for it, or if there are no arguments.
 pub(crate) fn print_if_asked(program: fn() -> Command) {
-    if !std::env::args_os().any(|arg| arg == "-h" || arg == "--help" || arg == "help") {
+    let is_asked = std::env::args_os().any(|arg| arg == "-h" || arg == "--help" || arg == "help");
+    if !is_asked && std::env::args_os().len() > 1 {
         return;
     }
-    let mut program = program();
-    // This copies the global flags into the commands.
-    program.build();
-    if let Err(help) = program.mut_subcommands(shortened).try_get_matches()
-        && help.kind() == ErrorKind::DisplayHelp
+    if let Err(help) = with_layout(program()).try_get_matches()
+        && matches!(help.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand)
     {
         help.exit();
     }
 }
 
-fn shortened(command: Command) -> Command {
-    let shorten = |flag: Arg| match flag.get_id().as_str() {
-        "endpoint" | "output" if flag.is_global_set() => {
-            flag.help_heading("Global options (`muster --help` lists all)")
+/// Applies the layout to the program and all its commands.
+fn with_layout(mut program: Command) -> Command {
+    // `build` copies the global flags into the subcommands, and adds the `help` subcommand.
+    program.build();
+    let global_flags: Vec<Id> =
+        program.get_arguments().filter(|flag| flag.is_global_set()).map(|flag| flag.get_id().clone()).collect();
+    let short_list = short_command_list(&program);
+    let long_list = long_command_list(&program);
+    program
+        .help_template(TEMPLATE)
+        .before_help(short_list)
+        .before_long_help(long_list)
+        // Set the usage explicitly, because hiding the subcommands from clap's own list also removes `<COMMAND>` from
+        // it.
+        .override_usage("muster [OPTIONS] <COMMAND>")
+        .mut_args(shorten_top_level_flag)
+        .mut_subcommands(|command| hide_global_flags(command, &global_flags).hide(true))
+}
+
+/// Lists the names of the commands, with one line for each group.
+fn short_command_list(program: &Command) -> String {
+    let header = program.get_styles().get_header();
+    let mut lines = vec![format!("{header}Commands:{header:#}")];
+    for (heading, names) in GROUPS {
+        lines.push(format!("  {heading:<12}  {}", names.join(", ")));
+    }
+    lines.join("\n")
+}
+
+/// Lists the commands with their summaries, under the headings of their groups.
+fn long_command_list(program: &Command) -> String {
+    let header = program.get_styles().get_header();
+    let literal = program.get_styles().get_literal();
+    let mut sections = Vec::new();
+    for (heading, names) in GROUPS {
+        let mut lines = vec![format!("{header}{heading}:{header:#}")];
+        for command in names.iter().filter_map(|name| program.find_subcommand(name)) {
+            lines.push(format!("  {literal}{:<16}{literal:#}  {}", command.get_name(), command_summary(command)));
         }
-        _ if flag.is_global_set() => flag.hide(true),
+        sections.push(lines.join("\n"));
+    }
+    sections.join("\n\n")
+}
+
+/// Returns the one-line description of a command, followed by its aliases.
+fn command_summary(command: &Command) -> String {
+    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+    let aliases: Vec<&str> = command.get_visible_aliases().collect();
+    if aliases.is_empty() { about } else { format!("{about} [aliases: {}]", aliases.join(", ")) }
+}
+
+/// Hides a global flag from `muster -h`, unless it is one of the two most common ones.
+fn shorten_top_level_flag(flag: Arg) -> Arg {
+    match flag.get_id().as_str() {
+        "endpoint" | "output" => flag.help_heading(None::<&str>),
+        _ if flag.is_global_set() => flag.hide_short_help(true),
         _ => flag,
-    };
-    command.mut_args(shorten).mut_subcommands(shortened)
+    }
+}
+
+/// Hides the program's global flags from `-h` of a command and its subcommands. `--help` lists them under one heading.
+fn hide_global_flags(command: Command, global_flags: &[Id]) -> Command {
+    command
+        .mut_args(|flag| {
+            if flag.is_global_set() && global_flags.contains(flag.get_id()) {
+                flag.hide_short_help(true).help_heading("Global options")
+            } else {
+                flag
+            }
+        })
+        .mut_subcommands(|subcommand| hide_global_flags(subcommand, global_flags))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+    use crate::Cli;
+
+    #[test]
+    fn every_command_is_in_exactly_one_group() {
+        let mut program = Cli::command();
+        program.build();
+        let mut commands: Vec<&str> = program.get_subcommands().map(Command::get_name).collect();
+        let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        commands.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, commands);
+    }
 }

@@ -1,52 +1,18 @@
 //! The `muster` command line.
 //!
-//! Each command has its own file. This one lists them, and reports a failure on standard error and in the exit status.
+//! Each command has its own module under `commands`. This file parses the arguments, dispatches to the command, and
+//! reports a failure on standard error and in the exit status.
 
-mod backup;
 mod batch;
-mod bench;
 mod child;
-mod compact;
-mod completions;
-mod config;
+mod commands;
 mod connect;
-mod dashboard;
-mod del;
-mod doctor;
-mod du;
-mod export;
 mod failure;
-mod finalize;
-mod get;
 mod help;
-mod history;
-mod import;
-mod keys;
-mod leader;
-mod lease;
-mod leave;
-mod list;
-mod lock;
-mod locks;
-mod members;
 mod node;
 mod output;
-mod put;
-mod ready;
-mod registry;
-mod revert;
-mod ring;
-mod role;
-mod secret;
 mod socket;
-mod status;
 mod survey;
-mod top;
-mod txn;
-mod up;
-mod user;
-mod wait;
-mod watch;
 
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
@@ -54,24 +20,24 @@ use std::process::ExitCode;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{CommandFactory, Parser, Subcommand};
+use commands::backups::{backup, export, import};
+use commands::cluster::{config, finalize, leader, leave};
+use commands::coordination::{lease, lock, locks};
+use commands::data::{compact, del, get, history, list, put, revert, ring, txn, watch};
+use commands::monitoring::{dashboard, doctor, du, members, ready, registry, status, top, wait};
+use commands::security::{keys, role, secret, user};
+use commands::tools::{bench, completions, up};
 use connect::Connect;
 use failure::Failure;
 use muster_client::api::Key;
 use muster_common::{flags, logging, manual};
 use output::Format;
 
-macro_rules! exit_statuses {
-    () => {
-        "Exit status: 0 done, 1 failed, 2 usage, 3 not found, 4 condition not met,
-5 no node, no leader or too few owners, 6 outcome unknown (the write may have been applied)."
-    };
-}
-
 /// Store data in a Muster cluster, and administer the cluster
 #[derive(Debug, Parser)]
-#[command(name = "muster", version, propagate_version = true, max_term_width = 100, after_help = exit_statuses!())]
-#[command(after_long_help = concat!(
-    "Examples:
+#[command(name = "muster", version, propagate_version = true, max_term_width = 100)]
+#[command(after_help = "Run `muster COMMAND -h` for a command's options, or `muster --help` for more.")]
+#[command(after_long_help = "Examples:
   muster up                        start a cluster on this machine to try it out
   muster put greeting hello
   muster get greeting
@@ -80,9 +46,8 @@ macro_rules! exit_statuses {
 
 Each flag above can also be set in the environment (MUSTER_ENDPOINT and so on) or in the --config file.
 
-",
-    exit_statuses!()
-))]
+Exit status: 0 done, 1 failed, 2 usage, 3 not found, 4 condition not met,
+5 no node, no leader or too few owners, 6 outcome unknown (the write may have been applied).")]
 struct Cli {
     #[command(flatten)]
     connect: Connect,
@@ -164,7 +129,7 @@ fn main() -> ExitCode {
         Err(error) => return Failure::from(error).report(),
     };
     let result = runtime.block_on(run(cli));
-    // The client may still be searching for nodes in the background.
+    // Do not wait for background tasks, because the client may still be searching for nodes.
     runtime.shutdown_background();
     match result {
         Ok(()) => ExitCode::SUCCESS,

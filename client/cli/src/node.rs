@@ -1,21 +1,21 @@
-//! Nodes on the command line: by name, by id, or by the start of an id.
+//! Resolves and displays nodes. An argument can be a node's name, its id, or a prefix of its id.
 
 use muster_client::api::cluster::{Member, MemberState, Role};
-pub(crate) use muster_doctor::words::{called, short, state_text};
+pub(crate) use muster_doctor::words::{name_or_short_id, short, state_text};
 use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
 use crate::output::{Cell, Tone};
 
 /// Help for every argument that names a node.
-pub(crate) const HELP: &str = "A node's name, its id, or the start of its id";
+pub(crate) const HELP: &str = "A node's name, its id, or a prefix of its id";
 
-/// A node that an argument can name.
+/// A node that a command-line argument can refer to by name or id.
 pub(crate) trait Named {
     fn id(&self) -> Uuid;
     fn name(&self) -> &str;
-    /// Whether the command is more likely meant for this node than for another one with the same name.
-    fn is_likely(&self) -> bool;
+    /// Returns whether to prefer this node when several nodes have the same name.
+    fn is_preferred_match(&self) -> bool;
 }
 
 impl Named for Member {
@@ -27,23 +27,19 @@ impl Named for Member {
         &self.name
     }
 
-    fn is_likely(&self) -> bool {
+    fn is_preferred_match(&self) -> bool {
         self.state != MemberState::Left
     }
 }
 
-/// Finds the member that `text` names. Exact names and ids take precedence over starts of ids.
+/// Finds the member that `text` refers to. Exact ids and names take precedence over id prefixes.
 pub(crate) fn resolve<'a, T: Named>(text: &str, members: &'a [T]) -> Result<&'a T, Failure> {
     if text.is_empty() {
-        // A member may have an empty name, and an unset variable must not choose it.
+        // Reject an empty argument. It may come from an unset shell variable, and would match a member with an empty
+        // name.
         return Err(Failure::new(Status::Usage, "the name of the node is empty; nothing was changed"));
     }
-    let named: Vec<_> = members.iter().filter(|member| member.name() == text).collect();
-    let likely: Vec<_> = named.iter().copied().filter(|member| member.is_likely()).collect();
-    let exact: Vec<_> = text.parse().map_or(Vec::new(), |id: Uuid| members.iter().filter(|m| m.id() == id).collect());
-    let start = text.to_ascii_lowercase();
-    let started = || members.iter().filter(|m| m.id().to_string().starts_with(&start)).collect();
-    let found: Vec<&T> = [exact, likely, named].into_iter().find(|list| !list.is_empty()).unwrap_or_else(started);
+    let found = matching_members(text, members);
     match found.as_slice() {
         [one] => Ok(one),
         [] => {
@@ -57,7 +53,29 @@ pub(crate) fn resolve<'a, T: Named>(text: &str, members: &'a [T]) -> Result<&'a 
     }
 }
 
-pub(crate) fn state(state: MemberState) -> Cell {
+/// Returns the members that match `text` in the most specific way: by id, by name, or by id prefix.
+fn matching_members<'a, T: Named>(text: &str, members: &'a [T]) -> Vec<&'a T> {
+    if let Ok(id) = text.parse::<Uuid>() {
+        let by_id: Vec<&T> = members.iter().filter(|member| member.id() == id).collect();
+        if !by_id.is_empty() {
+            return by_id;
+        }
+    }
+
+    // A name may have been reused, so prefer the members that the command is likely meant for.
+    let mut by_name: Vec<&T> = members.iter().filter(|member| member.name() == text).collect();
+    if by_name.iter().any(|member| member.is_preferred_match()) {
+        by_name.retain(|member| member.is_preferred_match());
+    }
+    if !by_name.is_empty() {
+        return by_name;
+    }
+
+    let prefix = text.to_ascii_lowercase();
+    members.iter().filter(|member| member.id().to_string().starts_with(&prefix)).collect()
+}
+
+pub(crate) fn state_cell(state: MemberState) -> Cell {
     let tone = match state {
         MemberState::Alive => Tone::Good,
         MemberState::Suspect => Tone::Warning,
@@ -67,7 +85,7 @@ pub(crate) fn state(state: MemberState) -> Cell {
     Cell::new(state_text(state), tone)
 }
 
-pub(crate) fn role(role: Option<Role>) -> &'static str {
+pub(crate) fn role_name(role: Option<Role>) -> &'static str {
     match role {
         Some(Role::Leader) => "leader",
         Some(Role::Voter) => "voter",

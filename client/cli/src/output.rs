@@ -7,7 +7,7 @@ use std::io::{self, IsTerminal, Write};
 pub(crate) use muster_doctor::words::{ago, count};
 use serde::Serialize;
 
-/// A table makes room for 60 characters at most, so that one long key does not widen every row.
+/// Limits the padding of a column, so that one long key does not widen every row.
 const MAX_COLUMN_WIDTH: usize = 60;
 
 /// The format of results.
@@ -51,22 +51,20 @@ impl<T: Into<String>> From<T> for Cell {
     }
 }
 
-/// Says that only the output failed. A command prints its result after it has made its change.
-fn printed(result: io::Result<()>) -> io::Result<()> {
-    let explain = |error: io::Error| {
-        let what = "the command is done, but its result cannot be written to standard output";
-        io::Error::new(error.kind(), format!("{what}: {error}"))
-    };
-    result.map_err(explain)
+/// Adds context to an output error to say that the command itself succeeded, since commands print their result after
+/// making their change.
+fn with_output_context(result: io::Result<()>) -> io::Result<()> {
+    let what = "the command is done, but its result cannot be written to standard output";
+    result.map_err(|error| io::Error::new(error.kind(), format!("{what}: {error}")))
 }
 
 /// Prints a line.
 pub(crate) fn line(text: &str) -> io::Result<()> {
-    printed(writeln!(io::stdout().lock(), "{text}"))
+    with_output_context(writeln!(io::stdout().lock(), "{text}"))
 }
 
-/// Prints a line to standard error, because standard output has data.
-pub(crate) fn remark(text: &str) {
+/// Prints a line to standard error, which keeps standard output free for data.
+pub(crate) fn note_to_stderr(text: &str) {
     let _: Result<_, _> = writeln!(io::stderr(), "{text}");
 }
 
@@ -75,14 +73,14 @@ pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {
     line(&serde_json::to_string(value)?)
 }
 
-/// Prints bytes unchanged. On a terminal, a line end follows, so that the prompt begins a new line.
+/// Prints bytes unchanged. On a terminal, adds a missing final newline, so that the shell prompt starts on a new line.
 pub(crate) fn bytes(value: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     let end: &[u8] = if out.is_terminal() && !value.ends_with(b"\n") { b"\n" } else { b"" };
-    printed(out.write_all(value).and_then(|()| out.write_all(end)).and_then(|()| out.flush()))
+    with_output_context(out.write_all(value).and_then(|()| out.write_all(end)).and_then(|()| out.flush()))
 }
 
-/// Prints a table. Only the first page of it has the heading.
+/// Prints one page of a table. The heading is printed only if `first` is set.
 pub(crate) fn table<const N: usize>(heading: [&str; N], rows: &[[Cell; N]], first: bool) -> io::Result<()> {
     let mut widths = heading.map(|cell| cell.chars().count());
     for row in rows {
@@ -90,11 +88,11 @@ pub(crate) fn table<const N: usize>(heading: [&str; N], rows: &[[Cell; N]], firs
             *width = (*width).max(cell.text.chars().count().min(MAX_COLUMN_WIDTH));
         }
     }
-    let colour = coloured(&io::stdout());
-    let heading = first.then(|| aligned(&heading.map(|text| Cell::new(text, Tone::Strong)), &widths, colour));
-    let mut lines = heading.into_iter().chain(rows.iter().map(|row| aligned(row, &widths, colour)));
+    let colour = supports_colour(&io::stdout());
+    let heading = first.then(|| format_row(&heading.map(|text| Cell::new(text, Tone::Strong)), &widths, colour));
+    let mut lines = heading.into_iter().chain(rows.iter().map(|row| format_row(row, &widths, colour)));
     let mut out = io::BufWriter::new(io::stdout().lock());
-    printed(lines.try_for_each(|line| writeln!(out, "{line}")).and_then(|()| out.flush()))
+    with_output_context(lines.try_for_each(|line| writeln!(out, "{line}")).and_then(|()| out.flush()))
 }
 
 /// Prints a page of a list in any format. JSON has one line for each item.
@@ -107,17 +105,17 @@ pub(crate) fn page<T: Serialize, const N: usize>(
 ) -> io::Result<()> {
     match format {
         Format::Json => items.iter().try_for_each(json),
-        Format::Plain => items.iter().map(row).try_for_each(plain),
+        Format::Plain => items.iter().map(row).try_for_each(tab_separated),
         Format::Table => table(heading, &Vec::from_iter(items.iter().map(|item| row(item).map(Cell::from))), first),
     }
 }
 
 /// Prints values on one line, separated by tabs.
-pub(crate) fn plain<const N: usize>(cells: [String; N]) -> io::Result<()> {
+pub(crate) fn tab_separated<const N: usize>(cells: [String; N]) -> io::Result<()> {
     line(&cells.join("\t"))
 }
 
-fn aligned(row: &[Cell], widths: &[usize], colour: bool) -> String {
+fn format_row(row: &[Cell], widths: &[usize], colour: bool) -> String {
     let last = row.len().saturating_sub(1);
     let cells = row.iter().zip(widths).enumerate().map(|(index, (cell, width))| {
         let padding = if index == last { 0 } else { width.saturating_sub(cell.text.chars().count()) };
@@ -127,7 +125,7 @@ fn aligned(row: &[Cell], widths: &[usize], colour: bool) -> String {
 }
 
 /// Whether a stream may show colours.
-pub(crate) fn coloured(stream: &impl IsTerminal) -> bool {
+pub(crate) fn supports_colour(stream: &impl IsTerminal) -> bool {
     let set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
     stream.is_terminal() && !set("NO_COLOR") && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
 }
@@ -143,10 +141,10 @@ pub(crate) fn paint(text: &str, tone: Tone, colour: bool) -> String {
     if colour { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
 }
 
-/// The start of a value, for a cell.
-pub(crate) fn cell(value: &[u8]) -> String {
+/// Escapes and truncates a value for display in a table cell.
+pub(crate) fn value_preview(value: &[u8]) -> String {
     let text = String::from_utf8_lossy(value);
-    let mut shown: String = text.chars().take(MAX_COLUMN_WIDTH).flat_map(printable).collect();
+    let mut shown: String = text.chars().take(MAX_COLUMN_WIDTH).flat_map(escape_if_unprintable).collect();
     if text.chars().nth(MAX_COLUMN_WIDTH).is_some() {
         shown.push('…');
     }
@@ -158,32 +156,32 @@ pub(crate) fn cell(value: &[u8]) -> String {
 pub(crate) fn escaped(value: &[u8]) -> String {
     let mut text = String::new();
     for chunk in value.utf8_chunks() {
-        text += &sanitized(&chunk.valid().replace('\\', r"\\"));
+        text += &escape_control_chars(&chunk.valid().replace('\\', r"\\"));
         text += &chunk.invalid().escape_ascii().to_string();
     }
     text
 }
 
 /// Escapes the control characters of a message, but leaves its backslashes alone.
-pub(crate) fn sanitized(text: &str) -> String {
-    text.chars().flat_map(printable).collect()
+pub(crate) fn escape_control_chars(text: &str) -> String {
+    text.chars().flat_map(escape_if_unprintable).collect()
 }
 
-/// Escapes a control character, or one that is invisible or changes the direction of text.
-fn printable(c: char) -> Vec<char> {
+/// Escapes `c` if it is a control character, is invisible, or changes the direction of text.
+fn escape_if_unprintable(c: char) -> Vec<char> {
     let deceives =
         matches!(c, '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}');
     if c.is_control() || deceives { c.escape_default().collect() } else { vec![c] }
 }
 
-/// An argument as it is written in a shell.
-pub(crate) fn quoted(arg: &str) -> String {
+/// Quotes an argument for a shell, if necessary.
+pub(crate) fn shell_quote(arg: &str) -> String {
     let safe = |c: char| c.is_ascii_alphanumeric() || "-_./:=@%+,".contains(c);
     if !arg.is_empty() && arg.chars().all(safe) { arg.to_owned() } else { format!("'{}'", arg.replace('\'', r"'\''")) }
 }
 
-/// A number of bytes with up to three digits.
-pub(crate) fn size(bytes: u64) -> String {
+/// Formats a number of bytes with a binary unit, such as `1.5 MiB`.
+pub(crate) fn format_size(bytes: u64) -> String {
     let units = [("GiB", 1u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
     match units.iter().find(|(_, worth)| bytes >= *worth) {
         Some((unit, worth)) => {
@@ -202,8 +200,8 @@ mod tests {
 
     #[test]
     fn cells_are_short_and_without_control_characters() {
-        assert_eq!(cell(b"a\nb\x1b[31m"), "a\\nb\\u{1b}[31m");
-        assert_eq!(cell(&[b'x'; 100]).chars().count(), 61);
+        assert_eq!(value_preview(b"a\nb\x1b[31m"), "a\\nb\\u{1b}[31m");
+        assert_eq!(value_preview(&[b'x'; 100]).chars().count(), 61);
         assert_eq!(escaped(&[b'\t'; 100]).len(), 200);
         assert_ne!(escaped(b"a\nb"), escaped(br"a\nb"));
         assert_eq!(escaped("a\u{202e}b ä".as_bytes()), "a\\u{202e}b ä");
@@ -211,21 +209,24 @@ mod tests {
 
     #[test]
     fn a_command_line_can_be_pasted() {
-        assert_eq!(quoted("--data-dir"), "--data-dir");
-        assert_eq!(quoted("it's here"), r"'it'\''s here'");
+        assert_eq!(shell_quote("--data-dir"), "--data-dir");
+        assert_eq!(shell_quote("it's here"), r"'it'\''s here'");
     }
 
     #[test]
     fn colour_does_not_shift_columns() {
         let row = [Cell::new("a", Tone::Bad), "b".into()];
-        assert_eq!(aligned(&row, &[3, 3], false), "a    b");
-        assert_eq!(aligned(&row, &[3, 3], true), "\x1b[31ma\x1b[0m    b");
+        assert_eq!(format_row(&row, &[3, 3], false), "a    b");
+        assert_eq!(format_row(&row, &[3, 3], true), "\x1b[31ma\x1b[0m    b");
     }
 
     #[test]
     fn quantities_are_short() {
         assert_eq!(ago(Duration::from_millis(340)), "340ms");
         assert_eq!(ago(Duration::from_secs(7_200)), "2h");
-        assert_eq!((size(17), size(1536), size(64 << 20)), ("17 B".into(), "1.5 KiB".into(), "64 MiB".into()));
+        assert_eq!(
+            (format_size(17), format_size(1536), format_size(64 << 20)),
+            ("17 B".into(), "1.5 KiB".into(), "64 MiB".into())
+        );
     }
 }

@@ -1,25 +1,26 @@
-//! Asks every node about itself, through any address that works from here.
+//! Collects the status of every node, through whichever of its addresses is reachable from here.
 //!
-//! A node's own address may be valid only among the nodes: inside Docker, for example, while the command runs outside
-//! and uses a port mapping. So each node counts as reached if *any* address leads to it.
+//! A node's advertised address may work only between nodes, for example inside Docker while the command runs outside
+//! and uses a port mapping. A node therefore counts as reachable if *any* address leads to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use muster_client::{Client, Error};
-use muster_doctor::views::{NodeView, current, up_elsewhere};
+use muster_doctor::views::{NodeView, current_members, up_elsewhere};
 use uuid::Uuid;
 
-/// 2 s for each node. It answers from memory, so a node that takes longer is in trouble.
+/// The timeout for querying one node. Nodes respond from memory, so a slower node is unhealthy.
 pub(crate) const NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Each round asks the members that the nodes of the round before have named. Normally the second finds all.
+/// The maximum number of rounds of queries. Each round queries the members discovered in the previous one, and two
+/// rounds normally find all of them.
 const ROUNDS: usize = 3;
-/// At most 256 addresses are asked.
+/// The maximum number of addresses that a survey queries.
 const MAX_ADDRESSES: usize = 256;
 
-/// Asks the client's endpoints, `more` addresses, and the members that they name. Each node that answers has one view;
-/// an address that does not answer has one only if no other address leads to its node.
+/// Queries the client's endpoints, the addresses in `more`, and the members that those nodes list. Returns one view for
+/// each node that responds, and one for each unresponsive address whose node was not reached another way.
 pub(crate) async fn survey(client: &Client, more: impl IntoIterator<Item = String>) -> Vec<NodeView> {
     let mut addresses: BTreeSet<String> = client.endpoints().iter().map(|url| host_and_port(url).to_owned()).collect();
     addresses.extend(more);
@@ -30,22 +31,22 @@ pub(crate) async fn survey(client: &Client, more: impl IntoIterator<Item = Strin
         if new.is_empty() {
             break;
         }
-        for view in join_all(new.iter().map(|address| ask(client, address))).await {
+        for view in join_all(new.iter().map(|address| query_node(client, address))).await {
             if let Ok(list) = &view.members
                 && client.discovers()
             {
-                let members = current(&list.members).filter(|member| !member.http.is_empty());
+                let members = current_members(&list.members).filter(|member| !member.http.is_empty());
                 addresses.extend(members.map(|member| member.http.clone()));
                 addresses.extend(list.foreign.iter().cloned());
             }
             asked.insert(view.address.clone(), view);
         }
     }
-    one_view_each(asked.into_values())
+    dedup_by_node(asked.into_values())
 }
 
-/// Lets a node ask the members that this command cannot reach, and returns those that do not answer that node either.
-/// `None`: no member is in doubt, or the node cannot tell.
+/// Asks a reachable node to probe the other members, and returns those that do not respond to that node. Returns `None`
+/// if this command has reached every member that is reported up, or if no node can do the probing.
 pub(crate) async fn silent_peers(client: &Client, views: &[NodeView]) -> Option<BTreeSet<Uuid>> {
     if up_elsewhere(views).is_empty() {
         return None;
@@ -57,12 +58,12 @@ pub(crate) async fn silent_peers(client: &Client, views: &[NodeView]) -> Option<
     Some(asked.filter(|id| health.statuses.iter().all(|status| status.id != *id)).collect())
 }
 
-/// `http://host:port` without the scheme.
+/// Strips the scheme from a URL such as `http://host:port`.
 pub(crate) fn host_and_port(url: &str) -> &str {
     url.split_once("://").map_or(url, |(_, rest)| rest)
 }
 
-fn one_view_each(views: impl Iterator<Item = NodeView>) -> Vec<NodeView> {
+fn dedup_by_node(views: impl Iterator<Item = NodeView>) -> Vec<NodeView> {
     let (mut reached, mut silent): (Vec<_>, Vec<_>) = views.partition(|view| view.status.is_ok());
     let mut ids: BTreeSet<Uuid> = BTreeSet::new();
     reached.retain(|view| view.status.as_ref().is_ok_and(|status| ids.insert(status.id)));
@@ -77,28 +78,29 @@ fn one_view_each(views: impl Iterator<Item = NodeView>) -> Vec<NodeView> {
     reached
 }
 
-async fn ask(client: &Client, address: &str) -> NodeView {
+async fn query_node(client: &Client, address: &str) -> NodeView {
     let address = address.to_owned();
     let node = match client.at(&address) {
         Ok(node) => node,
-        Err(error) => return NodeView::silent(address, reason(&error)),
+        Err(error) => return NodeView::silent(address, error_without_address(&error)),
     };
-    // Each has its own limit: a node without a cluster still reports its health.
-    let ring = async { in_time(node.ring().layout()).await.ok().filter(|ring| ring.version > 0) };
+    // Give each request its own timeout, because a node without a cluster may fail some requests but still reports its
+    // health.
+    let ring = async { with_timeout(node.ring().layout()).await.ok().filter(|ring| ring.version > 0) };
     let (status, members, health, ring) =
-        tokio::join!(in_time(node.status()), in_time(node.members()), in_time(node.readiness()), ring);
+        tokio::join!(with_timeout(node.status()), with_timeout(node.members()), with_timeout(node.readiness()), ring);
     NodeView { address, status, members, health: health.ok(), ring }
 }
 
-async fn in_time<T>(answer: impl Future<Output = Result<T, Error>>) -> Result<T, String> {
+async fn with_timeout<T>(answer: impl Future<Output = Result<T, Error>>) -> Result<T, String> {
     match tokio::time::timeout(NODE_TIMEOUT, answer).await {
-        Ok(answer) => answer.map_err(|error| reason(&error)),
+        Ok(answer) => answer.map_err(|error| error_without_address(&error)),
         Err(_) => Err(format!("no answer within {} s", NODE_TIMEOUT.as_secs())),
     }
 }
 
-/// The error without the address, which the caller shows anyway.
-pub(crate) fn reason(error: &Error) -> String {
+/// Formats the error without the address, which the caller shows anyway.
+pub(crate) fn error_without_address(error: &Error) -> String {
     match error {
         Error::NoAnswer { tried, .. } if !tried.is_empty() => tried[tried.len() - 1].reason.clone(),
         other => other.to_string(),

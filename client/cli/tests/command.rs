@@ -102,6 +102,28 @@ async fn help_is_as_reviewed() {
 }
 
 #[tokio::test]
+async fn short_help_fits_on_one_screen() {
+    let help = String::from_utf8(run(&["-h"]).await.stdout).unwrap();
+    assert!(help.lines().count() <= 24, "{help}");
+    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata/help/muster-short.txt");
+    muster_test_support::transcript::assert_matches(file, &help);
+}
+
+#[tokio::test]
+async fn short_help_of_a_command_shows_only_its_own_options() {
+    let commands = [(&["get"][..], "--linearizable"), (&["ring", "get"], "--siblings"), (&["keys"], "--force")];
+    for (command, own_flag) in commands {
+        let short = String::from_utf8(run(&[command, &["-h"]].concat()).await.stdout).unwrap();
+        let long = String::from_utf8(run(&[command, &["--help"]].concat()).await.stdout).unwrap();
+        assert!(short.contains(own_flag), "{short}");
+        for global_flag in ["--endpoint <URL>", "--output <FORMAT>", "--secret <FILE>"] {
+            assert!(!short.contains(global_flag), "{short}");
+            assert!(long.contains(global_flag), "{long}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn exit_statuses_tell_what_happened() {
     let node = StandIn::start(|request| match request.path() {
         "/kv/absent" => error(404, "not_found", "null"),
@@ -395,7 +417,7 @@ async fn commands_work_through_the_endpoints_that_respond() {
         said.contains(&format!("not reachable from here, but connected to the other nodes: n2 ({silent})")),
         "{said}"
     );
-    assert!(!said.contains("critical") && !said.contains("does not answer"), "{said}");
+    assert!(!said.contains("critical") && !said.contains("does not respond"), "{said}");
     let doctor = run(&[&at[..], &["doctor", "--no-discovery"]].concat()).await;
     assert!(!String::from_utf8(doctor.stdout).unwrap().contains("reachable"), "it asks the given endpoint only");
     let bench = ["bench", "--connections", "2", "--duration", "50ms"];

@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
-use super::client::{Client, FOR_EVER, Settings};
+use super::client::{Client, FOREVER, Settings};
 use super::credentials::Credentials;
 use super::error::Error;
 use super::transport::Transport;
 
-/// 10 s for a call with all its attempts. This covers two elections of half a second each, and a slow disk.
+/// The default timeout of a call, including retries. It covers two elections of half a second each and a slow disk.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// 2 s for one attempt: six times the default election time-out. A node that is silent for so long has stopped or is
-/// cut off. A node that only waits for a leader says so earlier.
+/// The default timeout of one attempt: six times the default election timeout. A node that takes longer is down or
+/// partitioned, because a node that is merely waiting for a leader responds earlier.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// 1 s to connect: three times a round trip around the world.
+/// The default connect timeout: three round trips around the world.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// 300 ms: the default election time-out, and a hundred times the duration of a normal call.
+/// The default delay before a request is hedged: one election timeout, or about a hundred normal calls.
 const HEDGE_AFTER: Duration = Duration::from_millis(300);
-/// 8 min: the cluster recognises a write for ten, and a node may need almost two to read a long value and to wait for a
-/// leader.
-pub(super) const REMEMBERED: Duration = Duration::from_secs(8 * 60);
-/// The default name of a cluster, also for the servers.
+/// How long a write may be retried. The cluster deduplicates writes for ten minutes. The other two minutes are a
+/// margin, because a node may need that long to receive a large value and wait for a leader.
+pub(crate) const DEDUP_WINDOW: Duration = Duration::from_secs(8 * 60);
+/// The default cluster name. Nodes and registries use the same default.
 const CLUSTER: &str = "muster";
 
 /// The settings of a [`Client`]. It needs at least one endpoint or one registry.
@@ -41,7 +41,7 @@ impl Default for Builder {
             attempt_timeout: ATTEMPT_TIMEOUT,
             connect_timeout: CONNECT_TIMEOUT,
             hedge_after: HEDGE_AFTER,
-            remembered: REMEMBERED,
+            dedup_window: DEDUP_WINDOW,
             discovery: true,
             read_your_writes: true,
             inspects_one_node: false,
@@ -51,8 +51,8 @@ impl Default for Builder {
 }
 
 impl Builder {
-    /// Adds a node's client port, `http://host:port`, `https://host:port` or `host:port`. One node is enough, because it
-    /// names the others. Addresses without a scheme get the one that [`Credentials::scheme`] returns.
+    /// Adds a node's client address: `http://host:port`, `https://host:port` or `host:port`. One node is enough,
+    /// because the client discovers the others through it. An address without a scheme uses [`Credentials::scheme`].
     pub fn endpoint(mut self, url: impl Into<String>) -> Self {
         self.endpoints.push(url.into());
         self
@@ -70,13 +70,13 @@ impl Builder {
         self
     }
 
-    /// Adds several registries at once. The client uses the answer of the first that knows a node.
+    /// Adds several registries at once. The client uses the first registry that lists any node.
     pub fn registries<T: Into<String>>(mut self, urls: impl IntoIterator<Item = T>) -> Self {
         self.registries.extend(urls.into_iter().map(Into::into));
         self
     }
 
-    /// Sets the user, the client's certificate and the trusted authorities.
+    /// Sets the user, the client certificate and the trusted CAs.
     pub fn credentials(mut self, credentials: Credentials) -> Self {
         self.credentials = credentials;
         self
@@ -88,18 +88,18 @@ impl Builder {
         self
     }
 
-    /// Sets how long a call may take with all its attempts. Default: 10 s, which covers two elections and a slow disk.
-    /// A write that may have been applied is never sent again after 8 minutes: the cluster might no longer recognise
-    /// the retry.
+    /// Sets the timeout of a call, including retries. The default of 10 s covers two elections and a slow disk.
+    /// Whatever the timeout, a write with an unknown outcome is retried for at most 8 minutes, because the cluster
+    /// might not deduplicate a later retry.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.settings.timeout = timeout;
         self
     }
 
-    /// Sets how long a node may take to begin its answer before the client gives up on it and asks another. Default: 2
-    /// s, six times the default election time-out. Each MiB that is sent adds a second.
+    /// Sets how long the client waits for a node to start responding before it tries another node. The default is 2 s,
+    /// six times the default election timeout. Each MiB of the request body adds a second.
     pub fn attempt_timeout(mut self, timeout: Duration) -> Self {
-        self.settings.attempt_timeout = timeout.min(FOR_EVER);
+        self.settings.attempt_timeout = timeout.min(FOREVER);
         self
     }
 
@@ -109,19 +109,19 @@ impl Builder {
         self
     }
 
-    /// Sets how long a node may be silent before the client also asks another node and takes the first answer (a
-    /// *hedged request*). Default: 300 ms, the default election time-out. Each MiB that is sent adds a second.
+    /// Sets how long the client waits for a node before it sends the same request to a second node and takes the first
+    /// response (a *hedged request*). The default is 300 ms, the default election timeout. Each MiB of the request body
+    /// adds a second.
     ///
-    /// Reads and writes are hedged; the cluster recognises the copies of a write and applies it once. At most three
-    /// nodes are asked at the same time, and on average one request in ten is hedged. [`Duration::MAX`] switches it
-    /// off.
+    /// Both reads and writes are hedged, since the cluster deduplicates writes. A request is in flight at no more than
+    /// three nodes, and on average at most one request in ten is hedged. [`Duration::MAX`] disables hedging.
     pub fn hedge_after(mut self, silence: Duration) -> Self {
         self.settings.hedge_after = silence;
         self
     }
 
-    /// Sets whether the client also uses the addresses that nodes know of each other. Default: yes, as far as they work
-    /// from here. Switch it off to use the given endpoints only.
+    /// Sets whether the client discovers other nodes through the ones it knows. This is on by default, and adds only
+    /// addresses that the client can reach. Turn it off to use only the configured endpoints.
     pub fn discovery(mut self, on: bool) -> Self {
         self.settings.discovery = on;
         self
@@ -134,9 +134,10 @@ impl Builder {
         self
     }
 
-    /// Checks the settings. Sends nothing.
+    /// Validates the settings and builds the client, without connecting to anything.
     pub fn build(self) -> Result<Client, Error> {
-        // A registry without TLS says nothing about the nodes.
+        // Choose the address whose scheme becomes the default. A registry counts only if it uses HTTPS, because a
+        // plaintext registry does not imply that the nodes use plaintext too.
         let secure = self.registries.first().filter(|url| url.starts_with("https://"));
         let first = self.endpoints.first().or(secure).map(String::as_str);
         let Settings { connect_timeout, attempt_timeout, .. } = self.settings;
@@ -151,7 +152,7 @@ impl Builder {
         let cluster = &self.settings.cluster;
         crate::api::registry::check_name(cluster)
             .map_err(|error| Error::Invalid(format!("invalid cluster name `{cluster}`: {error}")))?;
-        Ok(Client::over(transport, Settings { registries, ..self.settings }, endpoints, Default::default()))
+        Ok(Client::from_parts(transport, Settings { registries, ..self.settings }, endpoints, Default::default()))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The [`Client`], and the loop that sends every request until it has an answer.
+//! The [`Client`] and its retry loop, through which nearly every request goes.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,22 +8,22 @@ use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
 use super::builder::Builder;
-use super::discovery::Discovery;
 use super::error::{Error, Tried};
-use super::hedge::Budget;
 use super::moment::Moment;
-use super::owners::Owners;
-use super::pin::ClusterPin;
-use super::retry::{self, Next};
-use super::routes::{Aim, Endpoint, Routes};
-use super::seen::Seen;
-use super::session::Numbering;
-use super::target::add_query;
-use super::transport::{Answer, Limits, Request, Server, Transport, time_to_answer};
+use super::routing::discovery::Discovery;
+use super::routing::hedge::Budget;
+use super::routing::owners::Owners;
+use super::routing::pin::ClusterPin;
+use super::routing::retry::{self, Next};
+use super::routing::routes::{Destination, Endpoint, Routes};
+use super::routing::seen::Seen;
+use super::routing::session::WriteSession;
+use super::transport::target::add_query;
+use super::transport::{Limits, Request, Response, Server, Transport, response_margin};
 use crate::api::{ErrorCode, Outcome, header};
 
-/// A year. No caller waits longer, and no clock overflows.
-pub(super) const FOR_EVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+/// Stands in for "no timeout". A year is longer than any caller waits, and cannot overflow an `Instant`.
+pub(crate) const FOREVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// A client of one Muster cluster.
 ///
@@ -33,39 +33,39 @@ pub(super) const FOR_EVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// If the future of a write is dropped before it is done, the outcome is unknown.
 #[derive(Debug, Clone)]
 pub struct Client {
-    pub(super) shared: Arc<Shared>,
+    pub(crate) shared: Arc<Shared>,
 }
 
 #[derive(Debug)]
-pub(super) struct Shared {
-    pub(super) transport: Transport,
-    pub(super) settings: Settings,
+pub(crate) struct Shared {
+    pub(crate) transport: Transport,
+    pub(crate) settings: Settings,
     routes: Mutex<Routes>,
-    pub(super) discovery: Discovery,
-    pub(super) owners: Owners,
-    pub(super) hedges: Budget,
-    /// Shared also with the clients of single nodes ([`Client::at`]).
-    pub(super) seen: Arc<Seen>,
-    /// Whether any node has ever answered. If not, the address is probably wrong, and the client reports that at once.
+    pub(crate) discovery: Discovery,
+    pub(crate) owners: Owners,
+    pub(crate) hedges: Budget,
+    /// The highest revision seen so far. The single-node clients from [`Client::at`] share it too.
+    pub(crate) seen: Arc<Seen>,
+    /// Whether any node has ever responded. If none has, the address is probably wrong, so calls fail without retrying.
     answered: AtomicBool,
-    pub(super) numbering: Numbering,
-    pub(super) pin: ClusterPin,
+    pub(crate) session: WriteSession,
+    pub(crate) pin: ClusterPin,
 }
 
 #[derive(Debug, Clone)]
-pub(super) struct Settings {
-    pub(super) registries: Vec<Endpoint>,
-    pub(super) cluster: String,
-    pub(super) timeout: Duration,
-    pub(super) attempt_timeout: Duration,
-    pub(super) connect_timeout: Duration,
-    pub(super) hedge_after: Duration,
-    /// For how long the cluster certainly recognises a retry.
-    pub(super) remembered: Duration,
-    pub(super) discovery: bool,
-    pub(super) read_your_writes: bool,
-    /// Whether the client comes from [`Client::at`], and so accepts a node of any cluster.
-    pub(super) inspects_one_node: bool,
+pub(crate) struct Settings {
+    pub(crate) registries: Vec<Endpoint>,
+    pub(crate) cluster: String,
+    pub(crate) timeout: Duration,
+    pub(crate) attempt_timeout: Duration,
+    pub(crate) connect_timeout: Duration,
+    pub(crate) hedge_after: Duration,
+    /// How long the cluster is guaranteed to deduplicate a retried write.
+    pub(crate) dedup_window: Duration,
+    pub(crate) discovery: bool,
+    pub(crate) read_your_writes: bool,
+    /// Whether [`Client::at`] created this client. Such a client accepts responses from a node of any cluster.
+    pub(crate) inspects_one_node: bool,
 }
 
 impl Client {
@@ -74,7 +74,12 @@ impl Client {
         Builder::default()
     }
 
-    pub(super) fn over(transport: Transport, settings: Settings, endpoints: Vec<Endpoint>, seen: Arc<Seen>) -> Self {
+    pub(crate) fn from_parts(
+        transport: Transport,
+        settings: Settings,
+        endpoints: Vec<Endpoint>,
+        seen: Arc<Seen>,
+    ) -> Self {
         let shared = Shared {
             transport,
             settings,
@@ -84,7 +89,7 @@ impl Client {
             hedges: Budget::default(),
             seen,
             answered: AtomicBool::new(false),
-            numbering: Numbering::default(),
+            session: WriteSession::default(),
             pin: ClusterPin::default(),
         };
         Self { shared: Arc::new(shared) }
@@ -99,7 +104,7 @@ impl Client {
             inspects_one_node: true,
             ..self.shared.settings.clone()
         };
-        Ok(Self::over(self.shared.transport.clone(), settings, vec![node], self.shared.seen.clone()))
+        Ok(Self::from_parts(self.shared.transport.clone(), settings, vec![node], self.shared.seen.clone()))
     }
 
     /// The highest revision that this client and its clones have seen; 0 at first. Another process that reads with it
@@ -119,135 +124,155 @@ impl Client {
         self.shared.settings.discovery
     }
 
-    /// The given registries.
+    /// Returns the configured registries.
     pub fn registries(&self) -> Vec<String> {
         self.shared.settings.registries.iter().map(ToString::to_string).collect()
     }
 
-    pub(super) fn routes(&self) -> MutexGuard<'_, Routes> {
-        // No panic can leave the routes inconsistent.
+    pub(crate) fn routes(&self) -> MutexGuard<'_, Routes> {
+        // Ignoring a poisoned lock is safe, because no panic can leave the routes inconsistent.
         self.shared.routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Remembers a revision, so that later reads see at least this one.
-    pub(super) fn saw(&self, revision: Option<u64>) {
+    pub(crate) fn observe_revision(&self, revision: Option<u64>) {
         if let Some(revision) = revision {
             self.shared.seen.add(revision);
         }
     }
 
-    /// Sends a request until a node answers with success, or with 404 to a read. Until the deadline, it repeats the
-    /// request where that is safe, and avoids nodes that do not answer.
-    pub(super) async fn call(
+    /// Sends a request, retrying where that is safe, until it succeeds or the timeout expires. A 404 response to a read
+    /// counts as success. If `within` is set, it replaces the client's default timeout.
+    pub(crate) async fn call(
         &self,
         request: &Request,
-        mut aim: Aim,
+        mut destination: Destination,
         within: Option<Duration>,
-    ) -> Result<Answer, Error> {
-        let timeout = within.unwrap_or(self.shared.settings.timeout).min(FOR_EVER);
+    ) -> Result<Response, Error> {
+        let timeout = within.unwrap_or(self.shared.settings.timeout).min(FOREVER);
         let deadline = Instant::now() + timeout;
-        let latest = request.writes.then(|| deadline - time_to_answer(timeout));
-        let mut attempts = Attempts { latest, ..Attempts::default() };
+        let mut attempts = Attempts::default();
+        if request.writes {
+            attempts.latest = Some(deadline - response_margin(timeout));
+        }
         let mut cluster = None;
-        // A client without endpoints learns its cluster together with the nodes.
+        // Ask the registries which cluster to use. A client without endpoints learns that during discovery below.
         if !self.shared.settings.registries.is_empty() && !self.routes().is_empty() && self.cluster_id().is_none() {
             self.look_up_cluster(deadline).await;
         }
         loop {
-            if !attempts.may_send(request, self.shared.settings.remembered) {
-                return Err(attempts.conclude(None));
+            // Stop once the cluster might no longer deduplicate the write.
+            if !attempts.may_send(request, self.shared.settings.dedup_window) {
+                return Err(attempts.into_error(None));
             }
+
+            // Pick a node, unless the cluster has been replaced during this call.
             let now = Instant::now();
             if self.routes().is_empty() {
                 self.discover(deadline).await?;
             }
-            if let Err(replaced) = self.shared.pin.check(&mut cluster) {
-                return Err(attempts.conclude(Some(replaced)));
+            if let Err(replaced) = self.shared.pin.check_not_replaced(&mut cluster) {
+                return Err(attempts.into_error(Some(replaced)));
             }
-            let Some(node) = self.routes().pick(aim, now) else {
-                return Err(attempts.conclude(None));
+            let Some(node) = self.routes().pick_endpoint(destination, now) else {
+                return Err(attempts.into_error(None));
             };
+
+            // Send the request. A ring write must state its age when it is retried, so that the owners deduplicate it.
             let since = *attempts.since.get_or_insert_with(Moment::now);
-            let mut again = Request { cluster, ..request.clone() };
-            if request.says_age && attempts.unknown {
-                add_query(&mut again.target, "sent_before", format_args!("{}ms", since.age().as_millis() + 1));
+            let mut outgoing = Request { cluster, ..request.clone() };
+            if request.reports_age && attempts.unknown {
+                add_query(&mut outgoing.target, "sent_before", format_args!("{}ms", since.age().as_millis() + 1));
             }
-            let (node, failed) = match self.race(node, &again, aim, deadline, &mut attempts).await {
-                Ok(answer) => return Ok(answer),
+            let (node, failed) = match self.send_hedged(node, &outgoing, destination, deadline, &mut attempts).await {
+                Ok(response) => return Ok(response),
                 Err(failed) => failed,
             };
-            let pause = self.after(&node, request, aim, &failed, &mut attempts);
-            aim = self.routes().without_owner(aim, &node);
-            let hopeless = attempts.nobody_there && !self.shared.answered.load(Ordering::Relaxed);
-            let next = attempts.add(&node, request, failed);
+
+            // Record the failure. If no attempt so far can have been applied, restart the deduplication window.
+            let pause = self.handle_failure(&node, request, destination, &failed, &mut attempts);
+            destination = self.routes().without_owner(destination, &node);
+            let is_wrong_address = attempts.all_unreachable && !self.shared.answered.load(Ordering::Relaxed);
+            let refusal = attempts.record_failure(&node, request, failed);
             if !attempts.unknown {
                 attempts.since = None;
             }
-            let Some(pause) = pause else { return Err(attempts.conclude(next)) };
-            let latest = attempts.latest.filter(|_| !attempts.unknown).unwrap_or(deadline);
-            // An attempt with almost no time left would only replace the real reason with a timeout.
-            let least_time = (self.shared.settings.timeout / 10).min(Duration::from_millis(500));
-            if hopeless || Instant::now() + pause + least_time >= latest {
-                return Err(attempts.conclude(next));
+
+            // Give up if the error is final, or if no time would be left after the backoff.
+            let Some(pause) = pause else { return Err(attempts.into_error(refusal)) };
+            let latest = if attempts.unknown { deadline } else { attempts.latest.unwrap_or(deadline) };
+            // Require a minimum of time for the next attempt. With less, the attempt would time out, and the timeout
+            // would hide the real error.
+            let least_time = (timeout / 10).min(Duration::from_millis(500));
+            if is_wrong_address || Instant::now() + pause + least_time >= latest {
+                return Err(attempts.into_error(refusal));
             }
             if !pause.is_zero() {
-                self.rediscover_soon();
+                self.rediscover_in_background();
                 sleep(pause).await;
             }
         }
     }
 
-    /// Sends a request once, to one node, and returns any answer.
-    pub(super) async fn once(&self, request: &Request) -> Result<Answer, Error> {
+    /// Sends a request to one node without retries, and returns the response whatever its status.
+    pub(crate) async fn send_once(&self, request: &Request) -> Result<Response, Error> {
         let Settings { timeout, attempt_timeout, .. } = self.shared.settings;
-        let limit = if request.slow { timeout.min(FOR_EVER) } else { attempt_timeout };
+        let limit = if request.slow { timeout.min(FOREVER) } else { attempt_timeout };
         if self.routes().is_empty() {
             self.discover(Instant::now() + limit).await?;
         }
         let none = || Error::NoAnswer { outcome: Outcome::NotApplied, tried: Vec::new() };
-        let node = self.routes().pick(Aim::Any, Instant::now()).ok_or_else(none)?;
+        let node = self.routes().pick_endpoint(Destination::Any, Instant::now()).ok_or_else(none)?;
         let sent = self.shared.transport.send(&node, request, Limits { begin: limit, end: limit }).await;
         sent.map_err(|lost| {
-            self.routes().failed(&node, Instant::now(), rand::random());
+            self.routes().record_failure(&node, Instant::now(), rand::random());
             lost.into_error(&node, request.writes)
         })
     }
 
-    pub(super) async fn attempt(
+    /// Makes one attempt at one node, and learns the leader and the revision from its response.
+    pub(crate) async fn attempt_once(
         &self,
         node: &Endpoint,
         request: &Request,
-        aim: Aim,
+        destination: Destination,
         deadline: Instant,
-    ) -> Result<Answer, Failed> {
+    ) -> Result<Response, Failed> {
         let left = deadline.saturating_duration_since(Instant::now());
-        let patience = if request.slow { left } else { self.shared.settings.attempt_timeout + request.upload() };
-        let limits = Limits { begin: left.min(patience), end: left };
+        let head_timeout =
+            if request.slow { left } else { self.shared.settings.attempt_timeout + request.upload_allowance() };
+        let limits = Limits { begin: left.min(head_timeout), end: left };
         match self.shared.transport.send(node, request, limits).await {
-            Ok(answer) if let Some(theirs) = self.foreign_cluster(&answer, request) => {
-                Err(Box::pin(self.reject_foreign(node, request, answer, theirs, deadline)).await)
+            Ok(response) if let Some(theirs) = self.foreign_cluster(&response, request) => {
+                Err(Box::pin(self.reject_foreign(node, request, response, theirs, deadline)).await)
             }
-            Ok(answer) => {
-                if answer.is_from_node() {
+            Ok(response) => {
+                if response.is_from_node() {
                     self.shared.answered.store(true, Ordering::Relaxed);
                 }
-                self.routes().answered(node, aim, answer.id(header::NODE), answer.id(header::LEADER));
-                self.saw(answer.number(header::REVISION));
-                if answer.status == reqwest::StatusCode::PRECONDITION_FAILED && answer.is_from_node() {
-                    // The caller now knows of a newer write, so it must not read an older state.
-                    self.saw(answer.etag());
+                self.routes().record_response(
+                    node,
+                    destination,
+                    response.header_id(header::NODE),
+                    response.header_id(header::LEADER),
+                );
+                self.observe_revision(response.header_number(header::REVISION));
+                if response.status == reqwest::StatusCode::PRECONDITION_FAILED && response.is_from_node() {
+                    // The ETag of a failed condition reveals a newer write. Remember its revision, so that later reads
+                    // do not show an older state.
+                    self.observe_revision(response.etag());
                 }
-                self.refresh_when_due(node);
+                self.refresh_members_when_due(node);
                 let absent =
-                    answer.status == reqwest::StatusCode::NOT_FOUND && !request.writes && answer.is_from_node();
-                if answer.status.is_success() || absent {
-                    return Ok(answer);
+                    response.status == reqwest::StatusCode::NOT_FOUND && !request.writes && response.is_from_node();
+                if response.status.is_success() || absent {
+                    return Ok(response);
                 }
-                let error = answer.into_error(request.writes, Server::Node);
+                let error = response.into_error(request.writes, Server::Node);
                 if error.code() == Some(ErrorCode::TooStale) {
-                    self.doubt_seen(node);
+                    self.verify_seen_revision(node);
                 }
-                // A registry in place of a node.
+                // `NoAnswer` here means that the address belongs to a registry, so no node has seen the request.
                 let unsent = matches!(error, Error::NoAnswer { .. });
                 Err(Failed { unsent, error })
             }
@@ -255,26 +280,32 @@ impl Client {
         }
     }
 
-    /// The cluster of the answering node, if it is not the one that the request is for.
-    fn foreign_cluster(&self, answer: &Answer, request: &Request) -> Option<Uuid> {
-        let theirs = answer.id(header::CLUSTER)?;
-        let is_ours = request.cluster.map_or_else(|| self.accepts_cluster(theirs), |ours| ours == theirs);
-        (!is_ours).then_some(theirs)
+    /// Returns the responding node's cluster id if it differs from the cluster that the request was meant for.
+    fn foreign_cluster(&self, response: &Response, request: &Request) -> Option<Uuid> {
+        let theirs = response.header_id(header::CLUSTER)?;
+        let is_ours = match request.cluster {
+            Some(ours) => ours == theirs,
+            None => self.accepts_cluster(theirs),
+        };
+        if is_ours { None } else { Some(theirs) }
     }
 
+    /// Converts a response from a node of another cluster into a failed attempt. Also switches the client to that
+    /// cluster if it has replaced the client's cluster.
     async fn reject_foreign(
         &self,
         node: &Endpoint,
         request: &Request,
-        answer: Answer,
+        response: Response,
         theirs: Uuid,
         deadline: Instant,
     ) -> Failed {
-        let is_replacement = answer.into_error(false, Server::Node).code() == Some(ErrorCode::ClusterReplaced);
+        let is_replacement = response.into_error(false, Server::Node).code() == Some(ErrorCode::ClusterReplaced);
         let _: Result<_, _> = timeout_at(deadline, self.handle_foreign_node(node, theirs, is_replacement)).await;
         let ours = request.cluster.or(self.cluster_id()).unwrap_or_default();
         let why = if self.shared.settings.registries.is_empty() { "" } else { ", which the registry records" };
-        // Only the very first calls of a client name no cluster, and a node may have acted on those.
+        // A node rejects a request that names another cluster. But a client's first requests carry no cluster id, so
+        // the node may have applied such a write.
         let may_be_applied = request.writes && request.cluster.is_none();
         let error = Error::Refused {
             code: ErrorCode::WrongCluster,
@@ -287,36 +318,40 @@ impl Client {
     }
 
     /// Updates the routes after a failed attempt. Returns how long to wait before the next one, or `None` to give up.
-    pub(super) fn after(
+    pub(crate) fn handle_failure(
         &self,
         node: &Endpoint,
         request: &Request,
-        aim: Aim,
+        destination: Destination,
         failed: &Failed,
         attempts: &mut Attempts,
     ) -> Option<Duration> {
         let now = Instant::now();
         let mut routes = self.routes();
-        if matches!(failed.error.code(), Some(ErrorCode::NoLeader | ErrorCode::TooFewCopies)) && !request.patient {
+        if matches!(failed.error.code(), Some(ErrorCode::NoLeader | ErrorCode::TooFewCopies))
+            && !request.waits_for_quorum
+        {
             return None;
         }
         let asked = match &failed.error {
-            // `Retry-After` is in whole seconds. That suits an overloaded node, but is too long for an election.
+            // Honor `Retry-After` only for an overloaded node. The header counts whole seconds, which is too long to
+            // wait for an election.
             Error::Refused { code: ErrorCode::Overloaded, retry_after, .. } => *retry_after,
             _ => None,
         };
-        let backed_off = |attempt| retry::pause(attempt, rand::random(), asked, self.shared.settings.attempt_timeout);
-        match attempts.next(request, &failed.error, attempts.unknown) {
+        let backed_off =
+            |attempt| retry::backoff_delay(attempt, rand::random(), asked, self.shared.settings.attempt_timeout);
+        match attempts.next_step(request, &failed.error, attempts.unknown) {
             Next::GiveUp => None,
             Next::Elsewhere => {
-                routes.failed(node, now, rand::random());
-                let another = routes.has_usable(now);
-                attempts.nobody_there = failed.unsent && !another;
+                routes.record_failure(node, now, rand::random());
+                let another = routes.has_usable_endpoint(now);
+                attempts.all_unreachable = failed.unsent && !another;
                 Some(if another { Duration::ZERO } else { backed_off(attempts.count) })
             }
             Next::BackOff => {
-                // Another node may be on the majority's side of a partition.
-                routes.avoid(node, aim);
+                // This node may be on the minority side of a partition, so try another one first.
+                routes.deprioritize_endpoint(node, destination);
                 Some(backed_off(attempts.count))
             }
         }
@@ -324,47 +359,52 @@ impl Client {
 }
 
 /// An attempt that did not succeed.
-pub(super) struct Failed {
+pub(crate) struct Failed {
     /// Whether the request certainly reached no node.
     unsent: bool,
-    pub(super) error: Error,
+    pub(crate) error: Error,
 }
 
-/// The history of one call.
+/// The state of one call across all its attempts.
 #[derive(Default)]
-pub(super) struct Attempts {
-    pub(super) count: u32,
-    /// Whether an attempt may have been applied. Then only a later answer can settle the outcome.
-    pub(super) unknown: bool,
-    /// No attempt of a write begins later, unless its outcome is unknown already. Without an answer it would become so.
-    pub(super) latest: Option<Instant>,
-    /// When the first attempt began that may have been applied or may still be.
+pub(crate) struct Attempts {
+    pub(crate) count: u32,
+    /// Whether an earlier attempt of a write may have been applied. If so, the outcome is unknown until a node responds
+    /// to a retry.
+    pub(crate) unknown: bool,
+    /// The last moment at which a write attempt may start. A later attempt would probably time out, and turn a clean
+    /// failure into an unknown outcome. The limit no longer applies once the outcome is unknown anyway.
+    pub(crate) latest: Option<Instant>,
+    /// When the first attempt started that may have been applied or is still in flight. The deduplication window is
+    /// measured from this moment.
     since: Option<Moment>,
-    /// Whether no known address accepts connections.
-    nobody_there: bool,
+    /// Whether every known address has failed to accept a connection.
+    all_unreachable: bool,
     /// The last failure of each address.
     tried: Vec<Tried>,
-    /// The last error that a node answered with. It tells more than a missing answer.
+    /// The last error that a node returned, which is more informative than a timeout.
     refused: Option<Error>,
 }
 
 impl Attempts {
-    /// Whether the request may be sent (again). A write may only while the cluster would recognise the retry. Later it
-    /// would be applied a second time, over newer writes.
-    pub(super) fn may_send(&self, request: &Request, remembered: Duration) -> bool {
-        !request.writes || self.since.is_none_or(|since| since.age() < remembered)
+    /// Returns whether the request may be sent or resent. A write may be resent only while the cluster would
+    /// deduplicate it. After that it could be applied a second time and overwrite newer data.
+    pub(crate) fn may_send(&self, request: &Request, dedup_window: Duration) -> bool {
+        !request.writes || self.since.is_none_or(|since| since.age() < dedup_window)
     }
 
-    /// Decides what to do after an error. If the write may have been applied, a node that refuses its session settles
-    /// nothing, but another node may.
-    pub(super) fn next(&self, request: &Request, error: &Error, may_be_applied: bool) -> Next {
-        match retry::next(error, request.repeatable, self.count) {
-            Next::GiveUp if may_be_applied && retry::refuses_session(error) => Next::Elsewhere,
+    /// Decides what to do after an error. If the write may already have been applied, a rejected session does not
+    /// settle its outcome, so the client asks another node.
+    pub(crate) fn next_step(&self, request: &Request, error: &Error, may_be_applied: bool) -> Next {
+        match retry::next_step(error, request.repeatable, self.count) {
+            Next::GiveUp if may_be_applied && retry::is_session_rejection(error) => Next::Elsewhere,
             next => next,
         }
     }
 
-    pub(super) fn add(&mut self, node: &Endpoint, request: &Request, failed: Failed) -> Option<Error> {
+    /// Records a failed attempt. Returns the attempt's error if a server responded, and `None` if there was no
+    /// response.
+    pub(crate) fn record_failure(&mut self, node: &Endpoint, request: &Request, failed: Failed) -> Option<Error> {
         self.count = self.count.saturating_add(1);
         self.unknown |= request.writes && failed.error.outcome() == Outcome::Unknown;
         match failed.error {
@@ -381,10 +421,10 @@ impl Attempts {
     }
 
     /// Returns the error for the whole call.
-    fn conclude(self, last: Option<Error>) -> Error {
+    fn into_error(self, last: Option<Error>) -> Error {
         let error =
             last.or(self.refused).unwrap_or(Error::NoAnswer { outcome: Outcome::NotApplied, tried: self.tried });
-        if self.unknown { error.after_unknown() } else { error }
+        if self.unknown { error.with_unknown_outcome() } else { error }
     }
 }
 
@@ -400,7 +440,7 @@ mod tests {
         let builder = Client::builder().discovery(false).endpoints(nodes.iter().map(|node| node.address.as_str()));
         let short = Duration::from_millis(400);
         let mut client = builder.timeout(short).hedge_after(Duration::from_millis(20)).build().unwrap();
-        Arc::get_mut(&mut client.shared).unwrap().settings.remembered = Duration::ZERO;
+        Arc::get_mut(&mut client.shared).unwrap().settings.dedup_window = Duration::ZERO;
         let outcome = call(&client).await.outcome();
         (outcome, nodes.iter().map(|node| node.kv().len()).sum())
     }

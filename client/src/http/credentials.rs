@@ -6,7 +6,7 @@ use std::sync::{Arc, LazyLock};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use muster_common::tls::{self, ANY_SERVER, CA_PREFIX, FileError, Issuer, Renewing};
+use muster_common::tls::{self, ANY_SERVER, CA_PREFIX, FileError, Issuer, Reloading};
 use reqwest::header::HeaderValue;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
@@ -17,18 +17,18 @@ use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme
 
 use super::error::Error;
 
-/// The credentials of a client. By default it has none, and trusts the authorities of the system.
+/// The credentials of a client. By default it is anonymous and trusts the system's CAs.
 ///
-/// The files are in PEM format. New connections use their present content.
+/// The files are in PEM format. If they change, new connections use the new content.
 #[derive(Debug, Clone, Default)]
 pub struct Credentials {
-    /// The authorities that may sign the certificates of servers, in place of the system's.
+    /// The CA certificates that verify servers, instead of the system's CAs.
     pub ca: Option<PathBuf>,
     /// This client's certificate and its private key. Without a [`Login`], the certificate's common name is the user.
     pub identity: Option<(PathBuf, PathBuf)>,
-    /// The user. Only nodes get it.
+    /// The user's password or token, which is sent only to nodes.
     pub login: Option<Login>,
-    /// The file with the token that registries ask for. Only registries get it.
+    /// The file that holds the registry token, which is sent only to registries.
     pub registry_token: Option<PathBuf>,
     /// The cluster's secret, which only Muster's own programs have. With it, all addresses use TLS.
     pub issuer: Option<Arc<dyn Issuer>>,
@@ -44,23 +44,22 @@ pub enum Login {
 }
 
 impl Credentials {
-    /// The credentials in a folder from `muster user profile`.
+    /// Returns the credentials in a directory written by `muster user profile`.
     pub fn of_profile(directory: impl AsRef<Path>) -> Self {
         let file = |name| directory.as_ref().join(name);
         Self { ca: Some(file("ca.pem")), identity: Some((file("cert.pem"), file("key.pem"))), ..Self::default() }
     }
 
-    /// The settings of TLS.
+    /// Builds the TLS configuration.
     ///
     /// # Errors
     /// When a file cannot be used.
     pub fn tls(&self) -> Result<ClientConfig, FileError> {
-        let authorities = self
-            .ca
-            .clone()
-            .map(|path| Renewing::new(vec![path.clone()], move || tls::authorities(&path).map(Arc::unwrap_or_clone)));
+        let cas = self.ca.clone().map(|path| {
+            Reloading::new(vec![path.clone()], move || tls::ca_certificates(&path).map(Arc::unwrap_or_clone))
+        });
         let verifier = Verifier {
-            authorities: authorities.transpose()?,
+            cas: cas.transpose()?,
             issuer: self.issuer.clone(),
             algorithms: tls::provider().signature_verification_algorithms,
         };
@@ -69,18 +68,20 @@ impl Credentials {
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         let identity = match (self.identity.clone(), self.issuer.clone()) {
             (Some((cert, key)), _) => {
-                Identity::Files(Renewing::new(vec![cert.clone(), key.clone()], move || tls::identity(&cert, &key))?)
+                Identity::Files(Reloading::new(vec![cert.clone(), key.clone()], move || tls::identity(&cert, &key))?)
             }
             (None, Some(issuer)) => Identity::Issued(issuer),
             (None, None) => return Ok(builder.with_no_client_auth()),
         };
         let mut config = builder.with_client_cert_resolver(Arc::new(identity));
-        // A resumed session would keep a certificate whose files were replaced.
+        // Disable TLS session resumption, because a resumed session would keep using the old client certificate after
+        // its files were replaced.
         config.resumption = Resumption::disabled();
         Ok(config)
     }
 
-    /// The scheme of addresses without one. It is that of the `first` address if that has one.
+    /// Returns the scheme for addresses that have none. With the cluster's secret it is always `https`. Otherwise it
+    /// follows the scheme of the `first` configured address, or is `https` if there is a CA or a client certificate.
     pub fn scheme(&self, first: Option<&str>) -> &'static str {
         match first.and_then(|url| url.split_once("://")) {
             _ if self.issuer.is_some() => "https",
@@ -100,7 +101,7 @@ impl Login {
         }
     }
 
-    pub(super) fn header(&self) -> Result<HeaderValue, Error> {
+    pub(crate) fn header(&self) -> Result<HeaderValue, Error> {
         let invalid = |_| Error::Invalid("the token has characters that no token has".to_owned());
         let mut header = HeaderValue::try_from(self.authorization()).map_err(invalid)?;
         header.set_sensitive(true);
@@ -108,7 +109,7 @@ impl Login {
     }
 }
 
-/// Shows no secret.
+/// Prints only the type name, so that passwords and tokens never appear in logs.
 impl fmt::Debug for Login {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Login")
@@ -118,7 +119,7 @@ impl fmt::Debug for Login {
 /// The client's certificate and key.
 #[derive(Debug)]
 enum Identity {
-    Files(Renewing<CertifiedKey>),
+    Files(Reloading<CertifiedKey>),
     Issued(Arc<dyn Issuer>),
 }
 
@@ -135,29 +136,30 @@ impl ResolvesClientCert for Identity {
     }
 }
 
-fn verifier(roots: Arc<RootCertStore>) -> Result<Arc<WebPkiServerVerifier>, rustls::Error> {
-    let none = |_| rustls::Error::General("no authority is trusted; name one with --ca".to_owned());
+fn build_webpki_verifier(roots: Arc<RootCertStore>) -> Result<Arc<WebPkiServerVerifier>, rustls::Error> {
+    let none = |_| rustls::Error::General("no CA is trusted; specify one with --ca".to_owned());
     WebPkiServerVerifier::builder_with_provider(roots, tls::provider()).build().map_err(none)
 }
 
-/// The authorities that may sign [`ANY_SERVER`]. A company's authority might sign that name for any of its users.
-fn of_secrets(all: &RootCertStore) -> Arc<RootCertStore> {
+/// Selects the CAs in `all` that were derived from a cluster secret. Only those are trusted to sign the name
+/// [`ANY_SERVER`], because a corporate CA might issue a certificate with that name to any of its users.
+fn cas_from_cluster_secret(all: &RootCertStore) -> Arc<RootCertStore> {
     let roots = all.roots.iter().filter(|root| String::from_utf8_lossy(&root.subject).contains(CA_PREFIX));
     Arc::new(roots.cloned().collect())
 }
 
-/// The system's authorities. They are read for the first connection that needs them, because that takes milliseconds.
+/// Verifies against the system's CAs. Loading them takes milliseconds, so it happens on first use.
 static SYSTEM: LazyLock<Result<Arc<WebPkiServerVerifier>, rustls::Error>> = LazyLock::new(|| {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-    verifier(Arc::new(roots))
+    build_webpki_verifier(Arc::new(roots))
 });
 
-/// The usual verification of rustls, with authorities that may change.
+/// The standard rustls verification, with CAs that can be reloaded.
 #[derive(Debug)]
 struct Verifier {
-    /// `None`: those of the system.
-    authorities: Option<Renewing<RootCertStore>>,
+    /// The trusted CAs, or `None` to use the system's CAs.
+    cas: Option<Reloading<RootCertStore>>,
     issuer: Option<Arc<dyn Issuer>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -171,23 +173,24 @@ impl ServerCertVerifier for Verifier {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let verify_name =
-            |roots, name: &ServerName<'_>| verifier(roots)?.verify_server_cert(certificate, chain, name, ocsp, now);
+        let verify_name = |roots, name: &ServerName<'_>| {
+            build_webpki_verifier(roots)?.verify_server_cert(certificate, chain, name, ocsp, now)
+        };
         let verify = |roots: Arc<RootCertStore>| {
             verify_name(roots.clone(), name).or_else(|error| {
                 let Ok(any) = ServerName::try_from(ANY_SERVER) else { return Err(error) };
-                verify_name(of_secrets(&roots), &any).map_err(|_| error)
+                verify_name(cas_from_cluster_secret(&roots), &any).map_err(|_| error)
             })
         };
-        let by_authorities = || match &self.authorities {
+        let by_cas = || match &self.cas {
             Some(given) => verify(given.current()),
             None => SYSTEM.clone()?.verify_server_cert(certificate, chain, name, ocsp, now),
         };
-        let Some(issuer) = &self.issuer else { return by_authorities() };
+        let Some(issuer) = &self.issuer else { return by_cas() };
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(issuer.authorities());
         match verify(Arc::new(roots)) {
-            Err(_) if self.authorities.is_some() => by_authorities(),
+            Err(_) if self.cas.is_some() => by_cas(),
             by_secret => by_secret,
         }
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::retry::{self, Next};
+use super::routing::retry::{self, Next};
 use crate::api::key::KeyError;
 use crate::api::{ErrorCode, Outcome};
 
@@ -19,7 +19,8 @@ pub enum Error {
     /// An argument is invalid. Nothing was sent.
     #[error("{0}")]
     Invalid(String),
-    /// `if_revision`, `if_absent` or `if_exists` does not hold. Nothing was written. Read the key and decide again.
+    /// The condition set by `if_revision`, `if_absent` or `if_exists` was false, so nothing was written. Read the key
+    /// again before retrying.
     #[error("{}; nothing was written", match current {
         Some(revision) => format!("the condition does not hold: the key is at revision {revision}"),
         None => "the condition does not hold: the key is absent".to_owned(),
@@ -28,29 +29,29 @@ pub enum Error {
         /// The key's modify revision; `None` if the key is absent.
         current: Option<u64>,
     },
-    /// The history no longer has the revision. Read the keys again, and go on from the revision of that read.
+    /// The requested revision has been compacted. Read the keys again, and continue from the revision of that read.
     #[error("the history no longer has this revision; the oldest one that is available is {oldest}")]
     Compacted {
         /// The oldest revision for which the same call works.
         oldest: u64,
     },
-    /// A restore, a recovery or a new start has replaced the cluster. Data that the client has seen may be gone, and
-    /// its watches, leases and locks have ended. Later calls go to the new cluster.
+    /// The cluster was replaced by a restore, a recovery or a new bootstrap. Data that the client has seen may be gone,
+    /// and its watches, leases and locks have ended. Later calls go to the new cluster.
     #[error("cluster {old} was replaced by cluster {new}, so recent writes may be lost")]
     ClusterReplaced {
-        /// The cluster that the client has used.
+        /// The id of the cluster that the client used until now.
         old: Uuid,
-        /// The cluster that it uses from now on.
+        /// The id of the cluster that the client uses from now on.
         new: Uuid,
         /// Whether the old cluster may have applied this write.
         outcome: Outcome,
     },
-    /// A node answered with an error.
+    /// A node responded with an error.
     #[error("{message} ({endpoint})")]
     Refused {
-        /// The reason, for programs.
+        /// The machine-readable error code.
         code: ErrorCode,
-        /// The reason, for people.
+        /// The human-readable error message.
         message: String,
         /// Whether a write may have been applied.
         outcome: Outcome,
@@ -59,44 +60,44 @@ pub enum Error {
         /// How long the node asks the client to wait.
         retry_after: Option<Duration>,
     },
-    /// No node gave an answer in time.
-    #[error("no node answered: {}", list(tried))]
+    /// No node responded in time.
+    #[error("no node answered: {}", format_failed_attempts(tried))]
     NoAnswer {
         /// Whether a write may have been applied.
         outcome: Outcome,
         /// The failure of each address.
         tried: Vec<Tried>,
     },
-    /// The answer is not that of a Muster server. The address is probably wrong.
+    /// The response did not come from a Muster server, so the address is probably wrong.
     #[error("{endpoint} does not answer like a Muster server: {reason}")]
     Garbled {
-        /// The address.
+        /// The address that sent the response.
         endpoint: String,
-        /// Why the answer is invalid.
+        /// Why the response is invalid.
         reason: String,
         /// Whether a write may have been applied.
         outcome: Outcome,
     },
 }
 
-/// Whether a caller may repeat a call after an error. The client has already repeated what is safe to repeat, until the
-/// deadline.
+/// Whether the caller may retry after an error. The client has already made all safe retries until its deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retry {
     /// The same call cannot succeed.
     Never,
     /// Nothing was changed. The same call may succeed after this time.
     After(Duration),
-    /// The write may have been applied, or the cluster was replaced. Read the data first, or repeat only writes that may be applied twice.
+    /// The write may have been applied, or the cluster was replaced. Read the data first, unless the write is
+    /// idempotent.
     AfterReading,
 }
 
-/// An attempt without an answer.
+/// An address that did not respond, and the reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tried {
     /// The address.
     pub endpoint: String,
-    /// Why there is no answer.
+    /// Why there is no response.
     pub reason: String,
 }
 
@@ -106,7 +107,7 @@ impl fmt::Display for Tried {
     }
 }
 
-fn list(tried: &[Tried]) -> String {
+fn format_failed_attempts(tried: &[Tried]) -> String {
     if tried.is_empty() {
         return "no address is known".to_owned();
     }
@@ -120,9 +121,9 @@ impl From<KeyError> for Error {
 }
 
 impl Error {
-    /// Whether the same call may succeed later, if it is one that may be repeated.
-    pub(super) fn is_temporary(&self) -> bool {
-        retry::next(self, true, 0) != Next::GiveUp
+    /// Returns whether retrying an idempotent call might succeed.
+    pub(crate) fn is_temporary(&self) -> bool {
+        retry::next_step(self, true, 0) != Next::GiveUp
     }
 
     /// Whether a write may have been applied. For reads it is always [`Outcome::NotApplied`].
@@ -149,31 +150,31 @@ impl Error {
 
     /// Whether the caller may repeat the call.
     pub fn retry(&self) -> Retry {
-        /// 1 s: longer than an election.
+        /// The suggested delay if the node gives none. It is long enough for an election to finish.
         const SOON: Duration = Duration::from_secs(1);
         if self.outcome() == Outcome::Unknown || matches!(self, Self::ClusterReplaced { .. }) {
             return Retry::AfterReading;
         }
-        match (retry::next(self, true, 0), self) {
-            // The address is probably wrong.
+        match (retry::next_step(self, true, 0), self) {
+            // A garbled response means that the address is probably wrong, so retrying would not help.
             (Next::GiveUp, _) | (_, Self::Garbled { .. }) => Retry::Never,
             (_, Self::Refused { retry_after: Some(wait), .. }) => Retry::After(*wait),
             _ => Retry::After(SOON),
         }
     }
 
-    /// Adapts the error to an earlier attempt of the same call that may have been applied. A failed condition stays
-    /// valid, because the cluster answers a retry with the outcome of the first attempt.
-    pub(super) fn after_unknown(mut self) -> Self {
+    /// Marks the outcome as unknown, because an earlier attempt of the same call may have been applied. A failed
+    /// condition stays definite, since the cluster responds to a retry with the outcome of the first attempt.
+    pub(crate) fn with_unknown_outcome(mut self) -> Self {
         match &mut self {
             Self::Invalid(_) | Self::ConditionFailed { .. } | Self::Compacted { .. } => {}
             Self::Refused { outcome, message, .. } => {
-                // The node's message is only about the last attempt.
+                // The node's message says that nothing was applied, which is true only of the last attempt. So wrap it
+                // in a message about the whole call.
                 if *outcome == Outcome::NotApplied {
-                    let why = message.replace("; nothing was written", "");
                     *message = format!(
-                        "it is unknown whether the write was applied: one attempt got no answer, and another was \
-                         refused: {why}"
+                        "it is unknown whether the write was applied: one attempt may have succeeded without a \
+                         response, and only a different attempt was refused with \"{message}\""
                     );
                 }
                 *outcome = Outcome::Unknown;
@@ -194,12 +195,12 @@ mod tests {
     fn an_unknown_outcome_is_never_a_plain_retry() {
         let nobody = Error::NoAnswer { outcome: Outcome::NotApplied, tried: Vec::new() };
         assert!(matches!(nobody.retry(), Retry::After(_)));
-        assert_eq!(nobody.after_unknown().retry(), Retry::AfterReading);
-        assert_eq!(Error::ConditionFailed { current: None }.after_unknown().outcome(), Outcome::NotApplied);
+        assert_eq!(nobody.with_unknown_outcome().retry(), Retry::AfterReading);
+        assert_eq!(Error::ConditionFailed { current: None }.with_unknown_outcome().outcome(), Outcome::NotApplied);
     }
 
     #[test]
-    fn an_unknown_outcome_is_not_contradicted() {
+    fn a_refusal_after_an_unknown_outcome_is_quoted_unchanged() {
         let refused = Error::Refused {
             code: ErrorCode::NoLeader,
             message: "there is no leader; nothing was written".to_owned(),
@@ -207,10 +208,8 @@ mod tests {
             endpoint: "http://h:1".to_owned(),
             retry_after: None,
         };
-        let said = refused.after_unknown().to_string();
-        assert!(
-            said.starts_with("it is unknown") && said.ends_with("refused: there is no leader (http://h:1)"),
-            "{said}"
-        );
+        let said = refused.with_unknown_outcome().to_string();
+        assert!(said.starts_with("it is unknown"), "{said}");
+        assert!(said.ends_with(r#"refused with "there is no leader; nothing was written" (http://h:1)"#), "{said}");
     }
 }

@@ -1,6 +1,6 @@
 //! The client library: a [`Client`] for programs that keep data in Muster.
 //!
-//! It uses the HTTP API and hides from its caller that there are several nodes. It caches no values.
+//! It uses the HTTP API, and handles discovery, failover and retries. It does not cache values.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), muster_client::Error> {
@@ -13,25 +13,26 @@
 //! # }
 //! ```
 //!
-//! **Discovery.** Give endpoints, registries, or both ([`Builder`]). Any node names the others. Writes go to the leader
-//! once it is known. The client pauses a node that does not answer, each time for twice as long.
+//! **Discovery.** Configure endpoints, registries or both ([`Builder`]). The client learns the other nodes from any
+//! node it reaches, and sends writes to the leader once it knows the leader. It avoids an unresponsive node with
+//! exponential backoff.
 //!
-//! **Retries.** The client repeats a call until it succeeds or its deadline passes. Each write has a number in the
-//! client's session, the same on every retry, so the cluster applies it once. After eight minutes the client stops
-//! repeating a write, because the cluster might no longer recognise it. If no node has ever answered, a call fails at
-//! once.
+//! **Retries.** The client retries a call until it succeeds or its deadline passes. Each write carries a sequence
+//! number in the client's session, which lets the cluster deduplicate retries. A write is retried for at most eight
+//! minutes, because the cluster might not recognize it after that. If no node has ever responded, a call fails
+//! immediately.
 //!
-//! **Silent nodes.** If a node does not answer within 300 ms ([`Builder::hedge_after`]), the client also asks another,
-//! and takes the first answer.
+//! **Hedging.** If a node does not respond within 300 ms ([`Builder::hedge_after`]), the client also sends the request
+//! to another node and takes the first response.
 //!
-//! **Outcome of a write.** `Ok` means that a majority has it on disk. Otherwise [`Error::outcome`] says whether it was
-//! certainly not applied, or whether the outcome is unknown.
+//! **Outcome of a write.** `Ok` means that a quorum has the write on disk. After an error, [`Error::outcome`] says
+//! whether the write was definitely not applied or its outcome is unknown.
 //!
-//! **One cluster.** A client never mixes the nodes of two clusters, and uses the cluster that the registry records. If a
-//! restore replaces its cluster, one call fails with [`Error::ClusterReplaced`], and later calls use the new cluster.
+//! **One cluster.** A client never mixes the nodes of two clusters, and uses the cluster that the registry records. If
+//! a restore replaces its cluster, one call fails with [`Error::ClusterReplaced`], and later calls use the new cluster.
 //!
 //! **Freshness of a read.** A read sees at least everything that this client and its clones wrote or read before,
-//! whichever node answers. [`Get::linearizable`] sees every write that was acknowledged to any client before.
+//! whichever node responds. [`Get::linearizable`] sees every write that was acknowledged to any client before.
 //! [`Get::max_staleness`] limits the age of what it sees.
 //!
 //! ```no_run
@@ -56,55 +57,36 @@
 //! **Beyond single keys.** See [`Client::txn`], [`Client::watch`], [`Client::lease`], [`Client::lock`] and
 //! [`Client::election`].
 //!
-//! **Users and TLS.** [`Builder::credentials`] takes a password or a token, certificates, and the token of registries.
+//! **Users and TLS.** [`Builder::credentials`] takes a password or a token, certificates, and the registry token.
 //!
-//! **The ring.** All of this is about the log keyspace, `/kv`. [`Client::ring`] returns the other one, `/d`, which is for
-//! many independent keys.
+//! **The ring.** Everything above applies to the log keyspace, `/kv`. [`Client::ring`] gives access to the ring
+//! keyspace, `/d`, which is meant for large numbers of independent keys.
 //!
-//! To read the code, start with the loop in `client.rs`. `routes.rs` chooses the node and `retry.rs` decides about
-//! retries, both without a network. No type of `reqwest` is in a public signature.
+//! To read the code, start with the retry loop in `client.rs`. `operations/` builds the requests, `routing/` chooses
+//! the node and decides on retries, and `transport/` sends a single request. No `reqwest` type is in a public
+//! signature.
 
-mod backup;
 mod builder;
 mod client;
-mod cluster;
 mod credentials;
-mod discovery;
 mod error;
-mod forward;
-mod hedge;
-mod lease;
-mod list;
-mod lock;
 mod moment;
-mod outgoing;
-mod overviews;
-mod owners;
-mod pin;
-mod read;
+mod operations;
 mod registry;
-mod retry;
-mod ring;
-mod routes;
-mod seen;
-mod session;
-mod target;
+mod routing;
 mod transport;
-mod users;
-mod watch;
-mod write;
 
-pub use backup::{BackupError, BackupOptions};
 pub use builder::Builder;
 pub use client::Client;
 pub use credentials::{Credentials, Login};
 pub use error::{Error, Retry, Tried};
-pub use forward::{Forwarded, Headers};
-pub use lease::Lease;
-pub use list::List;
-pub use lock::{Election, Lock, Locking};
-pub use read::{Entry, Get, ReadInfo};
+pub use operations::backup::{BackupError, BackupOptions};
+pub use operations::forward::{Forwarded, Headers};
+pub use operations::lease::Lease;
+pub use operations::list::List;
+pub use operations::lock::{Election, Lock, Locking};
+pub use operations::read::{Entry, Get, ReadInfo};
+pub use operations::ring::{Consistency, RingClient, RingEntry, RingGet, RingStored, RingWrite};
+pub use operations::watch::Watch;
+pub use operations::write::{Delete, DeletePrefix, Put, Txn};
 pub use registry::{Recorded, Registry};
-pub use ring::{Consistency, RingClient, RingEntry, RingGet, RingStored, RingWrite};
-pub use watch::Watch;
-pub use write::{Delete, DeletePrefix, Put, Txn};

@@ -1,25 +1,25 @@
-//! Moments whose age includes the time for which the machine was suspended.
+//! Points in time whose age includes any time that the machine spent suspended.
 
 use std::time::{Duration, SystemTime};
 
 use tokio::time::Instant;
 
-/// A moment by two clocks: the monotonic clock, which stands still during a suspension, and the wall clock.
+/// A reading of both the monotonic clock, which stops while the machine is suspended, and the wall clock.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Moment {
+pub(crate) struct Moment {
     steady: Instant,
     wall: SystemTime,
 }
 
 impl Moment {
-    /// This moment.
-    pub(super) fn now() -> Self {
+    /// Reads both clocks.
+    pub(crate) fn now() -> Self {
         Self { steady: Instant::now(), wall: SystemTime::now() }
     }
 
-    /// How long ago it was, by the clock that shows more. If the wall clock was set forward, the result is too large,
-    /// which is safe for a deadline.
-    pub(super) fn age(self) -> Duration {
+    /// Returns the longer of the two elapsed times. If the wall clock jumped forward, this overestimates, which is safe
+    /// for a deadline.
+    pub(crate) fn age(self) -> Duration {
         self.steady.elapsed().max(self.wall.elapsed().unwrap_or_default())
     }
 }

@@ -1,4 +1,4 @@
-//! The messages between cores: questions, answers and announced victories.
+//! The bully algorithm: handles `Election`, `Answer` and `Victory` messages, and decides whether to campaign.
 
 use uuid::Uuid;
 
@@ -16,46 +16,49 @@ impl Election {
         }
         self.electorate.set_rank(message.rank());
         match message {
-            Message::Election { round, rank, .. } => self.handle_question(now, round, rank),
+            Message::Election { round, rank, .. } => self.handle_election_message(now, round, rank),
             Message::Answer { round, rank, stance, .. } => self.handle_answer(now, round, rank, stance),
-            // Only a new victory counts. Otherwise a leader could keep its place by announcements alone, although its
-            // entries no longer arrive.
+            // Only a new victory counts. Otherwise a leader could stay in power through announcements alone, even
+            // though its log entries no longer arrive.
             Message::Victory { term, rank } if term > self.term => {
-                self.follow(now, rank.id, term);
+                self.try_follow_leader(now, rank.id, term);
             }
             Message::Victory { .. } => {}
         }
     }
 
-    /// A peer has no leader and asks which nodes outrank it.
-    fn handle_question(&mut self, now: Mono, round: u64, asker: Rank) {
+    /// Handles an `Election` message, in which a leaderless peer asks which nodes outrank it.
+    fn handle_election_message(&mut self, now: Mono, round: u64, asker: Rank) {
         if !self.electorate.contains(asker.id) || !self.electorate.includes_me() || matches!(self.phase, Phase::Idle) {
             return;
         }
         if self.leader == Some(asker.id) {
-            // A leader that asks for a leader has stopped leading, for example because it was restarted.
+            // A leader that sends an `Election` message is no longer leading, for example because it was restarted.
             self.forget_leader();
-            self.pause(now, self.config.answer(), Activity::Pausing);
+            self.pause(now, self.config.base_answer_timeout(), Activity::Pausing);
         }
+        // Always answer, even to a higher-ranked peer, so that it does not have to wait for a timeout.
         let stance = match self.leader {
             Some(leader) => Stance::Follows { leader, term: self.term },
             None if self.electorate.reaches_majority() => Stance::Contends,
-            None => Stance::WaitPermit,
+            None => Stance::Abstains,
         };
         let message = Message::Answer { round, term: self.term, rank: self.rank, stance };
-        self.push(Output::Send { to: asker.id, message });
+        self.push_output(Output::Send { to: asker.id, message });
         match (&self.phase, asker > self.rank) {
-            // The asker has lost the leader that this node still follows.
+            // The asking peer has lost contact with the leader that this node still follows, so suspect that leader.
             (Phase::Following { .. }, _) => {
                 if let Some(leader) = self.leader {
-                    self.suspect(leader);
+                    self.suspect_leader(leader);
                 }
             }
-            // The asker outranks this node. A node that already defers does not start its wait again.
+            // The asker outranks this node. A node that already defers does not restart its wait.
             (Phase::Pausing { .. } | Phase::Asking { .. } | Phase::Campaigning { .. }, true) => {
-                self.defer(now, Next::Campaign);
+                self.wait_for_other_candidate(now, Next::Campaign);
             }
-            (Phase::Pausing { then: Next::Ask, .. }, false) if self.electorate.reaches_majority() => self.hurry(now),
+            (Phase::Pausing { then: Next::Ask, .. }, false) if self.electorate.reaches_majority() => {
+                self.shorten_pause(now)
+            }
             (
                 Phase::Idle
                 | Phase::Leading
@@ -76,31 +79,32 @@ impl Election {
         // A peer may still follow the dead leader, or this node from before it stopped leading.
         let dead = self.death.map(|death| death.id);
         let stance = match stance {
-            Stance::Follows { leader, .. } if Some(leader) == dead || leader == self.rank.id => Stance::WaitPermit,
-            other @ (Stance::Follows { .. } | Stance::Contends | Stance::WaitPermit) => other,
+            Stance::Follows { leader, .. } if Some(leader) == dead || leader == self.rank.id => Stance::Abstains,
+            other @ (Stance::Follows { .. } | Stance::Contends | Stance::Abstains) => other,
         };
         answers.insert(rank.id, stance);
         match stance {
-            Stance::Contends if rank > self.rank => self.defer(now, Next::Campaign),
+            Stance::Contends if rank > self.rank => self.wait_for_other_candidate(now, Next::Campaign),
             // The peer follows a leader that this node has not heard from yet.
-            Stance::Follows { term, .. } if term > self.term => self.defer(now, Next::Ask),
-            Stance::Contends | Stance::WaitPermit | Stance::Follows { .. } => self.decide_if_all_answered(now),
+            Stance::Follows { term, .. } if term > self.term => self.wait_for_other_candidate(now, Next::Ask),
+            Stance::Contends | Stance::Abstains | Stance::Follows { .. } => self.decide_if_all_answered(now),
         }
     }
 
-    /// Waits for the victory of another node.
-    fn defer(&mut self, now: Mono, then: Next) {
-        let until = now + self.wait_for_vote(self.config.victory()) + self.stagger();
+    /// Enters the deferring phase, in which this node waits for another node to win. `then` is the next step if none
+    /// does in time.
+    fn wait_for_other_candidate(&mut self, now: Mono, then: Next) {
+        let until = now + self.vote_timeout(self.config.base_victory_timeout()) + self.rank_based_delay();
         self.phase = Phase::Deferring { until, then };
     }
 
-    /// Whether an answer is missing that may still arrive.
+    /// Whether a reachable peer has not yet answered this node's `Election` message.
     fn is_answer_missing(&self) -> bool {
         let Phase::Asking { answers, .. } = &self.phase else { return false };
         let dead = self.death.map(|death| death.id);
-        // The first attempt does not wait for the old leader, whose silence started the election. At least one peer has
-        // to answer, though.
-        let silent = self.last_leader.filter(|_| self.attempts == 0 && !answers.is_empty());
+        // The first attempt does not wait for the old leader, whose silence triggered the election, provided that at
+        // least one peer has answered.
+        let silent = if self.attempts == 0 && !answers.is_empty() { self.last_leader } else { None };
         self.electorate
             .peers()
             .filter(|id| Some(*id) != dead && Some(*id) != silent && self.electorate.is_reachable(*id))
@@ -109,27 +113,29 @@ impl Election {
 
     pub(super) fn decide_if_all_answered(&mut self, now: Mono) {
         if matches!(self.phase, Phase::Asking { .. }) && !self.is_answer_missing() {
-            self.decide(now);
+            self.decide_whether_to_campaign(now);
         }
     }
 
-    /// Decides whether to campaign, once all answers are in or the wait for them is over. No peer that contends
-    /// outranks this node.
-    pub(super) fn decide(&mut self, now: Mono) {
+    /// Decides whether to campaign, once all answers are in or the wait for them is over. At this point, no contending
+    /// peer is known to outrank this node.
+    pub(super) fn decide_whether_to_campaign(&mut self, now: Mono) {
         let missing = self.is_answer_missing();
         let Phase::Asking { answers, .. } = &self.phase else { return };
         let unanswered = answers.is_empty() && missing;
         let following = answers.values().filter(|stance| matches!(stance, Stance::Follows { .. })).count();
         let cannot_win = self.electorate.len() - following < self.electorate.majority();
         if cannot_win {
+            // Voters that still follow a leader would refuse their vote, and too few others remain.
             self.back_off(now, Activity::OthersFollow);
         } else if unanswered && !self.fell_back {
+            // No peer has answered although some are reachable. Wait longer once, then campaign anyway.
             self.fell_back = true;
-            let until = now + self.config.fallback() + self.stagger();
+            let until = now + self.config.unanswered_pause() + self.rank_based_delay();
             self.phase = Phase::Pausing { until, then: Next::Campaign, why: Activity::Unanswered };
         } else if missing {
-            // The silent peer may outrank this node, and may have asked at the same time.
-            let until = now + self.stagger();
+            // A peer that has not answered may outrank this node and be starting its own election, so let it go first.
+            let until = now + self.rank_based_delay();
             self.phase = Phase::Pausing { until, then: Next::Campaign, why: Activity::Pausing };
         } else {
             self.campaign(now);

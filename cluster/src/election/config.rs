@@ -17,7 +17,7 @@ pub struct Config {
     pub seed: u64,
 }
 
-/// The settings cannot work. Nothing was started.
+/// The settings are invalid. Nothing was started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// The heartbeat interval is zero.
@@ -52,43 +52,43 @@ impl Config {
         Ok(())
     }
 
-    /// How long a leader may be silent before that alone starts an election: 400 ms. The extra 100 ms allow for delays of
-    /// the scheduler. If gossip or a peer suspects the leader as well, the lease is enough.
+    /// How long a leader may be silent before that alone starts an election: 400 ms. The extra 100 ms allow for
+    /// scheduling delays. If gossip or a peer suspects the leader as well, the lease is enough.
     pub fn window(&self) -> Duration {
         self.lease + self.heartbeat * 2
     }
 
     /// How long a node waits for the answers to its question: 50 ms. It stops waiting once every peer has answered.
-    pub(super) fn answer(&self) -> Duration {
+    pub(super) fn base_answer_timeout(&self) -> Duration {
         self.heartbeat
     }
 
     /// How long an outranked node waits for the victory of another before it campaigns itself: 300 ms. This leaves the
     /// other node time for its question and its campaign.
-    pub(super) fn victory(&self) -> Duration {
+    pub(super) fn base_victory_timeout(&self) -> Duration {
         self.lease
     }
 
     /// How long the caller's vote may take before it counts as failed: 150 ms, for two rounds of messages with two
-    /// synced writes each.
-    pub(super) fn campaign(&self) -> Duration {
+    /// fsyncs each.
+    pub(super) fn base_campaign_timeout(&self) -> Duration {
         self.lease / 2
     }
 
     /// The shortest pause between two attempts: 30 ms. Several attempts fit into the lease of the slowest voter.
-    pub(super) fn retry(&self) -> Duration {
+    pub(super) fn min_retry_pause(&self) -> Duration {
         self.lease / 10
     }
 
-    /// How much longer a node waits for each peer that outranks it: 10 ms. The question of the peer arrives meanwhile.
-    /// The jitter of each wait has the same length.
-    pub(super) fn step(&self) -> Duration {
+    /// How much longer a node waits for each peer that outranks it: 10 ms. This gives the peer's `Election` message
+    /// time to arrive. The jitter of each wait has the same length.
+    pub(super) fn delay_per_rank(&self) -> Duration {
         self.heartbeat / 5
     }
 
-    /// How long a node waits before it campaigns although no peer answered: 200 ms. Its connections to a majority work,
-    /// so probably only the election's messages are lost.
-    pub(super) fn fallback(&self) -> Duration {
+    /// How long a node waits before it campaigns although no peer answered: 200 ms. It is connected to a quorum, so
+    /// most likely only the election messages were lost.
+    pub(super) fn unanswered_pause(&self) -> Duration {
         self.heartbeat * 4
     }
 }

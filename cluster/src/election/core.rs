@@ -25,14 +25,15 @@ use super::message::{Message, Stance};
 use super::rank::Rank;
 use crate::time::Mono;
 
-/// The maximum number of outputs that wait for [`Election::poll`], besides one message to each peer. If the queue is
-/// full, the oldest message is dropped. That happens only if the caller stops polling.
+/// The maximum number of outputs queued for [`Election::poll`], in addition to one message per peer. If the caller
+/// stops polling and the queue fills up, the oldest message is dropped.
 const QUEUE: usize = 256;
 
 #[derive(Clone, Debug)]
 pub(super) enum Phase {
     Idle,
-    /// This node follows a leader. It gives the leader up `stagger` later than its peers may.
+    /// This node follows a leader. `stagger` is added to its leader timeout, so that higher-ranked peers time out
+    /// first.
     Following {
         stagger: Duration,
     },
@@ -84,37 +85,39 @@ pub struct Election {
     /// The term of the last leader. Reports about lower terms are outdated.
     pub(super) term: u64,
     pub(super) leader: Option<Uuid>,
-    /// The last leader, even after this node has given it up.
+    /// The last leader, even after this node has stopped following it.
     pub(super) last_leader: Option<Uuid>,
     /// When the leader was last heard from.
     heard: Mono,
-    /// The leader has sent a heartbeat, and not only announced its victory.
+    /// Whether the leader has sent a heartbeat, as opposed to only announcing its victory.
     confirmed: bool,
-    /// Gossip or a peer suspects the leader.
+    /// Whether gossip or a peer suspects the leader.
     suspected: bool,
     pub(super) death: Option<Death>,
-    /// Failed attempts since the last leader.
+    /// The number of failed election attempts since this node last had a leader.
     pub(super) attempts: u32,
-    /// How often a wait for others has timed out since the last confirmed leader. The others may only be slow.
+    /// The number of timeouts that have expired since a leader last sent a heartbeat. Each one doubles later timeouts,
+    /// because the other nodes may only be slow.
     pub(super) timeouts: u32,
-    /// How long a sync of this node's disk takes.
+    /// The fsync latency of this node's disk.
     pub(super) sync_time: Duration,
     /// See [`Input::RoundTrip`].
     pub(super) round_trip: Duration,
-    /// This node has used the fallback wait since the last leader. It does not use it twice.
+    /// Whether this node has already taken the extra pause for unanswered `Election` messages since it last had a
+    /// leader. The pause is taken only once.
     pub(super) fell_back: bool,
-    /// The number of the last question.
+    /// The round number of the last `Election` message that this node sent.
     pub(super) round: u64,
     pub(super) phase: Phase,
     outputs: VecDeque<Output>,
 }
 
 impl Election {
-    /// A core for the node `me`, with an empty electorate. It does nothing before [`Input::Start`].
+    /// Creates a core for the node `me`, with an empty electorate. It does nothing before [`Input::Start`].
     pub fn new(me: Uuid, config: Config) -> Result<Self, ConfigError> {
         config.validate()?;
         let mut rng = StdRng::seed_from_u64(config.seed);
-        // A random start, so that answers to a question from before a restart do not match.
+        // Start at a random round, so that answers to a question from before a restart do not match.
         let round = rng.random::<u64>() >> 1;
         Ok(Self {
             config,
@@ -148,21 +151,21 @@ impl Election {
             Input::Electorate(members) => self.handle_electorate(now, members),
             Input::Majority(majority) => {
                 self.electorate.set_majority(majority);
-                self.hurry_if_majority_is_back(now);
+                self.resume_if_quorum_is_back(now);
             }
             Input::Rank { freshness, priority } => self.rank = Rank { freshness, priority, id: self.rank.id },
             Input::SyncTime(time) => self.sync_time = time,
             Input::RoundTrip(time) => self.round_trip = time,
             Input::LeaderHeard { leader, term } => {
-                if self.follow(now, leader, term) {
+                if self.try_follow_leader(now, leader, term) {
                     self.confirm_leader();
                 }
             }
-            Input::LeaderSuspected { leader } => self.suspect(leader),
-            Input::LeaderDead { leader } => self.handle_death(now, leader),
+            Input::LeaderSuspected { leader } => self.suspect_leader(leader),
+            Input::LeaderDead { leader } => self.handle_leader_death(now, leader),
             Input::Reachable { peer, reachable } => {
                 self.electorate.set_reachable(peer, reachable);
-                self.hurry_if_majority_is_back(now);
+                self.resume_if_quorum_is_back(now);
             }
             Input::Won { term } => self.handle_victory(term),
             Input::CampaignFailed => {
@@ -173,7 +176,7 @@ impl Election {
             Input::SteppedDown => {
                 if matches!(self.phase, Phase::Leading) {
                     self.forget_leader();
-                    self.listen(now);
+                    self.wait_for_existing_leader(now);
                 }
             }
             Input::Tick => self.handle_tick(now),
@@ -191,7 +194,7 @@ impl Election {
             Phase::Idle | Phase::Leading => None,
             Phase::Following { stagger } => {
                 let silence = if self.suspected { self.config.lease } else { self.config.window() };
-                Some(self.heard + self.wait_for_leader(silence) + stagger)
+                Some(self.heard + self.leader_timeout(silence) + stagger)
             }
             Phase::Pausing { until, .. }
             | Phase::Asking { until, .. }
@@ -223,19 +226,23 @@ impl Election {
             return;
         }
         self.started = true;
-        // A node alone may have won before it was started.
+        // A single voter may have won before it was started.
         if matches!(self.phase, Phase::Idle) {
-            self.listen(now);
+            self.wait_for_existing_leader(now);
         }
     }
 
     /// Waits for the heartbeat of an existing leader before the first question.
-    fn listen(&mut self, now: Mono) {
+    fn wait_for_existing_leader(&mut self, now: Mono) {
         if !self.electorate.includes_me() {
             self.phase = Phase::Idle;
             return;
         }
-        let wait = if self.electorate.is_me_alone() { Duration::ZERO } else { self.config.window() + self.stagger() };
+        let wait = if self.electorate.is_sole_voter() {
+            Duration::ZERO
+        } else {
+            self.config.window() + self.rank_based_delay()
+        };
         self.phase = Phase::Pausing { until: now + wait, then: Next::Ask, why: Activity::Listening };
     }
 
@@ -246,27 +253,28 @@ impl Election {
         }
         let is_voter = self.electorate.includes_me();
         match self.phase {
-            Phase::Idle if is_voter => self.listen(now),
+            Phase::Idle if is_voter => self.wait_for_existing_leader(now),
             // The caller's vote decides when a removed leader has to stop.
             Phase::Idle | Phase::Leading => {}
             Phase::Following { .. } => {
                 if let Some(leader) = self.leader.filter(|leader| !self.electorate.contains(*leader)) {
-                    self.suspect(leader);
+                    self.suspect_leader(leader);
                 }
             }
             Phase::Pausing { .. } | Phase::Asking { .. } | Phase::Deferring { .. } | Phase::Campaigning { .. } => {
                 if !is_voter {
                     self.phase = Phase::Idle;
-                } else if self.electorate.is_me_alone() {
+                } else if self.electorate.is_sole_voter() {
                     self.pause(now, Duration::ZERO, Activity::Pausing);
                 }
             }
         }
-        self.hurry_if_majority_is_back(now);
+        self.resume_if_quorum_is_back(now);
     }
 
     fn handle_tick(&mut self, now: Mono) {
-        // Each step may set a timer that is already due. A node alone takes three steps at once: listen, ask, campaign.
+        // Each step may set a timer that is already due. A single voter takes three steps at once: listen, ask,
+        // campaign.
         for _ in 0..4 {
             if self.next_deadline().is_none_or(|at| at > now) {
                 return;
@@ -276,11 +284,11 @@ impl Election {
                 Phase::Following { .. } => {
                     self.timeouts = self.timeouts.saturating_add(u32::from(!self.confirmed));
                     self.forget_leader();
-                    self.ask(now);
+                    self.ask_peers_for_ranks(now);
                 }
-                Phase::Asking { .. } => self.decide(now),
+                Phase::Asking { .. } => self.decide_whether_to_campaign(now),
                 Phase::Pausing { then, .. } | Phase::Deferring { then, .. } => match then {
-                    Next::Ask => self.ask(now),
+                    Next::Ask => self.ask_peers_for_ranks(now),
                     Next::Campaign => self.campaign(now),
                 },
                 Phase::Campaigning { .. } => {
@@ -297,16 +305,16 @@ impl Election {
     }
 
     /// Asks all peers for their ranks.
-    pub(super) fn ask(&mut self, now: Mono) {
+    pub(super) fn ask_peers_for_ranks(&mut self, now: Mono) {
         if !self.electorate.includes_me() {
             self.phase = Phase::Idle;
-        } else if self.electorate.is_me_alone() {
+        } else if self.electorate.is_sole_voter() {
             self.campaign(now);
         } else if !self.electorate.reaches_majority() {
             self.pause(now, self.config.window(), Activity::NoMajority);
         } else {
             self.round = self.round.wrapping_add(1);
-            self.phase = Phase::Asking { until: now + self.wait_for_answers(), answers: BTreeMap::new() };
+            self.phase = Phase::Asking { until: now + self.answer_timeout(), answers: BTreeMap::new() };
             let dead = self.death.map(|death| death.id);
             let message = Message::Election { round: self.round, term: self.term, rank: self.rank };
             self.send_to_peers(message, dead);
@@ -318,18 +326,18 @@ impl Election {
     /// Tells the caller to run a vote.
     pub(super) fn campaign(&mut self, now: Mono) {
         if self.electorate.reaches_majority() {
-            self.phase = Phase::Campaigning { until: now + self.wait_for_vote(self.config.campaign()) };
-            self.push(Output::Campaign);
+            self.phase = Phase::Campaigning { until: now + self.vote_timeout(self.config.base_campaign_timeout()) };
+            self.push_output(Output::Campaign);
         } else {
             self.pause(now, self.config.window(), Activity::NoMajority);
         }
     }
 
-    /// This node won a vote.
+    /// Becomes the leader and announces the victory, unless the term is outdated.
     fn handle_victory(&mut self, term: u64) {
         let is_new = term > self.term || (term == self.term && self.leader.is_none());
         if is_new {
-            self.accept(self.rank.id, term);
+            self.set_leader(self.rank.id, term);
             self.confirm_leader();
             self.phase = Phase::Leading;
             self.send_to_peers(Message::Victory { term, rank: self.rank }, None);
@@ -337,27 +345,27 @@ impl Election {
     }
 
     /// Follows a leader that was heard from, unless the report is outdated. Returns whether this node follows it now.
-    pub(super) fn follow(&mut self, now: Mono, leader: Uuid, term: u64) -> bool {
+    pub(super) fn try_follow_leader(&mut self, now: Mono, leader: Uuid, term: u64) -> bool {
         // A heartbeat may arrive late from the socket of a dead leader.
         let died_recently = self
             .death
             .is_some_and(|death| death.id == leader && term <= self.term && now < death.at + self.config.heartbeat * 2);
-        // A vote elects one leader for each term, so a second one is a mistake of the sender.
+        // A vote elects one leader for each term, so a second leader in the same term is a bug in the sender.
         let is_second = term == self.term && self.leader.is_some_and(|current| current != leader);
         if leader == self.rank.id || term < self.term || died_recently || is_second {
             return false;
         }
         let is_known = self.leader == Some(leader) && self.term == term;
         if !is_known || !matches!(self.phase, Phase::Following { .. }) {
-            self.accept(leader, term);
-            self.phase = Phase::Following { stagger: self.stagger() };
+            self.set_leader(leader, term);
+            self.phase = Phase::Following { stagger: self.rank_based_delay() };
         }
         self.heard = now;
         self.suspected = false;
         true
     }
 
-    fn accept(&mut self, leader: Uuid, term: u64) {
+    fn set_leader(&mut self, leader: Uuid, term: u64) {
         self.leader = Some(leader);
         self.last_leader = Some(leader);
         self.term = term;
@@ -373,22 +381,22 @@ impl Election {
         self.timeouts = 0;
     }
 
-    /// Gossip or a peer suspects the leader, so this node waits for the lease only.
-    pub(super) fn suspect(&mut self, leader: Uuid) {
+    /// Shortens the leader timeout to the lease, because gossip or a peer suspects the leader.
+    pub(super) fn suspect_leader(&mut self, leader: Uuid) {
         if self.leader == Some(leader) && matches!(self.phase, Phase::Following { .. }) && !self.suspected {
             self.suspected = true;
-            self.phase = Phase::Following { stagger: self.stagger() };
+            self.phase = Phase::Following { stagger: self.rank_based_delay() };
         }
     }
 
-    fn handle_death(&mut self, now: Mono, leader: Uuid) {
+    fn handle_leader_death(&mut self, now: Mono, leader: Uuid) {
         let was_last = self.last_leader == Some(leader);
         let is_replaced = self.leader.is_some_and(|other| other != leader);
         if !was_last || is_replaced || matches!(self.phase, Phase::Leading) {
             return;
         }
         if self.death.is_none_or(|known| known.id != leader) {
-            self.push(Output::DropLease { dead: leader });
+            self.push_output(Output::DropLease { dead: leader });
         }
         self.death = Some(Death { id: leader, at: now });
         match self.phase {
@@ -396,7 +404,7 @@ impl Election {
                 self.forget_leader();
                 self.pause(now, Duration::ZERO, Activity::Pausing);
             }
-            Phase::Pausing { then: Next::Ask, .. } => self.hurry(now),
+            Phase::Pausing { then: Next::Ask, .. } => self.shorten_pause(now),
             Phase::Asking { .. } => self.decide_if_all_answered(now),
             Phase::Idle
             | Phase::Leading
@@ -406,21 +414,21 @@ impl Election {
         }
     }
 
-    fn hurry_if_majority_is_back(&mut self, now: Mono) {
+    fn resume_if_quorum_is_back(&mut self, now: Mono) {
         if matches!(self.phase, Phase::Pausing { why: Activity::NoMajority, .. }) && self.electorate.reaches_majority()
         {
-            self.hurry(now);
+            self.shorten_pause(now);
         }
     }
 
     fn send_to_peers(&mut self, message: Message, except: Option<Uuid>) {
         let peers: Vec<Uuid> = self.electorate.peers().filter(|id| Some(*id) != except).collect();
         for to in peers {
-            self.push(Output::Send { to, message });
+            self.push_output(Output::Send { to, message });
         }
     }
 
-    pub(super) fn push(&mut self, output: Output) {
+    pub(super) fn push_output(&mut self, output: Output) {
         if self.outputs.len() >= QUEUE + self.electorate.len() {
             let oldest = self.outputs.iter().position(|output| matches!(output, Output::Send { .. }));
             self.outputs.remove(oldest.unwrap_or(0));

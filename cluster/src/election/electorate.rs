@@ -41,7 +41,7 @@ impl Electorate {
         self.members.contains(&self.me)
     }
 
-    pub(super) fn is_me_alone(&self) -> bool {
+    pub(super) fn is_sole_voter(&self) -> bool {
         self.members.len() == 1 && self.includes_me()
     }
 
@@ -70,7 +70,7 @@ impl Electorate {
         self.reachable.contains(&peer)
     }
 
-    /// Whether this node and the peers that it can reach are a majority. A peer is unreachable until the caller says
+    /// Whether this node and the peers that it can reach form a quorum. A peer is unreachable until the caller says
     /// otherwise.
     pub(super) fn reaches_majority(&self) -> bool {
         self.includes_me() && self.reachable.len() + 1 >= self.majority()
@@ -84,7 +84,7 @@ impl Electorate {
 
     /// The number of peers that outrank `mine`, without counting `except`. A peer whose rank is unknown is assumed to
     /// have the same log and priority as this node.
-    pub(super) fn outranked_by(&self, mine: Rank, except: Option<Uuid>) -> u32 {
+    pub(super) fn count_higher_ranked_peers(&self, mine: Rank, except: Option<Uuid>) -> u32 {
         let above = self.peers().filter(|id| Some(*id) != except).filter(|id| {
             let rank = self.ranks.get(id).copied();
             rank.unwrap_or(Rank { id: *id, ..mine }) > mine
@@ -124,9 +124,9 @@ mod tests {
         let mut electorate = Electorate::new(id(2));
         electorate.replace((1..=4).map(id).collect());
         let mine = Rank::of_id(id(2));
-        assert_eq!(electorate.outranked_by(mine, None), 2);
+        assert_eq!(electorate.count_higher_ranked_peers(mine, None), 2);
         electorate.set_rank(Rank { priority: -1, ..Rank::of_id(id(4)) });
-        assert_eq!(electorate.outranked_by(mine, None), 1);
-        assert_eq!(electorate.outranked_by(mine, Some(id(3))), 0);
+        assert_eq!(electorate.count_higher_ranked_peers(mine, None), 1);
+        assert_eq!(electorate.count_higher_ranked_peers(mine, Some(id(3))), 0);
     }
 }

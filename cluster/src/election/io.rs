@@ -11,7 +11,7 @@ use super::rank::Freshness;
 /// An event that the caller reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// Begin. Until then the core neither asks nor answers.
+    /// Starts the core. Until then, it neither sends nor answers `Election` messages.
     Start,
     /// A message arrived from a peer.
     Message {
@@ -22,9 +22,9 @@ pub enum Input {
     },
     /// The voters changed. A node that is not among them follows the leader and never campaigns.
     Electorate(BTreeSet<Uuid>),
-    /// The smallest number of voters that can win a vote. Each [`Input::Electorate`] resets it to more than half. While
-    /// the membership changes, the old and the new voters each need a majority, which may be fewer than half of all
-    /// voters.
+    /// The quorum size: the smallest number of voters that can win a vote. Each [`Input::Electorate`] resets it to more
+    /// than half. While the membership changes, the old and the new voters each need a majority, which may be fewer
+    /// than half of all voters.
     Majority(usize),
     /// This node's log or priority changed. Report it before any input that may start an election.
     Rank {
@@ -33,7 +33,7 @@ pub enum Input {
         /// The operator's preference.
         priority: i32,
     },
-    /// How long a sync of this node's disk takes at present; zero until this is reported. With slow disks, the core
+    /// The current fsync latency of this node's disk, taken as zero until this is reported. With slow disks, the core
     /// waits longer for a leader and for a vote.
     SyncTime(Duration),
     /// How long a round trip to the most distant voter takes. The core waits longer for distant peers.
@@ -56,11 +56,11 @@ pub enum Input {
         /// The dead node.
         leader: Uuid,
     },
-    /// The connections to a peer work or do not work. A peer is unreachable until this is reported.
+    /// A peer became reachable or unreachable. A peer is unreachable until this is reported.
     Reachable {
         /// The peer.
         peer: Uuid,
-        /// Whether they work.
+        /// Whether the connections to it work.
         reachable: bool,
     },
     /// This node won a vote. The caller may report it at any time.
@@ -99,26 +99,26 @@ pub enum Output {
 /// The current activity of the core. It shows an operator why there is no leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Activity {
-    /// It has not started, or this node is no voter and knows no leader.
+    /// The core has not started, or this node is not a voter and knows no leader.
     Idle,
-    /// It follows a leader.
+    /// This node follows a leader.
     Following,
-    /// It leads.
+    /// This node is the leader.
     Leading,
-    /// It has just started or stopped leading, and waits for the heartbeat of a leader.
+    /// This node has just started or stopped leading, and waits for the heartbeat of a leader.
     Listening,
-    /// It does not campaign because it cannot reach a majority of the voters.
+    /// This node does not campaign because it cannot reach a quorum.
     NoMajority,
-    /// It does not campaign because too many voters still follow a leader.
+    /// This node does not campaign because too many voters still follow a leader.
     OthersFollow,
-    /// No peer answered, although some are reachable. It campaigns after a longer wait.
+    /// No peer answered, although some are reachable. This node campaigns after a longer wait.
     Unanswered,
-    /// It pauses before the next attempt.
+    /// This node pauses before the next attempt.
     Pausing,
-    /// It has asked its peers whether one of them outranks it.
+    /// This node has asked its peers whether one of them outranks it.
     Asking,
-    /// It waits for the victory of a peer that outranks it.
+    /// This node waits for a higher-ranked peer to win.
     Deferring,
-    /// The caller runs a vote for it.
+    /// The caller is running a vote with this node as the candidate.
     Campaigning,
 }

@@ -9,7 +9,7 @@
 //! | 2 | 8 | term |
 //! | 10 | 36 | rank: log's last term (8), log's last index (8), priority (4), id (16) |
 //! | 46 | 8 | election and answer only: round |
-//! | 54 | 1 | answer only: stance: 0 contends, 1 stands aside, 2 follows |
+//! | 54 | 1 | answer only: stance: 0 contends, 1 abstains, 2 follows |
 //! | 55 | 24 | answer that follows only: leader's id (16), leader's term (8) |
 //!
 //! The messages are neither encrypted nor signed. The transport identifies the sender, and the core ignores a message
@@ -19,7 +19,7 @@ use uuid::Uuid;
 
 use super::rank::{Freshness, Rank};
 
-/// The highest term that is accepted from a peer. Without this limit, a corrupt term could push the counter to its end.
+/// The highest term that is accepted from a peer. Without this limit, a corrupt term could exhaust the counter.
 pub const MAX_TERM: u64 = 1 << 62;
 
 const VERSION: u8 = 1;
@@ -28,17 +28,17 @@ const ANSWER: u8 = 2;
 const VICTORY: u8 = 3;
 
 const CONTENDS: u8 = 0;
-const ASIDE: u8 = 1;
+const ABSTAINS: u8 = 1;
 const FOLLOWS: u8 = 2;
 
-/// The plan of a peer that was asked for its rank.
+/// What a peer intends to do, as reported in its answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stance {
-    /// It has no leader and will campaign itself. The asker waits for it if it ranks higher.
+    /// The peer has no leader and will campaign itself. The asking node waits for the peer if the peer ranks higher.
     Contends,
-    /// It has no leader but will not campaign, for example because it cannot reach a majority.
-    WaitPermit,
-    /// It follows a leader, which may be itself.
+    /// The peer has no leader but will not campaign, for example because it cannot reach a quorum.
+    Abstains,
+    /// The peer follows a leader, or is the leader itself.
     Follows {
         /// The leader.
         leader: Uuid,
@@ -47,12 +47,12 @@ pub enum Stance {
     },
 }
 
-/// A message between two election cores. `rank` is always that of the sender.
+/// A message between two election cores. `rank` is always the sender's rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Message {
     /// The sender has no leader and asks which peers outrank it.
     Election {
-        /// Identifies the question, so that late answers to an earlier one are ignored.
+        /// Identifies this round of `Election` messages, so that late answers to an earlier round are ignored.
         round: u64,
         /// The term of the sender's last leader. For information only.
         term: u64,
@@ -61,13 +61,13 @@ pub enum Message {
     },
     /// The answer to [`Message::Election`]. Peers of lower rank answer as well.
     Answer {
-        /// The round of the question.
+        /// The `round` of the `Election` message that is being answered.
         round: u64,
         /// The term of the sender's last leader. For information only.
         term: u64,
         /// The sender's rank.
         rank: Rank,
-        /// The plan of the sender.
+        /// What the sender intends to do.
         stance: Stance,
     },
     /// The sender leads.
@@ -83,10 +83,10 @@ pub enum Message {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes end before the message does.
-    #[error("the message is cut short")]
+    #[error("the message is truncated")]
     Truncated,
     /// There are more bytes than the message has.
-    #[error("bytes follow after the message")]
+    #[error("the message has trailing bytes")]
     Trailing,
     /// This build does not know the version.
     #[error("unknown version {0}")]
@@ -99,7 +99,7 @@ pub enum DecodeError {
     UnknownStance(u8),
     /// A term above [`MAX_TERM`].
     #[error("term {0} is too high: the maximum is {MAX_TERM}")]
-    AbsurdTerm(u64),
+    TermTooHigh(u64),
 }
 
 impl Message {
@@ -138,7 +138,7 @@ impl Message {
                 out.extend(round.to_le_bytes());
                 match stance {
                     Stance::Contends => out.push(CONTENDS),
-                    Stance::WaitPermit => out.push(ASIDE),
+                    Stance::Abstains => out.push(ABSTAINS),
                     Stance::Follows { leader, term } => {
                         out.push(FOLLOWS);
                         out.extend(leader.as_bytes());
@@ -195,7 +195,7 @@ impl Reader<'_> {
 
     fn term(&mut self) -> Result<u64, DecodeError> {
         let term = self.u64()?;
-        if term > MAX_TERM { Err(DecodeError::AbsurdTerm(term)) } else { Ok(term) }
+        if term > MAX_TERM { Err(DecodeError::TermTooHigh(term)) } else { Ok(term) }
     }
 
     fn rank(&mut self) -> Result<Rank, DecodeError> {
@@ -207,7 +207,7 @@ impl Reader<'_> {
     fn stance(&mut self) -> Result<Stance, DecodeError> {
         match self.byte()? {
             CONTENDS => Ok(Stance::Contends),
-            ASIDE => Ok(Stance::WaitPermit),
+            ABSTAINS => Ok(Stance::Abstains),
             FOLLOWS => Ok(Stance::Follows { leader: Uuid::from_bytes(self.take()?), term: self.term()? }),
             other => Err(DecodeError::UnknownStance(other)),
         }
@@ -231,7 +231,7 @@ mod tests {
     fn messages() -> impl Strategy<Value = Message> {
         let stances = prop_oneof![
             Just(Stance::Contends),
-            Just(Stance::WaitPermit),
+            Just(Stance::Abstains),
             (any::<u128>(), 0..=MAX_TERM)
                 .prop_map(|(leader, term)| Stance::Follows { leader: Uuid::from_u128(leader), term }),
         ];
@@ -289,6 +289,6 @@ mod tests {
     #[test]
     fn an_absurd_term_is_refused() {
         let bytes = Message::Victory { term: u64::MAX, rank: Rank::of_id(Uuid::nil()) }.encode();
-        assert_eq!(Message::decode(&bytes), Err(DecodeError::AbsurdTerm(u64::MAX)));
+        assert_eq!(Message::decode(&bytes), Err(DecodeError::TermTooHigh(u64::MAX)));
     }
 }

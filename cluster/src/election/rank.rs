@@ -16,11 +16,11 @@ pub struct Freshness {
 /// A candidate's rank. The derived order compares the fields from top to bottom.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Rank {
-    /// The end of its log.
+    /// The term and index of the candidate's last log entry.
     pub freshness: Freshness,
-    /// The operator's preference.
+    /// The priority that the operator has configured for the candidate. Higher values win.
     pub priority: i32,
-    /// Its id, so that no two nodes have the same rank.
+    /// The candidate's id, which breaks ties.
     pub id: Uuid,
 }
 

@@ -127,7 +127,7 @@ fn a_node_does_not_defer_to_a_peer_that_stands_aside() {
     let mut election = started(1, 2);
     let now = tick(&mut election);
     let round = round(&outputs(&mut election));
-    let answer = Message::Answer { round, term: 0, rank: Rank::of_id(id(2)), stance: Stance::WaitPermit };
+    let answer = Message::Answer { round, term: 0, rank: Rank::of_id(id(2)), stance: Stance::Abstains };
     hear(&mut election, now, 2, answer);
     assert_eq!(outputs(&mut election), [Output::Campaign]);
 }
@@ -219,7 +219,7 @@ fn campaigns_get_more_time_until_a_leader_is_confirmed() {
             break election.next_deadline().expect("it ends").since_origin() - began.since_origin();
         }
     };
-    let usual = Config::standard(1).campaign();
+    let usual = Config::standard(1).base_campaign_timeout();
     for times in [1, 2, 4, 8, 16, 16] {
         assert_eq!(campaign(&mut election), usual * times);
     }

@@ -15,8 +15,7 @@ const KEY_FILE_HEAD: &str = "\
 # Keep this file secret. `muster keys` and the node rewrite it.
 ";
 
-/// Why a key file is invalid. The message names the line but never shows it, because it may be a key with a typing
-/// error.
+/// Why a key file is invalid. The message names the line but never shows it, because it may be a mistyped key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyFileError {
@@ -102,7 +101,7 @@ impl Keyring {
 /// Parses a key from 64 hex digits or from base64, with or without padding.
 fn parse_key(text: &str) -> Option<Key> {
     let mut bytes = [0; KEY_LEN];
-    (unhex(text, &mut bytes) || unbase64(text, &mut bytes)).then(|| Key::new(bytes))
+    (decode_hex(text, &mut bytes) || decode_base64(text, &mut bytes)).then(|| Key::new(bytes))
 }
 
 /// Returns a key in base64, as `muster keys generate` prints it. Keep it secret.
@@ -124,7 +123,7 @@ pub fn encode_key(key: &Key) -> String {
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
 /// Decodes hex digits that fill `into` exactly. Returns whether the text is valid.
-pub(super) fn unhex(text: &str, into: &mut [u8]) -> bool {
+pub(super) fn decode_hex(text: &str, into: &mut [u8]) -> bool {
     let digits = text.as_bytes();
     digits.len() == 2 * into.len()
         && into.iter_mut().zip(digits.chunks_exact(2)).all(|(byte, pair)| {
@@ -140,7 +139,7 @@ pub(super) fn unhex(text: &str, into: &mut [u8]) -> bool {
 }
 
 /// Decodes the base64 text of a key. Returns whether it is valid. Unused bits of the last character must be zero.
-fn unbase64(text: &str, into: &mut [u8; KEY_LEN]) -> bool {
+fn decode_base64(text: &str, into: &mut [u8; KEY_LEN]) -> bool {
     let text = text.strip_suffix('=').unwrap_or(text);
     if text.len() != 43 {
         return false;
@@ -178,7 +177,7 @@ mod tests {
         assert_eq!(key.secret()[31], 31);
         assert_eq!(encode_key(&key), BASE64);
         let ring = Keyring::parse(&format!("# ours\n\n  {HEX}  # the first\nplain\n")).unwrap();
-        assert_eq!((ring.sealing(), ring.takes_plain()), (Some(&key), true));
+        assert_eq!((ring.sealing(), ring.accepts_plain()), (Some(&key), true));
     }
 
     #[test]

@@ -23,7 +23,7 @@ impl KeyName {
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let mut name = [0; Self::LEN];
-        super::file::unhex(text, &mut name).then_some(Self(name))
+        super::file::decode_hex(text, &mut name).then_some(Self(name))
     }
 }
 
@@ -41,7 +41,7 @@ pub struct Key(Arc<Inner>);
 struct Inner {
     bytes: Zeroizing<[u8; KEY_LEN]>,
     name: KeyName,
-    /// This type wipes its key itself.
+    /// The cipher for datagrams. It needs no `Zeroizing` wrapper, because it wipes its key when dropped.
     packets: XChaCha20Poly1305,
     #[cfg(feature = "runtime")]
     streams: Zeroizing<[u8; KEY_LEN]>,
@@ -79,12 +79,12 @@ impl Key {
         &self.0.bytes
     }
 
-    pub(crate) fn packets(&self) -> &XChaCha20Poly1305 {
+    pub(crate) fn packet_cipher(&self) -> &XChaCha20Poly1305 {
         &self.0.packets
     }
 
     #[cfg(feature = "runtime")]
-    pub(crate) fn streams(&self) -> &[u8; KEY_LEN] {
+    pub(crate) fn stream_key(&self) -> &[u8; KEY_LEN] {
         &self.0.streams
     }
 }
@@ -97,7 +97,7 @@ fn derive(key: &[u8; KEY_LEN], purpose: &[u8]) -> Zeroizing<[u8; KEY_LEN]> {
 }
 
 impl PartialEq for Key {
-    /// Compares the names, so that the time does not depend on the secret.
+    /// Compares the keys by name, so that the duration of the comparison reveals nothing about the secret.
     fn eq(&self, other: &Self) -> bool {
         self.0.name == other.0.name
     }
@@ -124,7 +124,7 @@ mod tests {
         assert_eq!(KeyName::parse(&a.name().to_string()), Some(a.name()));
         assert_eq!(format!("{a:?}"), format!("Key({})", a.name()));
         #[cfg(feature = "runtime")]
-        assert_ne!(a.streams()[..8], a.name().0, "each purpose has its own key");
+        assert_ne!(a.stream_key()[..8], a.name().0, "each purpose has its own key");
         for bad in ["", "12", "g123456789abcdef", "0123456789abcdef0"] {
             assert_eq!(KeyName::parse(bad), None, "{bad}");
         }

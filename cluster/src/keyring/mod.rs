@@ -1,4 +1,4 @@
-//! The cluster's keys, and how they change while members run.
+//! The cluster's keys, and how to rotate them in a running cluster.
 //!
 //! ```text
 //!   KEY b    the first entry: encrypts what this member sends
@@ -24,7 +24,7 @@ use std::fmt;
 pub use file::{KeyFileError, encode_key};
 pub use key::{KEY_LEN, Key, KeyName};
 
-/// The maximum number of entries. Changing a key needs two.
+/// The maximum number of entries in a keyring. A key rotation needs only two.
 pub const MAX_KEYS: usize = 16;
 
 /// An entry of a keyring.
@@ -76,11 +76,11 @@ impl fmt::Display for EntryName {
 /// A change of a keyring.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Add an entry at the end, unless it is there already.
+    /// Append an entry to the keyring, unless it is already there.
     Add(Entry),
-    /// Encrypt with this entry. The keyring must contain it.
+    /// Encrypt with the named entry, which must already be in the keyring.
     Use(EntryName),
-    /// Remove an entry, if it is there. It must not be the first one.
+    /// Remove the named entry, if it exists. The entry that is currently used for encryption cannot be removed.
     Remove(EntryName),
 }
 
@@ -113,7 +113,7 @@ impl Default for Keyring {
 }
 
 impl Keyring {
-    /// A keyring with one key. It accepts nothing that is not encrypted.
+    /// Creates a keyring with one key, which rejects unencrypted traffic.
     #[must_use]
     pub fn sealed(key: Key) -> Self {
         Self { entries: vec![Entry::Key(key)] }
@@ -125,7 +125,7 @@ impl Keyring {
         &self.entries
     }
 
-    /// Whether there is no key.
+    /// Whether the keyring contains no key, so that nothing is encrypted.
     #[must_use]
     pub fn is_open(&self) -> bool {
         self.keys().next().is_none()
@@ -162,7 +162,7 @@ impl Keyring {
 
     /// Whether packets and streams without encryption are accepted.
     #[must_use]
-    pub fn takes_plain(&self) -> bool {
+    pub fn accepts_plain(&self) -> bool {
         self.entries.contains(&Entry::Plain)
     }
 
@@ -172,18 +172,18 @@ impl Keyring {
     /// If the change is not possible.
     pub fn after(&self, change: &Change) -> Result<Self, ChangeError> {
         let mut entries = self.entries.clone();
-        let place = |name| entries.iter().position(|entry| entry.name() == name);
+        let position = |name| entries.iter().position(|entry| entry.name() == name);
         match change {
-            Change::Add(entry) => match place(entry.name()) {
+            Change::Add(entry) => match position(entry.name()) {
                 Some(_) => {}
                 None if entries.len() >= MAX_KEYS => return Err(ChangeError::Full),
                 None => entries.push(entry.clone()),
             },
             Change::Use(name) => {
-                let at = place(*name).ok_or(ChangeError::Unknown(*name))?;
+                let at = position(*name).ok_or(ChangeError::Unknown(*name))?;
                 entries[..=at].rotate_right(1);
             }
-            Change::Remove(name) => match place(*name) {
+            Change::Remove(name) => match position(*name) {
                 Some(0) => return Err(ChangeError::InUse(*name)),
                 Some(at) => {
                     entries.remove(at);
@@ -208,10 +208,14 @@ mod tests {
         let a = key(1);
         let b = key(2);
         let mut ring = Keyring::default();
-        assert!(ring.is_open() && ring.takes_plain() && ring.sealing().is_none());
+        assert!(ring.is_open() && ring.accepts_plain() && ring.sealing().is_none());
         let mut expect = |change: Change, sealing: Option<&Key>, plain: bool, keys: usize| {
             ring = ring.after(&change).unwrap();
-            assert_eq!((ring.sealing(), ring.takes_plain(), ring.keys().count()), (sealing, plain, keys), "{change:?}");
+            assert_eq!(
+                (ring.sealing(), ring.accepts_plain(), ring.keys().count()),
+                (sealing, plain, keys),
+                "{change:?}"
+            );
         };
         let name = |key: &Key| EntryName::Key(key.name());
         expect(Change::Add(Entry::Key(a.clone())), None, true, 1);

@@ -1,4 +1,5 @@
-//! Accepts connections, reads their prefaces, and passes the streams on. All of this has limits in time and number.
+//! Accepts connections, reads their prefaces, and dispatches the streams. Every stage has a timeout and a concurrency
+//! limit.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -19,31 +20,32 @@ use super::exchange::{self, Incoming, OUTGOING};
 use super::key_request::KeyService;
 use super::options::Limits;
 use super::sealed::{self, Channel, HandshakeError, Responder};
-use super::stream::{PeerStream, Revocation, prepare};
+use super::stream::{PeerStream, Revocation, set_socket_options};
 use crate::keyring::EntryName;
 use crate::swim::StreamId;
-use crate::swim::wire::{Answer, ClusterHash, Preface, Refusal, StreamKind};
+use crate::swim::wire::{ClusterHash, Preface, PrefaceResponse, Refusal, StreamKind};
 use crate::world::net::{TcpListener, TcpStream};
 
-/// The pause after a failed accept. The process has probably run out of file descriptors, so the next one would fail
+/// The pause after `accept` fails. The likely cause is a lack of file descriptors, so an immediate retry would fail
 /// too.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Concurrent probes over streams. Further ones are refused as busy.
+/// The maximum number of concurrent incoming TCP probes. Further ones are refused as busy.
 pub(super) const PROBES: usize = 64;
 
-/// The limit for connections that owe a proof is this many times the limit for those that owe a preface. After an
-/// election, a hundred members behind one address may connect to the new leader at once.
+/// How many connections may be waiting to prove that they have the cluster key, as a multiple of the limit on
+/// connections waiting to send their preface. The factor is high because after an election, a hundred members behind
+/// one address may connect to the new leader at once.
 pub(super) const PROOFS_PER_PREFACE: usize = 16;
 
-/// A stream that another member opened for the program.
+/// A stream that another member opened for the application.
 #[derive(Debug)]
 pub struct IncomingStream {
     /// The kind of the stream, 16 to 255.
     pub kind: u8,
     /// The protocol version of the stream.
     pub version: u8,
-    /// The id that the other member has given.
+    /// The id that the other member claims to have.
     pub from: Uuid,
     /// The stream.
     pub stream: PeerStream,
@@ -62,12 +64,12 @@ pub(super) struct Acceptor {
     pub(super) stopping: Arc<AtomicBool>,
     pub(super) counters: Arc<Counters>,
     pub(super) awaiting_preface: Handshakes,
-    /// Encrypted connections whose preface may be a replay.
+    /// Encrypted connections that have sent a preface, but have not yet proved that it is not a replay.
     pub(super) awaiting_proof: Handshakes,
     pub(super) keys: KeyService,
 }
 
-/// Connections from which the next message is awaited, in the order of their arrival.
+/// Connections that are waiting for the next handshake message, in order of arrival.
 ///
 /// If there are too many, a new connection replaces the oldest one, preferably of the same address. A member sends its
 /// message at once, so the oldest connection is probably not from a member. Refusing the new one instead would let a
@@ -80,20 +82,20 @@ pub(super) struct Handshakes {
 
 struct Handshake {
     from: IpAddr,
-    evicted: oneshot::Sender<()>,
+    notify_replaced: oneshot::Sender<()>,
 }
 
 impl Handshakes {
-    /// Takes `factor` times as many connections as the limits say.
+    /// Creates a set that allows `factor` times the configured number of handshakes.
     pub(super) fn new(limits: &Limits, factor: usize) -> Self {
         let limit = limits.handshakes.saturating_mul(factor);
         let limit_per_address = limits.handshakes_per_address.saturating_mul(factor);
         Self { limit, limit_per_address, waiting: Mutex::default() }
     }
 
-    /// Adds a connection. The receiver resolves if a newer connection replaces it.
+    /// Adds a connection to the set. The returned receiver resolves if a newer connection evicts this one.
     fn add(&self, number: u64, from: IpAddr) -> oneshot::Receiver<()> {
-        let (evicted, eviction) = oneshot::channel();
+        let (notify_replaced, replaced) = oneshot::channel();
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let mut same_address = waiting.iter().filter(|(_, other)| other.from == from).map(|(number, _)| *number);
         let oldest_here = same_address.next();
@@ -105,25 +107,26 @@ impl Handshakes {
         } else {
             None
         };
-        if let Some(replaced) = oldest.and_then(|number| waiting.remove(&number)) {
-            let _: Result<_, _> = replaced.evicted.send(());
+        if let Some(victim) = oldest.and_then(|number| waiting.remove(&number)) {
+            let _: Result<_, _> = victim.notify_replaced.send(());
         }
-        waiting.insert(number, Handshake { from, evicted });
-        eviction
+        waiting.insert(number, Handshake { from, notify_replaced });
+        replaced
     }
 
-    /// Waits for the message of a connection, and removes the connection. Returns nothing if it was replaced.
-    async fn wait<T>(
+    /// Awaits `message` for the connection with this `number`, then removes the connection from the set. Returns `None`
+    /// if a newer connection evicted it first.
+    async fn wait_for_message<T>(
         &self,
         number: u64,
-        eviction: oneshot::Receiver<()>,
+        replaced: oneshot::Receiver<()>,
         message: impl Future<Output = T>,
     ) -> Option<T> {
         let received = select! {
             // A message that has already arrived counts, even if the connection was replaced.
             biased;
             received = message => Some(received),
-            _ = eviction => None,
+            _ = replaced => None,
         };
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&number);
         received
@@ -131,8 +134,8 @@ impl Handshakes {
 }
 
 /// Accepts connections until the task is aborted.
-pub(super) async fn run(acceptor: Arc<Acceptor>, listener: TcpListener) {
-    // The tasks end with this one.
+pub(super) async fn accept_connections(acceptor: Arc<Acceptor>, listener: TcpListener) {
+    // Dropping the set aborts the connection tasks when this task ends.
     let mut tasks = JoinSet::new();
     for number in 0.. {
         let (tcp, from) = match listener.accept().await {
@@ -145,13 +148,13 @@ pub(super) async fn run(acceptor: Arc<Acceptor>, listener: TcpListener) {
         };
         while tasks.try_join_next().is_some() {}
         acceptor.counters.connections.add(1);
-        let eviction = acceptor.awaiting_preface.add(number, from.ip());
-        tasks.spawn(Arc::clone(&acceptor).handle_connection(tcp, from, number, eviction));
+        let replaced = acceptor.awaiting_preface.add(number, from.ip());
+        tasks.spawn(Arc::clone(&acceptor).handle_connection(tcp, from, number, replaced));
     }
 }
 
 /// A connection whose preface has arrived.
-struct Dialled {
+struct Accepted {
     tcp: TcpStream,
     from: SocketAddr,
     preface: Preface,
@@ -160,7 +163,7 @@ struct Dialled {
     responder: Option<Responder>,
 }
 
-/// Why a connection was closed without an answer.
+/// Why a connection was closed without a response.
 enum PrefaceFailure {
     Io,
     NotSealed,
@@ -180,74 +183,77 @@ impl From<HandshakeError> for PrefaceFailure {
 }
 
 impl Acceptor {
-    /// Reads the preface, answers it, and serves the stream or passes it on.
+    /// Reads the preface, responds to it, and serves the stream or hands it to the application.
     async fn handle_connection(
         self: Arc<Self>,
         tcp: TcpStream,
         from: SocketAddr,
         number: u64,
-        eviction: oneshot::Receiver<()>,
+        replaced: oneshot::Receiver<()>,
     ) {
+        // Wait for the preface, unless this connection is evicted by a newer one first.
         let preface = timeout(self.handshake_timeout, self.read_preface(tcp, from));
-        let Some(dialled) = self.awaiting_preface.wait(number, eviction, preface).await else {
+        let Some(accepted) = self.awaiting_preface.wait_for_message(number, replaced, preface).await else {
             return self.counters.connections_crowded_out.add(1);
         };
-        let dialled = match dialled {
-            Ok(Ok(dialled)) => dialled,
-            // Without a valid key, the other side gets no answer.
-            Ok(Err(failure)) => return self.count_failure(&failure),
+        let accepted = match accepted {
+            Ok(Ok(accepted)) => accepted,
+            // Don't respond to a peer that has not shown a valid preface and key.
+            Ok(Err(failure)) => return self.count_preface_failure(&failure),
             Err(_) => return self.counters.prefaces_late.add(1),
         };
-        let preface = dialled.preface;
-        let answer = preface.answer(self.cluster, self.me);
-        let version = match answer.verdict {
-            _ if self.stopping.load(Ordering::Relaxed) => return self.refuse(dialled, Refusal::Stopping).await,
-            Err(reason) => return self.refuse(dialled, reason).await,
+        // Check the cluster, the target and the protocol version.
+        let preface = accepted.preface;
+        let response = preface.respond(self.cluster, self.me);
+        let version = match response.verdict {
+            _ if self.stopping.load(Ordering::Relaxed) => return self.refuse_stream(accepted, Refusal::Stopping).await,
+            Err(reason) => return self.refuse_stream(accepted, reason).await,
             Ok(version) => version,
         };
+        // Acquire a permit for this kind of stream, and dispatch it.
         match preface.kind {
-            StreamKind::Reserved(_) => self.refuse(dialled, Refusal::Kind).await,
+            StreamKind::Reserved(_) => self.refuse_stream(accepted, Refusal::Kind).await,
             StreamKind::Application(kind) => {
-                let place = self.streams.try_reserve().map_err(|error| match error {
+                let permit = self.streams.try_reserve().map_err(|error| match error {
                     mpsc::error::TrySendError::Closed(()) => Refusal::Kind,
                     mpsc::error::TrySendError::Full(()) => Refusal::Busy,
                 });
-                let admitted = self.admit(number, dialled, &answer, place, self.streams.reserve());
-                if let Some((stream, place)) = admitted.await {
+                let admitted = self.admit_stream(number, accepted, &response, permit, self.streams.reserve());
+                if let Some((stream, permit)) = admitted.await {
                     self.counters.streams_accepted.add(1);
-                    place.send(IncomingStream { kind, version, from: preface.sender, stream });
+                    permit.send(IncomingStream { kind, version, from: preface.sender, stream });
                 }
             }
             StreamKind::Exchange => {
-                let admitted = self.admit_with(&self.exchanges, number, dialled, &answer);
-                if let Some((stream, _place)) = admitted.await {
+                let admitted = self.admit_stream_with_semaphore(&self.exchanges, number, accepted, &response);
+                if let Some((stream, _permit)) = admitted.await {
                     self.counters.exchanges_accepted.add(1);
                     self.exchange_frames(number, stream, self.exchange_timeout).await;
                 }
             }
             // Probes have their own limit, so that long exchanges do not delay them.
             StreamKind::Probe => {
-                let admitted = self.admit_with(&self.probes, number, dialled, &answer);
-                if let Some((stream, _place)) = admitted.await {
+                let admitted = self.admit_stream_with_semaphore(&self.probes, number, accepted, &response);
+                if let Some((stream, _permit)) = admitted.await {
                     self.counters.probe_streams_accepted.add(1);
                     self.exchange_frames(number, stream, self.handshake_timeout).await;
                 }
             }
-            // Requests about keys need a key.
-            StreamKind::Keys if dialled.responder.is_none() => self.refuse(dialled, Refusal::Kind).await,
+            // Key requests are only accepted on encrypted streams.
+            StreamKind::Keys if accepted.responder.is_none() => self.refuse_stream(accepted, Refusal::Kind).await,
             StreamKind::Keys => {
-                let admitted = self.admit_with(&self.exchanges, number, dialled, &answer);
-                if let Some((stream, _place)) = admitted.await {
+                let admitted = self.admit_stream_with_semaphore(&self.exchanges, number, accepted, &response);
+                if let Some((stream, _permit)) = admitted.await {
                     self.counters.key_requests.add(1);
                     if let Err(error) = self.keys.clone().serve(stream).await {
-                        log::debug!("a request about the keys was not answered: {error}");
+                        log::debug!("failed to serve a key request: {error}");
                     }
                 }
             }
         }
     }
 
-    fn count_failure(&self, failure: &PrefaceFailure) {
+    fn count_preface_failure(&self, failure: &PrefaceFailure) {
         let counter = match failure {
             PrefaceFailure::Io | PrefaceFailure::Handshake(HandshakeError::Malformed) => {
                 &self.counters.prefaces_malformed
@@ -262,55 +268,59 @@ impl Acceptor {
         counter.add(1);
     }
 
-    /// Answers the preface and reserves a place for the stream. `place` is the result of an immediate attempt, and
-    /// `later` waits for the next free place.
-    async fn admit<P, E>(
+    /// Responds to the preface and acquires a concurrency permit for the stream. `permit` is the result of a
+    /// non-blocking attempt to get one. An encrypted stream releases that permit during its handshake, and then awaits
+    /// `later` for a new one.
+    async fn admit_stream<P, E>(
         &self,
         number: u64,
-        dialled: Dialled,
-        answer: &Answer,
-        place: Result<P, Refusal>,
+        accepted: Accepted,
+        response: &PrefaceResponse,
+        permit: Result<P, Refusal>,
         later: impl Future<Output = Result<P, E>>,
     ) -> Option<(PeerStream, P)> {
-        let place = match place {
-            Ok(place) => place,
+        let permit = match permit {
+            Ok(permit) => permit,
             Err(reason) => {
-                self.refuse(dialled, reason).await;
+                self.refuse_stream(accepted, reason).await;
                 return None;
             }
         };
-        if dialled.responder.is_none() {
-            // The place is reserved before the answer, so an accepted stream is never refused afterwards.
-            return Some((self.answer(dialled, answer).await?, place));
+        if accepted.responder.is_none() {
+            // The permit is held before the response is sent, so an accepted stream is never refused afterwards.
+            return Some((self.respond(accepted, response).await?, permit));
         }
-        // Anyone can replay the recorded preface of a member. So an encrypted stream gets a place only after its proof.
-        drop(place);
-        let eviction = self.awaiting_proof.add(number, dialled.from.ip());
-        let Some(proved) = self.awaiting_proof.wait(number, eviction, self.answer(dialled, answer)).await else {
+        // Anyone can replay the recorded preface of a member. So an encrypted stream holds a permit only after the
+        // dialler has proved that it has the key.
+        drop(permit);
+        let replaced = self.awaiting_proof.add(number, accepted.from.ip());
+        let Some(proved) =
+            self.awaiting_proof.wait_for_message(number, replaced, self.respond(accepted, response)).await
+        else {
             self.counters.connections_crowded_out.add(1);
             return None;
         };
         let stream = proved?;
-        if let Ok(Ok(place)) = timeout(self.handshake_timeout, later).await {
-            return Some((stream, place));
+        if let Ok(Ok(permit)) = timeout(self.handshake_timeout, later).await {
+            return Some((stream, permit));
         }
-        self.counters.refused(Refusal::Busy);
+        self.counters.count_refusal(Refusal::Busy);
         None
     }
 
-    /// Admits a stream for which a semaphore has the places.
-    async fn admit_with<'p>(
+    /// Like [`Self::admit_stream`], with a permit from a semaphore.
+    async fn admit_stream_with_semaphore<'p>(
         &self,
-        places: &'p Semaphore,
+        permits: &'p Semaphore,
         number: u64,
-        dialled: Dialled,
-        answer: &Answer,
+        accepted: Accepted,
+        response: &PrefaceResponse,
     ) -> Option<(PeerStream, SemaphorePermit<'p>)> {
-        let place = places.try_acquire().map_err(|_| Refusal::Busy);
-        self.admit(number, dialled, answer, place, places.acquire()).await
+        let permit = permits.try_acquire().map_err(|_| Refusal::Busy);
+        self.admit_stream(number, accepted, response, permit, permits.acquire()).await
     }
 
-    async fn read_preface(&self, mut tcp: TcpStream, from: SocketAddr) -> Result<Dialled, PrefaceFailure> {
+    async fn read_preface(&self, mut tcp: TcpStream, from: SocketAddr) -> Result<Accepted, PrefaceFailure> {
         let mut first = [0; sealed::FIRST];
         let (plain, rest) = first.split_at_mut(Preface::LEN);
         tcp.read_exact(plain).await?;
@@ -319,17 +329,17 @@ impl Acceptor {
             let mut bytes = [0; Preface::LEN];
             bytes.copy_from_slice(plain);
             let preface = Preface::decode(&bytes).map_err(io::Error::other)?;
-            if !ring.takes_plain() {
+            if !ring.accepts_plain() {
                 return Err(PrefaceFailure::NotSealed);
             }
-            return Ok(Dialled { tcp, from, preface, entry: EntryName::Plain, responder: None });
+            return Ok(Accepted { tcp, from, preface, entry: EntryName::Plain, responder: None });
         }
         tcp.read_exact(rest).await?;
         let name = Responder::key_name(&first, self.cluster)?;
         let key = ring.key(name).ok_or(HandshakeError::UnknownKey)?;
         let (responder, preface) = Responder::open(&first, key)?;
         let preface = Preface::decode(&preface).map_err(io::Error::other)?;
-        Ok(Dialled { tcp, from, preface, entry: EntryName::Key(name), responder: Some(responder) })
+        Ok(Accepted { tcp, from, preface, entry: EntryName::Key(name), responder: Some(responder) })
     }
 
     /// Connects a stream to the driver.
@@ -337,26 +347,26 @@ impl Acceptor {
         let id = StreamId::Accepted(number);
         let (frames, outgoing) = mpsc::channel(OUTGOING);
         if self.driver.send(Incoming::Opened { stream: id, frames }).await.is_ok() {
-            exchange::run(stream, id, limit, outgoing, self.driver.clone(), &self.counters).await;
+            exchange::relay_frames(stream, id, limit, outgoing, self.driver.clone(), &self.counters).await;
         }
     }
 
-    /// Sends the answer. Returns the stream if the answer accepts it and, on an encrypted stream, the dialler's proof
-    /// is valid.
-    async fn answer(&self, dialled: Dialled, answer: &Answer) -> Option<PeerStream> {
-        let Dialled { mut tcp, from, preface, entry, responder } = dialled;
-        let bytes = answer.encode();
+    /// Sends `response` to the dialler. Returns the stream if the response accepts it and, for an encrypted stream, the
+    /// dialler has proved that it has the key.
+    async fn respond(&self, accepted: Accepted, response: &PrefaceResponse) -> Option<PeerStream> {
+        let Accepted { mut tcp, from, preface, entry, responder } = accepted;
+        let bytes = response.encode();
         let answered = timeout(self.handshake_timeout, async {
-            prepare(&tcp)?;
+            set_socket_options(&tcp)?;
             match responder {
-                Some(responder) => responder.answer(&mut tcp, &bytes).await.map(Some),
+                Some(responder) => responder.respond(&mut tcp, &bytes).await.map(Some),
                 None => tcp.write_all(&bytes).await.map(|()| None),
             }
         });
-        match (answered.await, answer.verdict) {
+        match (answered.await, response.verdict) {
             (Ok(Ok(channel)), Ok(version)) => {
                 let revocation = match preface.kind {
-                    // The request may remove the key of this stream, but still needs an answer.
+                    // The request may remove the key of this stream, but still needs a response.
                     StreamKind::Keys => Arc::new(Revocation::new(entry)),
                     StreamKind::Exchange | StreamKind::Probe | StreamKind::Reserved(_) | StreamKind::Application(_) => {
                         self.keys.dialler.keys.register(entry)
@@ -374,8 +384,8 @@ impl Acceptor {
         }
     }
 
-    async fn refuse(&self, dialled: Dialled, reason: Refusal) {
-        self.counters.refused(reason);
-        self.answer(dialled, &Answer::refuse(reason, self.me)).await;
+    async fn refuse_stream(&self, accepted: Accepted, reason: Refusal) {
+        self.counters.count_refusal(reason);
+        self.respond(accepted, &PrefaceResponse::refuse(reason, self.me)).await;
     }
 }

@@ -23,8 +23,9 @@ impl Clock {
         Now { mono: Mono::new(self.origin.elapsed()), wall }
     }
 
-    /// The instant of a deadline, at most a day from now. The driver then looks at the deadline again.
-    pub(super) fn instant(self, at: Mono) -> Instant {
+    /// Converts a deadline to an `Instant`, capped at one day from now. The driver rechecks the deadline when it wakes
+    /// up.
+    pub(super) fn to_instant(self, at: Mono) -> Instant {
         let farthest = Instant::now() + Duration::from_secs(24 * 3600);
         self.origin.checked_add(at.since_origin()).map_or(farthest, |instant| instant.min(farthest))
     }

@@ -1,4 +1,4 @@
-//! The handle with which a program uses its membership.
+//! [`Cluster`], the application's handle to a running member.
 
 use std::io;
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ use super::accept::{self, Acceptor, Handshakes, IncomingStream, PROBES, PROOFS_P
 use super::clock::Clock;
 use super::counters::{Counters, Metrics};
 use super::dial::{Dialler, OpenError, Peer};
-use super::driver::{self, Command, Driver, INCOMING, Pending, STAMPS};
+use super::driver::{self, Command, Driver, INCOMING, Pending, TIMESTAMPS};
 use super::key_request::KeyService;
 use super::keys::SharedKeyring;
 use super::options::Options;
@@ -30,21 +30,21 @@ use crate::time::Mono;
 use crate::world::net::{TcpListener, UdpSocket};
 use crate::world::{self, spawn_blocking};
 
-/// Requests of handles that wait for the driver. If the queue is full, the handle waits.
+/// The capacity of the command queue from the handles to the driver. When it is full, the caller waits.
 const COMMANDS: usize = 256;
 
-/// Events that wait for a slow receiver. If the queue is full, the oldest event is dropped, and the receiver learns how
-/// many it has missed.
+/// The capacity of the event queue. When a slow receiver lets it fill up, the oldest event is dropped, and the receiver
+/// learns how many it has missed.
 const EVENTS: usize = 1_024;
 
-/// The members at one moment.
+/// A snapshot of the member list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct View {
     /// This member's id.
     pub local: Uuid,
     /// The time of this view, on the same clock as [`Member::last_heard`].
     pub at: Mono,
-    /// All known members, sorted by id. They include this one and the failed ones.
+    /// All known members, sorted by id, including the local member and failed ones.
     pub members: Vec<Member>,
 }
 
@@ -79,15 +79,15 @@ pub enum StartError {
         /// The TCP socket.
         tcp: SocketAddr,
     },
-    /// The last stamp cannot be read.
-    #[error("the last stamp cannot be read: {0}")]
-    Stamp(#[source] io::Error),
+    /// The last timestamp cannot be read.
+    #[error("cannot read the last gossip timestamp: {0}")]
+    Timestamp(#[source] io::Error),
     /// The address of a socket cannot be read.
-    #[error("the address of a socket cannot be read: {0}")]
+    #[error("cannot read the socket's local address: {0}")]
     Socket(#[source] io::Error),
 }
 
-/// This member has stopped, because the program stopped it or because it left.
+/// This member has stopped, because the application stopped it or because it left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("this member has stopped")]
 pub struct Stopped;
@@ -103,19 +103,19 @@ pub enum RequestError {
     Stopped(#[from] Stopped),
 }
 
-/// Why leaving did not complete. This member has stopped nevertheless.
+/// Why leaving did not complete. This member has stopped anyway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LeaveError {
-    /// No other member confirmed in time that this one leaves. The others will see it as left or failed.
-    #[error("no other member confirmed in time that this one leaves")]
+    /// No other member confirmed the leave in time. The others will see it as left or failed.
+    #[error("timed out waiting for other members to confirm the leave")]
     TimedOut,
     /// This member had already stopped.
     #[error(transparent)]
     Stopped(#[from] Stopped),
 }
 
-/// A handle to a running member. All clones refer to the same member. It stops without leaving when the last one is
-/// dropped.
+/// A handle to a running member. All clones refer to the same member. When the last handle is dropped, the member stops
+/// without announcing that it leaves.
 #[derive(Debug, Clone)]
 pub struct Cluster {
     inner: Arc<Inner>,
@@ -130,7 +130,7 @@ struct Inner {
     commands: mpsc::Sender<Command>,
     view: watch::Receiver<Arc<View>>,
     events: broadcast::WeakSender<Event>,
-    /// Holds all events since the start, for the first caller of [`Cluster::events`].
+    /// A receiver created at startup. The first caller of [`Cluster::events`] gets it, and therefore misses no event.
     first_events: Mutex<Option<broadcast::Receiver<Event>>>,
     seeds: watch::Sender<Vec<String>>,
     stop: watch::Sender<bool>,
@@ -140,11 +140,11 @@ struct Inner {
 }
 
 impl Cluster {
-    /// Starts a member on two sockets that the caller has bound to the same port. The receiver delivers streams of the
-    /// program's kinds. If the caller drops it, this member refuses them.
+    /// Starts a member on two sockets that the caller has bound to the same port. The receiver delivers incoming
+    /// application streams. If the caller drops it, this member refuses them.
     ///
     /// # Errors
-    /// If an option is invalid, or the last stamp cannot be read.
+    /// If an option is invalid, or the last timestamp cannot be read.
     ///
     /// # Panics
     /// Outside of a tokio runtime with time and I/O enabled.
@@ -153,30 +153,34 @@ impl Cluster {
         udp: UdpSocket,
         tcp: TcpListener,
     ) -> Result<(Self, mpsc::Receiver<IncomingStream>), StartError> {
-        let Options { config, id, boot, address, metadata, seeds: mut names, keys, key_store, mut stamps, limits } =
+        let Options { config, id, boot, address, metadata, seeds: mut names, keys, key_store, mut timestamps, limits } =
             options;
         let keys = Arc::new(SharedKeyring::new(keys, key_store));
+        // Validate the sockets and the seeds.
         let udp_address = udp.local_addr().map_err(StartError::Socket)?;
         let tcp_address = tcp.local_addr().map_err(StartError::Socket)?;
         if udp_address.port() != tcp_address.port() {
             return Err(StartError::Ports { udp: udp_address, tcp: tcp_address });
         }
-        names.iter().try_for_each(|name| seeds::check(name))?;
+        names.iter().try_for_each(|name| seeds::validate_seed(name))?;
+        // Passing the seeds through `extend` removes duplicates and enforces their limit.
         let first = std::mem::take(&mut names);
-        seeds::extend(&mut names, first);
+        seeds::add_to_seed_list(&mut names, first);
 
+        // Load the last timestamp, and create the core from it.
         let loaded = spawn_blocking(move || {
-            let stamp = stamps.load();
-            (stamps, stamp)
+            let timestamp = timestamps.load();
+            (timestamps, timestamp)
         });
-        let (stamps, last_stamp) = loaded.await.map_err(|panic| StartError::Stamp(io::Error::other(panic)))?;
-        let last_stamp = last_stamp.map_err(StartError::Stamp)?;
+        let (timestamps, last_timestamp) =
+            loaded.await.map_err(|panic| StartError::Timestamp(io::Error::other(panic)))?;
+        let last_timestamp = last_timestamp.map_err(StartError::Timestamp)?;
 
         let clock = Clock::start();
         let parameters = config.parameters;
         let exchange_timeout = parameters.exchange_timeout;
         let seed_interval = parameters.seed_interval / 4;
-        let identity = Identity { id, boot, address, metadata, last_stamp };
+        let identity = Identity { id, boot, address, metadata, last_timestamp };
         let swim = Swim::new(config, identity, world::random(), clock.now())?;
         let counters = Arc::new(Counters::default());
         let dialler = Dialler {
@@ -186,13 +190,14 @@ impl Cluster {
             keys: Arc::clone(&keys),
             counters: Arc::clone(&counters),
         };
+        // Create the channels between the handle, the driver and its helper tasks.
         let stopping = Arc::new(AtomicBool::new(false));
 
         let (commands, command_queue) = mpsc::channel(COMMANDS);
         let (incoming_sender, incoming) = mpsc::channel(INCOMING);
         let (stream_sender, streams) = mpsc::channel(limits.incoming_streams);
-        let (to_store, stamp_queue) = mpsc::channel(STAMPS);
-        let (stored_sender, stored) = mpsc::channel(STAMPS);
+        let (to_store, timestamp_queue) = mpsc::channel(TIMESTAMPS);
+        let (stored_sender, stored) = mpsc::channel(TIMESTAMPS);
         let first_view = View { local: id, at: clock.now().mono, members: swim.members() };
         let (view_sender, view) = watch::channel(Arc::new(first_view));
         let (events, first_events) = broadcast::channel(EVENTS);
@@ -201,7 +206,7 @@ impl Cluster {
 
         // The core needs the addresses of the seeds for its first step.
         let mut resolver = Resolver::default();
-        let (address_sender, addresses) = watch::channel(resolver.round(&names).await);
+        let (address_sender, addresses) = watch::channel(resolver.resolve_all(&names).await);
         let (name_sender, name_receiver) = watch::channel(names);
 
         let acceptor = Arc::new(Acceptor {
@@ -219,10 +224,11 @@ impl Cluster {
             counters: Arc::clone(&counters),
             keys: KeyService { dialler: dialler.clone(), view: view.clone() },
         });
+        // The driver owns the helper tasks, so they stop when it does.
         let mut tasks = JoinSet::new();
-        tasks.spawn(accept::run(acceptor, tcp));
-        tasks.spawn(seeds::run(resolver, name_receiver, address_sender, seed_interval));
-        tasks.spawn(driver::store_stamps(stamps, stamp_queue, stored_sender, Arc::clone(&counters)));
+        tasks.spawn(accept::accept_connections(acceptor, tcp));
+        tasks.spawn(seeds::resolve_periodically(resolver, name_receiver, address_sender, seed_interval));
+        tasks.spawn(driver::store_timestamps(timestamps, timestamp_queue, stored_sender, Arc::clone(&counters)));
 
         let weak_events = events.downgrade();
         let driver = Driver {
@@ -273,7 +279,7 @@ impl Cluster {
         self.inner.id
     }
 
-    /// The address that its sockets are bound to.
+    /// Returns the address that this member's sockets are bound to.
     pub fn local_address(&self) -> SocketAddr {
         self.inner.address
     }
@@ -283,7 +289,7 @@ impl Cluster {
         self.inner.clock.now().mono
     }
 
-    /// A receiver for the members. It holds the latest view and reports each change.
+    /// Returns a watch receiver that provides the latest member list and signals each change.
     pub fn members(&self) -> watch::Receiver<Arc<View>> {
         self.inner.view.clone()
     }
@@ -293,7 +299,8 @@ impl Cluster {
         Arc::clone(&self.inner.view.borrow())
     }
 
-    /// A receiver for events. The first caller also gets all events since the start, so that a program misses none.
+    /// A receiver for events. The first caller also gets all events since the start, so that an application misses
+    /// none.
     ///
     /// A slow receiver loses the oldest events and gets the error [`Lagged`](broadcast::error::RecvError::Lagged) with
     /// their number. The channel closes when this member has stopped.
@@ -314,7 +321,7 @@ impl Cluster {
     /// # Errors
     /// If this member has stopped.
     pub async fn state(&self) -> Result<State, Stopped> {
-        self.ask(Command::State).await
+        self.send_command(Command::State).await
     }
 
     /// All counters.
@@ -322,7 +329,7 @@ impl Cluster {
     /// # Errors
     /// If this member has stopped.
     pub async fn metrics(&self) -> Result<Metrics, Stopped> {
-        let swim: Stats = self.ask(Command::Stats).await?;
+        let swim: Stats = self.send_command(Command::Stats).await?;
         Ok(self.inner.counters.read(swim))
     }
 
@@ -331,15 +338,15 @@ impl Cluster {
     /// # Errors
     /// If this member has stopped.
     pub async fn report(&self) -> Result<Report, Stopped> {
-        self.ask(Command::Report).await
+        self.send_command(Command::Report).await
     }
 
-    /// Replaces this member's metadata. Unlike a broadcast, it reaches every member in the end.
+    /// Replaces this member's metadata. Unlike a broadcast, it eventually reaches every member.
     ///
     /// # Errors
     /// If the metadata is too long, or this member is leaving or has stopped.
     pub async fn set_metadata(&self, metadata: impl Into<Bytes>) -> Result<(), RequestError> {
-        self.input(Input::Metadata(metadata.into())).await
+        self.send_input(Input::Metadata(metadata.into())).await
     }
 
     /// Changes the address at which the others reach this member.
@@ -347,7 +354,7 @@ impl Cluster {
     /// # Errors
     /// If the address cannot be dialled, or this member is leaving or has stopped.
     pub async fn set_address(&self, address: SocketAddr) -> Result<(), RequestError> {
-        self.input(Input::Address(address)).await
+        self.send_input(Input::Address(address)).await
     }
 
     /// Sends a message to all members. It may be lost, but never arrives twice.
@@ -355,7 +362,7 @@ impl Cluster {
     /// # Errors
     /// If the message is too long, or this member is leaving or has stopped.
     pub async fn broadcast(&self, payload: impl Into<Bytes>) -> Result<(), RequestError> {
-        self.input(Input::Broadcast(payload.into())).await
+        self.send_input(Input::Broadcast(payload.into())).await
     }
 
     /// Sends a message to one member, in a datagram. It may be lost, but never arrives twice.
@@ -363,7 +370,7 @@ impl Cluster {
     /// # Errors
     /// If the message is too long, the member is not alive, or this member is leaving or has stopped.
     pub async fn send_to(&self, to: Uuid, payload: impl Into<Bytes>) -> Result<(), RequestError> {
-        self.input(Input::Message { to, payload: payload.into() }).await
+        self.send_input(Input::Message { to, payload: payload.into() }).await
     }
 
     /// Adds seeds. If there are more than [`MAX_SEEDS`](crate::swim::MAX_SEEDS), the oldest are removed.
@@ -371,8 +378,8 @@ impl Cluster {
     /// # Errors
     /// If one of them is not of the form `host:port`. Then none is added.
     pub fn add_seeds(&self, more: Vec<String>) -> Result<(), BadSeed> {
-        more.iter().try_for_each(|name| seeds::check(name))?;
-        self.inner.seeds.send_if_modified(|names| seeds::extend(names, more));
+        more.iter().try_for_each(|name| seeds::validate_seed(name))?;
+        self.inner.seeds.send_if_modified(|names| seeds::add_to_seed_list(names, more));
         Ok(())
     }
 
@@ -381,15 +388,16 @@ impl Cluster {
         self.inner.dialler.keys.ring()
     }
 
-    /// Replaces the keys of this member only. The caller has saved them. Streams that use a removed key end.
+    /// Replaces the keys of this member only. The caller is responsible for persisting them. Streams that use a removed
+    /// key are closed.
     pub fn replace_keys(&self, keys: &Keyring) {
         self.inner.dialler.keys.replace(keys);
     }
 
-    /// Opens a stream of one of the program's kinds, 16 to 255. The peer may be a failed member.
+    /// Opens an application stream. `kind` must be in 16 to 255. The peer may be a failed member.
     ///
     /// # Errors
-    /// [`OpenError`] distinguishes a process that has ended from a silent host and from a refusal.
+    /// [`OpenError`] distinguishes between a process that has exited, an unresponsive host and a refused stream.
     pub async fn open_stream(&self, peer: impl Into<Peer> + Send, kind: u8) -> Result<PeerStream, OpenError> {
         let StreamKind::Application(_) = StreamKind::from_byte(kind) else { return Err(OpenError::ReservedKind(kind)) };
         if *self.inner.stop.borrow() || self.inner.running.has_changed().is_err() {
@@ -406,12 +414,12 @@ impl Cluster {
         self.inner.dialler.open(address, target, StreamKind::Application(kind)).await
     }
 
-    /// Leaves the cluster and stops. Waits until other members have confirmed it, and returns their number.
+    /// Leaves the cluster and stops. Waits for other members to confirm the leave, and returns how many did.
     ///
     /// # Errors
     /// If no member confirmed it in time, or this member had already stopped. It has stopped in any case.
     pub async fn leave(&self, at_most: Duration) -> Result<usize, LeaveError> {
-        let left = timeout(at_most, self.ask(Command::Leave)).await;
+        let left = timeout(at_most, self.send_command(Command::Leave)).await;
         self.stop().await;
         match left {
             Ok(heard_by) => Ok(heard_by?),
@@ -431,13 +439,13 @@ impl Cluster {
         while running.changed().await.is_ok() {}
     }
 
-    async fn input(&self, input: Input) -> Result<(), RequestError> {
-        Ok(self.ask(|reply| Command::Input(input, reply)).await??)
+    async fn send_input(&self, input: Input) -> Result<(), RequestError> {
+        Ok(self.send_command(|reply| Command::Input(input, reply)).await??)
     }
 
-    async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, Stopped> {
-        let (reply, answer) = oneshot::channel();
+    async fn send_command<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, Stopped> {
+        let (reply, response) = oneshot::channel();
         self.inner.commands.send(command(reply)).await.map_err(|_| Stopped)?;
-        answer.await.map_err(|_| Stopped)
+        response.await.map_err(|_| Stopped)
     }
 }

@@ -57,9 +57,9 @@ counters! {
     exchange_bytes_sent,
     /// Bytes of frames received, including their length fields.
     exchange_bytes_received,
-    /// Bytes sent on streams of any kind, exchanges included, without what encryption and checksums add.
+    /// Bytes sent on streams of any kind, exchanges included, excluding the overhead of encryption and checksums.
     stream_bytes_sent,
-    /// Bytes received on them.
+    /// Bytes received on streams of any kind.
     stream_bytes_received,
     /// Probe streams opened.
     probe_streams_dialled,
@@ -85,7 +85,7 @@ counters! {
     streams_bad_seal,
     /// Streams that ended because of a wrong checksum.
     streams_corrupt,
-    /// Requests about the keys.
+    /// Key management requests.
     key_requests,
     /// Streams refused because they belong to another cluster.
     refused_other_cluster,
@@ -93,26 +93,26 @@ counters! {
     refused_not_me,
     /// Streams refused because there is no common protocol version.
     refused_version,
-    /// Streams refused because the program does not serve their kind.
+    /// Streams refused because the application does not serve their kind.
     refused_kind,
     /// Streams refused because there were too many.
     refused_busy,
-    /// Streams accepted for the program.
+    /// Streams accepted for the application.
     streams_accepted,
-    /// Failed attempts to save a stamp.
-    stamp_errors,
+    /// Failed attempts to save a timestamp.
+    timestamp_errors,
 }
 
 impl Counters {
     /// Counts the result of a write to a stream.
-    pub(super) fn wrote(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    pub(super) fn count_bytes_written(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if let Poll::Ready(Ok(bytes)) = &written {
             self.stream_bytes_sent.add(*bytes);
         }
         written
     }
 
-    pub(super) fn dialled(&self, kind: StreamKind) {
+    pub(super) fn count_opened_stream(&self, kind: StreamKind) {
         match kind {
             StreamKind::Exchange => self.exchanges_dialled.add(1),
             StreamKind::Probe => self.probe_streams_dialled.add(1),
@@ -120,7 +120,7 @@ impl Counters {
         }
     }
 
-    pub(super) fn not_dialled(&self, kind: StreamKind) {
+    pub(super) fn count_failed_dial(&self, kind: StreamKind) {
         match kind {
             StreamKind::Exchange => self.exchanges_failed.add(1),
             StreamKind::Probe => self.probe_streams_failed.add(1),
@@ -128,7 +128,7 @@ impl Counters {
         }
     }
 
-    pub(super) fn refused(&self, why: Refusal) {
+    pub(super) fn count_refusal(&self, why: Refusal) {
         match why {
             Refusal::OtherCluster => self.refused_other_cluster.add(1),
             Refusal::NotMe => self.refused_not_me.add(1),

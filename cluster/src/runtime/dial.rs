@@ -1,4 +1,4 @@
-//! Opens streams to other members, and describes why that failed.
+//! Opens streams to other members, and reports precisely why an attempt failed.
 
 use std::io;
 use std::net::SocketAddr;
@@ -12,12 +12,12 @@ use uuid::Uuid;
 use super::counters::Counters;
 use super::keys::SharedKeyring;
 use super::sealed::{self, Channel};
-use super::stream::{PeerStream, prepare};
+use super::stream::{PeerStream, set_socket_options};
 use crate::keyring::{EntryName, Key};
-use crate::swim::wire::{Answer, ClusterHash, Preface, PrefaceError, Refusal, StreamKind};
+use crate::swim::wire::{ClusterHash, Preface, PrefaceError, PrefaceResponse, Refusal, StreamKind};
 use crate::world::net::TcpStream;
 
-/// How long a connection attempt may take: one round trip, and one repetition.
+/// How long a TCP connection attempt may take. This allows for one round trip and one retransmission.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The peer of a new stream.
@@ -25,13 +25,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub enum Peer {
     /// The member with this id, at its address in the membership.
     Id(Uuid),
-    /// Any member that answers at this address.
+    /// Whichever member listens at this address.
     Address(SocketAddr),
-    /// The member with this id, at this address. If another member answers, no stream is opened.
+    /// The member with this id, at this address. If another member responds, no stream is opened.
     Member {
-        /// Its id.
+        /// The id of the expected member.
         id: Uuid,
-        /// Its address.
+        /// The address to connect to.
         address: SocketAddr,
     },
 }
@@ -53,7 +53,7 @@ impl From<SocketAddr> for Peer {
 pub enum Step {
     /// Connecting.
     Connect,
-    /// Waiting for the answer to the preface.
+    /// Waiting for the response to the preface.
     Preface,
 }
 
@@ -61,7 +61,7 @@ impl std::fmt::Display for Step {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
             Self::Connect => "connecting",
-            Self::Preface => "waiting for the answer to the preface",
+            Self::Preface => "waiting for the handshake response",
         })
     }
 }
@@ -74,7 +74,7 @@ pub enum OpenError {
     #[error("no member has the id {0}")]
     UnknownMember(Uuid),
     /// The kind is reserved for the membership.
-    #[error("invalid stream kind {0}: the minimum for a program is 16")]
+    #[error("invalid stream kind {0}: application streams must use kinds 16 to 255")]
     ReservedKind(u8),
     /// The host refuses the connection because no process listens on the port. A firewall can cause the same error.
     #[error("{address} refuses connections: no process listens there")]
@@ -87,22 +87,22 @@ pub enum OpenError {
     Unreachable {
         /// The address of the peer.
         address: SocketAddr,
-        /// The error of the system.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The peer did not answer in time. Try again later.
-    #[error("{address} did not answer in time ({step})")]
+    /// The peer did not respond in time. Try again later.
+    #[error("{address} did not respond in time ({step})")]
     TimedOut {
         /// The address of the peer.
         address: SocketAddr,
         /// The step that took too long.
         step: Step,
     },
-    /// The peer closed the connection without an answer. It may have too many connections, be stopping, or have other
+    /// The peer closed the connection without responding. It may have too many connections, be stopping, or have other
     /// keys. Try again later.
     #[error(
-        "{address} closed the connection without an answer: it has too many, is stopping, or has other cluster keys \
-         ({source})"
+        "{address} closed the connection without responding: it has too many connections, is stopping, or uses \
+         different cluster keys ({source})"
     )]
     Closed {
         /// The address of the peer.
@@ -110,22 +110,22 @@ pub enum OpenError {
         /// The error of the connection.
         source: io::Error,
     },
-    /// The process at the address is no member. Correct the address.
-    #[error("the process at {address} is no member: {source}")]
+    /// The process at the address is not a cluster member. Correct the address.
+    #[error("the process at {address} is not a cluster member: {source}")]
     NotAMember {
         /// The address of the peer.
         address: SocketAddr,
-        /// The error in its answer.
+        /// The error in its response.
         source: PrefaceError,
     },
-    /// Another member answered. The expected one has probably moved.
-    #[error("member {answered} answers at {address}, not {expected}")]
+    /// A different member responded. The expected member has probably moved.
+    #[error("expected member {expected} at {address}, but found {answered}")]
     WrongMember {
         /// The address of the peer.
         address: SocketAddr,
         /// The id of the expected member.
         expected: Uuid,
-        /// The id of the member that answered.
+        /// The id of the member that responded.
         answered: Uuid,
     },
     /// The member refused the stream.
@@ -143,7 +143,7 @@ pub enum OpenError {
     Stopped,
 }
 
-/// Opens streams in the name of this member.
+/// Opens streams on behalf of this member.
 #[derive(Debug, Clone)]
 pub(super) struct Dialler {
     pub(super) cluster: ClusterHash,
@@ -154,7 +154,7 @@ pub(super) struct Dialler {
 }
 
 impl Dialler {
-    /// Connects and exchanges prefaces. If there is a `target`, only that member may answer.
+    /// Connects and exchanges prefaces. If there is a `target`, only that member may accept the stream.
     pub(super) async fn open(
         &self,
         address: SocketAddr,
@@ -162,17 +162,18 @@ impl Dialler {
         kind: StreamKind,
     ) -> Result<PeerStream, OpenError> {
         let key = self.keys.ring().sealing().cloned();
-        self.open_with(address, target, kind, key).await
+        self.open_with_key(address, target, kind, key).await
     }
 
-    /// Opens a stream with this key instead of the current one.
-    pub(super) async fn open_with(
+    /// Like [`Self::open`], but encrypts with `key` instead of the keyring's current key.
+    pub(super) async fn open_with_key(
         &self,
         address: SocketAddr,
         target: Option<Uuid>,
         kind: StreamKind,
         key: Option<Key>,
     ) -> Result<PeerStream, OpenError> {
+        // Connect. Callers treat a refused connection as a sign that the process is gone, so keep the errors apart.
         let mut tcp = match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(tcp)) => tcp,
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
@@ -184,29 +185,31 @@ impl Dialler {
             Ok(Err(source)) => return Err(OpenError::Unreachable { address, source }),
             Err(_) => return Err(OpenError::TimedOut { address, step: Step::Connect }),
         };
+        // Send the preface and read the response, inside a Noise handshake if there is a key.
         let preface = Preface::new(kind, self.cluster, self.me, target);
         let closed = |source| OpenError::Closed { address, source };
-        prepare(&tcp).map_err(closed)?;
-        let answer = timeout(self.handshake_timeout, async {
+        set_socket_options(&tcp).map_err(closed)?;
+        let response = timeout(self.handshake_timeout, async {
             if let Some(key) = &key {
-                let (answer, channel) = sealed::dial(&mut tcp, key, &preface).await?;
-                return io::Result::Ok((answer, Some(channel)));
+                let (response, channel) = sealed::dial(&mut tcp, key, &preface).await?;
+                return io::Result::Ok((response, Some(channel)));
             }
             tcp.write_all(&preface.encode()).await?;
-            let mut answer = [0; Answer::LEN];
-            tcp.read_exact(&mut answer).await?;
-            Ok((answer, None))
+            let mut response = [0; PrefaceResponse::LEN];
+            tcp.read_exact(&mut response).await?;
+            Ok((response, None))
         });
-        let (bytes, channel) = match answer.await {
+        let (bytes, channel) = match response.await {
             Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
                 return Err(OpenError::NotAMember { address, source: PrefaceError::Seal });
             }
             Ok(answered) => answered.map_err(closed)?,
             Err(_) => return Err(OpenError::TimedOut { address, step: Step::Preface }),
         };
-        let answer = Answer::decode(&bytes).map_err(|source| OpenError::NotAMember { address, source })?;
-        let by = answer.sender;
-        match (answer.verdict, target) {
+        let response = PrefaceResponse::decode(&bytes).map_err(|source| OpenError::NotAMember { address, source })?;
+        // Check that the expected member responded, and that it accepted the stream.
+        let by = response.sender;
+        match (response.verdict, target) {
             (Err(Refusal::NotMe), Some(expected)) => Err(OpenError::WrongMember { address, expected, answered: by }),
             (Err(reason), _) => Err(OpenError::Refused { address, by, reason }),
             (Ok(_), Some(expected)) if expected != by => {

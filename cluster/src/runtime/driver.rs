@@ -1,4 +1,4 @@
-//! The task that owns the membership core: it passes the core all events, and carries out the core's outputs.
+//! The task that owns the membership core. It feeds the core its inputs and executes its outputs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -20,46 +20,49 @@ use super::counters::Counters;
 use super::dial::Dialler;
 use super::exchange::{self, Incoming, OUTGOING, Outgoing};
 use super::reporter::Reporter;
-use super::stamp::StampStore;
+use super::timestamp::TimestampStore;
 use crate::keyring::Keyring;
 use crate::swim::wire::StreamKind;
-use crate::swim::{Event, Input, Output, Refused, Report, Stamp, State, Stats, StreamId, Swim};
+use crate::swim::{Event, HlcTimestamp, Input, Output, Refused, Report, State, Stats, StreamId, Swim};
 use crate::world::net::UdpSocket;
 use crate::world::spawn_blocking;
 
-/// The number of datagrams that are read before the driver looks at other events.
+/// The maximum number of datagrams that the driver reads in a row before it handles other events.
 const DATAGRAMS_AT_ONCE: usize = 64;
 
-/// The longest possible UDP datagram. The core counts datagrams that are too long, so it must see all of their bytes.
+/// The size of the receive buffer. It fits the longest possible UDP datagram, so that the core can recognize and count
+/// oversized ones.
 const DATAGRAM: usize = 64 * 1024;
 
-/// How long a datagram waits while the socket's buffer is full. Then it is dropped.
+/// How long to wait for space in the socket's send buffer before dropping a datagram.
 const SEND_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// The pause after a failed receive, so that a broken socket does not cause a busy loop.
 const RECEIVE_PAUSE: Duration = Duration::from_millis(10);
 
-/// How often the view is published without an event, because round trips and the times of the last contact change.
+/// How often the view is republished when no event has occurred, to keep its round-trip times and last-contact times
+/// current.
 const REFRESH: Duration = Duration::from_secs(1);
 
-/// After publishing a view, the driver waits this many times as long as that took. A view is a copy of all members, so
-/// with thousands of them a copy per change would be too expensive.
+/// The pause after publishing a view, as a multiple of the time that publishing took. Each view is a copy of all
+/// members, so publishing after every change would be too expensive in a large cluster.
 const VIEW_PAUSE: u32 = 20;
 
-/// The longest such pause.
+/// The upper limit for the pause after publishing a view.
 const MAX_VIEW_PAUSE: Duration = Duration::from_millis(100);
 
-/// Events wait for the next view. If there are this many, they are published at once.
+/// The number of pending events that forces the next view to be published early. Events are otherwise delayed until
+/// that view is due.
 const EVENTS: usize = 1_024;
 
-/// Stamps that wait for the disk. A member needs one or two in its life.
-pub(super) const STAMPS: usize = 64;
+/// The capacity of the queue of timestamps to persist. The core requests only one at a time.
+pub(super) const TIMESTAMPS: usize = 64;
 
-/// The pause before a stamp is saved again after an error. A suspected member has a few seconds to answer with a new
-/// stamp.
+/// The delay before retrying a failed save of a timestamp. It is short because a suspected member has only a few
+/// seconds to refute with a new timestamp.
 const STORE_RETRY: Duration = Duration::from_millis(500);
 
-/// Frames from the exchange tasks that wait for the driver. If the queue is full, the tasks wait.
+/// The capacity of the frame queue from the exchange tasks to the driver. When it is full, the tasks wait.
 pub(super) const INCOMING: usize = 32;
 
 /// A request of a [`Cluster`](super::Cluster) handle.
@@ -70,7 +73,7 @@ pub(super) enum Command {
     State(oneshot::Sender<State>),
     Stats(oneshot::Sender<Stats>),
     Report(oneshot::Sender<Report>),
-    /// Leave the cluster. The answer is the number of members that know it.
+    /// Leave the cluster. The reply is the number of members that confirmed the leave.
     Leave(oneshot::Sender<usize>),
 }
 
@@ -87,21 +90,22 @@ pub(super) struct Driver {
     pub(super) incoming_sender: mpsc::Sender<Incoming>,
     pub(super) seeds: watch::Receiver<Vec<SocketAddr>>,
     pub(super) keys: watch::Receiver<Keyring>,
-    pub(super) to_store: mpsc::Sender<Stamp>,
-    pub(super) stored: mpsc::Receiver<Stamp>,
+    pub(super) to_store: mpsc::Sender<HlcTimestamp>,
+    pub(super) stored: mpsc::Receiver<HlcTimestamp>,
     pub(super) view: watch::Sender<Arc<View>>,
     pub(super) events: broadcast::Sender<Event>,
     pub(super) counters: Arc<Counters>,
     pub(super) reporter: Reporter,
-    /// The accept, seed and stamp tasks, and the exchanges that this member opened. They end with the driver.
+    /// The accept, seed and timestamp tasks, and the exchanges that this member opened. They end with the driver.
     pub(super) tasks: JoinSet<()>,
     pub(super) pending: Pending,
 }
 
-/// Work that the driver has not finished.
+/// The driver's open streams, and the events and replies that it has yet to deliver.
 pub(super) struct Pending {
     streams: BTreeMap<StreamId, mpsc::Sender<Outgoing>>,
-    /// Streams that failed while outputs were handled. The core does not know it yet.
+    /// Streams that failed while the driver was executing outputs, and whose failure has not been reported to the core
+    /// yet.
     failed: VecDeque<StreamId>,
     leaving: Vec<oneshot::Sender<usize>>,
     events: Vec<Event>,
@@ -121,17 +125,17 @@ impl Pending {
         }
     }
 
-    fn must_publish(&self) -> bool {
+    fn has_unpublished_changes(&self) -> bool {
         self.view_changed || !self.events.is_empty()
     }
 
-    fn can_publish(&self) -> bool {
+    fn is_publish_due(&self) -> bool {
         !self.view_changed || self.next_view <= Instant::now() || self.events.len() >= EVENTS
     }
 }
 
 impl Driver {
-    /// Runs until it is told to stop, or until all handles are dropped.
+    /// Runs the driver's event loop until a stop is requested or all handles are dropped.
     pub(super) async fn run(mut self) {
         let mut buffer = vec![0; DATAGRAM];
         let mut refresh = Instant::now();
@@ -140,29 +144,33 @@ impl Driver {
         let seeds = self.seeds.borrow_and_update().clone();
         self.handle_input(Input::Seeds(seeds));
         loop {
+            // Execute the core's outputs, then publish the view and the events if they are due.
             self.drain_outputs().await;
             if refresh <= Instant::now() {
                 self.pending.view_changed = true;
                 self.reporter.report_if_due(&self.swim, &self.counters);
                 refresh = Instant::now() + REFRESH;
             }
-            if self.pending.must_publish() && self.pending.can_publish() {
-                self.publish();
+            if self.pending.has_unpublished_changes() && self.pending.is_publish_due() {
+                self.publish_view_and_events();
             }
             while self.tasks.try_join_next().is_some() {}
-            let wake = if self.pending.must_publish() { refresh.min(self.pending.next_view) } else { refresh };
-            let deadline = self.swim.next_deadline().map_or(wake, |at| self.clock.instant(at));
+            // Wait for the next input, the core's next deadline, or the next time to publish.
+            let wake =
+                if self.pending.has_unpublished_changes() { refresh.min(self.pending.next_view) } else { refresh };
+            let deadline = self.swim.next_deadline().map_or(wake, |at| self.clock.to_instant(at));
             select! {
                 received = self.udp.recv_from(&mut buffer) => self.handle_datagrams(received, &mut buffer).await,
-                Some(incoming) = self.incoming.recv() => self.handle_stream(incoming),
+                Some(incoming) = self.incoming.recv() => self.handle_stream_event(incoming),
                 command = self.commands.recv() => match command {
                     Some(command) => self.handle_command(command),
                     None => break,
                 },
-                Some(stamp) = self.stored.recv() => {
-                    // This member's new stamp is in the view, but causes no event.
+                Some(timestamp) = self.stored.recv() => {
+                    // Persisting a timestamp changes this member's entry in the view without an event, so flag the
+                    // change here.
                     self.pending.view_changed = true;
-                    self.handle_input(Input::StampPersisted { stamp });
+                    self.handle_input(Input::TimestampPersisted { timestamp });
                 }
                 Ok(()) = self.seeds.changed() => {
                     let seeds = self.seeds.borrow_and_update().clone();
@@ -180,7 +188,7 @@ impl Driver {
                 }
             }
         }
-        self.publish();
+        self.publish_view_and_events();
         // `Cluster::stop` returns after this, so all sockets must be closed by then.
         self.tasks.shutdown().await;
     }
@@ -214,7 +222,7 @@ impl Driver {
         }
     }
 
-    fn handle_stream(&mut self, incoming: Incoming) {
+    fn handle_stream_event(&mut self, incoming: Incoming) {
         match incoming {
             Incoming::Opened { stream, frames } => {
                 self.pending.streams.insert(stream, frames);
@@ -228,7 +236,7 @@ impl Driver {
     }
 
     fn handle_command(&mut self, command: Command) {
-        // Sending fails if the caller no longer waits.
+        // The results of `reply.send` are ignored, because it fails only if the caller has stopped waiting.
         match command {
             Command::Input(input, reply) => {
                 self.pending.view_changed = true;
@@ -251,26 +259,27 @@ impl Driver {
         }
     }
 
-    /// Carries out all outputs of the core. Events wait for [`Driver::publish`].
+    /// Executes all outputs of the core. Events are only queued, and are delivered by
+    /// [`Driver::publish_view_and_events`].
     async fn drain_outputs(&mut self) {
         loop {
             while let Some(output) = self.swim.poll() {
                 match output {
                     Output::Datagram { to, bytes } => self.send_datagram(to, &bytes).await,
                     Output::OpenStream { stream, to, target, frame } => {
-                        self.dial(stream, to, target, frame, StreamKind::Exchange);
+                        self.spawn_outgoing_stream(stream, to, target, frame, StreamKind::Exchange);
                     }
                     Output::ProbeStream { stream, to, target, frame } => {
-                        self.dial(stream, to, Some(target), frame, StreamKind::Probe);
+                        self.spawn_outgoing_stream(stream, to, Some(target), frame, StreamKind::Probe);
                     }
                     Output::SendFrame { stream, frame, last } => self.send_frame(stream, frame, last),
                     Output::CloseStream { stream } => {
                         self.pending.streams.remove(&stream);
                     }
-                    Output::PersistStamp { stamp } => {
-                        if self.to_store.try_send(stamp).is_err() {
-                            self.counters.stamp_errors.add(1);
-                            log::error!("stamps cannot be saved, so this member gets no new one");
+                    Output::PersistTimestamp { timestamp } => {
+                        if self.to_store.try_send(timestamp).is_err() {
+                            self.counters.timestamp_errors.add(1);
+                            log::error!("cannot queue a gossip timestamp for saving, so it will not be used");
                         }
                     }
                     Output::Event(event) => {
@@ -286,8 +295,8 @@ impl Driver {
         }
     }
 
-    /// Publishes the view before the events, so that the members of an event are in the view.
-    fn publish(&mut self) {
+    /// Publishes the view before the events, so that a receiver of an event finds its member in the view.
+    fn publish_view_and_events(&mut self) {
         if std::mem::take(&mut self.pending.view_changed) {
             let begin = Instant::now();
             let view = View { local: self.swim.id(), at: self.clock.now().mono, members: self.swim.members() };
@@ -310,7 +319,8 @@ impl Driver {
             }
             Event::RolledBack { heard, held } => {
                 log::error!(
-                    "the disk of this member was rolled back: it holds the stamp {held}, but the cluster knows {heard}"
+                    "this member's disk was rolled back: its last gossip timestamp is {held}, but the cluster has \
+                     seen {heard}"
                 );
             }
             Event::Duplicate { id, boots: [one, other] } => {
@@ -348,7 +358,14 @@ impl Driver {
         }
     }
 
-    fn dial(&mut self, stream: StreamId, to: SocketAddr, target: Option<Uuid>, frame: Bytes, kind: StreamKind) {
+    fn spawn_outgoing_stream(
+        &mut self,
+        stream: StreamId,
+        to: SocketAddr,
+        target: Option<Uuid>,
+        frame: Bytes,
+        kind: StreamKind,
+    ) {
         let (frames, outgoing) = mpsc::channel(OUTGOING);
         // The channel is empty, so this succeeds.
         let _ = frames.try_send(Outgoing { frame, last: false });
@@ -360,12 +377,12 @@ impl Driver {
         self.tasks.spawn(async move {
             match dialler.open(to, target, kind).await {
                 Ok(peer) => {
-                    counters.dialled(kind);
-                    exchange::run(peer, stream, limit, outgoing, driver, &counters).await;
+                    counters.count_opened_stream(kind);
+                    exchange::relay_frames(peer, stream, limit, outgoing, driver, &counters).await;
                 }
                 Err(error) => {
-                    counters.not_dialled(kind);
-                    log::debug!("a stream of kind {kind:?} was not opened: {error}");
+                    counters.count_failed_dial(kind);
+                    log::debug!("failed to open a stream of kind {kind:?}: {error}");
                     let _ = driver.send(Incoming::Closed { stream }).await;
                 }
             }
@@ -384,35 +401,35 @@ impl Driver {
     }
 }
 
-/// Saves stamps one after another on a blocking thread. After an error it tries again, because the core requests no
-/// other stamp before this one is saved.
-pub(super) async fn store_stamps(
-    mut store: Box<dyn StampStore>,
-    mut stamps: mpsc::Receiver<Stamp>,
-    stored: mpsc::Sender<Stamp>,
+/// Saves timestamps one after another on a blocking thread. After an error it tries again, because the core requests no
+/// other timestamp before this one is saved.
+pub(super) async fn store_timestamps(
+    mut store: Box<dyn TimestampStore>,
+    mut timestamps: mpsc::Receiver<HlcTimestamp>,
+    stored: mpsc::Sender<HlcTimestamp>,
     counters: Arc<Counters>,
 ) {
-    while let Some(stamp) = stamps.recv().await {
+    while let Some(timestamp) = timestamps.recv().await {
         let mut logged = false;
         loop {
             let done = spawn_blocking(move || {
-                let result = store.store(stamp);
+                let result = store.store(timestamp);
                 (store, result)
             });
             let Ok((back, result)) = done.await else {
-                log::error!("the stamp store panicked, so this member gets no new stamp");
-                return counters.stamp_errors.add(1);
+                log::error!("the timestamp store panicked, so this member can no longer start a new incarnation");
+                return counters.timestamp_errors.add(1);
             };
             store = back;
             let Err(error) = result else { break };
-            counters.stamp_errors.add(1);
+            counters.timestamp_errors.add(1);
             if !logged {
-                log::error!("the stamp {stamp} cannot be saved and is not used yet; trying again: {error}");
+                log::error!("failed to save gossip timestamp {timestamp}, retrying: {error}");
                 logged = true;
             }
             sleep(STORE_RETRY).await;
         }
-        if stored.send(stamp).await.is_err() {
+        if stored.send(timestamp).await.is_err() {
             return;
         }
     }

@@ -13,24 +13,24 @@ use super::counters::Counters;
 use super::stream::{PeerReader, PeerStream, PeerWriter};
 use crate::swim::{StreamId, wire};
 
-/// Frames that wait to be written to one stream. An exchange has only a few frames, so if the queue is full, the peer
-/// does not read, and the stream is closed.
+/// The capacity of a stream's outgoing frame queue. An exchange has only a few frames, so a full queue means that the
+/// peer is not reading, and the stream is closed.
 pub(super) const OUTGOING: usize = 4;
 
-/// How long the peer may take to read the last frame. Then the connection is closed.
+/// How long to keep a connection open after writing the last frame, so that the peer can read the frame.
 const LINGER: Duration = Duration::from_secs(1);
 
 /// The initial size of the buffer for a frame. It grows with the bytes that arrive, not with the announced length.
 const FIRST_CHUNK: usize = 16 * 1024;
 
-/// A frame to write.
+/// A frame that is queued to be written to a stream.
 #[derive(Debug)]
 pub(super) struct Outgoing {
     pub(super) frame: Bytes,
     pub(super) last: bool,
 }
 
-/// An event for the driver.
+/// An event on a stream, reported to the driver.
 #[derive(Debug)]
 pub(super) enum Incoming {
     /// A member opened a stream. The driver sends frames for it to `frames`.
@@ -41,8 +41,8 @@ pub(super) enum Incoming {
     Closed { stream: StreamId },
 }
 
-/// Reads and writes frames until either side has finished, or until the time limit.
-pub(super) async fn run(
+/// Relays frames between `peer` and the driver until either side has finished or `limit` has passed.
+pub(super) async fn relay_frames(
     peer: PeerStream,
     stream: StreamId,
     limit: Duration,
@@ -52,8 +52,8 @@ pub(super) async fn run(
 ) {
     let (reader, writer) = peer.into_split();
     let work = async {
-        let reading = read(reader, stream, &driver, counters);
-        let writing = write(writer, outgoing, counters);
+        let reading = read_frames(reader, stream, &driver, counters);
+        let writing = write_frames(writer, outgoing, counters);
         pin!(reading);
         pin!(writing);
         select! {
@@ -72,7 +72,7 @@ pub(super) async fn run(
     let _ = driver.send(Incoming::Closed { stream }).await;
 }
 
-async fn read(
+async fn read_frames(
     mut reader: PeerReader,
     stream: StreamId,
     driver: &mpsc::Sender<Incoming>,
@@ -107,7 +107,7 @@ enum Done {
     Closed,
 }
 
-async fn write(
+async fn write_frames(
     mut writer: PeerWriter,
     mut outgoing: mpsc::Receiver<Outgoing>,
     counters: &Counters,

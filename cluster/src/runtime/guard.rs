@@ -1,8 +1,8 @@
-//! Detects changed records on a stream: by encryption, or by checksums if the cluster has no keys.
+//! Integrity protection for the records of a stream: authenticated encryption, or checksums if the cluster has no keys.
 //!
 //! TCP's own checksum has only 16 bits, and devices that rewrite packets recompute it. Without a further check, a
-//! flipped bit could end up in an entry of the log. A wrong record ends the stream, and the peers repeat its content on
-//! the next one.
+//! flipped bit could end up in a Raft log entry. A corrupt record ends the stream, and the peers resend its content on
+//! a new stream.
 
 use std::io;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use super::sealed::HandshakeError;
 const TAG: usize = 16;
 const CHECKSUM: usize = 4;
 
-/// Writes and checks the last bytes of each record.
+/// Writes and verifies the trailer of each record.
 #[derive(Debug, Clone)]
 pub(super) enum Guard {
     /// Encryption with an authentication tag.
@@ -25,7 +25,7 @@ pub(super) enum Guard {
 }
 
 impl Guard {
-    /// The number of bytes that a guard adds to a record.
+    /// Returns the length of the authentication tag or checksum that is appended to each record.
     pub(super) const fn len(&self) -> usize {
         match self {
             Self::Seal(_) => TAG,
@@ -33,16 +33,18 @@ impl Guard {
         }
     }
 
-    /// Whether a direction ends with an empty record. On an encrypted stream only the peer can send it.
-    pub(super) const fn ends_with_a_record(&self) -> bool {
+    /// Whether each direction of the stream must end with an empty record. Encrypted streams require one, so that an
+    /// attacker cannot truncate them unnoticed.
+    pub(super) const fn requires_final_record(&self) -> bool {
         match self {
             Self::Seal(_) => true,
             Self::Checksum(_) => false,
         }
     }
 
-    /// Writes `bytes` as record number `number`. The record is longer by [`Self::len`].
-    pub(super) fn close(&self, number: u64, bytes: &[u8], record: &mut [u8]) -> io::Result<()> {
+    /// Encrypts or checksums `bytes` into `record`, which must be [`Self::len`] bytes longer. `number` is the record's
+    /// sequence number.
+    pub(super) fn seal_record(&self, number: u64, bytes: &[u8], record: &mut [u8]) -> io::Result<()> {
         match self {
             Self::Seal(noise) => noise.write_message(number, bytes, record).map(drop).map_err(io::Error::other),
             Self::Checksum(_) => {
@@ -54,14 +56,17 @@ impl Guard {
         }
     }
 
-    /// Reads record number `number` into `bytes`. The record is longer by [`Self::len`].
+    /// Verifies `record` and writes its content into `bytes`, which must be [`Self::len`] bytes shorter. `number` is
+    /// the record's sequence number.
     pub(super) fn open(&self, number: u64, record: &[u8], bytes: &mut [u8]) -> Result<(), HandshakeError> {
         match self {
-            Self::Seal(noise) => noise.read_message(number, record, bytes).map(drop).map_err(|_| self.broken()),
+            Self::Seal(noise) => {
+                noise.read_message(number, record, bytes).map(drop).map_err(|_| self.verification_error())
+            }
             Self::Checksum(_) => {
                 let (text, sum) = record.split_at(bytes.len());
                 if *sum != checksum(number, text) {
-                    return Err(self.broken());
+                    return Err(self.verification_error());
                 }
                 bytes.copy_from_slice(text);
                 Ok(())
@@ -69,8 +74,8 @@ impl Guard {
         }
     }
 
-    /// The error for a changed record.
-    pub(super) fn broken(&self) -> HandshakeError {
+    /// Returns the error for a record that failed verification.
+    pub(super) fn verification_error(&self) -> HandshakeError {
         match self {
             Self::Seal(_) => HandshakeError::BadSeal,
             Self::Checksum(counters) => {

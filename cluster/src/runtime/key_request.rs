@@ -25,13 +25,13 @@ use crate::keyring::{Change, Entry, EntryName, KEY_LEN, Key, KeyName, Keyring, M
 use crate::swim::wire::{ClusterHash, StreamKind};
 use crate::world;
 
-/// How long a member may take to save its keys and answer.
+/// How long a member may take to save its keys and respond.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
-/// The number of members that are asked at the same time.
+/// The maximum number of members to which a key request is forwarded concurrently.
 const AT_ONCE: usize = 32;
-/// The longest answer. It has room for 16,384 members with several keys each.
-const MAX_ANSWER: usize = 4 << 20;
-/// The longest error text of a member. Longer ones are truncated.
+/// The maximum size of a response in bytes, enough for 16,384 members with several keys each.
+const MAX_RESPONSE: usize = 4 << 20;
+/// The maximum length of the error message in a member's report. Longer messages are truncated.
 const MAX_REASON: usize = 256;
 
 const REQUEST: usize = 4 + KEY_LEN;
@@ -51,29 +51,29 @@ pub enum KeyRequest {
     Change(Change),
 }
 
-/// The answer of one member.
+/// The response of one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyReport {
-    /// The id of the member.
+    /// The names of the entries in the member's keyring, in order. Empty if the member did not respond.
     pub member: Uuid,
-    /// The names in its keyring, in order. Empty if the member did not answer.
+    /// The names in its keyring, in order. Empty if the member did not respond.
     pub ring: Vec<EntryName>,
     /// Why the request failed on this member, if it did.
     pub failure: Option<String>,
 }
 
-/// Why a request got no answer.
+/// Why a request got no response.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AskError {
     /// The keyring contains no key.
-    #[error("a request about the keys needs a key")]
+    #[error("key requests must be encrypted, but the keyring has no key")]
     NoKey,
     /// No stream could be opened, whichever key was used.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The connection was lost. The keys may have changed.
-    #[error("the answer was lost ({0}), so the keys may have changed; list them to find out")]
+    #[error("the response was lost ({0}), so the keys may have changed; list them to find out")]
     Lost(#[from] io::Error),
 }
 
@@ -81,7 +81,7 @@ pub enum AskError {
 /// another.
 ///
 /// # Errors
-/// If the first member did not answer.
+/// If the contacted member did not respond.
 pub async fn ask(
     address: SocketAddr,
     cluster: &str,
@@ -98,9 +98,9 @@ pub async fn ask(
     };
     let mut failed = AskError::NoKey;
     for key in keys.keys() {
-        match dialler.open_with(address, None, StreamKind::Keys, Some(key.clone())).await {
+        match dialler.open_with_key(address, None, StreamKind::Keys, Some(key.clone())).await {
             Ok(stream) => {
-                let asked = timeout(at_most, send(stream, request, true)).await;
+                let asked = timeout(at_most, send_key_request(stream, request, true)).await;
                 return Ok(asked.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))?);
             }
             // The member may have another key.
@@ -112,18 +112,21 @@ pub async fn ask(
 }
 
 /// Sends a request and reads the reports. With `forward`, the member forwards the request to all others.
-async fn send(mut stream: PeerStream, request: &KeyRequest, forward: bool) -> io::Result<Vec<KeyReport>> {
+async fn send_key_request(mut stream: PeerStream, request: &KeyRequest, forward: bool) -> io::Result<Vec<KeyReport>> {
     stream.write_all(encode_request(request, forward).as_slice()).await?;
     let length = stream.read_u32_le().await? as usize;
-    if length > MAX_ANSWER {
-        return Err(malformed());
+    if length > MAX_RESPONSE {
+        return Err(malformed_error());
     }
     let mut bytes = Vec::new();
     (&mut stream).take(length as u64).read_to_end(&mut bytes).await?;
-    decode_reports(&bytes).filter(|_| bytes.len() == length).ok_or_else(malformed)
+    if bytes.len() != length {
+        return Err(malformed_error());
+    }
+    decode_reports(&bytes).ok_or_else(malformed_error)
 }
 
-/// Serves requests about keys on a member.
+/// Serves key management requests.
 #[derive(Debug, Clone)]
 pub(super) struct KeyService {
     pub(super) dialler: Dialler,
@@ -134,18 +137,18 @@ impl KeyService {
     pub(super) async fn serve(self, mut stream: PeerStream) -> io::Result<()> {
         let mut bytes = zeroize::Zeroizing::new([0; REQUEST]);
         timeout(MEMBER_TIMEOUT, stream.read_exact(&mut *bytes)).await??;
-        let (request, forward) = decode_request(&bytes).ok_or_else(malformed)?;
-        let mut reports = vec![self.handle(&request).await];
+        let (request, forward) = decode_request(&bytes).ok_or_else(malformed_error)?;
+        let mut reports = vec![self.execute_locally(&request).await];
         if forward {
-            reports.extend(self.forward(&request).await);
+            reports.extend(self.forward_to_live_members(&request).await);
         }
-        let answer = encode_reports(&reports);
-        stream.write_u32_le(u32::try_from(answer.len()).map_err(io::Error::other)?).await?;
-        stream.write_all(&answer).await?;
+        let response = encode_reports(&reports);
+        stream.write_u32_le(u32::try_from(response.len()).map_err(io::Error::other)?).await?;
+        stream.write_all(&response).await?;
         stream.shutdown().await
     }
 
-    async fn handle(&self, request: &KeyRequest) -> KeyReport {
+    async fn execute_locally(&self, request: &KeyRequest) -> KeyReport {
         let keys = &self.dialler.keys;
         let failure = match request {
             KeyRequest::List => None,
@@ -162,7 +165,7 @@ impl KeyService {
         KeyReport { member: self.dialler.me, ring, failure }
     }
 
-    async fn forward(&self, request: &KeyRequest) -> Vec<KeyReport> {
+    async fn forward_to_live_members(&self, request: &KeyRequest) -> Vec<KeyReport> {
         let view = self.view.borrow().clone();
         let mut others = view.live().filter(|member| member.id != view.local).map(|member| (member.id, member.address));
         let mut asking = JoinSet::new();
@@ -174,10 +177,12 @@ impl KeyService {
                 let this = self.clone();
                 let request = request.clone();
                 asking.spawn(async move {
-                    let asked = timeout(MEMBER_TIMEOUT, this.ask_member(member, address, &request)).await;
-                    asked
-                        .unwrap_or_else(|_| Err("it did not answer in time".to_owned()))
-                        .unwrap_or_else(|why| KeyReport { member, ring: Vec::new(), failure: Some(why) })
+                    let failure = match timeout(MEMBER_TIMEOUT, this.send_to_member(member, address, &request)).await {
+                        Ok(Ok(report)) => return report,
+                        Ok(Err(failure)) => failure,
+                        Err(_) => "it did not respond in time".to_owned(),
+                    };
+                    KeyReport { member, ring: Vec::new(), failure: Some(failure) }
                 });
             }
             match asking.join_next().await {
@@ -190,15 +195,20 @@ impl KeyService {
         reports
     }
 
-    async fn ask_member(&self, member: Uuid, address: SocketAddr, request: &KeyRequest) -> Result<KeyReport, String> {
+    async fn send_to_member(
+        &self,
+        member: Uuid,
+        address: SocketAddr,
+        request: &KeyRequest,
+    ) -> Result<KeyReport, String> {
         let mut failed = "this member has no key".to_owned();
-        // While the keys change, the two members may have different ones.
+        // Try every key, because during a key rotation the other member may not have all of ours.
         for key in self.dialler.keys.ring().keys() {
             let kind = StreamKind::Keys;
-            match self.dialler.open_with(address, Some(member), kind, Some(key.clone())).await {
+            match self.dialler.open_with_key(address, Some(member), kind, Some(key.clone())).await {
                 Ok(stream) => {
-                    let reports = send(stream, request, false).await.map_err(|error| error.to_string())?;
-                    return reports.into_iter().next().ok_or_else(|| malformed().to_string());
+                    let reports = send_key_request(stream, request, false).await.map_err(|error| error.to_string())?;
+                    return reports.into_iter().next().ok_or_else(|| malformed_error().to_string());
                 }
                 Err(error) => failed = error.to_string(),
             }
@@ -207,7 +217,7 @@ impl KeyService {
     }
 }
 
-fn malformed() -> io::Error {
+fn malformed_error() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "malformed")
 }
 

@@ -18,7 +18,7 @@ pub trait KeyStore: Send + 'static {
     /// Replaces the saved keyring. Returns once the new one would survive a power failure.
     ///
     /// # Errors
-    /// If that is not certain. The member then keeps its current keys.
+    /// If durability cannot be guaranteed. The member then keeps its current keys.
     fn store(&mut self, ring: &Keyring) -> io::Result<()>;
 }
 
@@ -31,7 +31,7 @@ pub struct KeyFile {
 /// Why a key file was not read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadKeysError {
-    /// The system reported an error.
+    /// The file could not be read.
     #[error("the keys in {path} cannot be read: {source}")]
     Io {
         /// The path of the file.
@@ -104,7 +104,7 @@ pub(super) enum ChangeKeysError {
 /// The keyring of a running member, and the streams that use its keys.
 pub(super) struct SharedKeyring {
     ring: watch::Sender<Keyring>,
-    /// Locked during a change, so that there is one at a time.
+    /// Persists the keyring. The lock is held for a whole change, so that changes run one at a time.
     store: Mutex<Option<Box<dyn KeyStore>>>,
     streams: Mutex<Vec<Weak<Revocation>>>,
 }
@@ -133,10 +133,10 @@ impl SharedKeyring {
     pub(super) async fn change(self: &Arc<Self>, change: &Change) -> Result<Keyring, ChangeKeysError> {
         let keys = Arc::clone(self);
         let change = change.clone();
-        spawn_blocking(move || keys.change_now(&change)).await.map_err(io::Error::other)?
+        spawn_blocking(move || keys.change_blocking(&change)).await.map_err(io::Error::other)?
     }
 
-    fn change_now(&self, change: &Change) -> Result<Keyring, ChangeKeysError> {
+    fn change_blocking(&self, change: &Change) -> Result<Keyring, ChangeKeysError> {
         let mut store = self.store.lock().unwrap_or_else(PoisonError::into_inner);
         let before = self.ring();
         let after = before.after(change)?;
@@ -150,7 +150,7 @@ impl SharedKeyring {
         Ok(after)
     }
 
-    /// Uses a keyring without saving it. Streams that use a removed key end.
+    /// Switches to the keyring `after` without saving it, and closes the streams that use a removed key.
     pub(super) fn replace(&self, after: &Keyring) {
         self.ring.send_replace(after.clone());
         let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
@@ -164,11 +164,11 @@ impl SharedKeyring {
         });
     }
 
-    /// Registers a stream that uses this entry of the keyring.
+    /// Registers a stream that uses the keyring entry `entry`, so that the stream is closed if the entry is removed.
     pub(super) fn register(&self, entry: EntryName) -> Arc<Revocation> {
         let stream = Arc::new(Revocation::new(entry));
         let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
-        // Removes closed streams before the list would grow.
+        // Prune closed streams before the vector has to reallocate.
         if streams.len() == streams.capacity() {
             streams.retain(|known| known.strong_count() > 0);
         }

@@ -11,10 +11,10 @@
 //!
 //! One task owns the core, so it needs no lock. Every stream begins with a preface, in which both sides agree on the
 //! identities, the purpose and the protocol version. Streams of kinds 0 to 15 belong to the membership. Kinds 16 to 255
-//! are for the program.
+//! are for the application.
 //!
-//! The caller binds the two sockets and handles errors of that. If the cluster has keys, the core encrypts datagrams,
-//! and `sealed` encrypts streams.
+//! The caller binds the two sockets. If the cluster has keys, the core encrypts datagrams, and `sealed` encrypts
+//! streams.
 
 mod accept;
 mod clock;
@@ -30,15 +30,15 @@ mod options;
 mod reporter;
 mod sealed;
 mod seeds;
-mod stamp;
 mod stream;
+mod timestamp;
 
 /// The fuzzers' entry points, see [`crate::fuzz`].
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz {
     pub(crate) use super::key_request::fuzz as key_request;
     pub(crate) use super::sealed::fuzz::{head as stream_head, records as stream_records};
-    pub(crate) use super::stamp::fuzz as stamp;
+    pub(crate) use super::timestamp::fuzz as timestamp;
 }
 
 pub use accept::IncomingStream;
@@ -49,5 +49,5 @@ pub use key_request::{AskError, KeyReport, KeyRequest, ask};
 pub use keys::{KeyFile, KeyStore, ReadKeysError};
 pub use options::{Limits, Options};
 pub use seeds::BadSeed;
-pub use stamp::{StampFile, StampStore};
 pub use stream::{PeerReader, PeerStream, PeerWriter};
+pub use timestamp::{TimestampFile, TimestampStore};

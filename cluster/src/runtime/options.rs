@@ -7,7 +7,7 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::keys::KeyStore;
-use super::stamp::StampStore;
+use super::timestamp::TimestampStore;
 use crate::keyring::Keyring;
 use crate::{swim, world};
 
@@ -17,7 +17,7 @@ pub struct Options {
     pub config: swim::Config,
     /// This member's id. It must stay the same across restarts.
     pub id: Uuid,
-    /// A random number for this start. It distinguishes two running copies of one member.
+    /// A random number, chosen each time the process starts. It distinguishes two processes that run under the same id.
     pub boot: u64,
     /// The address at which the other members reach this one. UDP and TCP share the port.
     pub address: SocketAddr,
@@ -29,15 +29,15 @@ pub struct Options {
     pub keys: Keyring,
     /// Saves the keys when they change. Without a store, the next start needs the new keys from the caller.
     pub key_store: Option<Box<dyn KeyStore>>,
-    /// Saves this member's last stamp.
-    pub stamps: Box<dyn StampStore>,
+    /// Saves this member's last timestamp.
+    pub timestamps: Box<dyn TimestampStore>,
     /// Bounds for the streams of other members.
     pub limits: Limits,
 }
 
 impl Options {
     /// Options without metadata, seeds and keys.
-    pub fn new(config: swim::Config, id: Uuid, address: SocketAddr, stamps: impl StampStore) -> Self {
+    pub fn new(config: swim::Config, id: Uuid, address: SocketAddr, timestamps: impl TimestampStore) -> Self {
         Self {
             config,
             id,
@@ -47,7 +47,7 @@ impl Options {
             seeds: Vec::new(),
             keys: Keyring::default(),
             key_store: None,
-            stamps: Box::new(stamps),
+            timestamps: Box::new(timestamps),
             limits: Limits::default(),
         }
     }
@@ -66,20 +66,21 @@ impl std::fmt::Debug for Options {
     }
 }
 
-/// Bounds for the streams that other members open. The defaults suit all programs; tests lower them. None may be zero.
+/// Bounds for the streams that other members open. The defaults suit most uses; tests lower them. None may be zero.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Connections that have not sent their preface yet: 64 by default. A further connection replaces the oldest one.
+    /// The maximum number of connections that have not sent their preface yet: 64 by default. A further connection
+    /// evicts the oldest one.
     pub handshakes: usize,
     /// The limit of handshakes for one IP address: 16 by default.
     pub handshakes_per_address: usize,
-    /// How long a preface or its answer may take: 2 s by default. That is enough to repeat one lost packet.
+    /// How long a preface or its response may take: 2 s by default. That is enough to retransmit one lost packet.
     pub handshake_timeout: Duration,
-    /// Concurrent full-state exchanges: 8 by default. A frame may have 16 MiB, so this limits the memory. Further
-    /// requests are refused as busy.
+    /// The maximum number of concurrent full-state exchanges: 8 by default. This bounds memory use, since a frame may
+    /// have 16 MiB. Further requests are refused as busy.
     pub exchanges: usize,
-    /// Streams of the program's kinds that the program has not accepted yet: 64 by default. Further ones are refused as
-    /// busy.
+    /// The maximum number of incoming streams that the application has not accepted yet: 64 by default. Further ones
+    /// are refused as busy.
     pub incoming_streams: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Regular log messages: the state of the membership, and warnings about blocked datagrams and unknown keys.
+//! Periodic log messages: the state of the membership, and warnings about blocked datagrams and unknown keys.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ const WARNING_PAUSE: Duration = Duration::from_secs(60);
 pub(super) struct Reporter {
     next_report: Instant,
     next_warning: Instant,
-    /// The number of probes in earlier warnings.
+    /// The number of TCP-only probes that earlier warnings have already reported.
     by_stream: u64,
     next_key_warning: Instant,
     other_keys: OtherKeys,
@@ -71,8 +71,8 @@ impl Reporter {
             self.by_stream = stats.probes_stream;
             self.next_warning = now + WARNING_PAUSE;
             log::warn!(
-                "{count} probes were answered over TCP but not over UDP, the last one by {last}. A firewall may block \
-                 UDP. Such members stay in the cluster, but learn of changes late"
+                "{count} probes succeeded over TCP but not over UDP, most recently for member {last}. A firewall may \
+                 be blocking UDP. Such members stay in the cluster, but learn of changes late"
             );
         }
     }
@@ -84,7 +84,7 @@ impl Reporter {
             self.next_key_warning = now + WARNING_PAUSE;
             log::warn!(
                 "dropped datagrams and connections without a valid key: {} were not encrypted, {} had an unknown key, \
-                 {} did not decrypt. The sender is no member, or missed a change of keys",
+                 {} did not decrypt. The sender is not a cluster member, or missed a key rotation",
                 seen.unsealed - before.unsealed,
                 seen.unknown - before.unknown,
                 seen.broken - before.broken,

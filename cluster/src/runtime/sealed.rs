@@ -3,16 +3,16 @@
 //! ```text
 //!   dialler                                                  acceptor
 //!     | -- head (key's name, cluster), e, sealed Preface -----> |   closes the connection if the key is wrong
-//!     | <----------------------------------- e, sealed Answer --|
-//!     | -- empty record --------------------------------------> |   proves that the preface is no replay
+//!     | <-------------------------- e, sealed PrefaceResponse --|
+//!     | -- empty record --------------------------------------> |   proves that the preface is not a replay
 //!     | <== records: length, sealed bytes ====================> |   an empty record ends its direction
 //! ```
 //!
 //! The handshake is `NNpsk0` of the Noise Protocol Framework, revision 34. The cluster's key proves membership. Both
 //! sides add ephemeral keys (`e`), so a cluster key that leaks later does not decrypt recorded streams.
 //!
-//! Each direction has its own key and counts its records. A record that is repeated, missing, truncated, reordered or
-//! sent back therefore does not decrypt.
+//! Each direction has its own key and counts its records. A record that is replayed, dropped, truncated, reordered or
+//! reflected therefore does not decrypt.
 //!
 //! In a cluster without keys, streams have the same records with checksums, see `guard`.
 
@@ -27,20 +27,21 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use super::counters::Counters;
 use super::guard::Guard;
 use crate::keyring::{Key, KeyName};
-use crate::swim::wire::{Answer, ClusterHash, Preface};
+use crate::swim::wire::{ClusterHash, Preface, PrefaceResponse};
 
-/// The first bytes of an encrypted stream. Others begin with `MSTR`.
+/// The first bytes of an encrypted stream. Unencrypted streams begin with `MSTR` instead.
 pub(super) const MAGIC: [u8; 4] = *b"MSTS";
 
 const PATTERN: &str = "Noise_NNpsk0_25519_ChaChaPoly_BLAKE2s";
-/// Magic, format, three zero bytes, cluster, name of the key. The handshake authenticates all of it.
+/// The length of the plaintext header: magic, format, three zero bytes, cluster hash and key name. The handshake
+/// authenticates the whole header.
 const HEAD: usize = 24;
 const FORMAT: u8 = 1;
 const EPHEMERAL: usize = 32;
 const TAG: usize = 16;
 /// The length of the dialler's first message.
 pub(super) const FIRST: usize = HEAD + EPHEMERAL + Preface::LEN + TAG;
-const SECOND: usize = EPHEMERAL + Answer::LEN + TAG;
+const SECOND: usize = EPHEMERAL + PrefaceResponse::LEN + TAG;
 const LENGTH: usize = 2;
 /// The longest record that the length field and Noise allow.
 const RECORD: usize = 65_535;
@@ -72,38 +73,38 @@ fn bad_seal<E>(_: E) -> HandshakeError {
     HandshakeError::BadSeal
 }
 
-fn builder<'a>(key: &'a Key, head: &'a [u8]) -> Result<Builder<'a>, HandshakeError> {
+fn noise_builder<'a>(key: &'a Key, head: &'a [u8]) -> Result<Builder<'a>, HandshakeError> {
     let builder = Builder::new(PATTERN.parse().map_err(bad_seal)?);
-    builder.psk(0, key.streams()).map_err(bad_seal)?.prologue(head).map_err(bad_seal)
+    builder.psk(0, key.stream_key()).map_err(bad_seal)?.prologue(head).map_err(bad_seal)
 }
 
-/// The dialler's side of the handshake.
+/// Runs the dialler's side of the Noise handshake. Returns the acceptor's response and the encrypted channel.
 pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
     tcp: &mut S,
     key: &Key,
     preface: &Preface,
-) -> io::Result<([u8; Answer::LEN], Channel)> {
+) -> io::Result<([u8; PrefaceResponse::LEN], Channel)> {
     let mut first = [0; FIRST];
     first[..4].copy_from_slice(&MAGIC);
     first[4] = FORMAT;
     first[8..16].copy_from_slice(&preface.cluster.to_bits().to_le_bytes());
     first[16..HEAD].copy_from_slice(&key.name().0);
     let (head, body) = first.split_at_mut(HEAD);
-    let mut noise = builder(key, head)?.build_initiator().map_err(bad_seal)?;
+    let mut noise = noise_builder(key, head)?.build_initiator().map_err(bad_seal)?;
     noise.write_message(&preface.encode(), body).map_err(bad_seal)?;
     tcp.write_all(&first).await?;
 
     let mut second = [0; SECOND];
     tcp.read_exact(&mut second).await?;
-    let mut answer = [0; Answer::LEN];
-    noise.read_message(&second, &mut answer).map_err(bad_seal)?;
+    let mut response = [0; PrefaceResponse::LEN];
+    noise.read_message(&second, &mut response).map_err(bad_seal)?;
     let mut channel = Channel::encrypted(noise)?;
-    if answer[4] != 0 {
+    if response[4] != 0 {
         channel.sealer.seal(&[])?;
         tcp.write_all(&channel.sealer.out).await?;
         channel.sealer.out.clear();
     }
-    Ok((answer, channel))
+    Ok((response, channel))
 }
 
 /// The acceptor's side of the handshake, after the dialler's first message.
@@ -130,23 +131,24 @@ impl Responder {
     /// Decrypts the preface in the first message.
     pub(super) fn open(first: &[u8; FIRST], key: &Key) -> Result<(Self, [u8; Preface::LEN]), HandshakeError> {
         let (head, body) = first.split_at(HEAD);
-        let mut noise = builder(key, head)?.build_responder().map_err(bad_seal)?;
+        let mut noise = noise_builder(key, head)?.build_responder().map_err(bad_seal)?;
         let mut preface = [0; Preface::LEN];
         noise.read_message(body, &mut preface).map_err(bad_seal)?;
         Ok((Self { noise: Box::new(noise) }, preface))
     }
 
-    /// Sends the answer. If it accepts the stream, waits for the dialler's proof.
-    pub(super) async fn answer<S: AsyncRead + AsyncWrite + Unpin>(
+    /// Sends `response`. If the response accepts the stream, waits for the empty record with which the dialler proves
+    /// that its preface was not a replay.
+    pub(super) async fn respond<S: AsyncRead + AsyncWrite + Unpin>(
         mut self,
         tcp: &mut S,
-        answer: &[u8; Answer::LEN],
+        response: &[u8; PrefaceResponse::LEN],
     ) -> io::Result<Channel> {
         let mut second = [0; SECOND];
-        self.noise.write_message(answer, &mut second).map_err(bad_seal)?;
+        self.noise.write_message(response, &mut second).map_err(bad_seal)?;
         tcp.write_all(&second).await?;
         let mut channel = Channel::encrypted(*self.noise)?;
-        if answer[4] != 0 {
+        if response[4] != 0 {
             let mut proof = [0; LENGTH + TAG];
             tcp.read_exact(&mut proof).await?;
             channel.opener.open(&proof[LENGTH..])?;
@@ -159,7 +161,7 @@ impl Responder {
     }
 }
 
-/// The two directions of a stream.
+/// The state for writing and reading the records of one stream.
 #[derive(Debug)]
 pub(super) struct Channel {
     pub(super) sealer: Sealer,
@@ -192,17 +194,19 @@ impl Channel {
     }
 }
 
-/// Writes records.
+/// The sending side of a stream. It splits bytes into records, and encrypts or checksums each one.
 #[derive(Debug)]
 pub(super) struct Sealer {
     guard: Guard,
     next: u64,
-    /// At most one record and the final one, until they are written to the socket.
+    /// Encoded records that have not been fully written to the socket: at most one data record and the final empty
+    /// record.
     out: Vec<u8>,
     written: usize,
-    /// The number of the caller's bytes in `out`. They count as written once the socket has accepted them.
+    /// How many of the caller's bytes are encoded in `out` but have not been reported as written yet.
     accepted: usize,
-    /// The same bytes, while the socket is full. The caller may give up, and the next write may have other bytes.
+    /// A copy of the `accepted` bytes, saved when the socket is full. The caller may cancel the write, so the next
+    /// write is compared with this copy.
     unreported: Vec<u8>,
     ended: bool,
 }
@@ -212,7 +216,7 @@ impl Sealer {
         matches!(self.guard, Guard::Seal(_))
     }
 
-    /// The maximum number of the caller's bytes in a record.
+    /// Returns the maximum number of payload bytes in one record.
     const fn capacity(&self) -> usize {
         RECORD - self.guard.len()
     }
@@ -223,12 +227,16 @@ impl Sealer {
         self.out.resize(begin + LENGTH + length, 0);
         let (head, body) = self.out[begin..].split_at_mut(LENGTH);
         head.copy_from_slice(&u16::try_from(length).map_err(io::Error::other)?.to_le_bytes());
-        self.guard.close(self.next, bytes, body)?;
+        self.guard.seal_record(self.next, bytes, body)?;
         self.next += 1;
         Ok(())
     }
 
-    fn poll_drain<W: AsyncWrite + Unpin>(&mut self, tcp: &mut W, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_send_buffered<W: AsyncWrite + Unpin>(
+        &mut self,
+        tcp: &mut W,
+        context: &mut Context<'_>,
+    ) -> Poll<io::Result<()>> {
         while self.written < self.out.len() {
             match ready!(Pin::new(&mut *tcp).poll_write(context, &self.out[self.written..]))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
@@ -242,7 +250,7 @@ impl Sealer {
 
     /// Writes at most one record.
     ///
-    /// A caller may give up while the socket is full. The record is sent nevertheless, because half a record cannot be
+    /// A caller may cancel a write while the socket is full. The record is still sent, because half a record cannot be
     /// withdrawn. If the next write begins with the same bytes, they count as written. Otherwise the write fails,
     /// because the caller could not know which bytes the peer receives.
     pub(super) fn poll_write<W: AsyncWrite + Unpin>(
@@ -252,7 +260,9 @@ impl Sealer {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let offered: usize = slices.iter().map(|slice| slice.len()).sum();
-        ready!(self.poll_drain(tcp, context))?;
+        // Finish sending the previous record first.
+        ready!(self.poll_send_buffered(tcp, context))?;
+        // The common case: no write is outstanding, so seal a new record. A single slice needs no copy.
         if self.accepted == 0 && offered > 0 {
             if self.ended {
                 return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
@@ -265,22 +275,24 @@ impl Sealer {
                     self.accepted = bytes.len();
                 }
                 _ => {
-                    let bytes = gather(slices, self.capacity());
+                    let bytes = concat_slices(slices, self.capacity());
                     self.seal(&bytes)?;
                     self.accepted = bytes.len();
                 }
             }
-            if self.poll_drain(tcp, context)?.is_pending() {
-                self.unreported = gather(slices, self.accepted);
+            if self.poll_send_buffered(tcp, context)?.is_pending() {
+                self.unreported = concat_slices(slices, self.accepted);
                 return Poll::Pending;
             }
             return Poll::Ready(Ok(std::mem::take(&mut self.accepted)));
         }
+        // An earlier write returned `Pending`, and its record has now been sent. Report those bytes as written,
+        // provided that the caller is offering the same bytes again.
         let done = self.accepted.min(offered);
-        if gather(slices, done) != self.unreported[..done] {
+        if concat_slices(slices, done) != self.unreported[..done] {
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                "the previous write was abandoned, and this one has other bytes",
+                "the previous write was abandoned, and this one has different bytes",
             )));
         }
         self.accepted -= done;
@@ -296,7 +308,7 @@ impl Sealer {
         tcp: &mut W,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
-        ready!(self.poll_drain(tcp, context))?;
+        ready!(self.poll_send_buffered(tcp, context))?;
         Pin::new(tcp).poll_flush(context)
     }
 
@@ -305,30 +317,30 @@ impl Sealer {
         tcp: &mut W,
         context: &mut Context<'_>,
     ) -> Poll<io::Result<()>> {
-        self.end()?;
-        ready!(self.poll_drain(tcp, context))?;
+        self.queue_final_record()?;
+        ready!(self.poll_send_buffered(tcp, context))?;
         Pin::new(tcp).poll_shutdown(context)
     }
 
-    fn end(&mut self) -> io::Result<()> {
+    fn queue_final_record(&mut self) -> io::Result<()> {
         if !self.ended {
             self.ended = true;
-            if self.guard.ends_with_a_record() {
+            if self.guard.requires_final_record() {
                 self.seal(&[])?;
             }
         }
         Ok(())
     }
 
-    /// The record that ends this direction, unless it was sent or another record is unfinished.
+    /// Returns the record that ends this direction, unless it was already sent or another record is partly written.
     pub(super) fn final_record(&mut self) -> Option<&[u8]> {
         let unfinished = self.written < self.out.len();
-        (!unfinished && !self.ended && self.end().is_ok()).then_some(&self.out)
+        (!unfinished && !self.ended && self.queue_final_record().is_ok()).then_some(&self.out)
     }
 }
 
-/// Copies the first bytes of the slices, up to the limit.
-fn gather(slices: &[IoSlice<'_>], at_most: usize) -> Vec<u8> {
+/// Concatenates `slices`, stopping after `at_most` bytes.
+fn concat_slices(slices: &[IoSlice<'_>], at_most: usize) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(at_most.min(slices.iter().map(|slice| slice.len()).sum()));
     for slice in slices {
         bytes.extend_from_slice(&slice[..slice.len().min(at_most - bytes.len())]);
@@ -336,7 +348,7 @@ fn gather(slices: &[IoSlice<'_>], at_most: usize) -> Vec<u8> {
     bytes
 }
 
-/// Reads records.
+/// The receiving side of a stream. It verifies and decrypts records.
 #[derive(Debug)]
 pub(super) struct Opener {
     guard: Guard,
@@ -348,23 +360,23 @@ pub(super) struct Opener {
     /// The last decrypted record. The caller has read the first `read` bytes.
     plain: Vec<u8>,
     read: usize,
-    /// The peer has ended its direction.
+    /// Whether the peer has sent its final record.
     ended: bool,
 }
 
 impl Opener {
     fn open(&mut self, record: &[u8]) -> io::Result<()> {
-        let length = record.len().checked_sub(self.guard.len()).ok_or_else(|| self.guard.broken())?;
+        let length = record.len().checked_sub(self.guard.len()).ok_or_else(|| self.guard.verification_error())?;
         self.plain.resize(length, 0);
         self.read = 0;
         self.guard.open(self.next, record, &mut self.plain)?;
         self.next += 1;
-        self.ended = length == 0 && self.guard.ends_with_a_record();
+        self.ended = length == 0 && self.guard.requires_final_record();
         Ok(())
     }
 
     /// Decrypts the next record if all of it has arrived.
-    fn open_next(&mut self) -> io::Result<bool> {
+    fn open_next_record(&mut self) -> io::Result<bool> {
         let Some([low, high]) = self.inbox[self.from..self.to].first_chunk() else { return Ok(false) };
         let length = usize::from(u16::from_le_bytes([*low, *high]));
         let begin = self.from + LENGTH;
@@ -388,6 +400,7 @@ impl Opener {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         loop {
+            // Return any bytes that are already decrypted.
             if self.read < self.plain.len() {
                 let left = &self.plain[self.read..];
                 let n = left.len().min(buffer.remaining());
@@ -401,9 +414,10 @@ impl Opener {
             if self.inbox.is_empty() {
                 self.inbox.resize(INBOX, 0);
             }
-            if self.open_next()? {
+            if self.open_next_record()? {
                 continue;
             }
+            // No complete record is buffered. Move the partial one to the front, and read more from the socket.
             if self.from > 0 {
                 self.inbox.copy_within(self.from..self.to, 0);
                 self.to -= self.from;
@@ -412,7 +426,7 @@ impl Opener {
             let mut arriving = ReadBuf::new(&mut self.inbox[self.to..]);
             ready!(Pin::new(&mut *tcp).poll_read(context, &mut arriving))?;
             match arriving.filled().len() {
-                0 if self.to == 0 && !self.guard.ends_with_a_record() => return Poll::Ready(Ok(())),
+                0 if self.to == 0 && !self.guard.requires_final_record() => return Poll::Ready(Ok(())),
                 0 => return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
                 n => self.to += n,
             }

@@ -1,4 +1,4 @@
-//! Resolves the seeds, `host:port`, again and again, so that this member finds a seed whose address has changed.
+//! Re-resolves the seeds (`host:port`) periodically, so that this member finds a seed whose address has changed.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -12,11 +12,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::swim::MAX_SEEDS;
 
-/// How long a round waits for name servers. Later answers count in the next round.
+/// How long each round of name resolution waits for DNS. A later response is picked up in the next round.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The first pause while a name does not resolve. It doubles up to the usual interval. When containers start together,
-/// their names resolve a moment later.
+/// The initial retry delay for a name that does not resolve. The delay doubles up to the regular interval. It starts
+/// short because the names of containers that start together become resolvable within moments.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 
 /// A seed is invalid. The existing seeds have not changed.
@@ -25,7 +25,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(250);
 pub struct BadSeed(pub String);
 
 /// Checks that a seed has a host and a port.
-pub(super) fn check(seed: &str) -> Result<(), BadSeed> {
+pub(super) fn validate_seed(seed: &str) -> Result<(), BadSeed> {
     let good = seed.rsplit_once(':').is_some_and(|(host, port)| {
         let bracketed = host.starts_with('[') && host.ends_with(']');
         let whole = bracketed || !host.contains(':');
@@ -36,7 +36,7 @@ pub(super) fn check(seed: &str) -> Result<(), BadSeed> {
 
 /// Adds seeds to a list. If there are more than [`MAX_SEEDS`], the oldest are removed. Returns whether the list
 /// changed.
-pub(super) fn extend(list: &mut Vec<String>, more: Vec<String>) -> bool {
+pub(super) fn add_to_seed_list(list: &mut Vec<String>, more: Vec<String>) -> bool {
     let before = list.clone();
     for seed in more {
         if !list.contains(&seed) {
@@ -47,7 +47,8 @@ pub(super) fn extend(list: &mut Vec<String>, more: Vec<String>) -> bool {
     *list != before
 }
 
-/// Resolves names. There is at most one lookup per name, so a name server that hangs blocks few threads.
+/// Resolves the host names of seeds. At most one lookup per name runs at a time, so an unresponsive name server blocks
+/// only a few threads.
 #[derive(Default)]
 pub(super) struct Resolver {
     lookups: BTreeMap<String, JoinHandle<Vec<SocketAddr>>>,
@@ -56,7 +57,7 @@ pub(super) struct Resolver {
 
 impl Resolver {
     /// Resolves all names and returns their addresses. A name that no longer resolves keeps its last addresses.
-    pub(super) async fn round(&mut self, names: &[String]) -> Vec<SocketAddr> {
+    pub(super) async fn resolve_all(&mut self, names: &[String]) -> Vec<SocketAddr> {
         self.known.retain(|name, _| names.contains(name));
         self.lookups.retain(|name, lookup| names.contains(name) || !lookup.is_finished());
         for name in names {
@@ -91,7 +92,7 @@ impl Resolver {
 }
 
 /// Resolves the names when they change and at every `interval`, and more often while a name does not resolve.
-pub(super) async fn run(
+pub(super) async fn resolve_periodically(
     mut resolver: Resolver,
     mut names: watch::Receiver<Vec<String>>,
     addresses: watch::Sender<Vec<SocketAddr>>,
@@ -109,7 +110,7 @@ pub(super) async fn run(
             () = sleep(pause) => pause *= 2,
         }
         let current = names.borrow_and_update().clone();
-        let found = resolver.round(&current).await;
+        let found = resolver.resolve_all(&current).await;
         addresses.send_if_modified(|known| {
             let changed = *known != found;
             *known = found;
@@ -125,18 +126,18 @@ mod tests {
     #[test]
     fn a_seed_has_a_host_and_a_port() {
         for good in ["a:1", "node-1.example:8051", "127.0.0.1:8051", "[::1]:8051"] {
-            assert_eq!(check(good), Ok(()), "{good}");
+            assert_eq!(validate_seed(good), Ok(()), "{good}");
         }
         for bad in ["", ":", "a", "a:", ":1", "a:0", "a:65536", "::1:8051", "http://a:1"] {
-            assert!(check(bad).is_err(), "{bad}");
+            assert!(validate_seed(bad).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn the_list_of_seeds_is_bounded_and_unique() {
         let mut list = vec!["a:1".to_owned()];
-        assert!(!extend(&mut list, vec!["a:1".to_owned()]));
-        assert!(extend(&mut list, (0..100).map(|n| format!("b:{}", n + 1)).collect()));
+        assert!(!add_to_seed_list(&mut list, vec!["a:1".to_owned()]));
+        assert!(add_to_seed_list(&mut list, (0..100).map(|n| format!("b:{}", n + 1)).collect()));
         assert_eq!(list.len(), MAX_SEEDS);
         assert!(!list.contains(&"a:1".to_owned()), "the oldest was removed");
         assert!(list.contains(&"b:100".to_owned()));

@@ -24,32 +24,32 @@ use super::sealed::{Channel, Opener, Sealer};
 use crate::keyring::EntryName;
 use crate::world::net::{OwnedReadHalf, OwnedWriteHalf, TcpStream};
 
-/// After this time without a byte from the peer, the system sends a keep-alive probe.
+/// How long a connection may be idle before the kernel sends a TCP keep-alive probe.
 #[cfg(not(simulated))]
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(10);
-/// The interval between further probes.
+/// The interval between TCP keep-alive probes after the first.
 #[cfg(not(simulated))]
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// After this time without an acknowledgement, the system closes the connection. Otherwise a connection to a machine
-/// without power could stay open for 15 minutes, or for ever if it is idle. A peer may also stop reading while its disk
-/// is busy, and must not lose its connections for that.
+/// `TCP_USER_TIMEOUT`: how long sent data may stay unacknowledged before the kernel closes the connection. Without it,
+/// a connection to a machine that lost power could stay open for 15 minutes. The timeout is generous, because a healthy
+/// peer may stop reading while its disk is busy.
 #[cfg(all(not(simulated), any(target_os = "linux", target_os = "android")))]
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The number of unsent bytes at which the system accepts no more: 16 KiB. On a slow link, a write could otherwise wait
-/// behind megabytes of buffered data, and its timeout would not measure the peer.
+/// `TCP_NOTSENT_LOWAT`: the kernel accepts no more writes once 16 KiB are unsent. On a slow link, a write could
+/// otherwise wait behind megabytes of buffered data, and its timeout would not measure the peer.
 #[cfg(all(not(simulated), any(target_os = "linux", target_os = "android")))]
 const UNSENT: u32 = 16 << 10;
 
 /// The simulated network needs no socket options.
 #[cfg(simulated)]
-pub(super) fn prepare(_: &TcpStream) -> io::Result<()> {
+pub(super) fn set_socket_options(_: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
 /// Sets the options of a connection: no delay for small writes, and the timeouts above.
 #[cfg(not(simulated))]
-pub(super) fn prepare(tcp: &TcpStream) -> io::Result<()> {
+pub(super) fn set_socket_options(tcp: &TcpStream) -> io::Result<()> {
     tcp.set_nodelay(true)?;
     let socket = SockRef::from(tcp);
     socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER).with_interval(KEEPALIVE_INTERVAL))?;
@@ -61,10 +61,10 @@ pub(super) fn prepare(tcp: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Ends a stream when its entry is removed from the keyring.
+/// A flag shared between a stream and the keyring. It is set when the stream's key is removed, which ends the stream.
 #[derive(Debug)]
 pub(super) struct Revocation {
-    /// The key of the stream, or `plain`.
+    /// The name of the keyring entry that the stream uses: a key, or `plain` for no encryption.
     pub(super) entry: EntryName,
     revoked: AtomicBool,
     reader: Mutex<Option<Waker>>,
@@ -75,7 +75,7 @@ impl Revocation {
         Self { entry, revoked: AtomicBool::new(false), reader: Mutex::new(None) }
     }
 
-    /// Lets all reads and writes fail from now on.
+    /// Makes all further reads and writes fail.
     pub(super) fn revoke(&self) {
         self.revoked.store(true, Ordering::Release);
         let waker = self.reader.lock().unwrap_or_else(PoisonError::into_inner).take();
@@ -86,17 +86,17 @@ impl Revocation {
 
     #[cfg(test)]
     pub(super) fn is_revoked(&self) -> bool {
-        self.check().is_err()
+        self.fail_if_revoked().is_err()
     }
 
-    fn check(&self) -> io::Result<()> {
+    fn fail_if_revoked(&self) -> io::Result<()> {
         if self.revoked.load(Ordering::Acquire) {
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the key of the stream was removed"));
         }
         Ok(())
     }
 
-    /// Wakes the reader when the key is removed.
+    /// Registers the reading task to be woken when the stream's key is removed. Fails if the key is already gone.
     fn register_reader(&self, context: &Context<'_>) -> io::Result<()> {
         let mut reader = self.reader.lock().unwrap_or_else(PoisonError::into_inner);
         if !reader.as_ref().is_some_and(|known| known.will_wake(context.waker())) {
@@ -104,7 +104,7 @@ impl Revocation {
         }
         drop(reader);
         // The key may have been removed meanwhile.
-        self.check()
+        self.fail_if_revoked()
     }
 }
 
@@ -137,12 +137,12 @@ impl PeerStream {
         Self { tcp, opener, sealer, revocation, counters: Arc::clone(counters), peer, address, version }
     }
 
-    /// The id that the peer has given.
+    /// The id that the peer claims to have.
     pub fn peer(&self) -> Uuid {
         self.peer
     }
 
-    /// The address of the peer's socket. If the peer opened the stream, it does not listen there.
+    /// The address of the peer's socket. If the peer opened the stream, this is not the address that it listens on.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
@@ -152,7 +152,7 @@ impl PeerStream {
         self.version
     }
 
-    /// Whether the stream is encrypted. Then both members have the same key.
+    /// Whether the stream is encrypted, which implies that both members have the same key.
     pub fn is_sealed(&self) -> bool {
         self.sealer.encrypts()
     }
@@ -185,10 +185,10 @@ pub struct PeerWriter {
 }
 
 impl Drop for PeerWriter {
-    /// An encrypted direction ends with a record.
+    /// Tries to send the final record of an encrypted stream.
     fn drop(&mut self) {
         if let Some(end) = self.sealer.final_record() {
-            // If the socket is full, the peer does not read.
+            // Best effort: a full socket means that the peer is not reading anyway.
             let _ = self.tcp.try_write(end);
         }
     }
@@ -203,7 +203,7 @@ macro_rules! reads {
                 buffer: &mut ReadBuf<'_>,
             ) -> Poll<io::Result<()>> {
                 let Self { tcp, opener, revocation, counters, .. } = &mut *self;
-                revocation.check()?;
+                revocation.fail_if_revoked()?;
                 let before = buffer.filled().len();
                 let read = opener.poll_read(tcp, context, buffer);
                 if read.is_pending() {
@@ -225,8 +225,8 @@ macro_rules! writes {
                 bytes: &[u8],
             ) -> Poll<io::Result<usize>> {
                 let Self { tcp, sealer, revocation, counters, .. } = &mut *self;
-                revocation.check()?;
-                counters.wrote(sealer.poll_write(tcp, context, &[IoSlice::new(bytes)]))
+                revocation.fail_if_revoked()?;
+                counters.count_bytes_written(sealer.poll_write(tcp, context, &[IoSlice::new(bytes)]))
             }
 
             fn poll_write_vectored(
@@ -235,8 +235,8 @@ macro_rules! writes {
                 slices: &[IoSlice<'_>],
             ) -> Poll<io::Result<usize>> {
                 let Self { tcp, sealer, revocation, counters, .. } = &mut *self;
-                revocation.check()?;
-                counters.wrote(sealer.poll_write(tcp, context, slices))
+                revocation.fail_if_revoked()?;
+                counters.count_bytes_written(sealer.poll_write(tcp, context, slices))
             }
 
             fn is_write_vectored(&self) -> bool {
@@ -271,7 +271,7 @@ mod tests {
     async fn connections_have_the_expected_socket_options() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        prepare(&near).unwrap();
+        set_socket_options(&near).unwrap();
         assert!(near.nodelay().unwrap());
         let socket = SockRef::from(&near);
         assert!(socket.keepalive().unwrap());

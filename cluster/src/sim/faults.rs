@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom;
 use super::{Latency, Sim, Slices, Watch};
 use crate::swim::Input;
 
-/// A fault, or a request of a program.
+/// A fault, or an application request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Fault {
     /// Datagrams are lost.
@@ -79,7 +79,7 @@ impl Fault {
 pub(super) const SEEDS: usize = 2;
 
 impl<W: Watch> Sim<W> {
-    /// Injects a random fault. Returns nothing if there is no host that it could affect.
+    /// Injects a random fault. Returns `None` if there is no host that it could affect.
     pub fn random_fault(&mut self, chance: &mut Xoshiro256PlusPlus) -> Option<Fault> {
         let fault = *Fault::ALL.choose(chance)?;
         self.inflict(fault, chance).then_some(fault)

@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::network::nanos;
 use super::slices::{Hold, Slices};
 use crate::keyring::Keyring;
-use crate::swim::{Input, Output, Stamp, Swim};
+use crate::swim::{HlcTimestamp, Input, Output, Swim};
 use crate::time::{Mono, Now, Wall};
 
 /// The correct wall clock at the start of a run, in milliseconds since the Unix epoch.
@@ -72,12 +72,12 @@ pub struct Host {
     pub address: SocketAddr,
     /// The metadata for its next start.
     pub metadata: Bytes,
-    /// The keys for its next start. [`Sim::set_keys`](super::Sim::set_keys) also changes those of a running member.
+    /// The keys for its next start. [`Sim::set_keys`](super::Sim::set_keys) also rekeys a running member.
     pub keys: Keyring,
-    /// The stamp on its disk.
-    pub disk: Stamp,
-    /// The stamp that was on its disk before, for rollbacks.
-    pub previous_disk: Stamp,
+    /// The timestamp on its disk.
+    pub disk: HlcTimestamp,
+    /// The timestamp that was on its disk before, for rollbacks.
+    pub previous_disk: HlcTimestamp,
     /// The member, if the host is up.
     pub swim: Option<Swim>,
     /// The number of starts. Packets for an earlier process are lost.
@@ -108,8 +108,8 @@ impl Host {
             address,
             metadata: Bytes::new(),
             keys: Keyring::default(),
-            disk: Stamp::ZERO,
-            previous_disk: Stamp::ZERO,
+            disk: HlcTimestamp::ZERO,
+            previous_disk: HlcTimestamp::ZERO,
             swim: None,
             starts: 0,
             left: false,
@@ -131,11 +131,11 @@ impl Host {
         self.swim.is_some()
     }
 
-    /// The stamp of the running member, or zero.
+    /// The timestamp of the running member, or zero.
     #[must_use]
-    pub fn stamp(&self) -> Stamp {
+    pub fn timestamp(&self) -> HlcTimestamp {
         let own = self.swim.as_ref().and_then(|swim| swim.member(self.id));
-        own.map_or(Stamp::ZERO, |own| own.incarnation)
+        own.map_or(HlcTimestamp::ZERO, |own| own.incarnation)
     }
 
     /// Ends the process.

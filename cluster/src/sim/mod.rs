@@ -63,7 +63,9 @@ use uuid::Uuid;
 pub use watch::{Observation, Record, Watch};
 
 use crate::keyring::Keyring;
-use crate::swim::{Config, ConfigError, Identity, Input, KnownMembers, Output, Parameters, Refused, Stamp, Swim};
+use crate::swim::{
+    Config, ConfigError, HlcTimestamp, Identity, Input, KnownMembers, Output, Parameters, Refused, Swim,
+};
 use crate::time::Now;
 
 /// The port of the hosts that [`Sim::add_next`] adds.
@@ -76,7 +78,7 @@ pub struct Sim<W> {
     pub parameters: Parameters,
     /// The network. Its faults can change at any time.
     pub network: Network,
-    /// How long a disk takes to sync a stamp.
+    /// How long a disk takes to fsync a timestamp.
     pub disk: Latency,
     /// The observer of the run.
     pub watch: W,
@@ -145,7 +147,7 @@ impl<W: Watch> Sim<W> {
     /// A host.
     ///
     /// # Panics
-    /// There is no host with this number. This holds for all methods.
+    /// There is no host with this number. The same applies to every method that takes a host number.
     #[must_use]
     pub fn host(&self, host: usize) -> &Host {
         &self.hosts[host]
@@ -211,25 +213,25 @@ impl<W: Watch> Sim<W> {
         let identities: Vec<Identity> = hosts
             .iter()
             .map(|host| {
-                let stamp = Stamp::at(self.now(*host).wall).max(self.hosts[*host].disk.next());
+                let timestamp = HlcTimestamp::at(self.now(*host).wall).max(self.hosts[*host].disk.next());
                 let boot = self.rng.random();
-                let place = &mut self.hosts[*host];
-                place.previous_disk = std::mem::replace(&mut place.disk, stamp);
-                let id = place.id;
-                let address = place.address;
-                let metadata = place.metadata.clone();
-                Identity { id, boot, address, metadata, last_stamp: stamp }
+                let machine = &mut self.hosts[*host];
+                machine.previous_disk = std::mem::replace(&mut machine.disk, timestamp);
+                let id = machine.id;
+                let address = machine.address;
+                let metadata = machine.metadata.clone();
+                Identity { id, boot, address, metadata, last_timestamp: timestamp }
             })
             .collect();
         let all = KnownMembers::new(&identities);
         for (host, identity) in hosts.into_iter().zip(identities) {
             let id = identity.id;
             let boot = identity.boot;
-            let stamp = identity.last_stamp;
+            let timestamp = identity.last_timestamp;
             let seed = self.rng.random();
             let now = self.now(host);
             self.put_in(host, boot, Swim::with_known_members(self.config(), identity, seed, now, &all));
-            self.watch.note(self.time(), &Observation::Persisted { host, id, stamp });
+            self.watch.note(self.time(), &Observation::Persisted { host, id, timestamp });
             // This also schedules its first timer.
             let keys = self.hosts[host].keys.clone();
             let _ = self.step(host, if keys.is_open() { Input::Tick } else { Input::Keys(keys) });
@@ -241,11 +243,11 @@ impl<W: Watch> Sim<W> {
         let seed = self.rng.random();
         let boot = self.rng.random();
         let now = self.now(host);
-        let place = &self.hosts[host];
-        let id = place.id;
-        let address = place.address;
-        let metadata = place.metadata.clone();
-        let identity = Identity { id, boot, address, metadata, last_stamp: place.disk };
+        let machine = &self.hosts[host];
+        let id = machine.id;
+        let address = machine.address;
+        let metadata = machine.metadata.clone();
+        let identity = Identity { id, boot, address, metadata, last_timestamp: machine.disk };
         self.put_in(host, boot, Swim::new(self.config(), identity, seed, now));
     }
 
@@ -254,15 +256,15 @@ impl<W: Watch> Sim<W> {
     }
 
     fn put_in(&mut self, host: usize, boot: u64, made: Result<Swim, ConfigError>) {
-        let place = &mut self.hosts[host];
-        place.starts += 1;
-        place.left = false;
+        let machine = &mut self.hosts[host];
+        machine.starts += 1;
+        machine.left = false;
         match made {
-            Ok(swim) => place.swim = Some(swim),
+            Ok(swim) => machine.swim = Some(swim),
             Err(error) => panic!("invalid configuration: {error}"),
         }
-        let id = place.id;
-        self.listens.insert(place.address, host);
+        let id = machine.id;
+        self.listens.insert(machine.address, host);
         self.watch.note(self.time(), &Observation::Started { host, id, boot });
     }
 
@@ -280,25 +282,25 @@ impl<W: Watch> Sim<W> {
     }
 
     fn end(&mut self, host: usize) {
-        let place = &mut self.hosts[host];
-        place.end();
-        if self.listens.get(&place.address) == Some(&host) {
-            self.listens.remove(&place.address);
+        let machine = &mut self.hosts[host];
+        machine.end();
+        if self.listens.get(&machine.address) == Some(&host) {
+            self.listens.remove(&machine.address);
         }
         self.watch.note(self.time(), &Observation::Ended { host });
     }
 
     /// Empties the disk of a host that is down.
     pub fn lose_disk(&mut self, host: usize) {
-        self.hosts[host].disk = Stamp::ZERO;
+        self.hosts[host].disk = HlcTimestamp::ZERO;
     }
 
-    /// Restores the disk of a host that is down to the state before its last sync.
+    /// Restores the disk of a host that is down to the state before its last fsync.
     pub fn roll_back_disk(&mut self, host: usize) {
         self.hosts[host].disk = self.hosts[host].previous_disk;
     }
 
-    /// Passes a request of the program to its member, if that is running.
+    /// Passes an application request to its member, if that is running.
     ///
     /// # Errors
     /// The core refused it.
@@ -340,12 +342,12 @@ impl<W: Watch> Sim<W> {
 
     /// Makes a process run in time slices, or continuously again. A restart ends this, too.
     pub fn set_slices(&mut self, host: usize, slices: Option<Slices>) {
-        let place = &mut self.hosts[host];
-        place.plan += 1;
-        place.slices = slices;
+        let machine = &mut self.hosts[host];
+        machine.plan += 1;
+        machine.slices = slices;
         match slices {
             Some(_) => {
-                let plan = place.plan;
+                let plan = machine.plan;
                 self.next_slice(host, plan);
             }
             None => self.resume(host),

@@ -23,7 +23,7 @@ pub enum Latency {
 }
 
 impl Latency {
-    /// 0.2 to 2 ms, as in one data centre.
+    /// 0.2 to 2 ms, as in one data center.
     pub const LAN: Self = Self::Uniform(Duration::from_micros(200), Duration::from_micros(2_000));
 
     /// Draws a duration.
@@ -37,7 +37,7 @@ impl Latency {
                 let a = 1.0 - rng.random::<f64>();
                 let b: f64 = rng.random();
                 let normal = (-2.0 * a.ln()).sqrt() * (std::f64::consts::TAU * b).cos();
-                // Bounded, so that no packet takes for ever.
+                // Bounded, so that no packet takes forever.
                 median.mul_f64((sigma * normal).exp().min(1_000.0))
             }
         }

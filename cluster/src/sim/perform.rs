@@ -12,7 +12,7 @@ use super::network::nanos;
 use super::slices::Hold;
 use super::streams::End;
 use super::watch::{Observation, Watch};
-use crate::swim::{Event, Input, Output, Refused, Stamp};
+use crate::swim::{Event, HlcTimestamp, Input, Output, Refused};
 
 /// A future event.
 #[derive(Debug)]
@@ -23,8 +23,8 @@ pub(super) enum Due {
     Packet { from: usize, source: SocketAddr, to: SocketAddr, bytes: Bytes },
     /// A frame or the end of a stream arrives at a process.
     Stream { to: End, with: usize, frame: Option<Bytes> },
-    /// A stamp is on the disk.
-    Synced { host: usize, start: u64, stamp: Stamp },
+    /// A timestamp is on disk.
+    Synced { host: usize, start: u64, timestamp: HlcTimestamp },
     /// A time slice begins or ends. Stale if the schedule has changed.
     Slice { host: usize, plan: u64 },
     /// A process has finished an input. Stale if the schedule has changed.
@@ -35,23 +35,23 @@ impl<W: Watch> Sim<W> {
     pub(super) fn perform_due(&mut self, due: Due) {
         match due {
             Due::Wake { host } => {
-                let place = &mut self.hosts[host];
-                if place.wake != self.time {
+                let machine = &mut self.hosts[host];
+                if machine.wake != self.time {
                     return;
                 }
-                place.wake = u64::MAX;
-                let mute = place.slices.is_some_and(|slices| slices.mute);
-                match place.hold {
-                    Hold::Stopped => place.overslept = true,
-                    Hold::Busy if !mute => place.overslept = true,
+                machine.wake = u64::MAX;
+                let mute = machine.slices.is_some_and(|slices| slices.mute);
+                match machine.hold {
+                    Hold::Stopped => machine.overslept = true,
+                    Hold::Busy if !mute => machine.overslept = true,
                     Hold::Busy | Hold::Mute => self.hand_in(host, Input::Tick),
                     Hold::None => self.work(host, Input::Tick),
                 }
             }
             Due::Packet { from, source, to, bytes } => self.arrive(from, source, to, bytes),
             Due::Stream { to, with, frame } => {
-                let place = &self.hosts[to.host];
-                if place.starts != to.start || !place.is_up() || !self.network.carries_stream(with, to.host) {
+                let machine = &self.hosts[to.host];
+                if machine.starts != to.start || !machine.is_up() || !self.network.carries_stream(with, to.host) {
                     return;
                 }
                 let input = match frame {
@@ -60,15 +60,15 @@ impl<W: Watch> Sim<W> {
                 };
                 self.receive(to.host, input);
             }
-            Due::Synced { host, start, stamp } => {
-                let place = &mut self.hosts[host];
-                if place.starts != start || !place.is_up() {
+            Due::Synced { host, start, timestamp } => {
+                let machine = &mut self.hosts[host];
+                if machine.starts != start || !machine.is_up() {
                     return;
                 }
-                place.previous_disk = std::mem::replace(&mut place.disk, stamp);
-                let id = place.id;
-                self.watch.note(self.time(), &Observation::Persisted { host, id, stamp });
-                self.receive(host, Input::StampPersisted { stamp });
+                machine.previous_disk = std::mem::replace(&mut machine.disk, timestamp);
+                let id = machine.id;
+                self.watch.note(self.time(), &Observation::Persisted { host, id, timestamp });
+                self.receive(host, Input::TimestampPersisted { timestamp });
             }
             Due::Slice { host, plan } => self.next_slice(host, plan),
             Due::Worked { host, plan } => {
@@ -92,13 +92,13 @@ impl<W: Watch> Sim<W> {
 
     /// Passes an input to a process now, or later if it is held.
     fn receive(&mut self, host: usize, input: Input) {
-        let place = &mut self.hosts[host];
-        if place.hold == Hold::None {
+        let machine = &mut self.hosts[host];
+        if machine.hold == Hold::None {
             self.work(host, input);
             return;
         }
-        place.unread += usize::from(matches!(input, Input::Datagram { .. }));
-        place.inbox.push_back(input);
+        machine.unread += usize::from(matches!(input, Input::Datagram { .. }));
+        machine.inbox.push_back(input);
     }
 
     /// Passes in an input from the network, the disk or a clock, which the core must not refuse.
@@ -111,8 +111,8 @@ impl<W: Watch> Sim<W> {
     /// Passes in an input and performs the outputs.
     pub(super) fn step(&mut self, host: usize, input: Input) -> Result<(), Refused> {
         let now = self.now(host);
-        let place = &mut self.hosts[host];
-        let Some(swim) = place.swim.as_mut() else { return Ok(()) };
+        let machine = &mut self.hosts[host];
+        let Some(swim) = machine.swim.as_mut() else { return Ok(()) };
         self.steps += 1;
         let done = swim.handle(now, input);
         let mut outputs = std::mem::take(&mut self.outputs);
@@ -121,7 +121,7 @@ impl<W: Watch> Sim<W> {
         }
         if !outputs.is_empty() {
             let at = Duration::from_nanos(self.time);
-            self.watch.stepped(at, host, swim, place.disk);
+            self.watch.stepped(at, host, swim, machine.disk);
         }
         for output in outputs.drain(..) {
             // A member that has left ends at once, without its remaining outputs.
@@ -136,17 +136,18 @@ impl<W: Watch> Sim<W> {
 
     /// Schedules the next timer, if it is earlier than the scheduled one. Later timers are found when that expires.
     pub(super) fn plan_wake(&mut self, host: usize) {
-        let place = &mut self.hosts[host];
-        let Some(deadline) = place.swim.as_ref().and_then(|swim| swim.next_deadline()) else { return };
-        let at = place.clock.when(deadline).max(self.time);
-        if at < place.wake {
-            place.wake = at;
+        let machine = &mut self.hosts[host];
+        let Some(deadline) = machine.swim.as_ref().and_then(|swim| swim.next_deadline()) else { return };
+        let at = machine.clock.when(deadline).max(self.time);
+        if at < machine.wake {
+            machine.wake = at;
             self.queue.put(at, Due::Wake { host });
         }
     }
 
     pub(super) fn perform(&mut self, host: usize, output: Output) {
-        if self.hosts[host].hold == Hold::Mute && !matches!(output, Output::Event(_) | Output::PersistStamp { .. }) {
+        if self.hosts[host].hold == Hold::Mute && !matches!(output, Output::Event(_) | Output::PersistTimestamp { .. })
+        {
             self.hosts[host].outbox.push(output);
             return;
         }
@@ -182,9 +183,9 @@ impl<W: Watch> Sim<W> {
                     self.close_stream(end, at);
                 }
             }
-            Output::PersistStamp { stamp } => {
+            Output::PersistTimestamp { timestamp } => {
                 let at = self.time + nanos(self.disk.draw(&mut self.rng));
-                self.queue.put(at, Due::Synced { host, start, stamp });
+                self.queue.put(at, Due::Synced { host, start, timestamp });
             }
             Output::Event(event) => {
                 self.watch.note(self.time(), &Observation::Heard { host, event: &event });
@@ -219,13 +220,13 @@ impl<W: Watch> Sim<W> {
             return;
         };
         if !self.network.carries_stream(dialler.host, other) {
-            // No answer. The core has a time-out.
+            // No response. The core has a timeout.
             self.watch.note(self.time(), &Observation::Lost { host: dialler.host });
             return;
         }
         let theirs = &self.hosts[dialler.host].keys;
         let ours = &self.hosts[other].keys;
-        let fits = theirs.sealing().map_or(ours.takes_plain(), |key| ours.key(key.name()).is_some());
+        let fits = theirs.sealing().map_or(ours.accepts_plain(), |key| ours.key(key.name()).is_some());
         if !fits || target.is_some_and(|target| target != self.hosts[other].id) {
             // Refused by the preface or the handshake.
             self.close_later(dialler);

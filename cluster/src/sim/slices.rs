@@ -11,7 +11,7 @@ use crate::swim::Input;
 /// Why a process does not handle inputs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Hold {
-    /// It does.
+    /// The process is not held.
     None,
     /// It is suspended.
     Stopped,
@@ -37,34 +37,37 @@ pub struct Slices {
 
 impl<W: Watch> Sim<W> {
     pub(super) fn next_slice(&mut self, host: usize, plan: u64) {
-        let place = &mut self.hosts[host];
-        let Some(slices) = place.slices.filter(|_| place.plan == plan && place.is_up()) else { return };
-        let (hold, length) = match place.hold {
+        let machine = &mut self.hosts[host];
+        let Some(slices) = machine.slices else { return };
+        if machine.plan != plan || !machine.is_up() {
+            return;
+        }
+        let (hold, length) = match machine.hold {
             Hold::None | Hold::Busy if slices.mute => (Hold::Mute, slices.wait),
             Hold::None | Hold::Busy => (Hold::Stopped, slices.wait),
             Hold::Stopped | Hold::Mute => (Hold::None, slices.run),
         };
-        place.plan += 1;
-        let plan = place.plan;
+        machine.plan += 1;
+        let plan = machine.plan;
         self.hold(host, hold);
         let at = self.time + nanos(length.draw(&mut self.rng)).max(1);
         self.queue.put(at, Due::Slice { host, plan });
     }
 
     pub(super) fn hold(&mut self, host: usize, hold: Hold) {
-        let place = &mut self.hosts[host];
-        if !place.is_up() || place.hold == hold {
+        let machine = &mut self.hosts[host];
+        if !machine.is_up() || machine.hold == hold {
             return;
         }
-        place.hold = hold;
+        machine.hold = hold;
         let held = hold != Hold::None;
         debug_assert_ne!(hold, Hold::Busy, "set by `work` only");
         self.watch.note(Duration::from_nanos(self.time), &Observation::Held { host, held });
         if held {
             return;
         }
-        let place = &mut self.hosts[host];
-        for output in std::mem::take(&mut place.outbox) {
+        let machine = &mut self.hosts[host];
+        for output in std::mem::take(&mut machine.outbox) {
             self.perform(host, output);
         }
         if self.hosts[host].slices.is_some_and(|slices| !slices.work.is_zero()) {
@@ -86,11 +89,11 @@ impl<W: Watch> Sim<W> {
 
     /// A free process handles an input, which may keep it busy for a while.
     pub(super) fn work(&mut self, host: usize, input: Input) {
-        let place = &mut self.hosts[host];
-        let work = place.slices.map_or(0, |slices| nanos(slices.work));
-        if work > 0 && place.hold == Hold::None {
-            place.hold = Hold::Busy;
-            let plan = place.plan;
+        let machine = &mut self.hosts[host];
+        let work = machine.slices.map_or(0, |slices| nanos(slices.work));
+        if work > 0 && machine.hold == Hold::None {
+            machine.hold = Hold::Busy;
+            let plan = machine.plan;
             self.queue.put(self.time + work, Due::Worked { host, plan });
         }
         self.hand_in(host, input);
@@ -99,11 +102,11 @@ impl<W: Watch> Sim<W> {
     /// Handles the oldest waiting input. This also handles expired timers, because the core checks them after every
     /// input.
     pub(super) fn work_on(&mut self, host: usize) {
-        let place = &mut self.hosts[host];
-        place.hold = Hold::None;
-        let overslept = std::mem::take(&mut place.overslept);
-        if let Some(input) = place.inbox.pop_front() {
-            place.unread -= usize::from(matches!(input, Input::Datagram { .. }));
+        let machine = &mut self.hosts[host];
+        machine.hold = Hold::None;
+        let overslept = std::mem::take(&mut machine.overslept);
+        if let Some(input) = machine.inbox.pop_front() {
+            machine.unread -= usize::from(matches!(input, Input::Datagram { .. }));
             self.work(host, input);
         } else if overslept {
             self.work(host, Input::Tick);

@@ -1,5 +1,5 @@
 //! Streams between hosts. They deliver frames in order until one side closes them. On a cut link they are silent,
-//! like real ones before a time-out.
+//! like real ones before a timeout.
 
 use std::collections::HashMap;
 

@@ -73,7 +73,7 @@ fn check_convergence(sim: &mut Net) -> Result<Duration, String> {
     let converged_in = converges(sim, CONVERGES_WITHIN)?;
     sim.run(CONVERGES_WITHIN.saturating_sub(converged_in));
     sim.agree().map_err(|difference| format!("they agreed only for a while: {difference}"))?;
-    let calm_since = sim.watch.0.events.len();
+    let quiet_since = sim.watch.0.events.len();
     sim.run(EQUAL_WITHIN);
     sim.agree().map_err(|difference| format!("later: {difference}"))?;
     if sim.different_states() != 1 {
@@ -81,12 +81,12 @@ fn check_convergence(sim: &mut Net) -> Result<Duration, String> {
     }
     // There must be no more suspicions or returning members.
     if let Some((at, host, event)) =
-        sim.watch.0.events[calm_since..].iter().find(|(_, _, event)| !matches!(event, Event::Synced { .. }))
+        sim.watch.0.events[quiet_since..].iter().find(|(_, _, event)| !matches!(event, Event::Synced { .. }))
     {
         return Err(format!("long after the last fault, at {at:?}, host {host} reported {event:?}"));
     }
     let now = sim.time();
-    sim.watch.1.calm(now);
+    sim.watch.1.check_quiescent(now);
     sim.watch.1.verdict()?;
     Ok(converged_in)
 }

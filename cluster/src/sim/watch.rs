@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use crate::swim::{Event, Input, Stamp, Swim};
+use crate::swim::{Event, HlcTimestamp, Input, Swim};
 
 /// An event of a run. Hosts are numbered from 0 in the order in which they were added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,16 +33,16 @@ pub enum Observation<'a> {
         /// Whether the process is held now.
         held: bool,
     },
-    /// A stamp is on a disk.
+    /// A timestamp is on a disk.
     Persisted {
         /// The host.
         host: usize,
         /// The member or sender.
         id: Uuid,
-        /// The stamp.
-        stamp: Stamp,
+        /// The timestamp.
+        timestamp: HlcTimestamp,
     },
-    /// A program passed a request to its member.
+    /// An application passed a request to its member.
     Asked {
         /// The host.
         host: usize,
@@ -75,7 +75,7 @@ pub enum Observation<'a> {
         /// Its body.
         bytes: &'a Bytes,
     },
-    /// A member reported an event to its program.
+    /// A member reported an event to its application.
     Heard {
         /// The host.
         host: usize,
@@ -91,8 +91,8 @@ pub trait Watch {
         let _ = (at, observation);
     }
 
-    /// A member handled an input and has outputs, which are performed next. `disk` is the stamp on its disk.
-    fn stepped(&mut self, at: Duration, host: usize, swim: &Swim, disk: Stamp) {
+    /// A member handled an input and has outputs, which are performed next. `disk` is the timestamp on its disk.
+    fn stepped(&mut self, at: Duration, host: usize, swim: &Swim, disk: HlcTimestamp) {
         let _ = (at, host, swim, disk);
     }
 }
@@ -107,7 +107,7 @@ impl<A: Watch, B: Watch> Watch for (A, B) {
         self.1.note(at, observation);
     }
 
-    fn stepped(&mut self, at: Duration, host: usize, swim: &Swim, disk: Stamp) {
+    fn stepped(&mut self, at: Duration, host: usize, swim: &Swim, disk: HlcTimestamp) {
         self.0.stepped(at, host, swim, disk);
         self.1.stepped(at, host, swim, disk);
     }

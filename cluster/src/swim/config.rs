@@ -1,69 +1,69 @@
 //! The protocol's settings.
 //!
-//! A program names its cluster, and everything else is fixed: see [`Parameters::LAN`]. The simulator, the benchmarks
-//! and the fuzzers can change the [`Parameters`].
+//! An application only chooses the cluster name. Everything else is fixed, see [`Parameters::LAN`]. The simulator, the
+//! benchmarks and the fuzzers can change the [`Parameters`].
 
 use std::time::Duration;
 
-use super::hlc::Stamp;
+use super::membership::hlc::HlcTimestamp;
 use super::wire;
 
 /// Settings of one cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    pub(super) cluster: String,
+    pub(crate) cluster: String,
     pub(crate) parameters: Parameters,
 }
 
 impl Config {
-    /// Settings for members in one data centre. The cluster's name has 1 to 255 bytes. Members drop packets of
+    /// Settings for members in one data center. The cluster's name has 1 to 255 bytes. Members drop packets of
     /// clusters with another name.
     #[must_use]
     pub fn lan(cluster: impl Into<String>) -> Self {
         Self { cluster: cluster.into(), parameters: Parameters::LAN }
     }
 
-    /// This configuration with other parameters.
+    /// Replaces the protocol parameters.
     #[cfg(any(feature = "sim", feature = "fuzzing"))]
     #[must_use]
     pub fn with(self, parameters: Parameters) -> Self {
         Self { parameters, ..self }
     }
 
-    pub(super) const fn validate(&self) -> Result<(), ConfigError> {
+    pub(crate) const fn validate(&self) -> Result<(), ConfigError> {
         let len = self.cluster.len();
         if len == 0 || len > wire::MAX_CLUSTER_NAME { Err(ConfigError::ClusterName { len }) } else { Ok(()) }
     }
 }
 
-/// The numbers behind the protocol. Members with different parameters can be in one cluster.
+/// The protocol's tuning parameters. Members with different parameters can be in one cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Parameters {
     /// The protocol period, in which each member probes one other.
     pub probe_interval: Duration,
     /// The longest wait for a direct ack before other members are asked to probe.
     pub probe_timeout: Duration,
-    /// The shortest such wait. In between, the time-out follows the measured round trips.
+    /// The minimum wait for a direct ack. Between the two bounds, the timeout follows the measured round trips.
     pub probe_timeout_min: Duration,
     /// How many members are asked to probe (k in SWIM).
     pub indirect_probes: usize,
-    /// Whether a stream is tried beside the indirect probes. It finds members whose datagrams are blocked.
+    /// Whether to also probe over TCP, in parallel with the indirect probes. This reaches members whose UDP is blocked.
     pub stream_probes: bool,
     /// A suspect has at least `suspicion_multiplier * max(1, log10(n + 1)) * probe_interval` to refute (α in
     /// Lifeguard).
     pub suspicion_multiplier: u32,
     /// Which parts of Lifeguard are on.
     pub lifeguard: Lifeguard,
-    /// How often updates are sent in packets of their own, in addition to those that ride on probes.
+    /// How often updates are sent in dedicated packets, in addition to being piggybacked on probes.
     pub gossip_interval: Duration,
-    /// To how many members each time. With 0, updates ride on probes and acks only, as in the SWIM paper, and spread
-    /// more slowly.
+    /// How many members receive each round of gossip. With 0, updates are only piggybacked on probes and acks, as in
+    /// the SWIM paper, and spread more slowly.
     pub gossip_fanout: usize,
     /// Each update is sent `retransmit_multiplier * ceil(ln(n + 1))` times (λ in SWIM).
     pub retransmit_multiplier: u32,
-    /// How often a member exchanges the full state with a random other.
+    /// How often a member exchanges the full state with a random peer.
     pub exchange_interval: Duration,
-    /// An exchange that takes longer is aborted.
+    /// The time after which a state exchange is aborted.
     pub exchange_timeout: Duration,
     /// How often one of the failed members is probed, to notice the end of a partition.
     pub dead_probe_interval: Duration,
@@ -77,13 +77,13 @@ pub struct Parameters {
     pub tombstone_ttl: Duration,
 }
 
-/// The parts of Lifeguard (section IV), which work independently of each other, and one of our own.
+/// The parts of Lifeguard (section IV), which work independently of each other, and one extension.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lifeguard {
-    /// LHA-Probe: a member with signs that it is slow itself probes less often and waits longer.
+    /// LHA-Probe: a member that appears to be slow itself probes less often and waits longer.
     pub probe: bool,
-    /// LHA-Suspicion: the suspicion time-out starts long and shrinks as other members confirm the suspicion. Without
-    /// it, the time-out is the shortest from the start, as in plain SWIM.
+    /// LHA-Suspicion: the suspicion timeout starts long and shrinks as other members confirm the suspicion. Without it,
+    /// the minimum timeout always applies, as in plain SWIM.
     pub suspicion: bool,
     /// Buddy System: every packet to a suspect first tells it that it is suspected.
     pub buddy: bool,
@@ -92,7 +92,7 @@ pub struct Lifeguard {
 }
 
 impl Lifeguard {
-    /// Every part.
+    /// Enables all parts of Lifeguard.
     pub const ALL: Self = Self { probe: true, suspicion: true, buddy: true, lateness: true };
 
     /// No part: plain SWIM with suspicion.
@@ -101,12 +101,12 @@ impl Lifeguard {
 }
 
 impl Parameters {
-    /// For members in one data centre.
+    /// For members in one data center.
     pub const LAN: Self = Self {
-        // With the time-out below: twice the round trips of a bad day in one data centre.
+        // The interval and the timeout allow for twice the round-trip time of a congested data center.
         probe_interval: Duration::from_secs(1),
         probe_timeout: Duration::from_millis(400),
-        // A busy machine may keep a process waiting this long for its turn.
+        // The minimum allows for the time that a busy machine may take to schedule a process.
         probe_timeout_min: Duration::from_millis(50),
         // With 10 % packet loss, a live member misses all three relays in less than 1 of 100 periods.
         indirect_probes: 3,
@@ -117,16 +117,15 @@ impl Parameters {
         // Five rounds a period, three members each: 1,000 members know an update within two periods.
         gossip_interval: Duration::from_millis(200),
         gossip_fanout: 3,
-        // With the natural logarithm: 8 sends for 3 members, 16 for 30. With the decimal one, small groups miss
-        // members.
+        // Each update is sent 8 times in a cluster of 3 members, and 16 times in a cluster of 30.
         retransmit_multiplier: 4,
-        // Repairs within a minute what gossip missed.
+        // Periodic exchanges repair, within about a minute, any update that gossip failed to deliver.
         exchange_interval: Duration::from_secs(30),
         exchange_timeout: Duration::from_secs(10),
         dead_probe_interval: Duration::from_secs(5),
         seed_interval: Duration::from_secs(15),
         leave_timeout: Duration::from_secs(3),
-        // Longer than any partition that the operators do not know about.
+        // A day is longer than any partition is likely to go unnoticed.
         tombstone_ttl: Duration::from_secs(24 * 3600),
     };
 
@@ -134,7 +133,7 @@ impl Parameters {
     #[cfg(any(feature = "sim", feature = "fuzzing"))]
     pub const LOCAL: Self = Self {
         probe_interval: Duration::from_millis(250),
-        // Loopback answers in well under a millisecond. A busy machine may take longer to schedule the process.
+        // A loopback round trip takes well under a millisecond, but a busy machine may be slow to schedule us.
         probe_timeout: Duration::from_millis(100),
         probe_timeout_min: Duration::from_millis(20),
         gossip_interval: Duration::from_millis(50),
@@ -147,51 +146,52 @@ impl Parameters {
     };
 }
 
-/// Independent confirmations after which a suspicion has its shortest time-out (K in Lifeguard).
-pub(super) const SUSPICION_CONFIRMATIONS: usize = 3;
+/// The number of independent confirmations after which a suspicion has its shortest timeout (K in Lifeguard).
+pub(crate) const SUSPICION_CONFIRMATIONS: usize = 3;
 
-/// An unconfirmed suspicion lasts this many times as long as a confirmed one (β in Lifeguard).
+/// The timeout of an unconfirmed suspicion, as a multiple of the timeout of a fully confirmed one (β in Lifeguard).
 pub(crate) const SUSPICION_MAX_MULTIPLIER: u32 = 6;
 
-/// The highest health score (S in Lifeguard): a member in distress probes every ninth period.
-pub(super) const HEALTH_MAX: u32 = 8;
+/// The highest health score (S in Lifeguard): at this score a member probes only every ninth period.
+pub(crate) const HEALTH_MAX: u32 = 8;
 
-/// How far a stamp of another member may push our clock ahead of the wall clock: more than any clock drifts that NTP
-/// keeps.
-pub(super) const DRIFT_BOUND: Duration = Duration::from_millis(500);
+/// How far another member's timestamp may push our HLC ahead of the wall clock. Clocks synchronized by NTP drift much
+/// less.
+pub(crate) const DRIFT_BOUND: Duration = Duration::from_millis(500);
 
-/// The largest number of members in the table, the dead included. Further members are ignored and counted. Twice the
-/// size of cluster that the protocol is meant for.
-pub(super) const MAX_MEMBERS: usize = 32_768;
+/// The maximum number of members in the table, the dead included. Further members are ignored and counted. This is
+/// twice the largest cluster that the protocol is designed for.
+pub(crate) const MAX_MEMBERS: usize = 32_768;
 
-/// User broadcasts that wait to be sent. When the queue is full, the one that was sent most often is dropped. A
-/// megabyte at most.
-pub(super) const BROADCAST_QUEUE: usize = 1_024;
+/// The capacity of the user broadcast queue, about a megabyte at most. When it is full, the broadcast that was sent
+/// most often is dropped.
+pub(crate) const BROADCAST_QUEUE: usize = 1_024;
 
-/// A user broadcast is passed on for this long at most.
-pub(super) const BROADCAST_AGE: Duration = Duration::from_secs(30);
+/// The maximum time for which a user broadcast is forwarded.
+pub(crate) const BROADCAST_AGE: Duration = Duration::from_secs(30);
 
-/// The settings or the identity of a member are not usable. Nothing was started.
+/// The configuration or the member's identity is invalid. Nothing was started.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
     /// The name is empty or too long.
-    #[error("the cluster's name has {len} bytes: it must have 1 to {}", wire::MAX_CLUSTER_NAME)]
+    #[error("the cluster name is {len} bytes long, but must be 1 to {} bytes", wire::MAX_CLUSTER_NAME)]
     ClusterName {
         /// Its length in bytes.
         len: usize,
     },
-    /// The disk holds a stamp that no member would believe.
+    /// The persisted timestamp is so far in the future that other members would reject it.
     #[error(
-        "the last stamp, {stamp} (milliseconds since 1970), is more than ten years ahead of this machine's clock, or of 2026: no member would believe the next one. If the \
-         clock is wrong, set it and start again. If it was wrong when this stamp was made, nobody has heard of this member since, and it has to come \
-         back as a new one, without its stamp"
+        "the last gossip timestamp, {timestamp} (milliseconds since 1970), is more than ten years ahead of both this \
+         machine's clock and 2026, so other members would reject this member. If the clock is wrong now, correct it \
+         and restart. If it was wrong when the timestamp was saved, no member has heard from this one since, and it \
+         must rejoin as a new member without the saved timestamp"
     )]
     Clock {
-        /// The stamp.
-        stamp: Stamp,
+        /// The timestamp.
+        timestamp: HlcTimestamp,
     },
-    /// The member's own description is not usable.
+    /// The member's [`Identity`](super::Identity) is invalid.
     #[error("the member's {what}")]
     Identity {
         /// The rule that the value breaks.

@@ -1,20 +1,19 @@
-//! The events that a program receives from its membership.
+//! The events that an application receives from its membership.
 
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::hlc::Stamp;
-use super::member::Member;
+use super::membership::hlc::HlcTimestamp;
+use super::membership::member::Member;
 
-/// Something happened. Events about one member arrive in order. They are about other members unless the description
-/// says otherwise.
+/// A membership event. Events about one member arrive in order. They concern other members unless stated otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// A member joined, or returned after it had failed or left.
     Joined(Member),
     /// A live member changed its metadata or address, or restarted before it was suspected.
     Updated(Member),
-    /// A member did not answer probes.
+    /// A member did not respond to probes.
     Suspected(Member),
     /// A suspected member proved that it is alive.
     Refuted(Member),
@@ -41,18 +40,18 @@ pub enum Event {
         /// Its content.
         payload: Bytes,
     },
-    /// An exchange of the full state finished. A starting voter waits for the first of these.
+    /// A state exchange finished. A voter waits for the first such event at startup.
     Synced {
         /// The other member.
         with: Uuid,
     },
-    /// **This member** was rolled back: the cluster has seen a stamp that is newer than the one on its disk, so the
+    /// **This member** was rolled back: the cluster has seen a timestamp that is newer than the one on its disk, so the
     /// disk is an old copy or a clone. The member must not vote. It should leave and return under a new id.
     RolledBack {
-        /// The stamp that the cluster has seen.
-        heard: Stamp,
-        /// The stamp on the disk at the start.
-        held: Stamp,
+        /// The timestamp that the cluster has seen.
+        heard: HlcTimestamp,
+        /// The timestamp on disk at the start.
+        held: HlcTimestamp,
     },
     /// Two processes run under one id, which may be this member's. Trust neither until one of them has been gone for
     /// a minute.
@@ -62,8 +61,8 @@ pub enum Event {
         /// The boot numbers of the two processes.
         boots: [u64; 2],
     },
-    /// **This member** has left: other members confirmed it, or the time for that ran out. This is the last event,
-    /// and nothing more is sent.
+    /// **This member** has left: other members confirmed it, or the leave timed out. This is the last event, and
+    /// nothing more is sent.
     LeaveDone {
         /// How many members confirmed it.
         heard_by: usize,

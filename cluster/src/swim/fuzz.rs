@@ -1,7 +1,7 @@
 //! The fuzz target for the whole core. The fuzzer's bytes determine the inputs, their times, and when the disk
-//! confirms a stamp.
+//! confirms a timestamp.
 //!
-//! Random bytes are rarely a valid packet. So there are also packets of valid messages about a few members, stamps
+//! Random bytes are rarely a valid packet. So there are also packets of valid messages about a few members, timestamps
 //! and probes.
 
 use std::net::SocketAddr;
@@ -13,21 +13,21 @@ use rand::SeedableRng;
 use rand::rngs::Xoshiro256PlusPlus;
 use uuid::Uuid;
 
-use super::lww::{Incarnation, Reason, Removal};
-use super::seal::Seals;
+use super::gossip::seal::Seals;
+use super::membership::lww::{Incarnation, Reason, Removal};
 use super::wire::fuzz::with_head;
 use super::wire::{MAX_FRAME, Message, PACKET_BUDGET, PACKET_HEAD, Statement, VERSIONS, sum};
-use super::{Config, Event, Identity, Input, MemberState, Output, Parameters, Stamp, StreamId, Swim};
+use super::{Config, Event, HlcTimestamp, Identity, Input, MemberState, Output, Parameters, StreamId, Swim};
 use crate::keyring::{KEY_LEN, Key, Keyring};
 use crate::time::{Mono, Now, Wall};
 
-/// The largest number of steps. The rest of the bytes is ignored.
+/// The maximum number of steps. The rest of the bytes is ignored.
 const STEPS: usize = 200;
 
 /// The number of members in messages: more than fit into the table.
 const IDS: u8 = 24;
 
-/// The largest number of outputs of one step.
+/// The maximum number of outputs of one step.
 const OUTPUTS: usize = 4_096;
 
 /// The wall clock at the start, in milliseconds since 1970.
@@ -62,11 +62,11 @@ impl<'a> Script<'a> {
         SocketAddr::from(([10, 0, 0, self.u8() % IDS + 1], 7_000))
     }
 
-    /// A stamp shortly after the start, or any other.
-    fn stamp(&mut self) -> Stamp {
+    /// A timestamp shortly after the start, or any other.
+    fn timestamp(&mut self) -> HlcTimestamp {
         match self.u8() {
-            255 => Stamp::from_bits(u64::from_le_bytes([0; 8].map(|_| self.u8()))),
-            near => Stamp::from_bits((BEGIN << 16) + u64::from(near)),
+            255 => HlcTimestamp::from_bits(u64::from_le_bytes([0; 8].map(|_| self.u8()))),
+            near => HlcTimestamp::from_bits((BEGIN << 16) + u64::from(near)),
         }
     }
 
@@ -82,29 +82,29 @@ impl<'a> Script<'a> {
             2 => Message::PingReq { seq, target: self.id(), address: self.address() },
             3 => {
                 let id = self.id();
-                let stamp = self.stamp();
+                let timestamp = self.timestamp();
                 let boot = self.u8().into();
                 let address = self.address();
                 let metadata = self.bytes();
                 let metadata = metadata.get(..metadata.len().min(512)).unwrap_or_default().into();
-                let incarnation = Incarnation { stamp, boot, address, versions: VERSIONS, metadata };
+                let incarnation = Incarnation { timestamp, boot, address, versions: VERSIONS, metadata };
                 Message::Statement(Statement::Alive { id, incarnation: Arc::new(incarnation) })
             }
             4 => {
                 let id = self.id();
-                let stamp = self.stamp();
+                let timestamp = self.timestamp();
                 let by = (0..=self.u8() % 8).map(|_| self.id()).collect();
-                Message::Statement(Statement::Suspect { id, stamp, by })
+                Message::Statement(Statement::Suspect { id, timestamp, by })
             }
             5 => {
                 let reason = if self.u8() < 128 { Reason::Failed } else { Reason::Left };
                 let id = self.id();
-                let stamp = self.stamp();
-                let removal = Removal { stamp, reason };
+                let timestamp = self.timestamp();
+                let removal = Removal { timestamp, reason };
                 Message::Statement(Statement::Removed { id, removal, age_secs: self.u16().into() })
             }
             6 => Message::Nack { seq, subject: self.id() },
-            7 => Message::Sync { answer_wanted: self.u8() < 128 },
+            7 => Message::Sync { response_wanted: self.u8() < 128 },
             8 => Message::Direct { to: self.id(), payload: Bytes::new() },
             _ => {
                 let origin = self.id();
@@ -170,10 +170,10 @@ pub(crate) fn sealed(data: &[u8]) {
 struct World {
     swim: Swim,
     now: Now,
-    /// The stamp that is being written to the disk.
-    pending: Option<Stamp>,
-    /// The highest stamp that the core has requested.
-    highest: Stamp,
+    /// The timestamp that is being written to disk.
+    pending: Option<HlcTimestamp>,
+    /// The highest timestamp that the core has requested.
+    highest: HlcTimestamp,
     /// The numbers of recent probes, from the core's packets.
     numbers: Vec<u32>,
     left: bool,
@@ -188,13 +188,14 @@ pub(crate) fn core(data: &[u8]) {
     let config = Config::lan("fuzz").with(parameters);
     let id = Uuid::from_u128(1);
     let address = SocketAddr::from(([10, 0, 0, 1], 7_000));
-    let last_stamp = if script.u8() < 128 { Stamp::ZERO } else { Stamp::from_bits((BEGIN << 16) - 1) };
-    let identity = Identity { id, boot: 1, address, metadata: Bytes::new(), last_stamp };
+    let last_timestamp =
+        if script.u8() < 128 { HlcTimestamp::ZERO } else { HlcTimestamp::from_bits((BEGIN << 16) - 1) };
+    let identity = Identity { id, boot: 1, address, metadata: Bytes::new(), last_timestamp };
     let now = Now { mono: Mono::ZERO, wall: Wall::from_millis(BEGIN) };
     let Ok(mut swim) = Swim::new(config, identity, script.u8().into(), now) else { return };
     swim.max_members = 16;
     let mut world =
-        World { swim, now, pending: None, highest: last_stamp, numbers: Vec::new(), left: false, gone: false };
+        World { swim, now, pending: None, highest: last_timestamp, numbers: Vec::new(), left: false, gone: false };
     world.perform();
     for _ in 0..STEPS {
         if script.0.is_empty() {
@@ -231,8 +232,8 @@ impl World {
             10 | 11 => Input::Frame { stream: script.stream(), bytes: script.messages(&self.numbers) },
             12 => Input::StreamClosed { stream: script.stream() },
             13 => match self.pending.take() {
-                Some(stamp) => Input::StampPersisted { stamp },
-                None => Input::StampPersisted { stamp: script.stamp() },
+                Some(timestamp) => Input::TimestampPersisted { timestamp },
+                None => Input::TimestampPersisted { timestamp: script.timestamp() },
             },
             14 => Input::Seeds((0..script.u8() % 80).map(|_| script.address()).collect()),
             _ => match script.u8() {
@@ -275,10 +276,10 @@ impl World {
                 Output::OpenStream { frame, .. }
                 | Output::ProbeStream { frame, .. }
                 | Output::SendFrame { frame, .. } => assert!(frame.len() <= MAX_FRAME),
-                Output::PersistStamp { stamp } => {
-                    assert!(stamp > self.highest, "{stamp:?} after {:?}", self.highest);
-                    self.highest = stamp;
-                    self.pending = Some(stamp);
+                Output::PersistTimestamp { timestamp } => {
+                    assert!(timestamp > self.highest, "{timestamp:?} after {:?}", self.highest);
+                    self.highest = timestamp;
+                    self.pending = Some(timestamp);
                 }
                 Output::CloseStream { .. } | Output::Event(_) => {}
             }

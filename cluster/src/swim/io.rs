@@ -7,13 +7,13 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::event::Event;
-use super::hlc::Stamp;
+use super::membership::hlc::HlcTimestamp;
 use crate::keyring::Keyring;
 
 /// An input of [`Swim::handle`](super::Swim::handle).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Input {
-    /// The [next deadline](super::Swim::next_deadline) has passed. Additional ticks do no harm.
+    /// The [next deadline](super::Swim::next_deadline) has passed. Extra ticks are harmless.
     Tick,
     /// A datagram arrived.
     Datagram {
@@ -26,7 +26,7 @@ pub enum Input {
     Frame {
         /// The stream.
         stream: StreamId,
-        /// The frame's body, without the length before it.
+        /// The frame's body, without its length prefix.
         bytes: Bytes,
     },
     /// A stream ended or failed, or could not be opened. Not needed after [`Output::CloseStream`] or a last frame.
@@ -34,12 +34,12 @@ pub enum Input {
         /// The stream.
         stream: StreamId,
     },
-    /// The stamp of an [`Output::PersistStamp`] is on the disk.
-    StampPersisted {
-        /// The stamp.
-        stamp: Stamp,
+    /// The timestamp of an [`Output::PersistTimestamp`] is on disk.
+    TimestampPersisted {
+        /// The timestamp.
+        timestamp: HlcTimestamp,
     },
-    /// The addresses at which to look for members, in place of those given before. At most [`MAX_SEEDS`] are kept,
+    /// Replaces the seeds, which are the addresses at which to look for other members. At most [`MAX_SEEDS`] are kept,
     /// and this member's own is ignored.
     ///
     /// A member that has seeds first receives the full state from one of them and then announces itself. So pass them
@@ -74,7 +74,7 @@ pub enum Output {
         /// The whole datagram, at most [`super::wire::PACKET_BUDGET`] bytes.
         bytes: Bytes,
     },
-    /// Open a stream of kind [`super::wire::StreamKind::Exchange`] and send a frame on it, behind its
+    /// Open a stream of kind [`super::wire::StreamKind::Exchange`] and send a frame on it, preceded by its
     /// [length](super::wire::frame_head). Pass in the frames that come back as [`Input::Frame`].
     OpenStream {
         /// The new stream's id.
@@ -87,7 +87,8 @@ pub enum Output {
         frame: Bytes,
     },
     /// Open a stream of kind [`super::wire::StreamKind::Probe`], to find out whether a member that does not ack
-    /// datagrams is alive. Otherwise like [`Output::OpenStream`]. Several may be open beside the exchanges.
+    /// datagrams is alive. Otherwise like [`Output::OpenStream`]. These streams do not count toward the limit on
+    /// exchanges.
     ProbeStream {
         /// The new stream's id.
         stream: StreamId,
@@ -112,15 +113,15 @@ pub enum Output {
         /// The stream.
         stream: StreamId,
     },
-    /// Write this stamp to the disk in place of the last one, sync it, and pass in [`Input::StampPersisted`].
+    /// Write this timestamp to disk in place of the previous one, fsync it, and pass in [`Input::TimestampPersisted`].
     ///
-    /// If the disk reports an error, retry until it succeeds. Until then the member keeps its current stamp and
-    /// cannot refute. A member without a stamp sends nothing.
-    PersistStamp {
-        /// The stamp to pass in as [`Identity::last_stamp`](super::Identity::last_stamp) at the next start.
-        stamp: Stamp,
+    /// If the disk reports an error, retry until it succeeds. Until then the member keeps its current timestamp and
+    /// cannot refute. A member without a timestamp sends nothing.
+    PersistTimestamp {
+        /// The timestamp to pass in as [`Identity::last_timestamp`](super::Identity::last_timestamp) at the next start.
+        timestamp: HlcTimestamp,
     },
-    /// Report an event to the program.
+    /// Report an event to the application.
     Event(Event),
 }
 
@@ -133,19 +134,19 @@ pub enum StreamId {
     Accepted(u64),
 }
 
-/// Why the core refused a request of the program. The request changed nothing. Inputs from the network are never
+/// Why the core refused a request of the application. The request changed nothing. Inputs from the network are never
 /// refused: bad ones are dropped and counted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refused {
-    /// It does not fit into a packet. Send a reference to the data instead.
+    /// The data does not fit into a packet. Send a reference to the data instead.
     #[error("{what} has {len} bytes: the maximum is {max}")]
     TooLarge {
         /// The kind of data.
         what: &'static str,
-        /// Its length.
+        /// The length of the data in bytes.
         len: usize,
-        /// The longest possible.
+        /// The maximum length.
         max: usize,
     },
     /// No live member has this id.
@@ -165,16 +166,16 @@ pub const MAX_BROADCAST: usize = 1_024;
 /// The longest user message in bytes.
 pub const MAX_MESSAGE: usize = 1_024;
 
-/// The largest number of seeds.
+/// The maximum number of seeds.
 pub const MAX_SEEDS: usize = 64;
 
 /// The replicated data of the membership.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct State {
-    /// The latest incarnation of each member: its address and stamp.
-    pub add_set: BTreeMap<Uuid, (SocketAddr, Stamp)>,
-    /// The latest incarnation of each member that failed or left: its address, if known, and its stamp.
-    pub remove_set: BTreeMap<Uuid, (Option<SocketAddr>, Stamp)>,
+    /// The latest incarnation of each member: its address and timestamp.
+    pub add_set: BTreeMap<Uuid, (SocketAddr, HlcTimestamp)>,
+    /// The latest incarnation of each member that failed or left: its address, if known, and its timestamp.
+    pub remove_set: BTreeMap<Uuid, (Option<SocketAddr>, HlcTimestamp)>,
 }
 
 /// Counters since the start.
@@ -182,7 +183,7 @@ pub struct State {
 pub struct Stats {
     /// Datagrams sent.
     pub packets_sent: u64,
-    /// Datagrams received, dropped ones included.
+    /// Datagrams received, including those that were dropped.
     pub packets_received: u64,
     /// Bytes of the datagrams sent.
     pub bytes_sent: u64,
@@ -198,16 +199,18 @@ pub struct Stats {
     pub unsealed: u64,
     /// Packets dropped because they are encrypted with an unknown key.
     pub unknown_keys: u64,
-    /// Packets dropped because they fail authentication, or are bound to an earlier start of this member.
+    /// Packets dropped because they fail authentication, or were encrypted for this member's process before its last
+    /// restart.
     pub bad_seals: u64,
-    /// Encrypted packets dropped because they arrived before, and user messages dropped because they are not bound to
-    /// this start.
+    /// Encrypted packets dropped as duplicates, plus user messages dropped because they could be replays from before
+    /// this member's last restart.
     pub replayed: u64,
-    /// Statements ignored because their stamp is years ahead.
-    pub absurd_stamps: u64,
-    /// Stamps that were further ahead of the local wall clock than 500 ms: one of the clocks is wrong.
-    pub drifted_stamps: u64,
-    /// Probes for another member, which used this address before.
+    /// Statements ignored because their timestamp is years ahead.
+    pub implausible_timestamps: u64,
+    /// Received timestamps that were more than 500 ms ahead of the local wall clock, which means that one of the two
+    /// clocks is wrong.
+    pub drifted_timestamps: u64,
+    /// Probes and messages meant for another member that previously had this address.
     pub not_for_us: u64,
     /// Statements ignored because the table is full.
     pub members_refused: u64,
@@ -235,9 +238,9 @@ pub struct Stats {
     pub nacks_missed: u64,
     /// Nacks sent as a relay.
     pub nacks_sent: u64,
-    /// Protocol periods that began late by more than half a probe time-out: this machine was busy or suspended.
+    /// Protocol periods that began more than half a probe timeout late, because this machine was busy or suspended.
     pub timers_late: u64,
-    /// The current health score of this member. 0 is healthy. Probe intervals and time-outs are multiplied by the
+    /// The current health score of this member. 0 is healthy. Probe intervals and timeouts are multiplied by the
     /// score plus one.
     pub health: u32,
     /// Requests dropped because of a limit: on relayed probes, on exchanges, or on requests in one packet.

@@ -1,4 +1,4 @@
-//! SWIM membership as a core without I/O.
+//! SWIM membership as a sans-IO state machine.
 //!
 //! ```no_run
 //! # use muster_cluster::{swim::*, time::Now};
@@ -18,111 +18,79 @@
 //! # }
 //! ```
 //!
-//! Where to read on:
+//! The code is organized as follows:
 //!
-//! | file | contains |
+//! | module | contains |
 //! |---|---|
-//! | `io` | inputs, outputs and counters |
+//! | `io`, `event` | inputs, outputs, events and counters |
 //! | `config` | the protocol's parameters |
-//! | `lww`, `hlc`, `table` | the replicated data: a row for each member, and the clock that orders changes |
-//! | `membership` | how a statement about another member is applied |
-//! | `own` | how a statement about this member is answered: refutation, rollback, duplicates |
-//! | `probe`, `relay`, `stream_probe`, `roster` | failure detection: probes |
-//! | `round_trips`, `health`, `suspicion` | failure detection: time-outs |
-//! | `gossip`, `dissemination`, `updates`, `seen` | dissemination: packets, queues, user broadcasts |
-//! | `seal`, `buffers` | encryption of packets, and their buffers |
-//! | `exchange`, `differences`, `digest`, `merge` | anti-entropy: the full state or its differences over streams |
-//! | `seeds`, `leave` | joining and leaving |
-//! | `view`, `report`, `ledger`, `estimates` | what a program can read |
+//! | `membership` | the replicated member list, refutation, joining and leaving |
+//! | `detection` | failure detection: probes, timeouts and suspicions |
+//! | `gossip` | dissemination over UDP, and packet encryption |
+//! | `anti_entropy` | exchanges of the full state, or of its differences, over streams |
+//! | `view`, `metrics` | read access for the application |
 //! | `wire` | the wire format |
 //!
-//! The protocol is that of A. Das, I. Gupta, A. Motivala, "SWIM: Scalable Weakly-consistent Infection-style Process
-//! Group Membership Protocol", 2002, and of A. Dadgar, J. Phillips, J. Currey, "Lifeguard: Local Health Awareness for
-//! More Accurate Failure Detection", 2018. Incarnation numbers are stamps of a hybrid logical clock.
+//! The protocol follows A. Das, I. Gupta, A. Motivala, "SWIM: Scalable Weakly-consistent Infection-style Process Group
+//! Membership Protocol", 2002, and A. Dadgar, J. Phillips, J. Currey, "Lifeguard: Local Health Awareness for More
+//! Accurate Failure Detection", 2018. Incarnation numbers are timestamps of a hybrid logical clock.
 
 #![doc = include_str!("protocol.md")]
 
-mod buffers;
+mod anti_entropy;
 mod config;
-#[cfg(test)]
-mod detection_tests;
-mod differences;
-mod digest;
-mod dissemination;
-mod estimates;
+mod detection;
 mod event;
-mod exchange;
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz;
 mod gossip;
-mod health;
-mod hlc;
 mod io;
-#[cfg(feature = "sim")]
-mod known;
-mod leave;
-mod ledger;
-mod lww;
-mod member;
 mod membership;
-mod merge;
-mod own;
-mod probe;
-mod relay;
-mod report;
-mod roster;
-mod round_trips;
-mod seal;
-mod seeds;
-mod seen;
-mod stream_probe;
-mod suspicion;
-mod table;
+mod metrics;
 #[cfg(test)]
 mod tests;
 mod timer;
-mod updates;
 mod view;
 pub mod wire;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use buffers::Buffers;
+use anti_entropy::differences::Comparison;
+use anti_entropy::exchange::Exchanges;
+use anti_entropy::merge::MergeQueue;
 #[cfg(feature = "sim")]
 pub(crate) use config::SUSPICION_MAX_MULTIPLIER;
 pub use config::{Config, ConfigError, Lifeguard, Parameters};
 use config::{HEALTH_MAX, MAX_MEMBERS};
-use differences::Comparison;
-use dissemination::Dissemination;
-use estimates::Loss;
+use detection::health::Health;
+use detection::probe::Probes;
+use detection::probe_order::ProbeOrder;
+use detection::relay::RelayedProbes;
+use detection::round_trips::OverallRoundTrips;
+use detection::suspicion::Suspicions;
 pub use event::Event;
-use exchange::Exchanges;
-use health::Health;
-use hlc::Hlc;
-pub use hlc::Stamp;
+use gossip::buffers::Buffers;
+use gossip::dissemination::Dissemination;
+use gossip::seal::Seals;
+use gossip::seen::Seen;
 pub use io::{Input, MAX_BROADCAST, MAX_MESSAGE, MAX_SEEDS, Output, Refused, State, Stats, StreamId};
+use membership::apply::{Peer, Record};
+use membership::hlc::Hlc;
+pub use membership::hlc::HlcTimestamp;
 #[cfg(feature = "sim")]
-pub use known::KnownMembers;
-use leave::Leaving;
-use ledger::Ledger;
-pub use ledger::{Accusations, Verdicts};
-pub use member::{Identity, Member, MemberState};
-use membership::{Peer, Record};
-use merge::MergeQueue;
-use own::Own;
-use probe::Probes;
+pub use membership::known::KnownMembers;
+use membership::leave::Leaving;
+pub use membership::member::{Identity, Member, MemberState};
+use membership::own::Own;
+use membership::seeds::Seeds;
+use membership::table::{Slot, Table};
+use metrics::accusations::AccusationLog;
+pub use metrics::accusations::{Accusations, Verdicts};
+use metrics::estimates::Loss;
+pub use metrics::report::{Histogram, Report};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
-use relay::RelayedProbes;
-pub use report::{Histogram, Report};
-use roster::Roster;
-use round_trips::Overall;
-use seal::Seals;
-use seeds::Seeds;
-use seen::Seen;
-use suspicion::Suspicions;
-use table::{Slot, Table};
 use timer::{Timer, Timers};
 use uuid::Uuid;
 
@@ -135,7 +103,7 @@ pub struct Swim {
     /// [`MAX_MEMBERS`], or fewer in tests.
     max_members: usize,
     cluster: wire::ClusterHash,
-    /// The address and the metadata change with [`Input::Address`] and [`Input::Metadata`].
+    /// This member's identity. Its address and metadata change with [`Input::Address`] and [`Input::Metadata`].
     identity: Identity,
     rng: Xoshiro256PlusPlus,
     clock: Hlc,
@@ -155,22 +123,22 @@ pub struct Swim {
     seeds: Seeds,
     leaving: Leaving,
 
-    roster: Roster,
+    probe_order: ProbeOrder,
     probes: Probes,
     relayed_probes: RelayedProbes,
     suspicions: Suspicions,
     health: Health,
-    /// Round trips with all members. Those with each member are in its [`Peer`].
-    round_trips: Overall,
+    /// Round-trip times across all members. Per-member times are in [`Peer`].
+    round_trips: OverallRoundTrips,
     loss: Loss,
-    ledger: Ledger,
+    accusation_log: AccusationLog,
 
     dissemination: Dissemination,
-    /// Whether [`Timer::Gossip`] is set. It is while there is something to send.
+    /// Whether [`Timer::Gossip`] is set. It stays set while there is something to send.
     gossip_scheduled: bool,
-    /// Whether there was nothing to send since the last tick.
+    /// Whether the gossip queues ran empty after the last gossip round.
     gossip_idle: bool,
-    /// The broadcasts that have arrived.
+    /// The ids of the broadcasts already received, used to drop duplicates.
     seen: Seen,
     next_broadcast: u64,
     seals: Seals,
@@ -182,14 +150,13 @@ pub struct Swim {
 }
 
 impl Swim {
-    /// A member that is about to start. The same `seed` and inputs give the same outputs. Different members need
-    /// different seeds.
+    /// Creates a member. The same `seed` and inputs give the same outputs. Different members need different seeds.
     ///
     /// # Errors
     /// The configuration or the identity is not usable.
     pub fn new(config: Config, identity: Identity, seed: u64, now: Now) -> Result<Self, ConfigError> {
         let mut swim = Self::build(config, identity, seed, now)?;
-        swim.request_stamp(now);
+        swim.request_timestamp(now);
         Ok(swim)
     }
 
@@ -202,7 +169,7 @@ impl Swim {
             parameters,
             max_members: MAX_MEMBERS,
             cluster: wire::ClusterHash::of(&config.cluster),
-            clock: Hlc::new(identity.last_stamp),
+            clock: Hlc::new(identity.last_timestamp),
             timers: Timers::default(),
             outputs: VecDeque::new(),
             stats: Stats::default(),
@@ -213,14 +180,14 @@ impl Swim {
             own: Own::default(),
             seeds: Seeds::default(),
             leaving: Leaving::No,
-            roster: Roster::default(),
+            probe_order: ProbeOrder::default(),
             probes: Probes::new(rng.random()),
             relayed_probes: RelayedProbes::default(),
             suspicions: Suspicions::default(),
             health: Health::new(if parameters.lifeguard.probe { HEALTH_MAX } else { 0 }),
-            round_trips: Overall::new(),
+            round_trips: OverallRoundTrips::new(),
             loss: Loss::default(),
-            ledger: Ledger::default(),
+            accusation_log: AccusationLog::default(),
             dissemination: Dissemination::default(),
             gossip_scheduled: false,
             gossip_idle: true,
@@ -234,7 +201,7 @@ impl Swim {
             identity,
             rng,
         };
-        // Members that start together get different phases.
+        // Randomize the first deadlines, so that members that start together don't act in lockstep.
         let probe = (parameters.probe_interval, Timer::Probe);
         for (every, timer) in [probe].into_iter().chain(swim.periodic_timers()) {
             let first = every.mul_f64(swim.rng.random_range(0.0..1.0));
@@ -246,7 +213,8 @@ impl Swim {
     /// Handles an input.
     ///
     /// # Errors
-    /// The program's request is impossible and changed nothing. Inputs from the network never cause errors.
+    /// If the application's request is invalid, in which case nothing has changed. Inputs from the network never cause
+    /// errors.
     pub fn handle(&mut self, now: Now, input: Input) -> Result<(), Refused> {
         let mut result = Ok(());
         match input {
@@ -254,7 +222,7 @@ impl Swim {
             Input::Datagram { from, bytes } => self.handle_datagram(now, from, bytes),
             Input::Frame { stream, bytes } => self.handle_frame(now, stream, bytes),
             Input::StreamClosed { stream } => self.handle_stream_closed(stream),
-            Input::StampPersisted { stamp } => self.handle_stamp_persisted(now, stamp),
+            Input::TimestampPersisted { timestamp } => self.handle_timestamp_persisted(now, timestamp),
             Input::Seeds(addresses) => self.handle_seeds(now, addresses),
             Input::Metadata(metadata) => result = self.handle_metadata(now, metadata),
             Input::Address(address) => result = self.handle_address(now, address),
@@ -263,8 +231,8 @@ impl Swim {
             Input::Keys(ring) => self.seals.set(ring, self.identity.boot, &mut self.rng),
             Input::Leave => self.handle_leave(now),
         }
-        // Timers come after the input. After a pause of the process, an ack that waited in the socket then still
-        // counts.
+        // Fire timers after handling the input, so that an ack that was waiting in the socket during a process pause
+        // still counts.
         while let Some((due, timer)) = self.timers.pop_due(now.mono) {
             self.handle_timer(now, due, timer);
         }
@@ -272,12 +240,12 @@ impl Swim {
         result
     }
 
-    /// The next output, until there is none.
+    /// Returns the next output. Call this until it returns `None`.
     pub fn poll(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// When the core needs the next [`Input::Tick`]. None after the member has left.
+    /// Returns when the next [`Input::Tick`] is due, or `None` after the member has left.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Mono> {
         self.timers.next_deadline()
@@ -289,21 +257,21 @@ impl Swim {
             return;
         }
         let enabled = self.parameters.gossip_fanout > 0 || self.leaving.has_begun();
-        if !enabled || self.dissemination.is_empty() || self.roster.is_empty() || self.leaving.is_over() {
+        if !enabled || self.dissemination.is_empty() || self.probe_order.is_empty() || self.leaving.is_over() {
             self.gossip_idle = true;
             return;
         }
         self.gossip_scheduled = true;
         let mut wait = self.jittered(self.parameters.gossip_interval);
         if std::mem::take(&mut self.gossip_idle) {
-            // A random phase, as if the timer had been running. With a full interval at every member, an update would
-            // take half as long again to reach all of them (benchmark `gossip/convergence`).
+            // Start at a random phase, as if the timer had been running. If every member waited a full interval, an
+            // update would take 50 % longer to spread (benchmark `gossip/convergence`).
             wait = wait.mul_f64(self.rng.random_range(0.0..1.0));
         }
         self.timers.set(now.mono + wait, Timer::Gossip);
     }
 
-    /// The timers with a fixed interval. That of probes depends on the health score.
+    /// Returns the timers that have a fixed interval. The probe interval varies with the health score.
     fn periodic_timers(&self) -> [(Duration, Timer); 3] {
         [
             (self.parameters.exchange_interval, Timer::Exchange),
@@ -313,18 +281,19 @@ impl Swim {
     }
 
     fn handle_timer(&mut self, now: Now, due: Mono, timer: Timer) {
-        // Counted from now, not from the deadline, so that a suspended process does not catch up on missed intervals.
+        // Reschedule from now, not from the deadline, so that a suspended process does not catch up on missed
+        // intervals.
         if let Some((every, _)) = self.periodic_timers().into_iter().find(|(_, periodic)| *periodic == timer) {
             let every = self.jittered(every);
             self.timers.set(now.mono + every, timer);
         }
         match timer {
-            Timer::Probe => self.begin_period(now, due),
+            Timer::Probe => self.begin_protocol_period(now, due),
             Timer::ProbeTimeout { seq } => self.probe_indirectly(now, seq),
             Timer::ProbeEnds { seq } => self.end_probe(now, due, seq),
             Timer::RelayNack { seq } => self.send_nack(now, seq),
             Timer::RelayEnds { seq } => self.relayed_probes.end(seq),
-            Timer::SuspicionEnds { id, stamp } => self.handle_suspicion_timeout(now, due, id, stamp),
+            Timer::SuspicionEnds { id, timestamp } => self.handle_suspicion_timeout(now, due, id, timestamp),
             Timer::Gossip => {
                 self.gossip_scheduled = false;
                 self.gossip(now);
@@ -333,19 +302,19 @@ impl Swim {
             Timer::DeadProbe => self.probe_failed_member(now),
             Timer::Seeds { round } => self.contact_seeds(now, round),
             Timer::StreamEnds { stream } => self.handle_exchange_timeout(stream),
-            Timer::Merge => self.merge_slice(now),
-            Timer::Refute => self.refute(now),
-            Timer::Sweep => self.sweep(now),
+            Timer::Merge => self.merge_next_batch(now),
+            Timer::Refute => self.refute_if_accused(now),
+            Timer::Sweep => self.delete_expired_records(now),
             Timer::LeaveEnds => self.finish_leave(),
         }
     }
 
-    /// Adds up to 10 % in either direction, so that members do not synchronise.
+    /// Adds up to 10 % of jitter in either direction, so that members do not synchronize.
     fn jittered(&mut self, duration: Duration) -> Duration {
         duration.saturating_mul(self.rng.random_range(900..=1_100)) / 1_000
     }
 
-    fn event(&mut self, event: Event) {
+    fn emit_event(&mut self, event: Event) {
         self.outputs.push_back(Output::Event(event));
     }
 }

@@ -8,46 +8,49 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use uuid::Uuid;
 
-use super::lww::{Incarnation, Reason, Removal};
+use super::membership::lww::{Incarnation, Reason, Removal};
 use super::wire::{self, Envelope, Message, Statement};
 use super::*;
 use crate::time::Wall;
 
 const START: u64 = 1_800_000_000_000;
 
-pub(super) fn now(ms: u64) -> Now {
+pub(crate) fn now(ms: u64) -> Now {
     Now { mono: Mono::new(Duration::from_millis(ms)), wall: Wall::from_millis(START + ms) }
 }
 
 /// 2026-01-01, in milliseconds since 1970.
 const BIRTH: u64 = 1_767_225_600_000;
 
-pub(super) fn id(number: u128) -> Uuid {
+pub(crate) fn id(number: u128) -> Uuid {
     Uuid::from_u128(number)
 }
 
-pub(super) fn address(number: u8) -> SocketAddr {
+pub(crate) fn address(number: u8) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, number], 7_000))
 }
 
-pub(super) fn identity(number: u8) -> Identity {
+pub(crate) fn identity(number: u8) -> Identity {
     Identity {
         id: id(number.into()),
         boot: number.into(),
         address: address(number),
         metadata: Bytes::new(),
-        last_stamp: Stamp::ZERO,
+        last_timestamp: HlcTimestamp::ZERO,
     }
 }
 
-pub(super) fn member() -> Swim {
+pub(crate) fn member() -> Swim {
     Swim::new(Config::lan("test"), identity(1), 1, now(0)).expect("a sound configuration")
 }
 
 #[test]
-fn a_last_stamp_far_ahead_is_refused() {
+fn a_last_timestamp_far_ahead_is_refused() {
     let year = 365 * 24 * 3_600_000;
-    let held = |years: u64| Identity { last_stamp: Stamp::at(Wall::from_millis(BIRTH + years * year)), ..identity(1) };
+    let held = |years: u64| Identity {
+        last_timestamp: HlcTimestamp::at(Wall::from_millis(BIRTH + years * year)),
+        ..identity(1)
+    };
     let start =
         |years| Swim::new(Config::lan("test"), held(years), 1, Now { wall: Wall::from_millis(BIRTH), ..now(0) });
     assert!(start(9).is_ok());
@@ -55,11 +58,11 @@ fn a_last_stamp_far_ahead_is_refused() {
     assert!(refused.to_string().contains("ten years ahead"), "{refused}");
 }
 
-pub(super) fn outputs(swim: &mut Swim) -> Vec<Output> {
+pub(crate) fn outputs(swim: &mut Swim) -> Vec<Output> {
     std::iter::from_fn(|| swim.poll()).collect()
 }
 
-pub(super) fn persist(swim: &mut Swim, at: Now) -> Vec<Output> {
+pub(crate) fn persist(swim: &mut Swim, at: Now) -> Vec<Output> {
     let mut all = Vec::new();
     loop {
         let some = outputs(swim);
@@ -67,15 +70,15 @@ pub(super) fn persist(swim: &mut Swim, at: Now) -> Vec<Output> {
             return all;
         }
         for output in &some {
-            if let Output::PersistStamp { stamp } = output {
-                swim.handle(at, Input::StampPersisted { stamp: *stamp }).expect("never refused");
+            if let Output::PersistTimestamp { timestamp } = output {
+                swim.handle(at, Input::TimestampPersisted { timestamp: *timestamp }).expect("never refused");
             }
         }
         all.extend(some);
     }
 }
 
-pub(super) fn packet(sender: u128, messages: &[Message]) -> Bytes {
+pub(crate) fn packet(sender: u128, messages: &[Message]) -> Bytes {
     let mut out = wire::head(wire::ClusterHash::of("test"), id(sender));
     for message in messages {
         out.extend_from_slice(&message.encode());
@@ -91,11 +94,11 @@ fn datagram(sender: u8, packet: &[u8]) -> Input {
     Input::Datagram { from: address(sender), bytes: bytes.into() }
 }
 
-pub(super) fn alive(number: u8, stamp: Stamp) -> Message {
+pub(crate) fn alive(number: u8, timestamp: HlcTimestamp) -> Message {
     Message::Statement(Statement::Alive {
         id: id(number.into()),
         incarnation: Arc::new(Incarnation {
-            stamp,
+            timestamp,
             boot: number.into(),
             address: address(number),
             versions: wire::VERSIONS,
@@ -104,38 +107,38 @@ pub(super) fn alive(number: u8, stamp: Stamp) -> Message {
     })
 }
 
-pub(super) fn tell(swim: &mut Swim, at: Now, sender: u8, messages: &[Message]) {
+pub(crate) fn tell(swim: &mut Swim, at: Now, sender: u8, messages: &[Message]) {
     let bytes = packet(sender.into(), messages);
     swim.handle(at, datagram(sender, &bytes)).expect("never refused");
     swim.check_invariants().expect("sound");
 }
 
 /// A member that knows member 2.
-pub(super) fn acquainted() -> Swim {
+pub(crate) fn acquainted() -> Swim {
     let mut swim = member();
     persist(&mut swim, now(0));
-    tell(&mut swim, now(1), 2, &[alive(2, Stamp::at(now(0).wall))]);
+    tell(&mut swim, now(1), 2, &[alive(2, HlcTimestamp::at(now(0).wall))]);
     persist(&mut swim, now(1));
     swim
 }
 
 #[test]
-fn nothing_is_sent_before_the_stamp_is_persisted() {
+fn nothing_is_sent_before_the_timestamp_is_persisted() {
     let mut swim = member();
     let first = outputs(&mut swim);
-    let [Output::PersistStamp { stamp }] = first.as_slice() else { panic!("{first:?}") };
-    tell(&mut swim, now(1), 2, &[alive(2, *stamp), Message::Ping { seq: 7, target: id(1) }]);
+    let [Output::PersistTimestamp { timestamp }] = first.as_slice() else { panic!("{first:?}") };
+    tell(&mut swim, now(1), 2, &[alive(2, *timestamp), Message::Ping { seq: 7, target: id(1) }]);
     for ms in (0..20_000).step_by(100) {
         swim.handle(now(ms), Input::Tick).expect("never refused");
     }
     let said = outputs(&mut swim);
     assert!(!said.iter().any(|output| matches!(output, Output::Datagram { .. })), "{said:?}");
     assert_eq!(swim.member(id(1)), None);
-    let wrong = Stamp::from_bits(stamp.to_bits() + 1);
-    swim.handle(now(20_000), Input::StampPersisted { stamp: wrong }).expect("never refused");
+    let wrong = HlcTimestamp::from_bits(timestamp.to_bits() + 1);
+    swim.handle(now(20_000), Input::TimestampPersisted { timestamp: wrong }).expect("never refused");
     assert_eq!(swim.member(id(1)), None, "this is not the requested stamp");
-    swim.handle(now(20_000), Input::StampPersisted { stamp: *stamp }).expect("never refused");
-    assert_eq!(swim.member(id(1)).map(|own| own.incarnation), Some(*stamp));
+    swim.handle(now(20_000), Input::TimestampPersisted { timestamp: *timestamp }).expect("never refused");
+    assert_eq!(swim.member(id(1)).map(|own| own.incarnation), Some(*timestamp));
 }
 
 #[test]
@@ -146,13 +149,13 @@ fn a_member_that_left_ignores_packets() {
         Output::Datagram { bytes, .. } => Some(bytes),
         _ => None,
     });
-    let believable = Stamp::from_bits(u64::MAX);
-    let goodbye = Envelope::open(&goodbye.expect("said"), swim.cluster, believable, Vec::new()).expect("sound");
+    let max_plausible = HlcTimestamp::from_bits(u64::MAX);
+    let goodbye = Envelope::open(&goodbye.expect("said"), swim.cluster, max_plausible, Vec::new()).expect("sound");
     let Some(Message::Ping { seq, .. }) = goodbye.messages.first() else { panic!("it begins with a ping") };
     // The confirmation, and other messages behind it in the same packet.
     let late = Message::Direct { to: id(1), payload: "late".into() };
-    let lost = Message::Statement(Statement::suspect(id(1), Stamp::at(now(20).wall), id(2)));
-    let word = [Message::Ack { seq: *seq, subject: id(2) }, alive(3, Stamp::at(now(5).wall)), late, lost];
+    let lost = Message::Statement(Statement::suspect(id(1), HlcTimestamp::at(now(20).wall), id(2)));
+    let word = [Message::Ack { seq: *seq, subject: id(2) }, alive(3, HlcTimestamp::at(now(5).wall)), late, lost];
     tell(&mut swim, now(20), 2, &word);
     assert_eq!(outputs(&mut swim), [Output::Event(Event::LeaveDone { heard_by: 1 })]);
     assert_eq!(swim.next_deadline(), None);
@@ -195,32 +198,33 @@ fn long_payloads_and_bad_addresses_are_refused() {
 }
 
 #[test]
-fn a_refutation_has_a_higher_stamp() {
+fn a_refutation_has_a_higher_timestamp() {
     let mut swim = acquainted();
     let ours = swim.member(id(1)).expect("we are there").incarnation;
-    let far = Stamp::at(Wall::from_millis(START + 1_000_000_000));
-    for stamp in [ours, far] {
-        let removal = Removal { stamp, reason: Reason::Failed };
+    let far = HlcTimestamp::at(Wall::from_millis(START + 1_000_000_000));
+    for timestamp in [ours, far] {
+        let removal = Removal { timestamp, reason: Reason::Failed };
         let removed = Statement::Removed { id: id(1), removal, age_secs: 0 };
         tell(&mut swim, now(3), 2, &[Message::Statement(removed)]);
         let said = persist(&mut swim, now(3));
         let own = swim.member(id(1)).expect("we are there");
-        assert!(own.incarnation > stamp);
+        assert!(own.incarnation > timestamp);
         assert_eq!(own.state, MemberState::Alive);
         assert!(said.iter().any(|output| matches!(output, Output::Datagram { to, .. } if *to == address(2))));
     }
-    assert_eq!(swim.stats().drifted_stamps, 1);
+    assert_eq!(swim.stats().drifted_timestamps, 1);
     assert!(swim.is_rolled_back(), "only this member issues its stamps");
 }
 
 #[test]
-fn one_stamp_is_written_at_a_time() {
+fn one_timestamp_is_written_at_a_time() {
     let mut swim = acquainted();
     for text in ["a", "b", "c"] {
         swim.handle(now(2), Input::Metadata(Bytes::from(text))).expect("it fits");
     }
-    let stamps = outputs(&mut swim).into_iter().filter(|output| matches!(output, Output::PersistStamp { .. })).count();
-    assert_eq!(stamps, 1);
+    let timestamps =
+        outputs(&mut swim).into_iter().filter(|output| matches!(output, Output::PersistTimestamp { .. })).count();
+    assert_eq!(timestamps, 1);
 }
 
 #[test]
@@ -229,7 +233,7 @@ fn the_table_is_bounded() {
     swim.max_members = 3;
     persist(&mut swim, now(0));
     for number in 2..10 {
-        tell(&mut swim, now(1), 2, &[alive(number, Stamp::at(now(0).wall))]);
+        tell(&mut swim, now(1), 2, &[alive(number, HlcTimestamp::at(now(0).wall))]);
     }
     assert_eq!(swim.members().len(), 3);
     assert_eq!(swim.stats().members_refused, 6);
@@ -250,14 +254,15 @@ fn a_suspended_process_suspects_no_one_afterwards() {
 }
 
 fn hostile() -> impl Strategy<Value = Message> {
-    let stamp = prop_oneof![any::<u64>(), (0..5_u64).prop_map(|by| (START << 16) + by)].prop_map(Stamp::from_bits);
+    let timestamp =
+        prop_oneof![any::<u64>(), (0..5_u64).prop_map(|by| (START << 16) + by)].prop_map(HlcTimestamp::from_bits);
     let number = 1..5_u8;
     prop_oneof![
-        (number.clone(), stamp.clone(), any::<u64>()).prop_map(|(number, stamp, boot)| {
+        (number.clone(), timestamp.clone(), any::<u64>()).prop_map(|(number, timestamp, boot)| {
             Message::Statement(Statement::Alive {
                 id: id(number.into()),
                 incarnation: Arc::new(Incarnation {
-                    stamp,
+                    timestamp,
                     boot,
                     address: address(number),
                     versions: wire::VERSIONS,
@@ -265,13 +270,14 @@ fn hostile() -> impl Strategy<Value = Message> {
                 }),
             })
         }),
-        (number.clone(), stamp.clone())
-            .prop_map(|(number, stamp)| { Message::Statement(Statement::suspect(id(number.into()), stamp, id(2))) }),
-        (number.clone(), stamp, any::<bool>(), any::<u32>()).prop_map(|(number, stamp, left, age_secs)| {
+        (number.clone(), timestamp.clone()).prop_map(|(number, timestamp)| {
+            Message::Statement(Statement::suspect(id(number.into()), timestamp, id(2)))
+        }),
+        (number.clone(), timestamp, any::<bool>(), any::<u32>()).prop_map(|(number, timestamp, left, age_secs)| {
             let reason = if left { Reason::Left } else { Reason::Failed };
             Message::Statement(Statement::Removed {
                 id: id(number.into()),
-                removal: Removal { stamp, reason },
+                removal: Removal { timestamp, reason },
                 age_secs,
             })
         }),
@@ -301,7 +307,7 @@ fn hostile() -> impl Strategy<Value = Message> {
         ),
         prop::collection::vec(1..5_u8, 0..8)
             .prop_map(|ids| Message::Want { ids: ids.into_iter().map(|number| id(number.into())).collect() }),
-        any::<bool>().prop_map(|answer_wanted| Message::Sync { answer_wanted }),
+        any::<bool>().prop_map(|response_wanted| Message::Sync { response_wanted }),
     ]
 }
 
@@ -320,7 +326,7 @@ proptest! {
                 0 => datagram(sender, &bytes),
                 1 => Input::Frame { stream: StreamId::Dialled(number as u64), bytes },
                 _ => {
-                    let mut frame = packet(sender.into(), &[Message::Sync { answer_wanted: true }]).to_vec();
+                    let mut frame = packet(sender.into(), &[Message::Sync { response_wanted: true }]).to_vec();
                     frame.extend_from_slice(&bytes[wire::ENVELOPE_HEAD..]);
                     Input::Frame { stream: StreamId::Accepted(number as u64), bytes: frame.into() }
                 }

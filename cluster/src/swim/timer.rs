@@ -1,19 +1,19 @@
-//! The core's timers. They cannot be cancelled: a handler recognises a timer that has become stale.
+//! The core's timers. They cannot be cancelled: each handler must detect that its timer is stale.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use uuid::Uuid;
 
-use super::hlc::Stamp;
+use super::membership::hlc::HlcTimestamp;
 use crate::time::Mono;
 
 /// The action of an expired timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Timer {
+pub(crate) enum Timer {
     /// Begin a protocol period.
     Probe,
-    /// Probe through relays. Stale once the probe was acked.
+    /// The direct ack is overdue, so probe through relays. Ignored if the probe was acked in the meantime.
     ProbeTimeout { seq: u32 },
     /// End the probe.
     ProbeEnds { seq: u32 },
@@ -22,7 +22,7 @@ pub(super) enum Timer {
     /// End a relayed probe.
     RelayEnds { seq: u32 },
     /// Declare a suspect failed. Stale if this incarnation is no longer suspected.
-    SuspicionEnds { id: Uuid, stamp: Stamp },
+    SuspicionEnds { id: Uuid, timestamp: HlcTimestamp },
     /// Send updates to random members.
     Gossip,
     /// Exchange the full state with a random member.
@@ -35,7 +35,7 @@ pub(super) enum Timer {
     StreamEnds { stream: u64 },
     /// Merge the next slice of received frames.
     Merge,
-    /// Refute an accusation that had to wait.
+    /// Send a refutation that was delayed because a duplicate process was detected.
     Refute,
     /// Delete expired broadcasts and tombstones.
     Sweep,
@@ -46,34 +46,34 @@ pub(super) enum Timer {
 /// The running timers, ordered by deadline, then by the order in which they were set. The heap keeps its capacity, so
 /// setting a timer rarely allocates.
 #[derive(Debug, Default)]
-pub(super) struct Timers {
+pub(crate) struct Timers {
     running: BinaryHeap<Reverse<(Mono, u64, Timer)>>,
     set: u64,
 }
 
 impl Timers {
-    pub(super) fn set(&mut self, at: Mono, timer: Timer) {
+    pub(crate) fn set(&mut self, at: Mono, timer: Timer) {
         self.set += 1;
         self.running.push(Reverse((at, self.set, timer)));
     }
 
-    pub(super) fn next_deadline(&self) -> Option<Mono> {
+    pub(crate) fn next_deadline(&self) -> Option<Mono> {
         self.running.peek().map(|Reverse((at, _, _))| *at)
     }
 
     /// Removes the next expired timer and returns it with its deadline.
-    pub(super) fn pop_due(&mut self, now: Mono) -> Option<(Mono, Timer)> {
+    pub(crate) fn pop_due(&mut self, now: Mono) -> Option<(Mono, Timer)> {
         if self.next_deadline()? > now {
             return None;
         }
         self.running.pop().map(|Reverse((at, _, timer))| (at, timer))
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.running.len()
     }
 
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         self.running.clear();
     }
 }

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::lww::Row;
-use super::member::{Member, MemberState};
+use super::membership::lww::Row;
+use super::membership::member::{Member, MemberState};
 use super::{State, Stats, Swim, wire};
 
 impl Swim {
@@ -20,7 +20,7 @@ impl Swim {
         self.cluster
     }
 
-    /// Whether this member has exchanged the full state with another since its start.
+    /// Whether this member has completed a full-state exchange since it started.
     #[must_use]
     pub const fn is_synced(&self) -> bool {
         self.own.synced
@@ -32,36 +32,36 @@ impl Swim {
         self.own.rolled_back
     }
 
-    /// All known members in order of their ids, the dead included. This member is among them once its first stamp is
-    /// on the disk.
+    /// Returns all known members sorted by id, including failed and departed ones. This member is included once its
+    /// first timestamp is persisted.
     #[must_use]
     pub fn members(&self) -> Vec<Member> {
-        self.table.iter().filter_map(|(id, row)| self.describe(id, row)).collect()
+        self.table.iter().filter_map(|(id, row)| self.row_to_member(id, row)).collect()
     }
 
-    /// One member.
+    /// Returns the member with this id.
     #[must_use]
     pub fn member(&self, id: Uuid) -> Option<Member> {
-        self.describe(id, self.table.get(&id)?)
+        self.row_to_member(id, self.table.get(&id)?)
     }
 
     /// The number of live members, including this one.
     #[must_use]
     pub fn live(&self) -> usize {
-        self.roster.len() + 1
+        self.probe_order.len() + 1
     }
 
-    /// The replicated data.
+    /// Returns a copy of the replicated membership data: each member's latest incarnation and removal.
     #[must_use]
     pub fn state(&self) -> State {
         let mut state = State::default();
         for (id, row) in self.table.iter() {
             if let Some(incarnation) = &row.incarnation {
-                state.add_set.insert(id, (incarnation.address, incarnation.stamp));
+                state.add_set.insert(id, (incarnation.address, incarnation.timestamp));
             }
             if let Some(removal) = row.removal() {
                 let address = row.incarnation.as_ref().map(|incarnation| incarnation.address);
-                state.remove_set.insert(id, (address, removal.stamp));
+                state.remove_set.insert(id, (address, removal.timestamp));
             }
         }
         state
@@ -73,7 +73,7 @@ impl Swim {
         Stats { health: self.health.score(), ..self.stats }
     }
 
-    fn describe(&self, id: Uuid, row: &Row) -> Option<Member> {
+    fn row_to_member(&self, id: Uuid, row: &Row) -> Option<Member> {
         let incarnation = row.incarnation.as_ref()?;
         let state = row.state()?;
         let peer = self.table.slot(&id).and_then(|slot| self.peers.get(&slot));
@@ -89,7 +89,7 @@ impl Swim {
             boot: incarnation.boot,
             versions: incarnation.versions,
             state,
-            incarnation: incarnation.stamp,
+            incarnation: incarnation.timestamp,
             last_heard: peer.and_then(|peer| peer.last_heard),
             round_trip: peer.and_then(|peer| peer.round_trips.last()),
             suspected_by: self.suspicions.get(id).map(|suspicion| suspicion.accusers().to_vec()).unwrap_or_default(),
@@ -97,26 +97,26 @@ impl Swim {
         })
     }
 
-    /// Checks what must hold between any two inputs. For tests.
+    /// Checks the core's invariants. For tests.
     ///
     /// # Errors
     /// The first violation.
     #[doc(hidden)]
     pub fn check_invariants(&self) -> Result<(), String> {
-        let mut roster: Vec<Uuid> = self.roster.iter().filter_map(|slot| self.table.id_at(slot)).collect();
-        roster.sort();
+        let mut probe_order: Vec<Uuid> = self.probe_order.iter().filter_map(|slot| self.table.id_at(slot)).collect();
+        probe_order.sort();
         let live: Vec<Uuid> = self
             .table
             .iter()
             .filter(|(id, row)| *id != self.identity.id && row.state().is_some_and(MemberState::is_live))
             .map(|(id, _)| id)
             .collect();
-        if roster != live {
-            return Err(format!("the roster has {roster:?}, but the live members are {live:?}"));
+        if probe_order != live {
+            return Err(format!("the probe order has {probe_order:?}, but the live members are {live:?}"));
         }
         for (id, row) in self.table.iter() {
-            let suspected = self.suspicions.get(id).map(|suspicion| suspicion.stamp);
-            if suspected != row.suspicion().and(row.incarnation.as_ref()).map(|incarnation| incarnation.stamp) {
+            let suspected = self.suspicions.get(id).map(|suspicion| suspicion.timestamp);
+            if suspected != row.suspicion().and(row.incarnation.as_ref()).map(|incarnation| incarnation.timestamp) {
                 return Err(format!("the suspicion of {id} does not match {row:?}"));
             }
             let has_age = self.records.get(&id).is_some_and(|record| record.removed.is_some());

@@ -1,5 +1,5 @@
-//! Replays the inputs in `testing/fuzz/corpus`, which libFuzzer found (see `testing/fuzz/README.md`), and runs random mutations of
-//! them.
+//! Replays the inputs in `testing/fuzz/corpus`, which libFuzzer found (see `testing/fuzz/README.md`), and runs random
+//! mutations of them.
 //!
 //! Random mutations find less than a fuzzer that measures coverage, but run many times as fast:
 //!
@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use muster_cluster::fuzz::TARGETS;
 
-/// The folder with the inputs of all targets.
+/// The directory with the inputs of all targets.
 fn corpus() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../testing/fuzz/corpus")
 }

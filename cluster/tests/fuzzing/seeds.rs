@@ -9,11 +9,11 @@ use std::time::Duration;
 use muster_cluster::election::{Freshness, MAX_TERM, Message, Rank, Stance};
 use muster_cluster::keyring::{Key, encode_key};
 #[cfg(feature = "runtime")]
-use muster_cluster::runtime::StampFile;
+use muster_cluster::runtime::TimestampFile;
 #[cfg(feature = "runtime")]
-use muster_cluster::runtime::StampStore;
+use muster_cluster::runtime::TimestampStore;
 use muster_cluster::sim::{Observation, Sim, Watch};
-use muster_cluster::swim::wire::{Answer, ClusterHash, Preface, Refusal, StreamKind};
+use muster_cluster::swim::wire::{ClusterHash, Preface, PrefaceResponse, Refusal, StreamKind};
 use muster_cluster::swim::{Input, Parameters};
 use uuid::Uuid;
 
@@ -86,7 +86,7 @@ fn elections() -> Vec<Vec<u8>> {
     let rank = Rank { freshness: Freshness { term: 2, index: 3 }, priority: -1, id: Uuid::from_u128(2) };
     let leader = Uuid::from_u128(3);
     let mut all = vec![Message::Election { round: 7, term: 5, rank }, Message::Victory { term: MAX_TERM, rank }];
-    for stance in [Stance::Contends, Stance::WaitPermit, Stance::Follows { leader, term: 4 }] {
+    for stance in [Stance::Contends, Stance::Abstains, Stance::Follows { leader, term: 4 }] {
         all.push(Message::Answer { round: 7, term: 5, rank, stance });
     }
     all.into_iter().map(|message| message.encode()).collect()
@@ -98,7 +98,7 @@ fn prefaces() -> Vec<Vec<u8>> {
     let cluster = ClusterHash::of("fuzz");
     let preface = Preface::new(StreamKind::Exchange, cluster, you, Some(me));
     let dialled = [preface, Preface::new(StreamKind::from_byte(16), cluster, you, None)];
-    let answers = [preface.answer(cluster, me), Answer::refuse(Refusal::NotMe, me)];
+    let answers = [preface.respond(cluster, me), PrefaceResponse::refuse(Refusal::NotMe, me)];
     dialled.iter().map(|preface| preface.encode().to_vec()).chain(answers.iter().map(|a| a.encode().to_vec())).collect()
 }
 
@@ -150,13 +150,13 @@ fn stream_records() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Files with a stamp: valid, in a later format, truncated and empty.
+/// Files with a timestamp: valid, in a later format, truncated and empty.
 #[cfg(feature = "runtime")]
-fn stamps() -> Vec<Vec<u8>> {
-    let directory = tempfile::tempdir().expect("a folder");
+fn timestamps() -> Vec<Vec<u8>> {
+    let directory = tempfile::tempdir().expect("a directory");
     let path = directory.path().join("stamp");
     let written = |bits: u64| {
-        StampFile::new(&path).store(muster_cluster::swim::Stamp::from_bits(bits)).expect("it is written");
+        TimestampFile::new(&path).store(muster_cluster::swim::HlcTimestamp::from_bits(bits)).expect("it is written");
         fs::read(&path).expect("it can be read")
     };
     let first = written(0x1234_5678_9abc_0001);
@@ -208,10 +208,10 @@ fn initial_inputs_can_be_created() {
         ("stream_head", stream_heads()),
         ("stream_records", stream_records()),
         #[cfg(feature = "runtime")]
-        ("stamp", stamps()),
+        ("stamp", timestamps()),
     ] {
         let directory = corpus().join(target);
-        fs::create_dir_all(&directory).expect("a folder");
+        fs::create_dir_all(&directory).expect("a directory");
         for (number, input) in inputs.iter().enumerate() {
             fs::write(directory.join(format!("seed-{number}")), input).expect("it is written");
         }

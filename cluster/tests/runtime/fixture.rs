@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use muster_cluster::keyring::Keyring;
-use muster_cluster::runtime::{Cluster, IncomingStream, Limits, Metrics, Options, StampFile, View};
+use muster_cluster::runtime::{Cluster, IncomingStream, Limits, Metrics, Options, TimestampFile, View};
 use muster_cluster::swim::{Config, Event, MemberState, Parameters};
 use tempfile::TempDir;
 use tokio::net::{TcpListener, UdpSocket};
@@ -13,10 +13,10 @@ use tokio::sync::{broadcast, mpsc};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-/// The limit for every wait. It is long enough for a busy machine.
+/// The limit forevery wait. It is long enough for a busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(20);
 
-/// A member, its incoming streams, and the directory of its stamp.
+/// A member, its incoming streams, and the directory of its timestamp.
 pub(crate) struct Node {
     pub(crate) cluster: Cluster,
     pub(crate) streams: mpsc::Receiver<IncomingStream>,
@@ -59,8 +59,8 @@ impl Plan {
 
     pub(crate) async fn start_on(self, udp: UdpSocket, tcp: TcpListener) -> Node {
         let address = tcp.local_addr().expect("an address");
-        let stamps = StampFile::new(self.directory.path().join("stamp"));
-        let mut options = Options::new(config(self.name), self.id, address, stamps);
+        let timestamps = TimestampFile::new(self.directory.path().join("stamp"));
+        let mut options = Options::new(config(self.name), self.id, address, timestamps);
         options.seeds = self.seeds;
         options.limits = self.limits;
         options.metadata = self.metadata.into();

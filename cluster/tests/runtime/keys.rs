@@ -3,7 +3,7 @@
 use muster_cluster::keyring::{Change, Entry, EntryName, Key, Keyring};
 use muster_cluster::runtime::{AskError, KeyReport, KeyRequest, Limits, Metrics, OpenError, Peer, ask};
 use muster_cluster::swim::MemberState;
-use muster_cluster::swim::wire::{Answer, ClusterHash, Preface, StreamKind};
+use muster_cluster::swim::wire::{ClusterHash, Preface, PrefaceResponse, StreamKind};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use uuid::Uuid;
@@ -82,7 +82,7 @@ async fn answer_to(node: &Node, bytes: &[u8]) -> Vec<u8> {
     tcp.write_all(bytes).await.expect("the member reads");
     // An accepted stream stays open after the answer.
     let mut heard = Vec::new();
-    let mut tcp = tcp.take(Answer::LEN as u64);
+    let mut tcp = tcp.take(PrefaceResponse::LEN as u64);
     within("an answer or the end of the stream", tcp.read_to_end(&mut heard)).await.expect("no error");
     heard
 }
@@ -97,7 +97,11 @@ async fn streams_without_a_key_get_no_answer() {
         let kind = StreamKind::from_byte(byte);
         let to = |node: &Node| Preface::new(kind, cluster, Uuid::from_u128(9), Some(node.id())).encode();
         assert_eq!(answer_to(&sealed, &to(&sealed)).await, b"", "{kind:?}");
-        assert_eq!(answer_to(&open, &to(&open)).await.len(), Answer::LEN, "a member without keys answers, {kind:?}");
+        assert_eq!(
+            answer_to(&open, &to(&open)).await.len(),
+            PrefaceResponse::LEN,
+            "a member without keys answers, {kind:?}"
+        );
     }
     let metrics = sealed.metrics().await;
     assert_eq!((metrics.streams_unsealed, metrics.streams_accepted, metrics.exchanges_accepted), (256, 0, 0));
@@ -115,7 +119,8 @@ async fn streams_without_a_key_get_no_answer() {
     let metrics = sealed.metrics().await;
     assert_eq!((metrics.streams_bad_seal, metrics.streams_unknown_key), (1, 1), "{metrics:?}");
     let keys = Preface::new(StreamKind::Keys, cluster, Uuid::from_u128(9), None);
-    let refused = Answer::decode(answer_to(&open, &keys.encode()).await.as_slice().try_into().expect("one answer"));
+    let refused =
+        PrefaceResponse::decode(answer_to(&open, &keys.encode()).await.as_slice().try_into().expect("one answer"));
     assert!(refused.expect("a valid answer").verdict.is_err(), "a request about keys needs a key");
 }
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_cluster::runtime::{
-    Cluster, LeaveError, OpenError, Options, RequestError, StampFile, StampStore, StartError, Stopped,
+    Cluster, LeaveError, OpenError, Options, RequestError, StartError, Stopped, TimestampFile, TimestampStore,
 };
-use muster_cluster::swim::{Event, MAX_MESSAGE, MemberState, Refused, Stamp};
+use muster_cluster::swim::{Event, HlcTimestamp, MAX_MESSAGE, MemberState, Refused};
 use tokio::net::{TcpListener, UdpSocket};
 use uuid::Uuid;
 
@@ -56,21 +56,21 @@ async fn a_member_that_leaves_is_left_and_has_stopped() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restarted_member_has_a_newer_stamp() {
+async fn a_restarted_member_has_a_newer_timestamp() {
     let nodes = start_all(2).await;
     let [stays, goes] = <[_; 2]>::try_from(nodes).unwrap_or_else(|_| unreachable!("two were started"));
     let incarnation = |id| stays.cluster.view().member(id).map(|member| member.incarnation);
     let id = goes.id();
     let first = incarnation(goes.id());
     goes.cluster.stop().await;
-    let stored = StampFile::new(goes.directory.path().join("stamp")).load().expect("a stamp");
+    let stored = TimestampFile::new(goes.directory.path().join("stamp")).load().expect("a stamp");
     assert_eq!(Some(stored), first, "the stamp was used before it was saved");
     let seeds = [stays.cluster.local_address()];
     let back = Plan { directory: goes.directory, ..Plan::new(2) }.seeds(seeds).start().await;
-    let has_newer_stamp = |view: &muster_cluster::runtime::View| {
+    let has_newer_timestamp = |view: &muster_cluster::runtime::View| {
         view.member(id).is_some_and(|member| Some(member.incarnation) > first && member.state == MemberState::Alive)
     };
-    stays.view_is("a newer stamp", has_newer_stamp).await;
+    stays.view_is("a newer stamp", has_newer_timestamp).await;
     assert_eq!(stays.cluster.view().member(id).map(|member| member.address), Some(back.cluster.local_address()));
 }
 
@@ -167,18 +167,18 @@ async fn a_member_stops_with_its_last_handle() {
     stays.sees_one(id, MemberState::Failed).await;
 }
 
-/// A store that cannot read its stamp, or that fails to save the first ones.
+/// A store that cannot read its timestamp, or that fails to save the first ones.
 struct Broken {
     loads: bool,
     failures: u32,
 }
 
-impl StampStore for Broken {
-    fn load(&mut self) -> std::io::Result<Stamp> {
-        if self.loads { Ok(Stamp::ZERO) } else { Err(std::io::Error::other("no disk")) }
+impl TimestampStore for Broken {
+    fn load(&mut self) -> std::io::Result<HlcTimestamp> {
+        if self.loads { Ok(HlcTimestamp::ZERO) } else { Err(std::io::Error::other("no disk")) }
     }
 
-    fn store(&mut self, _: Stamp) -> std::io::Result<()> {
+    fn store(&mut self, _: HlcTimestamp) -> std::io::Result<()> {
         let Some(left) = self.failures.checked_sub(1) else { return Ok(()) };
         self.failures = left;
         Err(std::io::Error::other("no disk"))
@@ -196,7 +196,7 @@ async fn invalid_options_are_refused() {
     };
     let (udp, tcp) = bind().await;
     let here = tcp.local_addr().expect("an address");
-    assert!(matches!(start(options(here, false), udp, tcp).await, Err(StartError::Stamp(_))));
+    assert!(matches!(start(options(here, false), udp, tcp).await, Err(StartError::Timestamp(_))));
 
     let ((udp, _), (_, tcp)) = (bind().await, bind().await);
     assert!(matches!(start(options(here, true), udp, tcp).await, Err(StartError::Ports { .. })));
@@ -211,7 +211,7 @@ async fn invalid_options_are_refused() {
     assert!(matches!(start(options(nowhere, true), udp, tcp).await, Err(StartError::Config(_))));
 }
 
-/// Starts a member whose disk fails to save the first stamps.
+/// Starts a member whose disk fails to save the first timestamps.
 async fn with_broken_disk(first: &Node, failures: u32) -> Cluster {
     let (udp, tcp) = bind().await;
     let here = tcp.local_addr().expect("an address");
@@ -222,11 +222,11 @@ async fn with_broken_disk(first: &Node, failures: u32) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_that_cannot_save_its_stamp_stays_unknown() {
+async fn a_member_that_cannot_save_its_timestamp_stays_unknown() {
     let first = Plan::new(1).start().await;
     let silent = with_broken_disk(&first, u32::MAX).await;
     within("a failed attempt to save the stamp", async {
-        while silent.metrics().await.expect("the member runs").stamp_errors == 0 {
+        while silent.metrics().await.expect("the member runs").timestamp_errors == 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     })
@@ -236,9 +236,9 @@ async fn a_member_that_cannot_save_its_stamp_stays_unknown() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn saving_a_stamp_is_tried_again() {
+async fn saving_a_timestamp_is_tried_again() {
     let first = Plan::new(1).start().await;
     let late = with_broken_disk(&first, 2).await;
     first.sees(2, MemberState::Alive).await;
-    assert_eq!(late.metrics().await.expect("the member runs").stamp_errors, 2);
+    assert_eq!(late.metrics().await.expect("the member runs").timestamp_errors, 2);
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use muster_cluster::runtime::{Limits, OpenError, Peer, Step};
 use muster_cluster::swim::MemberState;
-use muster_cluster::swim::wire::{Answer, ClusterHash, Preface, Refusal, StreamKind, VERSIONS, VersionRange};
+use muster_cluster::swim::wire::{ClusterHash, Preface, PrefaceResponse, Refusal, StreamKind, VERSIONS, VersionRange};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use uuid::Uuid;
@@ -68,12 +68,12 @@ async fn every_failure_to_open_a_stream_has_its_own_error() {
     let close = async { drop(listener.accept().await.expect("a connection")) };
     let (closed, ()) = tokio::join!(cluster.open_stream(address, 16), close);
     assert!(matches!(closed, Err(OpenError::Closed { .. })), "{closed:?}");
-    let answer = async {
+    let response = async {
         let (mut tcp, _) = listener.accept().await.expect("a connection");
         tcp.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await.expect("the peer reads");
         tcp
     };
-    let (other, _tcp) = tokio::join!(cluster.open_stream(address, 16), answer);
+    let (other, _tcp) = tokio::join!(cluster.open_stream(address, 16), response);
     assert!(matches!(other, Err(OpenError::NotAMember { .. })), "{other:?}");
 }
 
@@ -171,19 +171,19 @@ async fn prefaces_that_have_arrived_are_read_before_eviction() {
     }
     let node = Plan::new(1).start_on(udp, tcp).await;
     for caller in &mut callers {
-        let mut answer = [0; Answer::LEN];
-        within("the answer", caller.read_exact(&mut answer)).await.expect("the member answers");
+        let mut response = [0; PrefaceResponse::LEN];
+        within("the answer", caller.read_exact(&mut response)).await.expect("the member answers");
     }
     assert_eq!(node.metrics().await.connections_crowded_out, 0);
 }
 
 /// Sends a preface and reads the answer.
-async fn send_preface(node: &Node, preface: Preface) -> (TcpStream, Answer) {
+async fn send_preface(node: &Node, preface: Preface) -> (TcpStream, PrefaceResponse) {
     let mut tcp = TcpStream::connect(node.cluster.local_address()).await.expect("the member listens");
     tcp.write_all(&preface.encode()).await.expect("the member reads");
-    let mut answer = [0; Answer::LEN];
-    within("the answer", tcp.read_exact(&mut answer)).await.expect("the member answers");
-    (tcp, Answer::decode(&answer).expect("a valid answer"))
+    let mut response = [0; PrefaceResponse::LEN];
+    within("the answer", tcp.read_exact(&mut response)).await.expect("the member answers");
+    (tcp, PrefaceResponse::decode(&response).expect("a valid answer"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -191,10 +191,10 @@ async fn exchanges_are_limited_in_number_and_length() {
     let limits = Limits { exchanges: 1, ..Limits::default() };
     let node = Plan { limits, ..Plan::new(1) }.start().await;
     let preface = Preface::new(StreamKind::Exchange, ClusterHash::of("test"), Uuid::from_u128(2), Some(node.id()));
-    let (mut first, answer) = send_preface(&node, preface).await;
-    assert_eq!((answer.verdict, answer.sender), (Ok(VERSIONS.max), node.id()));
-    let (_, answer) = send_preface(&node, preface).await;
-    assert_eq!(answer.verdict, Err(Refusal::Busy));
+    let (mut first, response) = send_preface(&node, preface).await;
+    assert_eq!((response.verdict, response.sender), (Ok(VERSIONS.max), node.id()));
+    let (_, response) = send_preface(&node, preface).await;
+    assert_eq!(response.verdict, Err(Refusal::Busy));
 
     first.write_all(&u32::MAX.to_le_bytes()).await.expect("the member reads");
     node.counts("the broken exchange", |metrics| metrics.exchanges_broken == 1).await;
@@ -210,8 +210,8 @@ async fn the_highest_common_version_is_chosen() {
     let both = Preface { versions: VersionRange { min: 1, max: 250 }, ..preface };
     assert_eq!(send_preface(&node, both).await.1.verdict, Ok(VERSIONS.max));
     let newer = Preface { versions: VersionRange { min: 240, max: 250 }, ..preface };
-    let (_, answer) = send_preface(&node, newer).await;
-    assert_eq!((answer.verdict, answer.versions), (Err(Refusal::Version), VERSIONS));
+    let (_, response) = send_preface(&node, newer).await;
+    assert_eq!((response.verdict, response.versions), (Err(Refusal::Version), VERSIONS));
     let reserved = Preface { kind: StreamKind::Reserved(3), ..preface };
     assert_eq!(send_preface(&node, reserved).await.1.verdict, Err(Refusal::Kind));
 }

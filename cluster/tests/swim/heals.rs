@@ -85,13 +85,13 @@ fn heals(parameters: Parameters, shape: Shape, size: usize, seed: u64) -> Durati
     sim.start_as_cluster();
     sim.run(period * 8);
     shape(&mut sim.network, size, &mut chance);
-    // From unnoticed to much longer than all time-outs.
+    // From unnoticed to much longer than all timeouts.
     sim.run(period.mul_f64(chance.random_range(2.0..160.0)));
     sim.network.heal();
     let took = converges(&mut sim, bound).unwrap_or_else(|broken| panic!("{size} members, seed {seed}: {broken}"));
     let now = sim.time();
     sim.run(period * 40);
-    sim.watch.1.calm(now);
+    sim.watch.1.check_quiescent(now);
     if let Err(broken) = sim.watch.1.verdict() {
         panic!("{size} members, seed {seed}: {broken}");
     }

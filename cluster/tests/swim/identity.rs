@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_cluster::sim::{Record, Sim};
-use muster_cluster::swim::{Event, Input, MemberState, Parameters, Stamp};
+use muster_cluster::swim::{Event, HlcTimestamp, Input, MemberState, Parameters};
 use uuid::Uuid;
 
 /// All members agree within this time after the member has returned or its clock has jumped.
@@ -28,7 +28,7 @@ fn seeds() -> Vec<std::net::SocketAddr> {
     vec![Sim::<()>::address(1), Sim::<()>::address(2)]
 }
 
-fn stamp_at(sim: &Sim<Record>, at: usize, of: usize) -> Stamp {
+fn timestamp_at(sim: &Sim<Record>, at: usize, of: usize) -> HlcTimestamp {
     let swim = sim.host(at).swim.as_ref().expect("it runs");
     swim.member(sim.host(of).id).expect("it is known").incarnation
 }
@@ -43,10 +43,10 @@ fn agrees(sim: &mut Sim<Record>, seed: u64) {
 }
 
 /// Host 3 crashes and restarts after `change`. For even seeds, this is before it is declared failed. Returns its
-/// stamp before the crash.
-fn restart(seed: u64, change: impl Fn(&mut Sim<Record>)) -> (Sim<Record>, Stamp) {
+/// timestamp before the crash.
+fn restart(seed: u64, change: impl Fn(&mut Sim<Record>)) -> (Sim<Record>, HlcTimestamp) {
     let mut sim = cluster(seed);
-    let before = stamp_at(&sim, 0, 3);
+    let before = timestamp_at(&sim, 0, 3);
     sim.crash(3);
     sim.run(if seed.is_multiple_of(2) { Duration::from_millis(300) } else { Duration::from_secs(10) });
     change(&mut sim);
@@ -60,7 +60,7 @@ fn a_member_can_change_its_address() {
     for seed in 0..20 {
         let moved = Sim::<()>::address(99);
         let (sim, before) = restart(seed, |sim| sim.host_mut(3).address = moved);
-        assert!(stamp_at(&sim, 0, 3) > before);
+        assert!(timestamp_at(&sim, 0, 3) > before);
         let member = sim.host(1).swim.as_ref().and_then(|swim| swim.member(sim.host(3).id));
         assert_eq!(member.map(|member| member.address), Some(moved));
         assert!(!is_rolled_back(&sim, 3));
@@ -87,16 +87,15 @@ fn a_new_id_at_an_old_address_is_another_member() {
 #[test]
 fn a_member_without_its_disk_reports_a_rollback() {
     for seed in 0..20 {
-        // Its clock is behind as well, so only the cluster can tell it a sufficient stamp.
+        // Its clock is behind as well, so only the cluster can tell it a sufficient timestamp.
         let (sim, before) = restart(seed, |sim| {
             sim.lose_disk(3);
             sim.host_mut(3).clock.ahead_ms = -HOUR_MS;
         });
-        assert!(stamp_at(&sim, 0, 3) > before, "seed {seed}");
+        assert!(timestamp_at(&sim, 0, 3) > before, "seed {seed}");
         assert!(is_rolled_back(&sim, 3), "seed {seed}");
-        let reported = sim.watch.events.iter().any(
-            |(_, host, event)| matches!(event, Event::RolledBack { heard, held } if *host == 3 && *heard == before && *held == Stamp::ZERO),
-        );
+        let expected = Event::RolledBack { heard: before, held: HlcTimestamp::ZERO };
+        let reported = sim.watch.events.iter().any(|(_, host, event)| *host == 3 && *event == expected);
         assert!(reported, "seed {seed}");
     }
 }
@@ -105,7 +104,7 @@ fn a_member_without_its_disk_reports_a_rollback() {
 fn a_slow_clock_counts_up_from_the_disk() {
     for seed in 0..20 {
         let (sim, before) = restart(seed, |sim| sim.host_mut(3).clock.ahead_ms = -DAY_MS);
-        let after = stamp_at(&sim, 0, 3);
+        let after = timestamp_at(&sim, 0, 3);
         assert!(after > before && after.wall() == before.wall(), "seed {seed}: {after} after {before}");
         assert!(!is_rolled_back(&sim, 3), "seed {seed}");
     }
@@ -115,7 +114,7 @@ fn a_slow_clock_counts_up_from_the_disk() {
 fn a_member_refutes_after_its_clock_jumped() {
     for (seed, jump) in (0..20).map(|seed| (seed, if seed % 2 == 0 { -DAY_MS } else { DAY_MS })) {
         let mut sim = cluster(seed);
-        let before = stamp_at(&sim, 0, 3);
+        let before = timestamp_at(&sim, 0, 3);
         let told = sim.watch.events.len();
         sim.host_mut(3).clock.ahead_ms = jump;
         sim.run(Duration::from_secs(30));
@@ -126,12 +125,12 @@ fn a_member_refutes_after_its_clock_jumped() {
         sim.run(Duration::from_secs(20));
         sim.network.heal();
         agrees(&mut sim, seed);
-        let after = stamp_at(&sim, 0, 3);
+        let after = timestamp_at(&sim, 0, 3);
         assert!(after > before, "seed {seed}");
         // The clocks of the others did not follow.
         sim.ask(0, Input::Metadata(Bytes::from_static(b"x"))).expect("it fits");
         sim.run(Duration::from_secs(5));
-        assert!(stamp_at(&sim, 1, 0).wall() <= sim.now(0).wall, "seed {seed}");
+        assert!(timestamp_at(&sim, 1, 0).wall() <= sim.now(0).wall, "seed {seed}");
         assert!(!is_rolled_back(&sim, 3), "seed {seed}");
     }
 }
@@ -142,12 +141,12 @@ fn a_clock_far_ahead_is_not_followed() {
         let ahead = 20 * 365 * DAY_MS;
         // It starts with this clock, and later has to refute with it.
         let (mut sim, before) = restart(seed, |sim| sim.host_mut(3).clock.ahead_ms = ahead);
-        assert!(stamp_at(&sim, 0, 3) > before, "seed {seed}");
+        assert!(timestamp_at(&sim, 0, 3) > before, "seed {seed}");
         sim.network.put_in_group(3, 1);
         sim.run(Duration::from_secs(20));
         sim.network.heal();
         agrees(&mut sim, seed);
-        // Its disk has a stamp that the others accept after the clock is corrected.
+        // Its disk has a timestamp that the others accept after the clock is corrected.
         sim.crash(3);
         sim.run(Duration::from_secs(1));
         sim.host_mut(3).clock.ahead_ms = 0;

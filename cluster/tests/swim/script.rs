@@ -21,7 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_cluster::sim::checkers::Checks;
 use muster_cluster::sim::{EPOCH_MS, Host, Record, Sim};
-use muster_cluster::swim::{Event, Input, MemberState, Parameters, Stamp};
+use muster_cluster::swim::{Event, HlcTimestamp, Input, MemberState, Parameters};
 use uuid::Uuid;
 
 struct Run {
@@ -30,8 +30,8 @@ struct Run {
     names: BTreeMap<String, usize>,
     told: usize,
     synced: Vec<(usize, u64)>,
-    /// The stamp on each disk at the last start.
-    previous_disk: BTreeMap<usize, Stamp>,
+    /// The timestamp on each disk at the last start.
+    previous_disk: BTreeMap<usize, HlcTimestamp>,
 }
 
 fn number(name: &str) -> u16 {
@@ -50,11 +50,11 @@ fn called(id: Uuid) -> String {
     format!("n{}", id.as_u128())
 }
 
-fn stamp(stamp: Stamp) -> String {
-    if stamp == Stamp::ZERO {
+fn timestamp(timestamp: HlcTimestamp) -> String {
+    if timestamp == HlcTimestamp::ZERO {
         return "nothing".to_owned();
     }
-    format!("@{}.{}", stamp.wall().as_millis() as i128 - i128::from(EPOCH_MS), stamp.counter())
+    format!("@{}.{}", timestamp.wall().as_millis() as i128 - i128::from(EPOCH_MS), timestamp.counter())
 }
 
 fn state(state: MemberState) -> &'static str {
@@ -143,7 +143,7 @@ impl Run {
             match *pair {
                 ["seeds", names] => seeds = names.split(',').map(address).collect(),
                 ["as", other] => {
-                    let disk = self.names.get(other).map_or(Stamp::ZERO, |other| self.sim.host(*other).disk);
+                    let disk = self.names.get(other).map_or(HlcTimestamp::ZERO, |other| self.sim.host(*other).disk);
                     let node = self.node(name);
                     node.id = id(other);
                     node.disk = disk;
@@ -163,20 +163,20 @@ impl Run {
         let names: BTreeMap<usize, &String> = self.names.iter().map(|(name, host)| (*host, name)).collect();
         for (time, host, event) in &self.sim.watch.0.events[self.told..] {
             let what = match event {
-                Event::Joined(m) => format!("{} joined {}", called(m.id), stamp(m.incarnation)),
+                Event::Joined(m) => format!("{} joined {}", called(m.id), timestamp(m.incarnation)),
                 Event::Updated(m) => {
                     format!(
                         "{} updated {} at {} \"{}\"",
                         called(m.id),
-                        stamp(m.incarnation),
+                        timestamp(m.incarnation),
                         m.address,
                         text(&m.metadata)
                     )
                 }
-                Event::Suspected(m) => format!("{} suspected {}", called(m.id), stamp(m.incarnation)),
-                Event::Refuted(m) => format!("{} refuted {}", called(m.id), stamp(m.incarnation)),
-                Event::Failed(m) => format!("{} failed {}", called(m.id), stamp(m.incarnation)),
-                Event::Left(m) => format!("{} left {}", called(m.id), stamp(m.incarnation)),
+                Event::Suspected(m) => format!("{} suspected {}", called(m.id), timestamp(m.incarnation)),
+                Event::Refuted(m) => format!("{} refuted {}", called(m.id), timestamp(m.incarnation)),
+                Event::Failed(m) => format!("{} failed {}", called(m.id), timestamp(m.incarnation)),
+                Event::Left(m) => format!("{} left {}", called(m.id), timestamp(m.incarnation)),
                 Event::Forgotten { id } => format!("{} forgotten", called(*id)),
                 Event::Broadcast { from, payload } => format!("{} broadcasts \"{}\"", called(*from), text(payload)),
                 Event::Message { from, payload } => format!("{} says \"{}\"", called(*from), text(payload)),
@@ -190,7 +190,7 @@ impl Run {
                     format!("first synced with {}", called(*with))
                 }
                 Event::RolledBack { heard, held } => {
-                    format!("was rolled back: the cluster has {}, the disk {}", stamp(*heard), stamp(*held))
+                    format!("was rolled back: the cluster has {}, the disk {}", timestamp(*heard), timestamp(*held))
                 }
                 Event::Duplicate { id, .. } => format!("{} runs twice", called(*id)),
                 Event::LeaveDone { heard_by } => format!("has left, confirmed by {heard_by}"),
@@ -207,8 +207,9 @@ impl Run {
             let twice = if m.duplicate { " twice" } else { "" };
             let name = called(m.id);
             let what = state(m.state);
-            let stamp = stamp(m.incarnation);
-            writeln!(out, "{name} {what}{twice} {stamp} {} \"{}\"", m.address, text(&m.metadata)).expect("a string");
+            let timestamp = timestamp(m.incarnation);
+            writeln!(out, "{name} {what}{twice} {timestamp} {} \"{}\"", m.address, text(&m.metadata))
+                .expect("a string");
         }
         out
     }
@@ -217,11 +218,11 @@ impl Run {
         let state = self.node(name).swim.as_ref().expect("it runs").state();
         let mut out = String::new();
         for (id, (address, at)) in state.add_set {
-            writeln!(out, "add    {}={address}: {}", called(id), stamp(at)).expect("a string");
+            writeln!(out, "add    {}={address}: {}", called(id), timestamp(at)).expect("a string");
         }
         for (id, (address, at)) in state.remove_set {
             let address = address.map_or("?".to_owned(), |address| address.to_string());
-            writeln!(out, "remove {}={address}: {}", called(id), stamp(at)).expect("a string");
+            writeln!(out, "remove {}={address}: {}", called(id), timestamp(at)).expect("a string");
         }
         out
     }
@@ -251,7 +252,7 @@ fn transcript(script: &str) -> String {
 fn scripts() -> Vec<PathBuf> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("testdata");
     let mut scripts: Vec<PathBuf> = std::fs::read_dir(directory)
-        .expect("the folder of scripts")
+        .expect("the directory of scripts")
         .map(|entry| entry.expect("an entry").path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "txt"))
         .collect();

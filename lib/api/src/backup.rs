@@ -1,4 +1,4 @@
-//! The format of a backup, as far as clients read it.
+//! The parts of the backup file format that clients need in order to read and verify a backup.
 //!
 //! ```text
 //! "MUSTRBAK", u16 format version
@@ -9,7 +9,8 @@
 //! SHA-256 of all that
 //! ```
 //!
-//! A frame is a u32 length and postcard. The format does not depend on the engine, so every later release can read it.
+//! A frame is a u32 length followed by postcard data. The format is independent of the storage engine, so every later
+//! release can read it.
 
 use std::io::{self, Read};
 
@@ -19,54 +20,55 @@ use uuid::Uuid;
 
 /// The first bytes of a backup.
 pub const MAGIC: &[u8; 8] = b"MUSTRBAK";
-/// The format that this release writes. It is the first with the ring.
+/// The format version that this release writes. Version 2 is the first that includes the ring keyspace.
 pub const FORMAT: u16 = 2;
-/// The content of the last frame of a keyspace.
+/// The payload of the frame that marks the end of a keyspace's data.
 pub const END: &[u8] = &[0];
-/// 64 MiB: more than a key of the ring with all its siblings.
+/// The size limit for a frame. It exceeds the largest possible item, a key of the ring with all its siblings.
 pub const MAX_FRAME: usize = 64 << 20;
 
 /// The summary of a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Summary {
-    /// The cluster that made it.
+    /// The id of the cluster that was backed up.
     pub cluster: Option<Uuid>,
-    /// When it began, in seconds since 1970.
+    /// When the backup began, in seconds since the Unix epoch.
     pub made: u64,
     /// The revision of `/kv`.
     pub revision: u64,
     /// The number of keys of `/kv`.
     pub keys: u64,
-    /// The number of keys of the ring; `None`: the ring was left out.
+    /// The number of keys in the ring, or `None` if the backup does not include the ring.
     pub ring_keys: Option<u64>,
     /// The number of leases.
     pub leases: u64,
     /// The number of users.
     pub users: u64,
-    /// Whether it was made without a quorum, so that it may lack acknowledged writes.
+    /// Whether the backup was made without a quorum, and may therefore lack acknowledged writes.
     #[serde(default)]
     pub stale: bool,
-    /// The slots of the ring that are missing, because none of their owners answered. Only a stale backup has any.
+    /// The number of ring slots that the backup lacks because none of their owners responded. Always 0 unless `stale`
+    /// is set.
     #[serde(default)]
     pub missing_slots: u64,
-    /// Whether the cluster had a secret or keys. Nodes that are restored from the backup then need them too.
+    /// Whether the cluster had a secret or peer keys. If so, nodes that are restored from the backup need them too.
     #[serde(default)]
     pub secured: bool,
 }
 
-/// A key of the ring. It has no version vectors, because they mean nothing in another cluster.
+/// A key of the ring and its values. Version vectors are left out, because they mean nothing in the restored cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingRecord {
     /// The key.
     pub key: Bytes,
-    /// Its concurrent values, the oldest first.
+    /// The key's concurrent values, the oldest first.
     pub siblings: Vec<RingSibling>,
 }
 
 /// One of the concurrent values of a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingSibling {
-    /// `None`: a delete.
+    /// The value, or `None` if this sibling is a tombstone.
     pub value: Option<Bytes>,
     /// The content type of the value.
     pub content_type: Option<String>,
@@ -89,7 +91,7 @@ impl std::fmt::Display for Summary {
     }
 }
 
-/// Reads the beginning of a file, and returns its format. `None`: the file is not a backup.
+/// Reads the header of `file` and returns its format version, or `None` if the file is not a backup.
 ///
 /// # Errors
 /// When the file cannot be read, is empty or compressed, or has a newer format.
@@ -104,7 +106,7 @@ pub fn read_format(file: &mut impl Read) -> io::Result<Option<u16>> {
     }
 }
 
-/// Reads the content of a frame.
+/// Reads the next length-prefixed frame from `file`, and returns its payload.
 ///
 /// # Errors
 /// When the file cannot be read, or ends in the frame.
@@ -112,7 +114,7 @@ pub fn read_frame(file: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut read = |length: usize| {
         let mut bytes = Vec::new();
         file.take(length.min(MAX_FRAME) as u64).read_to_end(&mut bytes)?;
-        if bytes.len() == length { Ok(bytes) } else { Err(io::Error::other("it is incomplete or damaged")) }
+        if bytes.len() == length { Ok(bytes) } else { Err(io::Error::other("it is incomplete or corrupt")) }
     };
     let length = read(4)?.as_array().copied().map_or(0, u32::from_le_bytes);
     read(length as usize)

@@ -7,71 +7,72 @@ use uuid::Uuid;
 
 use crate::health::MemberHealth;
 
-/// Answer to `GET /cluster/members`.
+/// Response to `GET /cluster/members`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Members {
-    /// The cluster's id; `null` until the node has founded or joined one.
+    /// The cluster's id; `null` until the node has bootstrapped or joined one.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub cluster_id: Option<Uuid>,
-    /// The node that answered.
+    /// The node that responded.
     pub local: Uuid,
     /// The leader as this node knows it.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub leader: Option<Uuid>,
-    /// In order of their ids.
+    /// The members, sorted by id.
     pub members: Vec<Member>,
     /// The client addresses of live nodes that belong to another cluster of the same name.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub foreign: Vec<String>,
 }
 
-/// A member: its state by gossip, and its role in replication.
+/// A member, with its liveness according to gossip and its role in replication.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Member {
-    /// Its id.
+    /// The member's id.
     pub id: Uuid,
-    /// Its name.
+    /// The member's name.
     pub name: String,
-    /// Its client port, `host:port`; empty for a dead voter that gossip has forgotten.
+    /// The member's client address, `host:port`; empty for a dead voter that gossip has forgotten.
     pub http: String,
-    /// Its peer port, `host:port`; empty in the same case.
+    /// The member's peer address, `host:port`; empty for a dead voter that gossip has forgotten.
     pub peer: String,
-    /// Its state by gossip.
+    /// The member's liveness according to gossip.
     pub state: MemberState,
-    /// The stamp of its last start, from a hybrid logical clock: 48 bits of milliseconds, then a counter of 16 bits.
+    /// The hybrid logical clock (HLC) timestamp of the member's last start: 48 bits of milliseconds, then a 16-bit
+    /// counter.
     pub incarnation: u64,
-    /// Its role in replication; `null` if it does not replicate (yet).
+    /// The member's role in replication; `null` if it does not replicate (yet).
     #[cfg_attr(feature = "openapi", schema(required))]
     pub role: Option<Role>,
-    /// The healthy node with the highest priority leads.
+    /// The member's election priority. The healthy node with the highest priority becomes the leader.
     pub priority: i32,
-    /// Its zone; empty if it has none.
+    /// The member's zone; empty if it has none.
     #[serde(default)]
     pub zone: String,
-    /// Milliseconds since its last direct message; `null` if there was none.
+    /// Milliseconds since the member's last direct message; `null` if there was none.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub last_seen_ms: Option<u64>,
-    /// The last round trip of a probe, in milliseconds; `null` if there was none, and for the node that answers.
+    /// The last round trip of a probe, in milliseconds; `null` if there was none, and for the node that responds.
     #[cfg_attr(feature = "openapi", schema(required, minimum = 0))]
     pub round_trip_ms: Option<f64>,
-    /// The members that suspect it, the first one first; empty unless it is suspect.
+    /// The nodes that suspect this member, earliest suspicion first; empty unless its state is `suspect`.
     pub suspected_by: Vec<Uuid>,
 }
 
-/// The state of a member by gossip.
+/// The liveness of a member according to gossip.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum MemberState {
-    /// It answers.
+    /// The member responds to probes.
     Alive,
-    /// It did not answer, but may still refute the suspicion.
+    /// The member missed a probe, but may still refute the suspicion.
     Suspect,
-    /// It did not answer for too long.
+    /// The member did not refute a suspicion in time.
     Failed,
-    /// It said goodbye.
+    /// The member announced that it was shutting down or leaving.
     Left,
 }
 
@@ -82,41 +83,42 @@ pub enum MemberState {
 pub enum Role {
     /// The voter that orders the writes.
     Leader,
-    /// Votes, and counts towards the majority.
+    /// Votes, and counts towards the quorum.
     Voter,
     /// Replicates and serves reads, but does not vote.
     Learner,
 }
 
-/// Answer to `GET /cluster/state`: the LWW element set, keys `<id>=<address>`.
+/// Response to `GET /cluster/state`: the membership as a last-writer-wins set, whose keys have the form
+/// `<id>=<address>`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct State {
-    /// The stamps of the members' starts.
+    /// The HLC timestamp of each member's latest incarnation.
     pub add_set: BTreeMap<String, u64>,
-    /// The stamps of the starts that have ended.
+    /// The HLC timestamps of the incarnations that have ended.
     pub remove_set: BTreeMap<String, u64>,
 }
 
-/// Answer to `GET /cluster/leader`.
+/// Response to `GET /cluster/leader`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Leader {
-    /// Its id.
+    /// The leader's id.
     pub id: Uuid,
-    /// Its name.
+    /// The leader's name.
     pub name: String,
-    /// Its client port, `host:port`.
+    /// The leader's client address, `host:port`.
     pub http: String,
-    /// The term in which it leads.
+    /// The leader's Raft term.
     pub term: u64,
 }
 
-/// Body of `POST /cluster/revision`, and its answer.
+/// Body of `POST /cluster/revision`, and its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Revision {
-    /// The store is to be, or is now, at least at this revision.
+    /// In the request, the minimum revision for the store. In the response, a revision that the store has reached.
     pub revision: u64,
 }
 
@@ -125,28 +127,28 @@ pub struct Revision {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Transfer {
-    /// The next leader. Without it, the voter that is best prepared.
+    /// The id of the next leader. By default, the cluster picks the most suitable voter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<Uuid>,
 }
 
-/// Answer to `GET /cluster/status`: this node.
+/// Response to `GET /cluster/status`: this node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Status {
-    /// The node that answered.
+    /// The node that responded.
     pub id: Uuid,
-    /// Its name.
+    /// The node's name.
     pub name: String,
     /// The program's version.
     pub version: String,
-    /// The cluster's id; `null` until the node has founded or joined one.
+    /// The cluster's id; `null` until the node has bootstrapped or joined one.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub cluster_id: Option<Uuid>,
-    /// Its role in replication.
+    /// The node's role in replication.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub role: Option<Role>,
-    /// The term.
+    /// The node's current Raft term.
     pub term: u64,
     /// The leader as this node knows it.
     #[cfg_attr(feature = "openapi", schema(required))]
@@ -154,16 +156,16 @@ pub struct Status {
     /// For how many milliseconds this node has known the leader.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub leader_since_ms: Option<u64>,
-    /// Why there is no leader, for people.
+    /// A human-readable explanation of why there is no leader.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub no_leader_reason: Option<String>,
     /// Index of the last entry in the log.
     pub last_log_index: u64,
     /// Index of the last entry that is known to be committed.
     pub committed_index: u64,
-    /// Index of the last entry applied here.
+    /// Index of the last entry that this node has applied.
     pub applied_index: u64,
-    /// The revision applied here.
+    /// The latest revision that this node has applied.
     pub revision: u64,
     /// The oldest revision that can be read; `null` until a new or restored cluster has begun its history.
     pub oldest_revision: Option<u64>,
@@ -190,8 +192,8 @@ pub struct Status {
     pub time_ms: Option<u64>,
     /// The milliseconds since the cluster was bootstrapped or restored; `null` if a release before 4.0 did that.
     pub cluster_age_ms: Option<u64>,
-    /// The cluster version, which says which releases can read the data: 4 for release 3.8, and 5 for 4.0. `null` from a
-    /// node before 4.0.
+    /// The cluster version, which says which releases can read the data: 4 for release 3.8, and 5 for 4.0. `null` from
+    /// a node before 4.0.
     pub cluster_version: Option<u16>,
     /// Whether this node runs with `--hold-version`, and the upgrade has not been finalized.
     #[serde(default)]
@@ -220,30 +222,31 @@ impl Status {
         self.health.iter().find(|member| member.id == id)
     }
 
-    /// How many more voters may fail before writes to `/kv` stop, whichever release has answered.
+    /// Returns how many more voters may fail before writes to `/kv` stop. For a node before release 3.6, this falls
+    /// back to `failures_tolerated`.
     pub fn spare_voters(&self) -> usize {
         self.voter_failures_tolerated.unwrap_or(self.failures_tolerated) as usize
     }
 }
 
-/// A member in replication.
+/// The replication state of one voter or learner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Replica {
-    /// Its id.
+    /// The replica's id.
     pub id: Uuid,
-    /// Its name; empty if gossip does not know it.
+    /// The replica's name; empty if gossip does not know it.
     pub name: String,
-    /// The last log index that it holds; only the leader knows it.
+    /// The index of the last log entry that the replica has stored; `null` unless the leader responds.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub matched_index: Option<u64>,
-    /// By how many entries it is behind the leader; only the leader knows it.
+    /// How many entries the replica is behind the leader; `null` unless the leader responds.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub lag: Option<u64>,
-    /// Its state by gossip.
+    /// The replica's liveness according to gossip.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub state: Option<MemberState>,
-    /// How much of a snapshot it has received, 0 to 100, while it receives one.
+    /// The progress of a snapshot transfer to the replica, in percent; absent if no transfer is running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false, maximum = 100))]
     pub snapshot_percent: Option<u8>,
@@ -266,16 +269,16 @@ pub struct Disk {
     pub free_bytes: u64,
     /// Bytes that the node wrote to its disk since its start.
     pub written_bytes: u64,
-    /// Bytes of keys and values in the writes that it applied since then.
+    /// Bytes of keys and values in the writes that the node has applied since its start.
     pub applied_bytes: u64,
-    /// Median duration of the last log syncs, in milliseconds.
+    /// The median duration of recent fsyncs of the log, in milliseconds.
     pub sync_ms_p50: f64,
-    /// 99th percentile of the same.
+    /// The 99th percentile of those fsync durations.
     pub sync_ms_p99: f64,
     /// Whether the node refuses writes because the disk is full.
     pub full: bool,
-    /// For how many milliseconds the disk has not responded; `null` if it responds. The other metrics are older than
-    /// that.
+    /// How long the disk has been stalled, in milliseconds; `null` if it responds. During a stall, the other disk
+    /// metrics date from before the stall.
     pub stalled_ms: Option<u64>,
 }
 
@@ -298,21 +301,23 @@ pub struct Link {
     pub last_error: Option<String>,
 }
 
-/// Answer to `GET /cluster/config`: the replicated configuration.
+/// Response to `GET /cluster/config`: the replicated configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Config {
     /// How many members vote.
     #[cfg_attr(feature = "openapi", schema(minimum = 1))]
     pub voters: u32,
-    /// Voters that are down keep their votes if fewer than this many would remain. Releases before 4.0 leave it out.
+    /// The minimum number of voters. A voter that is down is not demoted if fewer would remain. Releases before 4.0
+    /// leave this field out.
     #[cfg_attr(feature = "openapi", schema(minimum = 1))]
     pub min_voters: Option<u32>,
-    /// How long a node must be dead before its data of the ring moves to the others, such as `5m`.
+    /// How long a node must be dead before its ring data moves to the others, such as `5m`.
     pub replace_after: String,
     /// How long the history keeps a revision, such as `1h`.
     pub history_keep: String,
-    /// The size beyond which the history drops its oldest revisions earlier, such as `1GiB`.
+    /// The size limit of the history, such as `1GiB`. Above it, the oldest revisions are dropped even before
+    /// `history_keep` has passed.
     pub history_size: String,
 }
 
@@ -325,13 +330,13 @@ pub struct ConfigValue {
     pub value: String,
 }
 
-/// Answer to `GET /cluster/activity`: the last ten minutes of this node.
+/// Response to `GET /cluster/activity`: the last ten minutes of this node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Activity {
     /// The time that each sample covers, in milliseconds.
     pub step_ms: u64,
-    /// Oldest first. There are fewer after a start.
+    /// The samples, oldest first. A node that started recently has fewer.
     pub samples: Vec<ActivitySample>,
 }
 
@@ -341,26 +346,28 @@ pub struct Activity {
 pub struct ActivitySample {
     /// Writes per second to `/kv` of the whole cluster, as this node applied them.
     pub writes: f64,
-    /// Reads per second that this node answered, of both keyspaces.
+    /// Reads per second that this node served, in both keyspaces.
     pub reads: f64,
-    /// The mean time in which this node answered writes, in milliseconds; `null` if there were none.
+    /// The mean latency of the writes that this node served, in milliseconds; `null` if there were none.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub write_ms: Option<f64>,
-    /// The mean time of a read in milliseconds, without the reads that waited for a change.
+    /// The mean read latency in milliseconds, without the reads that waited for a change.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub read_ms: Option<f64>,
-    /// The times of those writes.
+    /// The latency percentiles of the writes that this node served.
     pub write_percentiles: Option<Percentiles>,
-    /// The times of those reads.
+    /// The latency percentiles of the reads that this node served.
     pub read_percentiles: Option<Percentiles>,
-    /// On the leader, the entries that the slowest replica lacks. On other nodes, committed entries that are not applied.
+    /// On the leader, the entries that the slowest replica lacks. On other nodes, committed entries that are not
+    /// applied.
     pub lag: u64,
-    /// The same lag in milliseconds, without replicas that are down. It includes the time since the last heartbeat.
+    /// The replication lag in milliseconds, ignoring replicas that are down. It includes the time since the last
+    /// heartbeat.
     #[serde(default)]
     pub lag_ms: u64,
 }
 
-/// Times of requests in milliseconds, accurate to 1 %.
+/// Request latencies in milliseconds, accurate to 1 %.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Percentiles {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ErrorBody {
-    /// The only field.
+    /// The details of the error.
     pub error: ErrorDetail,
 }
 
@@ -14,9 +14,9 @@ pub struct ErrorBody {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ErrorDetail {
-    /// For programs.
+    /// The machine-readable reason.
     pub code: ErrorCode,
-    /// For people.
+    /// The human-readable reason.
     pub message: String,
     /// The outcome of a write; `null` for a read.
     #[cfg_attr(feature = "openapi", schema(required))]
@@ -39,9 +39,10 @@ impl ErrorDetail {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// It was not and will not be applied, so it may be sent again.
+    /// The write was not applied and never will be, so it is safe to send again.
     NotApplied,
-    /// It may have been applied, or may still be. Send it again only with the same idempotency key or with a condition.
+    /// The write may have been applied, or may be applied later. Send it again only with the same idempotency key or
+    /// with a condition.
     Unknown,
 }
 
@@ -64,7 +65,7 @@ pub enum ErrorCode {
     MethodNotAllowed,
     /// 408: the body did not arrive in time.
     RequestTimeout,
-    /// 409: it contradicts the present state, or the session of a write is unknown.
+    /// 409: the request conflicts with the current state, or the session of a write is unknown.
     Conflict,
     /// 409: the idempotency key, or the number in the session, was used for another request.
     IdempotencyMismatch,
@@ -86,13 +87,13 @@ pub enum ErrorCode {
     Internal,
     /// 503: there is no leader, or the node cannot reach it.
     NoLeader,
-    /// 503: too few owners of a key have answered.
+    /// 503: too few owners of a key have responded.
     TooFewCopies,
     /// 503: the node is starting, stopping, or has no cluster yet.
     NotReady,
-    /// 503: the wanted freshness was not reached in time.
+    /// 503: the node did not reach the requested freshness in time.
     TooStale,
-    /// 504: there was no answer in time.
+    /// 504: there was no response in time.
     Timeout,
     /// 507: the disk is full.
     DiskFull,

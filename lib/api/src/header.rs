@@ -1,12 +1,13 @@
 //! Names of Muster's own headers, in lower case as HTTP/2 requires.
 
-/// The id of the node that answered; on every answer of a node.
+/// The id of the node that responded; on every response of a node.
 pub const NODE: &str = "muster-node";
-/// The id of the cluster, on every response of a node that has one. A node refuses a request that names another cluster.
+/// The id of the cluster, on every response of a node that has one. A node refuses a request that names another
+/// cluster.
 pub const CLUSTER: &str = "muster-cluster";
-/// The id of the leader, if the answering node knows it.
+/// The id of the leader, if the responding node knows it.
 pub const LEADER: &str = "muster-leader";
-/// The revision that the answering node had applied when it read.
+/// The revision that the responding node had applied when it read.
 pub const REVISION: &str = "muster-revision";
 /// The revision that created the key.
 pub const CREATE_REVISION: &str = "muster-create-revision";
@@ -18,41 +19,41 @@ pub const LEASE: &str = "muster-lease";
 pub const OLDEST_REVISION: &str = "muster-oldest-revision";
 /// The revision at which a key was read, if the request has `revision` or `time`.
 pub const READ_REVISION: &str = "muster-read-revision";
-/// An upper bound of how stale the answer is, in milliseconds, or [`UNKNOWN`].
+/// An upper bound of how stale the response is, in milliseconds, or [`UNKNOWN`].
 pub const STALENESS_MS: &str = "muster-staleness-ms";
-/// Names the versions of a key that a client has read; `none`: it has read nothing. The client sends it with its next
-/// write.
+/// Identifies the versions of a key that a client has read, or is `none` if it has read nothing. The client sends it
+/// with its next write.
 pub const CONTEXT: &str = "muster-context";
 /// How many values a key of the ring has, if there is more than one.
 pub const SIBLINGS: &str = "muster-siblings";
-/// How many owners of a key certainly have it, and how many there are: `2/3`.
+/// The number of owners that are known to store the key's value, and the total number of its owners, such as `2/3`.
 pub const COPIES: &str = "muster-copies";
-/// The version of the ring's layout that the answering node uses.
+/// The version of the ring's layout that the responding node uses.
 pub const LAYOUT: &str = "muster-layout";
-/// Marks a delete among the parts of a `multipart/mixed` answer.
+/// Marks a delete among the parts of a `multipart/mixed` response.
 pub const DELETED: &str = "muster-deleted";
 /// A key that the caller chooses for a write, so that a retry is applied once; up to [`MAX_IDEMPOTENCY_KEY`] bytes of
 /// text.
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 
-/// The value of [`STALENESS_MS`] if the node has no proof of how fresh it is.
+/// The value of [`STALENESS_MS`] if the node cannot tell how stale its data is.
 pub const UNKNOWN: &str = "unknown";
-/// 128 bytes have room for a UUID, a prefix and a counter. Every node keeps the keys for ten minutes.
+/// The maximum length of an idempotency key in bytes, enough for a UUID, a prefix and a counter. It is limited because
+/// every node stores each key for ten minutes.
 pub const MAX_IDEMPOTENCY_KEY: usize = 128;
 
-/// The revision in an entity tag: `"5"`, or what compressing proxies make of it, `W/"5"` (nginx) and `"5-gzip"`
-/// (Apache, Caddy).
+/// Parses the revision from an `ETag`. Besides Muster's own form `"5"`, it accepts the forms that compressing proxies
+/// produce: `W/"5"` (nginx) and `"5-gzip"` (Apache, Caddy).
 ///
-/// The revision names the exact version of a value, however the value was compressed on its way. So all these tags are
-/// equal.
+/// All these forms count as the same tag, because the revision identifies the value regardless of compression.
 pub fn tag_revision(tag: &str) -> Option<u64> {
     let opaque = tag.strip_prefix("W/").unwrap_or(tag).strip_prefix('"')?.strip_suffix('"')?;
     let coded = ["-gzip", "-br", "-zstd", "-deflate"].into_iter().find_map(|coding| opaque.strip_suffix(coding));
     let revision = coded.unwrap_or(opaque);
-    // `"05"` and `"+5"` were never ours.
+    // Reject forms such as `"05"` or `"+5"`, which would parse as numbers but which Muster never sends.
     let canonical =
         revision.bytes().all(|byte| byte.is_ascii_digit()) && (revision == "0" || !revision.starts_with('0'));
-    revision.parse().ok().filter(|_| canonical)
+    if canonical { revision.parse().ok() } else { None }
 }
 
 #[cfg(test)]

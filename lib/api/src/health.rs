@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{Member, Status};
 
-/// The answer of a health call, with status 200 if `ok` and 503 otherwise.
+/// The response of a health call, with status 200 if `ok` and 503 otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Health {
@@ -24,7 +24,7 @@ pub struct Health {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Check {
-    /// Whether it passed.
+    /// Whether the check passed.
     pub ok: bool,
     /// The result, and what to do if the check failed.
     pub message: String,
@@ -43,32 +43,40 @@ impl Check {
 }
 
 impl Health {
-    /// Combines checks: the node is healthy if all have passed.
+    /// Creates a health report that is `ok` if all `checks` have passed.
     pub fn of(checks: BTreeMap<String, Check>) -> Self {
         Self { ok: checks.values().all(|check| check.ok), checks, failures_tolerated: None }
     }
+
+    /// Returns whether this readiness report comes from a node that has permanently left its cluster. Such a node
+    /// reports a failed `cluster` check and nothing else, whereas every other node also reports `http`.
+    pub fn has_left_cluster(&self) -> bool {
+        self.checks.len() == 1 && self.checks.get("cluster").is_some_and(|check| !check.ok)
+    }
 }
 
-/// The health of one member, as the answering node last saw it.
+/// The health of one member, as the responding node last saw it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct MemberHealth {
     /// The member.
     pub id: uuid::Uuid,
-    /// Whether it answers probes and takes part in the cluster. If not, its lag, clock and faults are unknown.
+    /// Whether the member responds to probes and takes part in the cluster. If not, its lag, clock and faults are
+    /// unknown.
     pub up: bool,
-    /// Whether it passes `/readyz`.
+    /// Whether the member passes `/readyz`.
     pub ready: bool,
-    /// An upper bound on the milliseconds since it last had all committed writes. It includes the time since the last
-    /// heartbeat.
+    /// An upper bound on the milliseconds since the member last had all committed writes. It includes the time since
+    /// the last heartbeat.
     pub lag_ms: u64,
-    /// The bytes of the log that it lacks or has not applied.
+    /// The bytes of the log that the member lacks or has not applied.
     pub lag_bytes: u64,
-    /// How many milliseconds its clock is ahead of the majority's; `null` if that is not known.
+    /// How many milliseconds the member's clock is ahead of the majority's; `null` if that is not known.
     pub clock_offset_ms: Option<i64>,
-    /// What is wrong with it. A member with a fault does not count as a spare.
+    /// The member's faults. A member with a fault does not count toward the failures that the cluster can tolerate.
     pub faults: Vec<Fault>,
-    /// Whether both keyspaces have a healthy quorum without it. Confirm with `/cluster/safe-to-stop` before you stop it.
+    /// Whether both keyspaces have a healthy quorum without the member. Confirm with `/cluster/safe-to-stop` before you
+    /// stop it.
     pub may_stop: bool,
 }
 
@@ -89,11 +97,11 @@ pub struct Fault {
 pub enum FaultKind {
     /// The node refuses new values.
     DiskFull,
-    /// A read has found one of its files corrupt, truncated or missing.
+    /// A read has found one of the node's files corrupt, truncated or missing.
     Corruption,
-    /// It is more than 5 s or 256 MiB behind the leader.
+    /// The node is more than 5 s or 256 MiB behind the leader.
     Lag,
-    /// Its clock differs from the majority's by more than 5 s.
+    /// The node's clock differs from the majority's by more than 5 s.
     Clock,
     /// A kind that a later release has added.
     #[serde(other)]
@@ -101,7 +109,7 @@ pub enum FaultKind {
 }
 
 impl FaultKind {
-    /// Its name, as in JSON.
+    /// Returns the name of this variant, spelled as in JSON.
     pub fn name(self) -> &'static str {
         match self {
             Self::DiskFull => "disk_full",
@@ -113,7 +121,7 @@ impl FaultKind {
     }
 }
 
-/// How bad a finding is, the worst last.
+/// The severity of a finding, in ascending order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
@@ -127,7 +135,7 @@ pub enum Level {
 }
 
 impl Level {
-    /// Its name, as in JSON.
+    /// Returns the name of this variant, spelled as in JSON.
     pub fn name(self) -> &'static str {
         match self {
             Self::Note => "note",
@@ -141,25 +149,25 @@ impl Level {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Finding {
-    /// How bad it is.
+    /// The finding's severity.
     pub level: Level,
-    /// The fact, for people.
+    /// A human-readable description of the finding.
     pub what: String,
     /// The next step; empty if there is none.
     pub advice: String,
 }
 
-/// Answer to `GET /cluster/health`: the whole cluster, as far as the answering node reaches it.
+/// Response to `GET /cluster/health`: the whole cluster, as far as the responding node reaches it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct ClusterHealth {
-    /// The node that has asked the others.
+    /// The id of the responding node, which queried the other nodes.
     pub local: uuid::Uuid,
     /// The findings of `muster doctor`, the worst first. They leave out the registries.
     pub findings: Vec<Finding>,
-    /// The members that still count.
+    /// The current members of the cluster.
     pub members: Vec<Member>,
-    /// The status of each member that has answered.
+    /// The status of each member that has responded.
     pub statuses: Vec<Status>,
     /// The live members that were not asked, because they run a release before 3.8.
     pub unasked: Vec<uuid::Uuid>,

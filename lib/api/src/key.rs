@@ -14,7 +14,8 @@ pub const MAX_KEY: usize = 1024;
 /// The longest key that etcd's API can write. Muster's own API shows such keys in listings and watches.
 pub const MAX_STORED_KEY: usize = 16 << 10;
 
-/// Everything except RFC 3986's unreserved characters is escaped, also `/`, so that proxies do not normalise the path.
+/// The characters that are percent-encoded when a key is put into a URL path: all except RFC 3986's unreserved
+/// characters. `/` is encoded too, so that proxies do not normalize the path.
 pub const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 /// The bytes of a key or a prefix.
@@ -27,13 +28,13 @@ pub struct Key(Bytes);
 /// Why some bytes are not a key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// There are no bytes.
+    /// The key is empty.
     #[error("the key is empty; a key has 1 to {MAX_KEY} bytes")]
     Empty,
     /// There are more than [`MAX_KEY`] bytes.
     #[error("the key has {0} bytes; a key has 1 to {MAX_KEY} bytes")]
     TooLong(usize),
-    /// `.` or `..`.
+    /// The key is `.` or `..`, which HTTP clients remove from paths.
     #[error("`.` and `..` cannot be keys, because HTTP clients remove them from paths")]
     Dots,
     /// The key is not UTF-8, and the ring keyspace needs that.
@@ -56,7 +57,8 @@ impl Key {
         }
     }
 
-    /// Checks a key that is not part of a path. It may be any key that etcd's API can write: 1 to [`MAX_STORED_KEY`] bytes.
+    /// Validates a key that is not sent in a URL path, and may therefore be any key that etcd's API can write: 1 to
+    /// [`MAX_STORED_KEY`] bytes.
     pub fn stored(key: impl Into<Self>) -> Result<Self, KeyError> {
         let key = key.into();
         if (1..=MAX_STORED_KEY).contains(&key.as_bytes().len()) { Ok(key) } else { Self::new(key) }

@@ -25,7 +25,8 @@ impl<'de> Deserialize<'de> for Value {
     }
 }
 
-/// 256: longer than any registered media type with its parameters. It is stored with every value.
+/// The maximum length of a content type, which is stored with every value. Any registered media type fits, with
+/// parameters.
 const MAX_CONTENT_TYPE: usize = 256;
 
 /// A content type is too long, or a header cannot carry it.
@@ -36,15 +37,16 @@ pub struct InvalidContentType;
 /// Checks the content type of a value, for either keyspace.
 ///
 /// # Errors
-/// When it has more than 256 bytes, or a byte that is neither a tab nor printable ASCII.
+/// When `given` has more than 256 bytes, or a byte that is neither a tab nor printable ASCII.
 pub fn checked_content_type(given: &[u8]) -> Result<String, InvalidContentType> {
-    match given.len() <= MAX_CONTENT_TYPE && given.iter().all(|byte| matches!(byte, b' '..=b'~' | b'\t')) {
-        true => Ok(String::from_utf8_lossy(given).into_owned()),
-        false => Err(InvalidContentType),
+    if given.len() <= MAX_CONTENT_TYPE && given.iter().all(|byte| matches!(byte, b' '..=b'~' | b'\t')) {
+        Ok(String::from_utf8_lossy(given).into_owned())
+    } else {
+        Err(InvalidContentType)
     }
 }
 
-/// Answer to `PUT /kv/{key}`, with status 201 if `created` and 200 otherwise.
+/// Response to `PUT /kv/{key}`, with status 201 if `created` and 200 otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PutAnswer {
@@ -56,19 +58,20 @@ pub struct PutAnswer {
     pub created: bool,
 }
 
-/// Answer to `DELETE /kv/{key}`.
+/// Response to `DELETE /kv/{key}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct DeleteAnswer {
     /// The decoded key.
     pub key: Key,
-    /// The revision of this write. If the key was absent, the revision of the store: the delete takes none.
+    /// The revision of this write. If the key was absent, the delete creates no revision, and this is the store's
+    /// current one.
     pub revision: u64,
     /// Whether the key existed.
     pub existed: bool,
 }
 
-/// Answer to `DELETE /kv?prefix=P`.
+/// Response to `DELETE /kv?prefix=P`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PrefixDeleteAnswer {
@@ -78,7 +81,7 @@ pub struct PrefixDeleteAnswer {
     pub deleted: u64,
 }
 
-/// Answer to `GET /kv?prefix=P`: one page of a consistent snapshot, in byte order of the keys.
+/// Response to `GET /kv?prefix=P`: one page of a consistent snapshot, in byte order of the keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Page {
@@ -112,7 +115,7 @@ pub struct Item {
     pub modify_revision: u64,
     /// The number of writes since the key was created, from 1. Releases up to 3.0 did not count.
     pub version: u64,
-    /// The lease with which the key ends.
+    /// The lease that the key is attached to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub lease: Option<LeaseId>,
@@ -127,7 +130,7 @@ pub struct Compact {
     pub revision: u64,
 }
 
-/// Answer to `POST /compact`.
+/// Response to `POST /compact`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Compacted {
@@ -140,16 +143,16 @@ pub struct Compacted {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct PauseRetention {
-    /// The prefix that the client wants to revert. It needs the permission to read and write these keys.
+    /// The prefix that the client wants to revert. The client needs permission to read and write these keys.
     pub prefix: Key,
 }
 
-/// How long such a pause lasts.
+/// How long `POST /retention/pause` suspends the history's age limit.
 pub const RETENTION_PAUSE: std::time::Duration = std::time::Duration::from_secs(3_600);
 
-/// The number of keys of a page without `limit`.
+/// The default number of keys per page.
 pub const DEFAULT_PAGE: usize = 100;
-/// The largest number of keys of a page.
+/// The maximum number of keys per page.
 pub const MAX_PAGE: usize = 1_000;
-/// The largest size of a page, which a client must hold in memory.
+/// The maximum size of a page in bytes. It is limited because a client keeps a whole page in memory.
 pub const MAX_PAGE_BYTES: usize = 4 * 1024 * 1024;

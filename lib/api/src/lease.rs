@@ -11,11 +11,11 @@ use crate::Key;
 use crate::kv::Value;
 use crate::quantity::Span;
 
-/// One second. A shorter lease would end during every election.
+/// The minimum TTL. A shorter lease would expire during every election.
 pub const MIN_TTL: Duration = Duration::from_secs(1);
-/// Ten years.
+/// The maximum TTL, ten years.
 pub const MAX_TTL: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
-/// The keys of all locks begin with this.
+/// The prefix in `/kv` under which locks store their keys.
 pub const LOCKS: &str = "_locks/";
 
 /// The id of a lease. As text and in JSON it has 16 hexadecimal digits, because JavaScript rounds large numbers.
@@ -32,8 +32,11 @@ impl FromStr for LeaseId {
     type Err = LeaseIdError;
 
     fn from_str(text: &str) -> Result<Self, LeaseIdError> {
-        let id = u64::from_str_radix(text, 16).ok().filter(|_| !text.starts_with('+'));
-        id.and_then(NonZeroU64::new).map(Self).ok_or_else(|| LeaseIdError(text.to_owned()))
+        match u64::from_str_radix(text, 16).map(NonZeroU64::new) {
+            // `from_str_radix` also accepts a leading plus sign.
+            Ok(Some(id)) if !text.starts_with('+') => Ok(Self(id)),
+            _ => Err(LeaseIdError(text.to_owned())),
+        }
     }
 }
 
@@ -51,9 +54,10 @@ impl Serialize for LeaseId {
 
 impl<'de> Deserialize<'de> for LeaseId {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        match deserializer.is_human_readable() {
-            true => String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom),
-            false => NonZeroU64::deserialize(deserializer).map(Self),
+        if deserializer.is_human_readable() {
+            String::deserialize(deserializer)?.parse().map_err(serde::de::Error::custom)
+        } else {
+            NonZeroU64::deserialize(deserializer).map(Self)
         }
     }
 }
@@ -67,35 +71,35 @@ pub struct Grant {
     pub ttl: Span,
 }
 
-/// Answer to `POST /leases` and `POST /leases/{id}/renew`. The lease lives for at least `ttl` from the moment when the
-/// client sent the request.
+/// Response to `POST /leases` and `POST /leases/{id}/renew`. The lease lives for at least `ttl` from the moment when
+/// the client sent the request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Granted {
     /// The lease.
     pub id: LeaseId,
-    /// Its time to live.
+    /// The lease's time to live.
     pub ttl: Span,
 }
 
-/// Answer to `GET /leases/{id}`.
+/// Response to `GET /leases/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LeaseInfo {
     /// The lease.
     pub id: LeaseId,
-    /// Its time to live.
+    /// The lease's time to live.
     pub ttl: Span,
     /// The milliseconds that are left without a renewal. A change of leader may add some.
     pub remaining_ms: u64,
-    /// The keys that end with it, in byte order; up to 1,000.
+    /// Up to 1,000 of the keys that are attached to the lease, in byte order.
     pub keys: Vec<Key>,
     /// The `start_after` for the following keys; `null` if there are none.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub next: Option<Key>,
 }
 
-/// Answer to `GET /leases`. A user who may not read all keys sees a lease only if it has keys, and all are readable.
+/// Response to `GET /leases`. A user who may not read all keys sees a lease only if it has keys, and all are readable.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LeasePage {
@@ -106,7 +110,7 @@ pub struct LeasePage {
     pub next: Option<LeaseId>,
 }
 
-/// Answer to `GET /locks`: the locks and elections of both APIs whose keys the user may read.
+/// Response to `GET /locks`: the locks and elections of both APIs whose keys the user may read.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct LockPage {
@@ -121,19 +125,19 @@ pub struct LockPage {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct HeldLock {
-    /// Its name.
+    /// The lock's name.
     pub name: Key,
-    /// The holder's key in `/kv`. Its value tells about the holder.
+    /// The holder's key in `/kv`. Its value may identify the holder.
     pub key: Key,
     /// The holder's fencing token.
     pub token: u64,
     /// The holder's lease.
     pub lease: LeaseId,
-    /// The number of clients that wait for it.
+    /// The number of clients that wait for the lock.
     pub waiting: u64,
 }
 
-/// Answer to `DELETE /leases/{id}`.
+/// Response to `DELETE /leases/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Revoked {
@@ -151,7 +155,8 @@ pub struct Acquire {
     /// The node grants a lease with this time to live, and renews it during the wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl: Option<Span>,
-    /// A lease that the client renews. After a 409 it keeps its place in the queue, so the client can ask again.
+    /// An existing lease, which the client renews itself. The lease keeps its position in the lock's queue after a 409,
+    /// so the client can repeat the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseId>,
     /// How long to wait for other holders, up to a minute. Without it the node does not wait.
@@ -166,13 +171,13 @@ pub struct Acquire {
     pub text: Option<String>,
 }
 
-/// Answer to `POST` and `GET /locks/{name}`: the holder of a lock.
+/// Response to `POST` and `GET /locks/{name}`: the holder of a lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Holder {
     /// The fencing token. Each holder has a higher one than all before it.
     pub token: u64,
-    /// The lock ends with this lease.
+    /// The holder's lease. The lock is released when this lease expires or is revoked.
     pub lease: LeaseId,
     /// The holder's key in `/kv`. Its create revision is the token, so a transaction can check that the lock is held.
     pub key: Key,
@@ -181,14 +186,15 @@ pub struct Holder {
     pub value: Value,
 }
 
-/// The prefix in `/kv` under which the holder of a lock and the clients that wait for it have a key each.
+/// Returns the key prefix of the lock `name`. The holder and each waiting client have one key under this prefix.
 pub fn lock_prefix(name: &Key) -> String {
     format!("{LOCKS}{}/", name.to_path())
 }
 
-/// If a key holds a lock or waits for it, returns the prefix of that lock's keys.
+/// Returns the lock's key prefix if `key` belongs to the holder of a lock or to a waiting client.
 ///
-/// Such a key ends with a slash and the id of its lease. That also holds for the locks and elections of etcd's clients.
+/// Such a key ends with a slash and the id of its own lease. The locks and elections of etcd's clients use the same
+/// convention.
 ///
 /// ```
 /// use muster_api::lease::lock_of;
@@ -199,7 +205,7 @@ pub fn lock_prefix(name: &Key) -> String {
 pub fn lock_of(key: &[u8], lease: Option<LeaseId>) -> Option<&[u8]> {
     let id = lease?.0.get();
     let (prefix, digits) = key.split_at(key.iter().rposition(|byte| *byte == b'/')? + 1);
-    // etcd's clients write the id with a sign.
+    // etcd's clients format the lease id as a signed number, so accept both the signed and the unsigned form.
     let named = i128::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()?;
     (named == i128::from(id) || named == i128::from(id.cast_signed())).then_some(prefix)
 }

@@ -9,7 +9,7 @@ use utoipa::openapi::path::{Operation, PathItem};
 use utoipa::openapi::{Info, LicenseBuilder, OpenApi, RefOr, Response, Schema};
 use uuid::Uuid;
 
-/// The rules of the listener, which both servers use.
+/// The text that describes the HTTP behavior that the node and the registry have in common.
 const COMMON_RULES: &str = "\
     Methods that are not listed are answered with 405, and other paths with 404. \
     Every response carries `Cache-Control: no-store`. \
@@ -17,37 +17,39 @@ const COMMON_RULES: &str = "\
     own. Both are answered with 403 and the code `forbidden`. \
     A request that cannot be parsed is answered with a bare 400, 408 or 431, and the connection is closed.";
 
-// utoipa takes each type with the name `Value` for any JSON, so fields of `kv::Value` name this type instead.
+// utoipa treats every type named `Value` as arbitrary JSON, so fields of type `kv::Value` use this schema instead.
 /// Bytes in base64: the standard alphabet, with padding.
 #[derive(Debug, ToSchema)]
 #[schema(content_encoding = "base64")]
 pub struct Base64(pub String);
 
-// utoipa cannot describe a flattened `Option`.
-/// The fields of a founding record. They are absent if there is no record.
+// This type stands in for a flattened `Option<BootstrapRecord>`, which utoipa cannot describe.
+/// The fields of a bootstrap record. They are absent if there is no record.
 #[derive(Debug, ToSchema)]
-pub struct OptionalFounding {
+pub struct OptionalBootstrapRecord {
     /// The cluster's id.
     #[schema(nullable = false)]
     pub cluster_id: Option<Uuid>,
-    /// The founder.
+    /// The bootstrap node.
     #[schema(nullable = false)]
-    pub founder: Option<Uuid>,
+    #[schema(rename = "founder")]
+    pub bootstrap_node: Option<Uuid>,
 }
 
 /// Completes the description that utoipa has derived from the handlers of a server.
 ///
-/// The server replaces the version `VERSION` when it answers, so that a release does not change the file.
+/// The version is the placeholder `VERSION`, which the server fills in when it serves the file. That way, the generated
+/// file does not change with each release.
 pub fn complete(api: &mut OpenApi, title: &str, introduction: &str) {
     api.info = Info::new(title, "VERSION");
     api.info.description = Some(format!("{introduction}\n\n{COMMON_RULES}"));
     let license = env!("CARGO_PKG_LICENSE");
     api.info.license = Some(LicenseBuilder::new().name(license).identifier(Some(license)).build());
     for path in api.paths.paths.values_mut() {
-        distinguish_head(path);
-        distinguish_post(path);
+        adapt_head_operation(path);
+        adapt_post_operation(path);
     }
-    // No server sends `ErrorCode::Other`.
+    // Remove `ErrorCode::Other` from the schema, because no server sends it.
     if let Some(components) = &mut api.components
         && let Some(RefOr::T(Schema::Object(schema))) = components.schemas.get_mut("ErrorCode")
         && let Some(codes) = &mut schema.enum_values
@@ -72,8 +74,9 @@ pub fn calls(api: OpenApi) -> BTreeSet<String> {
     calls
 }
 
-/// HEAD has the handler of GET, but needs its own id and has no bodies.
-fn distinguish_head(path: &mut PathItem) {
+/// Gives the path's HEAD operation a unique id and removes its response bodies. utoipa generates it as a copy of GET,
+/// because the two share a handler.
+fn adapt_head_operation(path: &mut PathItem) {
     let Some(head) = &mut path.head else { return };
     if let Some(id) = &mut head.operation_id {
         id[..1].make_ascii_uppercase();
@@ -88,8 +91,8 @@ fn distinguish_head(path: &mut PathItem) {
     }
 }
 
-/// A POST with the handler of PUT needs its own id.
-fn distinguish_post(path: &mut PathItem) {
+/// Gives the path's POST operation a unique id if it shares its handler with PUT.
+fn adapt_post_operation(path: &mut PathItem) {
     if path.post == path.put
         && let Some(post) = &mut path.post
     {

@@ -26,8 +26,9 @@ pub enum QuantityError {
     Size(String),
 }
 
-/// Multiplies the number by its unit. Returns `None` if the text is invalid or the result overflows.
-fn scaled(text: &str, units: &[(&str, u64)]) -> Option<u64> {
+/// Parses a number with a unit suffix, and multiplies it by that unit's factor in `units`. Returns `None` if the text
+/// is invalid or the result overflows.
+fn parse_with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
     let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
     let (_, worth) = units.iter().find(|(name, _)| *name == unit)?;
@@ -38,7 +39,7 @@ impl FromStr for Span {
     type Err = QuantityError;
 
     fn from_str(text: &str) -> Result<Self, QuantityError> {
-        scaled(text, &[("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000)])
+        parse_with_unit(text, &[("ms", 1), ("s", 1_000), ("m", 60_000), ("h", 3_600_000)])
             .map(|ms| Self(Duration::from_millis(ms)))
             .ok_or_else(|| QuantityError::Span(text.to_owned()))
     }
@@ -48,7 +49,7 @@ impl FromStr for Size {
     type Err = QuantityError;
 
     fn from_str(text: &str) -> Result<Self, QuantityError> {
-        scaled(text, &[("", 1), ("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30)])
+        parse_with_unit(text, &[("", 1), ("B", 1), ("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30)])
             .map(Self)
             .ok_or_else(|| QuantityError::Size(text.to_owned()))
     }

@@ -34,7 +34,7 @@ pub struct Registration {
     /// Client port, `host:port`. The registry replaces an unspecified host (`0.0.0.0`, `[::]`) by the observed address.
     #[cfg_attr(feature = "openapi", schema(pattern = r"^(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9.-]+):[0-9]{1,5}$"))]
     pub http: String,
-    /// Peer port, in the same form.
+    /// The peer address, `host:port`. An unspecified host is replaced as for `http`.
     #[cfg_attr(feature = "openapi", schema(pattern = r"^(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9.-]+):[0-9]{1,5}$"))]
     pub peer: String,
     /// The id of the node's cluster, once it has one.
@@ -45,52 +45,54 @@ pub struct Registration {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(min_length = 1, max_length = 254, pattern = r"^[A-Za-z0-9._:\[\]-]+$"))]
     pub advertise: Option<String>,
-    /// How many nodes without a cluster must register before one of them founds it; at least 1.
-    #[serde(default = "one")]
+    /// How many nodes without a cluster must register before one of them bootstraps it; at least 1.
+    #[serde(default = "default_bootstrap_expect")]
     #[cfg_attr(feature = "openapi", schema(minimum = 1, default = 1))]
     pub bootstrap_expect: u32,
-    /// Clusters that the node's cluster replaces after a recovery from one disk. It inherits their founding record once
-    /// no node belongs to them any more. The registry uses the first 16.
+    /// The clusters that the node's cluster replaced in a recovery. It takes over their bootstrap record once none of
+    /// their nodes is registered. Only the first 16 are used.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(default = json!([])))]
     pub replaces: Vec<Uuid>,
-    /// Whether the node was restored from a backup. Without a `cluster_id`, it is preferred as the founder, and may take
-    /// over the record of a cluster in `replaces` once none of that cluster's nodes is registered.
+    /// Whether the node was restored from a backup. Without a `cluster_id`, it is preferred as the bootstrap node, and
+    /// may take over the record of a cluster in `replaces` once none of that cluster's nodes is registered.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(default = false))]
     pub restored: bool,
 }
 
-fn one() -> u32 {
+fn default_bootstrap_expect() -> u32 {
     1
 }
 
-/// Answer to a `Registration`.
+/// Response to a `Registration`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Registered {
     /// How long the registration is valid without a renewal, in milliseconds.
     pub lease_ms: u64,
-    /// When to renew it, in milliseconds: after a third of the lease, or earlier while few nodes are registered. So a
-    /// registry that has lost its data soon hears from one of them.
+    /// The time until the node should renew, in milliseconds. This is a third of the lease, or less in a small cluster,
+    /// so that a registry that has lost its data soon learns of the cluster again.
     pub renew_ms: u64,
     /// The address that the request came from.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub observed_ip: IpAddr,
     /// Some live nodes with the same cluster name to join through, without the caller.
     pub seeds: Vec<Seed>,
-    /// The cluster that has this name, by its founding record or by its registered nodes.
+    /// The cluster that has this name, according to its bootstrap record or its registered nodes.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub cluster_id: Option<Uuid>,
-    /// Whether the caller may found the cluster.
-    pub found: bool,
-    /// All cluster ids with this name if there are several. `cluster_id` is `null` then, and a person must decide.
+    /// Whether the caller may bootstrap the cluster.
+    #[serde(rename = "found")]
+    pub may_bootstrap: bool,
+    /// All cluster ids with this name, if there are several. `cluster_id` is then `null`, and an operator must resolve
+    /// the conflict.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conflict: Vec<Uuid>,
-    /// Whether no cluster has this name because a person deleted its record, and not because the registry has lost its
+    /// Whether the name is unused because an operator deleted its record, as opposed to the registry having lost its
     /// data.
     pub forgotten: bool,
-    /// While no cluster is known: the reason why no node founds one yet, in words.
+    /// While no cluster is known, a human-readable reason why none has been bootstrapped yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub waits_for: Option<String>,
@@ -100,18 +102,18 @@ pub struct Registered {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Seed {
-    /// Its id.
+    /// The node's id.
     pub id: Uuid,
-    /// Its client port, `host:port`.
+    /// The node's client address, `host:port`.
     pub http: String,
-    /// Its peer port, `host:port`.
+    /// The node's peer address, `host:port`.
     pub peer: String,
-    /// The id of its cluster. Nodes without a cluster come last.
+    /// The id of the node's cluster. Nodes without a cluster come last.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<Uuid>,
 }
 
-/// Answer to `GET /seeds`.
+/// Response to `GET /seeds`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Seeds {
@@ -119,7 +121,7 @@ pub struct Seeds {
     pub seeds: Vec<Seed>,
 }
 
-/// Answer to `GET /nodes`.
+/// Response to `GET /nodes`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Nodes {
@@ -131,63 +133,66 @@ pub struct Nodes {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Node {
-    /// Its id.
+    /// The node's id.
     pub id: Uuid,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// The name of its cluster.
+    /// The name of the node's cluster.
     pub cluster: String,
-    /// Its client port, `host:port`.
+    /// The node's client address, `host:port`.
     pub http: String,
-    /// Its peer port, `host:port`.
+    /// The node's peer address, `host:port`.
     pub peer: String,
-    /// The id of its cluster.
+    /// The id of the node's cluster.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub cluster_id: Option<Uuid>,
-    /// The source address of its last request.
+    /// The source address of the node's last request.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub observed_ip: IpAddr,
-    /// Milliseconds since its last request.
+    /// Milliseconds since the node's last request.
     pub age_ms: u64,
 }
 
-/// Body of `PUT /clusters/{name}`, which records a founding unless another cluster has the name.
+/// A bootstrap record. It is the body of `PUT /clusters/{name}`, which stores it unless another cluster has the name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Founding {
+pub struct BootstrapRecord {
     /// The new cluster's id.
     // The pattern excludes the nil UUID.
     #[cfg_attr(feature = "openapi", schema(value_type = String, format = Uuid, pattern = "[1-9a-fA-F]"))]
     pub cluster_id: Uuid,
-    /// The founder. If the registry has learned the record from running nodes, it is one of those.
+    /// The bootstrap node. If the registry learned the record from running nodes, this is one of those nodes.
     // The pattern excludes the nil UUID.
     #[cfg_attr(feature = "openapi", schema(value_type = String, format = Uuid, pattern = "[1-9a-fA-F]"))]
-    pub founder: Uuid,
+    #[serde(rename = "founder")]
+    pub bootstrap_node: Uuid,
 }
 
-/// Answer to a `Founding` that cannot be recorded (409): an error, and the present record.
+/// The response when a `BootstrapRecord` cannot be stored (409): an error, and the current record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct FoundingConflict {
-    /// As in every error.
+pub struct BootstrapConflict {
+    /// The error code and message.
     pub error: ErrorDetail,
     /// The cluster that has the name; `null` if there are several.
     #[cfg_attr(feature = "openapi", schema(required))]
-    pub standing: Option<Standing>,
+    #[serde(rename = "standing")]
+    pub existing: Option<ExistingCluster>,
 }
 
-/// The cluster that has a name.
+/// The cluster that already uses the requested name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Standing {
-    /// Its id.
+pub struct ExistingCluster {
+    /// The cluster's id.
     pub cluster_id: Uuid,
-    /// Its founder; `null` if the registry only knows the id from running nodes.
+    /// The cluster's bootstrap node; `null` if the registry only knows the cluster from running nodes.
     #[cfg_attr(feature = "openapi", schema(required))]
-    pub founder: Option<Uuid>,
+    #[serde(rename = "founder")]
+    pub bootstrap_node: Option<Uuid>,
 }
 
-/// Answer to `DELETE /nodes/{id}` and `DELETE /clusters/{name}`.
+/// Response to `DELETE /nodes/{id}` and `DELETE /clusters/{name}`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Forgotten {
@@ -195,7 +200,7 @@ pub struct Forgotten {
     pub existed: bool,
 }
 
-/// Answer to `GET /clusters`.
+/// Response to `GET /clusters`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Clusters {
@@ -209,11 +214,11 @@ pub struct Clusters {
 pub struct Cluster {
     /// The name.
     pub name: String,
-    /// The founding record; its fields are absent if there is none.
+    /// The bootstrap record. Its fields are absent if there is none.
     #[serde(flatten)]
-    #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::OptionalFounding))]
-    pub founding: Option<Founding>,
-    /// The cluster ids of all registered nodes with this name. If there are several, a person must resolve the
+    #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::OptionalBootstrapRecord))]
+    pub record: Option<BootstrapRecord>,
+    /// The cluster ids of all registered nodes with this name. If there are several, an operator must resolve the
     /// conflict.
     pub seen: Vec<Uuid>,
 }
@@ -234,7 +239,7 @@ mod tests {
 
     #[test]
     fn a_cluster_without_a_record_shows_only_its_nodes() {
-        let cluster = Cluster { name: "muster".to_owned(), founding: None, seen: vec![Uuid::nil()] };
+        let cluster = Cluster { name: "muster".to_owned(), record: None, seen: vec![Uuid::nil()] };
         let text = serde_json::to_string(&cluster).unwrap();
         assert_eq!(text, r#"{"name":"muster","seen":["00000000-0000-0000-0000-000000000000"]}"#);
         assert_eq!(serde_json::from_str::<Cluster>(&text).unwrap(), cluster);

@@ -3,11 +3,11 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// All present values of a key: more than one if clients wrote at the same time.
+/// All current values of a key: more than one if clients wrote at the same time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Siblings {
-    /// Names these values. A write with this context replaces them and no others.
+    /// Identifies these values. A write with this context replaces them and no others.
     pub context: String,
     /// The latest first.
     pub siblings: Vec<Sibling>,
@@ -17,7 +17,7 @@ pub struct Siblings {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Sibling {
-    /// In base64; `null` if the key was deleted.
+    /// The value in base64; `null` if this sibling is a delete.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub value: Option<String>,
     /// The `Content-Type` of the write, if it had one.
@@ -29,19 +29,19 @@ pub struct Sibling {
     pub ttl_ms: Option<u64>,
 }
 
-/// The answer to a write.
+/// The response to a write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RingWritten {
     /// The key.
     pub key: String,
-    /// Names the written value. A write with this context leaves its siblings alone.
+    /// Identifies the written value. A write with this context keeps the value's siblings.
     pub context: String,
-    /// How many owners have the write on their disks, when the answer was sent.
+    /// How many owners have the write on their disks, when the response was sent.
     pub copies: usize,
 }
 
-/// The answer to `GET /d?prefix=P`: keys that have a value, in byte order.
+/// The response to `GET /d?prefix=P`: keys that have a value, in byte order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RingKeys {
@@ -50,9 +50,10 @@ pub struct RingKeys {
     /// The `start_after` of the next page; `null` on the last page.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub next: Option<String>,
-    /// Whether a majority of each slot's owners has answered. The page then reflects all earlier writes of majorities.
+    /// Whether a quorum of each slot's owners responded. If so, the page reflects all earlier quorum writes.
     pub complete: bool,
-    /// The other slots. Their keys may be missing or deleted. `/cluster/ring?key=K` names the slot of a key.
+    /// The slots without such a quorum. The page may lack their keys, or list deleted ones. `/cluster/ring?key=K`
+    /// returns the slot of a key.
     pub missing_slots: Vec<usize>,
 }
 
@@ -60,7 +61,7 @@ pub struct RingKeys {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Ring {
-    /// Grows with each change of the layout; 0: there is no ring yet.
+    /// The layout version, which increases with each change of slot ownership. 0 means that there is no ring yet.
     pub version: u64,
     /// How many nodes own each key, unless the cluster has fewer nodes.
     pub copies: usize,
@@ -68,7 +69,7 @@ pub struct Ring {
     pub slots: usize,
     /// Slots that are moving to other owners.
     pub moving: usize,
-    /// Slots that will move after these.
+    /// The number of slots that are waiting for the current moves to finish before they move.
     pub waiting: usize,
     /// Milliseconds since this node last saw a new layout, or started. Each step of a move makes a new one.
     pub unchanged_ms: u64,
@@ -76,13 +77,14 @@ pub struct Ring {
     pub unavailable: usize,
     /// How many more nodes may fail, whichever they are, before a slot becomes unavailable.
     pub failures_tolerated: usize,
-    /// The zones without which some slot has no live majority.
+    /// The zones whose failure would leave some slot without a quorum of live owners.
     #[serde(default)]
     pub needed_zones: Vec<String>,
-    /// The deletes that this node still keeps; `null` if it keeps none.
+    /// The tombstones that this node still stores; `null` if it has none.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub kept_deletes: Option<KeptDeletes>,
-    /// Deletes before this time have reached every node and are forgotten; in milliseconds since 1970. 0: none are.
+    /// The tombstone horizon, in milliseconds since 1970. All earlier deletes have reached every node, so their
+    /// tombstones can be removed. 0 means that there is no horizon yet.
     pub horizon_ms: u64,
     /// The nodes that own slots, or will, or may have data that belongs to others; in order of their names.
     pub nodes: Vec<RingNode>,
@@ -100,13 +102,14 @@ pub struct Forget {
     pub force: bool,
 }
 
-/// Deletes that some nodes may not have received. Until all have, the owners keep a small tombstone for each deleted key.
+/// Deletes that some nodes may not have received. Until all have, the owners keep a small tombstone for each deleted
+/// key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeptDeletes {
-    /// The age of the oldest one, in milliseconds.
+    /// The age of the oldest tombstone, in milliseconds.
     pub oldest_ms: u64,
-    /// Why they are kept, for people.
+    /// A human-readable explanation of why the tombstones cannot be removed yet.
     pub reason: String,
 }
 
@@ -114,51 +117,55 @@ pub struct KeptDeletes {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct RingNode {
-    /// Its id.
+    /// The node's id.
     pub id: Uuid,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Its zone; empty if it has none.
+    /// The node's zone; empty if it has none.
     pub zone: String,
-    /// Whether it answers, according to gossip.
+    /// Whether the node responds, according to gossip.
     pub alive: bool,
-    /// How many slots it owns.
+    /// How many slots the node owns.
     pub slots: usize,
-    /// How many it will own after all moves. 0: it is leaving, or has left and may have data of others.
+    /// How many slots the node will own after all moves. 0 means that the node is leaving, or has left but may still
+    /// have data to hand over.
     pub target: usize,
-    /// How many more it is copying.
+    /// How many additional slots the node is currently copying from their owners.
     pub filling: usize,
-    /// Everything that it had before this time is at all owners; in milliseconds since 1970. The lowest of all nodes is the
-    /// horizon.
+    /// All data that the node had before this time has reached all owners; in milliseconds since 1970. The minimum over
+    /// all nodes is the horizon.
     pub settled_ms: u64,
-    /// `null` if the node was not asked, or has not answered. `?show=repair` asks all nodes.
+    /// The node's repair statistics; `null` if the node was not queried or did not respond. `?show=repair` queries all
+    /// nodes.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub repair: Option<Repair>,
 }
 
-/// How a node keeps its data equal to that of the other owners.
+/// The state of a node's anti-entropy repair and hinted handoff.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Repair {
-    /// Its keys, deleted ones included. `null`: it has not counted them since its start.
+    /// The number of keys on the node, including tombstones; `null` until the node has counted them after its start.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub keys: Option<u64>,
-    /// Records that differed from those of another owner, and that it has repaired since its start.
+    /// Records that differed from those of another owner, and that the node has repaired since its start.
     pub repaired: u64,
-    /// Writes that other owners have missed, and that it has yet to send. A key counts once for each owner.
+    /// Hinted writes that the node has not yet delivered to the owners that missed them. A key counts once per owner.
     pub hints: u64,
-    /// Milliseconds since its last complete comparison with all other owners began; `null`: none since its start.
+    /// Milliseconds since the node's last complete comparison with all other owners began; `null`: none since its
+    /// start.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub compared_ms: Option<u64>,
 }
 
-/// The answer to `GET /cluster/ring?show=slots`: with it, a client finds the owners of any key.
+/// The response to `GET /cluster/ring?show=slots`: with it, a client finds the owners of any key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct SlotTable {
     /// The version of the layout; 0: there is no ring yet.
     pub version: u64,
-    /// Its 16 bytes seed SipHash-1-3. The first bits of a key's hash are the number of its slot.
+    /// The ring's id, whose 16 bytes are the SipHash-1-3 key for hashing keys. The leading bits of a key's hash are its
+    /// slot number.
     pub ring: Uuid,
     /// The ids of the nodes that serve slots.
     pub nodes: Vec<Uuid>,
@@ -172,14 +179,14 @@ pub struct SlotTable {
 pub struct KeyOwners {
     /// The key.
     pub key: String,
-    /// Its slot.
+    /// The key's slot.
     pub slot: usize,
-    /// Names of the nodes that own it.
+    /// Names of the nodes that own the key.
     pub owners: Vec<String>,
-    /// Names of the nodes that it moves to; empty if it does not move.
+    /// The names of the nodes that the key's slot is moving to; empty if it is not moving.
     pub next: Vec<String>,
-    /// Names of those nodes that lack a write to the key. They receive it within seconds.
+    /// The names of the current or future owners that lack a write to the key. They receive it within seconds.
     pub behind: Vec<String>,
-    /// Names of those nodes that do not answer.
+    /// The names of the current or future owners that do not respond.
     pub silent: Vec<String>,
 }

@@ -1,10 +1,10 @@
-//! Sessions: how the cluster recognises a retry, so that it applies each write once.
+//! Client sessions, which let the cluster deduplicate retries and apply each write once.
 //!
-//! A client numbers its writes. With each write it says below which number all of its writes are settled, so that the
-//! cluster can forget their outcomes:
+//! A client numbers its writes. A write is *settled* once the client will never send it again. Each request includes
+//! the lowest unsettled number, so that the cluster can forget the outcomes of all earlier writes:
 //!
 //! ```text
-//! write 7, 5 and 6 under way   session=2f0c…-7-5   remember the outcomes from 5 on
+//! write 7, 5 and 6 in flight   session=2f0c…-7-5   remember the outcomes from 5 on
 //! write 7 again                session=2f0c…-7-5   the same outcome, applied once
 //! write 8, all others settled  session=2f0c…-8-8   forget the outcomes below 8
 //! ```
@@ -18,15 +18,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
-/// The query parameter that holds a [`WriteId`].
+/// The name of the query parameter that carries a [`WriteId`].
 pub const PARAMETER: &str = "session";
 
-/// Names one write of one session. Written as `SESSION-NUMBER-SETTLED`: 32 hex digits and two decimal numbers.
+/// Identifies one write of one session. Written as `SESSION-NUMBER-SETTLED`: 32 hex digits and two decimal numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WriteId {
-    /// The session, a random number.
+    /// The id of the session, a random number.
     pub session: u128,
-    /// The write, from 1.
+    /// The sequence number of the write within its session, starting at 1.
     pub number: u64,
     /// All writes below this number are settled: the client will not send them again. From 1 to `number`.
     pub settled_below: u64,
@@ -55,9 +55,8 @@ impl FromStr for WriteId {
         else {
             return Err(WriteIdError);
         };
-        let whole = |digits: &str| digits.bytes().all(|byte| byte.is_ascii_digit()).then(|| digits.parse().ok());
         let hex = session.len() == 32 && session.bytes().all(|byte| byte.is_ascii_hexdigit());
-        match (u128::from_str_radix(session, 16), whole(number).flatten(), whole(settled).flatten()) {
+        match (u128::from_str_radix(session, 16), parse_digits(number), parse_digits(settled)) {
             (Ok(session), Some(number), Some(settled_below)) if hex && (1..=number).contains(&settled_below) => {
                 Ok(Self { session, number, settled_below })
             }
@@ -66,7 +65,12 @@ impl FromStr for WriteId {
     }
 }
 
-/// Numbers the writes of one client.
+/// Parses a decimal number. Unlike `str::parse`, it rejects a leading plus sign.
+fn parse_digits(text: &str) -> Option<u64> {
+    if text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse().ok() } else { None }
+}
+
+/// Assigns sequence numbers to one client's writes, and tracks which of them are still in flight.
 #[derive(Debug)]
 pub struct Session {
     id: u128,
@@ -76,10 +80,11 @@ pub struct Session {
 #[derive(Debug, Default)]
 struct Writes {
     last: u64,
-    under_way: BTreeSet<u64>,
+    in_flight: BTreeSet<u64>,
 }
 
-/// A write under way. Dropping it settles the write, which must not be sent again after that.
+/// A write in flight. Dropping the ticket allows the cluster to forget the write's outcome, so the write must not be
+/// retried after that.
 #[derive(Debug)]
 pub struct Ticket {
     session: Arc<Session>,
@@ -87,28 +92,28 @@ pub struct Ticket {
 }
 
 impl Session {
-    /// A session without writes. The id must be random, or two clients could share one.
+    /// Creates a session. `id` must be random, so that no two clients use the same session.
     pub fn new(id: u128) -> Arc<Self> {
         Arc::new(Self { id, writes: Mutex::default() })
     }
 
-    /// Numbers a write.
+    /// Assigns the next sequence number to a new write, which counts as in flight until the ticket is dropped.
     pub fn begin(self: &Arc<Self>) -> Ticket {
-        let mut writes = self.writes();
+        let mut writes = self.lock_writes();
         writes.last += 1;
         let number = writes.last;
-        writes.under_way.insert(number);
-        let settled_below = writes.under_way.first().copied().unwrap_or(number);
+        writes.in_flight.insert(number);
+        let settled_below = writes.in_flight.first().copied().unwrap_or(number);
         Ticket { session: self.clone(), id: WriteId { session: self.id, number, settled_below } }
     }
 
-    fn writes(&self) -> MutexGuard<'_, Writes> {
+    fn lock_writes(&self) -> MutexGuard<'_, Writes> {
         self.writes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Ticket {
-    /// The same for every retry.
+    /// Returns the id of the write, which every retry must reuse.
     pub fn id(&self) -> WriteId {
         self.id
     }
@@ -116,7 +121,7 @@ impl Ticket {
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        self.session.writes().under_way.remove(&self.id.number);
+        self.session.lock_writes().in_flight.remove(&self.id.number);
     }
 }
 

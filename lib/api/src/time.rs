@@ -1,4 +1,4 @@
-//! Times of day, as people write them.
+//! Parses and formats the points in time that users give in flags and queries.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -10,9 +10,9 @@ use crate::quantity::Span;
 /// A time in the past: `10m` ago, or `2026-12-29T09:30:00+01:00`. It counts in whole seconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Time {
-    /// So long before now.
+    /// This long before now.
     Ago(Span),
-    /// So many seconds after the start of 1970, in UTC.
+    /// This many seconds after the Unix epoch.
     At(u64),
 }
 
@@ -29,7 +29,8 @@ pub enum TimeError {
 }
 
 impl Time {
-    /// Seconds since 1970, rounded down. `now` is the time since 1970.
+    /// Returns this time in whole seconds since the Unix epoch. `now` is the current time since the epoch, from which a
+    /// relative time is subtracted.
     pub fn second(self, now: Duration) -> u64 {
         match self {
             Self::Ago(Span(age)) => now.saturating_sub(age).as_secs(),

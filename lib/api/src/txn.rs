@@ -38,7 +38,8 @@ pub struct Condition {
     /// The key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<Key>,
-    /// The condition must hold for every key with this prefix. Without any such key, it is checked as for an absent key.
+    /// The condition must hold for every key with this prefix. Without any such key, it is checked as for an absent
+    /// key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefix: Option<Key>,
     /// Whether the key exists.
@@ -137,7 +138,7 @@ pub struct Put {
     pub lease: Option<LeaseId>,
 }
 
-/// The arguments of a list operation, as those of `GET /kv`.
+/// The arguments of a list operation, which are the same as for `GET /kv`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
@@ -147,7 +148,7 @@ pub struct List {
     /// Only keys after this one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_after: Option<Key>,
-    /// The most keys, 1 to 1,000. Default: 100.
+    /// The maximum number of keys, 1 to 1,000. Default: 100.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(minimum = 1, maximum = 1000))]
     pub limit: Option<u64>,
@@ -155,13 +156,14 @@ pub struct List {
     pub keys_only: bool,
 }
 
-/// Answer to `POST /txn`.
+/// Response to `POST /txn`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct TxnAnswer {
     /// Whether all conditions held.
     pub succeeded: bool,
-    /// The revision of all its writes. If it changed nothing, the revision at which it read.
+    /// The revision that all writes of the transaction share. If the transaction changed nothing, the revision at which
+    /// it read.
     pub revision: u64,
     /// One result for each operation of the branch that ran.
     pub results: Vec<OperationResult>,
@@ -194,41 +196,41 @@ pub enum OperationResult {
 }
 
 impl Condition {
-    fn on(key: impl Into<Key>) -> Self {
+    fn for_key(key: impl Into<Key>) -> Self {
         Self { key: Some(key.into()), ..Self::default() }
     }
 
     /// The key exists.
     pub fn exists(key: impl Into<Key>) -> Self {
-        Self { exists: Some(true), ..Self::on(key) }
+        Self { exists: Some(true), ..Self::for_key(key) }
     }
 
     /// The key is absent.
     pub fn absent(key: impl Into<Key>) -> Self {
-        Self { exists: Some(false), ..Self::on(key) }
+        Self { exists: Some(false), ..Self::for_key(key) }
     }
 
-    /// This revision was the last to write the key.
+    /// The key was last modified at this revision.
     pub fn revision(key: impl Into<Key>, revision: u64) -> Self {
-        Self { revision: Some(revision), ..Self::on(key) }
+        Self { revision: Some(revision), ..Self::for_key(key) }
     }
 
-    /// This revision created the key.
+    /// The key was created at this revision.
     pub fn create_revision(key: impl Into<Key>, revision: u64) -> Self {
-        Self { create_revision: Some(revision), ..Self::on(key) }
+        Self { create_revision: Some(revision), ..Self::for_key(key) }
     }
 
     /// The key was written this many times since it was created.
     pub fn version(key: impl Into<Key>, version: u64) -> Self {
-        Self { version: Some(version), ..Self::on(key) }
+        Self { version: Some(version), ..Self::for_key(key) }
     }
 
     /// The key has this value.
     pub fn value(key: impl Into<Key>, value: impl Into<Vec<u8>>) -> Self {
-        Self { value: Some(Value(value.into().into())), ..Self::on(key) }
+        Self { value: Some(Value(value.into().into())), ..Self::for_key(key) }
     }
 
-    /// Compares by another relation than equality.
+    /// Makes the condition compare with `relation` instead of equality.
     pub fn is(self, relation: Relation) -> Self {
         Self { is: relation, ..self }
     }

@@ -5,13 +5,13 @@ use serde::{Deserialize, Serialize};
 use crate::Key;
 use crate::users::Space;
 
-/// An answer has at most this many rows in each list.
+/// A response has at most this many rows in each list.
 pub const MAX_ROWS: usize = 500;
 
-/// Nodes count requests by the first three folders of their keys.
+/// Nodes count requests by the first three directory levels of their keys.
 pub const MAX_TRAFFIC_DEPTH: usize = 3;
 
-/// Answer to `GET /usage`. It covers only the keys that the user may read.
+/// Response to `GET /usage`. It covers only the keys that the user may read.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Usage {
@@ -21,13 +21,13 @@ pub struct Usage {
     pub total: Stored,
 }
 
-/// The keys below a folder, or a single key.
+/// The keys below a directory, or a single key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct KeyGroup {
-    /// The folder with its last slash, or the key.
+    /// The directory with its last slash, or the key.
     pub prefix: Key,
-    /// Their size.
+    /// The number and size of the keys in the group.
     #[serde(flatten)]
     pub stored: Stored,
 }
@@ -42,8 +42,8 @@ pub struct Stored {
     pub bytes: u64,
 }
 
-/// Answer to `GET /cluster/traffic`: the requests for keys at all nodes, in the last ten seconds. Without the role `root`,
-/// a user sees only its own requests.
+/// Response to `GET /cluster/traffic`: the requests for keys at all nodes, in the last ten seconds. Without the role
+/// `root`, a user sees only its own requests.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Traffic {
@@ -51,19 +51,19 @@ pub struct Traffic {
     pub prefixes: Vec<PrefixTraffic>,
     /// The busiest first.
     pub clients: Vec<ClientTraffic>,
-    /// The names of the nodes that have not answered. Their requests are missing.
+    /// The names of the nodes that have not responded. Their requests are missing.
     pub silent: Vec<String>,
 }
 
-/// The requests for the keys of a folder.
+/// The requests for the keys of a directory.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct PrefixTraffic {
-    /// Its keyspace.
+    /// The prefix's keyspace.
     pub keyspace: Space,
-    /// The folder. It also counts those of its subfolders that are too quiet for a row of their own.
+    /// The directory. Its count includes any subdirectories with too little traffic for a row of their own.
     pub prefix: Key,
-    /// Its requests.
+    /// The prefix's requests.
     #[serde(flatten)]
     pub requests: Requests,
 }
@@ -78,7 +78,7 @@ pub struct ClientTraffic {
     /// The IP address; `null` for the sum of many quiet clients.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub address: Option<String>,
-    /// Its requests.
+    /// The client's requests.
     #[serde(flatten)]
     pub requests: Requests,
 }

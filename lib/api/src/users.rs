@@ -11,7 +11,7 @@ use crate::quantity::Span;
 /// The name of the role that may do everything, and of the first user.
 pub const ROOT: &str = "root";
 
-/// Answer to `GET /users`. Without the role `root`, it has only the asking user and that user's roles.
+/// Response to `GET /users`. Without the role `root`, it has only the asking user and that user's roles.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Users {
@@ -31,7 +31,8 @@ pub struct User {
     pub roles: BTreeSet<String>,
     /// False if the user can log in only with a client certificate.
     pub has_password: bool,
-    /// Profiles name it. It changes with the password, and when the user is logged out.
+    /// The version of the user's credentials, which profiles embed. It changes with the password, and when the user is
+    /// logged out.
     #[serde(default)]
     pub generation: String,
 }
@@ -41,7 +42,7 @@ pub struct User {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
 pub struct Permission {
-    /// Whether it allows reads, writes or both.
+    /// Whether the permission allows reads, writes or both.
     pub access: Access,
     /// The keys.
     pub keys: Scope,
@@ -107,7 +108,7 @@ pub enum Change {
     DeleteUser { user: String },
     /// Sets a user's password of 1 to 72 bytes, and ends that user's tokens.
     SetPassword { user: String, password: String },
-    /// Ends all profiles and tokens of a user.
+    /// Revokes all profiles and tokens of a user.
     LogOut { user: String },
     /// Gives a role to a user.
     GrantRole { user: String, role: String },
@@ -140,17 +141,17 @@ pub struct TokenRequest {
     pub ttl: Option<Span>,
 }
 
-/// Answer to `POST /login`.
+/// Response to `POST /login`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Token {
     /// For `Authorization: Bearer`. Every node accepts it.
     pub token: String,
-    /// How long it is valid.
+    /// How long the token is valid.
     pub ttl: Span,
 }
 
-/// Shows no password.
+/// Omits the fields, which may include a password.
 impl fmt::Debug for Change {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Change")

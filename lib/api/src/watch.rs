@@ -20,7 +20,8 @@ pub struct Event {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub previous: Option<Item>,
-    /// When the leader took the write, such as `2026-12-29T09:30:00Z`. Only `/history` has it, as far as it is known.
+    /// When the leader accepted the write, such as `2026-12-29T09:30:00Z`. Only `/history` includes it, and only if it
+    /// is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub time: Option<String>,
@@ -63,17 +64,17 @@ pub struct Progress {
     pub cluster_id: Option<Uuid>,
 }
 
-/// Answer to `GET /watch?wait=D`, the long poll.
+/// Response to `GET /watch?wait=D`, the long poll.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct Events {
     /// The `from` of the next poll.
     pub next: u64,
-    /// The events of whole revisions, oldest first. Empty if `wait` has passed.
+    /// The events, oldest first. A revision is never split across responses. Empty if nothing changed within `wait`.
     pub events: Vec<Event>,
 }
 
-/// Answer to `GET /history/{key}`.
+/// Response to `GET /history/{key}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 pub struct History {

@@ -1,4 +1,5 @@
-//! The checksum of a backup: its last 32 bytes are the SHA-256 of all others. etcd's snapshot files end in the same way.
+//! The checksum of a backup: its last 32 bytes are the SHA-256 of everything before them. etcd's snapshot files end in
+//! the same way.
 
 use std::io::{self, Read};
 
@@ -6,18 +7,18 @@ use ring::digest::{Context, SHA256};
 
 /// The length of the checksum.
 pub const LENGTH: usize = 32;
-/// The bytes before the checksum are a multiple of this.
+/// The block size of a backup. The data before the checksum is a whole number of blocks.
 pub const BLOCK: usize = 512;
 
-/// Verifies the bytes that are read through it, or that it is given.
+/// Computes and verifies the checksum of the bytes that are read through it or passed to [`Self::update`].
 pub struct Verifier<R> {
     reader: R,
     sum: Context,
-    /// The last bytes, which are not in the sum yet.
+    /// The most recent bytes. They are not hashed yet, because they may turn out to be the checksum itself.
     tail: Vec<u8>,
 }
 
-/// The end of a file whose checksum is right.
+/// The result of verifying a file whose checksum is valid.
 #[derive(Debug)]
 pub struct Verified {
     /// The last [`BLOCK`] bytes before the checksum.
@@ -27,12 +28,12 @@ pub struct Verified {
 }
 
 impl<R: Read> Verifier<R> {
-    /// Begins at the first byte of a file.
+    /// Creates a verifier for a reader that is at the start of a file.
     pub fn new(reader: R) -> Self {
         Self { reader, sum: Context::new(&SHA256), tail: Vec::new() }
     }
 
-    /// Takes the next bytes.
+    /// Feeds the next bytes to the verifier.
     pub fn update(&mut self, bytes: &[u8]) {
         self.tail.extend_from_slice(bytes);
         let settled = self.tail.len().saturating_sub(BLOCK + LENGTH);
@@ -48,7 +49,7 @@ impl<R: Read> Verifier<R> {
         let written = self.tail.split_off(self.tail.len().saturating_sub(LENGTH));
         self.sum.update(&self.tail);
         if self.sum.finish().as_ref() != written {
-            return Err(io::Error::other("its checksum is wrong, so it is incomplete or damaged"));
+            return Err(io::Error::other("its checksum is wrong, so it is incomplete or corrupt"));
         }
         let short_checksum = written.first_chunk().copied().map_or(0, u64::from_be_bytes);
         Ok(Verified { last_block: self.tail, short_checksum })

@@ -1,10 +1,10 @@
 //! Flags from the command line, the environment and a TOML file.
 //!
-//! A flag beats the environment, the environment beats the file, the file beats the default. An empty variable counts
-//! as unset. A list (`value_delimiter`) may have spaces around its values and a comma at its end. An empty list on the
-//! command line is an error, because it usually comes from an unset shell variable.
+//! Flags take precedence over the environment, the environment over the file, and the file over the defaults. An empty
+//! variable counts as unset. A list (`value_delimiter`) may have spaces around its values and a comma at its end. An
+//! empty list on the command line is an error, because it usually comes from an unset shell variable.
 //!
-//! clap orders the sources: the values of the file become each flag's default values.
+//! clap implements the precedence, because the values of the file become each flag's default values.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, Command, CommandFactory, FromArgMatches};
 
-/// Parses this process's command line over its environment over the file that `--config` (or `MUSTER_CONFIG`) names.
+/// Parses this process's command line, its environment, and the file that `--config` (or `MUSTER_CONFIG`) names.
 ///
 /// `T` must have an argument with the id `config` that holds a path. Keys of the file are the long names of the flags;
 /// `_` may stand for `-`, and a list repeats a repeatable flag. After a usage error, such as an unknown key in the
@@ -24,43 +24,44 @@ pub fn parse<T: CommandFactory + FromArgMatches>() -> T {
     try_parse(std::env::args_os()).unwrap_or_else(|error| error.exit())
 }
 
-/// [`parse`] over given arguments (the first is the program's name), returning the error.
+/// Like [`parse`], but takes the arguments (starting with the program's name) and returns the error instead of exiting.
 pub fn try_parse<T: CommandFactory + FromArgMatches>(
     args: impl IntoIterator<Item = OsString>,
 ) -> Result<T, clap::Error> {
     let mut command = without_empty_variables(T::command());
-    let args = with_tidy_lists(&mut command, args)?;
+    let args = normalize_list_flags(&mut command, args)?;
     if let Some((path, source)) = config_path(&command, &args) {
-        command = with_file(command, &path, source)?;
+        command = with_defaults_from_file(command, &path, source)?;
     }
-    command = with_lists_of_environment(command);
+    command = with_list_defaults_from_env(command);
     let matches = command.clone().try_get_matches_from(args)?;
     T::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
 }
 
-/// Parses a value that counts something and cannot be zero, in words that say what to write instead.
+/// Parses a nonzero count, with a clearer error message than the standard library's.
 pub fn count<T: FromStr>(text: &str) -> Result<T, String> {
     text.parse().map_err(|_| "write a whole number from 1".to_owned())
 }
 
-/// A compose file sets `MUSTER_JOIN=` when the variable behind it is unset.
+/// Treats empty environment variables as unset. A Compose file sets `MUSTER_JOIN=` when the variable behind it is
+/// unset.
 fn without_empty_variables(command: Command) -> Command {
-    let is_empty = |arg: &Arg| variable(arg).is_some_and(|value| value.to_string_lossy().trim().is_empty());
+    let is_empty = |arg: &Arg| env_value_of(arg).is_some_and(|value| value.to_string_lossy().trim().is_empty());
     command
         .mut_args(|arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg })
         .mut_subcommands(without_empty_variables)
 }
 
-fn variable(arg: &Arg) -> Option<OsString> {
+fn env_value_of(arg: &Arg) -> Option<OsString> {
     std::env::var_os(arg.get_env()?)
 }
 
-fn values(list: &str) -> impl Iterator<Item = &str> {
+fn split_comma_list(list: &str) -> impl Iterator<Item = &str> {
     list.split(',').map(str::trim).filter(|value| !value.is_empty())
 }
 
-/// Writes `--join "a, b,"` as `--join=a,b`, and refuses a list without values.
-fn with_tidy_lists(
+/// Normalizes `--join "a, b,"` to `--join=a,b`, and rejects an empty list.
+fn normalize_list_flags(
     command: &mut Command,
     args: impl IntoIterator<Item = OsString>,
 ) -> Result<Vec<OsString>, clap::Error> {
@@ -76,7 +77,7 @@ fn with_tidy_lists(
     while let Some(word) = args.next() {
         let text = word.to_string_lossy().into_owned();
         let (flag, value) = text.split_once('=').map_or((&*text, None), |(flag, value)| (flag, Some(value)));
-        // The first documents wrote `-ra URL`, which clap would read as `-r a URL`.
+        // Early documentation used `-ra URL`, which clap would read as `-r a URL`.
         let flag = if flag == "-ra" { "--registry-address" } else { flag };
         if flag == "--" {
             tidy.push(word);
@@ -90,9 +91,9 @@ fn with_tidy_lists(
             tidy.push(word);
             break;
         };
-        let list = values(&list.to_string_lossy()).collect::<Vec<_>>().join(",");
+        let list = split_comma_list(&list.to_string_lossy()).collect::<Vec<_>>().join(",");
         if list.is_empty() {
-            let why = format!("the value of {flag} is empty; write one, or leave {flag} out");
+            let why = format!("the value of {flag} is empty; provide a value or omit {flag}");
             return Err(command.error(ErrorKind::InvalidValue, why));
         }
         tidy.push(format!("{flag}={list}").into());
@@ -101,28 +102,30 @@ fn with_tidy_lists(
     Ok(tidy)
 }
 
-/// Puts lists from the environment over those of the file. clap would split them at their commas and nothing else.
-fn with_lists_of_environment(command: Command) -> Command {
-    command.mut_args(|arg| match variable(&arg).filter(|_| arg.get_value_delimiter().is_some()) {
-        Some(list) => {
-            let list: Vec<String> = values(&list.to_string_lossy()).map(str::to_owned).collect();
+/// Turns list values from environment variables into the flags' defaults, replacing those from the file. The lists are
+/// split here because clap would not trim spaces or drop empty values.
+fn with_list_defaults_from_env(command: Command) -> Command {
+    command.mut_args(|arg| match env_value_of(&arg) {
+        Some(list) if arg.get_value_delimiter().is_some() => {
+            let list: Vec<String> = split_comma_list(&list.to_string_lossy()).map(str::to_owned).collect();
             arg.env(Resettable::Reset).default_values(list)
         }
-        None => arg,
+        _ => arg,
     })
 }
 
-/// Where the file is, read before the real parse so that its values can become defaults of that parse.
+/// Finds the configuration file with a lenient first parse, so that the file's values can become the defaults of the
+/// real parse.
 fn config_path(command: &Command, args: &[OsString]) -> Option<(PathBuf, ValueSource)> {
     let lenient = command.clone().ignore_errors(true).disable_help_flag(true).disable_version_flag(true);
-    // A variable that is refused would hide those behind it.
+    // Ignore all other variables, because an invalid one would stop the parse before `MUSTER_CONFIG` is read.
     let lenient = lenient.mut_args(|arg| if arg.get_id() == "config" { arg } else { arg.env(Resettable::Reset) });
     let matches = lenient.try_get_matches_from(args).ok()?;
     let path = matches.try_get_one::<PathBuf>("config").ok().flatten().cloned()?;
     Some((path, matches.value_source("config")?))
 }
 
-fn with_file(mut command: Command, path: &Path, source: ValueSource) -> Result<Command, clap::Error> {
+fn with_defaults_from_file(mut command: Command, path: &Path, source: ValueSource) -> Result<Command, clap::Error> {
     let refuse = |command: &mut Command, why: String| {
         command.error(ErrorKind::ValueValidation, format!("configuration file {}: {why}", path.display()))
     };
@@ -132,22 +135,23 @@ fn with_file(mut command: Command, path: &Path, source: ValueSource) -> Result<C
         let long = key.replace('_', "-");
         let known = command.get_arguments().find(|arg| arg.get_long() == Some(&long) && long != "config");
         let Some(id) = known.map(|arg| arg.get_id().clone()) else {
-            // In a container, for example, all programs have the environment of the one that it is there for.
+            // If the path came from `MUSTER_CONFIG`, the file may be meant for another program, such as the main
+            // process of a container.
             let hint = match source {
-                ValueSource::EnvVariable => "; if the file is another program's, add --config /dev/null",
+                ValueSource::EnvVariable => "; if the file is meant for another program, add --config /dev/null",
                 _ => "",
             };
             return Err(refuse(&mut command, format!("there is no flag --{long}{hint}")));
         };
-        let Some(values) = scalars(value) else {
+        let Some(values) = toml_value_to_strings(value) else {
             return Err(refuse(
                 &mut command,
-                format!("`{key}` must be a text, a number, true or false, or a list of them"),
+                format!("`{key}` must be a string, a number, a boolean, or a list of those"),
             ));
         };
         command = command.mut_arg(id, |arg| {
             let values = match arg.get_value_delimiter() {
-                Some(_) => values.iter().flat_map(|list| self::values(list)).map(str::to_owned).collect(),
+                Some(_) => values.iter().flat_map(|list| split_comma_list(list)).map(str::to_owned).collect(),
                 None => values,
             };
             arg.default_values(values).required(false)
@@ -156,7 +160,7 @@ fn with_file(mut command: Command, path: &Path, source: ValueSource) -> Result<C
     Ok(command)
 }
 
-fn scalars(value: toml::Value) -> Option<Vec<String>> {
+fn toml_value_to_strings(value: toml::Value) -> Option<Vec<String>> {
     use toml::Value;
     match value {
         Value::String(text) => Some(vec![text]),
@@ -166,7 +170,7 @@ fn scalars(value: toml::Value) -> Option<Vec<String>> {
         Value::Datetime(_) | Value::Table(_) => None,
         Value::Array(items) => items
             .into_iter()
-            .map(|item| scalars(item).and_then(|mut one| if one.len() == 1 { one.pop() } else { None }))
+            .map(|item| toml_value_to_strings(item).and_then(|mut one| if one.len() == 1 { one.pop() } else { None }))
             .collect(),
     }
 }

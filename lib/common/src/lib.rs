@@ -1,4 +1,4 @@
-//! The shared parts of Muster's programs: flags, the log, metrics, and files with certificates or checksums.
+//! Code shared by Muster's binaries: flag parsing, logging, metrics, TLS files and backup checksums.
 
 pub mod checksum;
 #[cfg(feature = "program")]
@@ -11,5 +11,5 @@ pub mod manual;
 pub mod metrics;
 #[cfg(feature = "program")]
 pub mod progress;
-pub mod rare;
+pub mod rate_limit;
 pub mod tls;

@@ -1,4 +1,4 @@
-//! The log of the servers and the command line.
+//! Logging setup for the servers and the CLI.
 
 use std::io::Write;
 
@@ -7,12 +7,12 @@ use log::LevelFilter;
 
 /// Libraries that log more than an operator can use, and their log levels unless `RUST_LOG` names them.
 const QUIET: [(&str, LevelFilter); 5] = [
-    // It warns of everything that a client sent and that is not HTTP.
+    // actix_http logs a warning for every malformed request.
     ("actix_http", LevelFilter::Off),
     ("actix_server", LevelFilter::Warn),
-    // The state reports its errors.
+    // The storage layer reports these errors itself.
     ("lsm_tree", LevelFilter::Off),
-    // It warns several times a second while a node is dead.
+    // openraft warns several times a second while a node is dead.
     ("openraft", LevelFilter::Off),
     ("tracing", LevelFilter::Off),
 ];
@@ -27,9 +27,9 @@ pub enum LogFormat {
     Json,
 }
 
-/// Logs to standard error from now on: at `level`, or as `RUST_LOG` says.
+/// Starts logging to standard error at `level`, unless `RUST_LOG` overrides it.
 pub fn start(level: LevelFilter, format: LogFormat) {
-    let mut builder = builder(level, &std::env::var("RUST_LOG").unwrap_or_default());
+    let mut builder = logger_builder(level, &std::env::var("RUST_LOG").unwrap_or_default());
     if format == LogFormat::Json {
         builder.format(|out, record| {
             let line = serde_json::json!({
@@ -44,8 +44,8 @@ pub fn start(level: LevelFilter, format: LogFormat) {
     builder.init();
 }
 
-fn builder(level: LevelFilter, wanted: &str) -> Builder {
-    // Behind a slash stands a pattern for the messages.
+fn logger_builder(level: LevelFilter, wanted: &str) -> Builder {
+    // Anything after a slash is env_logger's message filter, not a directive.
     let directives = wanted.split('/').next().unwrap_or_default().split(',');
     let general = directives.filter_map(|directive| directive.trim().parse().ok()).next_back().unwrap_or(level);
     let mut builder = Builder::new();
@@ -66,7 +66,7 @@ mod tests {
     #[test]
     fn libraries_are_quiet_unless_they_are_named() {
         let heard = |wanted: &str, target: &str, level: Level| {
-            let logger = builder(LevelFilter::Info, wanted).build();
+            let logger = logger_builder(LevelFilter::Info, wanted).build();
             logger.enabled(&Metadata::builder().target(target).level(level).build())
         };
         for wanted in ["", "warn", "info", "debug", "muster_node=debug", "warn,muster_node=debug"] {

@@ -16,7 +16,7 @@ use std::{env, fs};
 use clap::Command;
 use clap_complete::{Generator, Shell};
 
-/// The folders below `share` in which the shells look for completions.
+/// The directories under `share` in which the shells look for completions.
 const COMPLETIONS: [(Shell, &str); 3] = [
     (Shell::Bash, "bash-completion/completions"),
     (Shell::Fish, "fish/vendor_completions.d"),
@@ -32,14 +32,14 @@ pub fn write_if_asked(command: fn() -> Command) -> Option<ExitCode> {
         [_, flag, dir] if flag == "--write-manual" => Path::new(dir),
         _ => return None,
     };
-    if let Err(error) = write(command(), dir) {
+    if let Err(error) = write_pages_and_completions(command(), dir) {
         let _: Result<_, _> = writeln!(io::stderr(), "cannot write the manual to {}: {error}", dir.display());
         return Some(ExitCode::FAILURE);
     }
     Some(ExitCode::SUCCESS)
 }
 
-fn write(mut command: Command, dir: &Path) -> io::Result<()> {
+fn write_pages_and_completions(mut command: Command, dir: &Path) -> io::Result<()> {
     let pages = dir.join("man/man1");
     fs::create_dir_all(&pages)?;
     clap_mangen::generate_to(command.clone(), pages)?;
@@ -48,7 +48,8 @@ fn write(mut command: Command, dir: &Path) -> io::Result<()> {
         // The generator panics if it cannot write, so it writes to memory first.
         let mut script = Vec::new();
         clap_complete::generate(shell, &mut command, &name, &mut script);
-        // For bash, clap_complete 4.6 spells a hyphen in the program's name in two ways, and then finds no subcommand.
+        // Work around a bug in clap_complete 4.6: its bash script encodes a hyphen in the program's name in two
+        // different ways, and then matches no subcommand.
         let script =
             String::from_utf8_lossy(&script).replace(&name.replace('-', "__subcmd__"), &name.replace('-', "__"));
         let directory = dir.join(directory);
@@ -65,7 +66,7 @@ mod tests {
     #[test]
     fn subcommands_get_pages_and_completions() {
         let dir = tempfile::tempdir().unwrap();
-        write(Command::new("probe").subcommand(Command::new("launch")), dir.path()).unwrap();
+        write_pages_and_completions(Command::new("probe").subcommand(Command::new("launch")), dir.path()).unwrap();
         for file in ["man/man1/probe.1", "man/man1/probe-launch.1", "zsh/site-functions/_probe"] {
             assert!(fs::read_to_string(dir.path().join(file)).unwrap().contains("launch"), "{file}");
         }
@@ -75,7 +76,7 @@ mod tests {
     fn bash_completes_a_program_with_a_hyphen() {
         let dir = tempfile::tempdir().unwrap();
         let launch = Command::new("launch").arg(clap::Arg::new("orbit").long("orbit"));
-        write(Command::new("a-b").subcommand(launch), dir.path()).unwrap();
+        write_pages_and_completions(Command::new("a-b").subcommand(launch), dir.path()).unwrap();
         let script = "source bash-completion/completions/a-b.bash; COMP_WORDS=(a-b launch --o); COMP_CWORD=2
             _a__b a-b --o launch; echo $COMPREPLY";
         let bash = std::process::Command::new("bash").args(["-c", script]).current_dir(&dir).output().unwrap();

@@ -23,7 +23,8 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Metric, Registry};
 
-/// Upper bounds in seconds, from a local read in memory to the longest wait of a write.
+/// The upper bounds of the latency histogram buckets, in seconds. They range from an in-memory read to the longest wait
+/// of a write.
 const BUCKETS: [f64; 14] = [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
 
 /// The metrics of one scrape. Names are given in full, so the name of a counter ends with `_total`.
@@ -59,7 +60,7 @@ impl Page {
         labels: [&'static str; N],
         counts: impl IntoIterator<Item = ([impl ToString; N], u64)>,
     ) {
-        let series = counts.into_iter().map(|(values, count)| (pairs(labels, values), ConstCounter::new(count)));
+        let series = counts.into_iter().map(|(values, count)| (zip_labels(labels, values), ConstCounter::new(count)));
         self.register(name, help, ConstFamily { kind: MetricType::Counter, series: series.collect() });
     }
 
@@ -76,18 +77,18 @@ impl Page {
         label: &'static str,
         levels: impl IntoIterator<Item = (impl ToString, impl EncodeGaugeValue + Debug + Send + Sync + 'static)>,
     ) {
-        let series = levels.into_iter().map(|(value, level)| (pairs([label], [value]), ConstGauge::new(level)));
+        let series = levels.into_iter().map(|(value, level)| (zip_labels([label], [value]), ConstGauge::new(level)));
         self.register(name, help, ConstFamily { kind: MetricType::Gauge, series: series.collect() });
     }
 
-    /// Adds a histogram that the caller has counted. The `buckets` have upper bounds, and are not cumulative.
+    /// Adds a histogram from the caller's bucket counts. The `buckets` have upper bounds, and are not cumulative.
     pub fn histogram(&mut self, name: &str, help: &str, buckets: &[(Duration, u64)], beyond: u64, sum: Duration) {
         let bounded = buckets.iter().map(|(bound, count)| (bound.as_secs_f64(), *count));
         let buckets = bounded.chain([(f64::INFINITY, beyond)]).collect();
         self.register(name, help, ConstHistogram { buckets, sum: sum.as_secs_f64() });
     }
 
-    /// Adds a histogram for each value of a label that had a request.
+    /// Adds one latency histogram per value of `label`, skipping those that have not recorded a request.
     pub fn latencies<'a>(
         &mut self,
         name: &str,
@@ -97,7 +98,7 @@ impl Page {
     ) {
         let series = all.into_iter().filter_map(|(value, latencies)| {
             let histogram = latencies.0.get()?;
-            Some((pairs([label], [value]), histogram.clone()))
+            Some((zip_labels([label], [value]), histogram.clone()))
         });
         self.register(name, help, ConstFamily { kind: MetricType::Histogram, series: series.collect() });
     }
@@ -115,7 +116,7 @@ impl Page {
         }
     }
 
-    /// The page as text of the type [`CONTENT_TYPE`].
+    /// Encodes the page in the format named by [`CONTENT_TYPE`].
     pub fn encode(&self) -> String {
         let mut text = String::new();
         // Writing to a String cannot fail.
@@ -138,11 +139,12 @@ impl Latencies {
 
 type Labels = Vec<(&'static str, String)>;
 
-fn pairs<const N: usize>(labels: [&'static str; N], values: [impl ToString; N]) -> Labels {
+fn zip_labels<const N: usize>(labels: [&'static str; N], values: [impl ToString; N]) -> Labels {
     labels.into_iter().zip(values.iter().map(ToString::to_string)).collect()
 }
 
-/// Series in a fixed order. The library's `Family` has a random one.
+/// A metric family that encodes its series in a fixed order, unlike `prometheus_client`'s `Family`, whose order is
+/// random.
 #[derive(Debug)]
 struct ConstFamily<M> {
     kind: MetricType,

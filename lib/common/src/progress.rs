@@ -1,18 +1,19 @@
 //! The progress of a long command, on standard error.
 //!
-//! A terminal gets one line that changes. `docker exec` and the logs of jobs get a new line every five seconds.
+//! On a terminal, one line is updated in place. Elsewhere, such as in `docker exec` or a job log, there is a new line
+//! every five seconds.
 
 use std::io::{self, IsTerminal, Read, Write};
 use std::time::{Duration, Instant};
 
-/// Returns to the start of the line, and erases it.
+/// The terminal escape sequence that moves the cursor to the start of the line and erases the line.
 const ERASE: &str = "\r\x1b[K";
 
-/// Counts keys or bytes. A short command shows nothing.
+/// Prints how many keys or bytes a command has processed. Prints nothing if the command finishes quickly.
 #[derive(Debug)]
 pub struct Progress {
     activity: &'static str,
-    /// The name of the unit, and how many steps it has.
+    /// The name of the displayed unit, and how many counted items make one unit, such as 2^20 bytes per MiB.
     unit: (&'static str, u64),
     done: u64,
     total: Option<u64>,
@@ -38,7 +39,7 @@ impl Progress {
         Counted(stream, progress)
     }
 
-    /// Adds to the count, and shows it if that is due.
+    /// Adds to the count, and prints it if an update is due.
     pub fn advance(&mut self, steps: usize) {
         self.done += steps as u64;
         if self.last_shown.elapsed() < Duration::from_millis(if self.is_terminal { 200 } else { 5_000 }) {
@@ -52,7 +53,7 @@ impl Progress {
         let _: Result<_, _> = write!(io::stderr(), "{}: {}{total} {unit}{end}", self.activity, self.done / size);
     }
 
-    /// Makes room for other output.
+    /// Erases the progress line, so that other output can be printed.
     pub fn erase(&self) {
         if self.is_terminal {
             let _: Result<_, _> = io::stderr().write_all(ERASE.as_bytes());

@@ -1,4 +1,4 @@
-//! Turns the answers into findings, the most important first. Pure: no network, no clock.
+//! Turns the responses of nodes and registries into findings, most severe first.
 
 mod faults;
 mod network;
@@ -14,65 +14,68 @@ use uuid::Uuid;
 
 use super::Evidence;
 use crate::views::{self, up_elsewhere};
-use crate::words::{ago, called, count, kept_deletes, short};
+use crate::words::{ago, count, describe_tombstones, name_or_short_id, short};
 
-/// Two minutes without a step of any move. A step usually takes less than a second.
+/// A move of ring slots is reported as stuck after this long without progress. One step of a move usually takes less
+/// than a second.
 const STUCK_MS: u64 = 120_000;
-/// One day. Usually, deletes are kept for a minute or two.
+/// The age at which a tombstone in the ring causes a warning. Tombstones are usually removed after a minute or two.
 const KEPT_LONG_MS: u64 = 86_400_000;
 
-/// A node says this of itself if its disk was rolled back.
-const OLD_COPY: &str = "data dir is an old copy";
-/// A node without a leader says this before the names of the voters that it lacks.
+/// The text in `no_leader_reason` that identifies a node whose disk was rolled back to an older state.
+const OLD_COPY: &str = " is an old copy";
+/// Precedes the names of the missing voters in the status message of a node without a leader.
 const NOT_SEEN: &str = "not seen: ";
 const NO_SPARE: &str = "; no further failure is tolerated";
 const NOTHING_LOST: &str =
-    "No data is lost meanwhile. (If their disks are lost for good, see docs/operations/recovery.md.)";
-/// The check `cluster` of `/readyz` begins with this, unless the node knows of another cluster with the same name.
+    "No data is lost meanwhile. (If their disks are permanently lost, see docs/operations/recovery.md.)";
+/// The normal start of the message of the `cluster` check in `/readyz`. If the check passes with any other message, the
+/// node has seen another cluster with the same name.
 const ONE_CLUSTER: &str = "part of cluster";
 
 /// Returns the findings, the worst first.
 ///
-/// One cause gives one finding. The checks run from causes to consequences, and a check skips the members that an
-/// earlier finding explains. Within a level, findings keep that order.
+/// Each root cause is reported only once: the checks run from causes to consequences, and skip the members that an
+/// earlier finding explains. Findings of the same severity stay in that order.
 pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     let mut report = Report::new(evidence);
-    report.identity(evidence);
-    report.leadership(evidence);
-    report.ring_outage(evidence);
-    report.silence(evidence);
-    report.disks(evidence);
-    report.faults(evidence);
-    report.streams(evidence);
-    report.gossip(evidence);
-    report.slow_disks(evidence);
-    report.lost_contact(evidence);
-    report.readiness(evidence);
-    report.ring(evidence);
-    report.tolerance(evidence);
-    report.security(evidence);
-    report.versions(evidence);
-    report.learners(evidence);
-    report.registries(evidence);
+    report.check_cluster_ids(evidence);
+    report.check_leadership(evidence);
+    report.check_ring_outage(evidence);
+    report.check_unreachable(evidence);
+    report.check_disks(evidence);
+    report.check_faults(evidence);
+    report.check_peer_connections(evidence);
+    report.check_gossip(evidence);
+    report.check_slow_disks(evidence);
+    report.check_nodes_without_leader(evidence);
+    report.check_readiness(evidence);
+    report.check_ring(evidence);
+    report.check_failure_tolerance(evidence);
+    report.check_security(evidence);
+    report.check_versions(evidence);
+    report.check_learners(evidence);
+    report.check_registries(evidence);
     report.findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
     report.findings
 }
 
 struct Report<'a> {
     findings: Vec<Finding>,
-    /// The status of the leader, or else of the node that has come furthest. Its voters are the newest.
+    /// The status of the leader, or of the most up-to-date node if there is no leader. This status has the latest voter
+    /// set.
     best: Option<&'a Status>,
-    /// Every member that any node named, as the best node describes it.
+    /// Every member that any node reported. If the reports differ, that of the node in `best` is used.
     members: Vec<Member>,
-    /// The nodes that answered this command.
+    /// The nodes that responded.
     reached: BTreeSet<Uuid>,
-    /// The nodes that did not answer, but are up (see [`up_elsewhere`]).
+    /// The nodes that did not respond, but are up (see [`up_elsewhere`]).
     up_elsewhere: BTreeSet<Uuid>,
     /// The nodes that know no leader and must not vote, because their disks are old copies.
     old_disks: BTreeSet<Uuid>,
-    /// The members whose trouble a finding has named.
+    /// The members whose problems an earlier finding already explains.
     explained: BTreeSet<Uuid>,
-    /// The position of the finding that there is no leader.
+    /// The index in `findings` of the "no leader" finding, or `None` if there is a leader.
     no_leader: Option<usize>,
 }
 
@@ -99,54 +102,56 @@ impl<'a> Report<'a> {
         }
     }
 
-    fn add(&mut self, level: Level, what: impl Into<String>, advice: impl Into<String>) {
+    fn add_finding(&mut self, level: Level, what: impl Into<String>, advice: impl Into<String>) {
         self.findings.push(Finding { level, what: what.into(), advice: advice.into() });
     }
 
-    /// Adds a finding that keeps a member from counting as a spare, and says so if no spare is left.
-    fn add_cause(&mut self, id: Uuid, level: Level, mut what: String, advice: impl Into<String>) {
-        if self.no_leader.is_none() && self.best.is_some_and(|best| self.is_without_spare(best)) {
+    /// Adds a finding about the unhealthy member `id`, so that later checks skip that member. If the cluster cannot
+    /// tolerate another failure, the message says so.
+    fn add_member_problem(&mut self, id: Uuid, level: Level, mut what: String, advice: impl Into<String>) {
+        if self.no_leader.is_none() && self.best.is_some_and(|best| self.tolerates_no_failure(best)) {
             what += NO_SPARE;
         }
         self.explained.insert(id);
-        self.add(level, what, advice);
+        self.add_finding(level, what, advice);
     }
 
-    /// Adds a warning about a member, unless an earlier finding explains it.
-    fn add_symptom(&mut self, id: Uuid, what: String, advice: &str) {
+    /// Adds a warning about the member `id`, unless an earlier finding already explains that member's problems.
+    fn warn_unless_explained(&mut self, id: Uuid, what: String, advice: &str) {
         if self.explained.insert(id) {
-            self.add(Level::Warning, what, advice);
+            self.add_finding(Level::Warning, what, advice);
         }
     }
 
-    fn is_without_spare(&self, best: &Status) -> bool {
+    fn tolerates_no_failure(&self, best: &Status) -> bool {
         best.failures_tolerated == 0 || self.spare_voters(best) == 0
     }
 
-    /// The voters that may still fail. This command may have seen a death that the best node has not noticed yet.
+    /// Returns how many more voters may fail without losing quorum. This can be fewer than `best` reports, because the
+    /// doctor may have seen a failure that this node has not noticed yet.
     fn spare_voters(&self, best: &Status) -> usize {
         let up = best.voters.iter().filter(|voter| self.is_up(voter.id)).count();
         up.saturating_sub(best.voters.len() / 2 + 1).min(best.spare_voters())
     }
 
-    /// The name and the short id of a member. Names and addresses are reused, so only the id is certain.
-    fn label(&self, id: Uuid) -> String {
-        format!("{} ({})", self.name(id), short(id))
+    /// Formats a member's name and short id. The id is needed because names and addresses can be reused.
+    fn name_and_id(&self, id: Uuid) -> String {
+        format!("{} ({})", self.member_name(id), short(id))
     }
 
-    fn name(&self, id: Uuid) -> String {
-        called(id, &self.members)
+    fn member_name(&self, id: Uuid) -> String {
+        name_or_short_id(id, &self.members)
     }
 
-    fn names<'i>(&self, ids: impl IntoIterator<Item = &'i Uuid>) -> String {
-        ids.into_iter().map(|id| self.name(*id)).collect::<Vec<_>>().join(", ")
+    fn member_names<'i>(&self, ids: impl IntoIterator<Item = &'i Uuid>) -> String {
+        ids.into_iter().map(|id| self.member_name(*id)).collect::<Vec<_>>().join(", ")
     }
 
     fn is_up(&self, id: Uuid) -> bool {
         self.reached.contains(&id) || self.up_elsewhere.contains(&id)
     }
 
-    fn identity(&mut self, evidence: &Evidence) {
+    fn check_cluster_ids(&mut self, evidence: &Evidence) {
         let mut clusters: BTreeMap<Uuid, Vec<&Status>> = BTreeMap::new();
         let mut waiting = Vec::new();
         for status in statuses(evidence) {
@@ -157,15 +162,15 @@ impl<'a> Report<'a> {
         }
         if clusters.len() > 1 {
             let sides: Vec<String> = clusters.iter().map(|(id, nodes)| describe_cluster(*id, nodes)).collect();
-            self.add(
+            self.add_finding(
                 Level::Critical,
                 format!("several clusters have the same name, and they never merge: {}", sides.join("; ")),
-                "The cluster that looks broken may have the only copy of the data. Save each with `muster backup --stale \
-                 --endpoint NODE FILE`, and decide which to keep. Then stop the nodes of the others, move their data \
-                 directories away, and start them again.",
+                "The cluster that looks broken may have the only copy of the data. Save each with `muster backup \
+                 --stale --endpoint NODE FILE`, and decide which to keep. Then stop the nodes of the others, move \
+                 their data directories away, and start them again.",
             );
         } else {
-            self.other_clusters(evidence);
+            self.check_other_clusters(evidence);
         }
         if !waiting.is_empty() {
             let verb = if waiting.len() == 1 { "is" } else { "are" };
@@ -173,12 +178,13 @@ impl<'a> Report<'a> {
             let advice =
                 new.find_map(|status| Some(format!("{} says: {}", status.name, status.no_leader_reason.as_ref()?)));
             let advice = advice.unwrap_or_default();
-            self.add(Level::Critical, format!("{} {verb} in no cluster yet", waiting.join(", ")), advice);
+            self.add_finding(Level::Critical, format!("{} {verb} in no cluster yet", waiting.join(", ")), advice);
         }
     }
 
-    /// A node that meets another cluster with its name, through gossip or a registry, stays ready and tells of it.
-    fn other_clusters(&mut self, evidence: &Evidence) {
+    /// Reports other clusters with the same name. A node that finds one through gossip or a registry stays ready, but
+    /// mentions it in `/readyz`.
+    fn check_other_clusters(&mut self, evidence: &Evidence) {
         let mut told: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for node in &evidence.nodes {
             let Ok(status) = &node.status else { continue };
@@ -190,73 +196,80 @@ impl<'a> Report<'a> {
         }
         for (message, names) in told {
             let what = format!("two clusters have the same name, according to {}: {message}", names.join(", "));
-            self.add(Level::Critical, what, "");
+            self.add_finding(Level::Critical, what, "");
         }
     }
 
-    fn leadership(&mut self, evidence: &Evidence) {
+    fn check_leadership(&mut self, evidence: &Evidence) {
         let all: Vec<&Status> = statuses(evidence).filter(|status| status.cluster_id.is_some()).collect();
         if all.is_empty() {
             return;
         }
-        // A leader that has lost its majority no longer names itself, although followers may still name it.
+        // A leader that has lost its quorum no longer reports itself as leader, although its followers still may.
         let leads = |status: &&Status| match status.leader {
             Some(leader) => leader == status.id || self.up_elsewhere.contains(&leader),
             None => false,
         };
         if !all.iter().any(leads) {
-            let what = self.why_no_leader(&all);
-            let advice = self.how_to_get_a_leader();
+            let what = self.explain_no_leader(&all);
+            let advice = self.advice_for_no_leader();
             self.no_leader = Some(self.findings.len());
-            return self.add(Level::Critical, what, advice);
+            return self.add_finding(Level::Critical, what, advice);
         }
         let latest = all.iter().map(|status| status.term).max().unwrap_or_default();
         let leaders: BTreeSet<Uuid> = all.iter().filter(|s| s.term == latest).filter_map(|s| s.leader).collect();
         if leaders.len() > 1 {
-            let names = leaders.iter().map(|id| self.name(*id)).collect::<Vec<_>>().join(" and ");
-            self.add(
+            let names = leaders.iter().map(|id| self.member_name(*id)).collect::<Vec<_>>().join(" and ");
+            self.add_finding(
                 Level::Warning,
                 format!("nodes disagree about the leader: {names}"),
-                "An election may be under way. If this persists, check which nodes cannot reach each other.",
+                "An election may be in progress. If this persists, check which nodes cannot reach each other.",
             );
         }
     }
 
-    fn lost_contact(&mut self, evidence: &Evidence) {
+    fn check_nodes_without_leader(&mut self, evidence: &Evidence) {
         for status in statuses(evidence) {
             if self.no_leader.is_none() && status.cluster_id.is_some() && status.leader.is_none() {
                 let why = status.no_leader_reason.as_deref().map_or(String::new(), |why| format!(": {why}"));
-                let what = format!("{} knows no leader, but other nodes do{why}", self.label(status.id));
-                self.add_symptom(status.id, what, "It answers local reads only. Check which nodes it cannot reach.");
+                let what = format!("{} knows no leader, but other nodes do{why}", self.name_and_id(status.id));
+                self.warn_unless_explained(
+                    status.id,
+                    what,
+                    "It only serves local reads. Check which nodes it cannot reach.",
+                );
             }
         }
     }
 
-    fn why_no_leader(&self, all: &[&Status]) -> String {
+    fn explain_no_leader(&self, all: &[&Status]) -> String {
         let named: BTreeSet<Uuid> = all.iter().filter_map(|status| status.leader).collect();
         if let Some(gone) = named.difference(&self.reached).next() {
-            let name = self.name(*gone);
-            return format!("the leader, {name}, does not answer, and no other node has taken over: writes fail");
+            let name = self.member_name(*gone);
+            return format!("the leader, {name}, does not respond, and no other node has taken over: writes fail");
         }
         let others = all.iter().filter(|status| !self.old_disks.contains(&status.id));
         let mut reasons: BTreeSet<String> = others.filter_map(|status| status.no_leader_reason.clone()).collect();
         if !self.old_disks.is_empty() {
-            reasons.insert(format!("old copies of disks must not vote: {}", self.names(&self.old_disks)));
+            reasons.insert(format!("old copies of disks must not vote: {}", self.member_names(&self.old_disks)));
         }
         let reasons = reasons.into_iter().collect::<Vec<_>>().join("; ");
         let why = if reasons.is_empty() { String::new() } else { format!(" ({reasons})") };
         format!("there is no leader, so writes fail{why}")
     }
 
-    fn how_to_get_a_leader(&mut self) -> String {
+    fn advice_for_no_leader(&mut self) -> String {
         let voters: BTreeSet<Uuid> = self.best.iter().flat_map(|best| &best.voters).map(|voter| voter.id).collect();
         let missing: Vec<Uuid> = voters.iter().copied().filter(|id| !self.is_up(*id)).collect();
         let needed = voters.len() / 2 + 1;
         let old = voters.intersection(&self.old_disks).count();
         if old > 0 && voters.len() - old < needed {
-            return "Bring back the newer disks. Or, if you want the older state, stop all nodes, delete the file `witness` in every data dir, and start them (docs/internals/storage.md).".to_owned();
+            return "Bring back the newer disks. Or, if you want the older state, stop all nodes, delete the file \
+                `witness` in every data directory, and start them (docs/internals/storage.md)."
+                .to_owned();
         }
-        // A node that was down may know of later voters than any that are up.
+        // Check the node's own reason as well as the count of voters, because a node that is down may have a newer
+        // voter set than any node that is up.
         let lacks_quorum =
             self.best.and_then(|best| best.no_leader_reason.as_ref()).is_some_and(|why| why.contains(NOT_SEEN));
         if voters.is_empty() || voters.len() - missing.len() - old >= needed {
@@ -265,42 +278,48 @@ impl<'a> Report<'a> {
                     "Start the voters that are not seen, or check that the others can reach them. {NOTHING_LOST}"
                 );
             }
-            return "Enough voters are up. Check below which of them cannot reach each other. An election takes less than a second.".to_owned();
+            return "Enough voters are up. Check below which of them cannot reach each other. An election takes less \
+                than a second."
+                .to_owned();
         }
         self.explained.extend(&missing);
         format!(
             "{needed} of {} voters must be up. Bring back {}{}. {NOTHING_LOST}",
             voters.len(),
             if missing.len() == 1 { "" } else { "enough of " },
-            missing.iter().map(|id| self.label(*id)).collect::<Vec<_>>().join(", ")
+            missing.iter().map(|id| self.name_and_id(*id)).collect::<Vec<_>>().join(", ")
         )
     }
 
-    fn tolerance(&mut self, evidence: &Evidence) {
-        // Without a leader nothing works, and `leadership` says why.
+    fn check_failure_tolerance(&mut self, evidence: &Evidence) {
+        // Skip this check if there is no leader, which `check_leadership` has already reported.
         let Some(best) = self.best.filter(|best| best.leader.is_some() && self.no_leader.is_none()) else { return };
         let voters = best.voters.len();
         let up = best.voters.iter().filter(|voter| self.is_up(voter.id)).count();
-        // A finding about a cause has usually said that no spare is left.
+        // Don't repeat the warning if an earlier finding is critical, or already says that no further failure is
+        // tolerated.
         let is_explained =
             self.findings.iter().any(|finding| finding.level == Level::Critical || finding.what.ends_with(NO_SPARE));
         match (voters, self.spare_voters(best)) {
             (0, _) => {}
-            (1, _) => self.add(
+            (1, _) => self.add_finding(
                 Level::Note,
                 "there is only one voter: if it stops, writes stop, and its disk holds the only copy",
                 "Start two more nodes to tolerate one failure.",
             ),
             (_, 0) if is_explained => {}
-            (_, 0) => self.add(
+            (_, 0) => self.add_finding(
                 Level::Warning,
                 format!("no failure is tolerated now: {up} of {voters} voters are up"),
                 match voters {
                     2 => "Start another node: three voters tolerate one failure.",
-                    _ => "A voter is catching up or cannot reach the leader, or the voters are changing. Try again in a moment.",
+                    _ => {
+                        "A voter is catching up or cannot reach the leader, or the voters are changing. Try again in \
+                        a moment."
+                    }
                 },
             ),
-            (_, _) if best.failures_tolerated == 0 && !is_explained => self.add(
+            (_, _) if best.failures_tolerated == 0 && !is_explained => self.add_finding(
                 Level::Warning,
                 "the ring tolerates no failure now: some slots lack a third healthy copy",
                 "Stop no node until `muster wait safe-to-stop` succeeds.",
@@ -310,23 +329,23 @@ impl<'a> Report<'a> {
                     both if both < spare => format!(", but the ring tolerates {both}"),
                     _ => String::new(),
                 };
-                self.add(
+                self.add_finding(
                     Level::Note,
                     format!("{up} of {voters} voters are up; {spare} of them may fail now{ring}"),
                     "",
                 );
             }
         }
-        self.zones(best, evidence);
+        self.check_zones(best, evidence);
     }
 
-    fn zones(&mut self, status: &Status, evidence: &Evidence) {
+    fn check_zones(&mut self, status: &Status, evidence: &Evidence) {
         let up: Vec<&Member> = self.members.iter().filter(|member| self.is_up(member.id)).collect();
         let zones: BTreeSet<&String> = up.iter().map(|member| &member.zone).filter(|zone| !zone.is_empty()).collect();
-        let ring_needs = views::ring(&evidence.nodes).unwrap_or_default().needed_zones;
+        let ring_needs = views::latest_ring(&evidence.nodes).unwrap_or_default().needed_zones;
         let votes = |member: &Member| {
             status.voters.iter().any(|voter| voter.id == member.id)
-                && views::faults(&evidence.nodes, member.id).is_empty()
+                && views::member_faults(&evidence.nodes, member.id).is_empty()
         };
         let mut spare = Vec::new();
         let mut needed = Vec::new();
@@ -348,17 +367,17 @@ impl<'a> Report<'a> {
             }
         };
         if !needed.is_empty() {
-            self.add(level, format!("writes stop if one of these zones fails: {}", needed.join(", ")), advice);
+            self.add_finding(level, format!("writes stop if one of these zones fails: {}", needed.join(", ")), advice);
         }
         if !spare.is_empty() {
-            self.add(Level::Note, format!("any one of these zones may fail now: {}", spare.join(", ")), "");
+            self.add_finding(Level::Note, format!("any one of these zones may fail now: {}", spare.join(", ")), "");
         }
     }
 
-    fn ring_outage(&mut self, evidence: &Evidence) {
-        let Some(ring) = views::ring(&evidence.nodes).filter(|ring| ring.unavailable > 0) else { return };
+    fn check_ring_outage(&mut self, evidence: &Evidence) {
+        let Some(ring) = views::latest_ring(&evidence.nodes).filter(|ring| ring.unavailable > 0) else { return };
         let slots = format!("{} of {} slots of the ring have too few live owners", ring.unavailable, ring.slots);
-        let down: Vec<&RingNode> = down_owners(&ring).collect();
+        let down: Vec<&RingNode> = down_slot_owners(&ring).collect();
         if let Some(at) = self.no_leader
             && down.iter().all(|owner| self.explained.contains(&owner.id))
         {
@@ -373,44 +392,56 @@ impl<'a> Report<'a> {
             _ => (format!("{} are down", labels.join(", ")), "them"),
         };
         let advice = format!(
-            "Start {them} again, and stop no other node. No data is lost meanwhile. (If disks are lost for good, see `muster ring forget --help`.)"
+            "Start {them} again, and stop no other node. No data is lost meanwhile. (If disks are permanently lost, \
+             see `muster ring forget --help`.)"
         );
-        self.add(Level::Critical, format!("{slots}, because {cause}: most requests for their keys fail"), advice);
+        self.add_finding(
+            Level::Critical,
+            format!("{slots}, because {cause}: most requests for their keys fail"),
+            advice,
+        );
     }
 
-    fn ring(&mut self, evidence: &Evidence) {
-        let Some(ring) = views::ring(&evidence.nodes) else { return };
+    fn check_ring(&mut self, evidence: &Evidence) {
+        let Some(ring) = views::latest_ring(&evidence.nodes) else { return };
         // An owner that was replaced or removed is no longer a member, but keeps its slots until they have moved.
         if ring.failures_tolerated == 0 {
-            for owner in down_owners(&ring) {
+            for owner in down_slot_owners(&ring) {
                 let what = format!(
                     "{} ({}) is down and still owns {} slots of the ring{NO_SPARE}",
                     owner.name,
                     short(owner.id),
                     owner.slots
                 );
-                self.add_symptom(owner.id, what, "Stop no other node until `muster wait safe-to-stop` succeeds.");
+                self.warn_unless_explained(
+                    owner.id,
+                    what,
+                    "Stop no other node until `muster wait safe-to-stop` succeeds.",
+                );
             }
         }
         match count(ring.moving + ring.waiting, "slot of the ring is", "slots of the ring are") {
             _ if ring.moving + ring.waiting == 0 => {}
             slots if ring.unchanged_ms > STUCK_MS && ring.unavailable == 0 => {
                 let what = format!("{slots} still to move, but none has moved for {} min", ring.unchanged_ms / 60_000);
-                let advice = "A move needs a leader, the new owners, and a majority of the old ones. If all of them are up, their logs say what fails.";
-                self.add(Level::Warning, what, advice);
+                let advice = "A move needs a leader, the new owners, and a majority of the old ones. If all of them \
+                    are up, their logs say what fails.";
+                self.add_finding(Level::Warning, what, advice);
             }
-            slots => self.add(Level::Note, format!("{slots} still to move"), ""),
+            slots => self.add_finding(Level::Note, format!("{slots} still to move"), ""),
         }
         if let Some(kept) = ring.kept_deletes.as_ref().filter(|kept| kept.oldest_ms > KEPT_LONG_MS) {
-            let advice = "Each deleted key takes some space until all nodes have received the delete. If a node is gone for good, use `muster remove` and then `muster ring forget`.";
-            self.add(Level::Warning, format!("in the ring, {}", kept_deletes(kept)), advice);
+            let advice = "Each deleted key takes some space until all nodes have received the delete. If a node is \
+                permanently gone, use `muster remove` and then `muster ring forget`.";
+            self.add_finding(Level::Warning, format!("in the ring, {}", describe_tombstones(kept)), advice);
         }
     }
 
-    fn readiness(&mut self, evidence: &Evidence) {
+    fn check_readiness(&mut self, evidence: &Evidence) {
         for node in &evidence.nodes {
             let Some(health) = &node.health else { continue };
-            // Without a leader, the checks that need one say nothing new.
+            // If the missing leader has already been reported, skip the readiness checks that fail only for that
+            // reason.
             let is_news = |name: &str, check: &Check| {
                 let needs_leader =
                     ["leader", "replica", "takeover"].contains(&name) || check.message.contains(OLD_COPY);
@@ -424,19 +455,22 @@ impl<'a> Report<'a> {
             }
             let failed = failed.join("; ");
             match &node.status {
-                // `identity` says what it waits for.
+                // `check_cluster_ids` has already reported why this node has no cluster.
                 Ok(status) if status.cluster_id.is_none() => {}
-                // A new node waits for the nodes that are down.
+                // A new node is unready until it has taken over from the nodes that are down, which are already
+                // reported.
                 Ok(_) if failed.starts_with("takeover") && self.explained.iter().any(|id| !self.is_up(*id)) => {}
-                Ok(status) => {
-                    self.add_symptom(status.id, format!("{} is not ready: {failed}", self.label(status.id)), "")
-                }
-                Err(_) => self.add(Level::Warning, format!("{} is not ready: {failed}", node.address), ""),
+                Ok(status) => self.warn_unless_explained(
+                    status.id,
+                    format!("{} is not ready: {failed}", self.name_and_id(status.id)),
+                    "",
+                ),
+                Err(_) => self.add_finding(Level::Warning, format!("{} is not ready: {failed}", node.address), ""),
             }
         }
     }
 
-    fn versions(&mut self, evidence: &Evidence) {
+    fn check_versions(&mut self, evidence: &Evidence) {
         let mut versions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for status in statuses(evidence) {
             versions.entry(&status.version).or_default().push(&status.name);
@@ -444,40 +478,43 @@ impl<'a> Report<'a> {
         if versions.len() > 1 {
             let sides = versions.iter().map(|(version, names)| format!("{version} on {}", names.join(", ")));
             let what = format!("the nodes run different versions: {}", sides.collect::<Vec<_>>().join("; "));
-            self.add(Level::Note, what, "This is fine during an upgrade. Finish it.");
+            self.add_finding(Level::Note, what, "This is fine during an upgrade. Finish it.");
         }
         if statuses(evidence).any(|status| status.holds_upgrade) {
             let what = "the upgrade is held by --hold-version, so the features of the new release are off";
-            let advice = "Run `muster finalize-upgrade` once you no longer need a way back, or roll back to the previous release.";
-            self.add(Level::Note, what, advice);
+            let advice =
+                "Run `muster finalize-upgrade` to commit to the new release, or roll back to the previous one.";
+            self.add_finding(Level::Note, what, advice);
         }
     }
 
-    fn learners(&mut self, evidence: &Evidence) {
+    fn check_learners(&mut self, evidence: &Evidence) {
         let leader = statuses(evidence).filter(|s| s.role == Some(Role::Leader)).max_by_key(|s| s.term);
         for learner in leader.iter().flat_map(|leader| &leader.learners) {
-            let name = self.name(learner.id);
+            let name = self.member_name(learner.id);
             match (learner.snapshot_percent, learner.lag) {
-                (Some(percent), _) => self.add(Level::Note, format!("{name} receives a snapshot: {percent} %"), ""),
+                (Some(percent), _) => {
+                    self.add_finding(Level::Note, format!("{name} is receiving a snapshot: {percent} %"), "")
+                }
                 (None, Some(lag)) if lag > 0 && !self.explained.contains(&learner.id) => {
-                    self.add(Level::Note, format!("{name} is catching up: {lag} entries behind"), "");
+                    self.add_finding(Level::Note, format!("{name} is catching up: {lag} entries behind"), "");
                 }
                 _ => {}
             }
         }
     }
 
-    fn registries(&mut self, evidence: &Evidence) {
+    fn check_registries(&mut self, evidence: &Evidence) {
         let ids: BTreeSet<Uuid> = statuses(evidence).filter_map(|status| status.cluster_id).collect();
         let list = |ids: &mut dyn Iterator<Item = &Uuid>| ids.map(|id| short(*id)).collect::<Vec<_>>().join(", ");
         for view in &evidence.registries {
             let known = match &view.answer {
                 Ok(known) => known,
                 Err(why) => {
-                    let what = format!("the registry {} does not answer: {why}", view.address);
+                    let what = format!("the registry {} does not respond: {why}", view.address);
                     let advice =
                         "A running cluster does not need it, but new nodes need one (or --join) to find their peers.";
-                    self.add(Level::Warning, what, advice);
+                    self.add_finding(Level::Warning, what, advice);
                     continue;
                 }
             };
@@ -486,30 +523,32 @@ impl<'a> Report<'a> {
                 let seen = list(&mut cluster.seen.iter());
                 let what = format!("nodes of different clusters ({seen}) register at {} under one name", view.address);
                 let advice = "`muster registry` shows which nodes belong together. Rename one of the clusters.";
-                self.add(Level::Critical, what, advice);
+                self.add_finding(Level::Critical, what, advice);
             }
-            if let Some(founding) = &cluster.founding
+            if let Some(record) = &cluster.record
                 && !ids.is_empty()
-                && !ids.contains(&founding.cluster_id)
+                && !ids.contains(&record.cluster_id)
             {
                 let what = format!(
                     "the registry {} records the cluster {} under this name, but the nodes belong to {}",
                     view.address,
-                    short(founding.cluster_id),
+                    short(record.cluster_id),
                     list(&mut ids.iter())
                 );
-                // The id makes the call harmless when it is repeated.
+                // With the cluster id, the suggested command cannot delete a newer record if it is run twice.
                 let advice = format!(
-                    "New nodes would look for the wrong cluster. Delete the record with `muster registry -r {} --cluster {:?} --forget {}`.",
-                    view.address, cluster.name, founding.cluster_id
+                    "New nodes would look for the wrong cluster. Delete the record with `muster registry -r {} \
+                     --cluster {:?} --forget {}`.",
+                    view.address, cluster.name, record.cluster_id
                 );
-                self.add(Level::Warning, what, advice);
+                self.add_finding(Level::Warning, what, advice);
             }
         }
     }
 }
 
-/// Describes a cluster by the facts that tell which of two has the real data.
+/// Describes a cluster's nodes, age, revision and size, so that an operator can decide which of several clusters with
+/// the same name to keep.
 fn describe_cluster(id: Uuid, nodes: &[&Status]) -> String {
     let names: Vec<&str> = nodes.iter().map(|status| status.name.as_str()).collect();
     let max = |number: fn(&Status) -> Option<u64>| nodes.iter().filter_map(|status| number(status)).max();
@@ -529,7 +568,8 @@ fn describe_cluster(id: Uuid, nodes: &[&Status]) -> String {
     )
 }
 
-fn down_owners(ring: &Ring) -> impl Iterator<Item = &RingNode> {
+/// Returns the nodes that are down although they own slots of the ring or are receiving some.
+fn down_slot_owners(ring: &Ring) -> impl Iterator<Item = &RingNode> {
     ring.nodes.iter().filter(|node| !node.alive && node.slots + node.filling > 0)
 }
 

@@ -1,4 +1,4 @@
-//! Finds out what is wrong with a cluster. This crate uses no network and no clock.
+//! Diagnoses problems in a cluster. This crate does no I/O and reads no clock.
 //!
 //! ```text
 //! `muster doctor` asks over the client ports ─┬─> Evidence ──diagnose──> findings
@@ -15,7 +15,7 @@ pub use findings::diagnose;
 use uuid::Uuid;
 use views::{NodeView, RegistryView};
 
-/// The answers of all nodes and registries.
+/// The responses of all nodes and registries.
 #[derive(Debug, Default)]
 pub struct Evidence {
     /// The name of the cluster.
@@ -24,6 +24,7 @@ pub struct Evidence {
     pub nodes: Vec<NodeView>,
     /// One view for each registry that was asked.
     pub registries: Vec<RegistryView>,
-    /// The members that have not answered another node. Gossip needs seconds to notice that they hang.
+    /// The members that did not respond when another node queried them. They count as down, even though gossip may list
+    /// them as alive for a few more seconds.
     pub silent_peers: BTreeSet<Uuid>,
 }

@@ -1,4 +1,4 @@
-//! The answers of nodes and registries, and the facts that follow from several answers.
+//! The responses of nodes and registries, and facts derived from several responses.
 
 use std::collections::BTreeSet;
 
@@ -9,29 +9,29 @@ use muster_api::ring::Ring;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-/// The answers of one node.
+/// The responses of one node.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct NodeView {
-    /// Its client port, `host:port`.
+    /// The node's client address, `host:port`.
     pub address: String,
-    /// Its status, or why it has not answered.
+    /// The node's status, or the reason why the request failed.
     pub status: Result<Status, String>,
-    /// The members that it knows, or why it has not answered.
+    /// The node's member list, or the reason why the request failed.
     pub members: Result<Members, String>,
-    /// Its readiness.
+    /// The node's response to `/readyz`, if there was one.
     pub health: Option<Health>,
-    /// The ring, if there is one.
+    /// The state of the ring keyspace as the node reports it, if there is a ring.
     pub ring: Option<Ring>,
 }
 
-/// The answer of one registry.
+/// The response of one registry.
 #[derive(Debug)]
 pub struct RegistryView {
-    /// Its URL.
+    /// The registry's URL.
     pub address: String,
-    /// Its records, or why it has not answered.
+    /// The registry's records for the cluster, or the reason why the request failed.
     pub answer: Result<Registered, String>,
-    /// Whether it answers a client without credentials.
+    /// Whether the registry serves clients that have no credentials.
     pub is_open: bool,
 }
 
@@ -47,31 +47,33 @@ pub struct Registered {
 }
 
 impl NodeView {
-    /// The view of a node that has not answered.
+    /// Creates the view of a node that did not respond. `why` is the error message.
     pub fn silent(address: String, why: String) -> Self {
         Self { address, status: Err(why.clone()), members: Err(why), health: None, ring: None }
     }
 }
 
-/// The nodes that did not answer, although a node that did is connected to them. Their addresses are not valid here.
+/// Returns the nodes that did not respond to the caller, but are connected to a node that did. Such nodes are up,
+/// although the caller cannot reach their addresses.
 pub fn up_elsewhere(views: &[NodeView]) -> BTreeSet<Uuid> {
-    let answers = || views.iter().filter_map(|view| Some((view.status.as_ref().ok()?, view.members.as_ref().ok()?)));
+    let responses = || views.iter().filter_map(|view| Some((view.status.as_ref().ok()?, view.members.as_ref().ok()?)));
     let mut up = BTreeSet::new();
-    for (status, list) in answers() {
+    for (status, list) in responses() {
         let alive = list.members.iter().filter(|member| member.state == MemberState::Alive);
-        // A stream that was never tried has no error.
+        // Nodes connect on demand, so a link without an error counts as working even if it is not open.
         let connected = status.network.iter().filter(|link| link.connected || link.last_error.is_none());
         let connected: BTreeSet<Uuid> = connected.map(|link| link.id).collect();
         up.extend(alive.map(|member| member.id).filter(|id| connected.contains(id)));
     }
-    for (status, _) in answers() {
+    for (status, _) in responses() {
         up.remove(&status.id);
     }
     up
 }
 
-/// The faults of a member. Its own status knows them best, but only the leader knows the lag of a member of release 3.8.
-pub fn faults(views: &[NodeView], id: Uuid) -> Vec<&Fault> {
+/// Returns the faults of the member `id`, one of each kind. The member's own report takes precedence. Other nodes'
+/// reports are included because only the leader knows the lag of a member that runs release 3.8.
+pub fn member_faults(views: &[NodeView], id: Uuid) -> Vec<&Fault> {
     let statuses = || views.iter().filter_map(|view| view.status.as_ref().ok());
     let own = statuses().filter(|status| status.id == id);
     let others = statuses().filter(|status| status.id != id);
@@ -82,16 +84,17 @@ pub fn faults(views: &[NodeView], id: Uuid) -> Vec<&Fault> {
     faults
 }
 
-/// The latest layout of the ring, with the oldest delete that any node keeps. A node knows only those of its own keys.
-pub fn ring(views: &[NodeView]) -> Option<Ring> {
+/// Merges the nodes' reports on the ring. The result is the report with the newest layout, except that `kept_deletes`
+/// comes from the node with the oldest tombstone, because each node knows only its own tombstones.
+pub fn latest_ring(views: &[NodeView]) -> Option<Ring> {
     let rings = || views.iter().filter_map(|view| view.ring.as_ref());
     let kept_deletes = rings().filter_map(|ring| ring.kept_deletes.clone()).max_by_key(|kept| kept.oldest_ms);
     rings().max_by_key(|ring| ring.version).map(|latest| Ring { kept_deletes, ..latest.clone() })
 }
 
-/// The members that still count. Gossip remembers nodes that left or were removed. Before there are voters, a dead node
-/// may be one that the founding waits for.
-pub fn current(members: &[Member]) -> impl Iterator<Item = &Member> {
+/// Returns the current members, leaving out departed nodes that gossip still remembers. Before there are voters, failed
+/// nodes are included, because the bootstrap may be waiting for them.
+pub fn current_members(members: &[Member]) -> impl Iterator<Item = &Member> {
     let votes = |member: &Member| matches!(member.role, Some(Role::Leader | Role::Voter));
     let has_voters = members.iter().any(votes);
     members.iter().filter(move |member| match (member.role, member.state) {
@@ -125,8 +128,8 @@ mod tests {
         let left = member(2, MemberState::Left, None);
         let new = member(3, MemberState::Alive, None);
         let dead_voter = member(4, MemberState::Failed, Some(Role::Voter));
-        let ids = |members: &[Member]| current(members).map(|member| member.id.as_u128()).collect::<Vec<_>>();
+        let ids = |members: &[Member]| current_members(members).map(|member| member.id.as_u128()).collect::<Vec<_>>();
         assert_eq!(ids(&[removed.clone(), left.clone(), new.clone(), dead_voter]), [3, 4]);
-        assert_eq!(ids(&[removed, left, new]), [1, 3], "the founding may wait for the dead node");
+        assert_eq!(ids(&[removed, left, new]), [1, 3], "the bootstrap may wait for the dead node");
     }
 }

@@ -1,4 +1,4 @@
-//! The words that the findings share with the rest of the command line.
+//! Formatting helpers shared by the findings and the command-line client.
 
 use std::time::Duration;
 
@@ -12,12 +12,12 @@ pub fn short(id: Uuid) -> String {
 }
 
 /// The name of a member, or its short id if the name is unknown.
-pub fn called(id: Uuid, members: &[Member]) -> String {
+pub fn name_or_short_id(id: Uuid, members: &[Member]) -> String {
     let named = members.iter().find(|member| member.id == id).map(|member| member.name.clone());
     named.filter(|name| !name.is_empty()).unwrap_or_else(|| short(id))
 }
 
-/// The name of a state, as in JSON.
+/// Returns the name of a member state, spelled as in JSON.
 pub fn state_text(state: MemberState) -> &'static str {
     match state {
         MemberState::Alive => "alive",
@@ -27,12 +27,12 @@ pub fn state_text(state: MemberState) -> &'static str {
     }
 }
 
-/// A number with its noun.
+/// Formats `number` followed by the singular noun `one` or the plural noun `many`, such as "3 keys".
 pub fn count(number: usize, one: &str, many: &str) -> String {
     format!("{number} {}", if number == 1 { one } else { many })
 }
 
-/// A duration with two or three digits: `340ms`, `12s`, `3m`.
+/// Formats a duration in a single unit with at most three digits, such as `340ms`, `12s` or `3m`.
 pub fn ago(duration: Duration) -> String {
     match duration.as_secs() {
         0 => format!("{}ms", duration.as_millis()),
@@ -43,7 +43,7 @@ pub fn ago(duration: Duration) -> String {
     }
 }
 
-/// How long deletes are kept, and why.
-pub fn kept_deletes(kept: &KeptDeletes) -> String {
+/// Describes how long the ring's oldest tombstone has existed, and why it cannot be removed yet.
+pub fn describe_tombstones(kept: &KeptDeletes) -> String {
     format!("deletes have been kept for {}, because {}", ago(Duration::from_millis(kept.oldest_ms)), kept.reason)
 }

@@ -10,12 +10,12 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use crate::grpc::{self, Inbox};
 use crate::{Code, Message, Method, Status};
 
-/// 2 GiB, as in etcd's own client.
+/// The maximum size of a response message: 2 GiB, as in etcd's own client.
 const MAX_RESPONSE: usize = i32::MAX as usize;
-/// 4 MiB may be on their way for each stream, and four times as much for the connection.
+/// The flow control window of each stream. The connection's window is four times as large.
 const WINDOW: u32 = 4 << 20;
 
-/// A connection. Its clones share it, and it closes after the last one and its streams.
+/// A connection, shared by all clones. It closes when all clones and streams have been dropped.
 #[derive(Debug, Clone)]
 pub struct Client {
     requests: SendRequest<Bytes>,
@@ -33,7 +33,8 @@ pub struct Stream {
 }
 
 impl Client {
-    /// Begins HTTP/2 on a connection to `origin`, such as `http://127.0.0.1:2379`. Must run in a tokio runtime.
+    /// Performs the HTTP/2 handshake on a connection to `origin`, such as `http://127.0.0.1:2379`.
+    /// Must run in a tokio runtime.
     ///
     /// # Errors
     /// When the connection breaks.
@@ -49,7 +50,7 @@ impl Client {
         Ok(Self { requests, origin: origin.to_owned(), metadata: metadata.into_iter().collect() })
     }
 
-    /// Makes a call with one request and one response.
+    /// Makes a unary call.
     ///
     /// # Errors
     /// The status of the server, or [`Code::Unavailable`] when the connection breaks.
@@ -60,14 +61,14 @@ impl Client {
         response.ok_or_else(|| Status::new(Code::Internal, "the call ended without a response"))
     }
 
-    /// Begins a call with one request. It fails like [`Self::call`].
+    /// Starts a server-streaming call. Fails like [`Self::call`].
     pub async fn ask(&self, method: Method, request: &impl Message) -> Result<Stream, Status> {
         let mut stream = self.open(method).await?;
         stream.send_bytes(grpc::frame(request), true);
         Ok(stream)
     }
 
-    /// Begins a call. It fails like [`Self::call`].
+    /// Starts a bidirectional streaming call. Fails like [`Self::call`].
     pub async fn open(&self, method: Method) -> Result<Stream, Status> {
         let request = Request::post([&self.origin, method.grpc_path()].concat()).body(());
         let mut request = request.map_err(|error| Status::new(Code::InvalidArgument, error.to_string()))?;
@@ -78,19 +79,19 @@ impl Client {
 }
 
 impl Stream {
-    /// Queues a request. The server may have ended the call already. Then [`Self::next`] returns the reason.
+    /// Queues a request. If the server has already ended the call, [`Self::next`] returns the reason.
     ///
     /// The queue has no limit of its own. A caller with many requests must wait for their responses from time to time.
     pub fn send(&mut self, request: &impl Message) {
         self.send_bytes(grpc::frame(request), false);
     }
 
-    /// Like [`Self::send`], for any bytes. `is_last` ends the requests.
+    /// Like [`Self::send`], but for raw bytes. `is_last` closes the request stream.
     pub fn send_bytes(&mut self, bytes: Bytes, is_last: bool) {
         let _ = self.requests.send_data(bytes, is_last);
     }
 
-    /// The next response; `None` after the last. Cancel-safe. Do not call it again after `None` or an error.
+    /// Returns the next response, or `None` at the end. Cancel-safe. Do not call it again after `None` or an error.
     ///
     /// # Errors
     /// Like [`Client::call`].

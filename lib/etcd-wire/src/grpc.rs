@@ -19,24 +19,24 @@ use crate::{Code, Message, Status};
 
 /// The content type of requests and responses.
 pub const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/grpc");
-/// Bytes before each message.
+/// The size of the prefix before each message.
 const PREFIX: usize = 5;
 const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
-/// The bytes before a message of `length` bytes.
+/// Returns the prefix for a message of `length` bytes.
 pub fn prefix(length: u32) -> [u8; PREFIX] {
     let [a, b, c, d] = length.to_be_bytes();
     [0, a, b, c, d]
 }
 
-/// A message of less than 4 GiB, with its prefix.
+/// Encodes a message with its prefix. The message must be smaller than 4 GiB.
 pub fn frame(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut frame = Vec::with_capacity(PREFIX + length);
     frame.extend(prefix(length as u32));
-    // A vector has room for any message.
+    // Encoding into a vector cannot fail.
     let _ = message.encode(&mut frame);
     frame.into()
 }
@@ -54,17 +54,17 @@ pub fn decode<M: Message>(bytes: Bytes) -> Result<M, Status> {
 pub struct Deframer(BytesMut);
 
 impl Deframer {
-    /// Adds data.
+    /// Appends bytes received from the stream to the buffer.
     pub fn push(&mut self, data: &[u8]) {
         self.0.extend_from_slice(data);
     }
 
-    /// The bytes that wait for the rest of their message.
+    /// The number of buffered bytes that have not been returned as a message yet.
     pub fn pending(&self) -> usize {
         self.0.len()
     }
 
-    /// The next message, if it is complete.
+    /// Returns the next message if it is complete.
     ///
     /// # Errors
     /// As soon as its prefix says that it is compressed or longer than `limit`.
@@ -83,14 +83,14 @@ impl Deframer {
         self.0.advance(PREFIX);
         let message = self.0.split_to(length).freeze();
         if self.0.len() < length {
-            // A few bytes of the next message must not keep the whole buffer.
+            // Copy the start of the next message, so that a few bytes don't keep the whole buffer alive.
             self.0 = BytesMut::from(&self.0[..]);
         }
         Ok(Some(message))
     }
 }
 
-/// The messages that arrive on a stream.
+/// Reads gRPC messages from the receiving side of an HTTP/2 stream.
 #[derive(Debug)]
 pub struct Inbox {
     stream: RecvStream,
@@ -99,12 +99,13 @@ pub struct Inbox {
 }
 
 impl Inbox {
-    /// For messages of up to `limit` bytes.
+    /// Creates an inbox for messages of up to `limit` bytes.
     pub fn new(stream: RecvStream, limit: usize) -> Self {
         Self { stream, deframer: Deframer::default(), limit }
     }
 
-    /// The next message; `None` after the last. `admit` may refuse each number of bytes that arrives. Cancel-safe.
+    /// Returns the next message, or `None` at the end. `admit` receives the size of each chunk that arrives, and may
+    /// reject it. Cancel-safe.
     ///
     /// # Errors
     /// When the stream breaks, or a message is refused.
@@ -123,7 +124,7 @@ impl Inbox {
         }
     }
 
-    /// The bytes that wait for the rest of their message.
+    /// The number of buffered bytes that have not been returned as a message yet.
     pub fn pending(&self) -> usize {
         self.deframer.pending()
     }
@@ -155,7 +156,7 @@ pub fn read_status(headers: &HeaderMap) -> Option<Result<(), Status>> {
     Some(if *code == Code::Ok { Ok(()) } else { Err(Status::new(*code, message.unwrap_or_default())) })
 }
 
-/// Parses the header `grpc-timeout`, such as `500m`.
+/// Parses a `grpc-timeout` header, such as `500m`.
 pub fn timeout(text: &[u8]) -> Option<Duration> {
     let (unit, number) = text.split_last()?;
     let unit = match unit {

@@ -8,6 +8,7 @@
 //! | bytes | base64 | also for URLs, and without padding |
 //! | zero, empty, false | omitted | also `null` |
 
+use std::fmt;
 use std::io::Write;
 
 use base64::Engine;
@@ -18,18 +19,41 @@ use serde_json::Value;
 /// The names of an enumeration's values, in the order of their numbers. Empty for other types.
 pub type Names = &'static [&'static str];
 
-/// A message or one of its fields.
+/// A JSON value does not have the type that its message or field requires.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum JsonError {
+    /// The value is not of the described kind, such as "a string".
+    Expected(&'static str),
+    /// The value is neither a number nor one of an enumeration's names.
+    UnknownVariant(Names),
+    /// The named field has an invalid value.
+    InField(&'static str, Box<Self>),
+}
+
+impl fmt::Display for JsonError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Expected(kind) => write!(f, "expected {kind}"),
+            Self::UnknownVariant(names) => write!(f, "expected one of {}", names.join(", ")),
+            Self::InField(name, error) => write!(f, "`{name}`: {error}"),
+        }
+    }
+}
+
+impl std::error::Error for JsonError {}
+
+/// JSON conversion for a message or one of its field types.
 pub trait Json: Sized {
-    /// Appends it.
+    /// Appends the value as JSON.
     fn write(&self, names: Names, into: &mut Vec<u8>);
 
-    /// Reads it.
+    /// Reads the value from JSON.
     ///
     /// # Errors
-    /// When the value has another type. The text names the field.
-    fn read(value: &Value, names: Names) -> Result<Self, String>;
+    /// If the JSON value has the wrong type.
+    fn read(value: &Value, names: Names) -> Result<Self, JsonError>;
 
-    /// Its JSON text.
+    /// Returns the value as JSON text.
     fn to_json(&self) -> Vec<u8> {
         let mut text = Vec::new();
         self.write(&[], &mut text);
@@ -37,7 +61,7 @@ pub trait Json: Sized {
     }
 }
 
-/// Appends a field to an object that has begun, unless it has its default value.
+/// Appends a field to an open object, unless it has its default value.
 pub fn write_field<T: Json + Default + PartialEq>(name: &str, value: &T, names: Names, into: &mut Vec<u8>) {
     if *value != T::default() {
         let comma = if into.last() == Some(&b'{') { "" } else { "," };
@@ -47,13 +71,13 @@ pub fn write_field<T: Json + Default + PartialEq>(name: &str, value: &T, names: 
 }
 
 /// Reads the field `name` of an object.
-pub(crate) fn read_field<T: Json + Default>(object: &Value, name: &str, names: Names) -> Result<T, String> {
+pub(crate) fn read_field<T: Json + Default>(object: &Value, name: &'static str, names: Names) -> Result<T, JsonError> {
     let letters = |text: &str| text.replace('_', "").to_ascii_lowercase();
-    let object = object.as_object().ok_or("expected an object")?;
+    let object = object.as_object().ok_or(JsonError::Expected("an object"))?;
     let in_camel_case = || object.iter().find(|(given, _)| letters(given) == letters(name)).map(|(_, value)| value);
     match object.get(name).or_else(in_camel_case) {
         None | Some(Value::Null) => Ok(T::default()),
-        Some(value) => T::read(value, names).map_err(|error| format!("`{name}`: {error}")),
+        Some(value) => T::read(value, names).map_err(|error| JsonError::InField(name, Box::new(error))),
     }
 }
 
@@ -64,11 +88,11 @@ macro_rules! numbers {
                 let _ = write!(into, $format, self);
             }
 
-            fn read(value: &Value, _: Names) -> Result<Self, String> {
+            fn read(value: &Value, _: Names) -> Result<Self, JsonError> {
                 let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
                 // Lua and Python may write 30 as 30.0.
                 let whole = text.strip_suffix(".0").unwrap_or(&text);
-                whole.parse().map_err(|_| concat!("expected a whole number that fits ", stringify!($number)).to_owned())
+                whole.parse().map_err(|_| JsonError::Expected(concat!("a whole number that fits ", stringify!($number))))
             }
         }
     )*};
@@ -76,7 +100,7 @@ macro_rules! numbers {
 
 numbers!(i64: "\"{}\"", u64: "\"{}\"", u32: "{}");
 
-/// An enumeration.
+/// An `i32` field is a protobuf enumeration, so it is written as the name of its value.
 impl Json for i32 {
     fn write(&self, names: Names, into: &mut Vec<u8>) {
         let _ = match usize::try_from(*self).ok().and_then(|number| names.get(number)) {
@@ -85,10 +109,10 @@ impl Json for i32 {
         };
     }
 
-    fn read(value: &Value, names: Names) -> Result<Self, String> {
+    fn read(value: &Value, names: Names) -> Result<Self, JsonError> {
         let named = names.iter().position(|name| value == name).map(|number| number as i64);
         let number = named.or(value.as_i64()).and_then(|number| number.try_into().ok());
-        number.ok_or_else(|| format!("expected one of {}", names.join(", ")))
+        number.ok_or(JsonError::UnknownVariant(names))
     }
 }
 
@@ -97,8 +121,8 @@ impl Json for bool {
         let _ = write!(into, "{self}");
     }
 
-    fn read(value: &Value, _: Names) -> Result<Self, String> {
-        value.as_bool().ok_or_else(|| "expected true or false".to_owned())
+    fn read(value: &Value, _: Names) -> Result<Self, JsonError> {
+        value.as_bool().ok_or(JsonError::Expected("true or false"))
     }
 }
 
@@ -107,8 +131,8 @@ impl Json for String {
         let _ = serde_json::to_writer(into, self);
     }
 
-    fn read(value: &Value, _: Names) -> Result<Self, String> {
-        value.as_str().map(str::to_owned).ok_or_else(|| "expected a string".to_owned())
+    fn read(value: &Value, _: Names) -> Result<Self, JsonError> {
+        value.as_str().map(str::to_owned).ok_or(JsonError::Expected("a string"))
     }
 }
 
@@ -117,11 +141,11 @@ impl Json for Bytes {
         let _ = write!(into, "\"{}\"", STANDARD.encode(self));
     }
 
-    fn read(value: &Value, _: Names) -> Result<Self, String> {
-        // `base64` on the command line breaks its lines.
+    fn read(value: &Value, _: Names) -> Result<Self, JsonError> {
+        // Ignore padding and line breaks, because the `base64` command wraps its output.
         let text = value.as_str().map(|text| text.replace(['=', '\r', '\n'], ""));
         let bytes = text.and_then(|text| STANDARD_NO_PAD.decode(&text).or_else(|_| URL_SAFE_NO_PAD.decode(&text)).ok());
-        bytes.map(Into::into).ok_or_else(|| "expected a string in base64".to_owned())
+        bytes.map(Into::into).ok_or(JsonError::Expected("a string in base64"))
     }
 }
 
@@ -135,8 +159,8 @@ impl<T: Json> Json for Vec<T> {
         into.push(b']');
     }
 
-    fn read(value: &Value, names: Names) -> Result<Self, String> {
-        value.as_array().ok_or("expected an array")?.iter().map(|item| T::read(item, names)).collect()
+    fn read(value: &Value, names: Names) -> Result<Self, JsonError> {
+        value.as_array().ok_or(JsonError::Expected("an array"))?.iter().map(|item| T::read(item, names)).collect()
     }
 }
 
@@ -147,7 +171,7 @@ impl<T: Json> Json for Option<T> {
         }
     }
 
-    fn read(value: &Value, names: Names) -> Result<Self, String> {
+    fn read(value: &Value, names: Names) -> Result<Self, JsonError> {
         T::read(value, names).map(Some)
     }
 }
@@ -157,7 +181,7 @@ impl<T: Json> Json for Box<T> {
         T::write(self, names, into);
     }
 
-    fn read(value: &Value, names: Names) -> Result<Self, String> {
+    fn read(value: &Value, names: Names) -> Result<Self, JsonError> {
         T::read(value, names).map(Self::new)
     }
 }
@@ -203,15 +227,16 @@ macro_rules! messages {
                 into.push(b'}');
             }
 
-            fn read(value: &serde_json::Value, _: json::Names) -> Result<Self, String> {
-                value.as_object().ok_or("expected an object")?;
+            fn read(value: &serde_json::Value, _: json::Names) -> Result<Self, json::JsonError> {
+                value.as_object().ok_or(json::JsonError::Expected("an object"))?;
                 Ok(Self { $($field: json::read_field(value, messages!(@name $field $json), $names)?,)* })
             }
         }
     };
 }
 
-/// Defines enumerations, whose values count from 0. Fields hold plain numbers, because clients may send any.
+/// Defines protobuf enumerations as sets of `i32` constants, numbered from 0. They are not Rust enums, because clients
+/// may send unknown values.
 macro_rules! enumerations {
     ($($name:ident { $($value:ident = $number:literal),* })*) => {$(
         #[derive(Debug)]

@@ -1,7 +1,7 @@
 //! The messages, with the numbers and names that etcd gives their fields.
 //!
-//! Messages with the same fields share a type. The alternatives of a `oneof` are plain fields, which look the same on the
-//! wire.
+//! Messages with the same fields share a type. The alternatives of a `oneof` are plain fields, which look the same on
+//! the wire.
 
 #![allow(missing_docs, reason = "etcd documents these fields, and docs/guide/etcd.md lists the differences")]
 
@@ -78,9 +78,9 @@ messages! {
     Event { 1 kind "type": (enum EventType), 2 kv: KeyValue, 3 prev_kv: KeyValue }
 
     LeaseGrantRequest { 1 ttl "TTL": int64, 2 id "ID": int64 }
-    /// The request of a revoke or a keep-alive, and an item in the list of leases.
+    /// The request of `LeaseRevoke` and `LeaseKeepAlive`, and an item in the response of `LeaseLeases`.
     Lease { 1 id "ID": int64 }
-    /// The response to a grant or a keep-alive.
+    /// The response of `LeaseGrant` and `LeaseKeepAlive`.
     LeaseResponse { 1 header: Header, 2 id "ID": int64, 3 ttl "TTL": int64 }
     LeaseTimeToLiveRequest { 1 id "ID": int64, 2 keys: bool }
     LeaseTimeToLiveResponse {
@@ -132,13 +132,13 @@ messages! {
     RoleRevokePermissionRequest { 1 role: string, 2 key: bytes, 3 range_end: bytes }
     RoleGetResponse { 1 header: Header, 2 perm: [Permission] }
 
-    /// The request for a lock, which has no value, or for the leadership.
+    /// The request of `Campaign`, and of `Lock`, which leaves `value` empty.
     CampaignRequest { 1 name: bytes, 2 lease: int64, 3 value: bytes }
     LockResponse { 1 header: Header, 2 key: bytes }
     UnlockRequest { 1 key: bytes }
     LeaderKey { 1 name: bytes, 2 key: bytes, 3 rev: int64, 4 lease: int64 }
     CampaignResponse { 1 header: Header, 2 leader: LeaderKey }
-    /// The request to proclaim a value, or without one to resign.
+    /// The request of `Proclaim`, and of `Resign`, which leaves `value` empty.
     ProclaimRequest { 1 leader: LeaderKey, 2 value: bytes }
     LeaderRequest { 1 name: bytes }
     LeaderResponse { 1 header: Header, 2 kv: KeyValue }

@@ -2,27 +2,27 @@
 
 macro_rules! methods {
     ($($service:literal { $($method:ident $name:literal $($path:literal)*,)* })*) => {
-        /// A call.
+        /// An RPC method of etcd's API.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Method {
             $($(#[doc = concat!("`", $service, "/", $name, "`")] $method,)*)*
         }
 
         impl Method {
-            /// All calls, in the order of their numbers.
+            /// All methods, ordered so that `method as usize` is an index into this list.
             pub const ALL: &[Self] = &[$($(Self::$method,)*)*];
 
-            /// Its name for people, which is unique.
+            /// Returns the method's unique name, for logs and metrics.
             pub fn name(self) -> &'static str {
                 match self { $($(Self::$method => stringify!($method),)*)* }
             }
 
-            /// Its path in gRPC.
+            /// Returns the method's gRPC path, such as `/etcdserverpb.KV/Range`.
             pub fn grpc_path(self) -> &'static str {
                 match self { $($(Self::$method => concat!("/", $service, "/", $name),)*)* }
             }
 
-            /// Its paths in the JSON gateway, after `/v3/`. A few calls have none.
+            /// Returns the method's paths in the JSON gateway, without the `/v3/` prefix. A few methods have none.
             pub fn json_paths(self) -> &'static [&'static str] {
                 match self { $($(Self::$method => &[$($path),*],)*)* }
             }
@@ -103,17 +103,17 @@ methods! {
 }
 
 impl Method {
-    /// The call with this path in gRPC.
+    /// Looks up a call by its gRPC path.
     pub fn of_grpc(path: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|method| method.grpc_path() == path)
     }
 
-    /// The call with this path after `/v3/`.
+    /// Looks up a call by its JSON gateway path after `/v3/`.
     pub fn of_json(path: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|method| method.json_paths().contains(&path))
     }
 
-    /// Whether it has any number of responses.
+    /// Whether the server responds with a stream.
     pub fn streams(self) -> bool {
         use Method::{HealthWatch, LeaseKeepAlive, Observe, RangeStream, Snapshot, Watch};
         matches!(self, RangeStream | Watch | LeaseKeepAlive | Snapshot | Observe | HealthWatch)

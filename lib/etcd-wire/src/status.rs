@@ -1,4 +1,4 @@
-//! Errors. Clients recognise etcd's errors by their text, so those must not change by a byte.
+//! gRPC errors. Clients recognize etcd's errors by their messages, so these must match etcd's byte for byte.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -8,7 +8,7 @@ macro_rules! codes {
         /// A status code of gRPC.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Code {
-            $(#[doc = concat!("The JSON gateway answers ", $http, ".")] $code,)*
+            $(#[doc = concat!("The JSON gateway responds with ", $http, ".")] $code,)*
         }
 
         impl Code {
@@ -34,7 +34,7 @@ codes! {
 pub struct Status {
     /// The kind of error.
     pub code: Code,
-    /// The text.
+    /// The error message.
     pub message: Cow<'static, str>,
 }
 
@@ -87,13 +87,13 @@ impl Status {
         TIMEOUT Unavailable "request timed out",
     }
 
-    /// An error that etcd does not have.
+    /// Creates an error that etcd does not define.
     pub fn new(code: Code, message: impl Into<Cow<'static, str>>) -> Self {
         Self { code, message: message.into() }
     }
 }
 
-/// As Go prints it. Watches send this text as the reason of a refusal.
+/// Formats the status as Go's gRPC library does. A rejected watch sends this text as its `cancel_reason`.
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "rpc error: code = {:?} desc = {}", self.code, self.message)

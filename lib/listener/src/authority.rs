@@ -1,43 +1,47 @@
-//! Lets in the programs that were built with etcd's Go client 3.5.0, such as CoreDNS 1.8.4.
+//! A workaround for programs built with etcd's Go client 3.5.0, such as CoreDNS 1.8.4.
 //!
-//! That client sends `:authority: #initially=[...]`. This is no valid authority, so h2 resets the call, and has no option
-//! to allow it. gRPC needs no authority. So the server renames the field to `host` before h2 reads it.
+//! That client sends `:authority: #initially=[...]`. The value is invalid, so h2 resets the stream and has no option to
+//! allow it. gRPC does not need the field, so the server renames it to `host` before h2 reads it.
 //!
-//! In HPACK (RFC 7541) that changes one byte. It happens only in Go's order of fields, where no pseudo-header follows.
-//! The shorter name makes the server's table keep old entries longer than the client's, which changes no index.
+//! In HPACK (RFC 7541), this changes a single byte. It is done only for Go's field order, in which no pseudo-header
+//! follows. The shorter name makes the server's dynamic table keep old entries longer than the client's does, but that
+//! changes no index.
 
-use crate::strangers;
+use crate::untrusted;
 
-/// A literal field that enters the table, with this name from the static table.
+/// The HPACK bytes for a literal field with incremental indexing, whose name comes from the static table.
 const AUTHORITY: u8 = 0x40 | 1;
 const HOST: u8 = 0x40 | 38;
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
-/// h2 stops collecting fields at 64 KiB, and counts at least 32 bytes for each.
+/// The maximum number of header fields that h2 stores for one request: it stops at 64 KiB, and counts at least 32 bytes
+/// for each field.
 const MAX_FIELDS: u64 = 2_048;
-/// The flags PADDED and PRIORITY, which move the fields.
+/// The mask for the PADDED and PRIORITY flags of a HEADERS frame. Either flag shifts the header fields within the
+/// payload, so such frames are left unchanged.
 const MOVED: u8 = 0x28;
-/// The authority begins within the first 131 bytes of a payload.
+/// How many bytes of a HEADERS payload are searched for `:authority`. In Go's field order, it follows only the method,
+/// the scheme and the path.
 const REACH: usize = 131;
 
-/// Follows the frames of a client.
+/// Scans the bytes that an HTTP/2 client sends, and renames the `:authority` header to `host` in place.
 #[derive(Debug)]
 pub(crate) struct Renamer {
-    /// The number of bytes until the next frame, if the rest of this one does not matter.
+    /// How many bytes of the current frame remain to be skipped without inspection.
     skip: usize,
-    /// The start of this frame.
+    /// The bytes of the current frame that have been inspected so far.
     frame: Vec<u8>,
 }
 
 impl Renamer {
-    /// The first frame comes after `skip` bytes.
+    /// Creates a renamer for a connection whose first frame starts after `skip` more bytes.
     pub(crate) fn after(skip: usize) -> Self {
         Self { skip, frame: Vec::new() }
     }
 
-    /// Renames the field in the next bytes of the connection. Returns an estimate of the memory that the header frames
-    /// which begin in these bytes take once they are decoded.
-    pub(crate) fn rename(&mut self, mut bytes: &mut [u8]) -> u64 {
+    /// Renames `:authority` within `bytes`, the next bytes read from the connection. Returns an estimate of the memory
+    /// that h2 will need for the header frames that begin in these bytes.
+    pub(crate) fn rename_authority(&mut self, mut bytes: &mut [u8]) -> u64 {
         let mut cost = 0;
         loop {
             let skipped = self.skip.min(bytes.len());
@@ -51,7 +55,7 @@ impl Renamer {
             if let [high, middle, low, kind, flags, _, _, _, _, ref payload @ ..] = self.frame[..] {
                 let left = u32::from_be_bytes([0, high, middle, low]) as usize - payload.len();
                 if payload.is_empty() && matches!(kind, HEADERS | CONTINUATION) {
-                    cost += strangers::STREAM + strangers::HEADER_BYTE * (left as u64).min(MAX_FIELDS);
+                    cost += untrusted::STREAM + untrusted::HEADER_BYTE * (left as u64).min(MAX_FIELDS);
                 }
                 if left == 0 || kind != HEADERS || flags & MOVED != 0 || payload.len() > REACH {
                     self.skip = left;
@@ -62,8 +66,8 @@ impl Renamer {
     }
 }
 
-/// Whether a frame so far has exactly `:method: POST`, a scheme and a path. The path is an index, or a literal of up to
-/// 126 bytes.
+/// Whether the HEADERS frame so far contains exactly `:method: POST`, a scheme and a path, so that Go's client sends
+/// `:authority` next. The path is an HPACK index or a literal of up to 126 bytes.
 fn ends_with_path(frame: &[u8]) -> bool {
     let Some([0x83, 0x86 | 0x87, path @ ..]) = frame.get(9..) else { return false };
     match path {
@@ -126,7 +130,7 @@ mod tests {
                 let mut bytes = sent.to_vec();
                 let mut renamer = Renamer::after(0);
                 for piece in bytes.chunks_mut(piece) {
-                    renamer.rename(piece);
+                    renamer.rename_authority(piece);
                     assert!(renamer.frame.len() <= 9 + REACH);
                 }
                 assert_eq!(bytes, expected);
@@ -144,7 +148,7 @@ mod tests {
             let mut bytes = sent.clone();
             let mut renamer = Renamer::after(24);
             for piece in bytes.chunks_mut(piece) {
-                renamer.rename(piece);
+                renamer.rename_authority(piece);
             }
             let (mut client, server) = tokio::io::duplex(1024);
             client.write_all(&bytes).await.unwrap();

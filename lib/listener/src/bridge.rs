@@ -1,7 +1,7 @@
-//! Lets the routes of actix answer requests that came by HTTP/2.
+//! Passes plain HTTP/2 requests from h2 to the actix routes.
 //!
-//! A proxy sends gRPC and other requests over one connection. actix's own HTTP/2 cannot serve it, because it sends no
-//! trailers.
+//! A proxy sends gRPC and other requests over the same connection. actix's own HTTP/2 server cannot handle such a
+//! connection, because it does not send trailers.
 
 use std::future::poll_fn;
 use std::io;
@@ -25,8 +25,8 @@ use crate::endless::Endless;
 use crate::http2::{send, unless_reset};
 use crate::{Limits, Peer};
 
-/// Answers a request. An error resets its stream. If the client resets the stream, the handler is dropped.
-pub(crate) async fn answer(
+/// Handles a request. An error resets its stream. If the client resets the stream, the handler is dropped.
+pub(crate) async fn handle(
     routes: &impl Service<Request, Response = ServiceResponse, Error = actix_web::Error>,
     limits: &Limits,
     request: http::Request<RecvStream>,
@@ -34,15 +34,15 @@ pub(crate) async fn answer(
     peer: Rc<Peer>,
 ) -> Result<(), h2::Error> {
     let is_head = request.method() == http::Method::HEAD;
-    let mut response = match to_actix(request, Rc::clone(&peer), limits.answer) {
+    let mut response = match to_actix(request, Rc::clone(&peer), limits.response) {
         None => HttpResponse::BadRequest().finish(),
         Some(request) => tokio::select! {
             biased;
             _ = poll_fn(|cx| respond.poll_reset(cx)) => return Ok(()),
-            answered = routes.call(request) => answered.map_or_else(HttpResponse::from_error, HttpResponse::from),
+            result = routes.call(request) => result.map_or_else(HttpResponse::from_error, HttpResponse::from),
         },
     };
-    let head = head_of(&response).map_err(|_| Reason::INTERNAL_ERROR)?;
+    let head = response_head(&response).map_err(|_| Reason::INTERNAL_ERROR)?;
     let is_complete = is_head || response.body().size().is_eof();
     let mut stream = respond.send_response(head, is_complete)?;
     if is_complete {
@@ -53,7 +53,7 @@ pub(crate) async fn answer(
     if let Some(Endless { mut messages, outgoing }) = endless {
         while let Some(message) = unless_reset(&mut stream, messages.next()).await? {
             for part in message {
-                send(&mut stream, part, || outgoing.stalled()).await?;
+                send(&mut stream, part, || outgoing.wait_for_stall_timeout()).await?;
             }
         }
     } else {
@@ -65,10 +65,10 @@ pub(crate) async fn answer(
     stream.send_data(Bytes::new(), true)
 }
 
-/// The request in the types of actix, which has an older release of `http`. Its body must arrive within `limit`.
+/// Converts a request to actix's types, which use an older version of `http`. The body must arrive within `limit`.
 fn to_actix(request: http::Request<RecvStream>, peer: Rc<Peer>, limit: Duration) -> Option<Request> {
     let (given, body) = request.into_parts();
-    let mut request = Request::with_payload(payload(body, Instant::now() + limit));
+    let mut request = Request::with_payload(to_actix_payload(body, Instant::now() + limit));
     let head = request.head_mut();
     head.version = Version::HTTP_2;
     head.method = given.method.as_str().parse().ok()?;
@@ -84,7 +84,7 @@ fn to_actix(request: http::Request<RecvStream>, peer: Rc<Peer>, limit: Duration)
     Some(request)
 }
 
-fn payload(body: RecvStream, deadline: Instant) -> Payload {
+fn to_actix_payload(body: RecvStream, deadline: Instant) -> Payload {
     let pieces = stream::try_unfold(body, move |mut body| async move {
         let next = timeout_at(deadline, body.data()).await.map_err(io::Error::from)?;
         let Some(piece) = next.transpose().map_err(io::Error::other)? else { return Ok(None) };
@@ -94,7 +94,7 @@ fn payload(body: RecvStream, deadline: Instant) -> Payload {
     Payload::Stream { payload: Box::pin(pieces) }
 }
 
-fn head_of(response: &HttpResponse) -> http::Result<http::Response<()>> {
+fn response_head(response: &HttpResponse) -> http::Result<http::Response<()>> {
     let status = response.status().as_u16();
     let date = HttpDate::from(SystemTime::now()).to_string();
     let mut head = http::Response::builder().status(status).header(http::header::DATE, date);

@@ -1,4 +1,4 @@
-//! A limit that all clients share, and that no single client can use up.
+//! A limit that all clients share and that no single client can exhaust.
 //!
 //! ```text
 //! 0                            3/4       7/8      limit               5/4
@@ -8,7 +8,7 @@
 //! ```
 //!
 //! - An address may hold as much of the reserve as it leaves free, and a connection a third of that.
-//! - The open part costs one atomic operation. The budget notes the consumers only for the reserve.
+//! - Taking from the open part costs one atomic operation. Consumers are tracked only for the reserve.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -23,7 +23,7 @@ use parking_lot::Mutex;
 /// The remote address of a connection, by which budgets tell clients apart.
 pub type Remote = Option<SocketAddr>;
 
-/// A number of bytes or places. Its clones share them.
+/// A pool of bytes or permits. Clones share the same pool.
 #[derive(Debug, Clone)]
 pub struct Budget(Arc<Ledger>);
 
@@ -31,11 +31,11 @@ pub struct Budget(Arc<Ledger>);
 struct Ledger {
     limit: usize,
     used: AtomicUsize,
-    /// The part of the reserve that each consumer has.
+    /// How much of the reserve each consumer holds.
     reserve: Mutex<HashMap<Consumer, usize>>,
 }
 
-/// A unit of fairness.
+/// A connection or an IP address whose use of a budget's reserve is tracked and limited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Consumer {
     /// One connection.
@@ -44,7 +44,7 @@ pub enum Consumer {
     Address(Option<IpAddr>),
 }
 
-/// A part of a budget. Dropping it gives it back.
+/// A reservation of part of a [`Budget`]. The reserved amount is returned to the budget on drop.
 #[derive(Debug)]
 pub struct Share {
     budget: Budget,
@@ -54,7 +54,7 @@ pub struct Share {
     reserved: usize,
 }
 
-/// The client has taken its part of a budget. It may try again a little later.
+/// The client has exhausted its part of a budget. It may retry shortly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NoRoom;
 
@@ -66,7 +66,7 @@ pub struct Guarded<S, G> {
 }
 
 impl<S, G> Guarded<S, G> {
-    /// Ties `guard` to `stream`.
+    /// Wraps `stream`, so that `guard` is dropped together with it.
     pub fn new(stream: S, guard: G) -> Self {
         Self { stream, _guard: guard }
     }
@@ -81,54 +81,55 @@ impl<S: Stream + Unpin, G: Unpin> Stream for Guarded<S, G> {
 }
 
 impl Budget {
-    /// A budget of which one address may take `limit`, and all clients together a quarter more.
+    /// Creates a budget that allows up to `limit` for one client address, and 1.25 times `limit` for all clients
+    /// together.
     pub fn new(limit: usize) -> Self {
         Self(Arc::new(Ledger { limit, used: AtomicUsize::new(0), reserve: Mutex::default() }))
     }
 
-    /// The most that one address may take.
+    /// The maximum amount that one client address may reserve.
     pub fn limit(&self) -> usize {
         self.0.limit
     }
 
-    /// The sum of all shares.
+    /// The total amount that is currently reserved by all clients.
     pub fn used(&self) -> usize {
         self.0.used.load(Ordering::Relaxed)
     }
 
-    /// Whether only the reserve is left.
+    /// Whether more than three quarters of the limit are in use, so that per-client fairness limits apply.
     pub fn is_tight(&self) -> bool {
-        self.used() > self.open_part()
+        self.used() > self.unreserved_limit()
     }
 
-    /// Whether a client could take `amount` now.
+    /// Whether `client` could reserve `amount` now.
     pub fn has_room(&self, client: Remote, amount: usize) -> bool {
         let used = self.used().saturating_add(amount);
-        used <= self.open_part() || self.is_fair(&self.0.reserve.lock(), client, amount)
+        used <= self.unreserved_limit() || self.leaves_enough_reserve(&self.0.reserve.lock(), client, amount)
     }
 
-    /// A share that is still empty.
+    /// Creates an empty reservation for `client`, which can be enlarged with [`Share::grow`].
     pub fn share(&self, client: Remote) -> Share {
         Share { budget: self.clone(), client, amount: 0, reserved: 0 }
     }
 
-    /// A share of `amount`.
+    /// Reserves `amount` for `client` until the returned [`Share`] is dropped.
     ///
     /// # Errors
-    /// When the client has no room for it.
+    /// If that would exceed the client's part of the budget.
     pub fn take(&self, client: Remote, amount: usize) -> Result<Share, NoRoom> {
         let mut share = self.share(client);
         share.grow(amount)?;
         Ok(share)
     }
 
-    fn open_part(&self) -> usize {
+    fn unreserved_limit(&self) -> usize {
         self.0.limit - self.0.limit / 4
     }
 
-    /// Whether a client that takes `amount` leaves enough of the reserve to others.
-    fn is_fair(&self, reserve: &HashMap<Consumer, usize>, client: Remote, amount: usize) -> bool {
-        let beyond = self.used().saturating_add(amount).saturating_sub(self.open_part());
+    /// Whether `client` can take `amount` and still leave enough of the budget's reserve for other clients.
+    fn leaves_enough_reserve(&self, reserve: &HashMap<Consumer, usize>, client: Remote, amount: usize) -> bool {
+        let beyond = self.used().saturating_add(amount).saturating_sub(self.unreserved_limit());
         let Some(free) = (self.0.limit / 2).checked_sub(beyond) else { return false };
         let held = |consumer| reserve.get(&consumer).unwrap_or(&0) + amount.min(beyond);
         let [connection, address] = Consumer::of(client).map(held);
@@ -137,38 +138,39 @@ impl Budget {
 }
 
 impl Consumer {
-    /// The connection of a client, and its address.
+    /// Returns the two consumers that a client is charged as: its connection and its IP address.
     pub fn of(client: Remote) -> [Self; 2] {
         [Self::Connection(client), Self::Address(client.map(|client| client.ip()))]
     }
 }
 
 impl Share {
-    /// Takes more.
+    /// Adds `amount` to this reservation.
     ///
     /// # Errors
-    /// When the client has no room for it.
+    /// If that would exceed the client's part of the budget.
     pub fn grow(&mut self, amount: usize) -> Result<(), NoRoom> {
         self.add(amount, true)
     }
 
-    /// Takes more, even without room. This is for memory that is already in use.
+    /// Grows the share even if that exceeds the budget. Use this for memory that is already allocated.
     pub fn charge(&mut self, amount: usize) {
         let _: Result<_, _> = self.add(amount, false);
     }
 
     fn add(&mut self, amount: usize, needs_room: bool) -> Result<(), NoRoom> {
         let ledger = &self.budget.0;
-        let open_part = self.budget.open_part();
+        let open_part = self.budget.unreserved_limit();
         let within_open_part = |used: usize| used.checked_add(amount).filter(|used| *used <= open_part);
-        // Relaxed, because the count publishes nothing else.
+        // Try the open part first, and fall back to the reserve. Relaxed, because the count guards no other data.
         if ledger.used.try_update(Ordering::Relaxed, Ordering::Relaxed, within_open_part).is_err() && amount > 0 {
             let mut reserve = ledger.reserve.lock();
-            if needs_room && !self.budget.is_fair(&reserve, self.client, amount) {
+            if needs_room && !self.budget.leaves_enough_reserve(&reserve, self.client, amount) {
                 return Err(NoRoom);
             }
             let used = ledger.used.fetch_add(amount, Ordering::Relaxed) + amount;
-            // At least 1, so that dropping the share removes its consumers.
+            // Record at least 1. A share with `reserved == 0` skips the cleanup on drop, which would leave the map
+            // entries below behind.
             let reserved = used.saturating_sub(open_part).clamp(1, amount);
             for consumer in Consumer::of(self.client) {
                 *reserve.entry(consumer).or_default() += reserved;

@@ -1,4 +1,4 @@
-//! Lets the web pages of named origins use a server (cross-origin resource sharing).
+//! Cross-origin resource sharing (CORS) for the origins in `--allowed-origins`.
 
 use actix_web::http::Method;
 use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
@@ -22,15 +22,15 @@ pub fn origin(text: &str) -> Result<String, &'static str> {
     Ok(text.strip_suffix(default_port).unwrap_or(&text).to_owned())
 }
 
-/// The origin of a request, if it is allowed.
-pub(crate) fn allowed<'a>(headers: &'a HeaderMap, origins: &[String]) -> Option<&'a HeaderValue> {
+/// Returns the request's origin if it is allowed.
+pub(crate) fn allowed_origin<'a>(headers: &'a HeaderMap, origins: &[String]) -> Option<&'a HeaderValue> {
     origins.iter().find_map(|origin| headers.get(header::ORIGIN).filter(|given| *given == origin))
 }
 
-/// The answer, if a browser asks whether an allowed page may send a request. It asks without credentials.
-pub(crate) fn preflight(request: &HttpRequest, origins: &[String]) -> Option<HttpResponse> {
+/// Returns the response if this is a preflight request from an allowed origin. Preflights carry no credentials.
+pub(crate) fn preflight_response(request: &HttpRequest, origins: &[String]) -> Option<HttpResponse> {
     let asked = request.headers();
-    if request.method() != Method::OPTIONS || allowed(asked, origins).is_none() {
+    if request.method() != Method::OPTIONS || allowed_origin(asked, origins).is_none() {
         return None;
     }
     let mut response = HttpResponse::NoContent();
@@ -41,8 +41,8 @@ pub(crate) fn preflight(request: &HttpRequest, origins: &[String]) -> Option<Htt
     Some(response.insert_header((header::ACCESS_CONTROL_MAX_AGE, "600")).finish())
 }
 
-/// Lets a page read a response with all its headers.
-pub(crate) fn share(response: &mut HeaderMap, origin: HeaderValue) {
+/// Adds the CORS headers that let a web page from `origin` read the response and all its headers.
+pub(crate) fn add_cors_headers(response: &mut HeaderMap, origin: HeaderValue) {
     let names: Vec<&str> = response.keys().map(HeaderName::as_str).collect();
     if let Ok(names) = names.join(", ").try_into() {
         response.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, names);

@@ -1,7 +1,8 @@
-//! Responses without an end, such as Server-Sent Events.
+//! Endless responses, such as Server-Sent Events.
 //!
-//! actix keeps 20 KiB for each connection, and does not notice a client that leaves. So it sends only the head of such a
-//! response. Then it is dropped, and a small loop writes the body to the socket. In HTTP/2, `bridge` sends it.
+//! actix keeps 20 KiB for each connection and does not notice when a client disconnects. It therefore sends only the
+//! head of such a response. Then its dispatcher is dropped, and a small loop writes the body to the socket. In HTTP/2,
+//! `bridge` sends the body.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -23,14 +24,15 @@ use crate::{Outgoing, Parts};
 /// The body of an endless response.
 pub(crate) struct Endless {
     pub(crate) messages: LocalBoxStream<'static, Parts>,
-    /// The budget of the messages. It decides how long the client may leave them unread.
+    /// The memory budget that `messages` are charged to. It also determines how long the client may leave them unread.
     pub(crate) outgoing: Outgoing,
 }
 
 thread_local! {
-    /// actix has just polled this body. Its connection takes it from here before the thread does anything else.
+    /// Passes an endless body from actix to the connection's task. The body stores itself here when actix first polls
+    /// it, and the task takes it out within the same poll, so no other connection can see it.
     static BEGUN: Cell<Option<Endless>> = const { Cell::new(None) };
-    /// How many more such responses this worker takes.
+    /// How many more endless responses this worker accepts.
     static ROOM: Cell<usize> = const { Cell::new(0) };
 }
 
@@ -38,13 +40,15 @@ thread_local! {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TooManyStreams;
 
-/// A response that sends messages until the client leaves. Call it in a handler. No message may be empty.
+/// Builds a response that sends messages until the client disconnects. Call it from a handler. Messages must not be
+/// empty.
 ///
-/// In HTTP/1.1, each message is one chunk. Clients of etcd's JSON gateway parse chunk by chunk. And without chunks,
+/// In HTTP/1.1, each message is one chunk. Clients of etcd's JSON gateway parse chunk by chunk, and without chunking,
 /// Python's `requests` waits until its buffer is full.
 ///
 /// # Errors
-/// When such responses take three quarters of the worker's connections. The rest is for other requests.
+/// If endless responses already take three quarters of the worker's connections. The rest is reserved for other
+/// requests.
 pub fn endless(
     request: &HttpRequest,
     mut head: HttpResponseBuilder,
@@ -58,33 +62,35 @@ pub fn endless(
     }
     let messages = crate::Guarded::new(messages, StreamPermit::take()?);
     let has_chunks = request.version() == Version::HTTP_11;
-    let messages = match has_chunks {
-        true => messages.chain(stream::iter([Parts::new()])).map(chunk).boxed_local(),
-        false => messages.boxed_local(),
+    let messages = if has_chunks {
+        messages.chain(stream::iter([Parts::new()])).map(frame_as_chunk).boxed_local()
+    } else {
+        messages.boxed_local()
     };
     let mut response = head.force_close().body(Body(Some(Endless { messages, outgoing })));
     response.head_mut().no_chunking(!has_chunks);
     Ok(response)
 }
 
-fn chunk(mut message: Parts) -> Parts {
+fn frame_as_chunk(mut message: Parts) -> Parts {
     let length: usize = message.iter().map(Bytes::len).sum();
     message.insert(0, format!("{length:x}\r\n").into());
     message.push(Bytes::from_static(b"\r\n"));
     message
 }
 
-/// Sets the room of this worker, which serves up to so many connections. Of several sockets, the largest counts.
-pub(crate) fn make_room(connections: usize) {
+/// Limits this worker's endless responses to three quarters of `connections`, its connection limit. If the worker
+/// serves several sockets, the largest limit applies.
+pub(crate) fn set_stream_limit(connections: usize) {
     ROOM.set(ROOM.get().max(connections - connections / 4));
 }
 
-/// The body that actix has polled last, if it is an endless one.
-pub(crate) fn begun() -> Option<Endless> {
+/// Takes the endless body that actix has just started to send on this thread, if there is one.
+pub(crate) fn take_started_body() -> Option<Endless> {
     BEGUN.take()
 }
 
-/// Writes a body until it ends or the client leaves.
+/// Writes a body until it ends or the client disconnects.
 pub(crate) async fn send(mut stream: Socket, Endless { mut messages, outgoing }: Endless) -> io::Result<()> {
     loop {
         let message = tokio::select! {
@@ -92,7 +98,7 @@ pub(crate) async fn send(mut stream: Socket, Endless { mut messages, outgoing }:
                 Some(message) => message,
                 None => return stream.shutdown().await,
             },
-            // The client has nothing more to say, so this is the end of its connection.
+            // The client has no reason to send anything more, so a completed read means that the connection has ended.
             _ = stream.read_u8() => return Ok(()),
         };
         let mut slices: Vec<_> = message.iter().map(|part| IoSlice::new(part)).collect();
@@ -105,14 +111,14 @@ pub(crate) async fn send(mut stream: Socket, Endless { mut messages, outgoing }:
             let written = tokio::select! {
                 biased;
                 written = write => written?,
-                () = outgoing.stalled() => return tls::tcp(&stream).set_zero_linger(),
+                () = outgoing.wait_for_stall_timeout() => return tls::tcp(&stream).set_zero_linger(),
             };
             IoSlice::advance_slices(&mut left, written);
         }
     }
 }
 
-/// A share of [`ROOM`].
+/// Counts one endless response against this worker's limit ([`ROOM`]) until it is dropped.
 struct StreamPermit;
 
 impl StreamPermit {

@@ -1,14 +1,15 @@
-//! Refuses requests that a web page makes a browser send.
+//! Protects against cross-site request forgery (CSRF) and DNS rebinding.
 //!
-//! A browser sends requests for every page that it shows, also to servers on the user's own machine:
+//! A browser sends requests on behalf of any page that it shows, even to servers on the user's own machine:
 //!
-//! - A page of `http://evil.example` posts a form to `http://127.0.0.1:8050/kv/key`. The browser names the page's site
-//!   in `Origin` or `Sec-Fetch-Site`, and such a change is refused.
-//! - The owner of `evil.example` lets this name resolve to 127.0.0.1 (DNS rebinding). To the browser, page and server
-//!   are then one site, and the page can read as well. So a server on loopback refuses host names that are not its own.
-//!   A server in a container cannot tell that its port is published on loopback, so it needs `--allowed-hosts`.
+//! - A page on `http://evil.example` posts a form to `http://127.0.0.1:8050/kv/key`. The browser identifies the page's
+//!   site in `Origin` or `Sec-Fetch-Site`, so the server rejects such writes.
+//! - The owner of `evil.example` makes that name resolve to 127.0.0.1 (DNS rebinding). The browser then treats the page
+//!   and the server as one site, so the page can read as well. A server on loopback therefore rejects host names that
+//!   are not its own. A server in a container cannot tell that its port is published on loopback, so it needs
+//!   `--allowed-hosts`.
 //!
-//! Other programs send neither header. The first rule is that of Go's `http.CrossOriginProtection`.
+//! Other programs send neither header. The first rule is the same as in Go's `http.CrossOriginProtection`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -22,10 +23,10 @@ use crate::{Site, Tls, cors};
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// The checks against web pages of other sites.
+/// Checks requests before they reach the routes.
 #[derive(Debug, Clone)]
 pub(crate) struct Guard {
-    /// The host names of the server. `None`: it answers to every name.
+    /// The server's host names, or `None` if it accepts every name.
     names: Option<Vec<String>>,
     /// The other sites whose pages may use the server.
     origins: Vec<String>,
@@ -34,21 +35,23 @@ pub(crate) struct Guard {
 }
 
 impl Guard {
-    /// The guard of a server that listens on `address`.
+    /// Creates the guard for a server that listens on `address`.
     pub(crate) fn new(address: SocketAddr, site: &Site) -> Self {
         let names = || [&site.names[..], &site.allowed_hosts, &["localhost".to_owned()]].concat();
         let checks_names = address.ip().to_canonical().is_loopback() || !site.allowed_hosts.is_empty();
         Self { names: checks_names.then(names), origins: site.allowed_origins.clone(), is_for_metrics: false }
     }
 
-    /// The guard of `--metrics-http`.
+    /// Creates the guard for `--metrics-http`.
     pub(crate) fn for_metrics() -> Self {
         Self { names: None, origins: Vec::new(), is_for_metrics: true }
     }
 
-    /// The response to a request that is refused, also for want of TLS, a client certificate or the token.
-    pub(crate) fn refusal(&self, request: &HttpRequest, site: &Site) -> Option<HttpResponse> {
-        let (mut head, code, message) = match lacking(request, site).filter(|_| !is_health_check(request.path())) {
+    /// Returns an error response if the request must be rejected: for missing TLS or credentials, an unknown host name,
+    /// a cross-site write, or a path that the metrics port does not serve.
+    pub(crate) fn rejection_response(&self, request: &HttpRequest, site: &Site) -> Option<HttpResponse> {
+        let missing = if is_health_check(request.path()) { None } else { missing_credential(request, site) };
+        let (mut head, code, message) = match missing {
             Some(reason) => (HttpResponse::Unauthorized(), ErrorCode::Unauthenticated, reason.to_owned()),
             None if self.is_for_metrics && !is_public(request.path()) => (
                 HttpResponse::NotFound(),
@@ -56,7 +59,7 @@ impl Guard {
                 "this port serves only /livez, /readyz and /metrics".to_owned(),
             ),
             None => {
-                let reason = self.why_denied(request.method(), request.headers())?;
+                let reason = self.denial_reason(request.method(), request.headers())?;
                 (HttpResponse::Forbidden(), ErrorCode::Forbidden, reason)
             }
         };
@@ -64,12 +67,12 @@ impl Guard {
         Some(head.json(ErrorBody { error: ErrorDetail::new(code, message, outcome) }))
     }
 
-    /// Why a request is refused, if it is.
-    fn why_denied(&self, method: &Method, headers: &HeaderMap) -> Option<String> {
+    /// Returns the reason if the request uses an unknown host name or is a cross-site write.
+    fn denial_reason(&self, method: &Method, headers: &HeaderMap) -> Option<String> {
         let text = |name: HeaderName| headers.get(name).map(|value| value.to_str().unwrap_or_default());
         let host = text(HOST).unwrap_or_default();
         if let Some(names) = &self.names
-            && !is_own(host, names)
+            && !is_accepted_host(host, names)
         {
             let host: String = host.chars().take(100).collect();
             return Some(format!(
@@ -77,18 +80,15 @@ impl Guard {
             ));
         }
         let is_foreign = match (text(SEC_FETCH_SITE), text(ORIGIN)) {
-            _ if is_read(method) || cors::allowed(headers, &self.origins).is_some() => false,
+            _ if is_read(method) || cors::allowed_origin(headers, &self.origins).is_some() => false,
             (Some(site), _) => !matches!(site, "same-origin" | "none"),
-            // Browsers leave `Sec-Fetch-Site` out where neither HTTPS nor localhost is used.
+            // Browsers omit `Sec-Fetch-Site` unless the URL uses HTTPS or localhost.
             (None, Some(origin)) => {
                 !origin.split_once("://").is_some_and(|(_, authority)| authority.eq_ignore_ascii_case(host))
             }
             (None, None) => false,
         };
-        is_foreign.then(|| {
-            "a web page of another site may not change anything here; nothing was done (see --allowed-origins)"
-                .to_owned()
-        })
+        is_foreign.then(|| "cross-origin writes are not allowed; nothing was done (see --allowed-origins)".to_owned())
     }
 }
 
@@ -101,28 +101,36 @@ pub fn host_name(text: &str) -> Result<String, &'static str> {
     if is_name { Ok(text.to_owned()) } else { Err("write a host name, without a scheme, a port or wildcards") }
 }
 
-/// The credential that a request lacks.
-fn lacking(request: &HttpRequest, site: &Site) -> Option<&'static str> {
-    crate::peer(request).and_then(|peer| peer.missing_credential).or_else(|| lacking_secret(request, site)).or_else(
-        || {
-            let token = site.token.as_ref().filter(|_| !is_public(request.path()))?.current();
-            let given =
-                request.headers().get(AUTHORIZATION).and_then(|given| given.as_bytes().strip_prefix(b"Bearer "));
-            let is_right = bool::from(given.unwrap_or_default().ct_eq(token.as_bytes()));
-            (!is_right).then_some("the token is missing or wrong; name its file with --registry-token")
-        },
-    )
+/// Returns an error message if the request lacks a credential that the server requires.
+fn missing_credential(request: &HttpRequest, site: &Site) -> Option<&'static str> {
+    if let Some(reason) = crate::peer(request).and_then(|peer| peer.missing_credential) {
+        return Some(reason);
+    }
+    if let Some(reason) = missing_secret(request, site) {
+        return Some(reason);
+    }
+    if is_public(request.path()) {
+        return None;
+    }
+    let token = site.token.as_ref()?.current();
+    let given = request.headers().get(AUTHORIZATION).and_then(|given| given.as_bytes().strip_prefix(b"Bearer "));
+    if bool::from(given.unwrap_or_default().ct_eq(token.as_bytes())) {
+        return None;
+    }
+    Some("the token is missing or wrong; pass its file with --registry-token")
 }
 
-/// A service without users lets profiles read, and only holders of the secret write.
-fn lacking_secret(request: &HttpRequest, site: &Site) -> Option<&'static str> {
+/// Returns an error message if the request lacks a certificate derived from the cluster secret. This applies only to a
+/// service without its own users, where any such certificate may read, but only a root certificate may write.
+fn missing_secret(request: &HttpRequest, site: &Site) -> Option<&'static str> {
     if site.has_users || is_public(request.path()) || !site.tls.as_ref().is_some_and(Tls::is_secret_enforced) {
         return None;
     }
     let peer = crate::peer(request).unwrap_or_default();
-    match is_read(request.method()) {
-        true => peer.name.is_none().then_some("this call needs --profile or --secret"),
-        false => (!peer.is_root()).then_some("this call needs the cluster's secret; name its file with --secret"),
+    if is_read(request.method()) {
+        peer.name.is_none().then_some("this call needs --profile or --secret")
+    } else {
+        (!peer.is_root()).then_some("this call needs the cluster's secret; pass its file with --secret")
     }
 }
 
@@ -131,7 +139,7 @@ pub(crate) fn is_public(path: &str) -> bool {
     is_health_check(path) || path == "/metrics"
 }
 
-/// Whether a path tells only whether the server is well. Orchestrators ask for it without any credentials.
+/// Whether a path is a health check, which orchestrators request without credentials.
 fn is_health_check(path: &str) -> bool {
     matches!(path, "/livez" | "/readyz" | "/health") || path.starts_with("/livez/") || path.starts_with("/readyz/")
 }
@@ -140,15 +148,15 @@ fn is_read(method: &Method) -> bool {
     matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS)
 }
 
-/// Whether `host`, as in the header, is an IP address or one of `names`. No DNS server can make a browser send an
-/// address.
-fn is_own(host: &str, names: &[String]) -> bool {
+/// Whether the `Host` header is an IP address or one of `names`. IP addresses are always accepted, because a DNS
+/// rebinding attack needs a host name.
+fn is_accepted_host(host: &str, names: &[String]) -> bool {
     let name = match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((address, _)) => address,
         None => host.split_once(':').map_or(host, |(name, _)| name),
     };
     let is_known = || names.iter().any(|known| known.eq_ignore_ascii_case(name.strip_suffix('.').unwrap_or(name)));
-    // HTTP/1.0 knows no `Host`, and every browser sends one.
+    // HTTP/1.0 clients may omit `Host`, but browsers never do.
     host.is_empty() || name.parse::<IpAddr>().is_ok() || is_known()
 }
 
@@ -165,7 +173,7 @@ mod tests {
         for (name, value) in given {
             headers.insert(name.clone(), HeaderValue::from_static(value));
         }
-        guard.why_denied(&method, &headers).is_some()
+        guard.denial_reason(&method, &headers).is_some()
     }
 
     #[test]

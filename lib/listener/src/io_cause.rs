@@ -1,11 +1,11 @@
-//! The cause of an I/O error, and the remedy.
+//! Classifies I/O errors and suggests a remedy.
 
 use std::fmt;
 use std::io::{Error, ErrorKind};
 
 use rustix::io::Errno;
 
-/// Why the system refused. Only [`Self::Device`] says anything about the disk, and none says that data is damaged.
+/// The cause of an I/O error. Only [`Self::Device`] points to a disk problem, and no cause implies corruption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IoCause {
     /// This process, or the machine, has too many open files.
@@ -16,9 +16,9 @@ pub enum IoCause {
     Busy,
     /// The disk or the quota is full.
     Space,
-    /// The user of this process may not do that.
+    /// This process lacks the permission, or the file system is read-only.
     Permission,
-    /// Everything else.
+    /// Any other error, which may be a disk failure.
     Device,
 }
 
@@ -41,7 +41,7 @@ impl IoCause {
     }
 }
 
-/// The remedy.
+/// Displays advice on how to fix this kind of error.
 impl fmt::Display for IoCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

@@ -1,10 +1,11 @@
-//! The client port of both services. Each connection is a stream of our own, which is closed if it makes no progress.
-//! actix-web serves HTTP/1.1 on it, and h2 serves HTTP/2. `tls` tells them apart. Both reach the same routes.
+//! The client port of the node and the registry. Each connection is wrapped in our own stream type, so that it can be
+//! closed when it makes no progress. actix-web serves HTTP/1.1 on that stream and h2 serves HTTP/2, and both reach the
+//! same routes.
 //!
-//! actix-web's own `HttpServer` takes no stream, so its parts are put together here. See `watch` for the reason.
+//! actix-web's `HttpServer` does not accept a custom stream, so this crate assembles a server from actix's parts. The
+//! `idle` module explains why the wrapper is needed.
 //!
-//! actix answers a request that it cannot parse with a bare 400, 408 or 431, without a body. No route sees such a
-//! request.
+//! actix responds to an unparsable request with a 400, 408 or 431 without a body. No route sees such a request.
 
 mod authority;
 mod bridge;
@@ -20,9 +21,9 @@ mod outgoing;
 mod peer;
 mod private;
 mod secured;
-mod strangers;
 mod stream;
 mod tls;
+mod untrusted;
 
 use std::future::poll_fn;
 use std::io;
@@ -44,14 +45,14 @@ use actix_web::{App, HttpMessage, HttpRequest};
 pub use budget::{Budget, Consumer, Guarded, NoRoom, Remote, Share};
 pub use cors::origin;
 pub use endless::{TooManyStreams, endless};
-pub use files::{can_open, raise_file_limit};
+pub use files::{check_file_limit, raise_file_limit};
 use futures_util::FutureExt;
 use guard::Guard;
 pub use guard::host_name;
 pub use http2::{Grpc, send, unless_reset};
 use idle::{IdleMonitor, Progress, Watched};
 pub use io_cause::IoCause;
-use muster_common::tls::Renewing;
+use muster_common::tls::Reloading;
 pub use outgoing::{Outgoing, Parts, TooMuchUnread};
 pub use peer::Peer;
 pub use private::{make_new_files_private, warn_unless_private};
@@ -61,35 +62,34 @@ use stream::WatchedStream;
 pub use tls::{Tls, TlsFlags};
 use tokio::net::TcpStream;
 
-/// 256 KiB of an answer wait in the kernel for each client that does not read; the kernel may use twice as much. Its
-/// default is 4 MiB, or 40 GiB for ten thousand such clients. 256 KiB fill a line of 100 Mbit/s up to a round trip of
-/// 20 ms.
+/// The kernel's send buffer for each connection, which the kernel may double. The default of 4 MiB would take 40 GiB
+/// for ten thousand clients that do not read. 256 KiB saturates a 100 Mbit/s link up to a round trip of 20 ms.
 const SEND_BUFFER: usize = 256 * 1024;
 
-/// After a minute of silence, the kernel checks whether the client is still there.
+/// The idle time after which the kernel sends TCP keepalive probes.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
-/// Connections of each worker to `--metrics-http`. They count against the limit of the client port too.
+/// The connection limit per worker for `--metrics-http`. These connections also count against the client port's limit.
 const METRICS_CONNECTIONS: usize = 32;
 
 /// The settings of a server, other than its routes.
 #[derive(Clone, Default)]
 pub struct Site {
-    /// On loopback, the server answers only to localhost, to IP addresses and to these host names.
+    /// On loopback, the server accepts only requests for localhost, IP addresses and these host names.
     pub names: Vec<String>,
-    /// Further host names. If there are any, the server checks the names on every address.
+    /// Additional host names. If there are any, the server checks host names even when it is not on loopback.
     pub allowed_hosts: Vec<String>,
     /// The origins of the web pages that may use the server.
     pub allowed_origins: Vec<String>,
-    /// A further socket, which serves only health checks and `/metrics`, without TLS. See [`bind_metrics`].
+    /// An extra socket that serves only health checks and `/metrics`, without TLS. See [`bind_metrics`].
     pub metrics_socket: Option<Arc<TcpListener>>,
     /// Adds headers to every response.
     pub add_headers: Option<AddHeaders>,
     /// If this is set, clients must use TLS.
     pub tls: Option<Tls>,
     /// The bearer token that all requests need, except health checks and `/metrics`.
-    pub token: Option<Arc<Renewing<String>>>,
-    /// Whether the service checks further credentials, and calls [`Peer::trust`] itself.
+    pub token: Option<Arc<Reloading<String>>>,
+    /// Whether the service authenticates clients and calls [`Peer::trust`] itself.
     pub has_users: bool,
     /// The handler for gRPC. Without a handler, the routes get these calls too.
     pub grpc: Option<Grpc>,
@@ -98,34 +98,35 @@ pub struct Site {
 /// Adds headers to a response.
 pub type AddHeaders = Arc<dyn Fn(&mut HeaderMap) + Send + Sync>;
 
-/// How a service listens.
+/// The limits and timeouts of a server.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// Threads that serve. `None`: one for each core.
+    /// The number of worker threads, or `None` for one per core.
     pub workers: Option<usize>,
-    /// Connections that one worker serves at a time. From seven eighths on, it closes those without credentials,
-    /// and those that have been silent longest.
-    pub connections_per_worker: usize,
-    /// Files and sockets that the service needs for itself. If the system's limit is too low for both, there are fewer
+    /// The connection limit of each worker. At seven eighths of it, the worker starts evicting untrusted and idle
     /// connections.
+    pub connections_per_worker: usize,
+    /// File descriptors reserved for the service itself. If the system's limit is too low, the connection limit is
+    /// reduced.
     pub own_files: usize,
     /// How long the head of a connection's first request may take.
     pub head: Duration,
     /// How long an idle connection is kept.
     pub keep_alive: Duration,
-    /// How long a request may take from its first byte to the beginning of its answer, to the second.
-    pub answer: Duration,
-    /// How many bytes a client may send before an answer begins.
-    pub unanswered: u64,
-    /// How long a client may stop reading an answer.
+    /// The timeout from a request's first byte to the start of its response, with a resolution of one second.
+    pub response: Duration,
+    /// How many bytes a client may send before a response starts.
+    pub max_pending_bytes: u64,
+    /// How long a client may stop reading a response.
     pub stall: Duration,
-    /// How long a connection is read from after its last answer, so that the answer is not lost in a reset.
+    /// How long the server keeps reading after its last response, so that a TCP reset does not discard that response.
     pub linger: Duration,
-    /// How long requests in flight may go on when the server stops, in whole seconds.
+    /// How long in-flight requests may continue when the server stops, in whole seconds.
     pub shutdown_seconds: u64,
 }
 
-/// Serves `routes` on threads of its own. Must be called within a tokio runtime. The server has to be polled to stop.
+/// Serves `routes` on dedicated threads. Must be called within a tokio runtime. The server must be polled in order to
+/// stop.
 ///
 /// Every response carries `Cache-Control: no-store`, since a cached response may be older than an acknowledged write.
 ///
@@ -141,7 +142,7 @@ where
     raise_file_limit();
     limits.connections_per_worker =
         files::connections_per_worker(limits.connections_per_worker, workers, limits.own_files);
-    can_open(workers)?;
+    check_file_limit(workers)?;
     let mut server = Server::build()
         .disable_signals()
         .workers(workers)
@@ -150,10 +151,10 @@ where
     if let Some(socket) = site.metrics_socket.take() {
         let limits = Limits { connections_per_worker: METRICS_CONNECTIONS, ..limits.clone() };
         let site = Site { add_headers: site.add_headers.clone(), ..Site::default() };
-        server = listen(server, socket.try_clone()?, limits, site, Guard::for_metrics(), routes.clone())?;
+        server = add_listener(server, socket.try_clone()?, limits, site, Guard::for_metrics(), routes.clone())?;
     }
     let guard = Guard::new(listener.local_addr()?, &site);
-    Ok(listen(server, listener, limits, site, guard, routes)?.run())
+    Ok(add_listener(server, listener, limits, site, guard, routes)?.run())
 }
 
 /// Binds the socket of `--metrics-http`.
@@ -167,7 +168,7 @@ pub fn bind_metrics(address: SocketAddr) -> io::Result<Arc<TcpListener>> {
 }
 
 /// Adds a socket to a server.
-fn listen(
+fn add_listener(
     server: ServerBuilder,
     listener: TcpListener,
     limits: Limits,
@@ -179,20 +180,21 @@ fn listen(
     SockRef::from(&listener).set_send_buffer_size(SEND_BUFFER)?;
     SockRef::from(&listener).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE))?;
     let stopping = server.graceful_shutdown_signal();
-    let places = http2::CallBudgets::new();
+    let call_budgets = http2::CallBudgets::new();
+    // actix calls this factory on each worker thread. It builds that worker's HTTP/1.1 service and idle monitor.
     let factory = move || {
-        let places = places.clone();
+        let call_budgets = call_budgets.clone();
         let limits = limits.clone();
         let routes = routes.clone();
         let stopping = stopping.clone();
         let guard = guard.clone();
         let site = Rc::new(site.clone());
         fn_factory(move || {
-            let app = || app(routes.clone(), guard.clone(), Rc::clone(&site));
+            let app = || build_app(routes.clone(), guard.clone(), Rc::clone(&site));
             let routes = app().new_service(());
             let site = Rc::clone(&site);
             let limits = limits.clone();
-            let places = places.clone();
+            let call_budgets = call_budgets.clone();
             let own_stopping = stopping.clone();
             let stopping = stopping.clone();
             let http = HttpService::build()
@@ -208,34 +210,37 @@ fn listen(
                     data.insert(Rc::clone(&stream.peer));
                 })
                 .finish(app());
-            endless::make_room(limits.connections_per_worker);
-            let watch = Rc::new(IdleMonitor::new(&limits));
+            endless::set_stream_limit(limits.connections_per_worker);
+            let monitor = Rc::new(IdleMonitor::new(&limits));
             async move {
                 let http = Rc::new(http.new_service(()).await?);
-                let worker = Rc::new(Worker { site, limits, places, routes: routes.await? });
-                // It ends with the worker's thread.
-                tokio::task::spawn_local(Rc::clone(&watch).run());
+                let worker = Rc::new(Worker { site, limits, call_budgets, routes: routes.await? });
+                // The monitor task runs until the worker's thread exits.
+                tokio::task::spawn_local(Rc::clone(&monitor).run());
                 Ok::<_, ()>(fn_service(move |stream: TcpStream| {
                     let http = Rc::clone(&http);
                     let worker = Rc::clone(&worker);
                     let stopping = own_stopping.clone();
-                    let watched = watch.enter(stream.peer_addr().ok().map(|address| address.ip()));
+                    let watched = monitor.enter(stream.peer_addr().ok().map(|address| address.ip()));
                     async move {
+                        // For each connection, finish the TLS handshake and detect the HTTP version.
                         let (stream, is_http2) = tokio::select! {
                             biased;
-                            opened = Box::pin(open(&worker.site, stream, &watched, worker.limits.head)) => opened?,
+                            opened = Box::pin(handshake_and_detect_protocol(&worker.site, stream, &watched, worker.limits.head)) => opened?,
                             () = stopping.notified() => return Ok(()),
                         };
                         let peer = Rc::clone(&stream.peer);
+                        // Serve the connection until it ends or its certificate is revoked.
                         let serving = async {
-                            match is_http2 {
-                                true => Ok(Box::pin(worker.http2(stream, stopping.notified())).await?),
-                                false => http1(http, stream).await,
+                            if is_http2 {
+                                Ok(Box::pin(worker.serve_http2(stream, stopping.notified())).await?)
+                            } else {
+                                serve_http1(http, stream).await
                             }
                         };
                         tokio::select! {
                             biased;
-                            () = tls::revoked(worker.site.tls.as_ref(), &peer) => Ok(()),
+                            () = tls::wait_until_revoked(worker.site.tls.as_ref(), &peer) => Ok(()),
                             served = serving => served,
                         }
                     }
@@ -246,17 +251,17 @@ fn listen(
     server.listen("http", listener, factory)
 }
 
-/// The routes behind the guard.
-fn app(
+/// Wraps the routes with the guard, CORS and the common response headers.
+fn build_app(
     routes: impl FnOnce(&mut ServiceConfig),
     guard: Guard,
     site: Rc<Site>,
 ) -> impl ServiceFactory<Request, Config = (), Response = ServiceResponse, Error = actix_web::Error, InitError = ()> {
     let app = App::new().configure(routes).wrap_fn(move |request, app| {
         let site = Rc::clone(&site);
-        let origin = cors::allowed(request.headers(), &site.allowed_origins).cloned();
-        let preflight = cors::preflight(request.request(), &site.allowed_origins);
-        let answer = match preflight.or_else(|| guard.refusal(request.request(), &site)) {
+        let origin = cors::allowed_origin(request.headers(), &site.allowed_origins).cloned();
+        let preflight = cors::preflight_response(request.request(), &site.allowed_origins);
+        let routed = match preflight.or_else(|| guard.rejection_response(request.request(), &site)) {
             None => {
                 if !site.has_users
                     && !guard::is_public(request.path())
@@ -269,8 +274,8 @@ fn app(
             Some(refusal) => Err(request.into_response(refusal)),
         };
         async move {
-            let mut response: ServiceResponse = match answer {
-                Ok(answer) => answer.await?,
+            let mut response: ServiceResponse = match routed {
+                Ok(handler) => handler.await?,
                 Err(refused) => refused,
             };
             response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
@@ -278,7 +283,7 @@ fn app(
                 add_headers(response.headers_mut());
             }
             if let Some(origin) = origin {
-                cors::share(response.headers_mut(), origin);
+                cors::add_cors_headers(response.headers_mut(), origin);
             }
             Ok(response)
         }
@@ -290,43 +295,49 @@ fn app(
 struct Worker<S> {
     site: Rc<Site>,
     limits: Limits,
-    places: http2::CallBudgets,
+    call_budgets: http2::CallBudgets,
     routes: S,
 }
 
 impl<S: Service<Request, Response = ServiceResponse, Error = actix_web::Error>> Worker<S> {
     /// Serves HTTP/2 until the connection ends or makes no progress.
-    async fn http2(&self, stream: WatchedStream, stopping: impl Future<Output = ()>) -> io::Result<()> {
-        let answer = |request, respond, peer| match &self.site.grpc {
+    async fn serve_http2(&self, stream: WatchedStream, stopping: impl Future<Output = ()>) -> io::Result<()> {
+        let handler = |request, respond, peer| match &self.site.grpc {
             Some(grpc) if http2::is_grpc(&request) => grpc(request, respond, peer),
-            _ => bridge::answer(&self.routes, &self.limits, request, respond, peer).map(drop).boxed_local(),
+            _ => bridge::handle(&self.routes, &self.limits, request, respond, peer).map(drop).boxed_local(),
         };
-        http2::serve(stream, answer, &self.places, self.limits.head, stopping).await.map_err(io::Error::other)
+        http2::serve(stream, handler, &self.call_budgets, self.limits.head, stopping).await.map_err(io::Error::other)
     }
 }
 
-/// Waits until the client of a request has closed its side of the connection. actix would let the handler go on. In
-/// HTTP/2 it never returns, because the handler is dropped instead.
-pub async fn client_left(request: &HttpRequest) {
+/// Waits until the client has closed its side of the connection, which actix would otherwise hide from the handler. In
+/// HTTP/2, this never returns, because the handler is dropped instead.
+pub async fn client_disconnected(request: &HttpRequest) {
     let Some(progress) = request.conn_data::<Rc<Progress>>() else { return std::future::pending().await };
-    let _: Result<_, _> = progress.has_left.subscribe().wait_for(|has_left| *has_left).await;
+    let _: Result<_, _> = progress.disconnected.subscribe().wait_for(|disconnected| *disconnected).await;
 }
 
-/// Exempts a request from [`Limits::answer`]. Call it after the body was read, and limit the number of such requests.
-pub fn lift_answer_limit(request: &HttpRequest) {
+/// Exempts a request from the [`Limits::response`] timeout. Call it after the body was read. The caller must limit the
+/// number of such requests itself.
+pub fn lift_response_timeout(request: &HttpRequest) {
     if let Some(progress) = request.conn_data::<Rc<Progress>>() {
         progress.begin_waiting();
     }
 }
 
-/// The other end of a request's connection.
+/// Returns the address and TLS identity of the client that sent `request`.
 pub fn peer(request: &HttpRequest) -> Option<Rc<Peer>> {
     request.conn_data().cloned().or_else(|| request.extensions().get().cloned())
 }
 
-/// Waits up to `limit` for TLS and the first bytes. Also returns whether the client uses HTTP/2.
-async fn open(site: &Site, stream: TcpStream, watched: &Watched, limit: Duration) -> io::Result<(WatchedStream, bool)> {
-    // Answers are written whole, so waiting for more data would only delay them.
+/// Waits up to `limit` for the TLS handshake and the first bytes. Also returns whether the client uses HTTP/2.
+async fn handshake_and_detect_protocol(
+    site: &Site,
+    stream: TcpStream,
+    watched: &Watched,
+    limit: Duration,
+) -> io::Result<(WatchedStream, bool)> {
+    // Responses are written whole, so Nagle's algorithm would only delay them.
     let _ = stream.set_nodelay(true);
     let opened = async {
         let (socket, peer) = tls::accept(site.tls.as_ref(), stream).await?;
@@ -335,33 +346,34 @@ async fn open(site: &Site, stream: TcpStream, watched: &Watched, limit: Duration
     };
     tokio::select! {
         opened = tokio::time::timeout(limit, opened) => opened?,
-        () = watched.progress.given_up() => Err(io::ErrorKind::TimedOut.into()),
+        () = watched.progress.wait_until_evicted() => Err(io::ErrorKind::TimedOut.into()),
     }
 }
 
 /// Serves HTTP/1.1 until the connection ends or makes no progress.
-async fn http1<S>(http: Rc<S>, stream: WatchedStream) -> Result<(), DispatchError>
+async fn serve_http1<S>(http: Rc<S>, stream: WatchedStream) -> Result<(), DispatchError>
 where
     S: Service<Incoming, Response = (), Error = DispatchError>,
 {
     let progress = Rc::clone(&stream.progress);
     let from = stream.peer.address;
-    // On the heap, so that its memory is free once an endless body has begun.
+    // Box actix's dispatcher, so that its memory can be freed while an endless body is still being sent.
     let mut dispatcher = Box::pin(http.call((stream, Protocol::Http1, from)));
     let mut endless = None;
     poll_fn(|cx| {
-        if progress.is_given_up() {
+        if progress.is_evicted() {
             return Poll::Ready(Ok(()));
         }
-        progress.waits(cx);
-        progress.allowance.set(progress.read_limit(u64::MAX, strangers::HTTP1_READ));
+        progress.register_waker(cx);
+        progress.allowance.set(progress.read_limit(u64::MAX, untrusted::HTTP1_READ));
         let polled = dispatcher.as_mut().poll(cx);
         if progress.allowance.get() == 0 {
             cx.waker().wake_by_ref();
         }
-        endless = endless.take().or_else(endless::begun);
-        // Unless it is stuck, actix has sent the head.
-        if polled.is_pending() && endless.is_some() && !progress.is_stuck() {
+        endless = endless.take().or_else(endless::take_started_body);
+        // An endless body has started. If the socket is not blocked, actix has written the response headers, so stop
+        // polling actix and take over the connection.
+        if polled.is_pending() && endless.is_some() && !progress.is_blocked() {
             progress.begin_endless();
             return Poll::Ready(Ok(()));
         }

@@ -1,11 +1,12 @@
-//! Long answers. They are handed over in pieces, and counted until their clients have read them.
+//! Backpressure for large responses, which are sent in pieces and charged to a budget until the client has read them.
 //!
-//! actix copies each piece of a body into a buffer, and keeps it until the client has read it. So a client that does
-//! not read costs the memory of its answer and of one piece. The budget bounds the answers of all clients together.
+//! actix copies each piece of a body into a buffer and keeps it until the client has read it. A client that does not
+//! read therefore holds the memory of its response plus one piece. The budget bounds this across all clients.
 //!
-//! - A single answer that has no room is refused before it begins.
-//! - A stream is never refused. It waits for room, and streams whose clients do not read [make way](Outgoing::stalled).
-//! - Bytes that many streams send are [shared](Outgoing::shared), and count only once.
+//! - A single response that does not fit is rejected before it starts.
+//! - A stream is never rejected. It waits for room, and streams whose clients do not read are
+//!   [closed](Outgoing::wait_for_stall_timeout).
+//! - Bytes that many streams send are [shared](Outgoing::charge_shared) and counted only once.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -21,28 +22,32 @@ use tokio::time::{Instant, sleep};
 
 use crate::{Budget, Remote, Share};
 
-/// 64 KiB: a longer piece would need more memory than the rest of a connection.
+/// Bodies larger than this are charged to the budget and sent in pieces of this size. actix copies each piece, so
+/// larger pieces would dominate a connection's memory use.
 const LONG: usize = 64 * 1024;
-/// Messages of up to 4 KiB are not counted. The number of calls bounds them.
+/// Messages up to this size are not charged to the budget, because the limit on concurrent calls already bounds their
+/// total memory.
 const SHORT: usize = 4 * 1024;
-/// A client may leave a stream unread for ten minutes, but only for 5 s while the budget is tight.
+/// How long a client may leave a stream unread before it is closed. [`TIGHT_STALL`] applies instead while the budget is
+/// nearly used up.
 const STALL: Duration = Duration::from_secs(600);
 const TIGHT_STALL: Duration = Duration::from_secs(5);
-/// A stream looks for room at growing intervals. To wake thousands of streams for each freed message would cost more.
+/// The initial delay of the exponential backoff with which a stream polls for free budget. Polling is cheaper than
+/// waking thousands of streams whenever a message is freed.
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
-/// One message of a stream. Other streams may share some of its parts.
+/// One message of a stream, as a list of buffers. Large buffers may be shared with other streams.
 pub type Parts = Vec<Bytes>;
 
-/// The long answers that clients have not read yet, over all connections. Its clones share the budget.
+/// The budget for large responses that clients have not read yet, across all connections. Clones share the budget.
 #[derive(Debug, Clone)]
 pub struct Outgoing {
     budget: Budget,
     overdraft: Arc<Semaphore>,
 }
 
-/// Clients have left too many answers unread. The request is fine, and may be sent again a little later.
+/// Clients have left too many responses unread. The request is valid and may be retried shortly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TooMuchUnread;
 
@@ -57,7 +62,7 @@ impl Outgoing {
         &self.budget
     }
 
-    /// Checks that a body of about so many bytes would fit now, before it is made.
+    /// Checks that a body of about this size would fit now, before the caller builds it.
     ///
     /// # Errors
     /// When the body would not fit.
@@ -66,24 +71,25 @@ impl Outgoing {
         if fits { Ok(()) } else { Err(TooMuchUnread) }
     }
 
-    /// A body of these bytes. Up to 64 KiB are not counted.
+    /// Builds a body that is charged to the budget. Bodies of up to 64 KiB are not counted.
     ///
     /// # Errors
     /// When it does not fit the budget now.
     pub fn body(&self, client: Remote, bytes: Bytes) -> Result<BoxBody, TooMuchUnread> {
-        Ok(if bytes.len() <= LONG { BoxBody::new(bytes) } else { Self::in_pieces(self.counted(client, bytes)?) })
+        Ok(if bytes.len() <= LONG { BoxBody::new(bytes) } else { Self::in_pieces(self.try_charge(client, bytes)?) })
     }
 
-    /// A body of bytes that are counted already.
+    /// Builds a body from bytes that are already counted.
     pub fn in_pieces(bytes: Bytes) -> BoxBody {
         BoxBody::new(Long { left: bytes })
     }
 
-    /// Returns the bytes, which count against the budget until their last part is dropped.
+    /// Charges `bytes` to the budget, and returns an equal buffer that releases the charge when its last slice is
+    /// dropped. Small buffers are not charged.
     ///
     /// # Errors
-    /// When they do not fit the budget now.
-    pub fn counted(&self, client: Remote, bytes: Bytes) -> Result<Bytes, TooMuchUnread> {
+    /// When the bytes do not fit the budget now.
+    pub fn try_charge(&self, client: Remote, bytes: Bytes) -> Result<Bytes, TooMuchUnread> {
         if bytes.len() <= SHORT {
             return Ok(bytes);
         }
@@ -91,8 +97,9 @@ impl Outgoing {
         Ok(Bytes::from_owner(Counted { _share: share, bytes }))
     }
 
-    /// Like [`Self::counted`], for a stream that has waited for room.
-    pub fn charged(&self, client: Remote, bytes: Bytes) -> Bytes {
+    /// Like [`Self::try_charge`], but succeeds even if that exceeds the budget. Use it for a stream that has already
+    /// waited for capacity.
+    pub fn force_charge(&self, client: Remote, bytes: Bytes) -> Bytes {
         if bytes.len() <= SHORT {
             return bytes;
         }
@@ -101,49 +108,55 @@ impl Outgoing {
         Bytes::from_owner(Counted { _share: share, bytes })
     }
 
-    /// Prepares bytes for the messages of many streams. Long ones count now, and [`Self::message`] does not copy them.
-    pub fn shared(&self, client: Remote, bytes: Bytes) -> Bytes {
-        if Self::is_shared(&bytes) { self.charged(client, bytes) } else { bytes }
+    /// Prepares a buffer that many streams will send. A large buffer is charged to the budget once, now, and
+    /// [`Self::assemble_message`] later neither copies it nor charges it again.
+    pub fn charge_shared(&self, client: Remote, bytes: Bytes) -> Bytes {
+        if Self::is_shared(&bytes) { self.force_charge(client, bytes) } else { bytes }
     }
 
-    /// Whether [`Self::shared`] counts these bytes.
+    /// Whether `bytes` is large enough for [`Self::charge_shared`] to charge it.
     pub fn is_shared(bytes: &Bytes) -> bool {
         bytes.len() > LONG
     }
 
-    /// A message of these parts. It joins and counts the short ones. The long ones must be [shared](Self::shared).
-    pub fn message(&self, client: Remote, parts: &[Bytes]) -> Parts {
+    /// Builds a message from `parts`. Adjacent small parts are concatenated and charged to the budget. Large parts are
+    /// used as they are, and must come from [`Self::charge_shared`].
+    pub fn assemble_message(&self, client: Remote, parts: &[Bytes]) -> Parts {
         let runs = parts.chunk_by(|one, next| !Self::is_shared(one) && !Self::is_shared(next));
         let join = |run: &[Bytes]| match run {
             [long] if Self::is_shared(long) => long.clone(),
-            short => self.charged(client, short.concat().into()),
+            short => self.force_charge(client, short.concat().into()),
         };
         runs.map(join).collect()
     }
 
-    /// Waits until a stream may send a message of so many bytes.
-    pub async fn room_for(&self, client: Remote, bytes: usize) {
-        until(|| (bytes <= SHORT || self.budget.has_room(client, 0)).then_some(())).await;
+    /// Waits until the budget lets `client` be sent a message of `bytes` bytes. Small messages never wait.
+    pub async fn wait_for_capacity(&self, client: Remote, bytes: usize) {
+        poll_with_backoff(|| (bytes <= SHORT || self.budget.has_room(client, 0)).then_some(())).await;
     }
 
-    /// Runs `next`, which must be cancel-safe, only while the client has room. So a waiting stream holds no data.
-    pub async fn with_room<T>(&self, client: Remote, mut next: impl AsyncFnMut() -> T) -> T {
+    /// Runs `next` to produce a stream's next item, but only while `client` has capacity in the budget, so that a
+    /// blocked stream buffers nothing. `next` is cancelled and restarted if the capacity runs out, so it must be
+    /// cancel-safe.
+    pub async fn run_when_capacity_allows<T>(&self, client: Remote, mut next: impl AsyncFnMut() -> T) -> T {
         let has_room = || self.budget.has_room(client, 0);
         loop {
-            until(|| has_room().then_some(())).await;
+            poll_with_backoff(|| has_room().then_some(())).await;
             tokio::select! {
                 biased;
-                // It needs no waker, because it matters only when `next` is woken.
+                // Cancel `next` if the capacity has run out. This needs no waker, because the check only matters when
+                // `next` wakes the task.
                 () = poll_fn(|_| if has_room() { Poll::Pending } else { Poll::Ready(()) }) => {}
                 output = next() => return output,
             }
         }
     }
 
-    /// Waits until a stream may add to an incomplete message. Such messages alone may fill the budget, and would then
-    /// wait for each other. So one stream at a time gets a permit to finish its message without room.
-    pub async fn room_or_overdraft(&self, client: Remote) -> Option<OwnedSemaphorePermit> {
-        until(|| {
+    /// Waits until a stream may add to a message that it has partly built. Partial messages could fill the budget and
+    /// deadlock, so one stream at a time may exceed the budget. That stream gets a permit, which it must keep until its
+    /// message is complete.
+    pub async fn wait_for_capacity_or_overdraft(&self, client: Remote) -> Option<OwnedSemaphorePermit> {
+        poll_with_backoff(|| {
             if self.budget.has_room(client, 0) {
                 return Some(None);
             }
@@ -153,8 +166,9 @@ impl Outgoing {
         .await
     }
 
-    /// Waits for as long as a client may leave a stream unread.
-    pub async fn stalled(&self) {
+    /// Completes when a stalled stream should be closed: after ten minutes, or within five seconds if the budget is
+    /// nearly used up.
+    pub async fn wait_for_stall_timeout(&self) {
         let end = Instant::now() + STALL;
         loop {
             sleep(TIGHT_STALL).await;
@@ -165,13 +179,13 @@ impl Outgoing {
     }
 }
 
-async fn until<T>(mut look: impl FnMut() -> Option<T>) -> T {
+async fn poll_with_backoff<T>(mut check: impl FnMut() -> Option<T>) -> T {
     let mut pause = FIRST_PAUSE;
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = check() {
             return found;
         }
-        // Boxed, because every idle watch would pay for the timer.
+        // Box the timer. Otherwise it would enlarge the future of every idle watch.
         Box::pin(sleep(pause)).await;
         pause = MAX_PAUSE.min(pause * 2);
     }
@@ -239,22 +253,22 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stream_waits_until_a_stalled_one_makes_way() {
         let outgoing = Outgoing::new(LONG * 4);
-        let event = outgoing.shared(None, vec![0; LONG * 4].into());
-        let unread = [(); 100].map(|()| outgoing.message(None, &["head".into(), event.clone()]));
+        let event = outgoing.charge_shared(None, vec![0; LONG * 4].into());
+        let unread = [(); 100].map(|()| outgoing.assemble_message(None, &["head".into(), event.clone()]));
         assert_eq!(outgoing.budget.used(), event.len());
 
-        let permit = outgoing.room_or_overdraft(None).await;
+        let permit = outgoing.wait_for_capacity_or_overdraft(None).await;
         assert!(permit.is_some());
         let start = Instant::now();
         let stalled = async {
-            outgoing.stalled().await;
+            outgoing.wait_for_stall_timeout().await;
             drop((event, unread));
         };
-        let waiting = outgoing.with_room(None, async || start.elapsed());
-        let ((), waited, second_permit) = tokio::join!(stalled, waiting, outgoing.room_or_overdraft(None));
+        let waiting = outgoing.run_when_capacity_allows(None, async || start.elapsed());
+        let ((), waited, second_permit) = tokio::join!(stalled, waiting, outgoing.wait_for_capacity_or_overdraft(None));
         assert!((TIGHT_STALL..=TIGHT_STALL + MAX_PAUSE).contains(&waited) && second_permit.is_none());
 
-        outgoing.stalled().await;
+        outgoing.wait_for_stall_timeout().await;
         assert!(start.elapsed() > STALL, "with room, a client has more time");
     }
 }

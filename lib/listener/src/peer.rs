@@ -1,4 +1,4 @@
-//! The client of a connection, and the facts in its certificate.
+//! The client of a connection, and the identity in its certificate.
 
 use std::cell::Cell;
 use std::net::SocketAddr;
@@ -10,18 +10,20 @@ use x509_cert::Certificate;
 use x509_cert::der::Decode;
 use x509_cert::der::oid::db::rfc4519::CN;
 
-/// The other end of a connection.
+/// The client at the other end of a connection.
 #[derive(Debug, Clone, Default)]
 pub struct Peer {
-    /// Its address.
+    /// The client's IP address and port.
     pub address: Option<SocketAddr>,
-    /// The common name in its certificate, which has been verified.
+    /// The common name in the client's verified certificate.
     pub name: Option<String>,
-    /// The generation of the user, if the certificate is that of a profile.
+    /// The version of the user's credentials for which the certificate was issued. It is set only for certificates from
+    /// `muster user profile`.
     pub generation: Option<u64>,
-    /// The common name of the authority that has signed the certificate.
+    /// The common name of the CA that signed the certificate.
     pub(crate) issuer: Option<String>,
-    /// Why the client may use only health checks.
+    /// The error message to send if the connection lacks TLS or a required certificate. Such a client may use only
+    /// health checks.
     pub missing_credential: Option<&'static str>,
     pub(crate) has_tls: bool,
     is_trusted: Cell<bool>,
@@ -33,7 +35,7 @@ impl Peer {
         Self { address, ..Self::default() }
     }
 
-    /// Takes the facts of a verified certificate.
+    /// Reads the client's identity from a verified certificate.
     pub(crate) fn read_certificate(&mut self, der: &[u8]) {
         let Ok(certificate) = Certificate::from_der(der) else { return };
         let subject = certificate.tbs_certificate().subject();
@@ -51,19 +53,20 @@ impl Peer {
         self.issuer = issuer;
     }
 
-    /// Whether the certificate alone makes the client root, as it does for holders of the secret. A profile may have been
-    /// revoked, so it does not count.
+    /// Whether the certificate alone identifies the client as root, as it does for holders of the cluster secret. A
+    /// certificate from `muster user profile` does not count, because it may have been revoked.
     pub fn is_root(&self) -> bool {
         self.name.as_deref() == Some(ROOT) && self.generation.is_none()
     }
 
-    /// Notes that a request on this connection had all credentials that the server needs. Until then, the connection
-    /// may have only a few calls, and a full server closes it first.
+    /// Marks the connection as trusted, because a request on it had all required credentials. An untrusted connection
+    /// may have only a few concurrent calls, and a full server evicts it first.
     pub fn trust(&self) {
         self.is_trusted.set(true);
     }
 
-    /// Lets the client stop reading for longer than [`Limits::stall`](crate::Limits::stall), for the rest of the connection.
+    /// Lets the client stop reading for longer than [`Limits::stall`](crate::Limits::stall), for the rest of the
+    /// connection.
     pub fn allow_pauses(&self, max_pause: Duration) {
         self.max_pause.set(max_pause);
     }

@@ -1,4 +1,4 @@
-//! Lets a data directory remember that its server was secured, so that one forgotten flag cannot open it.
+//! Records in a data directory that its server was secured, so that one forgotten flag cannot expose it.
 
 use std::fs::{self, File};
 use std::io;
@@ -6,14 +6,14 @@ use std::path::Path;
 
 use muster_common::tls::FileError;
 
-/// An empty file. Release 3.8 ignores it.
+/// The name of the empty file that marks a data directory as secured. Release 3.8 ignores this file.
 const MARKER: &str = "secured";
 
-/// Marks the data directory of a server that `is_secured`, and refuses to open a marked one without credentials unless
-/// `allow_insecure` is set. `flags` names the flags that secure this server, for the error.
+/// Marks the data directory if the server `is_secured`, and refuses to start an unsecured server on a marked directory
+/// unless `allow_insecure` is set. `flags` lists the flags that would secure this server, for the error message.
 ///
 /// # Errors
-/// When the server would open a secured directory, or the mark cannot be read or removed.
+/// If the server would expose a secured directory, or the marker cannot be read or removed.
 pub fn stay_secured(dir: &Path, is_secured: bool, allow_insecure: bool, flags: &str) -> Result<(), FileError> {
     let marker = dir.join(MARKER);
     let was_secured = marker.try_exists().map_err(|error| FileError::of(&marker, error))?;
@@ -38,7 +38,7 @@ pub fn stay_secured(dir: &Path, is_secured: bool, allow_insecure: bool, flags: &
     }
 }
 
-/// Marks a data directory as secured. The mark is on disk when this returns.
+/// Marks a data directory as secured, and fsyncs the directory.
 ///
 /// # Errors
 /// When the file cannot be created.

@@ -1,4 +1,4 @@
-//! A client's connection, which tells the watch how the client gets on.
+//! A wrapper around a client's socket that reports reads and writes to the idle monitor.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -10,17 +10,17 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use crate::Peer;
 use crate::authority::Renamer;
 use crate::idle::Progress;
-use crate::strangers;
 use crate::tls::Socket;
+use crate::untrusted;
 
 /// The stream that actix or h2 reads and writes.
 #[derive(Debug)]
 pub(crate) struct WatchedStream {
-    /// `None` only while it is dropped.
+    /// The socket. It is `None` only during `drop`, which hands it to `progress`.
     stream: Option<Socket>,
-    /// The first bytes, which were read to tell the protocol.
+    /// The first bytes, which were read to detect the protocol.
     first: Vec<u8>,
-    /// Only for HTTP/2.
+    /// Rewrites the `:authority` header in incoming bytes. It is set only for HTTP/2 connections.
     renamer: Option<Renamer>,
     has_written: bool,
     pub(crate) peer: Rc<Peer>,
@@ -33,26 +33,26 @@ impl WatchedStream {
         Self { stream: Some(stream), first: Vec::new(), renamer: None, has_written: false, peer, progress }
     }
 
-    /// Whether the client begins with the preface of HTTP/2.
+    /// Whether the client starts with the HTTP/2 preface.
     pub(crate) async fn is_http2(&mut self) -> io::Result<bool> {
         let mut first = [0; 3];
         self.read_exact(&mut first).await?;
         self.first = first.into();
-        // The preface has 24 bytes.
+        // `PRI` starts the 24-byte HTTP/2 preface. The first frame follows the rest of the preface.
         self.renamer = (&first == b"PRI").then(|| Renamer::after(24 - first.len()));
         Ok(self.renamer.is_some())
     }
 
     /// Reports the result of a write to `progress`.
-    fn note(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn record_write_result(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         self.has_written = true;
         match written {
             Poll::Ready(Ok(length @ 1..)) => {
-                self.progress.charge(length as u64 * strangers::BYTE);
-                self.progress.wrote();
+                self.progress.charge(length as u64 * untrusted::BYTE);
+                self.progress.record_write();
             }
             Poll::Ready(Ok(0) | Err(_)) => {}
-            Poll::Pending => self.progress.blocked(),
+            Poll::Pending => self.progress.record_blocked_write(),
         }
         written
     }
@@ -65,7 +65,7 @@ impl WatchedStream {
 impl Drop for WatchedStream {
     fn drop(&mut self) {
         if let Some(stream) = self.stream.take() {
-            self.progress.release(stream);
+            self.progress.take_over_or_close_socket(stream);
         }
     }
 }
@@ -79,7 +79,8 @@ impl AsyncRead for WatchedStream {
         }
         let allowance = usize::try_from(self.progress.allowance.get()).unwrap_or(usize::MAX);
         if allowance == 0 {
-            // `http1` or `http2::serve` wakes the task.
+            // The read limit for this poll is used up. No waker is needed here, because `serve_http1` or `http2::serve`
+            // wakes the task again.
             return Poll::Pending;
         }
         let before = into.filled().len();
@@ -93,21 +94,21 @@ impl AsyncRead for WatchedStream {
             self.stream()?.poll_read(cx, into)
         };
         let read = match read {
-            // Many clients close without ending TLS first. HTTP notices by itself if a request is cut short.
+            // Many clients disconnect without a TLS close_notify. The HTTP layer detects a truncated request anyway.
             Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
             read => read,
         };
         let bytes = &mut into.filled_mut()[before..];
         let is_trusted = self.peer.is_trusted();
         let header_cost = match &mut self.renamer {
-            Some(renamer) => renamer.rename(bytes),
+            Some(renamer) => renamer.rename_authority(bytes),
             None if is_trusted => 0,
-            None => strangers::cost_of_http1_heads(bytes),
+            None => untrusted::cost_of_http1_heads(bytes),
         };
-        self.progress.charge(header_cost + bytes.len() as u64 * strangers::BYTE);
-        self.progress.read(bytes.len());
+        self.progress.charge(header_cost + bytes.len() as u64 * untrusted::BYTE);
+        self.progress.record_read(bytes.len());
         if read.is_ready() && into.filled().len() == before && into.remaining() > 0 {
-            self.progress.has_left.send_replace(true);
+            self.progress.disconnected.send_replace(true);
         }
         read
     }
@@ -116,7 +117,7 @@ impl AsyncRead for WatchedStream {
 impl AsyncWrite for WatchedStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = self.stream()?.poll_write(cx, bytes);
-        self.note(written)
+        self.record_write_result(written)
     }
 
     fn poll_write_vectored(
@@ -125,23 +126,23 @@ impl AsyncWrite for WatchedStream {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = match slices {
-            // `send` costs less than `writev`.
+            // Write a single slice without vectoring, because the `send` system call is cheaper than `writev`.
             [only] => self.stream()?.poll_write(cx, only),
             _ => self.stream()?.poll_write_vectored(cx, slices),
         };
-        self.note(written)
+        self.record_write_result(written)
     }
 
-    /// Lets h2 write the head and the data of a long frame together. h2 asks once at its start, and again for each write.
-    /// The first answer must be false, or each response above 256 bytes would get a system call of its own.
+    /// Lets h2 write the head and data of a large frame together. h2 calls this once at startup and again for each
+    /// write. The first call must return false, or every response over 256 bytes would get its own system call.
     fn is_write_vectored(&self) -> bool {
         self.has_written
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // TLS has a buffer of its own.
+        // A flush can block too, because TLS buffers outgoing data, so report the result to `progress`.
         let flushed = self.stream()?.poll_flush(cx);
-        self.progress.flushed(flushed.is_ready());
+        self.progress.record_flush(flushed.is_ready());
         flushed
     }
 

@@ -1,12 +1,12 @@
-//! The beginning of a connection: TLS, the client's certificate, and the version of HTTP.
+//! Accepts a connection: the TLS handshake and the client's certificate.
 //!
 //! ```text
 //! first byte 0x16 ──> TLS handshake ──┐
 //! any other ──────────────────────────┴──> `PRI`: HTTP/2, else HTTP/1.1
 //! ```
 //!
-//! A client without TLS, or without the certificate that the server asks for, may still connect. It gets answers to
-//! health checks, and a clear error for everything else.
+//! A client without TLS or without a required certificate may still connect. It can use health checks, and gets a clear
+//! error for everything else.
 
 use std::collections::HashMap;
 use std::io;
@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use clap::Args;
-use muster_common::rare::RareWarning;
-use muster_common::tls::{self, CA_PREFIX, FileError, Renewing};
+use muster_common::rate_limit::RateLimitedWarning;
+use muster_common::tls::{self, CA_PREFIX, FileError, Reloading};
 use muster_secret::{CertificateAuthority, SecretFile, Secrets};
 use parking_lot::Mutex;
 use rustls::pki_types::UnixTime;
@@ -36,47 +36,56 @@ use crate::Peer;
 
 /// The first byte of a TLS handshake.
 const HANDSHAKE: u8 = 0x16;
-/// A server with a secret signs a new certificate after this time.
+/// How often a server renews the certificate that it signs for itself with the cluster secret.
 const RENEWAL: Duration = Duration::from_secs(24 * 3_600);
-/// It keeps the certificates for this many of its addresses.
+/// The number of local addresses for which a certificate is cached.
 const MAX_ADDRESSES: usize = 64;
-/// How often a connection checks that the secret of its certificate is still valid.
+/// How often a connection checks that the secret which signed its certificate is still valid.
 const REVOCATION_CHECK: Duration = Duration::from_secs(2);
 
-static REFUSED_HANDSHAKE: RareWarning = RareWarning::new(module_path!());
+static REFUSED_HANDSHAKE: RateLimitedWarning = RateLimitedWarning::new(module_path!());
 
-/// The flags of TLS.
+/// The TLS flags.
 #[derive(Args, Debug, Clone, Default, PartialEq, Eq)]
 #[group(skip)]
 pub struct TlsFlags {
-    /// The cluster's secret, from `muster secret new`. With it, all traffic is encrypted, and every client needs
-    /// credentials. A changed file takes effect without a restart. None by default: the server is open.
+    /// File with the cluster's secret, from `muster secret new`
+    ///
+    /// With a secret, all traffic is encrypted and every client needs credentials. Changes to the file take effect
+    /// without a restart. None by default, which leaves the server open.
     #[arg(long, env = "MUSTER_SECRET", value_name = "FILE")]
     pub secret: Option<PathBuf>,
 
-    /// A further host name or address for the certificate that --secret makes; repeatable. By default, it has the
-    /// server's own names and addresses.
-    #[arg(long, env = "MUSTER_TLS_NAME", value_name = "NAME", value_delimiter = ',', value_parser = server_name)]
+    /// Extra host name or address for the certificate that --secret generates
+    ///
+    /// Repeat the flag for several names. By default, the certificate covers the server's own names and addresses.
+    #[arg(long, env = "MUSTER_TLS_NAME", value_name = "NAME", value_delimiter = ',', value_parser = parse_server_name)]
     pub tls_name: Vec<String>,
 
-    /// The server's certificate and its chain, in PEM. Clients must then use TLS, except for health checks. A changed
-    /// file takes effect without a restart. None by default.
+    /// The server's certificate chain, in PEM
+    ///
+    /// Clients must then use TLS, except for health checks. Changes to the file take effect without a restart. None by
+    /// default.
     #[arg(long, env = "MUSTER_TLS_CERT", value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
 
-    /// The private key of --tls-cert, in PEM. None by default.
+    /// The private key for --tls-cert, in PEM
+    ///
+    /// None by default.
     #[arg(long, env = "MUSTER_TLS_KEY", value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
 
-    /// Clients must show a certificate that an authority in this PEM file has signed. None by default.
+    /// Require client certificates signed by a CA in this PEM file
+    ///
+    /// None by default.
     #[arg(long, env = "MUSTER_TLS_CLIENT_CA", value_name = "FILE")]
     pub tls_client_ca: Option<PathBuf>,
 }
 
-/// The TLS of a server. Cheap to clone.
+/// A server's TLS configuration. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Tls {
-    setup: Arc<Renewing<Setup>>,
+    setup: Arc<Reloading<Setup>>,
     secret: Option<SecretFile>,
     /// The names for the certificates that the server signs with the secret.
     names: Arc<[String]>,
@@ -84,15 +93,16 @@ pub struct Tls {
     clock: Arc<Clock>,
 }
 
-/// The wall-clock time for which certificates are signed, and against which those of clients are checked.
+/// The wall clock used to sign certificates and to validate client certificates.
 struct Clock(Mutex<Box<dyn Fn() -> SystemTime + Send>>);
 
 /// The content of the certificate files.
 struct Setup {
-    /// `None`: the server signs its own certificates with the secret.
+    /// The certificate and key from `--tls-cert` and `--tls-key`, or `None` if the server signs its own certificates
+    /// with the cluster secret.
     identity: Option<Arc<CertifiedKey>>,
-    client_authorities: RootCertStore,
-    /// By the address at which clients arrive.
+    client_cas: RootCertStore,
+    /// The cached TLS configurations, by the local IP address that clients connect to.
     configs: Mutex<HashMap<IpAddr, CachedConfig>>,
 }
 
@@ -105,12 +115,13 @@ struct CachedConfig {
 /// A connection, with or without TLS.
 pub(crate) type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-fn server_name(text: &str) -> Result<String, &'static str> {
+fn parse_server_name(text: &str) -> Result<String, &'static str> {
     if text.parse::<IpAddr>().is_ok() { Ok(text.to_owned()) } else { crate::host_name(text) }
 }
 
 impl TlsFlags {
-    /// Reads the files. `None`: the server has no TLS. `names` are the host names that other flags give the server.
+    /// Loads the files, or returns `None` if the server has no TLS. `names` are the server's host names from other
+    /// flags.
     ///
     /// # Errors
     /// When a file is missing or cannot be used.
@@ -123,12 +134,12 @@ impl TlsFlags {
         }
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let mut names = [names, &self.tls_name, &[&host, "localhost", "127.0.0.1", "::1"].map(String::from)].concat();
-        names.retain(|name| server_name(name).is_ok());
+        names.retain(|name| parse_server_name(name).is_ok());
         let paths = [&self.tls_cert, &self.tls_key, &self.tls_client_ca].into_iter().flatten().cloned();
         let flags = self.clone();
         let tls = Tls {
             secret: self.secret.as_deref().map(SecretFile::open).transpose()?,
-            setup: Arc::new(Renewing::new(paths.collect(), move || flags.read())?),
+            setup: Arc::new(Reloading::new(paths.collect(), move || flags.read_certificate_files())?),
             names: names.into(),
             needs_certificate: self.tls_client_ca.is_some(),
             clock: Arc::default(),
@@ -139,16 +150,16 @@ impl TlsFlags {
         Ok(Some(tls))
     }
 
-    fn read(&self) -> Result<Setup, FileError> {
-        // clap would not see flags from the configuration file as present.
+    fn read_certificate_files(&self) -> Result<Setup, FileError> {
+        // Checked here because clap's `requires` does not see flags from the configuration file.
         let identity = match (&self.tls_cert, &self.tls_key, &self.secret) {
             (Some(cert), Some(key), _) => Some(Arc::new(tls::identity(cert, key)?)),
             (None, None, Some(_)) => None,
             _ => return Err(FileError("TLS needs both --tls-cert and --tls-key, or only --secret".to_owned())),
         };
-        let given = self.tls_client_ca.as_deref().map(tls::authorities).transpose()?;
-        let client_authorities = given.map_or_else(RootCertStore::empty, Arc::unwrap_or_clone);
-        Ok(Setup { identity, client_authorities, configs: Mutex::default() })
+        let given = self.tls_client_ca.as_deref().map(tls::ca_certificates).transpose()?;
+        let client_cas = given.map_or_else(RootCertStore::empty, Arc::unwrap_or_clone);
+        Ok(Setup { identity, client_cas, configs: Mutex::default() })
     }
 }
 
@@ -177,7 +188,7 @@ impl std::fmt::Debug for Clock {
 }
 
 impl Tls {
-    /// Signs and checks certificates by this clock instead of the system's. All clones follow.
+    /// Uses this clock instead of the system clock to sign and validate certificates. This affects all clones.
     pub fn set_clock(&self, now: impl Fn() -> SystemTime + Send + 'static) {
         *self.clock.0.lock() = Box::new(now);
     }
@@ -187,33 +198,34 @@ impl Tls {
         self.secret.as_ref()
     }
 
-    /// Whether a secret demands credentials of every client.
+    /// Whether the secret requires credentials from every client.
     pub fn is_secret_enforced(&self) -> bool {
         self.secret.as_ref().is_some_and(|secret| secret.current().is_enforced())
     }
 
-    /// Whether clients must use TLS. False while an open cluster is being secured.
+    /// Whether clients must use TLS. This is false while a cluster without security is migrating to `--secret`, and
+    /// still accepts plaintext.
     pub fn is_required(&self) -> bool {
         self.needs_certificate || self.is_secret_enforced() || self.setup.current().identity.is_some()
     }
 
-    /// Whether all clients must show a certificate.
+    /// Whether all clients must present a certificate.
     pub fn needs_certificate(&self) -> bool {
         self.needs_certificate
     }
 
-    /// When the first certificate of `--tls-cert` expires. `None`: the server renews its certificate by itself.
+    /// Returns the earliest expiry in the `--tls-cert` chain, or `None` if the server renews its own certificate.
     pub fn expiry(&self) -> Option<SystemTime> {
         let identity = self.setup.current().identity.clone()?;
         let chain = identity.cert.iter().filter_map(|der| Certificate::from_der(der).ok());
         chain.map(|one| SystemTime::UNIX_EPOCH + one.tbs_certificate().validity().not_after.to_unix_duration()).min()
     }
 
-    fn has_authority(&self, name: &str) -> bool {
-        self.secret.iter().any(|secret| secret.current().authorities().iter().any(|authority| authority.name() == name))
+    fn has_ca(&self, name: &str) -> bool {
+        self.secret.iter().any(|secret| secret.current().authorities().iter().any(|ca| ca.name() == name))
     }
 
-    /// Returns the configuration for clients that arrive at this address.
+    /// Returns the configuration for clients that connect to this local address.
     fn config(&self, address: IpAddr) -> io::Result<Arc<ServerConfig>> {
         let now = self.clock.now();
         let setup = self.setup.current();
@@ -243,14 +255,14 @@ impl Tls {
             Some(identity) => identity.clone(),
             None => {
                 let names = [&self.names[..], &[address.to_string()]].concat();
-                let authority = secrets.ok_or("there is neither a certificate nor a secret")?.in_use();
-                Arc::new(authority.issue_to_server(&names, self.clock.now())?.into_identity()?)
+                let ca = secrets.ok_or("there is neither a certificate nor a secret")?.signing_ca();
+                Arc::new(ca.issue_to_server(&names, self.clock.now())?.into_identity()?)
             }
         };
-        let mut client_authorities = setup.client_authorities.clone();
-        client_authorities
+        let mut client_cas = setup.client_cas.clone();
+        client_cas
             .add_parsable_certificates(secrets.iter().flat_map(|all| all.authorities()).map(CertificateAuthority::der));
-        let clients = match client_authorities {
+        let clients = match client_cas {
             none if none.is_empty() => WebPkiClientVerifier::no_client_auth(),
             some => WebPkiClientVerifier::builder_with_provider(some.into(), tls::provider())
                 .allow_unauthenticated()
@@ -260,13 +272,13 @@ impl Tls {
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(clients)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
-        // A proxy that offers both may carry gRPC, which needs HTTP/2.
+        // Prefer HTTP/2, because a proxy that offers both protocols may forward gRPC calls, which need it.
         config.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
         Ok(config)
     }
 }
 
-/// Makes the handshake if the client begins one.
+/// Performs the TLS handshake if the client starts one.
 pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<(Socket, Peer)> {
     let mut peer = Peer::new(stream.peer_addr().ok());
     let Some(tls) = tls else { return Ok((Either::Left(stream), peer)) };
@@ -283,8 +295,10 @@ pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<(
     let config = tls.config(stream.local_addr()?.ip().to_canonical())?;
     let stream = TlsAcceptor::from(config).accept(stream).await.inspect_err(|error| {
         if error.kind() == io::ErrorKind::InvalidData {
-            REFUSED_HANDSHAKE
-                .log(format!("no TLS with the client at {client}: {}", tls::explained(&error.to_string())));
+            REFUSED_HANDSHAKE.log(format!(
+                "TLS handshake with the client at {client} failed: {}",
+                tls::with_advice(&error.to_string())
+            ));
         }
     })?;
     peer.has_tls = true;
@@ -295,8 +309,9 @@ pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<(
     Ok((Either::Right(Box::new(stream)), peer))
 }
 
-/// Waits until a rotation has removed the secret that signed a client's certificate, or has begun to demand TLS.
-pub(crate) async fn revoked(tls: Option<&Tls>, peer: &Peer) {
+/// Completes when the secret that signed the client's certificate is rotated out, or when TLS becomes mandatory for
+/// a plaintext connection.
+pub(crate) async fn wait_until_revoked(tls: Option<&Tls>, peer: &Peer) {
     let issuer = peer.issuer.as_deref().filter(|issuer| issuer.starts_with(CA_PREFIX));
     let is_served_plain = !peer.has_tls && peer.missing_credential.is_none();
     let Some(tls) = tls.filter(|tls| tls.secret.is_some() && (issuer.is_some() || is_served_plain)) else {
@@ -304,13 +319,13 @@ pub(crate) async fn revoked(tls: Option<&Tls>, peer: &Peer) {
     };
     loop {
         tokio::time::sleep(REVOCATION_CHECK).await;
-        if issuer.map_or_else(|| tls.is_required(), |issuer| !tls.has_authority(issuer)) {
+        if issuer.map_or_else(|| tls.is_required(), |issuer| !tls.has_ca(issuer)) {
             return;
         }
     }
 }
 
-/// The TCP stream below a connection.
+/// Returns the underlying TCP stream.
 pub(crate) fn tcp(socket: &Socket) -> &TcpStream {
     match socket {
         Either::Left(stream) => stream,

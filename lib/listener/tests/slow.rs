@@ -24,7 +24,7 @@ async fn endless(request: HttpRequest) -> HttpResponse {
 
 /// Answers after twice the limit.
 async fn late(request: HttpRequest) -> HttpResponse {
-    muster_listener::lift_answer_limit(&request);
+    muster_listener::lift_response_timeout(&request);
     rt::time::sleep(Duration::from_secs(4)).await;
     HttpResponse::Ok().finish()
 }
@@ -38,8 +38,8 @@ fn served(connections_per_worker: usize) -> SocketAddr {
         own_files: 10,
         head: Duration::from_secs(1),
         keep_alive: Duration::from_secs(60),
-        answer: Duration::from_secs(2),
-        unanswered: 4 << 20,
+        response: Duration::from_secs(2),
+        max_pending_bytes: 4 << 20,
         stall: Duration::from_secs(2),
         linger: Duration::from_secs(1),
         shutdown_seconds: 1,

@@ -1,6 +1,7 @@
-//! A connection that spends as little processor time as possible on each request.
+//! A connection that spends as little CPU time as possible on each request.
 //!
-//! A client library needs several times as much, so a benchmark with it would measure the library.
+//! A client library needs several times as much CPU time, so a benchmark that used one would measure the library
+//! instead of the server.
 
 use std::time::Duration;
 use std::{io, mem};
@@ -8,7 +9,7 @@ use std::{io, mem};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-/// 10 s: longer than a node waits for a leader.
+/// How long to wait for a response. This is longer than a node waits for a leader.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The parts of a response that a benchmark needs.
@@ -18,11 +19,11 @@ pub struct Response {
     pub status: u16,
     /// The length of the whole response.
     pub length: usize,
-    /// The length of its body.
+    /// The length of the response's body in bytes.
     pub body_length: usize,
 }
 
-/// Finds the first response in some bytes. Returns `None` while it is incomplete.
+/// Parses the first response in a buffer. Returns `None` while it is incomplete.
 pub type Parser = fn(&[u8]) -> io::Result<Option<Response>>;
 
 /// A connection that carries one request at a time.
@@ -46,7 +47,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     /// # Errors
     /// When the stream breaks, or the response is late or malformed. Do not use the connection again after that.
     pub async fn exchange(&mut self, request: &[u8]) -> io::Result<Response> {
-        timeout(RESPONSE_TIMEOUT, self.exchange_unbounded(request)).await?
+        timeout(RESPONSE_TIMEOUT, self.exchange_without_timeout(request)).await?
     }
 
     /// The body of the last response, if the protocol is HTTP/1.1.
@@ -54,7 +55,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         &self.buffer[response.length - response.body_length..response.length]
     }
 
-    async fn exchange_unbounded(&mut self, request: &[u8]) -> io::Result<Response> {
+    async fn exchange_without_timeout(&mut self, request: &[u8]) -> io::Result<Response> {
         self.buffer.drain(..mem::take(&mut self.consumed));
         self.stream.write_all(request).await?;
         self.stream.flush().await?;

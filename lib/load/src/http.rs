@@ -5,7 +5,7 @@ use std::io::{self, Write};
 
 use crate::Response;
 
-/// 64 KiB: the head of a response is a few hundred bytes.
+/// The maximum size of the status line and headers, which normally take a few hundred bytes.
 const MAX_HEAD: usize = 64 << 10;
 
 /// Replaces the content of `request` with a GET. Each line of `headers` ends with CRLF.
@@ -25,32 +25,32 @@ pub fn put(request: &mut Vec<u8>, target: impl Display, headers: &str, body: &[u
 /// The [`Parser`](crate::Parser) for HTTP/1.1.
 ///
 /// # Errors
-/// When the bytes cannot become the response of a node.
+/// If the bytes are not the beginning of a valid response from a node.
 pub fn parse(bytes: &[u8]) -> io::Result<Option<Response>> {
     let invalid = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why);
     let Some(head_end) = bytes.windows(4).position(|four| four == b"\r\n\r\n") else {
-        return if bytes.len() > MAX_HEAD { Err(invalid("the answer has no end of its head")) } else { Ok(None) };
+        return if bytes.len() > MAX_HEAD { Err(invalid("the response headers are too long")) } else { Ok(None) };
     };
     let head = &bytes[..head_end + 4];
-    let status = status(head).ok_or_else(|| invalid("the answer is not HTTP/1.1"))?;
-    let body_length = match head.split(|byte| *byte == b'\n').find_map(content_length) {
+    let status = parse_status_code(head).ok_or_else(|| invalid("the response is not HTTP/1.1"))?;
+    let body_length = match head.split(|byte| *byte == b'\n').find_map(parse_content_length) {
         Some(length) => length,
         None if matches!(status, 204 | 304) => 0,
-        None => return Err(invalid("the answer has no Content-Length")),
+        None => return Err(invalid("the response has no Content-Length")),
     };
     let length = head.len().saturating_add(body_length);
     if bytes.len() > length {
-        return Err(invalid("the answer is longer than its Content-Length"));
+        return Err(invalid("the response is longer than its Content-Length"));
     }
     Ok((bytes.len() == length).then_some(Response { status, length, body_length }))
 }
 
-fn status(head: &[u8]) -> Option<u16> {
+fn parse_status_code(head: &[u8]) -> Option<u16> {
     let digits = head.strip_prefix(b"HTTP/1.1 ")?.get(..3)?;
     str::from_utf8(digits).ok()?.parse().ok()
 }
 
-fn content_length(line: &[u8]) -> Option<usize> {
+fn parse_content_length(line: &[u8]) -> Option<usize> {
     const NAME: &[u8] = b"content-length:";
     let (name, value) = line.split_at_checked(NAME.len())?;
     if !name.eq_ignore_ascii_case(NAME) {

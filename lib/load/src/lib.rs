@@ -16,5 +16,5 @@ mod load;
 mod tally;
 
 pub use connection::{Connection, Parser, Response};
-pub use load::{Load, Worker, each_once};
+pub use load::{Load, RetriesExhausted, Worker, each_once};
 pub use tally::{Latencies, Outcome, Tally};

@@ -1,10 +1,10 @@
 //! Runs workers: on random keys until they are stopped, or once on each key.
 
-use std::mem;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
+use std::{fmt, mem};
 
 use parking_lot::Mutex;
 use tokio::task::JoinSet;
@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::{Outcome, Tally};
 
-/// A worker pauses for 10 ms after an error, to spare a cluster that is down.
+/// How long a worker pauses after an error, to avoid hammering a cluster that is down.
 const ERROR_PAUSE: Duration = Duration::from_millis(10);
-/// In [`each_once`], a worker repeats at most 100 requests. That outlasts an election.
+/// The maximum number of retries per worker in [`each_once`], which is enough to outlast an election.
 const MAX_RETRIES: usize = 100;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -24,7 +24,22 @@ pub trait Worker: Send + 'static {
     fn send(&mut self, key: u64) -> impl Future<Output = Outcome> + Send;
 }
 
-/// Running workers. Dropping it cancels their requests.
+/// [`each_once`] gave up because the requests of one worker failed too often.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RetriesExhausted {
+    /// The worker's last error, as reported in [`Outcome::Failed`].
+    pub last_error: String,
+}
+
+impl fmt::Display for RetriesExhausted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.last_error)
+    }
+}
+
+impl std::error::Error for RetriesExhausted {}
+
+/// A set of running workers. Dropping the `Load` cancels their requests.
 #[derive(Debug)]
 pub struct Load {
     shared: Arc<Shared>,
@@ -36,22 +51,24 @@ pub struct Load {
 struct Shared {
     tally: Mutex<Tally>,
     is_stopped: AtomicBool,
-    /// The next key of [`each_once`].
+    /// The number of the next key that [`each_once`] hands to a worker.
     next_key: AtomicU64,
-    /// The error at which [`each_once`] gave up.
+    /// The error that made [`each_once`] give up.
     fatal_error: Mutex<Option<String>>,
 }
 
 impl Load {
-    /// Sends requests for random keys below `keys`, as fast as the servers answer. `keys` must not be 0.
+    /// Starts the workers, which send requests for random key numbers in `0..keys` as fast as the servers respond.
+    /// `keys` must not be 0.
     pub fn start(workers: Vec<impl Worker>, keys: u64) -> Self {
-        Self::spawn(workers, |worker, shared| send_random(worker, shared, keys, None))
+        Self::spawn(workers, |worker, shared| send_random_keys(worker, shared, keys, None))
     }
 
-    /// Like [`Self::start`], with pauses. Latencies add to the pauses, so the rate stays below `per_second`.
+    /// Like [`Self::start`], but pauses between requests to limit the total rate to `per_second`. The actual rate is
+    /// lower, because each request's latency adds to the pause.
     pub fn paced(workers: Vec<impl Worker>, keys: u64, per_second: f64) -> Self {
         let pause = Duration::from_secs_f64(workers.len() as f64 / per_second);
-        Self::spawn(workers, |worker, shared| send_random(worker, shared, keys, Some(pause)))
+        Self::spawn(workers, |worker, shared| send_random_keys(worker, shared, keys, Some(pause)))
     }
 
     fn spawn<W, F>(workers: Vec<W>, task: impl Fn(W, Arc<Shared>) -> F) -> Self
@@ -70,14 +87,14 @@ impl Load {
         (tally.succeeded(), tally.failed())
     }
 
-    /// Ends a period, such as a warm-up, and returns its results. The workers continue.
+    /// Ends the current measurement period, such as a warm-up, and returns its results. The workers keep running.
     pub fn take(&mut self) -> Tally {
         let elapsed = self.period_start.elapsed();
         self.period_start += elapsed;
         self.shared.take(elapsed)
     }
 
-    /// Stops the workers. Returns the results of the last period, with the requests that were still under way.
+    /// Stops the workers, waits for their requests in flight, and returns the results of the last measurement period.
     pub async fn stop(self) -> Tally {
         self.shared.is_stopped.store(true, Ordering::Relaxed);
         let elapsed = self.period_start.elapsed();
@@ -86,19 +103,25 @@ impl Load {
     }
 }
 
-/// Sends a request for each key below `keys`, and repeats requests that fail. `progress` gets the number of successes.
+/// Sends one request for each key number in `0..keys`, and retries requests that fail. Calls `progress` periodically
+/// with the number of successes so far.
 ///
 /// # Errors
-/// The last error of a worker that failed too often.
-pub async fn each_once(workers: Vec<impl Worker>, keys: u64, mut progress: impl FnMut(u64)) -> Result<Tally, String> {
-    let Load { shared, tasks, period_start } = Load::spawn(workers, |worker, shared| send_each(worker, shared, keys));
+/// If a worker runs out of retries.
+pub async fn each_once(
+    workers: Vec<impl Worker>,
+    keys: u64,
+    mut progress: impl FnMut(u64),
+) -> Result<Tally, RetriesExhausted> {
+    let Load { shared, tasks, period_start } =
+        Load::spawn(workers, |worker, shared| send_remaining_keys(worker, shared, keys));
     let mut finished = pin!(tasks.join_all());
     while timeout(PROGRESS_INTERVAL, &mut finished).await.is_err() && shared.fatal_error.lock().is_none() {
         let succeeded = shared.tally.lock().succeeded();
         progress(succeeded);
     }
     match shared.fatal_error.lock().take() {
-        Some(error) => Err(error),
+        Some(last_error) => Err(RetriesExhausted { last_error }),
         None => Ok(shared.take(period_start.elapsed())),
     }
 }
@@ -108,7 +131,7 @@ impl Shared {
         Tally { elapsed, ..mem::take(&mut *self.tally.lock()) }
     }
 
-    /// Sends a request and counts it.
+    /// Has `worker` send one request, records the outcome in the tally, and pauses after an error.
     async fn send(&self, worker: &mut impl Worker, key: u64) -> Result<(), String> {
         let outcome = worker.send(key).await;
         let result = match &outcome {
@@ -123,21 +146,21 @@ impl Shared {
     }
 }
 
-async fn send_random(mut worker: impl Worker, shared: Arc<Shared>, keys: u64, mean_pause: Option<Duration>) {
+async fn send_random_keys(mut worker: impl Worker, shared: Arc<Shared>, keys: u64, mean_pause: Option<Duration>) {
     loop {
         if let Some(pause) = mean_pause {
-            // With equal pauses, all workers would send at once.
+            // Randomize the pause, because with equal pauses all workers would send at the same time.
             sleep(pause.mul_f64(rand::random_range(0.0..2.0))).await;
         }
         if shared.is_stopped.load(Ordering::Relaxed) {
             return;
         }
-        // The tally has the error.
+        // The error is already counted in the tally.
         let _ = shared.send(&mut worker, rand::random_range(0..keys)).await;
     }
 }
 
-async fn send_each(mut worker: impl Worker, shared: Arc<Shared>, keys: u64) {
+async fn send_remaining_keys(mut worker: impl Worker, shared: Arc<Shared>, keys: u64) {
     let mut failures = 0;
     loop {
         let key = shared.next_key.fetch_add(1, Ordering::Relaxed);
@@ -187,7 +210,7 @@ mod tests {
         sleep(Duration::from_secs(1)).await;
         let last = load.stop().await;
         assert_eq!(last.elapsed, Duration::from_secs(1));
-        assert_eq!(last.succeeded(), 22, "two requests were under way");
+        assert_eq!(last.succeeded(), 22, "two requests were in flight");
         assert_eq!(last.millis(0.5).round(), 100.0);
     }
 
@@ -203,6 +226,6 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn retries_have_an_end() {
         let broken = Fake { failures: usize::MAX, ..Fake::default() };
-        assert_eq!(each_once(vec![broken, Fake::default()], u64::MAX, drop).await.unwrap_err(), "down");
+        assert_eq!(each_once(vec![broken, Fake::default()], u64::MAX, drop).await.unwrap_err().last_error, "down");
     }
 }

@@ -19,12 +19,12 @@ pub enum Outcome {
     Failed(String),
 }
 
-/// The results of the requests that ended in some period.
+/// The results of the requests that completed during one measurement period.
 #[derive(Debug, Clone)]
 pub struct Tally {
-    /// The successful writes.
+    /// The latencies of the successful writes.
     pub writes: Latencies,
-    /// The successful reads.
+    /// The latencies of the successful reads.
     pub reads: Latencies,
     /// The number of failures of each kind.
     pub errors: BTreeMap<String, u64>,
@@ -34,7 +34,7 @@ pub struct Tally {
 
 impl Default for Tally {
     fn default() -> Self {
-        // From 1 µs to 60 s, with three digits.
+        // Track latencies from 1 µs to 60 s, with three significant digits.
         #[expect(clippy::unwrap_used, reason = "the bounds are constants that hdrhistogram accepts")]
         let empty = Histogram::new_with_bounds(1, 60_000_000, 3).unwrap();
         Self { writes: empty.clone(), reads: empty, errors: BTreeMap::new(), elapsed: Duration::ZERO }
@@ -42,7 +42,7 @@ impl Default for Tally {
 }
 
 impl Tally {
-    /// Counts a request.
+    /// Records the outcome of one request.
     pub fn record(&mut self, outcome: Outcome) {
         let micros = |latency: Duration| u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         match outcome {

@@ -1,12 +1,12 @@
-//! Contexts: how a client says which versions it has seen.
+//! Causal contexts, with which a client says which versions it has seen.
 //!
 //! ```text
 //! form | actor, timestamp | actor, timestamp | ... | checksum        as URL-safe base64
 //! ```
 //!
-//! A context of one pair takes 28 characters, and the longest 2,738. Clients do not interpret it.
+//! A context of one pair takes 28 characters, and the longest 2,738. It is opaque to clients.
 //!
-//! - A context never covers a value that its answer has left out.
+//! - A context never covers a value that was omitted from the response it came with.
 //! - The checksum also covers the key. An actor writes many keys, so the context of another key could cover, and thus
 //!   replace, a value that the client has never read.
 
@@ -18,55 +18,59 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::{Actor, Dot, MAX_SIBLINGS, Record, Version, VersionVector, timestamp};
 
-/// The most pairs of a context: enough for the siblings of both sides of a partition.
+/// The maximum number of (actor id, timestamp) pairs in a context. It is enough for [`MAX_SIBLINGS`] siblings on each
+/// side of a partition.
 pub(crate) const MAX_PAIRS: usize = 2 * MAX_SIBLINGS;
-/// A context also names the latest few actors whose versions were replaced. An owner that is behind may still have these.
+/// How many additional actor ids a context includes whose versions have all been replaced. They are included because a
+/// lagging owner may still have those versions.
 const FORMER_ACTORS: usize = 4;
 
 const THROUGH: u8 = 1;
 const ONLY: u8 = 2;
 const PAIR: usize = 16;
 const CHECKSUM: usize = 4;
-/// Any client can compute a checksum, and a write's timestamp exceeds those of its context. So the limit for timestamps
-/// moves with the clock, or a context just below it would make the key's later contexts invalid. A century leaves room
-/// for the timestamps of a wrong clock.
+/// How far ahead of the wall clock a context's timestamps may be: a century, to tolerate wrong clocks. The limit is
+/// relative to the clock because a write's timestamp exceeds those in its context. With a fixed limit, a forged context
+/// just below it would make all later contexts of the key invalid.
 const MAX_AHEAD_MS: u64 = 100 * 365 * 24 * 3_600 * 1_000;
 
 /// The versions that a write replaces. Releases before 3.6 can decode only the first two variants.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Seen {
-    /// All present versions: the client has sent no context.
+    /// All current versions: the client has sent no context.
     All,
     /// The versions that this vector covers.
     Through(VersionVector),
-    /// Exactly these versions. A vector would also cover the earlier siblings of their actors.
+    /// Exactly the listed versions. A version vector cannot express this, because it would also cover earlier siblings
+    /// written by the same actors.
     Only(Vec<Dot>),
 }
 
-/// A text is not a context of the key.
+/// The text is not a valid context for the key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("invalid `Muster-Context`: send the value from an earlier answer for the same key, or `none`")]
+#[error("invalid `Muster-Context`: send the value from an earlier response for the same key, or `none`")]
 pub struct ContextError;
 
 impl Record {
-    /// The context for a client that knows these versions of `key`. It also covers all deletes.
+    /// Returns the context string to give a client that has read the versions of `key` for which `knows` returns true.
+    /// The context also covers all deletions.
     pub fn context(&self, key: &[u8], knows: impl Fn(&Version) -> bool) -> String {
         let known = self.versions().iter().filter(|version| version.value.is_none() || knows(version));
         let known: Vec<Dot> = known.map(|version| version.dot).collect();
         if known.len() < self.versions().len() {
-            return encode(ONLY, known, key);
+            return encode_context(ONLY, known, key);
         }
         let latest = self.vector().iter().map(|(actor, timestamp)| Dot { timestamp, actor });
         let (mut pairs, mut former): (Vec<Dot>, Vec<Dot>) =
             latest.partition(|latest| known.iter().any(|dot| dot.actor == latest.actor));
         former.sort_by_key(|dot| Reverse(*dot));
         pairs.extend(former.into_iter().take(FORMER_ACTORS));
-        encode(THROUGH, pairs, key)
+        encode_context(THROUGH, pairs, key)
     }
 }
 
 impl Seen {
-    /// No version: the write adds a sibling.
+    /// Returns a context that covers no version, so that a write with it replaces nothing and adds a sibling.
     pub fn nothing() -> Self {
         Self::Through(VersionVector::default())
     }
@@ -83,7 +87,7 @@ impl Seen {
     /// Parses a [`Record::context`]. `now_ms` is the wall-clock time in milliseconds since 1970.
     ///
     /// # Errors
-    /// When the text is damaged or too long, or belongs to another key or release.
+    /// When the text is corrupt or too long, or belongs to another key or release.
     pub fn from_context(text: &str, key: &[u8], now_ms: u64) -> Result<Self, ContextError> {
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| ContextError)?;
         let (content, sum) = bytes.split_last_chunk::<CHECKSUM>().ok_or(ContextError)?;
@@ -103,8 +107,9 @@ impl Seen {
     }
 }
 
-/// A write leaves the versions beyond [`MAX_PAIRS`] as siblings.
-fn encode(form: u8, pairs: Vec<Dot>, key: &[u8]) -> String {
+/// Encodes a context. Pairs beyond [`MAX_PAIRS`] are dropped, so a write with this context keeps those versions as
+/// siblings.
+fn encode_context(form: u8, pairs: Vec<Dot>, key: &[u8]) -> String {
     let mut bytes = vec![form];
     for Dot { actor, timestamp } in pairs.into_iter().take(MAX_PAIRS) {
         bytes.extend(actor.0.to_be_bytes());
@@ -172,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_damaged_or_foreign_context_is_refused() {
-        let text = encode(THROUGH, vec![Dot { actor: Actor(3), timestamp: 4 }], KEY);
+        let text = encode_context(THROUGH, vec![Dot { actor: Actor(3), timestamp: 4 }], KEY);
         assert_eq!(text.len(), 28);
         for at in 0..text.len() {
             let mut corrupt = text.clone().into_bytes();
@@ -180,7 +185,7 @@ mod tests {
             assert_eq!(Seen::from_context(&String::from_utf8(corrupt).unwrap(), KEY, 0), Err(ContextError), "{at}");
         }
         assert_eq!(Seen::from_context(&text, b"cart/8", 0), Err(ContextError));
-        let forged = encode(THROUGH, vec![Dot { actor: Actor(3), timestamp: i64::MAX as u64 }], KEY);
+        let forged = encode_context(THROUGH, vec![Dot { actor: Actor(3), timestamp: i64::MAX as u64 }], KEY);
         let mut long = vec![THROUGH; 1 + PAIR * (MAX_PAIRS + 1)];
         long.extend(checksum(KEY, &long));
         let long = URL_SAFE_NO_PAD.encode(long);

@@ -4,16 +4,16 @@
 //! key "colour" --> hash 0x3f2a... --> slot 0x0fc of 1,024 --> owners [n1, n4, n7]
 //! ```
 //!
-//! The log keyspace commits every change of the layout, so all nodes see the same layouts in the same order. A slot moves
-//! to other owners in committed steps:
+//! The log keyspace commits every change of the layout, so all nodes see the same layouts in the same order. A slot
+//! moves to other owners in committed steps:
 //!
 //! | step | reads | writes | the next step may begin when |
 //! |---|---|---|---|
 //! | stable | owners | owners | there are better owners |
-//! | fill | owners | owners and next owners | each next owner has copied the slot from a majority of the owners |
-//! | switch | next owners | owners and next owners | the owners that have not seen the switch cannot form a majority |
+//! | fill | owners | owners and next owners | each next owner has copied the slot from a quorum of the owners |
+//! | switch | next owners | owners and next owners | the owners that have not seen the switch cannot form a quorum |
 //!
-//! Each entry means: a majority of these nodes.
+//! Reads and writes need a quorum of each group of nodes listed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -26,10 +26,10 @@ use uuid::Uuid;
 use crate::placement::{self, Candidate};
 use crate::quorum::majority;
 
-/// Slots of a new ring.
+/// The number of slots in a new ring.
 pub const FIRST_SLOTS: usize = 1024;
 
-/// The number of a node in the layout. It is never used for another node.
+/// The number that identifies a node in the layout. Numbers are never reused for another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeNumber(pub u32);
 
@@ -39,32 +39,33 @@ impl fmt::Display for NodeNumber {
     }
 }
 
-/// The most slots: enough for 65,536 nodes.
+/// The maximum number of slots: enough for 65,536 nodes.
 const MAX_SLOTS: usize = 1 << 20;
 
-/// The least number of ranges in which two owners compare their records.
+/// The minimum number of hash ranges into which anti-entropy divides the keyspace when it compares replicas.
 pub const MIN_RANGES: usize = 4096;
 
-/// [`Member::settled`] of a node without data.
+/// The value of [`Member::settled`] for a node that stores no data.
 pub const NO_DATA: u64 = u64::MAX;
 
 /// All slots, and the nodes that own them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Layout {
-    /// The cluster that it belongs to. After a recovery from one disk, that is another one.
+    /// The cluster that this layout was made for. After a recovery from one disk, it differs from the current cluster
+    /// id.
     pub cluster: Uuid,
     /// Chosen at random for the first layout. It seeds the hash of the keys.
     pub ring: Uuid,
-    /// Grows by one with each change. 0: nothing was ever assigned.
+    /// Incremented by each change. Version 0 is the initial, empty layout.
     pub version: u64,
-    /// Every node has received the deletes that are older than this timestamp. So no node can have an older value of their
-    /// keys, and the tombstones can go.
+    /// The garbage collection horizon. Every node has received all deletes older than this timestamp, so no older value
+    /// of those keys can remain, and their tombstones can be removed.
     pub horizon: u64,
-    /// How many nodes own a slot, unless the cluster has fewer nodes.
+    /// The replication factor: how many nodes own a slot, unless the cluster has fewer nodes.
     pub copies: usize,
     /// Every node that has ever been a member.
     pub members: BTreeMap<NodeNumber, Member>,
-    /// A power of two of them, or none. A slot is a prefix of the key's hash.
+    /// The slots. Their number is zero or a power of two, and a prefix of a key's hash selects its slot.
     pub slots: Vec<Slot>,
 }
 
@@ -73,26 +74,26 @@ pub struct Layout {
 pub struct Member {
     /// The id by which gossip and `/kv` know the node.
     pub id: Uuid,
-    /// Its name for people, also once gossip has forgotten the node.
+    /// The node's display name, which is kept even after gossip has forgotten the node.
     pub name: String,
-    /// Nodes of one zone may fail together. Empty: the node is a zone of its own.
+    /// The failure domain. If it is empty, the node is a zone of its own.
     pub zone: String,
-    /// Since when the node should own no slots, as a timestamp; `None`: it should own some. A node that leaves keeps its
-    /// slots until others have them.
+    /// The timestamp at which the node left the cluster, or `None` if it is still an active member. A node that has
+    /// left keeps its slots until they have moved to other nodes.
     pub left: Option<u64>,
-    /// Every version that the node has, and that is older than this timestamp, is at all its owners. [`NO_DATA`]: the node
-    /// has none, or is forgotten.
+    /// The timestamp before which every version on this node has been replicated to all its owners. [`NO_DATA`] if the
+    /// node has no data or was forgotten.
     pub settled: u64,
 }
 
-/// A part of the keys.
+/// A partition of the keyspace.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Slot {
-    /// The version of the layout in which the present step began.
+    /// The version of the layout in which the current step began.
     pub epoch: u64,
-    /// The nodes that own the slot. While it moves, the old ones.
+    /// The nodes that own the slot. During a move, these are the old owners.
     pub owners: Vec<NodeNumber>,
-    /// Where the slot moves to.
+    /// The move to other owners that is in progress, if any.
     pub next: Option<Move>,
 }
 
@@ -101,7 +102,7 @@ pub struct Slot {
 pub struct Move {
     /// All owners after the move. Some may own the slot already.
     pub owners: Vec<NodeNumber>,
-    /// The present step.
+    /// The current step.
     pub step: Step,
 }
 
@@ -110,26 +111,26 @@ pub struct Move {
 pub enum Step {
     /// The next owners copy the slot.
     Fill,
-    /// The next owners have it, and answer reads.
+    /// The next owners have the slot and serve reads.
     Switch,
 }
 
 /// One of several equal ranges of hashes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HashRange {
-    /// Its number, from 0.
+    /// The index of this range, counted from 0.
     pub number: usize,
-    /// How many there are: a power of two, or none.
+    /// The total number of ranges: a power of two, or zero.
     pub count: usize,
 }
 
 impl HashRange {
-    /// The range that contains a hash. Its number consists of the first bits.
+    /// The range that contains a hash. The leading bits of the hash are its number.
     pub fn of(hash: u64, count: usize) -> Self {
         Self { number: ((u128::from(hash) * count as u128) >> 64) as usize, count }
     }
 
-    /// The lowest hash, and that of the next range, if there is one.
+    /// Returns the inclusive start and exclusive end of the range. The last range has no end.
     pub fn bounds(self) -> (u64, Option<u64>) {
         let first = |number: usize| u64::try_from(((number as u128) << 64) / self.count.max(1) as u128).ok();
         (first(self.number).unwrap_or(u64::MAX), first(self.number.saturating_add(1)))
@@ -139,11 +140,11 @@ impl HashRange {
 /// The difference between two layouts.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct LayoutChange {
-    /// The cluster.
+    /// The id of the cluster that the change belongs to.
     pub cluster: Uuid,
-    /// The id of the ring. Only the first change sets it.
+    /// The id of the ring. The first change sets it, and later changes repeat it.
     pub ring: Uuid,
-    /// The version after the change. A change applies only to the layout before it.
+    /// The layout version after the change. The change can only be applied to the version directly before that.
     pub version: u64,
     /// How many nodes own a slot.
     pub copies: usize,
@@ -156,7 +157,7 @@ pub struct LayoutChange {
 }
 
 impl Layout {
-    /// Applies a change. Returns false, and changes nothing, if the change is for another version, or impossible.
+    /// Applies a change. Returns false, and changes nothing, if the change is for another version, or is invalid.
     pub fn apply(&mut self, change: LayoutChange) -> bool {
         let count = change.slot_count;
         if change.version != self.version + 1 || !(count == 0 || count.is_power_of_two()) || count > MAX_SLOTS {
@@ -183,7 +184,7 @@ impl Layout {
         true
     }
 
-    /// A change that changes nothing yet.
+    /// Returns an empty change to the next version, for the caller to fill in.
     pub fn change(&self) -> LayoutChange {
         let ring = self.ring;
         let version = self.version + 1;
@@ -192,7 +193,8 @@ impl Layout {
         LayoutChange { cluster: self.cluster, ring, version, copies, slot_count, ..LayoutChange::default() }
     }
 
-    /// The hash of a key. It depends on the ring, so a client cannot choose keys that fill one slot of every ring.
+    /// The hash of a key. It is keyed with the ring's id, so there is no fixed set of keys that overloads one slot in
+    /// every ring.
     pub fn hash(&self, key: &[u8]) -> u64 {
         hash(self.ring, key)
     }
@@ -202,33 +204,33 @@ impl Layout {
         HashRange::of(hash, self.slots.len()).number
     }
 
-    /// The slot that holds keys with this hash; `None`: there are no slots yet.
+    /// The slot that holds keys with this hash, or `None` if there are no slots yet.
     pub fn slot(&self, hash: u64) -> Option<&Slot> {
         self.slots.get(self.slot_of(hash))
     }
 
-    /// Whether the present step of the hash's slot began with this version of the layout.
+    /// Whether the slot that contains `hash` is currently in `epoch`.
     pub fn is_in_epoch(&self, hash: u64, epoch: u64) -> bool {
         self.slot(hash).is_some_and(|slot| slot.epoch == epoch)
     }
 
-    /// The lowest hash of a slot, and that of the next one, if there is one.
+    /// Returns the inclusive start and exclusive end of a slot's hashes. The last slot has no end.
     pub fn hashes(&self, slot: usize) -> (u64, Option<u64>) {
         HashRange { number: slot, count: self.slots.len() }.bounds()
     }
 
-    /// One of the ranges in which two owners compare their records. A slot has one or several.
+    /// Returns the anti-entropy hash range with this `number`. Each slot consists of one or more such ranges.
     pub fn range(&self, number: usize) -> HashRange {
         HashRange { number, count: self.slots.len().max(MIN_RANGES) }
     }
 
-    /// The ranges of a slot.
+    /// Returns the anti-entropy hash ranges that make up `slot`.
     pub fn ranges(&self, slot: usize) -> impl Iterator<Item = HashRange> {
         let count = self.range(0).count / self.slots.len().max(1);
         (slot * count..(slot + 1) * count).map(move |number| self.range(number))
     }
 
-    /// The number of the member with this id. The last one, if the node has lost its disk and joined again.
+    /// The number of the member with this id. If the node has lost its disk and rejoined, this is its latest number.
     pub fn number(&self, id: Uuid) -> Option<NodeNumber> {
         self.members.iter().rev().find(|(_, member)| member.id == id).map(|(number, _)| *number)
     }
@@ -243,12 +245,12 @@ impl Layout {
         self.members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
-    /// The member with this id, like [`Self::number`].
+    /// Returns the member with this `id`. If the node has rejoined under a new number, returns its latest entry.
     pub fn member(&self, id: Uuid) -> Option<&Member> {
         self.members.get(&self.number(id)?)
     }
 
-    /// Whether a node may have data that is nowhere else.
+    /// Whether a node may hold the only copy of some data.
     pub fn may_have_data(&self, id: Uuid) -> bool {
         self.member(id).is_some_and(Member::may_have_data)
     }
@@ -261,14 +263,14 @@ impl Layout {
 
     /// The owners that each slot should have.
     pub fn target(&self) -> Vec<Vec<NodeNumber>> {
-        // A slot that moves counts as moved.
+        // Treat moves in progress as complete.
         let current: Vec<&[NodeNumber]> = self.slots.iter().map(Slot::latest_owners).collect();
         placement::assign(&self.candidates(), self.copies, &current)
     }
 }
 
 impl Member {
-    /// Whether the node may have data that is nowhere else.
+    /// Whether the node may hold the only copy of some data.
     pub fn may_have_data(&self) -> bool {
         self.settled != NO_DATA
     }
@@ -280,12 +282,12 @@ impl Member {
 }
 
 impl Slot {
-    /// The owners after the present move.
+    /// The owners after the current move.
     pub fn latest_owners(&self) -> &[NodeNumber] {
         self.next.as_ref().map_or(&self.owners, |next| &next.owners)
     }
 
-    /// The nodes that are asked by a read: a majority of them has to answer.
+    /// The nodes that serve reads. A quorum of them has to respond.
     pub fn readers(&self) -> &[NodeNumber] {
         match &self.next {
             Some(Move { owners, step: Step::Switch }) => owners,
@@ -293,18 +295,19 @@ impl Slot {
         }
     }
 
-    /// The nodes that take part in a write: a majority of each group has to store it.
+    /// The nodes that take part in a write: a quorum of each group has to store it.
     pub fn writers(&self) -> impl Iterator<Item = &[NodeNumber]> {
         [Some(&self.owners[..]), self.next.as_ref().map(|next| &next.owners[..])].into_iter().flatten()
     }
 
-    /// How many more of its nodes may fail before no majority can write the slot. `None`: none can now.
+    /// Returns how many more failures the slot can tolerate before it loses its write quorum, or `None` if it already
+    /// has.
     pub fn spare(&self, is_alive: impl Fn(NodeNumber) -> bool) -> Option<usize> {
         let alive = |group: &[NodeNumber]| group.iter().filter(|node| is_alive(**node)).count();
         self.writers().map(|group| alive(group).checked_sub(majority(group.len()))).min().flatten()
     }
 
-    /// Whether enough of its nodes are alive to give the slot to others.
+    /// Whether enough of its nodes are alive to move the slot.
     pub fn can_move(&self, is_alive: impl Fn(NodeNumber) -> bool) -> bool {
         let has_majority =
             |group: &[NodeNumber]| group.iter().filter(|node| is_alive(**node)).count() >= majority(group.len());
@@ -321,10 +324,11 @@ impl Slot {
         self.writers().any(|group| group.contains(&node))
     }
 
-    /// The nodes that have to copy the slot before they may serve it.
+    /// Returns the nodes that must copy the slot's data before they may serve it.
     pub fn newcomers(&self) -> impl Iterator<Item = NodeNumber> {
         let next = self.next.iter().flat_map(|next| &next.owners).copied();
-        // The last of three owners may have missed a write that the other two have.
+        // If the slot shrinks so much that the next owners could all have missed a quorum write, for example from three
+        // owners to one, then even existing owners have to copy it.
         let are_too_few = self.latest_owners().len() + majority(self.owners.len()) <= self.owners.len();
         next.filter(move |node| are_too_few || !self.owners.contains(node))
     }

@@ -12,7 +12,8 @@ pub struct Metadata {
     pub expires: Option<u64>,
 }
 
-/// Releases before 3.6 have an optional content type in this place. postcard encodes it like the first two variants.
+/// The serialized form of [`Metadata`]. Releases before 3.6 stored an `Option` with the content type instead, so the
+/// first two variants must encode exactly like `None` and `Some`.
 #[derive(Serialize, Deserialize)]
 enum Encoded<S> {
     Plain,

@@ -1,26 +1,28 @@
-//! A read or write of one key, as its coordinator carries it out. The coordinator is an owner of the key.
+//! The coordinator's state machine for a read or write of one key. The coordinator is an owner of the key.
 //!
 //! ```text
-//! read   ask a majority of the owners ── their copies are equal ──────────────────────────> answer
-//!                                     └─ they differ: store the merged copy at a majority ─> answer
-//! write  get the votes and copies of a majority ── add the version, store it at a majority ─> answer
-//!   or   offer the new copy to the other owners ── one takes it: store it at a majority ────> answer
-//!                                               └─ it refuses: learn from its copy, and offer again
+//! read   ask a quorum of the owners ── their copies are equal ────────────────────────> done
+//!                                   └─ they differ: store the merged copy at a quorum ─> done
+//! write  get the votes and copies of a quorum ── add the version, store it at a quorum ─> done
+//!   or   offer the new copy to the other owners ── one accepts: store it at a quorum ──> done
+//!                                               └─ it rejects: merge its copy, and offer again
 //! ```
 //!
-//! This is the atomic register of Attiya, Bar-Noy and Dolev ("Sharing Memory Robustly in Message-Passing Systems", 1995)
-//! for several writers. An offer does both rounds of a write in one. An owner takes it only if the copy covers everything
-//! that the owner has. The coordinator and this owner are a majority of three, so they have missed no finished write.
+//! This is the atomic register of Attiya, Bar-Noy and Dolev ("Sharing Memory Robustly in Message-Passing Systems",
+//! 1995) for several writers. An offer combines both rounds of a write into one. An owner accepts an offer only if the
+//! offered copy covers everything that the owner has. Together, the coordinator and that owner are a quorum of three
+//! replicas, so they cannot have missed a completed write.
 //!
 //! # Invariants
 //!
-//! - A read stores what it returns, so that no later read returns anything older.
-//! - A write becomes one version at most, even if several owners carry it out. No owner has the version before a majority
-//!   has [voted](crate::recent) for this attempt. Taking an offer also counts as a vote.
-//! - The version keeps its dot while an owner may have taken an offer.
+//! - A read writes back what it returns (read repair), so that no later read returns anything older.
+//! - A write creates at most one version, even if several owners coordinate it. No owner stores the version before a
+//!   quorum has [voted](crate::recent) for this attempt. Accepting an offer also counts as a vote.
+//! - The version keeps its dot while an owner may have accepted an offer.
 //!
-//! The caller sends what [`Operation::poll`] returns, and passes on the replies. It handles one write of a key at a time.
-//! Before the next one, it has stored the last one, or continues as another actor.
+//! The caller sends the requests that [`Operation::poll`] returns, and passes in the replies. It must run one write per
+//! key at a time. Before it starts the next write, it must either have stored the previous one or switch to a new
+//! actor.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -33,15 +35,16 @@ use crate::record::{Dot, Record, Write};
 /// The reply of an owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
-    /// Its copy of the key, and whether it recalls the write. Also the reply to an offer that it does not take.
+    /// The owner's copy of the key, and whether the owner has seen this write before. An owner also rejects an offer
+    /// with this reply.
     Copy(Record, Recall),
-    /// It has stored the copy that it was sent.
+    /// The owner has stored the record that it was sent.
     Stored,
-    /// It knows a later step of the slot's move.
+    /// The owner has a newer layout, in which the slot is in a later epoch.
     Later,
-    /// It was not reached, or has refused the request.
+    /// The owner was unreachable or refused the request.
     Failed,
-    /// It may have carried the request out, but did not say so.
+    /// The owner may have executed the request, but its reply was lost.
     Lost,
 }
 
@@ -52,58 +55,60 @@ pub enum Output {
     Read(NodeNumber),
     /// Ask a node for its copy and its [vote](crate::Recent::vote).
     Vote(NodeNumber),
-    /// Have a node store this copy, if it covers everything that the node has, and if the write is [`Recall::New`] there.
-    /// Send it only once: a second one could be taken after the first was not.
+    /// Ask a node to store this copy, provided that the copy covers everything that the node has and the write is
+    /// [`Recall::New`] there. Never retry an offer, because the retry could be accepted after the original was
+    /// rejected.
     Offer(NodeNumber, Arc<Record>),
-    /// Have a node merge this copy into its own.
+    /// Ask a node to merge this copy into its own.
     Store(NodeNumber, Arc<Record>),
-    /// The operation has ended. Copies that are still under way should arrive nevertheless.
-    End(Result<Answer, Failure>),
+    /// The operation has ended. Copies that are still in flight should not be cancelled.
+    End(Result<Success, Failure>),
 }
 
-/// The result of an operation.
+/// The result of a successful operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answer {
-    /// The key after the operation.
+pub struct Success {
+    /// The record of the key after the operation.
     pub record: Arc<Record>,
-    /// How many nodes certainly have it.
+    /// The number of nodes that are known to have stored `record`.
     pub copies: usize,
 }
 
-/// Why an operation did not succeed. [`Operation::may_apply`] says what became of a write.
+/// Why an operation failed. [`Operation::may_apply`] tells whether a failed write may still take effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Failure {
-    /// Too few owners have answered. These have not.
+    /// Too few owners responded. The set contains the owners that did not.
     TooFew(BTreeSet<NodeNumber>),
     /// The owners cannot tell whether another attempt has applied the write.
     Unsure,
-    /// The slot has moved on. See [`Operation::restart`].
+    /// The slot is in a later epoch. See [`Operation::restart`].
     Moved,
     /// The key has too many concurrent values. The client has to read them first.
     TooManySiblings,
 }
 
-/// The owner that carries an operation out.
+/// The owner that coordinates an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Coordinator {
-    /// Its number. It is one of the slot's readers.
+    /// The coordinator's own node number. The coordinator must be one of the slot's readers.
     pub me: NodeNumber,
-    /// The owners that seem to be away. They are asked last. After a write's read, they are those that sent no copy.
+    /// The owners that seem to be down, which are asked last. After the read phase of a write, these are the owners
+    /// that sent no copy.
     pub away: BTreeSet<NodeNumber>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Phase {
-    /// A read. For a write, it is the search for an earlier attempt and for owners that answer.
+    /// Collect copies. A write uses this phase to detect an earlier attempt and to find responsive owners.
     Read,
-    /// The coordinator votes first, and then the others.
+    /// Collect the owners' votes for this attempt of the write, starting with the coordinator's own vote.
     Vote,
-    /// No owner has taken the new copy, as far as is known.
+    /// The record with the new version has been offered to other owners, but none is known to have accepted it yet.
     Offer,
     Store(Arc<Record>),
 }
 
-/// How far an owner has come in the present phase.
+/// The state of one owner in the current phase.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Progress {
     Unasked,
@@ -117,7 +122,7 @@ impl Progress {
         if let Self::Replied(Reply::Copy(_, recall)) = self { Some(*recall) } else { None }
     }
 
-    fn is_willing(&self) -> bool {
+    fn has_voted(&self) -> bool {
         self.recall() == Some(Recall::New)
     }
 
@@ -125,11 +130,11 @@ impl Progress {
         matches!(self, Self::Replied(Reply::Stored))
     }
 
-    fn is_later(&self) -> bool {
+    fn reported_newer_epoch(&self) -> bool {
         matches!(self, Self::Replied(Reply::Later))
     }
 
-    fn is_awaited(&self) -> bool {
+    fn is_reply_pending(&self) -> bool {
         matches!(self, Self::Asked | Self::Offered(_))
     }
 }
@@ -141,19 +146,19 @@ pub struct Operation {
     slot: Slot,
     consistency: Consistency,
     write: Option<Write>,
-    /// The dot of the last offer.
+    /// The dot that the new version had when it was last offered to an owner.
     dot: Option<Dot>,
-    /// Whether an owner has stored the write.
+    /// Whether an owner has reported that an earlier attempt already stored this write.
     is_recalled: bool,
-    /// Everything that the coordinator has learned of the key.
+    /// The merge of all copies of the key that the coordinator has received.
     known: Record,
     phase: Phase,
-    /// Grows with each phase, so that late replies to an earlier one do not count.
+    /// Incremented with each phase, so that late replies to an earlier one do not count.
     round: u32,
     /// The nodes that take part in this phase, in the order in which they are asked.
     owners: Vec<(NodeNumber, Progress)>,
     outputs: VecDeque<Output>,
-    /// Whether the replies take longer than usual.
+    /// Whether [`Self::hurry`] has reported that replies are taking longer than usual.
     is_late: bool,
     has_ended: bool,
 }
@@ -161,12 +166,15 @@ pub struct Operation {
 impl Operation {
     /// Begins to read a key, or to write it.
     pub fn new(coordinator: Coordinator, slot: Slot, consistency: Consistency, write: Option<Write>) -> Self {
-        // A write that may reach no majority reads first. If that fails, it has used no vote and left no offer in doubt.
-        let is_hopeful = consistency.is_met([slot.readers()].into_iter(), |node| !coordinator.away.contains(&node));
-        // Any other owner than the first reads too, to find an owner that answers. The first owner may write the key
-        // meanwhile, so that this write needs a later dot. The dot cannot change while an offer is unanswered.
+        // If a quorum does not seem to be up, a write starts with a read. A failed read has no side effects, whereas a
+        // failed vote or offer would leave the outcome of the write unknown.
+        let quorum_seems_up =
+            consistency.is_met([slot.readers()].into_iter(), |node| !coordinator.away.contains(&node));
+        // A coordinator that is not the first owner also reads first, to find a responsive owner. The first owner may
+        // write the key concurrently, which would force a later dot on this write, and the dot cannot change while an
+        // offer is outstanding.
         let is_first_owner = slot.readers().first() == Some(&coordinator.me);
-        let reads_first = write.as_ref().is_none_or(|write| write.is_repeated || !is_hopeful || !is_first_owner);
+        let reads_first = write.as_ref().is_none_or(|write| write.is_repeated || !quorum_seems_up || !is_first_owner);
         let mut operation = Self {
             coordinator,
             slot,
@@ -182,32 +190,34 @@ impl Operation {
             is_late: false,
             has_ended: false,
         };
-        operation.begin(if reads_first { Phase::Read } else { Phase::Vote });
+        operation.begin_phase(if reads_first { Phase::Read } else { Phase::Vote });
         operation
     }
 
-    /// Continues to store a copy after [`Failure::Moved`], with the slot as it is now. Returns false if the operation had
-    /// not begun to store. The request then has to be sent again, because votes count in one epoch only.
+    /// Resumes the store phase after [`Failure::Moved`], with the new state of `slot`. Returns false if the operation
+    /// had not reached the store phase. The caller must then send the request again, because votes are valid in one
+    /// epoch only.
     pub fn restart(&mut self, slot: Slot) -> bool {
         let Phase::Store(_) = self.phase else { return false };
         self.slot = slot;
         self.has_ended = false;
-        self.begin(self.phase.clone());
-        self.advance();
+        self.begin_phase(self.phase.clone());
+        self.advance_phase();
         true
     }
 
-    /// The epoch that every request of this operation names.
+    /// Returns the slot epoch that the caller must include in every request of this operation.
     pub fn epoch(&self) -> u64 {
         self.slot.epoch
     }
 
-    /// The number of the present phase. Pass it on with each reply to an output of this phase.
+    /// Returns the number of the current phase. The caller passes this number to [`Self::handle`] with each reply, so
+    /// that replies to an earlier phase can be ignored.
     pub fn round(&self) -> u32 {
         self.round
     }
 
-    /// Whether it takes no more replies.
+    /// Whether the operation has ended and ignores further replies.
     pub fn has_ended(&self) -> bool {
         self.has_ended
     }
@@ -218,20 +228,21 @@ impl Operation {
         is_stored || self.is_recalled || self.is_in_doubt()
     }
 
-    /// Whether another owner may have taken an offer that the coordinator has not stored. If the operation ends
-    /// like this, the coordinator must continue as another [`Actor`](crate::Actor).
+    /// Whether another owner may have accepted an offered version that the coordinator has not stored itself. If the
+    /// operation ends in this state, the coordinator must switch to a new [`Actor`](crate::Actor) id.
     pub fn is_in_doubt(&self) -> bool {
-        self.phase == Phase::Offer && self.any(|it| matches!(it, Progress::Offered(_) | Progress::Replied(Reply::Lost)))
+        self.phase == Phase::Offer
+            && self.any_owner_matches(|it| matches!(it, Progress::Offered(_) | Progress::Replied(Reply::Lost)))
     }
 
-    /// Whether the write could go on if its other offers were known to have failed. The caller should then withdraw those
-    /// that it has not sent yet.
+    /// Whether one owner has rejected the offer, and the write is blocked only by offers whose outcome is still
+    /// unknown. The caller should then withdraw the offers that it has not sent yet.
     pub fn is_held_up(&self) -> bool {
-        let has_refused = |(_, progress): &(_, Progress)| progress.is_later() || progress.is_willing();
+        let has_refused = |(_, progress): &(_, Progress)| progress.reported_newer_epoch() || progress.has_voted();
         self.is_in_doubt() && self.owners.iter().skip(1).any(has_refused)
     }
 
-    /// Takes the reply of a node to an output of this round.
+    /// Handles a node's reply to an output of this round.
     pub fn handle(&mut self, from: NodeNumber, round: u32, reply: Reply) {
         let Some((_, progress)) = self.owners.iter_mut().find(|(node, _)| *node == from) else { return };
         if self.has_ended || round != self.round {
@@ -244,7 +255,7 @@ impl Operation {
         }
         let before = std::mem::replace(progress, Progress::Replied(reply));
         match (before, &self.phase) {
-            (Progress::Offered(taken), Phase::Offer) if progress.has_stored() => self.accept(taken),
+            (Progress::Offered(taken), Phase::Offer) if progress.has_stored() => self.handle_accepted_offer(taken),
             // Another owner accepted first. This owner refused, or was offered a different copy.
             (Progress::Offered(offered), Phase::Store(record))
                 if progress.recall().is_some() || !Arc::ptr_eq(&offered, record) =>
@@ -253,129 +264,141 @@ impl Operation {
             }
             _ => {}
         }
-        self.advance();
+        self.advance_phase();
     }
 
-    /// Call this if the replies of a [round](Self::round) take longer than usual. A read then asks all owners.
+    /// Tells the operation that the replies of the current [round](Self::round) are taking longer than usual. A read
+    /// then asks all owners instead of only a quorum.
     pub fn hurry(&mut self) {
         self.is_late = true;
         if !self.has_ended {
-            self.advance();
+            self.advance_phase();
         }
     }
 
-    /// Ends the operation, for example after a time-out.
+    /// Ends the operation, for example after a timeout.
     pub fn give_up(&mut self) {
         let missing = self.owners.iter().filter(|(_, progress)| progress.recall().is_none() && !progress.has_stored());
-        let failure = if self.any(Progress::is_later) {
+        let failure = if self.any_owner_matches(Progress::reported_newer_epoch) {
             Failure::Moved
-        } else if self.phase != Phase::Read && self.any(|it| it.recall() == Some(Recall::Unsure)) {
+        } else if self.phase != Phase::Read && self.any_owner_matches(|it| it.recall() == Some(Recall::Unsure)) {
             Failure::Unsure
         } else {
             Failure::TooFew(missing.map(|(node, _)| *node).collect())
         };
-        self.end(Err(failure));
+        self.end_with_result(Err(failure));
     }
 
-    /// The next task.
+    /// Returns the next output.
     pub fn poll(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    fn end(&mut self, result: Result<Answer, Failure>) {
+    fn end_with_result(&mut self, result: Result<Success, Failure>) {
         if !std::mem::replace(&mut self.has_ended, true) {
             self.outputs.push_back(Output::End(result));
         }
     }
 
-    fn begin(&mut self, phase: Phase) {
+    fn begin_phase(&mut self, phase: Phase) {
         let Coordinator { me, away } = &self.coordinator;
         let readers = self.slot.readers();
         self.owners.clear();
         self.owners.extend(readers.iter().map(|node| (*node, Progress::Unasked)));
-        // Each owner asks the next one, so that all get the same load.
+        // Rotate the list so that each coordinator asks its successor first, which spreads the load evenly.
         self.owners.rotate_left(readers.iter().position(|node| node == me).unwrap_or_default());
         self.owners.sort_by_key(|(node, _)| (node != me, away.contains(node)));
         self.outputs.clear();
         self.phase = phase;
         self.round += 1;
         match self.phase {
-            Phase::Read => self.ask(self.consistency.needed(readers.len()), Output::Read),
-            Phase::Vote => self.ask(1, Output::Vote),
+            Phase::Read => self.ask_more_owners(self.consistency.needed(readers.len()), Output::Read),
+            Phase::Vote => self.ask_more_owners(1, Output::Vote),
             Phase::Offer | Phase::Store(_) => {}
         }
     }
 
-    /// Does what the replies so far allow, and gives up once no further reply can help.
-    fn advance(&mut self) {
+    /// Advances the current phase as far as the replies allow, and gives up once no further reply can help.
+    fn advance_phase(&mut self) {
         match &self.phase {
-            Phase::Read => self.after_copy(),
-            Phase::Vote => self.after_vote(),
-            Phase::Offer => self.after_refusal(),
-            Phase::Store(record) => self.after_store(record.clone()),
+            Phase::Read => self.advance_read(),
+            Phase::Vote => self.advance_vote(),
+            Phase::Offer => self.advance_offer(),
+            Phase::Store(record) => self.advance_store(record.clone()),
         }
-        let has_moved = self.is_late && self.any(Progress::is_later) && !self.is_in_doubt();
-        if !self.has_ended && (has_moved || !self.any(Progress::is_awaited)) {
+        let has_moved = self.is_late && self.any_owner_matches(Progress::reported_newer_epoch) && !self.is_in_doubt();
+        if !self.has_ended && (has_moved || !self.any_owner_matches(Progress::is_reply_pending)) {
             self.give_up();
         }
     }
 
-    fn after_copy(&mut self) {
-        if !self.is_read() {
-            if self.is_late || self.any(|it| matches!(it, Progress::Replied(_)) && it.recall().is_none()) {
-                self.ask(usize::MAX, Output::Read);
+    /// Waits for a quorum of copies. A write then moves on to the vote, and a read to the write-back.
+    fn advance_read(&mut self) {
+        if !self.has_read_quorum() {
+            // Only the minimum number of owners was asked. Ask the rest if one is slow or has failed.
+            if self.is_late || self.any_owner_matches(|it| matches!(it, Progress::Replied(_)) && it.recall().is_none())
+            {
+                self.ask_more_owners(usize::MAX, Output::Read);
             }
         } else if self.write.is_some() && !self.is_recalled {
-            // The offer goes to the owner that has answered. The other owner gets it only after a failure or a delay.
+            // Send the offer to the owner that responded. The other owner gets it only after a failure or a delay.
             let without_copy = self.owners.iter().filter(|(_, progress)| progress.recall().is_none());
             self.coordinator.away = without_copy.map(|(node, _)| *node).collect();
             self.is_late = false;
-            self.begin(Phase::Vote);
+            self.begin_phase(Phase::Vote);
         } else {
-            self.store();
+            self.begin_store_phase();
         }
     }
 
-    fn after_vote(&mut self) {
+    /// Collects the votes for this attempt, either explicitly or by switching to offers.
+    fn advance_vote(&mut self) {
+        // An earlier attempt already applied the write, so only make sure that a quorum has it.
         if self.is_recalled {
-            return if self.is_read() { self.store() } else { self.begin(Phase::Read) };
+            return if self.has_read_quorum() { self.begin_store_phase() } else { self.begin_phase(Phase::Read) };
         }
-        if !self.is(self.coordinator.me, Progress::is_willing) {
+        // The coordinator's own vote comes first.
+        if !self.owner_matches(self.coordinator.me, Progress::has_voted) {
             return;
         }
-        // At the switch, the votes must overlap those of the steps before and after it, so both groups vote.
+        // While the slot is in the switch step of a move, both the old and the new owners must vote, so that the quorum
+        // overlaps the quorums of the previous and the next step.
         let switches = self.slot.next.as_ref().is_some_and(|next| next.step == Step::Switch);
-        // A repeated write probably has a silent owner. An offer to it would stay in doubt, so the dot could not change.
+        // A retried write suggests that an owner is unresponsive. Avoid offers then: the outcome of an offer to that
+        // owner would stay unknown, which would prevent the write from choosing a newer dot.
         let is_repeated = self.write.as_ref().is_some_and(|write| write.is_repeated);
         let readers = self.slot.readers().len();
+        // The fast path: the coordinator and one other owner are enough, so an offer can vote and store in one round.
         if !switches && !is_repeated && readers <= 3 && self.consistency.needed(readers) == 2 {
             self.phase = Phase::Offer;
-            return self.after_refusal();
+            return self.advance_offer();
         }
-        if !self.consistency.is_met(self.slot.writers(), |node| self.is(node, Progress::is_willing)) {
-            self.add_writers();
-            return self.ask(usize::MAX, Output::Vote);
+        // The slow path: collect enough votes, and only then add the version and store it.
+        if !self.consistency.is_met(self.slot.writers(), |node| self.owner_matches(node, Progress::has_voted)) {
+            self.add_write_only_owners();
+            return self.ask_more_owners(usize::MAX, Output::Vote);
         }
-        if let Some(record) = self.written() {
+        if let Some(record) = self.record_with_write() {
             self.known = record;
-            self.store();
+            self.begin_store_phase();
         }
     }
 
-    /// Offers the write to each owner that may still take it.
-    fn after_refusal(&mut self) {
+    /// Offers the write to each owner that may still accept it.
+    fn advance_offer(&mut self) {
         if self.is_recalled {
-            return self.store();
+            return self.begin_store_phase();
         }
         let mut offer = None;
         for at in 1..self.owners.len() {
             let (node, progress) = &self.owners[at];
-            // An offer to an owner that is away would stay in doubt.
-            let is_spared = self.coordinator.away.contains(node)
-                && self.any(|it| it.is_later() || it.is_awaited() && !self.is_late);
-            if progress.is_willing() || *progress == Progress::Unasked && !is_spared {
+            // Skip an owner that seems to be down as long as there is an alternative, because the outcome of an offer
+            // to that owner would stay unknown.
+            let skip = self.coordinator.away.contains(node)
+                && self.any_owner_matches(|it| it.reported_newer_epoch() || it.is_reply_pending() && !self.is_late);
+            if progress.has_voted() || *progress == Progress::Unasked && !skip {
                 let node = *node;
-                offer = offer.or_else(|| self.written().map(Arc::new));
+                offer = offer.or_else(|| self.record_with_write().map(Arc::new));
                 let Some(record) = &offer else { return };
                 self.outputs.push_back(Output::Offer(node, record.clone()));
                 self.owners[at].1 = Progress::Offered(record.clone());
@@ -383,8 +406,9 @@ impl Operation {
         }
     }
 
-    /// Everything that is known, and the new version. `None`: the version cannot be added, at least for now.
-    fn written(&mut self) -> Option<Record> {
+    /// Returns the merged copy with the new version added, or `None` if the version cannot be added at the moment. Ends
+    /// the operation if the key has too many siblings.
+    fn record_with_write(&mut self) -> Option<Record> {
         let mut write = self.write.clone()?;
         let mut record = self.known.clone();
         write.now = self.dot.map_or(write.now, |dot| dot.timestamp);
@@ -393,15 +417,16 @@ impl Operation {
             return None;
         }
         if dot.is_none() {
-            self.end(Err(Failure::TooManySiblings));
+            self.end_with_result(Err(Failure::TooManySiblings));
             return None;
         }
         self.dot = dot;
         Some(record)
     }
 
-    /// An owner has taken an offer. The other offers are still under way, and count as well.
-    fn accept(&mut self, record: Arc<Record>) {
+    /// Enters the store phase after an owner accepted an offer. The round stays the same, so that other offers in
+    /// flight still count.
+    fn handle_accepted_offer(&mut self, record: Arc<Record>) {
         self.phase = Phase::Store(record);
         let lacking = self.owners.iter_mut().filter(|(_, progress)| progress.recall().is_some());
         for (_, progress) in lacking {
@@ -409,11 +434,11 @@ impl Operation {
         }
     }
 
-    /// Stores what is known at the owners that lack some of it.
-    fn store(&mut self) {
+    /// Enters the store phase, and sends the merged copy to the owners that need it.
+    fn begin_store_phase(&mut self) {
         let record = Arc::new(std::mem::take(&mut self.known));
         for (_, progress) in &mut self.owners {
-            // The copies for a write need not be on disk yet.
+            // Only a read can skip owners with an equal copy. The copies returned for a write may not be durable yet.
             let has_it =
                 self.write.is_none() && matches!(progress, Progress::Replied(Reply::Copy(copy, _)) if *copy == *record);
             *progress = if has_it { Progress::Replied(Reply::Stored) } else { Progress::Unasked };
@@ -421,20 +446,21 @@ impl Operation {
         self.outputs.clear();
         self.phase = Phase::Store(record.clone());
         self.round += 1;
-        self.after_store(record);
+        self.advance_store(record);
     }
 
-    fn after_store(&mut self, record: Arc<Record>) {
-        if self.consistency.is_met(self.slot.writers(), |node| self.is(node, Progress::has_stored)) {
+    /// Ends the operation once enough owners have stored the copy. Until then, sends it to every owner not yet asked.
+    fn advance_store(&mut self, record: Arc<Record>) {
+        if self.consistency.is_met(self.slot.writers(), |node| self.owner_matches(node, Progress::has_stored)) {
             let copies = self.owners.iter().filter(|(_, progress)| progress.has_stored()).count();
-            return self.end(Ok(Answer { record, copies }));
+            return self.end_with_result(Ok(Success { record, copies }));
         }
-        self.add_writers();
-        self.ask(usize::MAX, |node| Output::Store(node, record.clone()));
+        self.add_write_only_owners();
+        self.ask_more_owners(usize::MAX, |node| Output::Store(node, record.clone()));
     }
 
-    /// While the slot moves, more nodes write it than read it.
-    fn add_writers(&mut self) {
+    /// Adds the nodes that take part in writes but not in reads, which exist only while the slot moves.
+    fn add_write_only_owners(&mut self) {
         for node in self.slot.writers().flatten() {
             if self.owners.iter().all(|(known, _)| known != node) {
                 self.owners.push((*node, Progress::Unasked));
@@ -442,23 +468,24 @@ impl Operation {
         }
     }
 
-    /// Asks up to `count` further owners.
-    fn ask(&mut self, count: usize, output: impl Fn(NodeNumber) -> Output) {
+    /// Queues the request built by `output` for up to `count` owners that have not been asked yet.
+    fn ask_more_owners(&mut self, count: usize, output: impl Fn(NodeNumber) -> Output) {
         for (node, progress) in self.owners.iter_mut().filter(|(_, it)| *it == Progress::Unasked).take(count) {
             *progress = Progress::Asked;
             self.outputs.push_back(output(*node));
         }
     }
 
-    fn is_read(&self) -> bool {
-        self.consistency.is_met([self.slot.readers()].into_iter(), |node| self.is(node, |it| it.recall().is_some()))
+    fn has_read_quorum(&self) -> bool {
+        self.consistency
+            .is_met([self.slot.readers()].into_iter(), |node| self.owner_matches(node, |it| it.recall().is_some()))
     }
 
-    fn is(&self, node: NodeNumber, condition: impl Fn(&Progress) -> bool) -> bool {
+    fn owner_matches(&self, node: NodeNumber, condition: impl Fn(&Progress) -> bool) -> bool {
         self.owners.iter().any(|(owner, progress)| *owner == node && condition(progress))
     }
 
-    fn any(&self, condition: impl Fn(&Progress) -> bool) -> bool {
+    fn any_owner_matches(&self, condition: impl Fn(&Progress) -> bool) -> bool {
         self.owners.iter().any(|(_, progress)| condition(progress))
     }
 }

@@ -1,11 +1,11 @@
-//! Which node should own which slot.
+//! Replica placement: decides which nodes should own each slot.
 //!
-//! Every node gets the same number of replicas, give or take one, and as few replicas as possible move when nodes come or
-//! go. The replicas of a slot are on different nodes, and in as many zones as possible. If a zone has too few nodes for
-//! both, its nodes own more than others.
+//! Every node gets the same number of replicas, give or take one, and as few replicas as possible move when nodes join
+//! or leave. The replicas of a slot are on different nodes, and in as many zones as possible. If a zone has too few
+//! nodes for both, its nodes own more than others.
 //!
 //! 1. Compute each node's share.
-//! 2. Keep the replicas of nodes that are still there.
+//! 2. Keep the replicas of nodes that are still candidates.
 //! 3. Take replicas from nodes above their share.
 //! 4. Fill the gaps with the nodes that are furthest below their share. If the last gaps are in slots that such a node
 //!    may not own, replace another node.
@@ -17,39 +17,39 @@ use crate::layout::NodeNumber;
 /// A node that may own slots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Candidate<'a> {
-    /// The node.
+    /// The node's number in the layout.
     pub node: NodeNumber,
-    /// Its zone. Empty: the node is a zone of its own.
+    /// The node's failure zone. If empty, the node counts as a zone of its own.
     pub zone: &'a str,
 }
 
-/// A zone with a name, or that of a single node.
+/// A named zone, or the implicit zone of a node that has none.
 type Zone<'a> = (&'a str, Option<NodeNumber>);
 
-/// The owners that each slot should have, given those that it has now (`current`). The result depends only on
-/// the arguments.
+/// Computes the target owners of each slot from its `current` owners. The result is deterministic.
 pub fn assign(candidates: &[Candidate<'_>], copies: usize, current: &[&[NodeNumber]]) -> Vec<Vec<NodeNumber>> {
     let mut plan = Plan::new(candidates, copies.min(candidates.len()), current);
-    plan.take_from_full_nodes();
-    plan.fill_gaps();
-    plan.balance(current);
-    // The first owner coordinates the writes. New nodes take their share of that work.
+    plan.remove_excess_replicas();
+    plan.assign_missing_replicas();
+    plan.even_out_replica_counts(current);
+    // The first owner of a slot coordinates its writes. Order the owners by hash, so that this work is spread evenly
+    // over all nodes, including new ones.
     for (slot, owners) in plan.slots.iter_mut().enumerate() {
-        owners.sort_by_key(|node| mix(!(slot as u64), *node));
+        owners.sort_by_key(|node| hash_with_node(!(slot as u64), *node));
     }
     plan.slots
 }
 
 struct Plan<'a> {
     zones: BTreeMap<NodeNumber, Zone<'a>>,
-    /// Owners of each slot.
+    /// The number of owners per slot.
     copies: usize,
-    /// The number of zones that each slot can be in.
+    /// The number of distinct zones that the replicas of each slot must cover.
     spread: usize,
     /// Whether some zone has several nodes.
     shares_zones: bool,
     slots: Vec<Vec<NodeNumber>>,
-    /// For each node, how many replicas it still has to get; negative: to lose.
+    /// For each node, how many replicas it still has to gain, or to lose if negative.
     missing: BTreeMap<NodeNumber, i64>,
 }
 
@@ -65,13 +65,13 @@ impl<'a> Plan<'a> {
         for owners in current {
             let mut kept = Vec::with_capacity(copies);
             for node in *owners {
-                if plan.zones.contains_key(node) && plan.may_join(&kept, *node) {
+                if plan.zones.contains_key(node) && plan.can_add_owner(&kept, *node) {
                     kept.push(*node);
                 }
             }
             plan.slots.push(kept);
         }
-        plan.missing = plan.shares();
+        plan.missing = plan.target_replica_counts();
         for node in plan.slots.iter().flatten() {
             if let Some(missing) = plan.missing.get_mut(node) {
                 *missing -= 1;
@@ -80,8 +80,9 @@ impl<'a> Plan<'a> {
         plan
     }
 
-    /// Whether a node may own a slot beside these nodes.
-    fn may_join(&self, owners: &[NodeNumber], node: NodeNumber) -> bool {
+    /// Whether `node` can be added to a slot's `owners` while still leaving enough positions to cover all required
+    /// zones.
+    fn can_add_owner(&self, owners: &[NodeNumber], node: NodeNumber) -> bool {
         if owners.len() >= self.copies || owners.contains(&node) {
             return false;
         }
@@ -91,12 +92,12 @@ impl<'a> Plan<'a> {
         let zone = |node: &NodeNumber| self.zones.get(node).copied();
         let all = owners.iter().chain([&node]).enumerate();
         let zones = all.filter(|(at, node)| owners[..*at].iter().all(|earlier| zone(earlier) != zone(node))).count();
-        // The remaining owners can still bring all the zones that are missing.
+        // After adding `node`, the unfilled owner positions must suffice to cover the zones that are still missing.
         zones + self.copies > self.spread + owners.len()
     }
 
-    /// How many replicas each node should have.
-    fn shares(&self) -> BTreeMap<NodeNumber, i64> {
+    /// Returns how many replicas each node should own.
+    fn target_replica_counts(&self) -> BTreeMap<NodeNumber, i64> {
         let slots = self.slots.len();
         let mut held: BTreeMap<NodeNumber, usize> = self.zones.keys().map(|node| (*node, 0)).collect();
         for node in self.slots.iter().flatten() {
@@ -106,7 +107,8 @@ impl<'a> Plan<'a> {
         for (node, zone) in &self.zones {
             zones.entry(*zone).or_default().push(*node);
         }
-        // A slot has at least one replica in each zone of its spread, and at most as many as are left beside the others.
+        // Compute the most replicas of one slot that a single zone may have: what remains after every other required
+        // zone has got one.
         let most = self.copies - self.spread + usize::from(self.spread > 0);
         let few_zones = zones.len() == self.spread;
         let parts: Vec<Part> = zones
@@ -118,19 +120,21 @@ impl<'a> Plan<'a> {
                 held: nodes.iter().map(|node| held[node]).sum(),
             })
             .collect();
-        let totals = divide(slots * self.copies, &parts);
+        let totals = divide_by_weight(slots * self.copies, &parts);
         let mut shares = BTreeMap::new();
         for (nodes, total) in zones.values().zip(totals) {
             let part = |node: &NodeNumber| Part { weight: 1, least: 0, most: slots, held: held[node] };
             let parts: Vec<Part> = nodes.iter().map(part).collect();
-            shares.extend(nodes.iter().copied().zip(divide(total, &parts).into_iter().map(|share| share as i64)));
+            shares.extend(
+                nodes.iter().copied().zip(divide_by_weight(total, &parts).into_iter().map(|share| share as i64)),
+            );
         }
         shares
     }
 
-    /// Prefers slots that have lost no other replica, so that few slots move at all. Avoids slots of nodes below their
-    /// share: such a node cannot fill the gap, so another one would copy the slot in vain.
-    fn take_from_full_nodes(&mut self) {
+    /// Removes replicas from nodes that have more than their share. Prefers slots that have lost no other replica.
+    /// Avoids slots already owned by a node that is below its share, because that node could not take over the replica.
+    fn remove_excess_replicas(&mut self) {
         let mut held: BTreeMap<NodeNumber, Vec<usize>> = BTreeMap::new();
         for (slot, owners) in self.slots.iter().enumerate() {
             for node in owners.iter().filter(|node| self.missing.get(node).is_some_and(|missing| *missing < 0)) {
@@ -139,7 +143,7 @@ impl<'a> Plan<'a> {
         }
         for (node, mut slots) in held {
             let full = |slot: usize| self.slots[slot].iter().filter(|owner| self.missing[owner] <= 0).count();
-            slots.sort_by_cached_key(|slot| (self.copies - full(*slot), mix(*slot as u64, node)));
+            slots.sort_by_cached_key(|slot| (self.copies - full(*slot), hash_with_node(*slot as u64, node)));
             let missing = self.missing.entry(node).or_default();
             for slot in slots.into_iter().take(missing.unsigned_abs() as usize) {
                 self.slots[slot].retain(|owner| *owner != node);
@@ -148,13 +152,14 @@ impl<'a> Plan<'a> {
         }
     }
 
-    fn fill_gaps(&mut self) {
-        // The neediest node is the last. Equal nodes are ordered anew for each number, which mixes them.
-        let place = |missing: i64, node: NodeNumber| (missing, mix(missing as u64, node), node);
+    fn assign_missing_replicas(&mut self) {
+        // Sort the nodes so that the one that lacks the most replicas comes last. Ties are broken by a hash that
+        // changes with the count, so that the same nodes do not always end up owning slots together.
+        let place = |missing: i64, node: NodeNumber| (missing, hash_with_node(missing as u64, node), node);
         let mut needy: BTreeSet<_> = self.missing.iter().map(|(node, missing)| place(*missing, *node)).collect();
         for slot in 0..self.slots.len() {
             while let Some(&(missing, _, node)) =
-                needy.iter().rev().find(|(.., node)| self.may_join(&self.slots[slot], *node))
+                needy.iter().rev().find(|(.., node)| self.can_add_owner(&self.slots[slot], *node))
             {
                 self.slots[slot].push(node);
                 self.missing.insert(node, missing - 1);
@@ -164,16 +169,18 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Some gaps may have gone to nodes that had their share, because the others could not own these slots. So nodes that
-    /// lack more replace others, as long as that makes the shares more equal. Replicas that move anyway come first.
-    fn balance(&mut self, current: &[&[NodeNumber]]) {
+    /// Moves replicas from nodes above their share to nodes below it, for as long as that improves the balance.
+    /// Replicas that have to move anyway are reassigned first. This pass is needed because the zone rules can force a
+    /// replica onto a node that already has its share.
+    fn even_out_replica_counts(&mut self, current: &[&[NodeNumber]]) {
         for only_new in [true, false] {
-            while self.replace_some(|slot, node| !only_new || !current[slot].contains(&node)) {}
+            while self.replace_overloaded_owners(|slot, node| !only_new || !current[slot].contains(&node)) {}
         }
     }
 
-    /// Returns whether it has replaced any. Each replacement lowers the sum of the squares of `missing`, so this ends.
-    fn replace_some(&mut self, may_move: impl Fn(usize, NodeNumber) -> bool) -> bool {
+    /// Makes one pass of replacements, and returns whether there were any. Each replacement lowers the sum of the
+    /// squares of `missing`, so repeated passes terminate.
+    fn replace_overloaded_owners(&mut self, may_move: impl Fn(usize, NodeNumber) -> bool) -> bool {
         let mut replaced = false;
         let most = self.missing.values().copied().max().unwrap_or_default();
         for slot in 0..self.slots.len() {
@@ -185,8 +192,10 @@ impl<'a> Plan<'a> {
                 }
                 let mut owners = self.slots[slot].clone();
                 owners.remove(at);
-                let needy =
-                    self.missing.iter().find(|(node, missing)| **missing >= lacks && self.may_join(&owners, **node));
+                let needy = self
+                    .missing
+                    .iter()
+                    .find(|(node, missing)| **missing >= lacks && self.can_add_owner(&owners, **node));
                 if let Some(needy) = needy.map(|(node, _)| *node) {
                     self.slots[slot][at] = needy;
                     self.missing.entry(needy).and_modify(|missing| *missing -= 1);
@@ -199,19 +208,20 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// A zone, or a node of a zone, that gets a part of the replicas.
+/// A zone, or a node within a zone, that receives a share of the replicas in [`divide_by_weight`].
 struct Part {
     weight: usize,
     least: usize,
     most: usize,
-    /// Replicas that it has now.
+    /// The number of replicas that the zone or node currently has.
     held: usize,
 }
 
-/// Divides replicas by weight, as far as the limits allow. Parts that have more replicas now get the remainder.
-fn divide(total: usize, parts: &[Part]) -> Vec<usize> {
+/// Divides `total` replicas among `parts` by weight, within each part's limits. The remainder goes to the parts that
+/// currently have the most replicas above their share.
+fn divide_by_weight(total: usize, parts: &[Part]) -> Vec<usize> {
     let share = |part: &Part, scale: usize, unit: usize| (part.weight * scale / unit).clamp(part.least, part.most);
-    // In units of 1/65,536 of a replica for each weight, the largest scale that does not give out too much.
+    // Binary search for the largest scale that hands out at most `total`, in units of 1/65,536 of a replica per weight.
     const UNIT: usize = 1 << 16;
     let sum = |scale: usize| parts.iter().map(|part| share(part, scale, UNIT)).sum::<usize>();
     let mut low = 0;
@@ -239,8 +249,8 @@ fn divide(total: usize, parts: &[Part]) -> Vec<usize> {
     shares
 }
 
-/// A number that looks random, but is the same everywhere (the finalizer of SplitMix64).
-fn mix(number: u64, node: NodeNumber) -> u64 {
+/// A deterministic hash of a number and a node (the finalizer of SplitMix64).
+fn hash_with_node(number: u64, node: NodeNumber) -> u64 {
     let mut mixed = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ u64::from(node.0) << 17;
     mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);

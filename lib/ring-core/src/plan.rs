@@ -1,11 +1,11 @@
-//! The next change of the layout. Only the leader of the log keyspace computes it.
+//! Plans the next layout change. Only the Raft leader runs the planner.
 //!
 //! ```text
 //! nodes that replicate the log ──> members ──> target owners ──> moves, a few at a time
 //! reports of the nodes ──> moves whose step is done ──> the next step
 //! ```
 //!
-//! All of this is a suggestion until the log keyspace has committed it.
+//! A planned change is only a proposal until Raft has committed it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,47 +16,48 @@ use crate::layout::{FIRST_SLOTS, Layout, LayoutChange, Member, Move, NO_DATA, No
 use crate::quorum::majority;
 use crate::record::timestamp;
 
-/// A node that receives this many slots at once gets no further slot. So each slot has two sets of owners for a short time
-/// only.
+/// The maximum number of slots that may be moving to one node at a time. The limit keeps each move short, and with it
+/// the time during which a slot has two sets of owners.
 const MOVES_PER_NODE: usize = 128;
 
-/// The leader splits all slots when the average node would own fewer than this.
+/// The minimum average number of slot replicas per node. Below this number, the leader splits every slot in two.
 const MIN_REPLICAS: usize = 16;
 
 const MINUTE: u64 = timestamp(60_000);
 
-/// 30 days: a member that has been away for longer is forgotten, and tombstones are removed without it. If it returns, it
-/// may still have values that others have deleted, so it sets its data aside.
-const FORGOTTEN: u64 = 30 * 24 * 60 * MINUTE;
+/// How long a member may be gone before it is forgotten and tombstones are removed without waiting for it. A forgotten
+/// member that returns quarantines its data, which may contain values that were deleted in the meantime.
+const FORGET_AFTER: u64 = 30 * 24 * 60 * MINUTE;
 
 /// The report of a node to the leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// The version of the layout that it uses.
+    /// The version of the layout that the node is using.
     pub version: u64,
-    /// The slots that it has copied, with the epoch in which the copy began.
+    /// The slots that the node has finished copying, each with the epoch in which the copy began.
     pub filled: BTreeSet<(usize, u64)>,
-    /// See [`Member::settled`].
+    /// The timestamp before which every version on the node has reached all its owners. See [`Member::settled`].
     pub settled: u64,
-    /// The timestamp of its oldest tombstone.
+    /// The timestamp of the node's oldest tombstone.
     pub oldest_tombstone: Option<u64>,
-    /// The member whose data it has taken over, and given to the owners.
+    /// The former member whose data this node inherited and has handed off to the owners.
     pub succeeds: Option<NodeNumber>,
-    /// Its clock, as a timestamp.
+    /// The node's current time, as a timestamp.
     pub now: u64,
 }
 
 /// The nodes that should be members, with their zones.
 pub type Wanted = BTreeMap<Uuid, String>;
 
-/// The cluster, as its leader sees it.
+/// The planner's input: the cluster as its leader sees it.
 #[derive(Debug, Clone, Default)]
-pub struct Outlook {
+pub struct PlannerInput {
     /// The id of the cluster.
     pub cluster: Uuid,
     /// The leader.
     pub leader: Uuid,
-    /// The leader's number in its own data. After a recovery, only this node has data.
+    /// The node number under which the leader stored its local data. After a recovery from one disk, only this node has
+    /// data.
     pub survivor: Option<NodeNumber>,
     /// How many nodes should own a slot.
     pub copies: usize,
@@ -66,129 +67,137 @@ pub struct Outlook {
     pub absent: BTreeSet<Uuid>,
     /// The names of the wanted nodes.
     pub names: BTreeMap<Uuid, String>,
-    /// The reports of the members, as far as they have answered.
+    /// The reports of the members that responded.
     pub reports: BTreeMap<NodeNumber, Report>,
     /// The leader's clock, as a timestamp.
     pub now: u64,
 }
 
-impl Outlook {
-    fn name(&self, id: Uuid) -> String {
+impl PlannerInput {
+    fn node_name(&self, id: Uuid) -> String {
         self.names.get(&id).cloned().unwrap_or_default()
     }
 
-    fn clocks(&self) -> impl Iterator<Item = u64> {
+    fn reported_clock_times(&self) -> impl Iterator<Item = u64> {
         self.reports.values().map(|report| report.now).chain([self.now])
     }
 
-    /// Whether a member left long ago, by all clocks. A wrong clock can only delay this.
-    fn is_away_for_long(&self, left: u64) -> bool {
-        self.clocks().all(|now| now > left.saturating_add(FORGOTTEN))
+    /// Whether the clocks of all nodes agree that more than [`FORGET_AFTER`] has passed since `left`. Requiring all of
+    /// them means that one wrong clock cannot cause a member to be forgotten early.
+    fn is_retention_over(&self, left: u64) -> bool {
+        self.reported_clock_times().all(|now| now > left.saturating_add(FORGET_AFTER))
     }
 }
 
-/// The next change, or `None` if nothing has to change now.
-pub fn next_change(layout: &Layout, outlook: &Outlook) -> Option<LayoutChange> {
-    if layout.version > 0 && layout.cluster != outlook.cluster {
-        return Some(recovered(layout, outlook));
+/// Returns the next layout change, or `None` if nothing has to change now.
+pub fn next_change(layout: &Layout, input: &PlannerInput) -> Option<LayoutChange> {
+    if layout.version > 0 && layout.cluster != input.cluster {
+        return Some(change_after_recovery(layout, input));
     }
-    let copies = outlook.copies;
-    let members = changed_members(layout, outlook);
-    let mut change = LayoutChange { cluster: outlook.cluster, copies, members, ..layout.change() };
+    // Start with the membership changes. `planned` is the layout as it would be after `change`.
+    let copies = input.copies;
+    let members = changed_members(layout, input);
+    let mut change = LayoutChange { cluster: input.cluster, copies, members, ..layout.change() };
     let mut planned = layout.clone();
     if layout.slots.is_empty() {
         // A node that is still joining knows no members, and must not create a ring without owners.
-        if outlook.wanted.is_empty() {
+        if input.wanted.is_empty() {
             return None;
         }
         change.slot_count = FIRST_SLOTS;
     }
     planned.apply(change.clone());
     let members = planned.candidates().len();
-    // Reports name slots by their numbers, which a split changes.
-    let is_at_rest = layout.slots.iter().all(|slot| slot.next.is_none());
-    while is_at_rest && change.slot_count * copies < members * MIN_REPLICAS {
+    // Split slots only while none is moving, because reports refer to slots by number and a split renumbers them.
+    let no_slot_moves = layout.slots.iter().all(|slot| slot.next.is_none());
+    while no_slot_moves && change.slot_count * copies < members * MIN_REPLICAS {
         change.slot_count *= 2;
     }
     if change.slot_count != planned.slots.len() {
         planned = layout.clone();
         planned.apply(change.clone());
     }
-    change.slots = match layout.slots.is_empty() {
-        true => first_owners(&planned),
-        false => changed_slots(&planned, outlook),
-    };
-    let differs = change != layout.change();
-    differs.then_some(change)
+    // Finally, assign the slots or advance their moves.
+    change.slots =
+        if layout.slots.is_empty() { assign_initial_owners(&planned) } else { changed_slots(&planned, input) };
+    if change == layout.change() { None } else { Some(change) }
 }
 
-/// After a recovery from one disk, that node owns everything. Other nodes may return with their data and hand it off.
-fn recovered(layout: &Layout, outlook: &Outlook) -> LayoutChange {
-    // A forgotten member sets its data aside at each start, so it must not own anything again.
-    let survivor = outlook.survivor.filter(|number| layout.members.get(number).is_some_and(Member::may_have_data));
-    let survivor = survivor.unwrap_or_else(|| unused(layout));
-    let others = layout.members.iter().filter(|(number, _)| **number != survivor);
-    let left = |member: &Member| Some(member.left.unwrap_or(outlook.now));
-    let mut members: Vec<(NodeNumber, Member)> =
-        others.map(|(number, member)| (*number, Member { left: left(member), ..member.clone() })).collect();
+/// Plans the change after a recovery from one disk, which gives all slots to the surviving node. Other nodes may return
+/// with their data and hand it off.
+fn change_after_recovery(layout: &Layout, input: &PlannerInput) -> LayoutChange {
+    // A forgotten member quarantines its data at every start, so it must not own anything again.
+    let survivor = input.survivor.filter(|number| layout.members.get(number).is_some_and(Member::may_have_data));
+    let survivor = survivor.unwrap_or_else(|| next_node_number(layout));
+    // Mark all other members as having left.
+    let mut members = Vec::new();
+    for (number, member) in &layout.members {
+        if *number != survivor {
+            members.push((*number, Member { left: Some(member.left.unwrap_or(input.now)), ..member.clone() }));
+        }
+    }
     let settled = layout.members.get(&survivor).map_or(layout.horizon, |member| member.settled);
-    let id = outlook.leader;
-    let name = outlook.name(outlook.leader);
+    let id = input.leader;
+    let name = input.node_name(input.leader);
     members.push((survivor, Member { id, name, zone: String::new(), left: None, settled }));
     let slot = Slot { epoch: layout.version + 1, owners: vec![survivor], next: None };
     let slots = (0..layout.slots.len()).map(|at| (at, slot.clone())).collect();
-    LayoutChange { cluster: outlook.cluster, members, slots, ..layout.change() }
+    LayoutChange { cluster: input.cluster, members, slots, ..layout.change() }
 }
 
-fn unused(layout: &Layout) -> NodeNumber {
+fn next_node_number(layout: &Layout) -> NodeNumber {
     NodeNumber(layout.members.last_key_value().map_or(0, |(last, _)| last.0 + 1))
 }
 
-fn changed_members(layout: &Layout, outlook: &Outlook) -> Vec<(NodeNumber, Member)> {
-    // A node that has left, or was forgotten, returns as a new member.
-    let is_present =
-        |number: &NodeNumber, member: &Member| layout.number(member.id) == Some(*number) && member.is_present();
-    let settled = settled(layout, outlook);
+/// Returns the members that are new, or whose `name`, `zone`, `left` or `settled` field has changed.
+fn changed_members(layout: &Layout, input: &PlannerInput) -> Vec<(NodeNumber, Member)> {
+    let settled = compute_settled_timestamps(layout, input);
     let mut changed = Vec::new();
-    let mut new = outlook.wanted.clone();
+    let mut new = input.wanted.clone();
     for (number, member) in &layout.members {
-        let zone = outlook.wanted.get(&member.id).filter(|_| is_present(number, member));
+        // A node that has left completely, or was forgotten, returns as a new member. So `zone` is `Some` only if this
+        // entry is the node's current one and the node is still wanted.
+        let is_current = layout.number(member.id) == Some(*number) && member.is_present();
+        let zone = if is_current { input.wanted.get(&member.id) } else { None };
         if zone.is_some() {
             new.remove(&member.id);
         }
-        // A node that returns may have handed off everything, and reports that. From now on it counts again.
+        // A returning node may report `NO_DATA` because it had handed off everything. Ignore that report, since it is
+        // about to own data again.
         let reported = settled.get(number).copied().filter(|now| zone.is_none() || *now != NO_DATA);
         let settled = reported.unwrap_or(member.settled);
         let zone_now = zone.unwrap_or(&member.zone).clone();
-        let left = if zone.is_some() { None } else { member.left.or(outlook.clocks().max()) };
-        let name = outlook.names.get(&member.id).unwrap_or(&member.name).clone();
+        let left = if zone.is_some() { None } else { member.left.or(input.reported_clock_times().max()) };
+        let name = input.names.get(&member.id).unwrap_or(&member.name).clone();
         let now = Member { id: member.id, name, zone: zone_now, left, settled };
         if now != *member {
             changed.push((*number, now));
         }
     }
-    let settled = layout.horizon;
-    let numbers = (unused(layout).0..).map(NodeNumber);
-    let member = |(id, zone)| Member { id, name: outlook.name(id), zone, left: None, settled };
-    changed.extend(numbers.zip(new.into_iter().map(member)));
+    // The remaining wanted nodes join under new numbers.
+    for (number, (id, zone)) in (next_node_number(layout).0..).zip(new) {
+        let member = Member { id, name: input.node_name(id), zone, left: None, settled: layout.horizon };
+        changed.push((NodeNumber(number), member));
+    }
     changed
 }
 
-/// The new values of [`Member::settled`]. Most of them matter only if a node can then remove tombstones.
-fn settled(layout: &Layout, outlook: &Outlook) -> BTreeMap<NodeNumber, u64> {
-    let succeeded: BTreeSet<NodeNumber> = outlook.reports.values().filter_map(|report| report.succeeds).collect();
+/// Computes the new values of [`Member::settled`]. To avoid needless layout changes, a higher value is returned only if
+/// it would let some node remove tombstones.
+fn compute_settled_timestamps(layout: &Layout, input: &PlannerInput) -> BTreeMap<NodeNumber, u64> {
+    let succeeded: BTreeSet<NodeNumber> = input.reports.values().filter_map(|report| report.succeeds).collect();
     let mut settled = BTreeMap::new();
     for (number, member) in &layout.members {
-        let reported = outlook.reports.get(number).map_or(0, |report| report.settled);
+        let reported = input.reports.get(number).map_or(0, |report| report.settled);
         let is_forgotten = member.left.is_some_and(|left| {
             succeeded.contains(number)
-                || outlook.is_away_for_long(left) && !layout.slots.iter().any(|slot| slot.owners.contains(number))
+                || input.is_retention_over(left) && !layout.slots.iter().any(|slot| slot.owners.contains(number))
         });
         let now = if is_forgotten { NO_DATA } else { member.settled.max(reported) };
         settled.insert(*number, now);
     }
     let horizon = settled.values().copied().filter(|settled| *settled != NO_DATA).min().unwrap_or_default();
-    let tombstones = outlook.reports.values().filter_map(|report| report.oldest_tombstone);
+    let tombstones = input.reports.values().filter_map(|report| report.oldest_tombstone);
     let removes = tombstones.min().is_some_and(|oldest| oldest < horizon);
     if !removes || horizon < layout.horizon + MINUTE {
         settled
@@ -197,9 +206,9 @@ fn settled(layout: &Layout, outlook: &Outlook) -> BTreeMap<NodeNumber, u64> {
     settled
 }
 
-/// Why the cluster cannot go on without the data of a member.
+/// Why [`forget`] refused to forget a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Needed {
+pub enum ForgetError {
     /// There is no such member.
     Unknown,
     /// The node is part of the cluster.
@@ -208,21 +217,21 @@ pub enum Needed {
     Owner(usize),
 }
 
-/// Forgets the data of a member that is gone for good, so that the horizon advances without it. If the node returns, it
-/// sets its data aside. `None`: nothing has to change.
+/// Forgets the data of a member that is permanently gone, so that the horizon advances without it. If the node returns,
+/// it quarantines its data. Returns `None` if nothing has to change.
 ///
 /// With `force`, the member loses its slots without a move, and their other owners continue alone. A write is lost once
 /// all owners that had it are forgotten.
 ///
 /// # Errors
 /// When the data may still be needed.
-pub fn forget(layout: &Layout, id: Uuid, force: bool) -> Result<Option<LayoutChange>, Needed> {
-    let number = layout.number(id).ok_or(Needed::Unknown)?;
-    let member = layout.members.get(&number).ok_or(Needed::Unknown)?;
+pub fn forget(layout: &Layout, id: Uuid, force: bool) -> Result<Option<LayoutChange>, ForgetError> {
+    let number = layout.number(id).ok_or(ForgetError::Unknown)?;
+    let member = layout.members.get(&number).ok_or(ForgetError::Unknown)?;
     let held = || layout.slots.iter().enumerate().filter(|(_, slot)| slot.is_held_by(number));
     match (member.left, held().count()) {
-        (None, _) if !force => Err(Needed::Member),
-        (Some(_), slots @ 1..) if !force => Err(Needed::Owner(slots)),
+        (None, _) if !force => Err(ForgetError::Member),
+        (Some(_), slots @ 1..) if !force => Err(ForgetError::Owner(slots)),
         (Some(_), 0) if !member.may_have_data() => Ok(None),
         (left, _) => {
             let change = layout.change();
@@ -230,14 +239,16 @@ pub fn forget(layout: &Layout, id: Uuid, force: bool) -> Result<Option<LayoutCha
             let mut rest = layout.clone();
             rest.members.insert(number, forgotten.clone());
             let target = rest.target();
-            let slots = held().map(|(at, slot)| (at, without(slot, number, &target[at], change.version))).collect();
+            let slots =
+                held().map(|(at, slot)| (at, slot_without_node(slot, number, &target[at], change.version))).collect();
             Ok(Some(LayoutChange { members: vec![(number, forgotten)], slots, ..change }))
         }
     }
 }
 
-/// A slot after the loss of a node. If that was its last holder, the target owners start it empty.
-fn without(slot: &Slot, lost: NodeNumber, target: &[NodeNumber], epoch: u64) -> Slot {
+/// Returns `slot` without the node `lost`. If no other node has the slot's data, the slot is assigned to `target` and
+/// starts empty.
+fn slot_without_node(slot: &Slot, lost: NodeNumber, target: &[NodeNumber], epoch: u64) -> Slot {
     let others = |nodes: &[NodeNumber]| Vec::from_iter(nodes.iter().copied().filter(|node| *node != lost));
     let next = slot.next.as_ref().map(|next| Move { owners: others(&next.owners), step: next.step });
     match (others(&slot.owners), next.filter(|next| !next.owners.is_empty())) {
@@ -247,33 +258,35 @@ fn without(slot: &Slot, lost: NodeNumber, target: &[NodeNumber], epoch: u64) -> 
     }
 }
 
-/// There is no data yet, so the owners serve at once.
-fn first_owners(layout: &Layout) -> Vec<(usize, Slot)> {
+/// Assigns the initial owners. There is no data yet, so no moves are needed.
+fn assign_initial_owners(layout: &Layout) -> Vec<(usize, Slot)> {
     let slot = |owners| Slot { epoch: layout.version, owners, next: None };
     layout.target().into_iter().map(slot).enumerate().collect()
 }
 
-fn changed_slots(layout: &Layout, outlook: &Outlook) -> Vec<(usize, Slot)> {
-    let is_up = |node| layout.id(node).is_some_and(|id| !outlook.absent.contains(&id));
+/// Begins, advances, retargets or cancels moves. Returns the slots that change.
+fn changed_slots(layout: &Layout, input: &PlannerInput) -> Vec<(usize, Slot)> {
+    let is_up = |node| layout.id(node).is_some_and(|id| !input.absent.contains(&id));
     let has_left = |node: &NodeNumber| layout.members.get(node).is_none_or(|member| member.left.is_some());
     let can_fill = |slot: &Slot| slot.can_move(is_up) && slot.newcomers().all(is_up);
+    // Count the slots that each node is already receiving.
     let mut busy: BTreeMap<NodeNumber, usize> = BTreeMap::new();
     for node in layout.slots.iter().flat_map(Slot::newcomers) {
         *busy.entry(node).or_default() += 1;
     }
     let mut slots: Vec<_> = layout.slots.iter().zip(layout.target()).enumerate().collect();
-    // The slots that tolerate no failure move first.
+    // Move the slots that can tolerate the fewest further failures first.
     slots.sort_by_key(|(_, (slot, _))| slot.spare(is_up));
     let mut changed = Vec::new();
     for (at, (slot, wanted)) in slots {
-        let towards_target = filling(slot, wanted).filter(can_fill);
+        let towards_target = plan_move(slot, wanted).filter(can_fill);
         let next = match &slot.next {
-            None => towards_target.and_then(|filling| begun(filling, &mut busy)),
-            // The move gets another target, or is called off. The old owners go on serving.
+            None => towards_target.and_then(|moving| begin_move_unless_busy(moving, &mut busy)),
+            // The move cannot finish, so retarget or cancel it. The old owners keep serving.
             Some(Move { owners, step: Step::Fill }) if owners.iter().any(has_left) || !can_fill(slot) => {
                 towards_target.or_else(|| Some(Slot { next: None, ..slot.clone() }))
             }
-            Some(next) => continued(slot, at, next, &outlook.reports),
+            Some(next) => advance_move(slot, at, next, &input.reports),
         };
         if let Some(next) = next {
             changed.push((at, Slot { epoch: layout.version, ..next }));
@@ -282,26 +295,26 @@ fn changed_slots(layout: &Layout, outlook: &Outlook) -> Vec<(usize, Slot)> {
     changed
 }
 
-/// The slot at the first step of a move to these owners. `None`: it should stay where it is.
-fn filling(slot: &Slot, wanted: Vec<NodeNumber>) -> Option<Slot> {
+/// Returns the slot in the fill step of a move to `wanted`, or `None` if it does not need to move.
+fn plan_move(slot: &Slot, wanted: Vec<NodeNumber>) -> Option<Slot> {
     let is_same = slot.owners.len() == wanted.len() && wanted.iter().all(|node| slot.owners.contains(node));
     let moves = !is_same && !wanted.is_empty();
     moves.then(|| Slot { next: Some(Move { owners: wanted, step: Step::Fill }), ..slot.clone() })
 }
 
-/// Begins a move, unless a new owner is busy.
-fn begun(filling: Slot, busy: &mut BTreeMap<NodeNumber, usize>) -> Option<Slot> {
-    if filling.newcomers().any(|node| busy.get(&node).is_some_and(|moves| *moves >= MOVES_PER_NODE)) {
+/// Returns `moving` and counts the move in `busy`, unless a new owner is already receiving [`MOVES_PER_NODE`] slots.
+fn begin_move_unless_busy(moving: Slot, busy: &mut BTreeMap<NodeNumber, usize>) -> Option<Slot> {
+    if moving.newcomers().any(|node| busy.get(&node).is_some_and(|moves| *moves >= MOVES_PER_NODE)) {
         return None;
     }
-    for node in filling.newcomers() {
+    for node in moving.newcomers() {
         *busy.entry(node).or_default() += 1;
     }
-    Some(filling)
+    Some(moving)
 }
 
-/// Continues a move whose present step is done.
-fn continued(slot: &Slot, at: usize, next: &Move, reports: &BTreeMap<NodeNumber, Report>) -> Option<Slot> {
+/// Advances a move to its next step, or returns `None` if the current step is not done.
+fn advance_move(slot: &Slot, at: usize, next: &Move, reports: &BTreeMap<NodeNumber, Report>) -> Option<Slot> {
     match next.step {
         Step::Fill => {
             let is_filled =
@@ -310,10 +323,10 @@ fn continued(slot: &Slot, at: usize, next: &Move, reports: &BTreeMap<NodeNumber,
             slot.newcomers().all(is_filled).then(|| Slot { next: Some(switched), ..slot.clone() })
         }
         Step::Switch => {
-            // The old owners that have not seen the switch must not be able to form a majority.
-            let knows = |node: &&NodeNumber| reports.get(node).is_some_and(|report| report.version >= slot.epoch);
+            // The old owners that have not seen the switch must not be able to form a quorum.
             let needed = slot.owners.len() - majority(slot.owners.len()) + 1;
-            let is_done = slot.owners.iter().filter(knows).count() >= needed;
+            let owner_reports = slot.owners.iter().filter_map(|node| reports.get(node));
+            let is_done = owner_reports.filter(|report| report.version >= slot.epoch).count() >= needed;
             is_done.then(|| Slot { owners: next.owners.clone(), next: None, ..Slot::default() })
         }
     }
@@ -341,8 +354,8 @@ mod tests {
         }
     }
 
-    fn outlook(wanted: &Wanted) -> Outlook {
-        Outlook { copies: 3, wanted: wanted.clone(), ..Outlook::default() }
+    fn input(wanted: &Wanted) -> PlannerInput {
+        PlannerInput { copies: 3, wanted: wanted.clone(), ..PlannerInput::default() }
     }
 
     fn ids(ids: &[u128]) -> Wanted {
@@ -356,7 +369,7 @@ mod tests {
             let filled: BTreeSet<(usize, u64)> = slots.map(|(at, slot)| (at, slot.epoch)).collect();
             let report = Report { version: layout.version, filled, ..Report::default() };
             let reports = layout.members.keys().map(|node| (*node, report.clone())).collect();
-            let Some(change) = next_change(layout, &Outlook { reports, ..outlook(wanted) }) else { return round };
+            let Some(change) = next_change(layout, &PlannerInput { reports, ..input(wanted) }) else { return round };
             let before = layout.clone();
             assert!(layout.apply(change.clone()));
             let split = layout.slots.len() / before.slots.len().max(1);
@@ -395,16 +408,16 @@ mod tests {
 
     #[test]
     fn no_ring_is_created_without_members() {
-        assert_eq!(next_change(&Layout::default(), &outlook(&ids(&[]))), None);
+        assert_eq!(next_change(&Layout::default(), &input(&ids(&[]))), None);
     }
 
     #[test]
     fn slots_are_not_split_while_some_move() {
         let mut layout = Layout::default();
-        let many = outlook(&ids(&Vec::from_iter(1..=200)));
+        let many = input(&ids(&Vec::from_iter(1..=200)));
         settle(&mut layout, &ids(&[1, 2, 3]));
         assert_eq!(next_change(&layout, &many).unwrap().slot_count, 2 * FIRST_SLOTS);
-        assert!(layout.apply(next_change(&layout, &outlook(&ids(&[1, 2, 3, 4]))).unwrap()));
+        assert!(layout.apply(next_change(&layout, &input(&ids(&[1, 2, 3, 4]))).unwrap()));
         assert_eq!(next_change(&layout, &many).unwrap().slot_count, FIRST_SLOTS);
     }
 
@@ -416,7 +429,7 @@ mod tests {
         let mut wanted = VecDeque::from([ids(&[1, 2, 3, 4]), ids(&[1, 2, 3, 5])]);
         while let Some(now) = wanted.pop_front() {
             for _ in 0..3 {
-                if let Some(change) = next_change(&layout, &outlook(&now)) {
+                if let Some(change) = next_change(&layout, &input(&now)) {
                     assert!(layout.apply(change));
                 }
             }
@@ -430,7 +443,7 @@ mod tests {
     fn no_slot_moves_to_an_absent_node() {
         let mut layout = Layout::default();
         settle(&mut layout, &ids(&[1, 2, 3]));
-        let mut seen = outlook(&ids(&[1, 2, 3, 4]));
+        let mut seen = input(&ids(&[1, 2, 3, 4]));
         assert!(layout.apply(next_change(&layout, &seen).unwrap()));
         seen.absent.insert(Uuid::from_u128(4));
         assert!(layout.apply(next_change(&layout, &seen).unwrap()));
@@ -443,7 +456,7 @@ mod tests {
         let mut layout = Layout::default();
         settle(&mut layout, &ids(&[1, 2, 3, 4, 5, 6]));
         let down = Uuid::from_u128(6);
-        let seen = Outlook { absent: [down].into(), ..outlook(&ids(&[1, 2, 3, 4, 5, 7, 8])) };
+        let seen = PlannerInput { absent: [down].into(), ..input(&ids(&[1, 2, 3, 4, 5, 7, 8])) };
         let moves = next_change(&layout, &seen).unwrap().slots;
         assert!(moves.iter().all(|(_, slot)| slot.is_held_by(layout.number(down).unwrap())));
     }
@@ -452,7 +465,7 @@ mod tests {
     fn the_horizon_waits_for_every_member_that_may_have_data() {
         let mut layout = Layout::default();
         settle(&mut layout, &ids(&[1, 2, 3]));
-        let mut seen = outlook(&ids(&[1, 2, 3]));
+        let mut seen = input(&ids(&[1, 2, 3]));
         seen.now = 10 * MINUTE;
         let report =
             |settled, oldest_tombstone| Report { version: u64::MAX, settled, oldest_tombstone, ..Report::default() };
@@ -475,7 +488,7 @@ mod tests {
             assert!(without.apply(change));
             assert_eq!(without.horizon, 5 * MINUTE);
         }
-        seen.now += FORGOTTEN + 1;
+        seen.now += FORGET_AFTER + 1;
         assert_eq!(next_change(&without, &seen), None, "only the clock of the leader says so");
         seen.reports.values_mut().for_each(|report| report.now = seen.now);
         assert!(without.apply(next_change(&without, &seen).unwrap()));
@@ -492,7 +505,7 @@ mod tests {
         settle(&mut layout, &ids(&[1, 2, 3]));
         settle(&mut layout, &ids(&[1, 2]));
         let back = layout.number(Uuid::from_u128(3)).unwrap();
-        let mut seen = outlook(&ids(&[1, 2, 3]));
+        let mut seen = input(&ids(&[1, 2, 3]));
         seen.reports.insert(back, Report { settled: NO_DATA, ..Report::default() });
         assert!(layout.apply(next_change(&layout, &seen).unwrap()));
         assert_eq!((layout.members[&back].left, layout.members[&back].settled), (None, 0));
@@ -503,11 +516,11 @@ mod tests {
         let mut layout = Layout::default();
         settle(&mut layout, &ids(&[1, 2, 3, 4]));
         let gone = Uuid::from_u128(3);
-        assert_eq!(forget(&layout, Uuid::from_u128(9), true), Err(Needed::Unknown));
-        assert_eq!(forget(&layout, gone, false), Err(Needed::Member));
+        assert_eq!(forget(&layout, Uuid::from_u128(9), true), Err(ForgetError::Unknown));
+        assert_eq!(forget(&layout, gone, false), Err(ForgetError::Member));
         // No node reports, so its slots have not moved yet.
-        assert!(layout.apply(next_change(&layout, &outlook(&ids(&[1, 2, 4]))).unwrap()));
-        assert_eq!(forget(&layout, gone, false), Err(Needed::Owner(768)));
+        assert!(layout.apply(next_change(&layout, &input(&ids(&[1, 2, 4]))).unwrap()));
+        assert_eq!(forget(&layout, gone, false), Err(ForgetError::Owner(768)));
         settle(&mut layout, &ids(&[1, 2, 4]));
         for member in layout.members.values_mut().filter(|member| member.id != gone) {
             member.settled = 5 * MINUTE;
@@ -524,7 +537,7 @@ mod tests {
         settle(&mut layout, &ids(&[1, 2, 3, 4, 5, 6]));
         let before = layout.clone();
         let wanted = ids(&[1, 2, 3]);
-        assert!(layout.apply(next_change(&layout, &outlook(&wanted)).unwrap()));
+        assert!(layout.apply(next_change(&layout, &input(&wanted)).unwrap()));
         for lost in [4, 5, 6] {
             assert!(layout.apply(forget(&layout, Uuid::from_u128(lost), true).unwrap().unwrap()));
         }
@@ -544,7 +557,8 @@ mod tests {
         let mut layout = Layout::default();
         settle(&mut layout, &ids(&[1, 2, 3]));
         let survivor = layout.number(Uuid::from_u128(2));
-        let seen = Outlook { cluster: Uuid::from_u128(9), leader: Uuid::from_u128(4), survivor, ..outlook(&ids(&[4])) };
+        let seen =
+            PlannerInput { cluster: Uuid::from_u128(9), leader: Uuid::from_u128(4), survivor, ..input(&ids(&[4])) };
         assert!(layout.apply(next_change(&layout, &seen).unwrap()));
         assert_eq!(layout.number(seen.leader), survivor);
         assert!(layout.slots.iter().all(|slot| slot.owners == survivor.into_iter().collect::<Vec<_>>()));
@@ -558,7 +572,7 @@ mod tests {
         settle(&mut layout, &ids(&[1, 2, 3]));
         settle(&mut layout, &ids(&[1, 3]));
         assert!(layout.apply(forget(&layout, leader, false).unwrap().unwrap()));
-        let seen = Outlook { cluster: Uuid::max(), leader, survivor: layout.number(leader), ..outlook(&ids(&[2])) };
+        let seen = PlannerInput { cluster: Uuid::max(), leader, survivor: layout.number(leader), ..input(&ids(&[2])) };
         assert!(layout.apply(next_change(&layout, &seen).unwrap()));
         assert!(layout.may_have_data(leader));
     }

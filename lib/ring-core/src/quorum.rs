@@ -1,10 +1,10 @@
-//! How many owners have to answer.
+//! Quorums and consistency levels.
 
 use serde::{Deserialize, Serialize};
 
 use crate::layout::NodeNumber;
 
-/// More than half.
+/// Returns the size of a majority quorum.
 pub const fn majority(nodes: usize) -> usize {
     nodes / 2 + 1
 }
@@ -17,12 +17,13 @@ pub enum Consistency {
     Quorum,
     /// Every owner.
     All,
-    /// This many, or every owner if there are fewer. Below a majority, both sides of a partition may take writes.
+    /// Waits for the given number of owners, or for all if there are fewer. With less than a majority, both sides of a
+    /// partition may accept writes.
     Count(usize),
 }
 
 impl Consistency {
-    /// How many of a group of owners have to answer.
+    /// Returns how many responses are needed from a group with the given number of `owners`.
     pub fn needed(self, owners: usize) -> usize {
         match self {
             Self::Quorum => majority(owners),
@@ -31,8 +32,9 @@ impl Consistency {
         }
     }
 
-    /// Whether enough owners have answered. While a slot moves, it has two groups of them: a majority of both is needed,
-    /// but anything less comes from either group.
+    /// Whether the nodes for which `answered` is true satisfy this consistency level. `groups` has the slot's owners,
+    /// and during a move also its next owners. A level of at least a majority must be met in both groups, and a lower
+    /// level in either one.
     pub fn is_met<'a>(
         self,
         groups: impl Iterator<Item = &'a [NodeNumber]>,

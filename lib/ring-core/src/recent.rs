@@ -1,11 +1,12 @@
-//! The writes that an owner has had lately.
+//! Deduplication of retried writes.
 //!
-//! A node that gets no answer from one owner sends the same write to another one, as another *attempt*. The first owner
-//! may only be slow. So each owner votes for one attempt of a write, and only an attempt with a majority may apply it:
+//! A node that gets no response from one owner sends the same write to another one, as another *attempt*. The first
+//! owner may only be slow. So each owner votes for one attempt of a write, and only an attempt with a quorum of votes
+//! may apply it:
 //!
 //! ```text
 //! n1 votes for attempt 0, and fails      n2 and n3 vote for attempt 1    ──> n2 applies the write
-//! n1 and n3 store the write              n3 recalls it                   ──> n2 stores n3's copy at a majority
+//! n1 and n3 store the write              n3 recalls it                   ──> n2 stores n3's copy at a quorum
 //! n1 and n3 vote for attempt 0           only n2 votes for attempt 1     ──> the outcome is unknown
 //! ```
 
@@ -16,10 +17,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::Record;
 
-/// No request may take longer. So each write is recalled for this time, unless [`MAX_WRITES`] others follow it sooner.
+/// The maximum duration of a request. Each write is remembered at least this long, unless [`MAX_WRITES`] others follow
+/// it sooner.
 pub const MAX_REQUEST: Duration = Duration::from_secs(60);
 
-/// 900,000 writes take 18 MB. An owner keeps twice as many at most.
+/// The number of writes per generation of [`Recent`], which takes about 18 MB. An owner remembers at most two
+/// generations.
 pub const MAX_WRITES: usize = 900_000;
 
 /// One of the attempts to apply a write.
@@ -27,7 +30,8 @@ pub const MAX_WRITES: usize = 900_000;
 pub struct Attempt {
     /// The [id](crate::Write::id) of the write.
     pub write: u64,
-    /// 0 at first. The sender chooses another number at random whenever an attempt has an unknown outcome.
+    /// Distinguishes the attempts of one write. The first attempt has number 0, and the sender picks a new random
+    /// number after each attempt whose outcome is unknown.
     pub number: u32,
     /// How long ago the write was first sent. Attempts that certainly had no effect do not count.
     pub age: Duration,
@@ -36,12 +40,12 @@ pub struct Attempt {
 /// Whether an owner has seen a write before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Recall {
-    /// It has seen no other attempt.
+    /// The owner has seen no other attempt of the write.
     #[default]
     New,
-    /// It has voted for another attempt, or may have done so and forgotten it.
+    /// The owner has voted for another attempt, or may have done so and forgotten the vote.
     Unsure,
-    /// It has stored the write.
+    /// The owner has already stored the write.
     Known,
 }
 
@@ -51,10 +55,10 @@ enum Noted {
     Stored,
 }
 
-/// The writes of the last one or two minutes, by their ids.
+/// The ids of the writes that an owner has voted for or stored in the last one to two minutes.
 #[derive(Debug)]
 pub struct Recent {
-    /// Every write since then is in one of the maps.
+    /// The time since which every write is recorded in `older` or `newer`.
     since: Duration,
     older: HashMap<u64, Noted>,
     newer_since: Duration,
@@ -63,17 +67,17 @@ pub struct Recent {
 }
 
 impl Recent {
-    /// Begins at `now`, on a clock that never goes back.
+    /// Creates an empty set. `now` must come from a monotonic clock.
     pub fn new(now: Duration) -> Self {
         Self::with_limit(now, MAX_WRITES)
     }
 
-    /// Like [`Self::new`], with another limit than [`MAX_WRITES`].
+    /// Like [`Self::new`], with a custom limit instead of [`MAX_WRITES`].
     pub fn with_limit(now: Duration, max_writes: usize) -> Self {
         Self { max_writes, since: now, older: HashMap::new(), newer_since: now, newer: HashMap::new() }
     }
 
-    /// Notes the writes of a copy that was stored.
+    /// Records the writes contained in a stored copy.
     pub fn note(&mut self, copy: &Record, now: Duration) {
         self.expire(now);
         self.newer.extend(copy.versions().iter().map(|version| (version.write, Noted::Stored)));
@@ -89,7 +93,8 @@ impl Recent {
         }
     }
 
-    /// Like [`Self::recall`], but [`Recall::New`] is a vote: no other attempt gets this answer afterwards.
+    /// Like [`Self::recall`], but if the result is [`Recall::New`], also records a vote for `attempt`. Other attempts
+    /// of the same write can then no longer get that result.
     pub fn vote(&mut self, attempt: Attempt, now: Duration) -> Recall {
         self.expire(now);
         let recall = self.recall(attempt, now);
@@ -99,7 +104,7 @@ impl Recent {
         recall
     }
 
-    /// Forgets old writes. Call this now and then, so that an idle owner frees their memory.
+    /// Forgets old writes. Call this periodically, so that an idle owner frees their memory.
     pub fn expire(&mut self, now: Duration) {
         if now.saturating_sub(self.newer_since) > MAX_REQUEST || self.newer.len() >= self.max_writes {
             let capacity = self.newer.len();

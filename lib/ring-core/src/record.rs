@@ -24,13 +24,15 @@ use smallvec::SmallVec;
 use crate::context::{MAX_PAIRS, Seen};
 use crate::metadata::Metadata;
 
-/// The most concurrent values of a key. Only clients that write without reading reach this limit.
+/// The maximum number of siblings (concurrent values) of a key. Only clients that write without reading reach this
+/// limit.
 pub const MAX_SIBLINGS: usize = 64;
 
-/// 8 MiB: the limit for their total size. Nodes send each other whole records, of 48 MiB at most.
+/// The maximum total size of the siblings of a key. It keeps a record well below the 48 MiB that nodes can send each
+/// other.
 pub const MAX_SIBLING_BYTES: usize = 8 << 20;
 
-/// The first timestamp of a millisecond. The last 16 bits of a timestamp are a counter.
+/// Converts wall-clock milliseconds to a timestamp. The low 16 bits of a timestamp are a counter, which starts at 0.
 pub const fn timestamp(milliseconds: u64) -> u64 {
     milliseconds << 16
 }
@@ -40,62 +42,62 @@ pub const fn milliseconds(timestamp: u64) -> u64 {
     timestamp >> 16
 }
 
-/// An owner, for as long as it knows all its own writes. When it may have forgotten one, for example after a restart,
-/// it continues as another actor.
+/// A version-vector actor id: the identity under which an owner issues dots. An owner switches to a new actor id
+/// whenever it may have forgotten one of its own writes, for example after a restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Actor(pub u64);
 
 impl Actor {
-    /// An actor of a node. `start` distinguishes it from the node's earlier actors.
+    /// Creates an actor id for `node`. `start` distinguishes the id from the node's earlier ones.
     pub const fn new(node: u32, start: u32) -> Self {
         Self((node as u64) << 32 | start as u64)
     }
 }
 
-/// Names one write.
+/// Uniquely identifies a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
-    /// Above that of every write that the actor knew. Of concurrent writes, the one with the highest dot counts as the
-    /// latest.
+    /// A timestamp higher than that of every write that the coordinator knew of. Among concurrent writes, the one with
+    /// the highest dot counts as the latest.
     pub timestamp: u64,
-    /// The owner that took the write.
+    /// The owner that coordinated the write.
     pub actor: Actor,
 }
 
-/// For each actor, up to which timestamp its writes are known.
+/// A version vector: for each actor id, the timestamp up to which that actor's writes are known.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize)]
 pub struct VersionVector(Pairs);
 
-/// Sorted, with one pair for each actor.
+/// The entries of a version vector: one (actor id, timestamp) pair per actor, sorted by actor id.
 type Pairs = SmallVec<[(Actor, u64); 2]>;
 
 impl VersionVector {
-    /// Whether a write is known.
+    /// Whether this vector includes the write identified by `dot`.
     pub fn covers(&self, dot: Dot) -> bool {
         self.0.binary_search_by_key(&dot.actor, |(actor, _)| *actor).is_ok_and(|at| self.0[at].1 >= dot.timestamp)
     }
 
-    /// Whether every write that another vector knows is known.
+    /// Whether this vector covers every write that `other` covers.
     pub fn covers_all(&self, other: &Self) -> bool {
         other.iter().all(|(actor, timestamp)| self.covers(Dot { timestamp, actor }))
     }
 
-    /// Adds what another vector knows.
+    /// Merges another vector into this one.
     pub fn merge(&mut self, other: &Self) {
         self.extend(other.iter());
     }
 
-    /// The highest timestamp; 0 if there is none.
+    /// Returns the highest timestamp in the vector, or 0 if the vector is empty.
     pub fn latest(&self) -> u64 {
         self.iter().map(|(_, timestamp)| timestamp).max().unwrap_or_default()
     }
 
-    /// The actors in order, and their timestamps.
+    /// Iterates over the actor ids and their timestamps, in order of actor id.
     pub fn iter(&self) -> impl Iterator<Item = (Actor, u64)> {
         self.0.iter().copied()
     }
 
-    /// Keeps the highest timestamp of each actor.
+    /// Merges `pairs` into the vector. If an actor appears more than once, its highest timestamp wins.
     fn extend(&mut self, pairs: impl IntoIterator<Item = (Actor, u64)>) {
         let sorted = self.0.len();
         for (actor, timestamp) in pairs {
@@ -124,16 +126,17 @@ impl<'de> Deserialize<'de> for VersionVector {
     }
 }
 
-/// A change of a key, as an owner carries it out.
+/// A put or delete, as its coordinator executes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Write {
-    /// Chosen at random by the node that sends the write to an owner, and the same if it sends it to another one.
+    /// A random id that identifies the write across retries. The node that forwards the write to an owner chooses the
+    /// id.
     pub id: u64,
-    /// Whether it was sent before. An owner may have stored it, without an answer.
+    /// Whether this is a retry. An owner may have stored an earlier attempt without responding.
     pub is_repeated: bool,
-    /// The coordinator, as an actor.
+    /// The version-vector actor id of the coordinating owner.
     pub actor: Actor,
-    /// Its clock.
+    /// The coordinator's current time, as a timestamp.
     pub now: u64,
     /// The versions that the client has read and now replaces.
     pub seen: Seen,
@@ -143,37 +146,38 @@ pub struct Write {
     pub metadata: Metadata,
 }
 
-/// A value, and the write that it came with.
+/// One version of a key: a value or a deletion, with the identity of the write that created it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Version<V = Bytes> {
-    /// Names this version.
+    /// Uniquely identifies this version.
     pub dot: Dot,
-    /// The [`Write::id`].
+    /// The [`Write::id`] of the write that created this version.
     pub write: u64,
-    /// `None`: the key was deleted, or the value has expired.
+    /// The value, or `None` if the key was deleted or the value has expired.
     pub value: Option<V>,
     /// The content type and the expiry of the value.
     pub metadata: Metadata,
 }
 
 impl Version {
-    /// The timestamp from which the version has no value, if it is a delete or has expired.
+    /// Returns the timestamp at which this version was deleted or expired, or `None` if it still has a value.
     fn deleted_at(&self) -> Option<u64> {
         self.value.is_none().then(|| self.dot.timestamp.max(self.metadata.expires.unwrap_or(0)))
     }
 }
 
-/// An owner's copy of a key. The default is that of a key that was never written.
+/// An owner's copy of a key. The default value represents a key that was never written.
 ///
 /// `V` is the type of a value. It is `&[u8]` only while a row is decoded.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record<V = Bytes> {
     vector: VersionVector,
-    /// The latest first.
+    /// The versions that no later write has replaced, newest first.
     versions: SmallVec<[Version<V>; 1]>,
 }
 
-/// A key has [`MAX_SIBLINGS`] concurrent values already, or more than [`MAX_SIBLING_BYTES`].
+/// The error for a write to a key that already has [`MAX_SIBLINGS`] concurrent values, or whose values exceed
+/// [`MAX_SIBLING_BYTES`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TooManySiblings;
 
@@ -194,55 +198,58 @@ impl Record<&[u8]> {
 }
 
 impl Record {
-    /// Every write that this record knows.
+    /// Returns the version vector, which covers every write that this record has seen.
     pub fn vector(&self) -> &VersionVector {
         &self.vector
     }
 
-    /// The versions that no other has replaced, the latest first. More than one: they were written concurrently.
+    /// Returns the versions that no later write has replaced, newest first. If there are several, they were written
+    /// concurrently.
     pub fn versions(&self) -> &[Version] {
         &self.versions
     }
 
-    /// Its approximate length in bytes.
+    /// Returns the approximate size of the record in bytes.
     pub fn size(&self) -> usize {
         let values = self.versions.iter().map(|version| 32 + version.value.as_ref().map_or(0, Bytes::len));
         16 * self.vector.0.len() + values.sum::<usize>()
     }
 
-    /// Combines two copies. If only one of them has a version, it is either new to the other, or was replaced there.
+    /// Merges another copy into this one. A version that only one copy has is kept, unless the other copy's vector
+    /// covers it, which means that it was replaced there.
     pub fn merge(&mut self, other: &Self) {
         self.versions
             .retain(|own| !other.vector.covers(own.dot) || other.versions.iter().any(|their| their.dot == own.dot));
         let new = other.versions.iter().filter(|version| !self.vector.covers(version.dot));
         self.versions.extend(new.cloned());
         self.vector.merge(&other.vector);
-        self.sort();
+        self.sort_and_dedup_versions();
     }
 
-    /// Whether one of its versions came with this write.
+    /// Whether one of the record's versions was created by the write with the id `write`.
     pub(crate) fn has_write(&self, write: u64) -> bool {
         self.versions.iter().any(|version| version.write == write)
     }
 
-    /// Adds a write. It replaces the versions that its writer has seen.
+    /// Adds `write` as a new version, and removes the versions that the writing client had already read.
     ///
     /// # Errors
-    /// When the record has too many versions that the writer has not seen, or too long ones. Nothing changes then.
+    /// If the versions that the writer has not seen are too many or too large. Nothing changes then.
     pub fn write(&mut self, write: Write) -> Result<Dot, TooManySiblings> {
         let Write { id, actor, now, seen, value, metadata, .. } = write;
         let mut kept = self.versions.clone();
         kept.retain(|version| !seen.covers(version.dot));
-        if !has_room(&kept) {
-            // No reader sees deletes and expired values, so they must not keep a write out.
+        if !is_within_sibling_limits(&kept) {
+            // No reader sees deletes and expired values, so they must not block a write.
             kept.retain(|version| version.value.is_some() && version.metadata.expires.is_none_or(|end| end >= now));
         }
-        if !has_room(&kept) {
+        if !is_within_sibling_limits(&kept) {
             return Err(TooManySiblings);
         }
         self.versions = kept;
-        // A client may have read from an owner that this one has not heard of. But clients can invent actors, so a long
-        // vector takes no more. The versions that the client has read there then return as siblings.
+        // Merge the client's context, because the client may have read writes that this owner has not seen. Skip the
+        // merge if the vector would grow too long, since clients can invent actor ids. In that case, versions that the
+        // client read elsewhere reappear as siblings.
         if let Seen::Through(seen) = &seen
             && self.vector.0.len() + seen.0.len() <= MAX_PAIRS
         {
@@ -251,33 +258,33 @@ impl Record {
         let dot = Dot { timestamp: now.max(self.vector.latest().saturating_add(1)), actor };
         self.vector.extend([(actor, dot.timestamp)]);
         self.versions.push(Version { dot, write: id, value, metadata });
-        self.sort();
+        self.sort_and_dedup_versions();
         Ok(dot)
     }
 
-    /// Whether a read finds a value.
+    /// Whether the newest version has a value, so that a read would find the key.
     pub fn is_present(&self) -> bool {
         self.versions.first().is_some_and(|latest| latest.value.is_some())
     }
 
-    /// Whether all its versions are deletes.
+    /// Whether all versions of the record are deletions.
     pub fn is_deleted(&self) -> bool {
         self.versions.iter().all(|version| version.value.is_none())
     }
 
-    /// The timestamp from which the key has no value, if all its versions are deletes.
+    /// Returns the timestamp since which the key has been deleted, or `None` if any version still has a value.
     pub fn deleted_at(&self) -> Option<u64> {
         self.versions.iter().try_fold(self.vector.latest(), |last, version| Some(last.max(version.deleted_at()?)))
     }
 
-    /// The timestamp at which the first of its values expires.
+    /// Returns the earliest expiry timestamp among the record's values.
     pub fn next_expiry(&self) -> Option<u64> {
         let values = self.versions.iter().filter(|version| version.value.is_some());
         values.filter_map(|version| version.metadata.expires).min()
     }
 
-    /// Turns the values that have expired before `now` into deletes. They keep their dots. So the record's digest stays
-    /// the same, and the delete hides no concurrent refresh.
+    /// Turns the values that expired before `now` into deletions. Each version keeps its dot, so the record's digest
+    /// does not change and the deletion cannot hide a concurrent write that renewed the value.
     pub fn expire(&mut self, now: u64) {
         for version in &mut self.versions {
             if version.metadata.expires.is_some_and(|expires| expires < now) {
@@ -287,15 +294,16 @@ impl Record {
         }
     }
 
-    /// Whether one of its values may have been deleted, and the tombstone removed, while the horizon moved from `then`
-    /// to `horizon`. A node that merged this record would bring the value back.
+    /// Whether merging this record could resurrect a deleted value. That is possible if the garbage collection horizon
+    /// has advanced from `then` to `horizon` and the record has a value older than `horizon`, whose tombstone may be
+    /// gone.
     pub fn may_be_deleted(&self, then: u64, horizon: u64) -> bool {
         let is_old = |version: &Version| version.value.is_some() && version.dot.timestamp < horizon;
         then < horizon && self.versions.iter().any(is_old)
     }
 
-    /// A key that was deleted before `horizon` counts as never written. Beside a value, an old tombstone stays only if it is
-    /// the latest version, because reads would find the value without it.
+    /// Removes tombstones older than `horizon`, so that a deleted key counts as never written. If the key also has a
+    /// value, an old tombstone stays only if it is the latest version, because reads would find the value without it.
     pub fn forget_deletes(&mut self, horizon: u64) {
         let is_old = |version: &Version| version.deleted_at().is_some_and(|deleted| deleted < horizon);
         if self.is_present() {
@@ -306,8 +314,9 @@ impl Record {
         }
     }
 
-    /// Sorts the versions. Two owners may each apply a write that needs no majority; then the later version stays.
-    fn sort(&mut self) {
+    /// Sorts the versions, latest first, and removes duplicates. Two owners may both apply a write whose consistency
+    /// level is below a quorum, in which case the later version is kept.
+    fn sort_and_dedup_versions(&mut self) {
         if self.versions.len() > 1 {
             self.versions.sort_by_key(|version| Reverse(version.dot));
             let mut writes = BTreeSet::new();
@@ -316,8 +325,8 @@ impl Record {
     }
 }
 
-/// Whether a record with these versions may get another one.
-fn has_room(versions: &[Version]) -> bool {
+/// Whether `versions` are few and small enough that another sibling may be added.
+fn is_within_sibling_limits(versions: &[Version]) -> bool {
     let bytes: usize = versions.iter().filter_map(|version| version.value.as_ref()).map(Bytes::len).sum();
     versions.len() < MAX_SIBLINGS && bytes <= MAX_SIBLING_BYTES
 }

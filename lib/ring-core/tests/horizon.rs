@@ -7,7 +7,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use bytes::Bytes;
-use muster_ring_core::plan::{Outlook, Report, next_change};
+use muster_ring_core::plan::{PlannerInput, Report, next_change};
 use muster_ring_core::{Actor, Layout, NodeNumber, Record, Seen, Slot, VersionVector, Write};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -38,7 +38,7 @@ struct Owner {
     is_away: bool,
     clock: u64,
     settled: u64,
-    /// When the present round of comparisons began, and the owners that remain.
+    /// When the current round of comparisons began, and the owners that remain.
     round: Option<(u64, Vec<usize>)>,
 }
 
@@ -122,7 +122,7 @@ impl World {
         let reports = present.map(|(number, owner)| (NodeNumber(number), report(owner))).collect();
         let wanted = (0..OWNERS).map(|id| (Uuid::from_u128(id as u128), String::new())).collect();
         if let Some(change) =
-            next_change(&self.layout, &Outlook { copies: OWNERS, wanted, reports, ..Outlook::default() })
+            next_change(&self.layout, &PlannerInput { copies: OWNERS, wanted, reports, ..PlannerInput::default() })
         {
             assert!(self.layout.apply(change));
         }

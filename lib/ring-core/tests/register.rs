@@ -1,6 +1,6 @@
 //! One key, six nodes, random schedules: messages are late or lost, nodes restart, and the key's slot moves again and
-//! again while some nodes hear of it late. Clients send a request to another owner while the first one still works on it.
-//! Quorum reads and writes must be linearizable, and no write may become two versions.
+//! again while some nodes hear of it late. Clients send a request to another owner while the first one still works on
+//! it. Quorum reads and writes must be linearizable, and no write may become two versions.
 //!
 //! `MUSTER_SEEDS=100000 cargo test --release -p muster-ring-core` runs more schedules. A failure names its seed.
 
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_ring_core::operation::Failure;
-use muster_ring_core::plan::{Outlook, Report, Wanted, next_change};
+use muster_ring_core::plan::{PlannerInput, Report, Wanted, next_change};
 use muster_ring_core::quorum::{Consistency, majority};
 use muster_ring_core::{
     Actor, Attempt, Coordinator, Dot, Layout, LayoutChange, Member, NodeNumber, Operation, Output, Recall, Recent,
@@ -42,7 +42,7 @@ enum Broken {
     Recall,
     /// An owner takes an offer that does not cover its own copy.
     Offer,
-    /// An owner votes for every attempt of a write.
+    /// An owner votes forevery attempt of a write.
     Votes,
     /// The coordinator treats an unanswered offer as refused.
     Doubt,
@@ -96,7 +96,7 @@ struct Node {
     record: Record,
     start: u32,
     recent: Recent,
-    /// When it began to use the present epoch of the slot.
+    /// When it began to use the current epoch of the slot.
     epoch_since: usize,
     filled: BTreeSet<(usize, u64)>,
     sources: BTreeMap<u64, BTreeSet<NodeNumber>>,
@@ -224,8 +224,8 @@ impl World {
             let epoch = self.latest.slots.first().map_or(0, |slot| slot.epoch);
             reports.values_mut().for_each(|report| _ = report.filled.insert((0, epoch)));
         }
-        let outlook = Outlook { copies: 3, wanted: self.wanted.clone(), reports, ..Outlook::default() };
-        let Some(mut change) = next_change(&self.latest, &outlook) else { return };
+        let input = PlannerInput { copies: 3, wanted: self.wanted.clone(), reports, ..PlannerInput::default() };
+        let Some(mut change) = next_change(&self.latest, &input) else { return };
         // A small layout has the same rules.
         change.slots.retain(|(slot, _)| *slot == 0);
         change.slot_count = 1;
@@ -483,7 +483,7 @@ impl World {
     }
 
     /// A client has no answer yet and asks another owner, or an owner has waited long enough.
-    fn lose_patience(&mut self, at: usize) {
+    fn time_out(&mut self, at: usize) {
         let attempts: Vec<u32> = self.running.keys().copied().collect();
         let Some(attempt) = attempts.choose(&mut self.random) else { return };
         let Some(running) = self.running.get_mut(attempt) else { return };
@@ -511,7 +511,7 @@ impl World {
                     self.wanted = members.map(|id| (Uuid::from_u128(*id), String::new())).collect();
                 }
                 113..115 => self.restart(node, at),
-                115..150 => self.lose_patience(at),
+                115..150 => self.time_out(at),
                 _ => self.deliver(at),
             }
             let running: Vec<u32> = self.running.keys().copied().collect();

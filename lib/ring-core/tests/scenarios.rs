@@ -26,7 +26,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use muster_ring_core::operation::Failure;
-use muster_ring_core::plan::{self, Outlook, Report, Wanted};
+use muster_ring_core::plan::{self, PlannerInput, Report, Wanted};
 use muster_ring_core::quorum::Consistency;
 use muster_ring_core::{
     Actor, Coordinator, Layout, NodeNumber, Operation, Output, Recall, Record, Reply, Seen, Slot, Step, Write,
@@ -172,8 +172,9 @@ impl Run {
         };
         let present = self.layout.members.keys().filter(|node| !self.away.contains(node));
         let reports = present.map(|node| (*node, report(node))).collect();
-        let outlook = Outlook { copies: 3, wanted: self.wanted.clone(), reports, now: self.now, ..Outlook::default() };
-        plan::next_change(&self.layout, &outlook).is_some_and(|change| self.layout.apply(change))
+        let input =
+            PlannerInput { copies: 3, wanted: self.wanted.clone(), reports, now: self.now, ..PlannerInput::default() };
+        plan::next_change(&self.layout, &input).is_some_and(|change| self.layout.apply(change))
     }
 
     fn progress(&self) -> String {

@@ -1,42 +1,47 @@
-//! One secret closes a whole cluster.
+//! Secures a whole cluster with one shared secret.
 //!
 //! ```text
-//! secret ─┬─> the key of gossip and of the streams between nodes
-//!         └─> HKDF ──> an authority ─┬─> the certificate of each server, which it signs itself
-//!                                    ├─> short certificates for root: of `muster --secret`, and of nodes at registries
-//!                                    └─> the certificates in the profiles of applications
+//! secret ─┬─> the encryption key for gossip and peer streams
+//!         └─> HKDF ──> a CA ─┬─> each server's certificate, which the server issues to itself
+//!                            ├─> short-lived root certificates, for `muster --secret` and for nodes calling a registry
+//!                            └─> the certificates in application profiles
 //! ```
 //!
-//! The file has the format of a [`Keyring`], with a line for the [`Stage`] during a rotation. Servers use its first secret, and accept all. They notice a changed file
-//! within seconds, and never write to it.
+//! The secret file has the format of a [`Keyring`], plus a line for the [`Stage`] during a rotation. Servers use the
+//! first secret and accept all of them. They reload the file within seconds of a change, and never write to it.
 
-mod authority;
+mod ca;
+mod error;
 
 use std::path::Path;
 use std::sync::Arc;
 
-pub use authority::{CertificateAuthority, GENERATION, Issued};
+pub use ca::{CertificateAuthority, GENERATION, Issued};
+pub use error::SecretError;
 use muster_cluster::keyring::{Change, Entry, Key, Keyring};
-use muster_common::tls::{FileError, Issuer, Renewing};
+use muster_common::tls::{FileError, Issuer, Reloading};
 use ring::rand::SystemRandom;
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
 
-/// A file with two secrets has one of these lines, because their order does not tell which is the new one.
+/// The line that records each rotation stage in the file. A file with two secrets needs such a line, because the order
+/// of the secrets does not show which one is new.
 const STAGE_LINES: [(Stage, &str); 2] = [(Stage::Added, "stage = added"), (Stage::Switched, "stage = switched")];
-/// Release 3.8 marked the stage `Added` with this comment, and `Switched` by its absence.
+/// Release 3.8 had no `stage` line. It wrote this comment into the file in the stage `Added`, and left it out in the
+/// stage `Switched`.
 const OLD_ADDED_COMMENT: &str = "# The second secret is new. The next step of the rotation begins to use it.";
 
-/// The content of a secret's file.
+/// The contents of a secret file.
 #[derive(Debug)]
 pub struct Secrets {
     keyring: Keyring,
-    /// One for each secret. There is at least one.
+    /// One CA per secret. Never empty.
     authorities: Vec<CertificateAuthority>,
     stage: Stage,
 }
 
-/// How far a rotation has come. Each stage works together with the one before it.
+/// The stage of a secret rotation. Servers in consecutive stages can communicate, so they can get the new file one at a
+/// time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     /// There is one secret.
@@ -49,18 +54,19 @@ pub enum Stage {
     Unknown,
 }
 
-/// A file with [`Secrets`] that may change. Cheap to clone.
+/// A secret file that is reloaded when it changes on disk. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct SecretFile(Arc<Renewing<Secrets>>);
+pub struct SecretFile(Arc<Reloading<Secrets>>);
 
 impl Secrets {
-    /// Makes a secret. For a cluster that `is_running` without one, it is the first stage of a rotation.
+    /// Generates a new secret. Set `is_running` for a cluster that already runs without a secret: the result then still
+    /// allows unencrypted traffic, like the first stage of a rotation.
     ///
     /// # Errors
     /// When the system has no random numbers.
-    pub fn generate(is_running: bool) -> Result<Self, String> {
+    pub fn generate(is_running: bool) -> Result<Self, SecretError> {
         if is_running {
-            Self::added_to(&Keyring::default())
+            Self::with_new_secret_added(&Keyring::default())
         } else {
             Self::new(Keyring::sealed(random_key()?), Stage::Settled)
         }
@@ -70,7 +76,7 @@ impl Secrets {
     ///
     /// # Errors
     /// When the text is invalid. The error shows no secret.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, SecretError> {
         let mut stage = if text.contains(OLD_ADDED_COMMENT) { Stage::Added } else { Stage::Unknown };
         let mut keys = String::new();
         for line in text.lines() {
@@ -80,55 +86,50 @@ impl Secrets {
             }
             keys += "\n";
         }
-        Self::new(Keyring::parse(&keys).map_err(|error| error.to_string())?, stage)
+        Self::new(Keyring::parse(&keys).map_err(SecretError::keyring)?, stage)
     }
 
-    fn added_to(keyring: &Keyring) -> Result<Self, String> {
-        Self::new(
-            keyring.after(&Change::Add(Entry::Key(random_key()?))).map_err(|error| error.to_string())?,
-            Stage::Added,
-        )
+    fn with_new_secret_added(keyring: &Keyring) -> Result<Self, SecretError> {
+        Self::new(keyring.after(&Change::Add(Entry::Key(random_key()?))).map_err(SecretError::keyring)?, Stage::Added)
     }
 
-    /// `stage` counts only if the keyring does not determine it.
-    fn new(keyring: Keyring, stage: Stage) -> Result<Self, String> {
+    /// Derives a CA from each key in `keyring`. `stage` is used only if there are two keys; otherwise the keyring
+    /// itself shows the stage.
+    fn new(keyring: Keyring, stage: Stage) -> Result<Self, SecretError> {
         let stage = match keyring.entries() {
             [Entry::Key(_)] => Stage::Settled,
             [Entry::Plain, Entry::Key(_)] => Stage::Added,
             [Entry::Key(_), Entry::Plain] => Stage::Switched,
             [Entry::Key(_), Entry::Key(_)] => stage,
-            _ => return Err("it must hold one secret, or two in a rotation; `muster secret new` makes one".to_owned()),
+            _ => return Err(SecretError::SecretCount),
         };
         let authorities = keyring.keys().map(CertificateAuthority::derive).collect::<Result<_, _>>()?;
         Ok(Self { keyring, authorities, stage })
     }
 
-    /// The next stage of a rotation.
+    /// Returns the secrets for the next stage of the rotation. If no rotation is in progress, this starts one by adding
+    /// a new secret.
     ///
     /// # Errors
     /// When the stage is unknown, or the system has no random numbers.
-    pub fn rotated(&self) -> Result<Self, String> {
+    pub fn rotated(&self) -> Result<Self, SecretError> {
         let change = match (self.stage, self.keyring.entries()) {
             (Stage::Added, [_, new]) => Change::Use(new.name()),
             (Stage::Switched, [_, old]) => Change::Remove(old.name()),
-            (Stage::Unknown, _) => {
-                let why = "the file has two secrets, but does not say which is new. If the first is new, as after step \
-                           2 with release 3.8, delete the second to finish the rotation. Otherwise add the line `stage = added`";
-                return Err(why.to_owned());
-            }
-            _ => return Self::added_to(&self.keyring),
+            (Stage::Unknown, _) => return Err(SecretError::UnknownStage),
+            _ => return Self::with_new_secret_added(&self.keyring),
         };
-        Self::new(self.keyring.after(&change).map_err(|error| error.to_string())?, Stage::Switched)
+        Self::new(self.keyring.after(&change).map_err(SecretError::keyring)?, Stage::Switched)
     }
 
-    /// The text of the file.
+    /// Formats the secrets as the contents of a secret file.
     pub fn to_text(&self) -> String {
         let keys = self.keyring.to_text();
         let secrets = keys.lines().filter(|line| !line.starts_with('#'));
         secrets.chain(self.stage_line()).flat_map(|line| [line, "\n"]).collect()
     }
 
-    /// Whether the text has a line that release 3.8 cannot read.
+    /// Whether [`Self::to_text`] writes a `stage` line, which release 3.8 cannot parse.
     pub fn needs_release_4(&self) -> bool {
         self.stage_line().is_some()
     }
@@ -138,7 +139,7 @@ impl Secrets {
         self.is_enforced().then_some(line)
     }
 
-    /// How far a rotation has come.
+    /// The current stage of the rotation.
     pub fn stage(&self) -> Stage {
         self.stage
     }
@@ -148,34 +149,37 @@ impl Secrets {
         &self.keyring
     }
 
-    /// The names of the secrets in order. They reveal nothing.
+    /// Returns the names of the secrets in file order. A name reveals nothing about its secret, so it is safe to show.
     pub fn names(&self) -> Vec<String> {
         self.keyring.entries().iter().map(|entry| entry.name().to_string()).collect()
     }
 
     /// Whether clients need TLS and a user. False while an open cluster is being secured.
     pub fn is_enforced(&self) -> bool {
-        !self.keyring.takes_plain()
+        !self.keyring.accepts_plain()
     }
 
-    /// All authorities that are trusted.
+    /// All trusted CAs.
     pub fn authorities(&self) -> &[CertificateAuthority] {
         &self.authorities
     }
 
-    /// The authority that all servers and clients trust by now.
-    pub fn in_use(&self) -> &CertificateAuthority {
+    /// Returns the CA that currently signs certificates. All servers and clients already trust it.
+    pub fn signing_ca(&self) -> &CertificateAuthority {
         &self.authorities[0]
     }
 
-    /// The authority that outlasts the rotation.
-    pub fn newest(&self) -> &CertificateAuthority {
-        self.authorities.last().filter(|_| self.stage == Stage::Added).unwrap_or(self.in_use())
+    /// Returns the CA of the newest secret, which is the only CA left once a rotation has finished.
+    pub fn newest_ca(&self) -> &CertificateAuthority {
+        match self.authorities.last() {
+            Some(added) if self.stage == Stage::Added => added,
+            _ => self.signing_ca(),
+        }
     }
 }
 
-fn random_key() -> Result<Key, String> {
-    let random = ring::rand::generate(&SystemRandom::new()).map_err(|_| "the system has no random numbers")?;
+fn random_key() -> Result<Key, SecretError> {
+    let random = ring::rand::generate(&SystemRandom::new()).map_err(|_| SecretError::NoRandomness)?;
     Ok(Key::new(random.expose()))
 }
 
@@ -186,32 +190,33 @@ impl SecretFile {
     /// When it cannot be read, or is invalid.
     pub fn open(path: &Path) -> Result<Self, FileError> {
         let path = path.to_owned();
-        let file = Renewing::new(vec![path.clone()], move || {
+        let file = Reloading::new(vec![path.clone()], move || {
             let text = std::fs::read_to_string(&path).map_err(|error| FileError::of(&path, error))?;
             Secrets::parse(&text).map_err(|why| FileError::of(&path, why))
         });
         file.map(Arc::new).map(Self)
     }
 
-    /// Returns its current content. Never touches the disk.
+    /// Returns the most recently loaded contents of the file, without any disk I/O.
     pub fn current(&self) -> Arc<Secrets> {
         self.0.current()
     }
 
-    /// The credentials of root, for a client.
+    /// Converts the file into an [`Issuer`], from which a client gets certificates for the user `root`.
     pub fn into_issuer(self) -> Arc<dyn Issuer> {
         Arc::new(self)
     }
 }
 
-/// The credentials of a client that only a server with this very file accepts, and that trusts only such a server.
+/// Issues credentials for checking that a server has this version of the secret file. The client trusts only the CA in
+/// use, and presents a certificate from the newest CA.
 impl Issuer for Secrets {
     fn authorities(&self) -> Vec<CertificateDer<'static>> {
-        vec![self.in_use().der()]
+        vec![self.signing_ca().der()]
     }
 
     fn identity(&self) -> Option<CertifiedKey> {
-        self.newest().issue_to_root().and_then(Issued::into_identity).ok()
+        self.newest_ca().issue_to_root().and_then(Issued::into_identity).ok()
     }
 }
 
@@ -221,7 +226,7 @@ impl Issuer for SecretFile {
     }
 
     fn identity(&self) -> Option<CertifiedKey> {
-        self.current().in_use().issue_to_root().and_then(Issued::into_identity).ok()
+        self.current().signing_ca().issue_to_root().and_then(Issued::into_identity).ok()
     }
 }
 
@@ -232,14 +237,14 @@ mod tests {
     #[test]
     fn each_stage_works_with_the_next_and_the_old_secret_goes() {
         let mut secrets = Secrets::generate(true).unwrap();
-        let first = secrets.in_use().name();
+        let first = secrets.signing_ca().name();
         for stage in [Stage::Switched, Stage::Settled, Stage::Added, Stage::Switched, Stage::Settled] {
             let next = Secrets::parse(&secrets.rotated().unwrap().to_text()).unwrap();
             assert_eq!(next.stage(), stage);
             assert!(next.names().contains(&secrets.names()[0]) && secrets.names().contains(&next.names()[0]));
             secrets = next;
         }
-        assert!(secrets.is_enforced() && secrets.in_use().name() != first);
+        assert!(secrets.is_enforced() && secrets.signing_ca().name() != first);
         assert!(["", "plain", "short"].iter().all(|text| Secrets::parse(text).is_err()));
     }
 }

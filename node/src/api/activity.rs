@@ -1,6 +1,7 @@
-//! The recent requests of this node: rates and times for ten minutes, and prefixes and clients for ten seconds.
+//! Statistics on this node's recent requests: rates and latencies for the last ten minutes, and traffic by prefix and
+//! client for the last ten seconds.
 //!
-//! Each thread counts in a shard of its own. Every two seconds, a task empties the shards into a sample.
+//! Each thread counts in its own shard. Every two seconds, a task drains the shards into a sample.
 
 use std::collections::VecDeque;
 use std::sync::Weak;
@@ -23,7 +24,7 @@ const STEP: Duration = Duration::from_secs(2);
 const SAMPLES: usize = 300;
 const TRAFFIC_STEPS: usize = 5;
 
-/// Further threads share the shards.
+/// The number of shards for request counters. If there are more threads than shards, some threads share a shard.
 const SHARDS: usize = 16;
 
 static NEXT_SHARD: AtomicUsize = AtomicUsize::new(0);
@@ -32,16 +33,16 @@ thread_local! {
     static SHARD: usize = NEXT_SHARD.fetch_add(1, Relaxed) % SHARDS;
 }
 
-/// Counts requests to the keyspaces, and keeps the samples.
+/// Counts keyspace requests and stores the samples.
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
     shards: [Mutex<Option<Box<Shard>>>; SHARDS],
     samples: Mutex<VecDeque<ActivitySample>>,
-    /// The requests per second in each of the last steps.
+    /// The request rates by prefix and by client, for each of the last [`TRAFFIC_STEPS`] sampling intervals.
     traffic: Mutex<VecDeque<TrafficRows>>,
 }
 
-/// The requests since the last sample.
+/// The latencies and traffic counts that one shard has recorded since the last sample.
 #[derive(Debug, Default)]
 struct Shard {
     reads: Times,
@@ -49,13 +50,13 @@ struct Shard {
     traffic: TrafficCounter,
 }
 
-/// Times in microseconds. The histogram grows as needed, so it refuses no value.
+/// Latencies in microseconds. The histogram grows as needed, so recording a value never fails.
 #[derive(Debug)]
 struct Times(Histogram<u32>);
 
 impl Recorder {
-    /// Counts a request, if it has named a key.
-    pub(super) fn count(&self, trace: &Trace, client: Remote, took: Option<Duration>) {
+    /// Records the traffic and latency of a finished request. Requests that accessed no key are ignored.
+    pub(super) fn record_request(&self, trace: &Trace, client: Remote, took: Option<Duration>) {
         let Some((access, space, keys)) = &trace.target else { return };
         let is_read = *access == Access::Read;
         let mut shard = self.shards[SHARD.with(|at| *at)].lock();
@@ -67,12 +68,12 @@ impl Recorder {
         }
     }
 
-    pub(super) fn get(&self) -> Activity {
+    pub(super) fn recent_samples(&self) -> Activity {
         Activity { step_ms: STEP.as_millis() as u64, samples: self.samples.lock().iter().copied().collect() }
     }
 
-    /// The mean requests per second in the last steps.
-    pub(super) fn traffic(&self) -> TrafficRows {
+    /// Returns the requests per second by prefix and by client, averaged over the recent sampling intervals.
+    pub(super) fn mean_traffic(&self) -> TrafficRows {
         let steps = self.traffic.lock();
         let mut mean = TrafficCounter::default();
         for step in steps.iter() {
@@ -92,20 +93,20 @@ impl Recorder {
         let sample = ActivitySample {
             writes: rate(revisions),
             reads: rate(all.reads.0.len()),
-            write_ms: all.writes.mean(),
-            read_ms: all.reads.mean(),
+            write_ms: all.writes.mean_ms(),
+            read_ms: all.reads.mean_ms(),
             write_percentiles: all.writes.percentiles(),
             read_percentiles: all.reads.percentiles(),
             lag,
             lag_ms,
         };
-        push(&mut self.samples.lock(), sample, SAMPLES);
-        push(&mut self.traffic.lock(), all.traffic.into_rows(), TRAFFIC_STEPS);
+        push_bounded(&mut self.samples.lock(), sample, SAMPLES);
+        push_bounded(&mut self.traffic.lock(), all.traffic.into_rows(), TRAFFIC_STEPS);
     }
 }
 
 impl Times {
-    fn mean(&self) -> Option<f64> {
+    fn mean_ms(&self) -> Option<f64> {
         (!self.0.is_empty()).then(|| self.0.mean().round() / 1_000.0)
     }
 
@@ -122,22 +123,24 @@ impl Default for Times {
     }
 }
 
-fn push<T>(queue: &mut VecDeque<T>, newest: T, limit: usize) {
+fn push_bounded<T>(queue: &mut VecDeque<T>, newest: T, limit: usize) {
     if queue.len() == limit {
         queue.pop_front();
     }
     queue.push_back(newest);
 }
 
-/// Takes samples until the server has stopped.
-pub(super) async fn record(app: Weak<AppState>) {
+/// Takes an activity sample every [`STEP`], until the server has stopped.
+pub(super) async fn sample_periodically(app: Weak<AppState>) {
     let mut last: Option<(Instant, Option<u64>)> = None;
     while let Some(app) = app.upgrade() {
         let now = Instant::now();
         let revision = app.keyspace.revision();
         let has_data = app.keyspace.has_data().is_ok();
         if let Some((then, before)) = last.replace((now, has_data.then_some(revision))) {
-            // Neither the first catch-up nor skipped revisions count as writes. A skip drops the history.
+            // The write count is the growth of the revision, but two kinds of growth are not writes. Growth during the
+            // initial catch-up is excluded because `before` is `None`. A jump to a higher revision drops the history,
+            // so it is excluded by counting from `oldest`.
             let oldest = app.keyspace.history().map_or(0, |history| history.oldest_revision());
             let writes = before.map_or(0, |before| revision.saturating_sub(before.max(oldest)));
             app.activity.take_sample((now - then).as_secs_f64(), writes, app.admin.lag(), app.admin.lag_ms());

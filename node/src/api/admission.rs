@@ -1,5 +1,5 @@
-//! Decides whether this node takes a call, for both APIs. It comes before the client is identified, because the users that
-//! identify it may themselves be missing or outdated.
+//! Admission control for both APIs: decides whether this node serves, delays or refuses a call. It runs before
+//! authentication, because this node's copy of the users may be missing or outdated.
 //!
 //! Each HTTP route and each method of etcd's API names its [`CallClass`]. [`admit`] is the whole policy, and
 //! `testdata/admission.txt` lists its result for every input.
@@ -12,35 +12,38 @@ use super::AppState;
 use super::limits::Overloaded;
 use crate::model::WriteError;
 
-/// What a call needs from this node.
+/// Classifies an API call by the node state that it needs, which determines whether the call is admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CallClass {
-    /// It shows nothing but the node's health, its metrics or its release.
+    /// Exposes only the node's health, metrics or version.
     Health,
-    /// It is answered from what this node has, or its handler fails or waits for a leader by itself.
+    /// Needs no admission check for data: the call uses only local state, or its handler waits for a leader itself.
     Local,
-    /// Like [`Self::Local`], but it shows the addresses of the members.
+    /// Like [`Self::Local`], but exposes the addresses of the members.
     Members,
-    /// A read that waits until the node has data, because etcd's clients do not fail over.
+    /// A read through etcd's API. It waits until the node has data instead of failing, because etcd's clients would not
+    /// retry on another node.
     Read,
-    /// It uses the ring, which works without a leader and then goes by the users that this node has.
+    /// Accesses the ring keyspace. The ring works without a leader, so the call is authorized against this node's copy
+    /// of the users, even if that copy is outdated.
     Ring,
-    /// It changes something, so it must be checked against the current users.
+    /// Modifies state, so the node must have up-to-date users before it authorizes the call.
     Write,
 }
 
-/// What the client's connection proves.
+/// The security level of the client's connection, based on TLS and the client certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Connection {
-    /// It lacks TLS or a certificate that this node requires.
+    /// The connection lacks TLS or a certificate that this node requires.
     Insecure,
-    /// It has whatever this node requires. The client may still have to log in.
+    /// The connection meets this node's requirements. The client may still have to log in.
     Ordinary,
-    /// Its certificate shows that the client holds the cluster's secret.
+    /// The client has a root certificate, which only a holder of the cluster secret can create.
     Root,
 }
 
-/// Whether `--secret` demands users that this node's data does not have yet.
+/// `Pending` if `--secret` requires authentication but this node's data does not have it enabled yet. Otherwise
+/// `Settled`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Users {
     Pending,
@@ -62,7 +65,7 @@ enum Data {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Decision {
     Serve,
-    /// Catch up with a leader, and then serve.
+    /// Wait until this node has caught up with a leader, and then serve the call.
     Wait,
     Refuse(Reason),
 }
@@ -77,14 +80,14 @@ enum Reason {
 /// Why a call was not admitted. Nothing was done.
 #[derive(Debug)]
 pub(super) enum Refusal {
-    /// The connection lacks this credential.
+    /// The connection lacks TLS or a required certificate. The string is the error message for the client.
     Unauthenticated(&'static str),
     /// This node cannot serve the call now, but another node may.
     Unavailable(WriteError),
     Overloaded(Overloaded),
 }
 
-fn decide(class: CallClass, connection: Connection, users: Users, data: Data) -> Decision {
+fn decide_admission(class: CallClass, connection: Connection, users: Users, data: Data) -> Decision {
     use CallClass::{Health, Local, Members, Read, Ring, Write};
     use Connection::{Insecure, Ordinary, Root};
     use Data::{Current, Missing, MissingWithUsers, Outdated};
@@ -120,7 +123,7 @@ pub(super) async fn admit(
         Some(peer) if peer.is_root() => Connection::Root,
         Some(_) | None => Connection::Ordinary,
     };
-    let users = if app.gate.awaits_users() { Users::Pending } else { Users::Settled };
+    let users = if app.gate.is_auth_pending() { Users::Pending } else { Users::Settled };
     let has_data = app.keyspace.has_data();
     let data = match has_data {
         Ok(()) if app.keyspace.is_in_touch() => Data::Current,
@@ -129,24 +132,24 @@ pub(super) async fn admit(
         Err(_) => Data::Missing,
     };
 
-    let decision = decide(class, connection, users, data);
-    // This comes before the wait, so that users keep their connections while there is no leader. Health checks need no
-    // credentials, so they must not reveal whether some are valid.
+    let decision = decide_admission(class, connection, users, data);
+    // Mark the connection as trusted before waiting, so that authenticated clients are not evicted while there is no
+    // leader. Skip health checks: they need no credentials, so they must not reveal whether credentials are valid.
     if let (Decision::Serve | Decision::Wait, Some(peer)) = (decision, peer)
         && class != CallClass::Health
     {
-        app.gate.recognize(credentials, peer);
+        app.gate.trust_if_authenticated(credentials, peer);
     }
     match decision {
         Decision::Serve => Ok(()),
         Decision::Wait => {
-            let _permit = app.load.unidentified(peer).map_err(Refusal::Overloaded)?;
+            let _permit = app.load.admit_unauthenticated_wait(peer).map_err(Refusal::Overloaded)?;
             Box::pin(app.keyspace.await_leader_contact(timeout())).await.map_err(Refusal::Unavailable)
         }
         Decision::Refuse(Reason::Insecure) => Err(Refusal::Unauthenticated(missing_credential.unwrap_or_default())),
-        Decision::Refuse(Reason::NoUsers) => {
-            Err(Refusal::Unavailable(WriteError::NotReady("this node has yet to get the users; ask again".to_owned())))
-        }
+        Decision::Refuse(Reason::NoUsers) => Err(Refusal::Unavailable(WriteError::NotReady(
+            "this node has not received the users yet; try again".to_owned(),
+        ))),
         Decision::Refuse(Reason::NoData) => has_data.map_err(|error| Refusal::Unavailable(error.into())),
     }
 }
@@ -166,7 +169,8 @@ mod tests {
         for class in [Health, Local, Members, Read, Ring, CallClass::Write] {
             for connection in [Connection::Insecure, Connection::Ordinary, Connection::Root] {
                 for users in [Users::Pending, Users::Settled] {
-                    let decisions = columns.map(|data| format!("{:?}", decide(class, connection, users, data)));
+                    let decisions =
+                        columns.map(|data| format!("{:?}", decide_admission(class, connection, users, data)));
                     writeln!(table, "{:28}{}", format!("{class:?} {connection:?} {users:?}"), cells(decisions))
                         .unwrap();
                 }

@@ -1,6 +1,6 @@
 //! Counts the elements of a request before it is decoded.
 //!
-//! An element of two bytes, such as an empty condition, takes over a hundred bytes once it is decoded. So the limit on a
+//! A two-byte element, such as an empty condition, takes over a hundred bytes once it is decoded, so limiting a
 //! request's length does not bound its memory. Malformed input is left for the decoder to reject.
 
 use prost::encoding::{WireType, decode_key, decode_varint};
@@ -10,8 +10,8 @@ const NESTED_TXN: u32 = 4;
 /// The field of a `TxnRequest` that holds its conditions. The other fields hold operations.
 const COMPARE: u32 = 1;
 
-/// Returns about the number of array items and object members in a JSON text.
-pub(super) fn json_elements(text: &[u8]) -> usize {
+/// Returns the approximate number of array items and object members in a JSON text.
+pub(super) fn count_json_elements(text: &[u8]) -> usize {
     let mut count = 0;
     let mut in_string = false;
     let mut bytes = text.iter();
@@ -28,7 +28,7 @@ pub(super) fn json_elements(text: &[u8]) -> usize {
     count
 }
 
-/// Whether a `TxnRequest` in protobuf has more than `limit` conditions and operations, on all levels together.
+/// Returns whether a protobuf `TxnRequest` has more than `limit` conditions and operations, including nested ones.
 pub(super) fn txn_exceeds(request: &[u8], limit: usize) -> bool {
     let mut count = 0;
     let mut transactions = vec![request];
@@ -51,7 +51,7 @@ pub(super) fn txn_exceeds(request: &[u8], limit: usize) -> bool {
     false
 }
 
-/// Takes the next field, and returns its number and its content. The content is empty unless it has a length.
+/// Consumes the next field and returns its number and content. The content is empty unless it is length-delimited.
 fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     let (field, wire_type) = decode_key(message).ok()?;
     let length = match wire_type {
@@ -74,7 +74,7 @@ mod tests {
 
     #[test]
     fn punctuation_in_json_strings_is_not_counted() {
-        assert_eq!(json_elements(br#"{"a":[1,2,{}],"b":"\",[{\\"}"#), 6);
+        assert_eq!(count_json_elements(br#"{"a":[1,2,{}],"b":"\",[{\\"}"#), 6);
     }
 
     #[test]

@@ -1,14 +1,15 @@
-//! Decides who a client is and what it may do, for every protocol.
+//! Authentication and authorization for all protocols.
 //!
 //! ```text
-//! password, token or certificate ──identify──> Caller ──allow──> the request, or a Denial
+//! password, token or certificate ──identify──> Caller ──check_*──> the request, or a Denial
 //! ```
 //!
-//! - Each check uses the users as this node has them at that moment. So a watch ends when its permission does.
+//! - Each check uses this node's current copy of the users, so a watch ends when its permission is revoked.
 //! - A request is checked again after each wait: for its body, for newer data, or for a lock.
-//! - A write to the log carries its [`Author`], and the replicas check it again when they [apply](crate::model::access) it.
-//! - A node that was down or cut off may have outdated users. So it [gets in touch](Keyspace::await_leader_contact) before it
-//!   checks a write.
+//! - A write to the log carries its [`Author`], and the replicas check it again when they [apply](crate::model::access)
+//!   it.
+//! - A node that was down or partitioned may have outdated users, so it [contacts the
+//!   leader](Keyspace::await_leader_contact) before it checks a write.
 
 use std::fmt::{self, Display};
 use std::pin::pin;
@@ -18,13 +19,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_api::users::{Access, Space};
-use muster_common::rare::RareWarning;
+use muster_common::rate_limit::RateLimitedWarning;
 use muster_listener::{Peer, Remote, Tls};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::guesses::Guesses;
 use super::login::{self, Login, Logins};
+use super::throttle::PasswordThrottle;
 use crate::model::access::Needs;
 use crate::model::keys::{KeySet, Span};
 use crate::model::users::{Permission, UserChange, UserError, Users};
@@ -35,17 +36,19 @@ use crate::service::kv::Keyspace;
 use crate::storage::state::Reader;
 use crate::trace::{self, Phase};
 
-/// How long a login waits for the latest users. Without a leader, it then uses those that this node has.
+/// How long a login waits for this node to catch up with the leader's list of users. After that, it uses this node's
+/// possibly outdated copy.
 const CATCH_UP: Duration = Duration::from_millis(250);
-/// 64 KiB for the request of a user without any permission.
-const MAX_POWERLESS_REQUEST: usize = 64 << 10;
+/// The request size limit for a user who has no permissions.
+const MAX_UNPRIVILEGED_REQUEST: usize = 64 << 10;
 
-static FAILED_LOGIN: RareWarning = RareWarning::new(module_path!());
-/// Users have a limit of their own, so that strangers cannot flood their denials out of the log.
-static DENIED_USER: RareWarning = RareWarning::new(module_path!());
-static DENIED_STRANGER: RareWarning = RareWarning::new(module_path!());
+static FAILED_LOGIN: RateLimitedWarning = RateLimitedWarning::new(module_path!());
+/// The log for denied calls of known users. It has its own rate limit, so that a flood of unauthenticated requests
+/// cannot suppress these entries.
+static DENIED_USER: RateLimitedWarning = RateLimitedWarning::new(module_path!());
+static DENIED_UNAUTHENTICATED: RateLimitedWarning = RateLimitedWarning::new(module_path!());
 
-/// The client of a request.
+/// The identity and address of the client that sent a request.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Caller {
     pub(super) author: Author,
@@ -78,13 +81,13 @@ pub(super) enum Denial {
     Read(#[from] ReadError),
 }
 
-/// The checks of one node.
+/// Authenticates clients and checks their permissions.
 #[derive(Debug)]
 pub(super) struct Gate {
     keyspace: Arc<Keyspace>,
     users: watch::Receiver<Arc<Users>>,
     pub(super) logins: Logins,
-    guesses: Guesses,
+    throttle: PasswordThrottle,
     failures: AtomicU64,
     pub(super) tls: Option<Tls>,
 }
@@ -100,12 +103,13 @@ impl Caller {
         self.author.name()
     }
 
-    /// The origin of a write without a mark for retries.
+    /// Returns the [`Origin`] for a write by this caller that has neither a session nor an idempotency key.
     pub(super) fn origin(&self) -> Origin {
         Origin::from(&self.author)
     }
 
-    /// The caller's rights under these users and roles.
+    /// Returns what the caller may do according to `users`, or a denial if the caller's credentials are missing or no
+    /// longer valid.
     pub(super) fn rights(&self, users: &Users) -> Result<Rights<'_>, Denial> {
         if users.enabled && self.login.as_ref().is_some_and(Login::is_rotated_out) {
             return Err(AccessError::Unproven.into());
@@ -122,12 +126,13 @@ impl Caller {
         })
     }
 
-    /// The login, if the client has sent a password.
-    pub(super) fn with_password(&self) -> Option<&Login> {
+    /// Returns the login if the client authenticated with a password.
+    pub(super) fn password_login(&self) -> Option<&Login> {
         self.login.as_ref().filter(|login| login.has_password())
     }
 
-    /// Makes a change to the cluster or its users, and logs it with its result.
+    /// Awaits `change`, an administrative operation, and writes an audit log entry with the caller, `what` and the
+    /// result.
     pub(super) async fn audit<T, E: Display>(
         &self,
         what: impl Display,
@@ -135,7 +140,7 @@ impl Caller {
     ) -> Result<T, E> {
         let mut line = AuditLine {
             request: format!("{self} asked to {what}"),
-            result: "the client left, and the outcome is unknown".to_owned(),
+            result: "the client disconnected, and the outcome is unknown".to_owned(),
         };
         let result = change.await;
         line.result = result.as_ref().map_or_else(E::to_string, |_| "done".to_owned());
@@ -143,7 +148,7 @@ impl Caller {
     }
 }
 
-/// A request and its result. It is logged when it is dropped, so a client cannot avoid that by leaving.
+/// An audit log entry. It is written on drop, so a client cannot avoid it by disconnecting.
 struct AuditLine {
     request: String,
     result: String,
@@ -171,7 +176,7 @@ impl Gate {
             users: keyspace.users(),
             logins: Logins::new(tls.as_ref().and_then(Tls::secret).cloned(), keyspace.clock().clone()),
             keyspace,
-            guesses: Guesses::default(),
+            throttle: PasswordThrottle::default(),
             failures: AtomicU64::new(0),
             tls,
         }
@@ -181,7 +186,7 @@ impl Gate {
         self.users.borrow().clone()
     }
 
-    /// Whether requests need a user.
+    /// Whether authentication is enabled.
     pub(super) fn is_enabled(&self) -> bool {
         self.users.borrow().enabled
     }
@@ -191,42 +196,47 @@ impl Gate {
         self.tls.as_ref().is_some_and(|tls| tls.secret().is_some())
     }
 
-    /// Whether the secret demands users, but this node's data does not have that setting yet.
-    pub(super) fn awaits_users(&self) -> bool {
+    /// Whether `--secret` requires authentication, but the change that enables authentication has not been applied on
+    /// this node yet.
+    pub(super) fn is_auth_pending(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| !self.is_enabled() && tls.is_secret_enforced())
     }
 
-    /// Lowers the limit of a request for a user who may use no key. Parsing takes many times a request's size.
-    pub(super) fn request_limit(&self, caller: &Caller, limit: usize) -> usize {
+    /// Returns the request size limit for `caller`. This is `limit`, except that a user without any key permissions
+    /// gets a much lower one, because parsing a request takes many times its size in memory.
+    pub(super) fn request_size_limit(&self, caller: &Caller, limit: usize) -> usize {
         let users = self.users.borrow();
         let Ok(Rights::OfUser(name)) = caller.rights(&users) else { return limit };
         let may = |access| users.granted(name, access, Space::Kv).next().is_some();
-        if may(Access::Read) || may(Access::Write) { limit } else { limit.min(MAX_POWERLESS_REQUEST) }
+        if may(Access::Read) || may(Access::Write) { limit } else { limit.min(MAX_UNPRIVILEGED_REQUEST) }
     }
 
-    /// The number of wrong passwords and invalid tokens.
-    pub(super) fn failures(&self) -> u64 {
+    /// The number of wrong passwords and invalid tokens received since the node started.
+    pub(super) fn failed_login_count(&self) -> u64 {
         self.failures.load(Ordering::Relaxed)
     }
 
-    /// Checks the `credentials` in a request's headers, or else the certificate of its connection.
+    /// Authenticates a client by the `credentials` in its request headers, or else by its TLS certificate.
     pub(super) async fn identify(&self, credentials: Option<&[u8]>, peer: Option<&Peer>) -> Result<Caller, Denial> {
         let address = peer.and_then(|peer| peer.address);
+        // Without credentials, or while authentication is disabled, only the certificate identifies the client.
         let Some(credentials) = credentials.filter(|credentials| !credentials.is_empty() && self.is_enabled()) else {
-            let author = peer.map_or(Author::Anonymous, certified);
-            // A new profile may be ahead of this node's users.
+            let author = peer.map_or(Author::Anonymous, certificate_author);
+            // A profile (a client certificate issued for a user) may belong to a user that this node has not replicated
+            // yet, so catch up before it is checked.
             if matches!(author, Author::Login { .. }) && author.rights(&self.users()).is_err() {
-                let _permit = self.logins.admit(address)?;
-                Box::pin(self.catch_up()).await;
+                let _permit = self.logins.acquire_login_permit(address)?;
+                Box::pin(self.wait_for_latest_users()).await;
             }
             return Ok(Caller { author, login: None, address });
         };
-        let login = match self.logins.recall(credentials, &self.users()) {
-            Some(login) if login.has_password() && self.guesses.are_used_up(address, &login.name) => {
+        // Try the login cache first, because verifying a password is expensive.
+        let login = match self.logins.lookup(credentials, &self.users()) {
+            Some(login) if login.has_password() && self.throttle.is_exhausted(address, &login.name) => {
                 return Err(Denial::TooManyGuesses);
             }
             Some(login) => Some(login),
-            None => Box::pin(self.check(address, credentials)).await?,
+            None => Box::pin(self.verify_uncached_credentials(address, credentials)).await?,
         };
         if login.is_some()
             && let Some(peer) = peer
@@ -237,79 +247,91 @@ impl Gate {
         Ok(Caller { author, login, address })
     }
 
-    /// [Trusts](Peer::trust) a connection if the node can tell without waiting that its client is a user, or needs none.
-    pub(super) fn recognize(&self, credentials: Option<&[u8]>, peer: &Peer) {
+    /// Marks the connection as [trusted](Peer::trust) if authentication is disabled, or if the client's certificate,
+    /// token or cached password is valid. Never waits and never hashes a password.
+    pub(super) fn trust_if_authenticated(&self, credentials: Option<&[u8]>, peer: &Peer) {
         if peer.is_trusted() {
             return;
         }
         let users = self.users();
         // A node without data does not know yet whether the cluster has users.
-        let is_open = !users.enabled && self.keyspace.has_data().is_ok() && !self.awaits_users();
-        let has_certificate = peer.is_root() || users.enabled && certified(peer).rights(&users).is_ok();
-        let login = |credentials| {
-            self.logins.recall(credentials, &users).or_else(|| self.logins.check_token(credentials, &users))
-        };
-        if is_open || has_certificate || credentials.and_then(login).is_some() {
+        let is_open = !users.enabled && self.keyspace.has_data().is_ok() && !self.is_auth_pending();
+        let has_certificate = peer.is_root() || users.enabled && certificate_author(peer).rights(&users).is_ok();
+        if is_open || has_certificate || self.is_cached_or_valid_token(credentials, &users) {
             peer.trust();
         }
     }
 
-    async fn check(&self, client: Remote, credentials: &[u8]) -> Result<Option<Login>, Denial> {
+    fn is_cached_or_valid_token(&self, credentials: Option<&[u8]>, users: &Users) -> bool {
+        let Some(credentials) = credentials else { return false };
+        self.logins.lookup(credentials, users).is_some() || self.logins.check_token(credentials, users).is_some()
+    }
+
+    /// Verifies a password or token that is not in the login cache.
+    async fn verify_uncached_credentials(&self, client: Remote, credentials: &[u8]) -> Result<Option<Login>, Denial> {
         let _phase = trace::enter(Phase::Login);
-        if let Some((name, password)) = login::basic(credentials) {
+        if let Some((name, password)) = login::parse_basic_credentials(credentials) {
             return self.log_in(client, &name, &password).await;
         }
         let mut login = self.logins.check_token(credentials, &self.users());
+        // The token may belong to a user that this node has not replicated yet, so catch up and try again.
         if login.is_none()
-            && let Ok(_permit) = self.logins.admit(client)
+            && let Ok(_permit) = self.logins.acquire_login_permit(client)
         {
-            self.catch_up().await;
+            self.wait_for_latest_users().await;
             login = self.logins.check_token(credentials, &self.users());
         }
         if login.is_none() {
-            self.note_failure(client, "an invalid token");
+            self.record_failed_login(client, "an invalid token");
         }
         Ok(login)
     }
 
-    /// Checks a password against the latest users. While authentication is off, no password is right.
+    /// Verifies a password against the latest users. Returns `None` if it is wrong or authentication is disabled.
     pub(super) async fn log_in(&self, client: Remote, name: &str, password: &str) -> Result<Option<Login>, Denial> {
-        if self.guesses.are_used_up(client, name) {
+        if self.throttle.is_exhausted(client, name) {
             return Err(Denial::TooManyGuesses);
         }
-        // A password that the node remembers needs no place, so any number of clients may log in with it at once.
-        let is_known = self.logins.recall_password(name, password, &self.users()).is_some();
+        // A cached password needs no hashing and therefore no login permit, so any number of clients can log in with it
+        // concurrently.
+        let is_known = self.logins.lookup_password(name, password, &self.users()).is_some();
         if !is_known {
-            self.guesses.note(client, name, password, self.users().users.contains_key(name));
+            self.throttle.record_attempt(client, name, password, self.users().users.contains_key(name));
         }
-        let _permit = if is_known { None } else { Some(self.logins.admit(client)?) };
-        self.catch_up().await;
+        let _permit = if is_known { None } else { Some(self.logins.acquire_login_permit(client)?) };
+        self.wait_for_latest_users().await;
         if !self.is_enabled() {
             return Ok(None);
         }
         let login = self.logins.check_password(client, name, password, &self.users()).await?;
         match login {
-            Some(_) => self.guesses.forgive(client, name, password),
-            None => self.note_failure(client, &format!("a wrong password for {:?}", format!("{name:.64}"))),
+            Some(_) => self.throttle.remove_attempt(client, name, password),
+            None => self.record_failed_login(client, &format!("a wrong password for {:?}", format!("{name:.64}"))),
         }
         Ok(login)
     }
 
-    /// A user may have been added through another node a moment ago.
-    pub(super) async fn catch_up(&self) {
+    /// Waits briefly until this node has applied all committed writes, because a user may just have been added through
+    /// another node.
+    pub(super) async fn wait_for_latest_users(&self) {
         let _: Result<_, _> = self.keyspace.linearize(Instant::now() + CATCH_UP).await;
     }
 
-    fn note_failure(&self, client: Remote, what: &str) {
+    fn record_failed_login(&self, client: Remote, what: &str) {
         self.failures.fetch_add(1, Ordering::Relaxed);
         FAILED_LOGIN.log(format_args!("audit: {} sent {what}", Caller::anonymous(client)));
     }
 
-    /// Like [`Self::allow`], and logs the denial of an administrative call.
-    pub(super) fn allow_call(&self, caller: &Caller, level: Level, call: impl Display) -> Result<(), Denial> {
-        let allowed = self.allow(caller, level);
+    /// Like [`Self::check_level`], but writes an audit log entry if a call that requires root is denied.
+    pub(super) fn check_level_and_audit(
+        &self,
+        caller: &Caller,
+        level: Level,
+        call: impl Display,
+    ) -> Result<(), Denial> {
+        let allowed = self.check_level(caller, level);
         if let (Level::Root, Err(denial)) = (level, &allowed) {
-            let log = if caller.author == Author::Unproven { &DENIED_STRANGER } else { &DENIED_USER };
+            let log = if caller.author == Author::Unproven { &DENIED_UNAUTHENTICATED } else { &DENIED_USER };
             log.log(format_args!("audit: {caller} was denied {call}: {denial}"));
         }
         allowed
@@ -325,20 +347,21 @@ impl Gate {
         }
     }
 
-    /// Allows a call.
-    pub(super) fn allow(&self, caller: &Caller, level: Level) -> Result<(), Denial> {
+    /// Checks that the caller has the given privilege level.
+    pub(super) fn check_level(&self, caller: &Caller, level: Level) -> Result<(), Denial> {
         if let Some(name) = caller.name() {
             trace::note_user(name);
         }
         match (level, caller.rights(&self.users.borrow())) {
             (Level::Anyone, _) => Ok(()),
-            (Level::Root, Ok(Rights::OfUser(name))) => Err(needs_root(name)),
+            (Level::Root, Ok(Rights::OfUser(name))) => Err(root_required_denial(name)),
             (Level::User | Level::Root, rights) => rights.map(drop),
         }
     }
 
-    /// Allows the use of some keys. `keys` runs only if they are needed.
-    pub(super) fn allow_keys(
+    /// Checks that the caller has `access` to the keys that `keys` returns. It is a closure so that the keys are only
+    /// cloned when they are needed.
+    pub(super) fn check_key_access(
         &self,
         caller: &Caller,
         access: Access,
@@ -348,11 +371,11 @@ impl Gate {
         trace::note_target(|| Some((access, space, keys())));
         let users = self.users.borrow();
         let Rights::OfUser(name) = caller.rights(&users)? else { return Ok(()) };
-        permitted(&users, name, Permission { access, space, keys: keys() })
+        check_permission(&users, name, Permission { access, space, keys: keys() })
     }
 
-    /// The keys that a caller may read, for overviews.
-    pub(super) fn readable(&self, caller: &Caller, space: Space) -> Result<KeySet, Denial> {
+    /// Returns the set of keys that the caller may read. Listings such as `/usage` and `/leases` are filtered by it.
+    pub(super) fn readable_keys(&self, caller: &Caller, space: Space) -> Result<KeySet, Denial> {
         let users = self.users();
         Ok(match caller.rights(&users)? {
             Rights::All => KeySet::of([&Keys::ALL]),
@@ -360,22 +383,23 @@ impl Gate {
         })
     }
 
-    /// Allows a read of the log keyspace.
-    pub(super) fn allow_read(&self, caller: &Caller, keys: &Keys) -> Result<(), Denial> {
-        self.allow_keys(caller, Access::Read, Space::Kv, || keys.clone())
+    /// Checks that the caller may read `keys` in the Raft-replicated keyspace.
+    pub(super) fn check_read_access(&self, caller: &Caller, keys: &Keys) -> Result<(), Denial> {
+        self.check_key_access(caller, Access::Read, Space::Kv, || keys.clone())
     }
 
-    /// Allows a write to be proposed, or a transaction to read. The replicas check the keys of its leases.
-    pub(super) fn allow_operation(&self, caller: &Caller, operation: &Operation) -> Result<(), Denial> {
+    /// Checks that the caller may run `operation`. Access to the keys attached to its leases is not checked here, but
+    /// by the replicas when they apply it.
+    pub(super) fn check_operation_access(&self, caller: &Caller, operation: &Operation) -> Result<(), Denial> {
         trace::note_target(|| operation.first_keys().map(|(access, keys)| (access, Space::Kv, keys)));
         let users = self.users();
         let Rights::OfUser(name) = caller.rights(&users)? else { return Ok(()) };
-        let needs = Needs::of(operation).ok_or_else(|| needs_root(name))?;
-        needs.permissions().try_for_each(|wanted| permitted(&users, name, wanted))
+        let needs = Needs::of(operation).ok_or_else(|| root_required_denial(name))?;
+        needs.permissions().try_for_each(|wanted| check_permission(&users, name, wanted))
     }
 
-    /// Allows the use of all keys of some leases.
-    pub(super) async fn allow_leases(
+    /// Checks that the caller may access all keys attached to these leases.
+    pub(super) async fn check_lease_access(
         &self,
         caller: &Caller,
         access: Access,
@@ -392,7 +416,7 @@ impl Gate {
             let users = users.borrow().clone();
             for &lease in &leases {
                 let keys = reader.leased(lease, None, usize::MAX)?.unwrap_or_default();
-                if let Err(denial) = lease_permitted(&users, &author, access, lease, &keys) {
+                if let Err(denial) = check_lease_permission(&users, &author, access, lease, &keys) {
                     return Ok(Err(denial));
                 }
             }
@@ -401,12 +425,17 @@ impl Gate {
         self.keyspace.read(None, Freshness::LINEARIZABLE, timeout, check).await?.data
     }
 
-    /// Allows an answer to show these keys of a lease.
-    pub(super) fn allow_leased_keys(&self, caller: &Caller, lease: LeaseId, keys: &[Bytes]) -> Result<(), Denial> {
-        lease_permitted(&self.users(), &caller.author, Access::Read, lease, keys)
+    /// Checks that the caller may read `keys`, which are attached to `lease` and about to be returned in a response.
+    pub(super) fn check_leased_keys_readable(
+        &self,
+        caller: &Caller,
+        lease: LeaseId,
+        keys: &[Bytes],
+    ) -> Result<(), Denial> {
+        check_lease_permission(&self.users(), &caller.author, Access::Read, lease, keys)
     }
 
-    /// Awaits `wait`, but drops it as soon as a change of the users makes `allow` fail.
+    /// Awaits `wait`, but cancels it as soon as a change to the users makes `allow` fail.
     pub(super) async fn while_allowed<T>(
         &self,
         allow: impl Fn() -> Result<(), Denial>,
@@ -425,8 +454,8 @@ impl Gate {
         }
     }
 
-    /// Changes users or roles, and logs that. The caller must have been allowed to.
-    pub(super) async fn change(
+    /// Changes users or roles and writes an audit log entry. The caller must already be authorized.
+    pub(super) async fn change_users(
         &self,
         caller: &Caller,
         changes: Vec<UserChange>,
@@ -440,8 +469,8 @@ impl Gate {
     }
 }
 
-/// The author that the certificate of a connection names.
-fn certified(peer: &Peer) -> Author {
+/// Returns the author identified by a connection's certificate.
+fn certificate_author(peer: &Peer) -> Author {
     match (peer.name.clone(), peer.generation) {
         (None, _) => Author::Anonymous,
         (Some(name), None) => Author::Certificate(name),
@@ -449,11 +478,11 @@ fn certified(peer: &Peer) -> Author {
     }
 }
 
-fn needs_root(name: &str) -> Denial {
+fn root_required_denial(name: &str) -> Denial {
     Denial::Forbidden(format!("this call needs the role `root`, which {name:?} does not have"))
 }
 
-fn permitted(users: &Users, name: &str, mut wanted: Permission) -> Result<(), Denial> {
+fn check_permission(users: &Users, name: &str, mut wanted: Permission) -> Result<(), Denial> {
     if !matches!(wanted.keys, Keys::One(_)) && Span::of(&wanted.keys).is_empty() {
         wanted.keys = Keys::One(Bytes::copy_from_slice(wanted.keys.start()));
     }
@@ -463,8 +492,8 @@ fn permitted(users: &Users, name: &str, mut wanted: Permission) -> Result<(), De
     Err(Denial::Forbidden(format!("{name:?} may not {:.300}", wanted.to_json().to_string())))
 }
 
-/// The denial names no key, because the author may not know the keys of the lease.
-fn lease_permitted(
+/// Checks access to the keys of a lease. The denial names no key, because the author may not be allowed to see it.
+fn check_lease_permission(
     users: &Users,
     author: &Author,
     access: Access,

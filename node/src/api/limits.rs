@@ -1,11 +1,11 @@
-//! The limit on the work that clients may cause at a time, for every protocol.
+//! Backpressure for all protocols: limits how much work clients can cause at a time.
 //!
-//! A request over a limit is refused at once. That is kinder to the client than a queue that it cannot see. Only real
-//! work counts: a client that announces a large body, or that sends slowly, takes no other client's place.
-//! A client can hold a waiting request or a partial body for long. So these have a [`Budget`], which it cannot use up.
+//! A request over a limit is rejected immediately rather than put in a queue that the client cannot see. Only real work
+//! counts, so a client that announces a large body or sends slowly does not displace other clients. Waiting requests
+//! and partial bodies can be held for a long time, so they draw on a [`Budget`] that no single client can exhaust.
 //!
-//! The queues behind this limit (`raft/proposer.rs`, `raft/rounds.rs`) are longer than it. They bound what other nodes
-//! forward, and clients of this node cannot fill them.
+//! The Raft queues for proposals and reads are longer than this limit. They bound what other nodes forward, and this
+//! node's own clients cannot fill them.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -13,16 +13,19 @@ use muster_listener::{Budget, NoRoom, Peer, Remote, Share};
 
 use crate::memory;
 
-/// 4,096 requests: several hundred milliseconds of work at full speed. More requests would only wait longer.
+/// The maximum number of requests in progress. This is several hundred milliseconds of work at full speed, so admitting
+/// more would only add latency.
 const MAX_IN_FLIGHT: usize = 4_096;
-/// 4,096 reads that wait for a revision: they cost little, but may wait for a minute.
+/// The limit on requests in a long wait, such as long polls and lock requests. They are cheap, but may wait for a
+/// minute.
 const MAX_WAITING: usize = 4_096;
-/// 1,024 of the requests in flight may wait for a leader before their clients are identified.
+/// How many in-flight requests may wait for a leader before their clients are authenticated.
 const MAX_UNIDENTIFIED: usize = 1_024;
-/// 64 MiB of bodies that are being received or are not written yet. Four of the largest bodies always fit.
+/// The memory budget for request bodies that are being received or whose writes are pending. It is raised if necessary,
+/// so that four maximum-size bodies always fit.
 const BODY_BUDGET: usize = 64 << 20;
 
-/// A limit is reached. The request was not begun, and the client may send it again a little later.
+/// A limit was reached. The request was not started, and the client may retry shortly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Overloaded;
 
@@ -41,11 +44,12 @@ pub(crate) struct LoadLimits {
     bodies: Budget,
 }
 
-/// A request that counts as one in flight until this is dropped.
+/// Counts a request as in flight until it is dropped.
 #[derive(Debug)]
 pub(crate) struct InFlight<'a>(&'a AtomicUsize);
 
-/// A request that does not count as one in flight while it waits for its client or for other writes.
+/// While this guard exists, its request does not count as in flight. It is held while the request waits for its client
+/// or for other clients' writes.
 #[derive(Debug)]
 pub(crate) struct WaitPermit<'a> {
     in_flight: &'a AtomicUsize,
@@ -63,37 +67,44 @@ impl LoadLimits {
         }
     }
 
-    /// Admits a request. Health checks and metrics are `always` admitted.
-    pub(crate) fn request(&self, always: bool) -> Result<InFlight<'_>, Overloaded> {
-        // Relaxed, because the count publishes nothing else. Added before the check, so that two requests cannot both
-        // take the last place.
+    /// Counts a request as in flight, or rejects it if there are too many. If `always` is set, as for health checks and
+    /// metrics, the request is never rejected.
+    pub(crate) fn admit_request(&self, always: bool) -> Result<InFlight<'_>, Overloaded> {
+        // Relaxed, because the count guards no other data. Increment before checking, so that two requests cannot both
+        // take the last permit.
         let before = self.in_flight.fetch_add(1, Ordering::Relaxed);
         let request = InFlight(&self.in_flight);
         if always || before < MAX_IN_FLIGHT { Ok(request) } else { Err(Overloaded) }
     }
 
-    /// Admits a wait that comes before the check of credentials. A [trusted](Peer::trust) connection needs no place.
-    pub(crate) fn unidentified(&self, peer: Option<&Peer>) -> Result<Option<Share>, Overloaded> {
-        let untrusted = peer.filter(|peer| !peer.is_trusted());
-        Ok(untrusted.map(|peer| self.unidentified.take(peer.address, 1)).transpose()?)
+    /// Takes a permit for a request that must wait for a leader before its client is authenticated. A
+    /// [trusted](Peer::trust) connection needs no permit.
+    pub(crate) fn admit_unauthenticated_wait(&self, peer: Option<&Peer>) -> Result<Option<Share>, Overloaded> {
+        match peer {
+            Some(peer) if !peer.is_trusted() => Ok(Some(self.unidentified.take(peer.address, 1)?)),
+            Some(_) | None => Ok(None),
+        }
     }
 
-    /// Admits a body of up to `bytes` bytes if they would fit now. [`Share::grow`] counts them as they arrive.
-    pub(crate) fn body(&self, client: Remote, bytes: usize) -> Result<Share, Overloaded> {
+    /// Checks that a body of `bytes` bytes would fit the memory budget now, and returns an empty reservation. The
+    /// caller adds the bytes with [`Share::grow`] as they arrive.
+    pub(crate) fn admit_body(&self, client: Remote, bytes: usize) -> Result<Share, Overloaded> {
         let fits = bytes == 0 || self.bodies.has_room(client, bytes);
         if fits { Ok(self.bodies.share(client)) } else { Err(Overloaded) }
     }
 
-    /// Sets a request aside while its client sends. The number of connections bounds such requests.
-    pub(crate) fn await_client(&self) -> WaitPermit<'_> {
+    /// Stops counting a request as in flight while its client is sending the body. This needs no limit of its own,
+    /// because the connection limit bounds such requests.
+    pub(crate) fn begin_wait_for_client(&self) -> WaitPermit<'_> {
         self.in_flight.fetch_sub(1, Ordering::Relaxed);
         WaitPermit { in_flight: &self.in_flight, waiting: None }
     }
 
-    /// Sets a request aside while it waits for writes of other clients.
-    pub(crate) fn await_others(&self, client: Remote) -> Result<WaitPermit<'_>, Overloaded> {
+    /// Stops counting a request as in flight during a long wait, such as for a lock or a future revision. Fails if too
+    /// many requests are already waiting.
+    pub(crate) fn begin_long_wait(&self, client: Remote) -> Result<WaitPermit<'_>, Overloaded> {
         let waiting = self.waiting.take(client, 1)?;
-        let mut permit = self.await_client();
+        let mut permit = self.begin_wait_for_client();
         permit.waiting = Some(waiting);
         Ok(permit)
     }
@@ -108,7 +119,7 @@ impl LoadLimits {
         self.waiting.used()
     }
 
-    /// Bytes of bodies in memory.
+    /// The total size of the request bodies that are currently in memory.
     pub(crate) fn body_bytes(&self) -> usize {
         self.bodies.used()
     }
@@ -121,10 +132,10 @@ impl Drop for InFlight<'_> {
 }
 
 impl WaitPermit<'_> {
-    /// Counts the request as one in flight again.
+    /// Counts the request as in flight again.
     ///
     /// # Errors
-    /// When too many are in flight by now.
+    /// If too many requests are in flight by now.
     pub(crate) fn resume(mut self) -> Result<(), Overloaded> {
         let in_flight = self.in_flight;
         self.waiting = None;
@@ -135,7 +146,7 @@ impl WaitPermit<'_> {
 
 impl Drop for WaitPermit<'_> {
     fn drop(&mut self) {
-        // The request's `InFlight` subtracts it again.
+        // Count the request as in flight again. Its `InFlight` guard decrements the count when the request ends.
         self.in_flight.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -147,11 +158,11 @@ mod tests {
     #[test]
     fn requests_over_the_limit_are_refused_until_one_ends() {
         let admission = LoadLimits::new(1 << 20);
-        let mut taken: Vec<_> = (0..MAX_IN_FLIGHT).map(|_| admission.request(false).unwrap()).collect();
-        assert!(admission.request(false).is_err());
-        assert!(admission.request(true).is_ok());
+        let mut taken: Vec<_> = (0..MAX_IN_FLIGHT).map(|_| admission.admit_request(false).unwrap()).collect();
+        assert!(admission.admit_request(false).is_err());
+        assert!(admission.admit_request(true).is_ok());
         taken.pop();
-        assert!(admission.request(false).is_ok());
+        assert!(admission.admit_request(false).is_ok());
         drop(taken);
         assert_eq!(admission.in_flight(), 0);
     }
@@ -160,11 +171,11 @@ mod tests {
     fn four_of_the_largest_bodies_fit_the_budget() {
         let admission = LoadLimits::new(32 << 20);
         let four = [(); 4].map(|()| {
-            let mut share = admission.body(None, 32 << 20).unwrap();
+            let mut share = admission.admit_body(None, 32 << 20).unwrap();
             share.grow(32 << 20).unwrap();
             share
         });
-        assert!(admission.body(None, 32 << 20).is_err());
+        assert!(admission.admit_body(None, 32 << 20).is_err());
         drop(four);
         assert_eq!(admission.body_bytes(), 0);
     }
@@ -172,9 +183,9 @@ mod tests {
     #[test]
     fn announced_bodies_take_no_room_before_they_arrive() {
         let admission = LoadLimits::new(32 << 20);
-        let announced = [(); 100].map(|()| admission.body(None, 32 << 20).unwrap());
+        let announced = [(); 100].map(|()| admission.admit_body(None, 32 << 20).unwrap());
         assert_eq!(admission.body_bytes(), 0);
-        let mut one = admission.body(None, 1).unwrap();
+        let mut one = admission.admit_body(None, 1).unwrap();
         one.grow(1).unwrap();
         drop((announced, one));
         assert_eq!(admission.body_bytes(), 0);
@@ -183,16 +194,16 @@ mod tests {
     #[test]
     fn a_waiting_request_takes_no_place_and_returns_to_the_limit() {
         let admission = LoadLimits::new(1 << 20);
-        let first = admission.request(false).unwrap();
-        let permit = admission.await_client();
-        let mut others: Vec<_> = (0..MAX_IN_FLIGHT).map(|_| admission.request(false).unwrap()).collect();
+        let first = admission.admit_request(false).unwrap();
+        let permit = admission.begin_wait_for_client();
+        let mut others: Vec<_> = (0..MAX_IN_FLIGHT).map(|_| admission.admit_request(false).unwrap()).collect();
         assert!(permit.resume().is_err());
         others.truncate(MAX_IN_FLIGHT / 2);
-        let permit = admission.await_others(None).unwrap();
+        let permit = admission.begin_long_wait(None).unwrap();
         assert_eq!((admission.in_flight(), admission.waiting()), (MAX_IN_FLIGHT / 2, 1));
         permit.resume().unwrap();
         // The client gave up while the request waited.
-        drop(admission.await_others(None).unwrap());
+        drop(admission.begin_long_wait(None).unwrap());
         drop((first, others));
         assert_eq!((admission.in_flight(), admission.waiting()), (0, 0));
     }

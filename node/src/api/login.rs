@@ -1,13 +1,15 @@
-//! Passwords and tokens: the credentials of users.
+//! Verifies passwords, and issues and verifies tokens.
 //!
 //! ```text
-//! token = base64(u64 end in seconds since 1970 with a bit for sliding expiry, name) . base64(HMAC-SHA-256 of that, with the user's secret)
+//! claim = u64 (expiry in Unix seconds << 1 | sliding bit), user name
+//! token = base64(claim) . base64(HMAC-SHA-256 of the claim, keyed with the user's signing key)
 //! ```
 //!
-//! With `--secret`, the signature also covers the cluster's secret. So a stolen backup or disk yields no token.
+//! With `--secret`, the HMAC key also includes the cluster secret, so a stolen backup or disk is not enough to forge a
+//! token.
 //!
-//! Every node can check a token without asking another one. A node remembers credentials for five minutes after their
-//! last use. So a client may send its password with every request, and a token of etcd's API lives while it is used.
+//! Every node can verify a token locally. A node caches credentials for five minutes after their last use, so a client
+//! can send its password with every request, and a token from etcd's API stays valid while it is in use.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -32,27 +34,27 @@ use crate::model::users::{MAX_COST, Users, fingerprint};
 
 /// 2^10 rounds of bcrypt, as in etcd: about 60 ms for each password.
 const COST: u32 = 10;
-/// bcrypt ignores the rest of a longer password.
+/// The maximum password length in bytes, because bcrypt ignores everything after that.
 const MAX_PASSWORD: usize = 72;
-/// The budget of logins that wait for their check. Beyond it, the node refuses them.
+/// How many logins may wait for verification. Further logins are rejected.
 const MAX_WAITING: usize = 256;
-const REMEMBERED: Duration = Duration::from_secs(300);
-/// A node remembers 16,384 logins. Beyond that, it checks credentials again.
-const MAX_REMEMBERED: usize = 1 << 14;
+const CACHE_TTL: Duration = Duration::from_secs(300);
+/// The capacity of the login cache. Evicted credentials are verified again.
+const CACHE_CAPACITY: usize = 1 << 14;
 
-/// A user whose credentials were right.
+/// A successfully authenticated user.
 #[derive(Debug, Clone)]
 pub(super) struct Login {
     pub(super) name: Arc<str>,
     signer: [u8; 32],
-    /// `None`: the client has sent a password.
+    /// The token that the client sent, or `None` if it sent a password.
     token: Option<Arc<Token>>,
 }
 
 /// A token that was valid when it was checked.
 struct Token {
     credentials: Vec<u8>,
-    /// With `--secret`: its file, and the secret in it that has signed the token.
+    /// With `--secret`: the secret file, and the entry in it that signed the token.
     signed_by: Option<(SecretFile, EntryName)>,
 }
 
@@ -62,25 +64,27 @@ impl fmt::Debug for Token {
     }
 }
 
-/// Checks credentials.
+/// Verifies and caches credentials.
 #[derive(Debug)]
 pub(super) struct Logins {
-    /// Logins and their expiry times. The key is a keyed hash of the credentials, so that memory holds no password.
-    remembered: Mutex<HashMap<Vec<u8>, (Login, Instant)>>,
+    /// Recently verified logins and their expiry times. Entries are indexed by an HMAC of the credentials, so that no
+    /// password stays in memory.
+    cache: Mutex<HashMap<Vec<u8>, (Login, Instant)>>,
     pepper: hmac::Key,
     secret: Option<SecretFile>,
     clock: Arc<ClusterClock>,
-    /// Hashes take at most a quarter of the cores, so wrong passwords do not slow down other requests.
+    /// Limits hashing to a quarter of the cores, so that wrong passwords do not slow down other requests.
     threads: Arc<Semaphore>,
     thread_count: usize,
     waiting: Budget,
-    /// A password passes the queues of its connection and of its address before it waits for a thread. So addresses
-    /// take turns, and so do the connections of one address.
+    /// A password check passes through a queue for its connection and a queue for its address before it waits for a
+    /// thread. This shares the threads fairly among addresses, and among the connections of each address.
     queues: Mutex<HashMap<Consumer, Weak<Semaphore>>>,
 }
 
 impl Login {
-    /// Whether the user still exists with the same password, and no rotation has invalidated the token.
+    /// Whether this login is still valid: the user exists with the same password, and the cluster secret that signed
+    /// the token has not been rotated out.
     fn is_current(&self, users: &Users) -> bool {
         users.users.get(&*self.name).is_some_and(|user| user.secrets.signer == self.signer) && !self.is_rotated_out()
     }
@@ -90,13 +94,13 @@ impl Login {
         self.token.is_none()
     }
 
-    /// Whether a rotation has removed the secret that signed the token.
+    /// Whether the login used a token signed with a cluster secret that has since been removed by a rotation.
     pub(super) fn is_rotated_out(&self) -> bool {
         let Some((file, name)) = self.token.as_ref().and_then(|token| token.signed_by.as_ref()) else { return false };
         !file.current().keyring().entries().iter().any(|entry| entry.name() == *name)
     }
 
-    /// The user as the author of requests.
+    /// Returns the identity that is recorded as the author of this user's writes.
     pub(super) fn author(&self) -> Author {
         Author::Login { name: self.name.to_string(), fingerprint: fingerprint(&self.signer) }
     }
@@ -108,7 +112,7 @@ impl Logins {
         Self {
             secret,
             clock,
-            remembered: Mutex::default(),
+            cache: Mutex::default(),
             pepper: hmac::Key::new(HMAC_SHA256, uuid::Uuid::new_v4().as_bytes()),
             threads: Arc::new(Semaphore::new(threads)),
             thread_count: threads,
@@ -117,52 +121,55 @@ impl Logins {
         }
     }
 
-    /// The user of credentials that were checked lately.
-    pub(super) fn recall(&self, credentials: &[u8], users: &Users) -> Option<Login> {
+    /// Looks up recently verified credentials, and extends their time in the cache.
+    pub(super) fn lookup(&self, credentials: &[u8], users: &Users) -> Option<Login> {
         let key = hmac::sign(&self.pepper, credentials);
         let now = Instant::now();
-        let mut remembered = self.remembered.lock();
-        let (login, end) = remembered.get_mut(key.as_ref())?;
+        let mut cache = self.cache.lock();
+        let (login, end) = cache.get_mut(key.as_ref())?;
         if now >= *end || !login.is_current(users) {
             return None;
         }
-        *end = now + REMEMBERED;
+        *end = now + CACHE_TTL;
         Some(login.clone())
     }
 
-    /// The user of a password that was checked lately.
-    pub(super) fn recall_password(&self, name: &str, password: &str, users: &Users) -> Option<Login> {
-        // The names `a:b` and `a` could have the same credentials.
-        self.recall(basic_credentials(name, password).as_bytes(), users).filter(|login| *login.name == *name)
+    /// Looks up a recently verified password.
+    pub(super) fn lookup_password(&self, name: &str, password: &str, users: &Users) -> Option<Login> {
+        // Compare the name too: user `a:b` with password `c` has the same credentials as user `a` with password `b:c`.
+        self.lookup(encode_basic_credentials(name, password).as_bytes(), users).filter(|login| *login.name == *name)
     }
 
-    fn remember(&self, credentials: &[u8], login: &Login) {
-        let mut remembered = self.remembered.lock();
+    fn cache_login(&self, credentials: &[u8], login: &Login) {
+        let mut cache = self.cache.lock();
         let now = Instant::now();
-        if remembered.len() >= MAX_REMEMBERED {
-            // Keep the logins that were used in the last minute, up to half of the room.
+        if cache.len() >= CACHE_CAPACITY {
+            // The cache is full. Evict all logins that were not used in the last minute, and then more until at most
+            // half of the capacity is used.
             let mut kept = 0;
-            remembered.retain(|_, (_, end)| {
-                let is_recent = now + REMEMBERED < *end + Duration::from_secs(60);
-                if !is_recent || kept == MAX_REMEMBERED / 2 {
+            cache.retain(|_, (_, end)| {
+                let is_recent = now + CACHE_TTL < *end + Duration::from_secs(60);
+                if !is_recent || kept == CACHE_CAPACITY / 2 {
                     return false;
                 }
                 kept += 1;
                 true
             });
         }
-        remembered.insert(hmac::sign(&self.pepper, credentials).as_ref().to_vec(), (login.clone(), now + REMEMBERED));
+        cache.insert(hmac::sign(&self.pepper, credentials).as_ref().to_vec(), (login.clone(), now + CACHE_TTL));
     }
 
-    /// Makes a token. If its expiry `slides`, it stays valid after `ttl` on each node that sees it every five minutes.
-    pub(super) fn token(&self, login: &Login, ttl: Duration, slides: bool) -> String {
+    /// Issues a token that is valid for `ttl`. If `slides` is true, the token stays valid beyond that on any node that
+    /// receives it at least every five minutes.
+    pub(super) fn issue_token(&self, login: &Login, ttl: Duration, slides: bool) -> String {
         let end = (self.clock.now() + ttl).as_secs() << 1 | u64::from(slides);
         let claim = [&end.to_be_bytes(), login.name.as_bytes()].concat();
         let signature = hmac::sign(&self.token_keys(&login.signer)[0].1, &claim);
         format!("{}.{}", URL_SAFE_NO_PAD.encode(&claim), URL_SAFE_NO_PAD.encode(signature))
     }
 
-    /// The key that signs a user's tokens. During a rotation, a second key follows that is also accepted.
+    /// Returns the key that signs a user's tokens, followed during a secret rotation by a second key that is also
+    /// accepted.
     fn token_keys(&self, signer: &[u8]) -> Vec<(EntryName, hmac::Key)> {
         let key = |entry: &Entry| match entry {
             Entry::Plain => (entry.name(), hmac::Key::new(HMAC_SHA256, signer)),
@@ -174,9 +181,9 @@ impl Logins {
         }
     }
 
-    /// The user of a valid token, which may follow `Bearer`.
+    /// Verifies a token, with or without the `Bearer` scheme, and returns its login.
     pub(super) fn check_token(&self, credentials: &[u8], users: &Users) -> Option<Login> {
-        let token = after_scheme(credentials, "Bearer ").unwrap_or(credentials);
+        let token = strip_auth_scheme(credentials, "Bearer ").unwrap_or(credentials);
         let (claim, signature) = str::from_utf8(token).ok()?.split_once('.')?;
         let claim = URL_SAFE_NO_PAD.decode(claim).ok()?;
         let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
@@ -195,19 +202,20 @@ impl Logins {
         let token = Token { credentials: credentials.to_vec(), signed_by };
         let login = Login { name: name.into(), signer, token: Some(Arc::new(token)) };
         if slides {
-            self.remember(credentials, &login);
+            self.cache_login(credentials, &login);
         }
         Some(login)
     }
 
-    /// Whether a login came with a token that a new request could no longer use.
+    /// Whether the login used a token that would no longer be accepted for a new request.
     pub(super) fn has_expired(&self, login: &Login, users: &Users) -> bool {
         let Some(token) = &login.token else { return false };
-        self.recall(&token.credentials, users).is_none() && self.check_token(&token.credentials, users).is_none()
+        self.lookup(&token.credentials, users).is_none() && self.check_token(&token.credentials, users).is_none()
     }
 
-    /// Admits a login, from before it waits for anything until it is checked.
-    pub(super) fn admit(&self, client: Remote) -> Result<Share, Denial> {
+    /// Takes a permit from the limit on pending logins. Acquire it before any waiting, and keep it until the
+    /// credentials are verified.
+    pub(super) fn acquire_login_permit(&self, client: Remote) -> Result<Share, Denial> {
         self.waiting.take(client, 1).map_err(|_| Denial::Overloaded)
     }
 
@@ -219,56 +227,57 @@ impl Logins {
         password: &str,
         users: &Users,
     ) -> Result<Option<Login>, Denial> {
-        let recall = || self.recall_password(name, password, users);
-        if let Some(login) = recall() {
+        let lookup = || self.lookup_password(name, password, users);
+        if let Some(login) = lookup() {
             return Ok(Some(login));
         }
-        let turn = self.turn(client).await?;
-        // The requests of a new client often arrive together.
-        if let Some(login) = recall() {
+        let permits = self.acquire_thread(client).await?;
+        // A new client often sends several requests at once, and another one may have cached the password meanwhile.
+        if let Some(login) = lookup() {
             return Ok(Some(login));
         }
-        let credentials = basic_credentials(name, password);
+        let credentials = encode_basic_credentials(name, password);
         let secrets = users.users.get(name).map(|user| &user.secrets);
         let password = password.to_owned();
         let hash = secrets.and_then(|secrets| secrets.hash.clone());
         let check = move || {
             let is_right = match hash {
                 Some(hash) => bcrypt::verify(&password, &hash).unwrap_or(false),
-                // A hash takes as long as a check, so the time does not tell which users exist.
+                // There is no hash to verify against, so hash the password anyway. This takes as long as verifying, so
+                // the timing does not reveal which users exist.
                 None => {
                     let _: Result<_, _> = bcrypt::hash(&password, COST);
                     false
                 }
             };
-            (is_right && password.len() <= MAX_PASSWORD, turn)
+            (is_right && password.len() <= MAX_PASSWORD, permits)
         };
-        let (is_right, _turn) = world::spawn_blocking(check).await.map_err(|_| Denial::Overloaded)?;
-        let login = secrets.filter(|_| is_right).map(|secrets| Login {
-            name: name.into(),
-            signer: secrets.signer,
-            token: None,
-        });
-        if let Some(login) = &login {
-            self.remember(credentials.as_bytes(), login);
+        let (is_right, _permits) = world::spawn_blocking(check).await.map_err(|_| Denial::Overloaded)?;
+        match secrets {
+            Some(secrets) if is_right => {
+                let login = Login { name: name.into(), signer: secrets.signer, token: None };
+                self.cache_login(credentials.as_bytes(), &login);
+                Ok(Some(login))
+            }
+            Some(_) | None => Ok(None),
         }
-        Ok(login)
     }
 
     /// Hashes a new password.
-    pub(super) async fn hash(&self, password: String) -> Result<String, Denial> {
+    pub(super) async fn hash_password(&self, password: String) -> Result<String, Denial> {
         if !(1..=MAX_PASSWORD).contains(&password.len()) {
-            return Err(Denial::Invalid("a password has 1 to 72 bytes"));
+            return Err(Denial::Invalid("a password must have 1 to 72 bytes"));
         }
-        // Only administrators set passwords. They share one queue.
-        let turn = self.turn(None).await?;
-        let hashed = world::spawn_blocking(move || (bcrypt::hash(password, COST), turn)).await;
+        // Only administrators set passwords, so fairness between clients is not needed and they all use the queue for
+        // `None`.
+        let permits = self.acquire_thread(None).await?;
+        let hashed = world::spawn_blocking(move || (bcrypt::hash(password, COST), permits)).await;
         hashed.ok().and_then(|(hash, _)| hash.ok()).ok_or(Denial::Overloaded)
     }
 
-    /// Waits until a client may use a thread.
-    async fn turn(&self, client: Remote) -> Result<Vec<OwnedSemaphorePermit>, Denial> {
-        let [connection, address] = Consumer::of(client).map(|consumer| self.queue(consumer));
+    /// Waits until the client may use a hashing thread.
+    async fn acquire_thread(&self, client: Remote) -> Result<Vec<OwnedSemaphorePermit>, Denial> {
+        let [connection, address] = Consumer::of(client).map(|consumer| self.queue_for(consumer));
         let mut permits = Vec::new();
         for queue in [connection, address, self.threads.clone()] {
             permits.push(queue.acquire_owned().await.map_err(|_| Denial::Overloaded)?);
@@ -276,7 +285,7 @@ impl Logins {
         Ok(permits)
     }
 
-    fn queue(&self, consumer: Consumer) -> Arc<Semaphore> {
+    fn queue_for(&self, consumer: Consumer) -> Arc<Semaphore> {
         let mut queues = self.queues.lock();
         if let Some(queue) = queues.get(&consumer).and_then(Weak::upgrade) {
             return queue;
@@ -288,23 +297,23 @@ impl Logins {
     }
 }
 
-fn basic_credentials(name: &str, password: &str) -> String {
+fn encode_basic_credentials(name: &str, password: &str) -> String {
     format!("Basic {}", STANDARD.encode(format!("{name}:{password}")))
 }
 
-/// The name and the password in `Basic ...`.
-pub(super) fn basic(credentials: &[u8]) -> Option<(String, String)> {
-    let both = String::from_utf8(STANDARD.decode(after_scheme(credentials, "Basic ")?).ok()?).ok()?;
+/// Parses the user name and password from `Basic ...` credentials.
+pub(super) fn parse_basic_credentials(credentials: &[u8]) -> Option<(String, String)> {
+    let both = String::from_utf8(STANDARD.decode(strip_auth_scheme(credentials, "Basic ")?).ok()?).ok()?;
     both.split_once(':').map(|(name, password)| (name.to_owned(), password.to_owned()))
 }
 
-fn after_scheme<'a>(credentials: &'a [u8], scheme: &str) -> Option<&'a [u8]> {
+fn strip_auth_scheme<'a>(credentials: &'a [u8], scheme: &str) -> Option<&'a [u8]> {
     let (given, rest) = credentials.split_at_checked(scheme.len())?;
     given.eq_ignore_ascii_case(scheme.as_bytes()).then_some(rest)
 }
 
-/// Checks a hash that a client has made, in base64.
-pub(super) fn given_hash(text: &str) -> Result<String, Denial> {
+/// Validates a base64-encoded password hash that the client computed itself.
+pub(super) fn parse_hash(text: &str) -> Result<String, Denial> {
     let hash = STANDARD.decode(text).ok().and_then(|hash| String::from_utf8(hash).ok());
     let is_valid = |hash: &String| hash.parse::<bcrypt::HashParts>().is_ok_and(|parts| parts.get_cost() <= MAX_COST);
     hash.filter(is_valid)
@@ -325,7 +334,7 @@ mod tests {
         let login = Login { name: "ann".into(), signer: secrets.signer, token: None };
         let users = Users::default().changed(&[UserChange::AddUser("ann".into(), secrets)]).unwrap();
         let accepts =
-            |from: &Logins| node.check_token(from.token(&login, REMEMBERED, false).as_bytes(), &users).is_some();
+            |from: &Logins| node.check_token(from.issue_token(&login, CACHE_TTL, false).as_bytes(), &users).is_some();
         assert!(accepts(&node));
         assert!(!accepts(&Logins::new(None, Arc::default())));
     }

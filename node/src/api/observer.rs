@@ -1,4 +1,4 @@
-//! Observes a request of either API. At its end, the request is counted, and logged if it was slow.
+//! Observes a request to either API. When the request ends, it is counted, and logged if it was slow.
 
 use std::cell::RefCell;
 use std::fmt::Display;
@@ -6,16 +6,17 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use muster_api::Key;
-use muster_common::rare::RareWarning;
+use muster_common::rate_limit::RateLimitedWarning;
 use muster_listener::Remote;
 
 use super::AppState;
 use crate::model::Keys;
 use crate::trace::{self, Trace};
 
-static SLOW_REQUEST: RareWarning = RareWarning::new(module_path!());
+static SLOW_REQUEST: RateLimitedWarning = RateLimitedWarning::new(module_path!());
 
-/// It reports when it is dropped, so it also covers a request whose client has given up.
+/// Tracks one request, and records its statistics when dropped. Recording on drop also covers requests that are
+/// cancelled because the client disconnected.
 pub(super) struct Observer<'a, C: Display> {
     app: &'a AppState,
     call: C,
@@ -26,7 +27,7 @@ pub(super) struct Observer<'a, C: Display> {
 }
 
 impl<'a, C: Display> Observer<'a, C> {
-    /// A request `is_timed` unless it may take long on purpose, as a watch or a backup does.
+    /// `is_timed` is false for requests that are expected to take long, such as watches and backups.
     pub(super) fn new(app: &'a AppState, call: C, client: Remote, is_timed: bool) -> Self {
         let began = Instant::now();
         Self { app, call, client, began, is_timed, trace: Rc::new(RefCell::new(Trace::new(began))) }
@@ -40,7 +41,7 @@ impl<'a, C: Display> Observer<'a, C> {
         self.began.elapsed()
     }
 
-    fn log(&self, trace: &mut Trace, took: Duration) {
+    fn log_slow_request(&self, trace: &mut Trace, took: Duration) {
         let (longest, phase) = trace.longest_phase();
         let keys = trace.target.as_ref().map(|(.., keys)| {
             let kind = if matches!(keys, Keys::One(_)) { "key" } else { "keys from" };
@@ -63,8 +64,8 @@ impl<C: Display> Drop for Observer<'_, C> {
         let mut trace = self.trace.borrow_mut();
         let took = self.is_timed.then(|| self.elapsed());
         if let Some(took) = took.filter(|took| *took >= self.app.slow_request) {
-            self.log(&mut trace, took);
+            self.log_slow_request(&mut trace, took);
         }
-        self.app.activity.count(&trace, self.client, took);
+        self.app.activity.record_request(&trace, self.client, took);
     }
 }

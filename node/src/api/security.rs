@@ -1,4 +1,4 @@
-//! How this node is secured. With a secret, it also turns authentication on.
+//! Reports this node's security settings, and enables authentication when the node has a secret.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, UNIX_EPOCH};
@@ -16,11 +16,12 @@ use crate::model::users::{Secrets, UserChange, Users};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs until the server has stopped. The gate refuses clients until this has taken effect.
-pub(super) async fn keep_users_required(app: Weak<AppState>) {
+/// Enables authentication whenever `--secret` requires it, until the server stops. Clients are rejected until that
+/// change has been applied.
+pub(super) async fn keep_auth_enabled(app: Weak<AppState>) {
     while let Some(app) = app.upgrade().filter(|app| app.gate.has_secret()) {
         if app.keyspace.leader().is_some() {
-            require_users(&app).await;
+            enable_auth_if_required(&app).await;
         }
         drop(app);
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -36,9 +37,9 @@ pub(super) async fn announce_users(mut users: watch::Receiver<Arc<Users>>, metad
     }
 }
 
-/// Turns authentication on if the secret demands that. A new user `root` has no password.
-pub(super) async fn require_users(app: &AppState) {
-    if !app.gate.awaits_users() {
+/// Enables authentication if the secret requires it, and creates the user `root` without a password if necessary.
+pub(super) async fn enable_auth_if_required(app: &AppState) {
+    if !app.gate.is_auth_pending() {
         return;
     }
     let root = || ROOT.to_owned();
@@ -46,22 +47,26 @@ pub(super) async fn require_users(app: &AppState) {
     if !app.gate.users().users.contains_key(ROOT) {
         changes.insert(0, UserChange::AddUser(root(), Secrets::new(None)));
     }
-    // Another node may have come first. Otherwise the next turn tries again.
+    // A failure can be ignored: either another node has made the same change, or the next call retries it.
     if app.keyspace.change_users(changes, &Author::Node, TIMEOUT).await.is_ok() {
-        log::info!("audit: every request needs a user from now on, because this node has --secret");
+        log::info!("audit: enabled authentication because this node has --secret");
     }
 }
 
-/// The part of `/cluster/status`.
+/// Returns the `security` section of `/cluster/status`.
 pub(super) fn status(app: &AppState) -> Security {
     let tls = app.gate.tls.as_ref();
     let keys = app.admin.gossip.keys();
     let expiry = tls.and_then(Tls::expiry).and_then(|expiry| expiry.duration_since(UNIX_EPOCH).ok());
+    let mut secrets = Vec::new();
+    if app.gate.has_secret() {
+        secrets.extend(keys.entries().iter().map(|key| key.name().to_string()));
+    }
     Security {
-        authenticates: app.gate.is_enabled() || app.gate.awaits_users() || tls.is_some_and(Tls::needs_certificate),
+        authenticates: app.gate.is_enabled() || app.gate.is_auth_pending() || tls.is_some_and(Tls::needs_certificate),
         encrypts_clients: tls.is_some_and(Tls::is_required),
-        encrypts_peers: !keys.takes_plain(),
-        secrets: keys.entries().iter().filter(|_| app.gate.has_secret()).map(|key| key.name().to_string()).collect(),
+        encrypts_peers: !keys.accepts_plain(),
+        secrets,
         certificate_seconds_left: expiry
             .map(|expiry| expiry.as_secs() as i64 - app.keyspace.clock().now().as_secs() as i64),
     }

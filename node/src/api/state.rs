@@ -1,4 +1,4 @@
-//! The state that every handler is given.
+//! The state shared by all handlers.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,66 +19,72 @@ use crate::service::admin::Admin;
 use crate::service::kv::Keyspace;
 use crate::service::ring::Ring;
 
-/// 256 MiB of long responses that clients have not read yet: fifty of the longest pages, or sixteen of the longest
-/// values.
+/// The memory budget for large responses that clients have not read yet. It is enough for fifty maximum-size pages or
+/// sixteen maximum-size values.
 const RESPONSE_BUDGET: usize = 256 << 20;
 
-/// Overviews of a keyspace that run at once. Further ones wait until their turn comes or their clients leave.
+/// How many summary scans (`/usage`, `/leases`, `/locks`) may run concurrently on each keyspace. Further requests wait
+/// for a permit.
 const MAX_OVERVIEWS: usize = 2;
 
-/// The limits of an API for writes.
+/// The write limits of one API.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WriteLimits {
-    /// The bytes of a value.
+    /// The maximum size of a value in bytes.
     pub(super) value_size: usize,
-    /// The conditions of a transaction, and the operations of each branch.
+    /// The maximum number of conditions in a transaction, and of operations in each branch.
     pub(super) txn_operations: usize,
 }
 
 impl WriteLimits {
-    /// The conditions and operations of a transaction on all levels together. Its results take quadratic time.
-    pub(super) fn nested_operations(self) -> usize {
+    /// The maximum total number of conditions and operations in a transaction, including nested ones. A limit is needed
+    /// because computing the results takes quadratic time.
+    pub(super) fn max_nested_operations(self) -> usize {
         8 * self.txn_operations
     }
 
-    /// The array items and object members of a request in JSON. The largest transaction fits with all its fields.
-    pub(super) fn json_elements(self) -> usize {
-        32 * self.nested_operations()
+    /// The maximum number of array items and object members in a JSON request. It is high enough for the largest
+    /// allowed transaction.
+    pub(super) fn max_json_elements(self) -> usize {
+        32 * self.max_nested_operations()
     }
 }
 
-/// Shared by all workers.
+/// The state that all request handlers share, across all worker threads.
 #[derive(Debug)]
 pub(crate) struct AppState {
     pub(super) keyspace: Arc<Keyspace>,
     pub(super) ring: Arc<Ring>,
     pub(super) admin: Arc<Admin>,
     pub(super) limits: WriteLimits,
-    /// For etcd's API and `/txn`.
+    /// The write limits for etcd's API and for `/txn`, which may allow larger values than `limits`.
     pub(super) etcd_limits: WriteLimits,
     pub(super) gate: Gate,
     pub(super) etcd: Etcd,
     pub(super) load: LoadLimits,
     pub(super) outgoing: Outgoing,
-    /// Watches have a budget of their own, because their clients may leave events unread for minutes.
+    /// The memory budget for unread watch events. It is separate from `outgoing`, because clients may leave events
+    /// unread for minutes.
     pub(super) events: Outgoing,
     pub(super) metrics: Metrics,
     pub(super) activity: Recorder,
-    /// A request that takes this long is logged.
+    /// Requests that take at least this long are logged.
     pub(super) slow_request: Duration,
     pub(super) surveys: Surveys,
-    /// The turns of overviews. Each keyspace has its own, because a scan of the ring takes much longer.
+    /// Permits for summary scans such as `/usage`. Each keyspace has its own permits, because scanning the ring takes
+    /// much longer.
     pub(super) kv_overviews: Semaphore,
     pub(super) ring_overviews: Semaphore,
-    /// `/readyz` reports that the node is stopping, so that load balancers choose another one.
+    /// Set when shutdown begins. `/readyz` then fails, so that load balancers choose another node.
     pub(super) stopping: AtomicBool,
-    /// Tells the server when the last thread has dropped the state. So it must be the last field.
+    /// Dropping this sender tells the server that the state has been released. It must be the last field, so that it is
+    /// dropped after all others.
     pub(super) _in_use: Option<tokio::sync::mpsc::Sender<Infallible>>,
 }
 
 impl AppState {
-    /// The longest transaction, or request of etcd's API: one of the largest values, and 512 KiB more. By default that is
-    /// etcd's limit.
+    /// The size limit for a transaction or an etcd request: the largest value plus 512 KiB. With default flags, this
+    /// equals etcd's limit.
     pub(super) fn max_request_size(&self) -> usize {
         self.limits.value_size + (512 << 10)
     }
@@ -94,7 +100,8 @@ impl AppState {
         let limits = WriteLimits { value_size: max_value_size, txn_operations: flags.max_txn_ops.into() };
         let etcd_limits = match flags.max_value_size {
             Some(_) => limits,
-            // etcd limits only the request, and Kubernetes stores values of more than 1 MiB.
+            // By default, don't limit the size of individual values. etcd limits only the whole request, and Kubernetes
+            // stores values of more than 1 MiB.
             None => WriteLimits { value_size: usize::MAX, ..limits },
         };
         Self {

@@ -1,4 +1,5 @@
-//! Requests by prefix and by client, for `muster top`. Each row names its user, because a user may see only its own rows.
+//! Request counts by prefix and by client, for `muster top`. Each row records its user, because users may see only
+//! their own rows.
 
 use std::net::IpAddr;
 
@@ -7,27 +8,28 @@ use muster_api::users::Space;
 use serde::{Deserialize, Serialize};
 
 use crate::model::Rights;
-use crate::model::tally::{Group, Tally, folder_ends};
+use crate::model::tally::{Group, Tally, directory_ends};
 
-/// Only the folders within the first 128 bytes of a key count.
+/// Only directories within the first 128 bytes of a key are counted.
 const MAX_PREFIX: usize = 128;
 
-/// Counts requests.
+/// Counts requests by key prefix and by client.
 #[derive(Debug, Default)]
 pub(super) struct TrafficCounter {
-    folders: Tally<Folder, Requests>,
+    prefix_counts: Tally<Prefix, Requests>,
     sources: Tally<Source, Requests>,
 }
 
-/// The content of a counter, the busiest rows first. Nodes send it to each other.
+/// The rows of a counter, busiest first. Nodes exchange them as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct TrafficRows {
-    folders: Vec<(Folder, Requests)>,
+    #[serde(rename = "folders")]
+    prefix_counts: Vec<(Prefix, Requests)>,
     sources: Vec<(Source, Requests)>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-struct Folder {
+struct Prefix {
     prefix: Vec<u8>,
     keyspace: Space,
     user: Option<String>,
@@ -50,16 +52,16 @@ impl TrafficCounter {
         is_read: bool,
     ) {
         let request = Requests { reads: is_read.into(), writes: (!is_read).into() };
-        let prefix = folder(&key[..key.len().min(MAX_PREFIX)], MAX_TRAFFIC_DEPTH);
-        self.folders.add(Folder { prefix, keyspace, user: user.clone() }, request);
+        let prefix = directory_prefix(&key[..key.len().min(MAX_PREFIX)], MAX_TRAFFIC_DEPTH);
+        self.prefix_counts.add(Prefix { prefix, keyspace, user: user.clone() }, request);
         self.sources.add(Source { address, user }, request);
     }
 
-    /// Adds other rows, multiplied by a factor.
+    /// Adds the counts in `rows` to this counter, each multiplied by `factor`.
     pub(super) fn add(&mut self, rows: &TrafficRows, factor: f64) {
         let scaled = |Requests { reads, writes }| Requests { reads: reads * factor, writes: writes * factor };
-        for (folder, requests) in &rows.folders {
-            self.folders.add(folder.clone(), scaled(*requests));
+        for (prefix, requests) in &rows.prefix_counts {
+            self.prefix_counts.add(prefix.clone(), scaled(*requests));
         }
         for (source, requests) in &rows.sources {
             self.sources.add(source.clone(), scaled(*requests));
@@ -67,22 +69,26 @@ impl TrafficCounter {
     }
 
     pub(super) fn into_rows(self) -> TrafficRows {
-        TrafficRows { folders: self.folders.into_rows(), sources: self.sources.into_rows() }
+        TrafficRows { prefix_counts: self.prefix_counts.into_rows(), sources: self.sources.into_rows() }
     }
 }
 
 impl TrafficRows {
-    /// The rows that a caller may see, with prefixes of up to `depth` folders.
-    pub(super) fn shown(&self, rights: &Rights<'_>, depth: usize, silent: Vec<String>) -> Traffic {
+    /// Returns the rows that a caller with `rights` may see, grouped by prefixes of up to `depth` directories. `silent`
+    /// lists the nodes that did not report their traffic.
+    pub(super) fn visible_traffic(&self, rights: &Rights<'_>, depth: usize, silent: Vec<String>) -> Traffic {
         let is_visible = |user: &Option<String>| match rights {
             Rights::All => true,
             Rights::OfUser(name) => user.as_deref() == Some(name),
         };
-        let mut folders = Tally::default();
-        for (row, requests) in self.folders.iter().filter(|(row, _)| is_visible(&row.user)) {
-            folders.add(Folder { prefix: folder(&row.prefix, depth), keyspace: row.keyspace, user: None }, *requests);
+        let mut prefix_counts = Tally::default();
+        for (row, requests) in self.prefix_counts.iter().filter(|(row, _)| is_visible(&row.user)) {
+            prefix_counts.add(
+                Prefix { prefix: directory_prefix(&row.prefix, depth), keyspace: row.keyspace, user: None },
+                *requests,
+            );
         }
-        let prefixes = folders.into_rows().into_iter().map(|(row, requests)| PrefixTraffic {
+        let prefixes = prefix_counts.into_rows().into_iter().map(|(row, requests)| PrefixTraffic {
             keyspace: row.keyspace,
             prefix: row.prefix.into(),
             requests,
@@ -97,10 +103,10 @@ impl TrafficRows {
     }
 }
 
-impl Group for Folder {
+impl Group for Prefix {
     fn wider(self) -> Self {
         match self.prefix.split_last() {
-            Some((_, name)) => Self { prefix: folder(name, MAX_TRAFFIC_DEPTH), ..self },
+            Some((_, name)) => Self { prefix: directory_prefix(name, MAX_TRAFFIC_DEPTH), ..self },
             None => Self { user: None, ..self },
         }
     }
@@ -115,9 +121,9 @@ impl Group for Source {
     }
 }
 
-/// Up to `depth` folders from the start of a key.
-fn folder(key: &[u8], depth: usize) -> Vec<u8> {
-    key[..folder_ends(key).take(depth).last().unwrap_or(0)].to_vec()
+/// Returns the first `depth` directories of a key, or fewer if it has fewer.
+fn directory_prefix(key: &[u8], depth: usize) -> Vec<u8> {
+    key[..directory_ends(key).take(depth).last().unwrap_or(0)].to_vec()
 }
 
 #[cfg(test)]
@@ -125,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_busy_folder_stands_out_among_many_quiet_ones() {
+    fn a_busy_directory_stands_out_among_many_quiet_ones() {
         let mut counter = TrafficCounter::default();
         for number in 0..20_000 {
             let key = if number >= 10_000 && number % 10 == 0 {
@@ -136,7 +142,7 @@ mod tests {
             counter.count(None, None, Space::Kv, key.as_bytes(), true);
         }
         let rows = counter.into_rows();
-        let shown = |depth| rows.shown(&Rights::All, depth, Vec::new()).prefixes;
+        let shown = |depth| rows.visible_traffic(&Rights::All, depth, Vec::new()).prefixes;
         assert_eq!(shown(1)[0].requests.reads, 20_000.0);
         assert_eq!(shown(2)[1].prefix, "users/hot/");
         assert_eq!(shown(2)[1].requests.reads, 1_000.0);

@@ -1,6 +1,7 @@
-//! The flags of the node. `MUSTER_*` variables and a TOML file can set them too (see [`muster_common::flags`]).
+//! The node's flags, which can also be set through `MUSTER_*` variables or a TOML file (see [`muster_common::flags`]).
 //!
-//! `value` checks each value by itself. This file checks that they fit together.
+//! `value` validates each value on its own, and this file checks that the values are consistent with each other. The
+//! flags are declared in the same order as in `docs/reference/node.md`.
 
 mod value;
 
@@ -22,7 +23,7 @@ pub use value::{Listen, MAX_NAME, MAX_VALUE};
 use crate::memory;
 use crate::model::settings;
 
-/// The largest value of Muster's API without `--max-value-size`.
+/// The largest value that Muster's API accepts unless `--max-value-size` is set.
 pub const DEFAULT_MAX_VALUE_SIZE: Size = Size(1 << 20);
 
 /// The Muster server: keeps a copy of the data, replicates it with other nodes, and serves it over HTTP.
@@ -32,188 +33,266 @@ pub const DEFAULT_MAX_VALUE_SIZE: Size = Size(1 << 20);
 #[derive(Parser, Debug, Clone)]
 #[command(name = "muster-node", version)]
 pub struct Flags {
-    /// The URL of a registry, which helps nodes to find each other, such as http://127.0.0.1:8080. Repeat the flag for
-    /// several registries. `-ra` means the same. None by default: a node can also start with --join, or alone.
-    #[arg(short = 'r', long, env = "MUSTER_REGISTRY_ADDRESS", value_name = "URL", value_delimiter = ',',
-          value_parser = value::url)]
-    pub registry_address: Vec<String>,
-
-    /// The peer address of a member, for a start without a registry. Repeat the flag for several members; this node may
-    /// be one of them. Nodes with the same list found one cluster together. None by default: a node with neither a
-    /// registry nor a cluster in its data directory founds a cluster of its own.
-    #[arg(long, env = "MUSTER_JOIN", value_name = "HOST:PORT", value_delimiter = ',', value_parser = value::host_port)]
-    pub join: Vec<String>,
-
-    /// The cluster's name. A node never joins a cluster of another name. `muster` by default, because most networks
-    /// have one cluster.
-    #[arg(long, env = "MUSTER_CLUSTER", value_name = "NAME", default_value = "muster", value_parser = value::name)]
-    pub cluster: String,
-
-    /// The name of this node for people: 1 to 64 bytes of printable text. By default the host's name. Nodes identify
-    /// each other by a UUID in the data directory.
-    #[arg(long, env = "MUSTER_NAME", default_value_t = value::host_name(), value_parser = value::name)]
-    pub name: String,
-
-    /// The address for clients. By default all addresses, so that containers and other hosts can connect. Port 0 picks
-    /// a free port and keeps it in the data directory. On a loopback address, the node answers only to localhost, to IP
-    /// addresses, and to the host names in this flag and in --advertise.
-    #[arg(long, env = "MUSTER_HTTP", value_name = "ADDR", default_value = "0.0.0.0:8050", value_parser = value::listen)]
-    pub http: Listen,
-
-    /// Answer only to these host names, besides those that --http describes. This keeps web pages out (DNS rebinding).
-    /// None by default: a node that is not on loopback then answers to every name.
-    #[arg(long, env = "MUSTER_ALLOWED_HOSTS", value_name = "NAME", value_delimiter = ',',
-          value_parser = muster_listener::host_name)]
-    pub allowed_hosts: Vec<String>,
-
-    /// Let the web pages of these origins use the API, such as https://app.example.com. None by default, because such a
-    /// page can do everything that its visitor can.
-    #[allow(rustdoc::bare_urls, reason = "the comment is a help text")]
-    #[arg(long, env = "MUSTER_ALLOWED_ORIGINS", value_name = "ORIGIN", value_delimiter = ',',
-          value_parser = muster_listener::origin)]
-    pub allowed_origins: Vec<String>,
-
-    /// The address for other nodes: gossip on UDP, replication on TCP. By default port 8051 of all networks, even if --http
-    /// is local. Port 0 works as for --http.
-    #[arg(long, env = "MUSTER_PEER", value_name = "ADDR", default_value = "0.0.0.0:8051", value_parser = value::address)]
-    pub peer: SocketAddr,
-
-    /// The host name or address by which others reach this node. By default the address that the registry sees, or the
-    /// one that the node is bound to. Set it behind proxies and gateways.
-    #[arg(long, env = "MUSTER_ADVERTISE", value_name = "HOST", value_parser = value::host)]
-    pub advertise: Option<String>,
-
-    /// A file with the cluster's keys, one in each line (`muster keys generate` makes one). With keys, the traffic
-    /// between nodes is authenticated and encrypted. None by default, for a first try on a private network. The node
-    /// rewrites the file when `muster keys` changes the keys. See docs/operations/peer-keys.md.
-    #[arg(long, env = "MUSTER_KEYS_FILE", value_name = "FILE")]
-    pub keys_file: Option<PathBuf>,
-
-    /// Start without --secret or --keys-file although the data directory was used with one of them. Any host that can
-    /// reach --peer can then copy all data. Off by default, so that a forgotten flag cannot open a secured cluster.
-    #[arg(long, env = "MUSTER_ALLOW_INSECURE")]
-    pub allow_insecure: bool,
-
-    /// TLS for clients.
-    #[command(flatten)]
-    pub tls: TlsFlags,
-
-    /// A file with the token that the registries ask for. None by default.
-    #[arg(long, env = "MUSTER_REGISTRY_TOKEN", value_name = "FILE")]
-    pub registry_token: Option<PathBuf>,
-
-    /// The authorities that may sign the certificates of registries, in PEM. By default those of the system. If a
-    /// registry asks for a client certificate, the node shows that of --tls-cert.
-    #[arg(long, env = "MUSTER_REGISTRY_CA", value_name = "FILE")]
-    pub registry_ca: Option<PathBuf>,
-
-    /// The directory for the data, the node's identity and the known members. Each node needs its own. By default in
-    /// the current directory, which needs no special rights.
+    /// Directory for this node's data.
+    ///
+    /// It also holds the node's identity and the known members. Each node needs its own. By default it is in the
+    /// current directory, which needs no special privileges.
     #[arg(long, env = "MUSTER_DATA_DIR", value_name = "DIR", default_value = "./muster-data", global = true)]
     pub data_dir: PathBuf,
 
-    /// The healthy node with the highest priority leads. After a failure, it takes over again once it has kept up for
-    /// 10s. 0 by default: all are alike.
-    #[arg(long, env = "MUSTER_PRIORITY", value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
-    pub priority: i32,
+    /// Address to listen on for clients.
+    ///
+    /// All interfaces by default, so that containers and other hosts can connect. Port 0 picks a free port and
+    /// remembers it in the data directory. On a loopback address, the node accepts only requests for localhost, IP
+    /// addresses, and the host names in this flag and in --advertise.
+    #[arg(long, env = "MUSTER_HTTP", value_name = "ADDR", default_value = "0.0.0.0:8050", value_parser = value::parse_listen_address)]
+    pub http: Listen,
 
-    /// The zone of this node: nodes of the same rack or data center, for example, may fail together. The ring keeps the
-    /// copies of a key in as many zones as possible. With three zones or more, no zone gets half of the votes. By
-    /// default, each node is a zone of its own.
-    #[arg(long, env = "MUSTER_ZONE", value_name = "NAME", value_parser = value::zone)]
-    pub zone: Option<String>,
+    /// Address to listen on for other nodes.
+    ///
+    /// Gossip uses UDP and replication uses TCP. By default port 8051 on all interfaces, even if --http is a loopback
+    /// address. Port 0 works as for --http.
+    #[arg(long, env = "MUSTER_PEER", value_name = "ADDR", default_value = "0.0.0.0:8051", value_parser = value::parse_bind_address)]
+    pub peer: SocketAddr,
 
-    /// The number of members that vote. The others only replicate. 5 by default: the cluster then survives two
-    /// failures, and more voters would slow down every write. This sets the configuration of a new cluster; later
-    /// change it with `muster config`.
-    #[arg(long, env = "MUSTER_VOTERS", value_name = "N", default_value = "5", value_parser = count::<NonZeroU32>)]
-    pub voters: NonZeroU32,
+    /// Peer addresses of members, to form or join a cluster without a registry.
+    ///
+    /// Repeat the flag for several members; the list may include this node. Nodes with the same list bootstrap one
+    /// cluster together. None by default: a node with no registry and no cluster in its data directory bootstraps a
+    /// cluster of its own.
+    #[arg(long, env = "MUSTER_JOIN", value_name = "HOST:PORT", value_delimiter = ',', value_parser = value::parse_host_port)]
+    pub join: Vec<String>,
 
-    /// How long a node is down before its data of the ring moves to the others, at least 1s. A new node takes that
-    /// data at once. 5m by default: a reboot or an upgrade takes less, and then moves no data. This sets the
-    /// configuration of a new cluster, like --voters.
-    #[arg(long, env = "MUSTER_REPLACE_AFTER", value_name = "DURATION", default_value = "5m",
-          value_parser = settings::parse_replace_after)]
-    pub replace_after: Span,
+    /// URL of a registry, through which nodes find each other.
+    ///
+    /// For example, http://127.0.0.1:8080. Repeat the flag for several registries. `-ra` is an alias. None by default:
+    /// a node can also start with --join, or alone.
+    #[arg(short = 'r', long, env = "MUSTER_REGISTRY_ADDRESS", value_name = "URL", value_delimiter = ',',
+          value_parser = value::parse_registry_url)]
+    pub registry_address: Vec<String>,
 
-    /// On SIGTERM or SIGINT, give the data to other nodes and leave the cluster. This is for nodes whose disk goes
-    /// with them. If leaving is refused or interrupted, the node stays a member. If it starts again after it has left,
-    /// it joins as a new node. Off by default, because a restart then moves no data.
-    #[arg(long, env = "MUSTER_LEAVE_ON_STOP")]
-    pub leave_on_stop: bool,
-
-    /// Found the cluster only when this many nodes are there, by the registry or by --join. By default a registry waits
-    /// for one node. Without a registry, all nodes that --join names found the cluster together.
+    /// Number of nodes to wait for before bootstrapping the cluster.
+    ///
+    /// The nodes are found through the registry or --join. By default a registry waits for one node. Without a
+    /// registry, all nodes listed in --join bootstrap the cluster together.
     #[arg(long, env = "MUSTER_BOOTSTRAP_EXPECT", value_name = "N", value_parser = count::<NonZeroU32>)]
     pub bootstrap_expect: Option<NonZeroU32>,
 
-    /// Keep the cluster compatible with the previous release, so that an upgrade can be rolled back with all writes.
-    /// `muster finalize-upgrade` ends that, and enables the new features. Off by default: the cluster finalizes an
-    /// upgrade as soon as all nodes run the new release. See docs/operations/upgrading.md.
-    #[arg(long, env = "MUSTER_HOLD_VERSION")]
-    pub hold_version: bool,
+    /// Display name of this node.
+    ///
+    /// 1 to 64 bytes of printable text. The host name by default. Nodes identify each other by a UUID in the data
+    /// directory, not by this name.
+    #[arg(long, env = "MUSTER_NAME", default_value_t = value::default_node_name(), value_parser = value::parse_name)]
+    pub name: String,
 
-    /// The interval between the leader's heartbeats, 50ms by default. While all members answer, the leader doubles it,
-    /// but not beyond 250ms or a third of the election timeout.
-    #[arg(long, env = "MUSTER_HEARTBEAT", value_name = "DURATION", default_value = "50ms")]
-    pub heartbeat: Span,
-
-    /// How long the leader is silent before the others elect a new one: at least three heartbeats, and at most 1m.
-    /// 300ms by default, so that writes resume half a second after a leader fails. With slow disks or distant peers,
-    /// the nodes wait longer by themselves.
-    #[arg(long, env = "MUSTER_ELECTION_TIMEOUT", value_name = "DURATION", default_value = "300ms")]
-    pub election_timeout: Span,
-
-    /// The largest value that can be written over either API, up to 16MiB. By default, Muster's API takes 1MiB, and
-    /// etcd's API takes requests of 1.5MiB like etcd. A value is held in memory several times on its way through the
-    /// cluster, so keep larger data in a file store.
-    #[arg(long, env = "MUSTER_MAX_VALUE_SIZE", value_name = "SIZE", value_parser = value::value_size)]
-    pub max_value_size: Option<Size>,
-
-    /// The most conditions of a transaction, and the most operations in each of its branches, up to 16384. 128 by
-    /// default, as in etcd, because other writes wait while a transaction is applied.
-    #[arg(long, env = "MUSTER_MAX_TXN_OPS", value_name = "N", default_value = "128",
-          value_parser = clap::value_parser!(u16).range(1..=16_384))]
-    pub max_txn_ops: u16,
-
-    /// The cache of each keyspace for data that is read, at least 1MiB. 64MiB by default: enough for the frequently used
-    /// data of a small cluster. In a container with less than 1GiB of memory, the default is a sixteenth of that.
-    #[arg(long, env = "MUSTER_CACHE_SIZE", value_name = "SIZE", default_value_t = Size(memory::fit(64 << 20) as u64),
-          value_parser = value::mebibyte)]
-    pub cache_size: Size,
-
-    /// How much data of the ring this node moves or repairs in a second, at least 1MiB. 16MiB by default: that leaves most
-    /// of a gigabit network to requests.
-    #[arg(long, env = "MUSTER_RING_RATE", value_name = "SIZE", default_value = "16MiB", value_parser = value::mebibyte)]
-    pub ring_rate: Size,
-
-    /// How much log is written before the next snapshot, at least 1MiB and one value. 64MiB by default: replaying that
-    /// much after a crash takes about a second.
-    #[arg(long, env = "MUSTER_SNAPSHOT_EVERY", value_name = "SIZE", default_value = "64MiB",
-          value_parser = value::mebibyte)]
-    pub snapshot_every: Size,
-
-    /// How much log before the last snapshot is kept for slow followers, at least 1MiB. By default 64MiB, and up to the
-    /// size of the data while a node is away or behind.
-    #[arg(long, env = "MUSTER_LOG_KEEP", value_name = "SIZE", value_parser = value::mebibyte)]
-    pub log_keep: Option<Size>,
-
-    /// The format of the log on standard error. Text by default, for people.
-    #[arg(long, env = "MUSTER_LOG_FORMAT", value_name = "FORMAT", value_enum, default_value_t)]
-    pub log_format: LogFormat,
-
-    /// A further address that serves only health checks and /metrics, without TLS or credentials. None by default.
-    #[arg(long, env = "MUSTER_METRICS_HTTP", value_name = "ADDR", value_parser = value::address)]
-    pub metrics_http: Option<SocketAddr>,
-
-    /// Log each request for keys or leases that takes this long, at a limited rate. 500ms by default: a healthy write
-    /// takes less, even between continents.
-    #[arg(long, env = "MUSTER_SLOW_REQUEST", value_name = "DURATION", default_value = "500ms")]
-    pub slow_request: Span,
-
-    /// A TOML file that sets these flags by their long names.
+    /// TOML file that sets these flags by their long names.
     #[arg(long, env = "MUSTER_CONFIG", value_name = "FILE", global = true)]
     pub config: Option<PathBuf>,
+
+    /// Host name or address at which others reach this node.
+    ///
+    /// By default the address that the registry sees, or the address that the node is bound to. Set it behind proxies
+    /// and gateways.
+    #[arg(long, env = "MUSTER_ADVERTISE", value_name = "HOST", value_parser = value::parse_advertised_host)]
+    #[arg(help_heading = "Network")]
+    pub advertise: Option<String>,
+
+    /// Host names that requests may use.
+    ///
+    /// These are accepted in addition to the names described for --http, and all other names are rejected, which
+    /// protects against DNS rebinding. None by default: a node that is not on loopback then accepts every name.
+    #[arg(long, env = "MUSTER_ALLOWED_HOSTS", value_name = "NAME", value_delimiter = ',',
+          value_parser = muster_listener::host_name)]
+    #[arg(help_heading = "Network")]
+    pub allowed_hosts: Vec<String>,
+
+    /// Origins whose web pages may use the API (CORS).
+    ///
+    /// For example, https://app.example.com. None by default, because such a page can do everything that its visitor
+    /// can.
+    #[allow(rustdoc::bare_urls, reason = "the comment is a help text")]
+    #[arg(long, env = "MUSTER_ALLOWED_ORIGINS", value_name = "ORIGIN", value_delimiter = ',',
+          value_parser = muster_listener::origin)]
+    #[arg(help_heading = "Network")]
+    pub allowed_origins: Vec<String>,
+
+    /// TLS for clients.
+    #[command(flatten, next_help_heading = "Security")]
+    pub tls: TlsFlags,
+
+    /// File with the keys that encrypt and authenticate peer traffic.
+    ///
+    /// It holds one key per line; `muster keys generate` creates a key. None by default, which suits a first try on a
+    /// private network. The node rewrites the file when `muster keys` changes the keys. See
+    /// docs/operations/peer-keys.md.
+    #[arg(long, env = "MUSTER_KEYS_FILE", value_name = "FILE")]
+    #[arg(help_heading = "Security")]
+    pub keys_file: Option<PathBuf>,
+
+    /// Start a previously secured node without --secret or --keys-file.
+    ///
+    /// Any host that can reach --peer can then copy all data. Off by default, so that a forgotten flag cannot expose a
+    /// secured cluster.
+    #[arg(long, env = "MUSTER_ALLOW_INSECURE")]
+    #[arg(help_heading = "Security")]
+    pub allow_insecure: bool,
+
+    /// File with the token that the registries require.
+    ///
+    /// None by default.
+    #[arg(long, env = "MUSTER_REGISTRY_TOKEN", value_name = "FILE")]
+    #[arg(help_heading = "Security")]
+    pub registry_token: Option<PathBuf>,
+
+    /// CA certificates for verifying registries, in PEM.
+    ///
+    /// The system's CAs by default. If a registry asks for a client certificate, the node presents --tls-cert.
+    #[arg(long, env = "MUSTER_REGISTRY_CA", value_name = "FILE")]
+    #[arg(help_heading = "Security")]
+    pub registry_ca: Option<PathBuf>,
+
+    /// Name of the cluster.
+    ///
+    /// A node never joins a cluster with a different name. `muster` by default, because most networks have only one
+    /// cluster.
+    #[arg(long, env = "MUSTER_CLUSTER", value_name = "NAME", default_value = "muster", value_parser = value::parse_name)]
+    #[arg(help_heading = "Cluster")]
+    pub cluster: String,
+
+    /// Failure domain of this node, such as its rack or data center.
+    ///
+    /// The ring spreads the copies of a key over as many zones as possible. With three or more zones, no zone gets half
+    /// of the votes. By default, each node is its own zone.
+    #[arg(long, env = "MUSTER_ZONE", value_name = "NAME", value_parser = value::parse_zone)]
+    #[arg(help_heading = "Cluster")]
+    pub zone: Option<String>,
+
+    /// Leadership priority of this node.
+    ///
+    /// The healthy node with the highest priority leads. After a failure, it takes over again once it has kept up for
+    /// 10s. 0 by default, so all nodes are equal.
+    #[arg(long, env = "MUSTER_PRIORITY", value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
+    #[arg(help_heading = "Cluster")]
+    pub priority: i32,
+
+    /// Number of voting members in a new cluster.
+    ///
+    /// The other members only replicate. 5 by default: the cluster then survives two failures, and more voters would
+    /// slow down every write. Change it later with `muster config`.
+    #[arg(long, env = "MUSTER_VOTERS", value_name = "N", default_value = "5", value_parser = count::<NonZeroU32>)]
+    #[arg(help_heading = "Cluster")]
+    pub voters: NonZeroU32,
+
+    /// How long a node may be down before its ring data moves to other nodes.
+    ///
+    /// At least 1s. A new node takes over that data immediately. 5m by default, so that a reboot or an upgrade moves no
+    /// data. Like --voters, this only configures a new cluster.
+    #[arg(long, env = "MUSTER_REPLACE_AFTER", value_name = "DURATION", default_value = "5m",
+          value_parser = settings::parse_replace_after)]
+    #[arg(help_heading = "Cluster")]
+    pub replace_after: Span,
+
+    /// Hand off the data and leave the cluster on SIGTERM or SIGINT.
+    ///
+    /// This is meant for nodes with ephemeral disks. If leaving is refused or interrupted, the node stays a member. If
+    /// it starts again after it has left, it joins as a new node. Off by default, so that a restart moves no data.
+    #[arg(long, env = "MUSTER_LEAVE_ON_STOP")]
+    #[arg(help_heading = "Cluster")]
+    pub leave_on_stop: bool,
+
+    /// Stay compatible with the previous release, so that an upgrade can be rolled back.
+    ///
+    /// A rollback then keeps all writes. `muster finalize-upgrade` ends the hold and enables the new features. Off by
+    /// default: the cluster finalizes an upgrade as soon as all nodes run the new release. See
+    /// docs/operations/upgrading.md.
+    #[arg(long, env = "MUSTER_HOLD_VERSION")]
+    #[arg(help_heading = "Cluster")]
+    pub hold_version: bool,
+
+    /// Largest value that either API accepts, up to 16MiB.
+    ///
+    /// By default, Muster's API accepts values of 1MiB, and etcd's API accepts requests of 1.5MiB, like etcd. A value
+    /// is held in memory several times on its way through the cluster, so keep larger data in a file store.
+    #[arg(long, env = "MUSTER_MAX_VALUE_SIZE", value_name = "SIZE", value_parser = value::parse_max_value_size)]
+    #[arg(help_heading = "Limits and tuning")]
+    pub max_value_size: Option<Size>,
+
+    /// Maximum number of conditions in a transaction, and of operations in each branch.
+    ///
+    /// Up to 16384. 128 by default, as in etcd, because other writes wait while a transaction is applied.
+    #[arg(long, env = "MUSTER_MAX_TXN_OPS", value_name = "N", default_value = "128",
+          value_parser = clap::value_parser!(u16).range(1..=16_384))]
+    #[arg(help_heading = "Limits and tuning")]
+    pub max_txn_ops: u16,
+
+    /// Size of each keyspace's read cache.
+    ///
+    /// At least 1MiB. 64MiB by default, which holds the hot data of a small cluster. In a container with less than 1GiB
+    /// of memory, the default is a sixteenth of the memory limit.
+    #[arg(long, env = "MUSTER_CACHE_SIZE", value_name = "SIZE", default_value_t = Size(memory::fit(64 << 20) as u64),
+          value_parser = value::parse_size_at_least_1_mib)]
+    #[arg(help_heading = "Limits and tuning")]
+    pub cache_size: Size,
+
+    /// Interval between the leader's heartbeats.
+    ///
+    /// 50ms by default. While all members respond, the leader doubles the interval, but not beyond 250ms or a third of
+    /// the election timeout.
+    #[arg(long, env = "MUSTER_HEARTBEAT", value_name = "DURATION", default_value = "50ms")]
+    #[arg(help_heading = "Limits and tuning")]
+    pub heartbeat: Span,
+
+    /// How long followers wait for a silent leader before they elect a new one.
+    ///
+    /// At least three heartbeats, and at most 1m. 300ms by default, so that writes resume half a second after a leader
+    /// fails. With slow disks or distant peers, the nodes extend the timeout automatically.
+    #[arg(long, env = "MUSTER_ELECTION_TIMEOUT", value_name = "DURATION", default_value = "300ms")]
+    #[arg(help_heading = "Limits and tuning")]
+    pub election_timeout: Span,
+
+    /// Bytes per second that this node may spend on moving and repairing ring data.
+    ///
+    /// At least 1MiB. 16MiB by default, which leaves most of a gigabit network for requests.
+    #[arg(long, env = "MUSTER_RING_RATE", value_name = "SIZE", default_value = "16MiB", value_parser = value::parse_size_at_least_1_mib)]
+    #[arg(help_heading = "Limits and tuning")]
+    pub ring_rate: Size,
+
+    /// Amount of log written between snapshots.
+    ///
+    /// At least 1MiB, and at least --max-value-size. 64MiB by default: replaying that much after a crash takes about a
+    /// second.
+    #[arg(long, env = "MUSTER_SNAPSHOT_EVERY", value_name = "SIZE", default_value = "64MiB",
+          value_parser = value::parse_size_at_least_1_mib)]
+    #[arg(help_heading = "Limits and tuning")]
+    pub snapshot_every: Size,
+
+    /// Amount of log before the last snapshot to keep for slow followers.
+    ///
+    /// At least 1MiB. By default 64MiB, or up to the size of the data while a node is down or lagging.
+    #[arg(long, env = "MUSTER_LOG_KEEP", value_name = "SIZE", value_parser = value::parse_size_at_least_1_mib)]
+    #[arg(help_heading = "Limits and tuning")]
+    pub log_keep: Option<Size>,
+
+    /// Format of the log on standard error.
+    ///
+    /// Text by default.
+    #[arg(long, env = "MUSTER_LOG_FORMAT", value_name = "FORMAT", value_enum, default_value_t)]
+    #[arg(help_heading = "Monitoring")]
+    pub log_format: LogFormat,
+
+    /// Extra address that serves only health checks and /metrics.
+    ///
+    /// It requires neither TLS nor credentials. None by default.
+    #[arg(long, env = "MUSTER_METRICS_HTTP", value_name = "ADDR", value_parser = value::parse_bind_address)]
+    #[arg(help_heading = "Monitoring")]
+    pub metrics_http: Option<SocketAddr>,
+
+    /// Log key and lease requests that take at least this long.
+    ///
+    /// These log lines are rate-limited. 500ms by default: a healthy write takes less, even between continents.
+    #[arg(long, env = "MUSTER_SLOW_REQUEST", value_name = "DURATION", default_value = "500ms")]
+    #[arg(help_heading = "Monitoring")]
+    pub slow_request: Span,
 
     /// A command to run instead of the server.
     #[command(subcommand)]
@@ -223,27 +302,27 @@ pub struct Flags {
 /// Commands for the data directory of a stopped node.
 #[derive(Subcommand, Debug, Clone)]
 pub enum NodeCommand {
-    /// Continues from one disk after a majority of the voters has lost its disks for good. Writes may be lost
+    /// Recovers from one disk after a majority of the voters' disks is permanently lost. Writes may be lost
     ///
-    /// Stop the node first. Without --confirm, this command changes nothing: it shows the contents of the disk, so that
-    /// you can compare the remaining ones, and what would be lost. With --confirm, the node becomes the only voter of a
-    /// new cluster with the data of this disk. Other old disks cannot take part in it. Read
+    /// Stop the node first. Without --confirm, this command changes nothing: it shows what is on the disk and what
+    /// would be lost, so that you can compare the surviving disks. With --confirm, the node becomes the only voter of a
+    /// new cluster that holds this disk's data. The other old disks cannot join that cluster. Read
     /// docs/operations/recovery.md.
     Recover(Recover),
-    /// Fills an empty data directory from a backup, or from a snapshot file of etcd
+    /// Fills an empty data directory from a backup or an etcd snapshot
     ///
     /// Restore the same file on one node or on all of them, and start the nodes with their usual flags. They bootstrap
     /// one new cluster with the data of the file. Read docs/operations/backup.md.
     Restore(Restore),
 }
 
-/// What to restore, and how.
+/// The arguments of `restore`.
 #[derive(Args, Debug, Clone, Default)]
 pub struct Restore {
-    /// The file from `muster backup` or `etcdctl snapshot save`. With -, a backup comes from standard input
+    /// A file from `muster backup` or `etcdctl snapshot save`, or - to read a backup from standard input
     pub file: PathBuf,
 
-    /// Leave out the ring, because it is too large for one node. `muster import --ring FILE` adds it later
+    /// Skip the ring's data if it is too large for one node. `muster import --ring FILE` adds it later
     #[arg(long)]
     pub without_ring: bool,
 
@@ -253,16 +332,16 @@ pub struct Restore {
     pub isolated: bool,
 }
 
-/// How to recover.
+/// The arguments of `recover`.
 #[derive(Args, Debug, Clone)]
 pub struct Recover {
-    /// Recover, as the only voter of a new cluster. CLUSTER_ID is the present id, which this command shows without the
-    /// flag.
+    /// Perform the recovery. CLUSTER_ID is the current cluster id, which this command prints when it is run without
+    /// this flag.
     #[arg(long, value_name = "CLUSTER_ID")]
     pub confirm: Option<Uuid>,
 
-    /// Recover even if a program answers at the last known address of another member. Use this only if the address
-    /// belongs to another program now.
+    /// Recover even if something responds at the last known address of another member. Use this only if that address
+    /// now belongs to a different program.
     #[arg(long)]
     pub even_if_reached: bool,
 }
@@ -274,15 +353,15 @@ pub fn parse() -> Flags {
 
 /// Parses the given arguments.
 pub fn try_parse(args: impl IntoIterator<Item = OsString>) -> Result<Flags, clap::Error> {
-    let flags: Flags = muster_common::flags::try_parse(args.into_iter().map(spell_out))?;
-    match flags.contradiction() {
+    let flags: Flags = muster_common::flags::try_parse(args.into_iter().map(expand_registry_alias))?;
+    match flags.find_conflict() {
         None => Ok(flags),
         Some(why) => Err(Flags::command().error(ErrorKind::ValueValidation, why)),
     }
 }
 
-/// The first documents wrote `-ra` and `-ra=URL`, which clap would read as `-r a` and `-r a=URL`.
-fn spell_out(arg: OsString) -> OsString {
+/// Expands `-ra` and `-ra=URL`, which early documentation used. clap would parse them as `-r a` and `-r a=URL`.
+fn expand_registry_alias(arg: OsString) -> OsString {
     match arg.to_str() {
         Some("-ra") => "--registry-address".into(),
         Some(text) => match text.strip_prefix("-ra=") {
@@ -299,9 +378,11 @@ impl Flags {
         [Some(&self.http.host), self.advertise.as_ref()].into_iter().flatten().cloned().collect()
     }
 
-    /// The client port as `name:port`, if `--advertise` gives a name for it. Certificates are made for that name.
+    /// Returns the client address as `name:port` if `--advertise` is a host name. Clients should use that name, because
+    /// certificates are issued for it.
     ///
-    /// The name leads to the peer port. So it does not lead to a client port that is bound to another network.
+    /// The name resolves to the node's peer address, so this returns `None` if the client port is not reachable at that
+    /// address.
     pub fn advertised_http(&self, port: u16) -> Option<String> {
         let name = self.advertise.as_ref().filter(|host| host.parse::<IpAddr>().is_err())?;
         let http = self.http.address.ip();
@@ -310,8 +391,8 @@ impl Flags {
         shares_network.then(|| format!("{name}:{port}"))
     }
 
-    /// Why flags cannot work together, if they cannot.
-    fn contradiction(&self) -> Option<String> {
+    /// Returns an error message if some flags contradict each other.
+    fn find_conflict(&self) -> Option<String> {
         let Self {
             heartbeat,
             election_timeout,
@@ -322,7 +403,7 @@ impl Flags {
             ..
         } = self;
         if self.keys_file.is_some() && self.tls.secret.is_some() {
-            return Some("--secret includes the keys between the nodes; leave out --keys-file".to_owned());
+            return Some("--secret already provides the peer keys; leave out --keys-file".to_owned());
         }
         if heartbeat.0.is_zero() {
             return Some("--heartbeat 0s would send heartbeats without a pause; the default is 50ms".to_owned());
@@ -468,7 +549,7 @@ mod tests {
         let command = Flags::command();
         for arg in command.get_arguments().filter(|arg| !["config", "help", "version"].contains(&arg.get_id().as_str()))
         {
-            let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
+            let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
             assert!(help.to_lowercase().contains("by default"), "{}: {help}", arg.get_id());
             assert!(arg.get_env().is_some(), "{} cannot come from the environment", arg.get_id());
         }

@@ -1,15 +1,17 @@
-//! Parses and checks single values of flags. Each error says what to write instead.
+//! Parsers for individual flag values. Each error tells the user what to write instead.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 
 use muster_api::quantity::Size;
 
-/// 16 MiB: a value travels in one log entry, and an entry must fit one frame between peers.
+/// The upper bound for `--max-value-size`. A value is replicated in one log entry, and an entry must fit in one frame
+/// of the peer protocol.
 pub const MAX_VALUE: u64 = 16 << 20;
-/// 64: the longest label in DNS has 63 bytes, and a column on a screen fits it.
+/// The maximum length of a node, cluster or zone name in bytes. It is long enough for any DNS label (63 bytes), and
+/// short enough for a table column.
 pub const MAX_NAME: usize = 64;
 
-/// Where clients connect.
+/// The address on which the node listens for clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listen {
     /// The address to bind.
@@ -18,20 +20,20 @@ pub struct Listen {
     pub host: String,
 }
 
-/// An address to listen on, with its host.
-pub(super) fn listen(text: &str) -> Result<Listen, String> {
+/// Parses a listen address and keeps the host as it was written.
+pub(super) fn parse_listen_address(text: &str) -> Result<Listen, String> {
     let host = text.rsplit_once(':').map_or(text, |(host, _)| host).to_owned();
-    Ok(Listen { address: address(text)?, host })
+    Ok(Listen { address: parse_bind_address(text)?, host })
 }
 
-/// An address to bind. A name is resolved now, because it must belong to this machine.
-pub(super) fn address(text: &str) -> Result<SocketAddr, String> {
+/// Parses an address to bind. A host name is resolved immediately, because it must belong to this machine.
+pub(super) fn parse_bind_address(text: &str) -> Result<SocketAddr, String> {
     let found = text.to_socket_addrs().map_err(|error| format!("{error}; write host:port, such as 127.0.0.1:8050"))?;
     found.into_iter().next().ok_or_else(|| "the name has no address; write host:port".to_owned())
 }
 
-/// The address of another node. A name is resolved at each connection attempt.
-pub(super) fn host_port(text: &str) -> Result<String, String> {
+/// Parses the address of another node. A host name is resolved later, on each connection attempt.
+pub(super) fn parse_host_port(text: &str) -> Result<String, String> {
     let parts = text.rsplit_once(':');
     match parts.map(|(host, port)| (host, port.parse::<u16>())) {
         Some((host, Ok(1..))) if is_host(host) => Ok(text.to_owned()),
@@ -39,8 +41,8 @@ pub(super) fn host_port(text: &str) -> Result<String, String> {
     }
 }
 
-/// The URL of a registry, without a final slash.
-pub(super) fn url(text: &str) -> Result<String, String> {
+/// Parses the URL of a registry and strips trailing slashes.
+pub(super) fn parse_registry_url(text: &str) -> Result<String, String> {
     match text.strip_prefix("http://").or(text.strip_prefix("https://")).map(|rest| rest.trim_end_matches('/')) {
         Some(host) if !host.is_empty() && !host.contains(['/', '?', '#', '@', ' ']) => {
             Ok(text.trim_end_matches('/').to_owned())
@@ -49,12 +51,12 @@ pub(super) fn url(text: &str) -> Result<String, String> {
     }
 }
 
-/// A host name or address that others use.
-pub(super) fn host(text: &str) -> Result<String, String> {
+/// Parses a host name or IP address to advertise.
+pub(super) fn parse_advertised_host(text: &str) -> Result<String, String> {
     let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
     match bare.parse::<IpAddr>() {
         Ok(ip) if ip.is_unspecified() || ip.is_multicast() => {
-            Err("others can reach no node under this address".to_owned())
+            Err("write an address that others can reach, not a wildcard or multicast address".to_owned())
         }
         Ok(_) => Ok(bare.to_owned()),
         Err(_) if is_host(text) && !text.contains(':') => Ok(text.to_owned()),
@@ -66,27 +68,27 @@ fn is_host(text: &str) -> bool {
     !text.is_empty() && !text.chars().any(|c| c.is_whitespace() || c.is_control() || "/?#@".contains(c))
 }
 
-/// The name of a node, a cluster or a zone.
-pub(super) fn name(text: &str) -> Result<String, String> {
+/// Parses the name of a node, cluster or zone.
+pub(super) fn parse_name(text: &str) -> Result<String, String> {
     if text.is_empty() || text.len() > MAX_NAME {
-        return Err(format!("a name has 1 to {MAX_NAME} bytes, and this one has {}", text.len()));
+        return Err(format!("a name must have 1 to {MAX_NAME} bytes, but this one has {}", text.len()));
     }
     if text.chars().any(char::is_control) {
-        return Err("a name is printable text without line breaks and other control characters".to_owned());
+        return Err("a name must be printable text without line breaks or other control characters".to_owned());
     }
     Ok(text.to_owned())
 }
 
-/// The name of a zone. Files with variables keep spaces at the end of a line.
-pub(super) fn zone(text: &str) -> Result<String, String> {
+/// Parses a zone name. Rejects surrounding whitespace, which environment files preserve at the end of a line.
+pub(super) fn parse_zone(text: &str) -> Result<String, String> {
     if text.trim() != text {
         return Err(format!("`{text}` would be another zone than `{}`; remove the spaces around it", text.trim()));
     }
-    name(text)
+    parse_name(text)
 }
 
-/// The size of a value.
-pub(super) fn value_size(text: &str) -> Result<Size, String> {
+/// Parses `--max-value-size`.
+pub(super) fn parse_max_value_size(text: &str) -> Result<Size, String> {
     let size: Size = text.parse().map_err(|error| format!("{error}"))?;
     match size.0 {
         1..=MAX_VALUE => Ok(size),
@@ -94,19 +96,19 @@ pub(super) fn value_size(text: &str) -> Result<Size, String> {
     }
 }
 
-/// A size of at least 1 MiB.
-pub(super) fn mebibyte(text: &str) -> Result<Size, String> {
+/// Parses a size of at least 1 MiB.
+pub(super) fn parse_size_at_least_1_mib(text: &str) -> Result<Size, String> {
     let size: Size = text.parse().map_err(|error| format!("{error}"))?;
     if size.0 < 1 << 20 { Err("must be at least 1MiB".to_owned()) } else { Ok(size) }
 }
 
-/// The host's name, changed where it is not valid as the name of a node.
-pub(super) fn host_name() -> String {
+/// Returns this machine's host name, sanitized so that it is a valid node name.
+pub(super) fn default_node_name() -> String {
     let system = rustix::system::uname();
-    let told = system.nodename().to_str().unwrap_or_default();
-    let mut fit: String = told.trim().chars().filter(|c| !c.is_control()).collect();
-    while fit.len() > MAX_NAME {
-        fit.pop();
+    let raw = system.nodename().to_str().unwrap_or_default();
+    let mut name: String = raw.trim().chars().filter(|c| !c.is_control()).collect();
+    while name.len() > MAX_NAME {
+        name.pop();
     }
-    if fit.is_empty() { "node".to_owned() } else { fit }
+    if name.is_empty() { "node".to_owned() } else { name }
 }

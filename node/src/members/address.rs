@@ -13,69 +13,69 @@ use super::discovery::Discovery;
 use super::gossip::GossipError;
 use crate::members::route;
 
-/// How often a node checks its address: about as often as others would declare it dead.
+/// How often a node checks its address. This is about the time that other nodes take to declare it failed.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval if a name must be resolved.
-/// All nodes ask the same name server, and one question may become ten there.
-const ASK: Duration = Duration::from_secs(5);
-/// How long a start waits for a registry or a name server. There may be no network yet, and the address is checked
+/// The polling interval when a name must be resolved. It is longer because all nodes share a DNS server, where one
+/// lookup can turn into ten queries.
+const DNS_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How long startup waits for a registry or a DNS server. The network may not be up yet, and the address is checked
 /// again later.
-const NETWORK: Duration = Duration::from_secs(2);
-/// How long the first start waits until `--advertise` resolves. The name server may be starting, or the name may be
-/// wrong.
-const NAMED: Duration = Duration::from_secs(30);
-/// A documentation address (RFC 5737), to learn which own address the default route uses. The node sends nothing there.
-const ELSEWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the first start waits for `--advertise` to resolve. The DNS server may still be starting, or the name may
+/// be wrong.
+const FIRST_RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A documentation address (RFC 5737), used to find the source address of the default route. Nothing is sent to it.
+const DEFAULT_ROUTE_PROBE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
 /// The address of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct OwnAddress {
-    /// The address that other nodes are told.
+    /// The advertised address.
     pub(crate) host: IpAddr,
-    /// The address to return to when it works again, also after a restart. `None` while `host` is a guess, because no
-    /// node on another machine is known.
+    /// The preferred address. The node switches back to it whenever the machine has that address again, even after a
+    /// restart. `None` while `host` is only a guess, because no node on another machine is known yet.
     pub(crate) home: Option<IpAddr>,
 }
 
 impl Context {
-    /// The address to start with.
-    pub(crate) async fn place(&self, bound: IpAddr) -> Result<OwnAddress, GossipError> {
+    /// Determines the address to advertise at startup.
+    pub(crate) async fn own_address(&self, bound: IpAddr) -> Result<OwnAddress, GossipError> {
         let kept = self.with_identity(|identity| identity.advertised().and_then(|host| host.parse().ok())).await;
         let home = kept.filter(|home: &IpAddr| !home.is_loopback());
         let last = OwnAddress { host: home.unwrap_or(Ipv4Addr::LOCALHOST.into()), home };
         match (&self.flags.advertise, &self.discovery) {
-            (Some(name), _) if home.is_none() => has_address(name, bound).await?,
-            (None, Some(discovery)) if bound.is_unspecified() && !leads_here(bound, last.host) => {
-                let mut picture = discovery.picture();
-                if timeout(NETWORK, picture.wait_for(|picture| picture.answering > 0)).await.is_err() {
-                    warn!(
-                        "no registry answers to tell this node its address; it takes the one that leads to its peers"
-                    );
+            (Some(name), _) if home.is_none() => wait_until_resolves(name, bound).await?,
+            (None, Some(discovery)) if bound.is_unspecified() && !is_reachable_at(bound, last.host) => {
+                let mut state = discovery.state();
+                if timeout(NETWORK_TIMEOUT, state.wait_for(|state| state.responding > 0)).await.is_err() {
+                    warn!("no registry responded with this node's address; using the address that routes to its peers");
                 }
             }
             _ => {}
         }
-        // It takes half a minute until a silent name server is given up. With a former address there is no need to
-        // wait.
-        let patience = if home.is_some() { NETWORK } else { Duration::MAX };
-        let found = timeout(patience, self.look(bound, last)).await;
-        Ok(found.unwrap_or_else(|_| Err("name servers do not answer".to_owned())).unwrap_or_else(|why| {
-            warn!("{why}; until then others are told {}, as before", last.host);
-            last
-        }))
+        // The resolver waits half a minute for an unresponsive DNS server. A node with a saved address doesn't need to
+        // wait that long.
+        let limit = if home.is_some() { NETWORK_TIMEOUT } else { Duration::MAX };
+        let why = match timeout(limit, self.find_address(bound, last)).await {
+            Ok(Ok(address)) => return Ok(address),
+            Ok(Err(why)) => why,
+            Err(_) => "the DNS lookup timed out".to_owned(),
+        };
+        warn!("{why}; advertising the previous address {} for now", last.host);
+        Ok(last)
     }
 
-    /// Returns the new address once it differs from `before`: the network gave the machine another one, its name
-    /// resolves to another one, or the first member on another machine was found. The others' addresses do not count,
-    /// because they may be changing as well.
-    pub(crate) async fn moved(&self, bound: IpAddr, before: OwnAddress) -> OwnAddress {
-        let pause = if self.flags.advertise.is_some() { ASK } else { POLL_INTERVAL };
+    /// Waits until this node's address differs from `before`, and returns it. That happens when the machine gets a new
+    /// address, its name resolves differently, or the first member on another machine is found. Changes to other nodes'
+    /// addresses are ignored, because they may be moving too.
+    pub(crate) async fn wait_for_new_address(&self, bound: IpAddr, before: OwnAddress) -> OwnAddress {
+        let pause = if self.flags.advertise.is_some() { DNS_POLL_INTERVAL } else { POLL_INTERVAL };
         loop {
             sleep(pause).await;
-            // A name that does not resolve now will do so again.
-            let now = self.look(bound, before).await.unwrap_or(before);
+            // Treat a failed lookup as temporary, and keep the current address.
+            let now = self.find_address(bound, before).await.unwrap_or(before);
             if now.host != before.host {
-                info!("others reach this node at {} now, no more at {}", now.host, before.host);
+                info!("the advertised address is now {} (was {})", now.host, before.host);
             }
             if now != before {
                 return now;
@@ -83,26 +83,27 @@ impl Context {
         }
     }
 
-    /// Tells the registries the address of this node, and keeps it for the next start.
-    pub(crate) async fn keep_place(&self, OwnAddress { host, home }: OwnAddress) {
+    /// Sends this node's address to the registries, and saves it for the next start.
+    pub(crate) async fn save_address(&self, OwnAddress { host, home }: OwnAddress) {
         if let Some(discovery) = &self.discovery
             && self.flags.advertise.is_none()
-            // Clients may use another network than members.
+            // If the peer port is bound to a specific address, clients may be on another network and unable to reach
+            // it.
             && self.flags.peer.ip().is_unspecified()
             && !host.is_loopback()
         {
-            // A registry on this machine sees only a loopback address.
+            // Send the address explicitly, because a registry on the same machine would only see a loopback address.
             discovery.update(|registration| registration.advertise = Some(host.to_string()));
         }
         if let Some(home) = home
-            && let Err(error) = self.with_identity(move |identity| identity.keep_advertised(home.to_string())).await
+            && let Err(error) = self.with_identity(move |identity| identity.set_advertised(home.to_string())).await
         {
-            warn!("this node's address is not kept for its next start: {error}");
+            warn!("failed to save this node's address for the next start: {error}");
         }
     }
 
-    /// The address of the client port that other nodes are told.
-    pub(crate) fn http_name(&self, at: SocketAddr, host: IpAddr) -> String {
+    /// Returns the advertised address of the client port.
+    pub(crate) fn advertised_client_address(&self, at: SocketAddr, host: IpAddr) -> String {
         match self.flags.advertised_http(at.port()) {
             Some(named) => named,
             None if at.ip().is_unspecified() => SocketAddr::new(host, at.port()).to_string(),
@@ -110,50 +111,55 @@ impl Context {
         }
     }
 
-    async fn look(&self, bound: IpAddr, before: OwnAddress) -> Result<OwnAddress, String> {
+    async fn find_address(&self, bound: IpAddr, before: OwnAddress) -> Result<OwnAddress, String> {
         let others = async {
-            // The registries come first. A seed may be in a container network whose addresses this host uses for
-            // another one.
-            let mut others: Vec<String> = self.discovery.iter().flat_map(Discovery::places).collect();
+            // Try the registries first. A seed may be in a container network whose address range means something else
+            // on this host.
+            let mut others: Vec<String> = self.discovery.iter().flat_map(Discovery::addresses).collect();
             others.extend(self.seeds().await);
             others
         };
-        look(self.flags.advertise.as_deref(), bound, before, others).await
+        find_address(self.flags.advertise.as_deref(), bound, before, others).await
     }
 }
 
-/// The address of a node that had `before`. Fails when `name` does not resolve.
-async fn look(
+/// Determines the address to advertise, given the previous address. Fails if `name` does not resolve.
+async fn find_address(
     name: Option<&str>,
     bound: IpAddr,
     before: OwnAddress,
     others: impl Future<Output = Vec<String>>,
 ) -> Result<OwnAddress, String> {
-    let told = |host| OwnAddress { host, home: Some(host) };
+    let preferred = |host| OwnAddress { host, home: Some(host) };
+
+    // An explicit `--advertise` wins, followed by an explicit bind address.
     if let Some(name) = name {
-        let named = resolve(name, bound).await?;
-        // Name servers rotate their answers.
+        let named = resolve_advertised_name(name, bound).await?;
+        // DNS servers rotate their records, so prefer the address that is already in use.
         if let Some(host) = named.iter().find(|host| **host == before.host).or(named.first()) {
-            return Ok(told(*host));
+            return Ok(preferred(*host));
         }
     }
     if !bound.is_unspecified() {
-        return Ok(told(bound));
+        return Ok(preferred(bound));
     }
+
+    // Keep the preferred or the current address while this machine still has it.
     if let Some(home) = before.home
-        && let Some(host) = [home, before.host].into_iter().find(|host| leads_here(bound, *host))
+        && let Some(host) = [home, before.host].into_iter().find(|host| is_reachable_at(bound, *host))
     {
         return Ok(OwnAddress { host, ..before });
     }
-    // Take the own address from which this host reaches another one. If all known nodes are on this host, take the one
-    // from which it reaches the first of them.
+
+    // Use the source address of the route to a node on another host. If all known nodes are on this host, fall back to
+    // the route to the first of them.
     let mut guess = None;
-    // All at once: a silent name server is given up after half a minute, and for each name again.
-    let found = others.await.into_iter().map(|other| timeout(NETWORK, lookup_host(other)));
+    // Resolve concurrently, so that the timeouts of an unresponsive DNS server don't add up.
+    let found = others.await.into_iter().map(|other| timeout(NETWORK_TIMEOUT, lookup_host(other)));
     for targets in join_all(found).await.into_iter().flatten().flatten() {
         for target in targets {
-            match route::towards(target).filter(|host| fits(bound, *host)) {
-                Some(host) if !host.is_loopback() && !route::is_own(target.ip()) => {
+            match route::source_ip_towards(target).filter(|host| accepts_ip_family(bound, *host)) {
+                Some(host) if !host.is_loopback() && !route::is_local_ip(target.ip()) => {
                     return Ok(OwnAddress { host, home: before.home.or(Some(host)) });
                 }
                 Some(host) => {
@@ -163,44 +169,48 @@ async fn look(
             }
         }
     }
-    if leads_here(bound, before.host) {
+    if is_reachable_at(bound, before.host) {
         return Ok(before);
     }
     // Without a network, the former address is the best guess.
-    let guess = guess.or_else(|| route::towards(ELSEWHERE)).filter(|host| before.home.is_none() || !host.is_loopback());
+    let guess = guess
+        .or_else(|| route::source_ip_towards(DEFAULT_ROUTE_PROBE))
+        .filter(|host| before.home.is_none() || !host.is_loopback());
     Ok(guess.map_or(before, |host| OwnAddress { host, ..before }))
 }
 
-/// Whether this node can be reached at `host`.
-fn leads_here(bound: IpAddr, host: IpAddr) -> bool {
-    !host.is_loopback() && fits(bound, host) && route::is_own(host)
+/// Whether other machines can reach a socket bound to `bound` through the local address `host`.
+fn is_reachable_at(bound: IpAddr, host: IpAddr) -> bool {
+    !host.is_loopback() && accepts_ip_family(bound, host) && route::is_local_ip(host)
 }
 
 /// Whether a socket that is bound to all addresses of one family receives packets for `host`.
-fn fits(bound: IpAddr, host: IpAddr) -> bool {
+fn accepts_ip_family(bound: IpAddr, host: IpAddr) -> bool {
     bound.is_ipv6() || host.is_ipv4()
 }
 
-/// Waits until a name resolves, for a while.
-async fn has_address(name: &str, bound: IpAddr) -> Result<(), GossipError> {
-    let Err(why) = resolve(name, bound).await else { return Ok(()) };
-    warn!("{why}; trying again for {} s", NAMED.as_secs());
+/// Waits up to [`FIRST_RESOLVE_TIMEOUT`] for a name to resolve.
+async fn wait_until_resolves(name: &str, bound: IpAddr) -> Result<(), GossipError> {
+    let Err(why) = resolve_advertised_name(name, bound).await else { return Ok(()) };
+    warn!("{why}; retrying for {} s", FIRST_RESOLVE_TIMEOUT.as_secs());
     let again = async {
-        while resolve(name, bound).await.is_err() {
+        while resolve_advertised_name(name, bound).await.is_err() {
             sleep(POLL_INTERVAL).await;
         }
     };
-    timeout(NAMED, again).await.map_err(|_| GossipError::Advertise(format!("{why}; name one that others can reach")))
+    timeout(FIRST_RESOLVE_TIMEOUT, again)
+        .await
+        .map_err(|_| GossipError::Advertise(format!("{why}; specify an address that other nodes can reach")))
 }
 
-/// The addresses of a name that other nodes can reach. Loopback is left out: many systems resolve their own name to
-/// 127.0.1.1, where other nodes would reach themselves.
-async fn resolve(name: &str, bound: IpAddr) -> Result<Vec<IpAddr>, String> {
+/// Resolves a name to addresses that other nodes can reach. Skips loopback addresses, because many systems resolve
+/// their own name to 127.0.1.1.
+async fn resolve_advertised_name(name: &str, bound: IpAddr) -> Result<Vec<IpAddr>, String> {
     let found = lookup_host((name, 0)).await.map_err(|error| format!("--advertise {name} has no address: {error}"))?;
     let is_address = name.parse::<IpAddr>().is_ok();
     let found = found.map(|address| address.ip()).filter(|host| is_address || !host.is_loopback());
-    let (fitting, others): (Vec<_>, Vec<_>) = found.partition(|host| fits(bound, *host));
-    // A proxy may translate between the two, so an address of the other family is better than none.
+    let (fitting, others): (Vec<_>, Vec<_>) = found.partition(|host| accepts_ip_family(bound, *host));
+    // A proxy may translate between IPv4 and IPv6, so an address of the other family is better than none.
     Ok(if fitting.is_empty() { others } else { fitting })
 }
 
@@ -217,30 +227,32 @@ mod tests {
     #[test]
     fn an_address_of_the_other_family_does_not_fit() {
         let six = "::".parse().unwrap();
-        assert!(fits(ANY, HERE) && !fits(ANY, "fd00::1".parse().unwrap()));
-        assert!(fits(six, HERE) && fits(six, "fd00::1".parse().unwrap()));
+        assert!(accepts_ip_family(ANY, HERE) && !accepts_ip_family(ANY, "fd00::1".parse().unwrap()));
+        assert!(accepts_ip_family(six, HERE) && accepts_ip_family(six, "fd00::1".parse().unwrap()));
     }
 
     #[tokio::test]
     async fn a_name_that_resolves_to_loopback_is_not_used() {
         let bound: IpAddr = "192.0.2.7".parse().unwrap();
-        for (name, told) in [("localhost", bound), ("127.0.0.1", HERE), ("192.0.2.9", "192.0.2.9".parse().unwrap())] {
-            let place = look(Some(name), bound, FIRST, ready(Vec::new())).await.unwrap();
-            assert_eq!(place, OwnAddress { host: told, home: Some(told) }, "{name}");
+        for (name, preferred) in
+            [("localhost", bound), ("127.0.0.1", HERE), ("192.0.2.9", "192.0.2.9".parse().unwrap())]
+        {
+            let own_address = find_address(Some(name), bound, FIRST, ready(Vec::new())).await.unwrap();
+            assert_eq!(own_address, OwnAddress { host: preferred, home: Some(preferred) }, "{name}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_name_that_never_resolves_ends_the_first_start() {
         let since = tokio::time::Instant::now();
-        let error = has_address("no..name", ANY).await.unwrap_err().to_string();
+        let error = wait_until_resolves("no..name", ANY).await.unwrap_err().to_string();
         assert!(error.contains("--advertise no..name has no address"), "{error}");
-        assert_eq!(since.elapsed(), NAMED);
+        assert_eq!(since.elapsed(), FIRST_RESOLVE_TIMEOUT);
     }
 
     #[tokio::test]
     async fn an_address_is_a_guess_until_another_machine_is_known() {
         let beside = ready(vec!["127.0.0.1:9".to_owned()]);
-        assert_eq!(look(None, ANY, FIRST, beside).await, Ok(FIRST));
+        assert_eq!(find_address(None, ANY, FIRST, beside).await, Ok(FIRST));
     }
 }

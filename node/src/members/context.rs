@@ -20,12 +20,12 @@ pub struct Context {
     pub(crate) discovery: Option<Discovery>,
     /// The file of `--secret`.
     pub(crate) secret: Option<SecretFile>,
-    /// The restored data that was waiting for a bootstrap when this node started.
+    /// The data from `muster restore`, if this node started with such data and without a cluster.
     pub(crate) restored: Option<Restored>,
 }
 
 impl Context {
-    /// Reads or changes the identity, on a thread that may block.
+    /// Reads or changes the identity on a blocking thread.
     pub(crate) async fn with_identity<T: Send + 'static>(
         &self,
         run: impl FnOnce(&mut Identity) -> T + Send + 'static,
@@ -33,24 +33,25 @@ impl Context {
         with_lock(&self.identity, run).await
     }
 
-    /// Addresses where another node may be: members of this node's last run, `--join`, and what the registries say.
+    /// Returns the seed addresses: the members saved by the last run, `--join`, and the seeds from the registries.
     pub(crate) async fn seeds(&self) -> Vec<String> {
-        let mut seeds: BTreeSet<String> = self.remembered().await.into_iter().collect();
+        let mut seeds: BTreeSet<String> = self.saved_peer_addresses().await.into_iter().collect();
         seeds.extend(self.flags.join.iter().cloned());
         if let Some(discovery) = &self.discovery {
-            seeds.extend(discovery.picture().borrow().seeds.iter().map(|seed| seed.peer.clone()));
+            seeds.extend(discovery.state().borrow().seeds.iter().map(|seed| seed.peer.clone()));
         }
         seeds.into_iter().collect()
     }
 
-    /// The addresses of members that were alive lately.
-    pub(crate) async fn remembered(&self) -> Vec<String> {
+    /// Returns the peer addresses saved in the identity file, which belong to members that were recently alive.
+    pub(crate) async fn saved_peer_addresses(&self) -> Vec<String> {
         self.with_identity(|identity| identity.peers().to_vec()).await
     }
 }
 
-/// A change syncs the disk twice. On a small machine one thread runs all tasks, and a disk that hangs must not stop
-/// gossip and reads. A change that has begun ends also when its caller no longer waits.
+/// Runs `run` under the lock on a blocking thread. A change needs two fsyncs, and a hung disk must not stall gossip and
+/// reads on a small machine where one thread runs all tasks. Once started, a change completes even if the caller is
+/// cancelled.
 async fn with_lock<T, R>(shared: &Arc<Mutex<T>>, run: impl FnOnce(&mut T) -> R + Send + 'static) -> R
 where
     T: Send + 'static,
@@ -61,7 +62,7 @@ where
         Ok(done) => done,
         Err(error) => match error.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
-            // The runtime is ending, and the caller with it.
+            // The runtime is shutting down and will drop the caller.
             Err(_) => std::future::pending().await,
         },
     }

@@ -1,10 +1,10 @@
-//! This node in gossip: its sockets, its own metadata, and the members that it knows.
+//! Runs gossip for this node: publishes its metadata and tracks the other members.
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use muster_cluster::runtime::{Cluster, IncomingStream, KeyFile, Metrics, Options, StampFile, View};
+use muster_cluster::runtime::{Cluster, IncomingStream, KeyFile, Metrics, Options, TimestampFile, View};
 use muster_cluster::swim::{self, Report};
 use muster_cluster::world::net::{TcpListener, UdpSocket};
 use muster_common::metrics::Page;
@@ -17,48 +17,47 @@ use super::member_list::{MemberList, NodeMetadata, Phase};
 use crate::members::secret;
 use crate::model::ClusterVersion;
 
-/// The file in the data dir with the last stamp of this node in gossip.
-pub(crate) const STAMP_FILE: &str = "stamp";
+/// The file in the data directory that stores this node's last gossip incarnation (an HLC timestamp).
+pub(crate) const INCARNATION_FILE: &str = "stamp";
 
 /// Why gossip cannot start.
 #[derive(Debug, thiserror::Error)]
 pub enum GossipError {
-    /// The name in `--advertise` has no address.
+    /// The name in `--advertise` does not resolve.
     #[error("{0}")]
     Advertise(String),
-    /// The system does not tell the address of the peer port.
+    /// The local address of the peer port cannot be read.
     #[error(transparent)]
     Socket(#[from] io::Error),
     /// The file with the keys cannot be used.
     #[error(transparent)]
     Keys(#[from] muster_cluster::runtime::ReadKeysError),
-    /// The protocol refuses its options.
+    /// The gossip runtime failed to start.
     #[error(transparent)]
     Protocol(#[from] muster_cluster::runtime::StartError),
 }
 
-/// This node's part in gossip.
+/// This node's gossip instance.
 #[derive(Debug)]
 pub struct Gossip {
-    /// The protocol.
+    /// The handle to the running gossip protocol.
     pub cluster: Cluster,
-    /// All known members, this node included. Changes only when more than times have changed.
+    /// All known members, including this node. Subscribers are not notified of changes that only affect probe results.
     pub members: watch::Receiver<Arc<MemberList>>,
     /// The metadata of this node, see [`Self::publish`].
     pub(crate) own: watch::Sender<NodeMetadata>,
-    /// The last change of `own` that it has seen is the one from the start.
+    /// A receiver that has only seen the initial value of `own`, so that `publish` misses no change.
     published: watch::Receiver<NodeMetadata>,
-    place: OwnAddress,
+    own_address: OwnAddress,
     peer_at: SocketAddr,
     http_at: SocketAddr,
 }
 
 impl Gossip {
-    /// Finds the address where others reach this node, and then talks to them. Connections of peers come out of the
-    /// receiver.
+    /// Determines this node's address and starts gossip. The returned receiver yields incoming peer connections.
     ///
     /// # Errors
-    /// When `--advertise` has no address, or the keys or the last stamp cannot be read.
+    /// Fails if `--advertise` does not resolve, or if the keys or the last incarnation cannot be read.
     pub async fn start(
         context: &Context,
         cluster_id: Option<Uuid>,
@@ -66,13 +65,13 @@ impl Gossip {
         http_at: SocketAddr,
     ) -> Result<(Self, mpsc::Receiver<IncomingStream>), GossipError> {
         let peer_at = tcp.local_addr()?;
-        let place = context.place(peer_at.ip()).await?;
-        context.keep_place(place).await;
+        let own_address = context.own_address(peer_at.ip()).await?;
+        context.save_address(own_address).await;
         let flags = &context.flags;
         let is_new = context.with_identity(|identity| identity.is_new()).await;
         let own = NodeMetadata {
             name: flags.name.clone(),
-            http: context.http_name(http_at, place.host),
+            http: context.advertised_client_address(http_at, own_address.host),
             cluster_id,
             priority: flags.priority,
             version: ClusterVersion::NEWEST,
@@ -84,13 +83,13 @@ impl Gossip {
                 // The other restored nodes must know this before the new cluster has applied its first entry.
                 None => context.with_identity(|identity| identity.restored_from()).await,
             },
-            founder_vote: None,
+            bootstrap_vote: None,
             zone: flags.zone.clone().unwrap_or_default(),
         };
         let id = context.with_identity(|identity| identity.id()).await;
-        let stamps = StampFile::new(flags.data_dir.join(STAMP_FILE));
+        let stamps = TimestampFile::new(flags.data_dir.join(INCARNATION_FILE));
         let config = swim::Config::lan(&flags.cluster);
-        let mut options = Options::new(config, id, SocketAddr::new(place.host, peer_at.port()), stamps);
+        let mut options = Options::new(config, id, SocketAddr::new(own_address.host, peer_at.port()), stamps);
         options.metadata = own.encode();
         options.seeds = context.seeds().await;
         if let Some(path) = &flags.keys_file {
@@ -105,14 +104,14 @@ impl Gossip {
         }
         let (cluster, incoming) = Cluster::start(options, udp, tcp).await?;
         if let Some(file) = secret {
-            tokio::spawn(secret::follow(file, cluster.clone()));
+            tokio::spawn(secret::sync_keys_from_file(file, cluster.clone()));
         }
-        let members = follow(&cluster);
+        let members = spawn_member_list_updater(&cluster);
         let (own, published) = watch::channel(own);
-        Ok((Self { cluster, members, own, published, place, peer_at, http_at }, incoming))
+        Ok((Self { cluster, members, own, published, own_address, peer_at, http_at }, incoming))
     }
 
-    /// Tells the others each change of `own`.
+    /// Publishes every change of `own` through gossip.
     pub(crate) async fn publish(&self) {
         let mut own = self.published.clone();
         while own.changed().await.is_ok() {
@@ -121,34 +120,35 @@ impl Gossip {
         }
     }
 
-    /// Tells the others when this node has another address.
+    /// Watches for changes of this node's address and announces them.
     pub(crate) async fn follow_address(&self, context: &Context) {
-        let mut place = self.place;
+        let mut own_address = self.own_address;
         loop {
-            place = context.moved(self.peer_at.ip(), place).await;
-            let http = context.http_name(self.http_at, place.host);
-            let _: Result<_, _> = self.cluster.set_address(SocketAddr::new(place.host, self.peer_at.port())).await;
+            own_address = context.wait_for_new_address(self.peer_at.ip(), own_address).await;
+            let http = context.advertised_client_address(self.http_at, own_address.host);
+            let _: Result<_, _> =
+                self.cluster.set_address(SocketAddr::new(own_address.host, self.peer_at.port())).await;
             self.own.send_if_modified(|own| {
                 let changed = own.http != http;
                 own.http = http;
                 changed
             });
-            context.keep_place(place).await;
+            context.save_address(own_address).await;
         }
     }
 }
 
-/// The members as the protocol sees them, until it stops.
-fn follow(cluster: &Cluster) -> watch::Receiver<Arc<MemberList>> {
+/// Spawns a task that converts gossip's view into a member list, until gossip stops.
+fn spawn_member_list_updater(cluster: &Cluster) -> watch::Receiver<Arc<MemberList>> {
     let mut views = cluster.members();
     let read = |view: &View| Arc::new(MemberList::of(&view.members));
     let (members, seen) = watch::channel(read(&views.borrow_and_update().clone()));
     tokio::spawn(async move {
         while views.changed().await.is_ok() {
             let next = read(&views.borrow_and_update().clone());
-            // The time when a member was heard changes all the time, and wakes no task.
+            // Probe results change constantly, so don't wake subscribers for them.
             members.send_if_modified(|before| {
-                let changed = !before.same_but_for_times(&next);
+                let changed = !before.equals_ignoring_probes(&next);
                 *before = next;
                 changed
             });
@@ -178,7 +178,7 @@ pub(crate) fn collect(metrics: &Metrics, into: &mut Page) {
             ("unknown_key", swim.unknown_keys + metrics.streams_unknown_key),
             ("bad_seal", swim.bad_seals + metrics.streams_bad_seal),
             ("replayed", swim.replayed),
-            ("absurd_stamp", swim.absurd_stamps),
+            ("absurd_stamp", swim.implausible_timestamps),
             ("not_for_us", swim.not_for_us),
             ("too_many_members", swim.members_refused),
             ("overloaded", swim.overloaded + metrics.refused_busy),
@@ -188,8 +188,16 @@ pub(crate) fn collect(metrics: &Metrics, into: &mut Page) {
             ("version", metrics.refused_version),
         ],
     );
-    into.counter("muster_gossip_drifted_stamps_total", "Stamps beyond the drift bound.", swim.drifted_stamps);
-    into.counter("muster_gossip_exchanges_dialled_total", "Full exchanges begun here.", metrics.exchanges_dialled);
+    into.counter(
+        "muster_gossip_drifted_stamps_total",
+        "HLC timestamps beyond the drift bound.",
+        swim.drifted_timestamps,
+    );
+    into.counter(
+        "muster_gossip_exchanges_dialled_total",
+        "Full exchanges started by this node.",
+        metrics.exchanges_dialled,
+    );
     into.counter("muster_gossip_exchanges_failed_total", "Full exchanges that failed.", metrics.exchanges_failed);
     into.counter("muster_gossip_exchange_bytes_sent_total", "Bytes of exchanges sent.", metrics.exchange_bytes_sent);
     into.counter(
@@ -199,7 +207,7 @@ pub(crate) fn collect(metrics: &Metrics, into: &mut Page) {
     );
     into.counters(
         "muster_gossip_probes_total",
-        "Finished probes, by the way the first answer came.",
+        "Finished probes, by how the first response arrived.",
         "result",
         [
             ("direct", swim.probes_direct),
@@ -210,7 +218,7 @@ pub(crate) fn collect(metrics: &Metrics, into: &mut Page) {
     );
     into.counters(
         "muster_gossip_nacks_total",
-        "Reports of relays that got no answer: received, missed, sent.",
+        "Nacks from relays that got no response: received, missed, sent.",
         "what",
         [("received", swim.nacks_received), ("missed", swim.nacks_missed), ("sent", swim.nacks_sent)],
     );
@@ -224,7 +232,7 @@ pub(crate) fn collect(metrics: &Metrics, into: &mut Page) {
     );
 }
 
-/// Adds gossip's current metrics.
+/// Adds gossip's gauges, round-trip histogram and suspicion counters to `/metrics`.
 pub(crate) fn collect_report(report: &Report, into: &mut Page) {
     into.gauge("muster_gossip_health", "Health score of this node; 0 is healthy.", report.health);
     into.gauges(
@@ -232,14 +240,14 @@ pub(crate) fn collect_report(report: &Report, into: &mut Page) {
         "Queued and unfinished work, by kind.",
         "queue",
         [
-            ("news", report.news_queued),
+            ("news", report.updates_queued),
             ("broadcasts", report.broadcasts_queued),
             ("relays", report.relays),
             ("exchanges", report.exchanges),
             ("timers", report.timers),
         ],
     );
-    into.gauge("muster_gossip_loss_ratio", "Share of datagrams lost lately, as probes see it.", report.loss);
+    into.gauge("muster_gossip_loss_ratio", "Share of datagrams lost recently, as measured by probes.", report.loss);
     into.gauge(
         "muster_gossip_ping_chance",
         "Estimated chance that a member is probed in a period.",
@@ -248,15 +256,15 @@ pub(crate) fn collect_report(report: &Report, into: &mut Page) {
     into.gauge(
         "muster_gossip_all_know_seconds",
         "Estimated time until all members know of a change.",
-        report.all_know.as_secs_f64(),
+        report.dissemination_time.as_secs_f64(),
     );
     let swim::Histogram { buckets, beyond, sum } = &report.round_trips;
     into.histogram("muster_gossip_round_trip_seconds", "Round trips of direct probes.", buckets, *beyond, *sum);
     collect_accusations(report, into);
 }
 
-/// Adds the suspicions between pairs of members. The older pairs share one sample without names, so that sums only
-/// grow.
+/// Adds the suspicion counters for each pair of members. Older pairs are folded into one sample with empty labels, so
+/// that sums never decrease.
 fn collect_accusations(report: &Report, into: &mut Page) {
     let mut add = |name, help, count: fn(swim::Verdicts) -> u64| {
         let named =
@@ -286,7 +294,7 @@ mod tests {
             suspected: 1,
             known: 4,
             health: 2,
-            news_queued: 5,
+            updates_queued: 5,
             broadcasts_queued: 0,
             relays: 0,
             exchanges: 0,
@@ -299,7 +307,7 @@ mod tests {
             round_trip_p99: None,
             loss: 0.25,
             ping_chance: 0.75,
-            all_know: Duration::from_millis(400),
+            dissemination_time: Duration::from_millis(400),
             accusations: vec![Accusations { by: Uuid::from_u128(1), of: Uuid::from_u128(2), verdicts }],
             other_accusations: Verdicts::default(),
         };
@@ -316,7 +324,8 @@ mod tests {
             "muster_gossip_round_trip_seconds_bucket{le=\"+Inf\"} 7",
             "muster_gossip_round_trip_seconds_sum 0.02",
             "muster_gossip_round_trip_seconds_count 7",
-            "muster_gossip_refutations_total{by=\"00000000-0000-0000-0000-000000000001\",of=\"00000000-0000-0000-0000-000000000002\"} 2",
+            "muster_gossip_refutations_total{by=\"00000000-0000-0000-0000-000000000001\",of=\"00000000-0000-0000-0000-000000000002\"} \
+             2",
             "muster_gossip_convictions_total{by=\"\",of=\"\"} 0",
         ] {
             assert!(page.lines().any(|given| given == line), "{line} is not in\n{page}");

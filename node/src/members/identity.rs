@@ -1,4 +1,4 @@
-//! The identity of this node: a small JSON file in the data dir.
+//! This node's identity, stored as a small JSON file in the data directory.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,7 +13,7 @@ use crate::model::backup::RestoreId;
 use crate::storage::{KEEP_DATA_DIR, json_file};
 
 const FILE: &str = "identity.json";
-/// The version that this release writes. It refuses files with a higher one.
+/// The format version that this release writes. Files with a higher version are rejected.
 const VERSION: u32 = 1;
 
 /// The content of the file.
@@ -24,44 +24,45 @@ struct Content {
     /// The name of the cluster that the data belongs to.
     #[serde(default)]
     cluster: Option<String>,
-    /// The ports that were picked for port 0, for the next start.
+    /// The ports that the OS assigned when the flags asked for port 0. The next start reuses them.
     #[serde(default)]
     http_port: Option<u16>,
     #[serde(default)]
     peer_port: Option<u16>,
-    /// The last address of this node, for a start without a registry.
+    /// The last advertised address, for a restart without a registry.
     #[serde(default)]
     advertised: Option<String>,
-    /// A cluster that this node is founding.
-    #[serde(default)]
-    founding: Option<Uuid>,
-    /// The node that this one wants to found the cluster.
+    /// The id of the cluster that this node has started to bootstrap, until the bootstrap is complete.
+    #[serde(default, rename = "founding")]
+    bootstrap_claim: Option<Uuid>,
+    /// The node that this node supports as the bootstrap node.
     #[serde(default)]
     supports: Option<Uuid>,
-    /// It was removed from its cluster.
+    /// Whether this node was removed from its cluster.
     #[serde(default)]
     left: bool,
-    /// Its former data was set aside while its cluster continued. It joins that cluster, and never founds one.
+    /// Whether this node's previous data was quarantined while its cluster kept running. Such a node rejoins and never
+    /// bootstraps.
     #[serde(default)]
     joins: bool,
-    /// Its data is a copy for inspection, so it must not contact the cluster that the data came from.
+    /// Whether the data is a copy for inspection, in which case the node must not contact the original cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_isolated: bool,
-    /// The restore with which it has bootstrapped its cluster.
+    /// The restore from which this node bootstrapped its cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     restored_from: Option<RestoreId>,
-    /// It has never been ready.
+    /// Whether this node has never been ready.
     #[serde(default)]
     is_new: bool,
-    /// Other nodes may rely on its records of the ring.
+    /// Whether this node has stored ring records. If so, a missing `ring` directory means that data was lost.
     #[serde(default)]
     has_ring: bool,
-    /// The addresses of members that were alive lately.
+    /// The addresses of members that were recently alive.
     #[serde(default)]
     peers: Vec<String>,
 }
 
-/// The identity of this data dir.
+/// The identity stored in a data directory.
 #[derive(Debug)]
 pub struct Identity {
     path: PathBuf,
@@ -79,22 +80,22 @@ pub enum IdentityError {
         /// The system's error.
         cause: io::Error,
     },
-    /// The file is damaged.
-    #[error("{path} is damaged ({cause}); restore it. Otherwise {KEEP_DATA_DIR}")]
+    /// The file is corrupt.
+    #[error("{path} is corrupt ({cause}); restore it. Otherwise {KEEP_DATA_DIR}")]
     Corrupt {
         /// The file.
         path: PathBuf,
         /// The parser's error.
         cause: serde_json::Error,
     },
-    /// The file is gone, but there is data of a cluster. With a new identity, the node could not use it.
-    #[error("{path} is missing, although the data of a cluster is there; restore it. Otherwise {KEEP_DATA_DIR}")]
+    /// The file is missing, but the directory holds cluster data that a node with a new identity could not use.
+    #[error("{path} is missing, although the directory holds cluster data; restore it. Otherwise {KEEP_DATA_DIR}")]
     Missing {
         /// The file.
         path: PathBuf,
     },
     /// A newer release wrote the file.
-    #[error("{path} is of format {found} and this release reads up to {VERSION}; start the newer release again")]
+    #[error("{path} has format {found}, but this release only reads up to {VERSION}; start the newer release again")]
     Newer {
         /// The file.
         path: PathBuf,
@@ -105,18 +106,19 @@ pub enum IdentityError {
 
 impl IdentityError {
     /// Whether the disk is full.
-    pub fn is_for_want_of_room(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         matches!(self, Self::Io { cause, .. } if IoCause::of(cause) == IoCause::Space)
     }
 }
 
 impl Identity {
-    /// Whether a node has used this data dir.
+    /// Whether a node has used this data directory.
     pub fn exists(dir: &Path) -> bool {
         dir.join(FILE).exists()
     }
 
-    /// Reads the identity of a data dir, or creates one. With data of a cluster (`part_of_cluster`) there must be one.
+    /// Reads the identity in `dir`, or creates a new one. If the directory holds cluster data (`part_of_cluster`), a
+    /// missing identity is an error.
     pub fn open(dir: &Path, part_of_cluster: bool) -> Result<Self, IdentityError> {
         let path = dir.join(FILE);
         let text = match std::fs::read(&path) {
@@ -137,28 +139,28 @@ impl Identity {
             version: u32,
         }
         let corrupt = |cause| IdentityError::Corrupt { path: path.clone(), cause };
-        let (object, vouched) = json_file::parse(&text).map_err(corrupt)?;
+        let (object, has_checksum) = json_file::parse(&text).map_err(corrupt)?;
         let head = FormatVersion::deserialize(&object).map_err(corrupt)?;
         if head.version > VERSION {
             return Err(IdentityError::Newer { path, found: head.version });
         }
         let mut content: Content = serde_json::from_value(object).map_err(corrupt)?;
         content.peers.retain(|peer| {
-            let sound = peer.parse::<SocketAddr>().is_ok_and(|address| address.port() != 0);
-            if !sound {
-                log::warn!("{}: `{peer}` is no address of a peer; it is left out", path.display());
+            let is_valid = peer.parse::<SocketAddr>().is_ok_and(|address| address.port() != 0);
+            if !is_valid {
+                log::warn!("{}: ignoring invalid peer address `{peer}`", path.display());
             }
-            sound
+            is_valid
         });
         let this = Self { path, content };
-        if !vouched && let Err(why) = this.save() {
-            log::info!("{why}; it has no checksum yet, and gets one when it is written next");
+        if !has_checksum && let Err(why) = this.save() {
+            log::info!("{why}; the file will get its checksum on the next write");
         }
         Ok(this)
     }
 
-    /// Writes the identity of the node that replaces the one in `former`, unless there is one. It has a new id, and the
-    /// same ports and peers.
+    /// Creates the identity in `dir` for the node that replaces the one in `former`, unless it already exists. The new
+    /// identity has a new id, but the same ports and peers.
     pub fn succeed(former: &Path, dir: &Path) -> Result<(), IdentityError> {
         let exists = |dir: &Path| {
             let path = dir.join(FILE);
@@ -170,7 +172,7 @@ impl Identity {
         let Self { content, .. } = Self::open(former, true)?;
         let content = Content {
             id: world::uuid(),
-            founding: None,
+            bootstrap_claim: None,
             supports: None,
             joins: true,
             left: false,
@@ -192,18 +194,18 @@ impl Identity {
     }
 
     /// Sets the name of the cluster that this node is about to join.
-    pub fn keep_cluster(&mut self, name: &str) -> Result<(), IdentityError> {
-        self.change(|content| content.cluster = Some(name.to_owned()))
+    pub fn set_cluster(&mut self, name: &str) -> Result<(), IdentityError> {
+        self.update_and_save(|content| content.cluster = Some(name.to_owned()))
     }
 
-    /// The ports for clients and for peers that an earlier start picked for port 0.
+    /// Returns the client port and the peer port that the previous start used.
     pub fn ports(&self) -> (Option<u16>, Option<u16>) {
         (self.content.http_port, self.content.peer_port)
     }
 
-    /// Keeps the ports of this start.
-    pub fn keep_ports(&mut self, http: u16, peer: u16) -> Result<(), IdentityError> {
-        self.change(|content| {
+    /// Saves the ports in use.
+    pub fn set_ports(&mut self, http: u16, peer: u16) -> Result<(), IdentityError> {
+        self.update_and_save(|content| {
             content.http_port = Some(http);
             content.peer_port = Some(peer);
         })
@@ -214,37 +216,37 @@ impl Identity {
         self.content.advertised.as_deref()
     }
 
-    /// Keeps the address of this node.
-    pub fn keep_advertised(&mut self, host: String) -> Result<(), IdentityError> {
-        self.change(|content| content.advertised = Some(host))
+    /// Saves this node's advertised address.
+    pub fn set_advertised(&mut self, host: String) -> Result<(), IdentityError> {
+        self.update_and_save(|content| content.advertised = Some(host))
     }
 
-    /// A cluster that this node was founding when it stopped.
-    pub fn founding(&self) -> Option<Uuid> {
-        self.content.founding
+    /// The cluster that this node has started to bootstrap, if the bootstrap is unfinished.
+    pub fn bootstrap_claim(&self) -> Option<Uuid> {
+        self.content.bootstrap_claim
     }
 
-    /// Notes a founding before a registry hears of it, or forgets it.
-    pub fn set_founding(&mut self, founding: Option<Uuid>) -> Result<(), IdentityError> {
-        self.change(|content| content.founding = founding)
+    /// Saves or clears the bootstrap claim. Save it before telling any registry about the cluster.
+    pub fn set_bootstrap_claim(&mut self, bootstrap_claim: Option<Uuid>) -> Result<(), IdentityError> {
+        self.update_and_save(|content| content.bootstrap_claim = bootstrap_claim)
     }
 
-    /// The node that this one wants to found the cluster.
+    /// The node that this node supports as the bootstrap node.
     pub fn supports(&self) -> Option<Uuid> {
         self.content.supports
     }
 
-    /// Supports a node as the founder. That is on the disk before others hear of it.
-    pub fn set_supports(&mut self, founder: Uuid) -> Result<(), IdentityError> {
-        self.change(|content| content.supports = Some(founder))
+    /// Saves this node's vote for the bootstrap node. Call this before publishing the vote.
+    pub fn set_supports(&mut self, bootstrap_node: Uuid) -> Result<(), IdentityError> {
+        self.update_and_save(|content| content.supports = Some(bootstrap_node))
     }
 
-    /// Becomes a new node over the same data, in the cluster that replaces its old one after a recovery. It forgets its
-    /// peers, because they belong to the old cluster.
-    pub fn begin_anew(&mut self, id: Uuid) -> Result<(), IdentityError> {
-        self.change(|content| {
+    /// Gives this node a new id for the cluster that a recovery creates from its data. Clears the peers, because they
+    /// belong to the old cluster.
+    pub fn reset_for_recovery(&mut self, id: Uuid) -> Result<(), IdentityError> {
+        self.update_and_save(|content| {
             content.id = id;
-            content.founding = None;
+            content.bootstrap_claim = None;
             content.supports = None;
             content.left = false;
             content.has_ring = false;
@@ -252,7 +254,7 @@ impl Identity {
         })
     }
 
-    /// Whether it has to join a cluster, because its former data belonged to one.
+    /// Whether this node must join a cluster, because its previous data belonged to one.
     pub fn joins(&self) -> bool {
         self.content.joins
     }
@@ -262,9 +264,9 @@ impl Identity {
         self.content.is_isolated
     }
 
-    /// Notes that this node must ignore its registries and seeds.
+    /// Records that this node must ignore its registries and seeds.
     pub fn set_isolated(&mut self) -> Result<(), IdentityError> {
-        self.change(|content| content.is_isolated = true)
+        self.update_and_save(|content| content.is_isolated = true)
     }
 
     /// The restore with which this node has bootstrapped its cluster, if any.
@@ -272,9 +274,9 @@ impl Identity {
         self.content.restored_from
     }
 
-    /// Notes that the data of a backup has become this node's data.
+    /// Records that this node's data comes from the backup identified by `restore`.
     pub fn set_restored(&mut self, restore: RestoreId) -> Result<(), IdentityError> {
-        self.change(|content| (content.restored_from, content.has_ring) = (Some(restore), restore.has_ring))
+        self.update_and_save(|content| (content.restored_from, content.has_ring) = (Some(restore), restore.has_ring))
     }
 
     /// Whether this node has never been ready.
@@ -282,19 +284,19 @@ impl Identity {
         self.content.is_new
     }
 
-    /// Notes that this node has been ready.
+    /// Records that this node has been ready.
     pub fn set_was_ready(&mut self) -> Result<(), IdentityError> {
-        self.change(|content| content.is_new = false)
+        self.update_and_save(|content| content.is_new = false)
     }
 
-    /// Whether other nodes may rely on this node's records of the ring.
+    /// Whether this node has stored ring records, so that its data directory must contain the ring's files.
     pub fn has_ring(&self) -> bool {
         self.content.has_ring
     }
 
-    /// Notes whether the data dir must have the files of the ring.
+    /// Records whether the data directory must contain the ring's files.
     pub fn set_has_ring(&mut self, has_ring: bool) -> Result<(), IdentityError> {
-        self.change(|content| content.has_ring = has_ring)
+        self.update_and_save(|content| content.has_ring = has_ring)
     }
 
     /// Whether this node was removed from its cluster.
@@ -302,23 +304,23 @@ impl Identity {
         self.content.left
     }
 
-    /// Notes that this node was removed from its cluster.
+    /// Records that this node was removed from its cluster.
     pub fn set_left(&mut self) -> Result<(), IdentityError> {
-        self.change(|content| content.left = true)
+        self.update_and_save(|content| content.left = true)
     }
 
-    /// The addresses of members that were alive lately.
+    /// The addresses of members that were recently alive.
     pub fn peers(&self) -> &[String] {
         &self.content.peers
     }
 
-    /// Keeps the addresses of live members, for a start without a registry.
-    pub fn keep_peers(&mut self, peers: Vec<String>) -> Result<(), IdentityError> {
-        self.change(|content| content.peers = peers)
+    /// Saves the addresses of live members, for a restart without a registry.
+    pub fn set_peers(&mut self, peers: Vec<String>) -> Result<(), IdentityError> {
+        self.update_and_save(|content| content.peers = peers)
     }
 
-    /// The change is on the disk when this returns.
-    fn change(&mut self, change: impl FnOnce(&mut Content)) -> Result<(), IdentityError> {
+    /// Applies a change and makes it durable. If the write fails, the change is undone in memory.
+    fn update_and_save(&mut self, change: impl FnOnce(&mut Content)) -> Result<(), IdentityError> {
         let before = self.content.clone();
         change(&mut self.content);
         if self.content == before {
@@ -342,25 +344,28 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut first = Identity::open(dir.path(), false).unwrap();
         let cluster = Uuid::new_v4();
-        first.keep_ports(1, 2).unwrap();
-        first.keep_advertised("10.0.0.1".into()).unwrap();
-        first.set_founding(Some(cluster)).unwrap();
-        first.keep_peers(vec!["10.0.0.2:8051".into()]).unwrap();
+        first.set_ports(1, 2).unwrap();
+        first.set_advertised("10.0.0.1".into()).unwrap();
+        first.set_bootstrap_claim(Some(cluster)).unwrap();
+        first.set_peers(vec!["10.0.0.2:8051".into()]).unwrap();
         let again = Identity::open(dir.path(), false).unwrap();
         assert_eq!(again.content, first.content);
-        assert_eq!((again.ports(), again.founding(), again.has_left()), ((Some(1), Some(2)), Some(cluster), false));
+        assert_eq!(
+            (again.ports(), again.bootstrap_claim(), again.has_left()),
+            ((Some(1), Some(2)), Some(cluster), false)
+        );
     }
 
     #[test]
     fn who_begins_anew_keeps_its_ports_and_its_clusters_name_and_remembers_nobody() {
         let dir = tempfile::tempdir().unwrap();
         let mut first = Identity::open(dir.path(), false).unwrap();
-        first.keep_cluster("muster").unwrap();
-        first.keep_ports(1, 2).unwrap();
-        first.keep_peers(vec!["10.0.0.2:8051".into()]).unwrap();
+        first.set_cluster("muster").unwrap();
+        first.set_ports(1, 2).unwrap();
+        first.set_peers(vec!["10.0.0.2:8051".into()]).unwrap();
         first.set_left().unwrap();
         let id = Uuid::new_v4();
-        first.begin_anew(id).unwrap();
+        first.reset_for_recovery(id).unwrap();
         let again = Identity::open(dir.path(), true).unwrap();
         assert_eq!((again.id(), again.ports(), again.cluster()), (id, (Some(1), Some(2)), Some("muster")));
         assert!(again.peers().is_empty() && !again.has_left());
@@ -371,7 +376,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut first = Identity::open(dir.path(), false).unwrap();
         let mixed = ["10.0.0.2:8051", "garbage", "", "10.0.0.3", "10.0.0.4:0", "[::1]:8051", "n:99999"];
-        first.keep_peers(mixed.map(str::to_owned).to_vec()).unwrap();
+        first.set_peers(mixed.map(str::to_owned).to_vec()).unwrap();
         assert_eq!(Identity::open(dir.path(), true).unwrap().peers(), ["10.0.0.2:8051", "[::1]:8051"]);
     }
 
@@ -386,10 +391,10 @@ mod tests {
     }
 
     #[test]
-    fn damage_and_newer_formats_are_refused_and_left_alone() {
+    fn corruption_and_newer_formats_are_refused_and_left_alone() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(FILE);
-        for (text, why) in [("{", "damaged"), ("{\"version\":2}", "format 2"), ("{\"version\":1}", "damaged")] {
+        for (text, why) in [("{", "corrupt"), ("{\"version\":2}", "format 2"), ("{\"version\":1}", "corrupt")] {
             std::fs::write(&path, text).unwrap();
             let error = Identity::open(dir.path(), false).unwrap_err().to_string();
             assert!(error.contains(why), "{error}");

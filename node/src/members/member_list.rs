@@ -13,80 +13,84 @@ use uuid::Uuid;
 use crate::model::ClusterVersion;
 use crate::model::backup::RestoreId;
 
-/// A node that is restored this many seconds after the node that has bootstrapped its cluster is not a part of the same
-/// restore. The operator probably wants to go back to the backup again.
+/// The maximum time between the restore on the bootstrap node and the restore on a node that joins it. After a later
+/// restore, the operator probably wants to roll back to the backup again, so that node does not join.
 const RESTORE_WINDOW_SECS: u64 = 3_600;
 
-/// The metadata of a node, which gossip carries.
+/// The metadata that a node publishes through gossip.
 ///
-/// New fields are added at the end only, because older nodes ignore them there.
+/// Only add new fields at the end, where older nodes ignore them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeMetadata {
-    /// The name for people.
+    /// The human-readable name.
     pub name: String,
     /// The client port, `host:port`.
     pub http: String,
-    /// The cluster that it belongs to, if any.
+    /// The cluster that the node belongs to, if any.
     pub cluster_id: Option<Uuid>,
-    /// Among equally fresh logs, the highest priority leads.
+    /// The election priority. Among nodes with equally recent logs, the highest priority wins.
     pub priority: i32,
-    /// Set while it waits to found a cluster with others.
+    /// The node's vote while it takes part in electing a bootstrap node.
     #[serde(skip)]
-    pub founder_vote: Option<FounderVote>,
-    /// Its zone; empty if it has none.
+    pub bootstrap_vote: Option<BootstrapVote>,
+    /// The node's zone, or an empty string if it has none.
     #[serde(skip)]
     pub zone: String,
-    /// The newest cluster version that it knows.
+    /// The newest cluster version that the node supports.
     #[serde(skip)]
     pub version: ClusterVersion,
-    /// Whether it is joining or leaving.
+    /// Whether the node is joining, serving or leaving.
     #[serde(skip)]
     pub phase: Phase,
-    /// Whether its data requires a user for each request. Releases before 3.8 do not tell.
+    /// Whether authentication is enabled in the node's data. Releases before 3.8 don't report this.
     #[serde(skip)]
     pub has_users: bool,
-    /// Whether it runs with `--hold-version`.
+    /// Whether the node runs with `--hold-version`.
     #[serde(skip)]
     pub holds_version: bool,
-    /// The restore that its cluster began with. Before it has a cluster, its own restore.
+    /// Identifies the backup restore from which the node's cluster was bootstrapped. On a node without a cluster,
+    /// identifies the restore that wrote the node's own data.
     #[serde(skip)]
     pub restore: Option<RestoreId>,
 }
 
-/// The place of a node in its life as a member. The leader plans the moves of the ring accordingly.
+/// A node's lifecycle phase, which the leader uses to plan slot moves in the ring.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
-    /// It has been ready once. Releases before 3.6 know no other phase.
+    /// The node has been ready at least once. This is the only phase in releases before 3.6.
     #[default]
     Serving,
-    /// It is new, and waits until live nodes have the votes and slots of absent nodes.
+    /// The node is new, and waits until live nodes have taken over the votes and slots of nodes that are down.
     Joining,
-    /// It gives its slots away, and leaves afterwards. If it restarts before that, it serves again.
+    /// The node is handing off its slots before it leaves. If it restarts first, it returns to `Serving`.
     Leaving,
 }
 
-/// The vote of a node without a cluster on the node that founds one.
+/// A node's vote in the election of the bootstrap node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FounderVote {
-    /// How many nodes it expects.
+pub struct BootstrapVote {
+    /// The number of nodes that the voting node expects to take part in the bootstrap.
     pub expects: u32,
-    /// The node that it wants to found the cluster. It is on this node's disk.
+    /// The candidate that the voter supports. The voter saves it on disk before publishing it.
     pub supports: Option<Uuid>,
 }
 
-/// Tells release 3.4 that this node knows the ring. That release uses a feature only if all nodes know it.
+/// A legacy feature flag, encoded before the bootstrap vote. It tells nodes of release 3.4 that this node supports the
+/// ring, because that release enables a feature only if all nodes support it.
 const BEFORE_VOTE: [u8; 1] = [2];
-/// Tells release 3.4 that this node knows the history and users.
+/// Legacy feature flags, encoded before the version. They tell nodes of release 3.4 that this node supports the history
+/// and users.
 const BEFORE_VERSION: [u8; 2] = [1, 1];
-/// In the place of a [`FounderVote`]. No release can read it as one.
+/// Encoded instead of a [`BootstrapVote`]. No release can decode these bytes as a vote.
 const NO_VOTE: [u8; 2] = [0, 2];
 
 impl NodeMetadata {
-    /// At most 512 bytes, with a name and a zone of up to 64 bytes and an address of up to 300.
+    /// Encodes the metadata in at most 512 bytes, given a name and a zone of up to 64 bytes and an address of up to
+    /// 300.
     pub fn encode(&self) -> Bytes {
         let mut bytes = postcard::to_stdvec(self).unwrap_or_default();
         bytes.extend(BEFORE_VOTE);
-        let vote = self.founder_vote.and_then(|vote| postcard::to_stdvec(&vote).ok());
+        let vote = self.bootstrap_vote.and_then(|vote| postcard::to_stdvec(&vote).ok());
         bytes.extend(vote.unwrap_or_else(|| NO_VOTE.to_vec()));
         bytes.extend(postcard::to_stdvec(&self.zone).unwrap_or_default());
         bytes.extend(BEFORE_VERSION);
@@ -96,19 +100,22 @@ impl NodeMetadata {
         bytes.into()
     }
 
-    /// The node's own restore, while it waits for the bootstrap.
+    /// Returns the id of the node's restore, if the node has restored data and no cluster yet.
     pub fn pending_restore(&self) -> Option<RestoreId> {
         if self.cluster_id.is_none() { self.restore } else { None }
     }
 
-    /// Whether the node and `own` belong to different clusters.
-    pub fn is_of_another(&self, own: Option<Uuid>) -> bool {
+    /// Whether the node belongs to a cluster other than `own`.
+    pub fn is_in_other_cluster(&self, own: Option<Uuid>) -> bool {
         matches!((own, self.cluster_id), (Some(own), Some(theirs)) if own != theirs)
     }
 
-    /// A warning for people if the node belongs to another cluster than `own`, unless `own` replaced that one.
-    pub fn told_of_another(&self, own: Option<Uuid>, replaced: &[Uuid]) -> Option<String> {
-        let theirs = self.cluster_id.filter(|theirs| self.is_of_another(own) && !replaced.contains(theirs))?;
+    /// Returns a warning if the node belongs to a cluster other than `own`, unless `own` replaced that cluster.
+    pub fn other_cluster_warning(&self, own: Option<Uuid>, replaced: &[Uuid]) -> Option<String> {
+        let theirs = self.cluster_id?;
+        if !self.is_in_other_cluster(own) || replaced.contains(&theirs) {
+            return None;
+        }
         Some(format!(
             "{} at {} is part of another cluster of this name, {theirs}; the two never merge. Delete nothing \
              yet: `muster doctor` compares them",
@@ -121,7 +128,7 @@ impl NodeMetadata {
         self.version < ClusterVersion::OLDEST
     }
 
-    /// A warning for people if the node [is outdated](Self::is_outdated). Both nodes log it.
+    /// Returns a warning if the node [is outdated](Self::is_outdated). Both nodes log it.
     pub fn outdated_warning(&self) -> Option<String> {
         let Self { name, http, .. } = self;
         self.is_outdated().then(|| {
@@ -131,15 +138,16 @@ impl NodeMetadata {
         })
     }
 
-    /// `None` if the bytes are no metadata. The card of an outdated node has only the fields up to the priority.
+    /// Decodes metadata, or returns `None` if it is malformed. An outdated node only sends the fields up to `priority`.
     pub fn decode(metadata: &[u8]) -> Option<Self> {
         let (metadata, rest) = postcard::take_from_bytes::<Self>(metadata).ok()?;
-        Some(metadata.clone().with_rest(rest).unwrap_or(metadata))
+        Some(metadata.clone().with_trailing_fields(rest).unwrap_or(metadata))
     }
 
-    fn with_rest(self, bytes: &[u8]) -> Option<Self> {
+    /// Decodes the fields that later releases append to the original metadata. Returns `None` if `bytes` lacks them.
+    fn with_trailing_fields(self, bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(BEFORE_VOTE.len()..)?;
-        let (founder_vote, bytes) = match postcard::take_from_bytes(bytes) {
+        let (bootstrap_vote, bytes) = match postcard::take_from_bytes(bytes) {
             Ok((vote, bytes)) => (Some(vote), bytes),
             Err(_) => (None, bytes.strip_prefix(&NO_VOTE)?),
         };
@@ -148,40 +156,40 @@ impl NodeMetadata {
         let (phase, bytes) = postcard::take_from_bytes(bytes).unwrap_or_default();
         let (has_users, bytes) = postcard::take_from_bytes(bytes).unwrap_or_default();
         let (holds_version, restore) = postcard::from_bytes(bytes).unwrap_or_default();
-        Some(Self { founder_vote, zone, version, phase, has_users, holds_version, restore, ..self })
+        Some(Self { bootstrap_vote, zone, version, phase, has_users, holds_version, restore, ..self })
     }
 }
 
-/// A member.
+/// What gossip knows about one member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberEntry {
-    /// Its metadata, or the default if that cannot be read.
+    /// The member's metadata, or the default if it cannot be decoded.
     pub metadata: NodeMetadata,
-    /// The address of its peer port.
+    /// The address of the member's peer port.
     pub peer: SocketAddr,
-    /// Its state in gossip.
+    /// The member's liveness according to gossip.
     pub state: MemberState,
-    /// Its stamp.
+    /// The member's gossip incarnation, an HLC timestamp.
     pub incarnation: u64,
-    /// When it was last heard directly.
+    /// When this node last received a message directly from the member.
     pub last_heard: Option<Mono>,
-    /// The last round trip of a probe.
+    /// The round-trip time of the latest probe to the member.
     pub round_trip: Option<Duration>,
-    /// The members that suspect it.
+    /// The nodes that suspect this member of having failed.
     pub suspected_by: Vec<Uuid>,
-    /// Whether two live copies of it were seen.
+    /// Whether two live nodes were seen with this id.
     pub duplicate: bool,
 }
 
 /// All members that gossip knows, this node included.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemberList {
-    /// By id.
+    /// The members, keyed by node id.
     pub members: BTreeMap<Uuid, MemberEntry>,
 }
 
 impl MemberList {
-    /// Decodes the metadata of these members.
+    /// Builds the list from gossip's `members`, decoding the metadata of each.
     pub fn of<'a>(members: impl IntoIterator<Item = &'a Member>) -> Self {
         let entry = |member: &Member| MemberEntry {
             metadata: NodeMetadata::decode(&member.metadata).unwrap_or_default(),
@@ -196,20 +204,24 @@ impl MemberList {
         Self { members: members.into_iter().map(|member| (member.id, entry(member))).collect() }
     }
 
-    /// Whether only times differ.
-    pub fn same_but_for_times(&self, other: &Self) -> bool {
-        let still = |entry: &MemberEntry| MemberEntry {
+    /// Whether the lists are equal apart from probe results: last contact, round-trip time and suspecting members.
+    pub fn equals_ignoring_probes(&self, other: &Self) -> bool {
+        let without_probes = |entry: &MemberEntry| MemberEntry {
             last_heard: None,
             round_trip: None,
             suspected_by: Vec::new(),
             ..entry.clone()
         };
         self.members.len() == other.members.len()
-            && self.members.iter().zip(&other.members).all(|((a, x), (b, y))| a == b && still(x) == still(y))
+            && self
+                .members
+                .iter()
+                .zip(&other.members)
+                .all(|((a, x), (b, y))| a == b && without_probes(x) == without_probes(y))
     }
 
-    /// Whether a node may join a cluster. A restored node gives up its data when it joins, so it joins only a cluster that
-    /// began with the same data shortly before, and only if it was not a member of that cluster already.
+    /// Whether node `id` may join `cluster`. A restored node discards its data when it joins, so it only joins a
+    /// cluster that was recently bootstrapped from the same backup, and of which it was not already a member.
     pub fn may_join(&self, id: Uuid, cluster: Uuid) -> bool {
         let Some(node) = self.members.get(&id) else { return false };
         let Some(own) = node.metadata.pending_restore() else { return true };
@@ -219,7 +231,7 @@ impl MemberList {
         !was_member && self.restore_of(cluster).is_some_and(is_same_restore)
     }
 
-    /// The restore that a cluster began with, if a member has announced one.
+    /// The restore that a cluster was bootstrapped from, if a member has announced one.
     pub fn restore_of(&self, cluster: Uuid) -> Option<RestoreId> {
         self.members_of(cluster).find_map(|member| member.metadata.restore)
     }
@@ -228,7 +240,7 @@ impl MemberList {
         self.members.values().filter(move |member| member.metadata.cluster_id == Some(cluster))
     }
 
-    /// Whether any member requires users.
+    /// Whether any member has authentication enabled.
     pub fn has_users(&self) -> bool {
         self.members.values().any(|entry| entry.metadata.has_users)
     }
@@ -250,9 +262,9 @@ mod tests {
     fn a_member_of_another_cluster_is_told_of_unless_this_one_took_its_place() {
         let [own, theirs] = [1, 2].map(|n| Some(Uuid::from_u128(n)));
         let metadata = NodeMetadata { cluster_id: theirs, ..NodeMetadata::default() };
-        assert!(metadata.told_of_another(own, &[]).is_some());
+        assert!(metadata.other_cluster_warning(own, &[]).is_some());
         for (own, replaced) in [(theirs, vec![]), (None, vec![]), (own, theirs.into_iter().collect())] {
-            assert_eq!(metadata.told_of_another(own, &replaced), None);
+            assert_eq!(metadata.other_cluster_warning(own, &replaced), None);
         }
     }
 
@@ -268,10 +280,10 @@ mod tests {
             version: ClusterVersion::NEWEST,
             phase: Phase::Leaving,
             has_users: true,
-            founder_vote: Some(FounderVote { expects: 3, supports: Some(Uuid::from_u128(8)) }),
+            bootstrap_vote: Some(BootstrapVote { expects: 3, supports: Some(Uuid::from_u128(8)) }),
             zone: "rack 7".into(),
         };
-        let without = NodeMetadata { founder_vote: None, ..metadata.clone() };
+        let without = NodeMetadata { bootstrap_vote: None, ..metadata.clone() };
         assert_eq!(NodeMetadata::decode(&without.encode()), Some(without));
         let mut bytes = metadata.encode().to_vec();
         assert_eq!(NodeMetadata::decode(&bytes), Some(metadata.clone()));
@@ -316,7 +328,7 @@ mod tests {
             version: ClusterVersion::NEWEST,
             phase: Phase::Leaving,
             has_users: true,
-            founder_vote: Some(FounderVote { expects: u32::MAX, supports: Some(Uuid::from_u128(8)) }),
+            bootstrap_vote: Some(BootstrapVote { expects: u32::MAX, supports: Some(Uuid::from_u128(8)) }),
             zone: "z".repeat(64),
         };
         assert!(metadata.encode().len() <= 512);

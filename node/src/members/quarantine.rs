@@ -1,9 +1,9 @@
-//! Moves the data of a rolled-back node into a folder of its own, so that the node can start as a new one and no data
-//! is deleted.
+//! Moves the data of a rolled-back node into a quarantine directory, so that the node can start with a new identity
+//! without deleting any data.
 //!
-//! The data dir may be a mounted volume, which cannot be renamed, so its entries are moved one by one. A note names the
-//! folder first. After a crash, the next start moves the rest. Files that do not belong to the node stay: keys, a file
-//! with flags, the `lost+found` of a volume.
+//! The data directory may be a mount point, which cannot be renamed, so its entries are moved one by one. A marker file
+//! with the name of the quarantine directory is written first, so that the next start can finish the move after a
+//! crash. Files that don't belong to the node stay in place, such as keys, a configuration file or `lost+found`.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -13,49 +13,52 @@ use uuid::Uuid;
 
 use crate::members::identity::Identity;
 
-/// The note, which exists until all data is in the folder.
-const NOTE: &str = "setting-aside";
-/// The folder's name before its id.
+/// The marker file, which exists until all data has been moved.
+const MARKER: &str = "setting-aside";
+/// The prefix of the quarantine directory's name.
 const PREFIX: &str = "set-aside-";
-/// The node's entries in its data dir (docs/internals/storage.md). The lock stays, because other processes may wait for
-/// it. `ring` stays, too: the new node gives its records to their owners.
-/// Temporary files that a crash left stay as well, because the node overwrites them.
-const OURS: [&str; 8] = ["canary", "format", "identity.json", "log", "recovering", "stamp", "state", "witness"];
+/// The files and directories to quarantine (see docs/internals/storage.md). The lock file stays because other processes
+/// may be waiting for it, and `ring` stays so that the new node can hand its records to their owners. Temporary files
+/// left by a crash also stay, because the node overwrites them.
+const NODE_ENTRIES: [&str; 8] = ["canary", "format", "identity.json", "log", "recovering", "stamp", "state", "witness"];
 
-/// Sets the node's data in `dir` aside, and leaves the identity of a new node that joins the same cluster. The caller
-/// has locked `dir`.
+/// Quarantines the node's data in `dir`, and creates the identity of a new node that joins the same cluster. The caller
+/// must hold the lock on `dir`.
 ///
 /// # Errors
-/// When an entry cannot be moved. The next start moves the rest.
+/// Fails if an entry cannot be moved. The next start moves the remaining entries.
 pub fn quarantine(dir: &Path) -> io::Result<()> {
-    let beside = dir.join(NOTE).with_extension("new");
-    let mut note = File::create(&beside)?;
-    write!(note, "{PREFIX}{}", Uuid::new_v4())?;
-    note.sync_all()?;
-    fs::rename(&beside, dir.join(NOTE))?;
-    sync(dir)?;
+    let temporary = dir.join(MARKER).with_extension("new");
+    let mut marker = File::create(&temporary)?;
+    write!(marker, "{PREFIX}{}", Uuid::new_v4())?;
+    marker.sync_all()?;
+    fs::rename(&temporary, dir.join(MARKER))?;
+    fsync_dir(dir)?;
     finish(dir)
 }
 
-/// Whether a crash has interrupted [`quarantine`]. An error counts as a yes, because a node must not start on half of its
-/// data.
+/// Whether a crash interrupted [`quarantine`]. Returns `true` on an I/O error, because a node must not start with half
+/// of its data.
 pub fn is_unfinished(dir: &Path) -> bool {
-    dir.join(NOTE).try_exists().unwrap_or(true)
+    dir.join(MARKER).try_exists().unwrap_or(true)
 }
 
-/// Moves the data into the folder that the note names. The caller has locked `dir`.
+/// Moves the data into the directory named in the marker file. The caller must hold the lock on `dir`.
 ///
 /// # Errors
-/// When an entry cannot be moved, or the note names no folder of this kind.
+/// Fails if an entry cannot be moved, or if the marker does not name a quarantine directory.
 pub fn finish(dir: &Path) -> io::Result<()> {
-    let name = fs::read_to_string(dir.join(NOTE))?;
+    let name = fs::read_to_string(dir.join(MARKER))?;
     let plain = matches!(Path::new(&name).components().collect::<Vec<_>>()[..], [Component::Normal(_)]);
     if !plain || !name.starts_with(PREFIX) {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{NOTE} names no folder that is ours")));
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("{MARKER} does not name a quarantine directory"),
+        ));
     }
     let into = dir.join(name);
     fs::create_dir_all(&into)?;
-    for name in OURS {
+    for name in NODE_ENTRIES {
         let here = dir.join(name);
         let there = into.join(name);
         // After a crash, the identity in `dir` may already be the new one.
@@ -63,22 +66,22 @@ pub fn finish(dir: &Path) -> io::Result<()> {
             fs::rename(here, there)?;
         }
     }
-    sync(&into)?;
-    sync(dir)?;
+    fsync_dir(&into)?;
+    fsync_dir(dir)?;
     Identity::succeed(&into, dir).map_err(io::Error::other)?;
-    fs::remove_file(dir.join(NOTE))?;
-    sync(dir)?;
+    fs::remove_file(dir.join(MARKER))?;
+    fsync_dir(dir)?;
     log::warn!("the old data is in {}; delete it when you are sure that you do not need it", into.display());
     Ok(())
 }
 
-fn sync(dir: &Path) -> io::Result<()> {
+fn fsync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// Fuzzing: with any bytes as the note, all data stays in the data dir.
+/// Fuzz target: whatever the marker contains, all data stays inside the data directory.
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) fn take_any(dir: &Path, note: &[u8]) {
+pub(crate) fn take_any(dir: &Path, marker: &[u8]) {
     let data = dir.join("data");
     let outside = dir.join("outside");
     for dir in [&data, &outside] {
@@ -86,16 +89,16 @@ pub(crate) fn take_any(dir: &Path, note: &[u8]) {
         fs::create_dir_all(dir).unwrap();
     }
     fs::write(data.join("format"), "kept").unwrap();
-    fs::write(data.join(NOTE), note).unwrap();
+    fs::write(data.join(MARKER), marker).unwrap();
     let finished = finish(&data);
-    assert_eq!(fs::read_dir(dir).unwrap().count(), 2, "{note:?}");
-    assert_eq!(fs::read_dir(&outside).unwrap().count(), 0, "{note:?}");
+    assert_eq!(fs::read_dir(dir).unwrap().count(), 2, "{marker:?}");
+    assert_eq!(fs::read_dir(&outside).unwrap().count(), 0, "{marker:?}");
     if finished.is_ok() {
-        let into = data.join(std::str::from_utf8(note).unwrap());
+        let into = data.join(std::str::from_utf8(marker).unwrap());
         assert_eq!(fs::read(into.join("format")).unwrap(), b"kept");
         assert_eq!((into.parent(), fs::read_dir(&data).unwrap().count()), (Some(&*data), 1));
     } else {
-        assert_eq!(fs::read(data.join("format")).unwrap(), b"kept", "{note:?}");
+        assert_eq!(fs::read(data.join("format")).unwrap(), b"kept", "{marker:?}");
     }
 }
 
@@ -123,7 +126,7 @@ mod tests {
             fs::create_dir(dir.path().join(directory)).unwrap();
         }
         let mut identity = Identity::open(dir.path(), false).unwrap();
-        identity.keep_peers(vec![PEER.to_owned()]).unwrap();
+        identity.set_peers(vec![PEER.to_owned()]).unwrap();
         dir
     }
 
@@ -133,7 +136,7 @@ mod tests {
         assert!(!is_unfinished(dir));
         let left = names(dir);
         let directory = left.iter().find(|name| name.starts_with(PREFIX) && *name != "set-aside-before").unwrap();
-        assert_eq!(names(&dir.join(directory)), set(&OURS));
+        assert_eq!(names(&dir.join(directory)), set(&NODE_ENTRIES));
         let stays = ["lock", "keys", "muster.toml", "lost+found", "set-aside-before"];
         assert_eq!(left, set(&[&stays[..], &[directory, "identity.json"]].concat()));
         let old = Identity::open(&dir.join(directory), true).unwrap();
@@ -151,17 +154,17 @@ mod tests {
 
     #[test]
     fn wherever_a_crash_stops_it_the_rest_goes_to_the_same_place() {
-        for moved in 0..=OURS.len() + 1 {
+        for moved in 0..=NODE_ENTRIES.len() + 1 {
             let dir = filled();
             let into = dir.path().join("set-aside-1");
-            fs::write(dir.path().join(NOTE), "set-aside-1").unwrap();
+            fs::write(dir.path().join(MARKER), "set-aside-1").unwrap();
             if moved > 0 {
                 fs::create_dir(&into).unwrap();
             }
-            for name in OURS.iter().take(moved) {
+            for name in NODE_ENTRIES.iter().take(moved) {
                 fs::rename(dir.path().join(name), into.join(name)).unwrap();
             }
-            if moved > OURS.len() {
+            if moved > NODE_ENTRIES.len() {
                 Identity::succeed(&into, dir.path()).unwrap();
             }
             assert!(is_unfinished(dir.path()));
@@ -172,11 +175,11 @@ mod tests {
 
     #[test]
     fn a_note_that_leads_elsewhere_moves_nothing() {
-        for note in ["", "log", "/tmp/set-aside-1", "set-aside-1/../..", "../set-aside-1"] {
+        for marker in ["", "log", "/tmp/set-aside-1", "set-aside-1/../..", "../set-aside-1"] {
             let dir = filled();
-            fs::write(dir.path().join(NOTE), note).unwrap();
+            fs::write(dir.path().join(MARKER), marker).unwrap();
             let before = names(dir.path());
-            assert!(finish(dir.path()).is_err(), "{note}");
+            assert!(finish(dir.path()).is_err(), "{marker}");
             assert_eq!(names(dir.path()), before);
         }
     }

@@ -1,4 +1,4 @@
-//! Restored data that waits for the bootstrap of its cluster.
+//! Manages the data that `muster restore` has staged, until a cluster is bootstrapped from it.
 //!
 //! ```text
 //!                                 ┌─ this node bootstraps ────> the data moves up into DIR, under a new cluster id
@@ -6,9 +6,10 @@
 //!                                 └─ another restored node does ──> the data is deleted, and the leader sends its own
 //! ```
 //!
-//! - Until then the node runs as an empty node, so it can neither serve the data nor disturb the cluster that it replaces.
-//! - The file `DIR/restoring` describes the data. It is empty while a restore is under way, and release 3.8 refuses to
-//!   start while it exists.
+//! - Until then the node runs as an empty node, so it can neither serve the data nor disturb the cluster that it
+//!   replaces.
+//! - The file `DIR/restoring` describes the data. It is empty while a restore is in progress, and release 3.8 refuses
+//!   to start while it exists.
 //! - Writing the cluster id to that file commits the bootstrap. After a crash, the next start completes the move.
 
 use std::fs::{self, File};
@@ -24,7 +25,8 @@ use crate::storage::{self, Storage, StorageOptions, json_file};
 
 /// The file that describes the restored data.
 pub(crate) const MARKER: &str = "restoring";
-/// The entries of the restored data. `format` comes last, because it makes them a data directory.
+/// The files and directories to move into place. `format` comes last, because its presence marks a complete data
+/// directory.
 const ENTRIES: [&str; 4] = ["log", "state", "ring", "format"];
 
 /// Describes the restored data in a data directory.
@@ -49,13 +51,13 @@ impl Restored {
         dir.join(MARKER).metadata().is_ok_and(|marker| marker.len() == 0)
     }
 
-    /// Writes this description. It is on disk when this returns.
+    /// Writes `self` to the marker file in `dir`, and fsyncs it.
     pub(crate) fn write(&self, dir: &Path) -> io::Result<()> {
         json_file::replace(&dir.join(MARKER), self)
     }
 
-    /// Returns the restored data that still waits in `dir`. If the bootstrap has been decided, this moves the data into
-    /// place or deletes it instead. Call it before the storage is opened.
+    /// Returns the description of the restored data in `dir`, if no cluster has been bootstrapped from it yet.
+    /// Otherwise moves the data into place or deletes it, and returns `None`. Call this before opening the storage.
     pub(crate) fn resume(dir: &Path, options: &StorageOptions) -> io::Result<Option<Self>> {
         let text = match fs::read(dir.join(MARKER)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),

@@ -1,4 +1,4 @@
-//! With `--secret`, the keys between the nodes follow that file.
+//! Keeps the peer encryption keys in sync with the `--secret` file.
 
 use std::io;
 use std::time::Duration;
@@ -9,7 +9,8 @@ use muster_secret::SecretFile;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Refuses the changes of `muster keys`, which would reach neither the registry nor a file that is mounted read-only.
+/// A key store that rejects all changes from `muster keys`. Keys derived from `--secret` must be rotated in that file,
+/// which the registry also uses and which may be read-only.
 pub(super) struct ReadOnly;
 
 impl KeyStore for ReadOnly {
@@ -18,8 +19,8 @@ impl KeyStore for ReadOnly {
     }
 }
 
-/// Runs until the node stops.
-pub(super) async fn follow(file: SecretFile, gossip: Cluster) {
+/// Polls the file and applies its keys to gossip, until the node stops.
+pub(super) async fn sync_keys_from_file(file: SecretFile, gossip: Cluster) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let secrets = file.current();

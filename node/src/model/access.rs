@@ -3,11 +3,11 @@
 //! ```text
 //! entry 7   put a          by alice    applied
 //! entry 8   delete alice   by root
-//! entry 9   put b          by alice    denied, although her node had let the request in
+//! entry 9   put b          by alice    denied, although her node had accepted the request
 //! ```
 //!
-//! A node checks a write before it proposes it, which keeps most forbidden writes out of the log. Every replica checks
-//! the write again when it applies it, and that check decides.
+//! A node checks a write before proposing it, which keeps most forbidden writes out of the log. Every replica checks
+//! the write again when applying it, and that second check is authoritative.
 
 use std::collections::BTreeSet;
 
@@ -20,36 +20,36 @@ use super::{Condition, Keys, LeaseId, Lifetime, Operation, Put, Step, Txn};
 /// The sender of a request. New variants go at the end.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Author {
-    /// A node that acts by itself, for example to clean up after a client. It may do everything.
+    /// A node acting on its own behalf, for example to clean up after a client. It may do everything.
     Node,
     /// A client without credentials.
     #[default]
     Anonymous,
-    /// A client with wrong credentials.
+    /// A client with invalid credentials.
     Unproven,
     /// A client with the password, a token or a profile of a user.
     Login {
         /// The user.
         name: String,
-        /// The [fingerprint](super::users::fingerprint) of the user's secret at the login.
+        /// The [fingerprint](super::users::fingerprint) of the user's signing key at the time of the login.
         fingerprint: u64,
     },
     /// A client whose certificate has this common name.
     Certificate(String),
 }
 
-/// How much an author may do.
+/// What the author of a request is allowed to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rights<'a> {
     /// Everything: the author is a node or has the role `root`, or authentication is off.
     All,
-    /// As much as the roles of this user allow.
+    /// Only what the roles of the named user allow.
     OfUser(&'a str),
 }
 
 /// Why an author may not do something. New variants go at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages say it")]
+#[allow(missing_docs, reason = "the messages document the variants")]
 pub enum AccessError {
     #[error("this cluster has users; send a name and a password, or a token")]
     Anonymous,
@@ -66,7 +66,7 @@ pub enum AccessError {
 }
 
 impl Author {
-    /// The name of the user.
+    /// Returns the name of the user.
     pub fn name(&self) -> Option<&str> {
         match self {
             Self::Node | Self::Anonymous | Self::Unproven => None,
@@ -74,10 +74,10 @@ impl Author {
         }
     }
 
-    /// The author's rights under these users and roles.
+    /// Returns the author's rights under these users and roles.
     ///
     /// # Errors
-    /// When the author may do nothing.
+    /// Fails if authentication is enabled and the author is not a known user with valid credentials.
     pub fn rights(&self, users: &Users) -> Result<Rights<'_>, AccessError> {
         let name = match self {
             _ if !users.enabled => return Ok(Rights::All),
@@ -92,7 +92,7 @@ impl Author {
     }
 }
 
-/// The keys and leases that a write uses in any branch.
+/// The keys and leases that a write needs permission for. For a transaction, both branches count.
 #[derive(Debug, Default)]
 pub struct Needs {
     keys: Vec<(Access, Keys)>,
@@ -101,16 +101,17 @@ pub struct Needs {
 }
 
 impl Needs {
-    /// The needs of an operation; `None`: it needs the role `root`. A condition needs the right to read.
+    /// Returns the permissions that `operation` needs, or `None` if it requires the role `root`. A conditional write
+    /// also needs read permission for its key.
     pub fn of(operation: &Operation) -> Option<Self> {
         let mut needs = Self::default();
         let access =
             |condition: &Condition| if *condition == Condition::Always { Access::Write } else { Access::ReadWrite };
         match operation {
-            Operation::Put(put, condition) => needs.put(put, access(condition)),
+            Operation::Put(put, condition) => needs.add_put(put, access(condition)),
             Operation::Delete(key, condition) => needs.keys.push((access(condition), Keys::One(key.clone()))),
             Operation::DeletePrefix(prefix) => needs.keys.push((Access::Write, Keys::Prefix(prefix.clone()))),
-            Operation::Txn(txn) => needs.txn(txn),
+            Operation::Txn(txn) => needs.add_txn(txn),
             Operation::Grant { .. } => {}
             Operation::Revoke(lease) => needs.leases.extend([lease]),
             Operation::Compact(_) => return None,
@@ -118,26 +119,26 @@ impl Needs {
         Some(needs)
     }
 
-    /// The permissions for the keys.
+    /// Returns the key permissions that the author of the write must have.
     pub fn permissions(&self) -> impl Iterator<Item = Permission> {
         self.keys.iter().cloned().map(|(access, keys)| Permission { access, space: Space::Kv, keys })
     }
 
-    fn put(&mut self, put: &Put, access: Access) {
+    fn add_put(&mut self, put: &Put, access: Access) {
         self.keys.push((access, Keys::One(put.key.clone())));
         if let Lifetime::Lease(lease) = put.lifetime {
             self.leases.insert(lease);
         }
     }
 
-    fn txn(&mut self, txn: &Txn) {
+    fn add_txn(&mut self, txn: &Txn) {
         self.keys.extend(txn.compares.iter().map(|compare| (Access::Read, compare.keys.clone())));
         for step in txn.then.iter().chain(&txn.otherwise) {
             match step {
-                Step::Put(put) => self.put(put, Access::Write),
+                Step::Put(put) => self.add_put(put, Access::Write),
                 Step::Delete(keys) => self.keys.push((Access::Write, keys.clone())),
                 Step::Read(query) => self.keys.push((Access::Read, query.keys.clone())),
-                Step::Txn(nested) => self.txn(nested),
+                Step::Txn(nested) => self.add_txn(nested),
             }
         }
     }

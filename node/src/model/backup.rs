@@ -9,7 +9,7 @@ use super::{LeaseId, Versioned};
 /// A part of a backup. Leases come before their keys. New variants go at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Item {
-    /// The last item.
+    /// Marks the end of the backup.
     End,
     /// A name and a value of the replicated configuration.
     Setting(String, String),
@@ -17,18 +17,19 @@ pub enum Item {
     Users(Users),
     /// A lease.
     Lease {
-        /// Its id.
+        /// The lease id.
         id: LeaseId,
-        /// Its time to live, in milliseconds.
+        /// The time to live, in milliseconds.
         ttl_ms: u64,
-        /// Whether a put with a TTL created it.
-        is_of_a_key: bool,
+        /// Whether the lease was created implicitly by a put with a TTL, for that key alone.
+        is_key_ttl: bool,
     },
-    /// A key. `None` deletes it, which only the history in a snapshot of etcd does.
+    /// A key and its value. A value of `None` deletes the key, which happens only when replaying the history in an etcd
+    /// snapshot.
     Key(Bytes, Option<Versioned>),
 }
 
-/// One run of `muster restore`.
+/// Identifies one run of `muster restore`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreId {
     /// The first eight bytes of the checksum of the backup or etcd snapshot.
@@ -40,7 +41,7 @@ pub struct RestoreId {
 }
 
 impl RestoreId {
-    /// Whether both restores have produced the same data.
+    /// Returns whether both restores have produced the same data.
     pub fn has_same_data(self, other: Self) -> bool {
         (self.checksum, self.has_ring) == (other.checksum, other.has_ring)
     }

@@ -5,7 +5,7 @@
 //! Write { command: Cluster(Configure { .. }), envelope }   takes no revision
 //! ```
 //!
-//! In the log and between nodes, both kinds are variants of one enum, which grows at its end.
+//! In the log and on the wire, both kinds are encoded as variants of one enum. New variants go at its end.
 
 use std::sync::Arc;
 
@@ -18,48 +18,49 @@ use super::session::WriteId;
 use super::users::UserChange;
 use super::{Author, ClusterVersion, Condition, Idempotency, LeaseId, Lifetime, Operation, Put, StoredReads, Txn};
 
-/// One command as it stands in the replicated log.
+/// One command as it is stored in the replicated log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Write {
     /// The change.
     pub command: Command,
-    /// Its author and its mark for retries.
+    /// Who sent the command, and how to recognize its retries.
     pub envelope: Envelope,
 }
 
-/// The [`Origin`] of a write in the log. New variants go at the end.
+/// The metadata of a write in the log, which tells replicas whether to check permissions and how to detect retries. New
+/// variants go at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Envelope {
-    /// Replicas apply the write each time, and check no permissions.
+    /// Replicas neither deduplicate the write nor check permissions.
     Bare,
-    /// Replicas apply the write once, and check no permissions. Only releases up to 3.4 create this envelope.
+    /// Replicas deduplicate the write, but check no permissions. Only releases up to 3.4 create this envelope.
     Legacy(LegacyMark),
     /// Replicas check the author's permissions.
     Authored(Origin),
 }
 
-/// Where a write comes from.
+/// The sender of a write, and the id by which its retries are recognized.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
-    /// Its sender.
+    /// The sender of the write.
     pub author: Author,
-    /// Makes retries of the same write apply once.
+    /// Identifies retries, so that the write is applied only once.
     pub mark: Option<RetryMark>,
 }
 
-/// The mark by which replicas recognise a retry. New variants go at the end.
+/// An id that all retries of a write share, so that replicas apply the write only once. New variants go at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RetryMark {
     /// An idempotency key.
     Key(Idempotency),
-    /// A number in a client's session.
+    /// The sequence number of the write within a client's session.
     Session {
-        /// The session and the number.
+        /// The session id and the sequence number.
         id: WriteId,
-        /// The digest of the request, which detects another request under the same number.
+        /// The digest of the request, used to detect a different request with the same number.
         digest: u64,
     },
-    /// A number in a node's own session.
+    /// The sequence number of the write within the session that a node opens for clients without their own.
     NodeSession(WriteId),
 }
 
@@ -73,20 +74,20 @@ pub enum Command {
     Cluster(ClusterOperation),
 }
 
-/// A change to what the cluster keeps beside the keys. Only nodes propose it.
+/// A change to the replicated data other than keys. Only nodes propose these operations.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ClusterOperation {
     /// Sets a value of the replicated configuration.
     Configure {
         /// Name of the value.
         name: String,
-        /// The value, already checked.
+        /// The value, which has already been validated.
         value: String,
     },
-    /// Leaves revisions unused after a recovery, because lost writes may have had them. The history starts anew, so that
-    /// clients that saw a lost write read everything again.
+    /// Skips revisions after a recovery, because lost writes may have used them. The history restarts, which forces
+    /// clients that saw a lost write to read everything again.
     SkipRevisions {
-        /// How many.
+        /// The number of revisions to skip.
         count: u64,
     },
     /// Changes which nodes own which part of the ring. Has no effect if another change came first.
@@ -94,39 +95,43 @@ pub enum ClusterOperation {
         /// The change.
         change: LayoutChange,
     },
-    /// Begins the history, unless it has begun.
+    /// Starts recording the history of key changes, unless it is already being recorded.
     BeginHistory,
-    /// Ends leases, each with a revision of its own.
+    /// Expires leases, each in a separate revision.
     Expire {
-        /// The term in which the leader decided this. In an entry of another term, the command has no effect.
+        /// The term in which the leader decided to expire the leases. If the command ends up in a log entry of another
+        /// term, it has no effect.
         term: u64,
-        /// The last entry that the leader had applied then. Leases that a later entry granted or renewed stay.
+        /// The index of the last entry that the leader had applied when it made the decision. Leases that a later entry
+        /// granted or renewed do not expire.
         seen: u64,
         /// The leases.
         leases: Vec<LeaseId>,
     },
-    /// Tells all replicas of the renewal of a long lease.
+    /// Renews a lease with a long TTL. Renewals of short leases are not written to the log.
     Renew(LeaseId),
-    /// Makes all of these changes to users and roles, or none.
+    /// Applies these changes to users and roles atomically.
     ChangeUsers(Vec<UserChange>),
     /// Raises the cluster version.
     RaiseVersion(ClusterVersion),
-    /// Skips the revisions up to this one, unless the store has reached it.
+    /// Advances the store's revision to the given number. Has no effect if the store has already reached that revision.
     SkipTo(u64),
-    /// Notes the leader's time of day for the next revisions, in seconds since 1970. It decides no expiry.
+    /// Records the leader's wall-clock time for the following revisions, in seconds since 1970. Expiry never depends on
+    /// this time.
     NoteTime(u64),
-    /// Suspends `history_keep` and `history_size` for so many milliseconds, counted by the stamps of entries.
+    /// Retains more history for the given number of milliseconds of log time: the age limit `history_keep` is
+    /// suspended, and the size limit `history_size` is quadrupled.
     PauseRetention(u64),
 }
 
 impl Origin {
-    /// A write that a node makes by itself. It needs no permission.
+    /// The origin of a node's own writes, which need no permission.
     pub const NODE: Self = Self { author: Author::Node, mark: None };
 }
 
 #[cfg(test)]
 impl Envelope {
-    /// The envelope of a node's write with an idempotency key.
+    /// Returns the envelope of a node's write with an idempotency key.
     pub(crate) fn keyed(idempotency: Idempotency) -> Self {
         Self::Authored(Origin { mark: Some(RetryMark::Key(idempotency)), ..Origin::NODE })
     }
@@ -151,7 +156,7 @@ impl From<ClusterOperation> for Write {
 }
 
 impl Command {
-    /// The stored data that applying it reads, see [`Operation::stored_reads`].
+    /// Returns the stored data that applying the command reads; see [`Operation::stored_reads`].
     pub fn stored_reads(&self) -> StoredReads<'_> {
         match self {
             Self::Kv(operation) => operation.stored_reads(),
@@ -159,7 +164,7 @@ impl Command {
         }
     }
 
-    /// Bytes of the texts and values in it.
+    /// Returns the total size of the keys, values and other variable-length data in the command.
     pub fn size(&self) -> usize {
         match self {
             Self::Kv(Operation::Put(put, _)) => put.size(),
@@ -171,7 +176,8 @@ impl Command {
     }
 }
 
-/// Both kinds in one enum, in the order that fixes their encoding. The most frequent command is encoded from references.
+/// The encoded form of a [`Command`]. The order of the variants is part of the format. The most frequent command is
+/// encoded from references, to avoid a clone.
 #[derive(Serialize, Deserialize)]
 enum Encoded<B = Bytes> {
     PlainPut { key: B, value: B, content_type: Option<B>, condition: Condition },

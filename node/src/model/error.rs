@@ -1,4 +1,4 @@
-//! Why a request to the log keyspace failed.
+//! The errors of reads and writes in the Raft-replicated keyspace.
 
 use super::Rejection;
 
@@ -11,32 +11,32 @@ pub enum WriteError {
         /// The key's modify revision, if it exists.
         current: Option<u64>,
     },
-    /// The state does not allow it; nothing was applied.
+    /// The write was rejected; nothing was applied.
     #[error("{0}; nothing was written")]
     Rejected(Rejection),
-    /// A transaction was applied at this revision, but its reads have no results.
+    /// A transaction was applied at this revision, but the results of its reads are unavailable.
     #[error("the transaction was applied at revision {0}, but its results are not available: {1}")]
     NoResults(u64, ReadError),
-    /// A read failed that had to come first; nothing was applied.
+    /// A read that had to precede the write failed; nothing was applied.
     #[error(transparent)]
     Read(#[from] ReadError),
     /// The idempotency key belongs to another request; nothing was applied.
-    #[error("this Idempotency-Key, or this number of the session, belongs to another request or to a settled one")]
+    #[error("this Idempotency-Key or session sequence number was already used by a different or settled request")]
     IdempotencyMismatch,
     /// No leader was reached in time. Nothing was applied; try again.
     #[error("{0}; nothing was written")]
     NoLeader(String),
     /// The write may have been applied, or may be applied later.
-    #[error("no answer in time; the write may or may not be applied")]
+    #[error("timed out; the write may or may not be applied")]
     Unknown,
-    /// The session has expired, belongs to another user, or finds no room; nothing was applied.
+    /// The session has expired or belongs to another user, or there are too many sessions; nothing was applied.
     #[error(
-        "this user has no such session, or too many sessions; nothing was written, begin a new one or send an \
+        "this user has no such session, or too many sessions; nothing was written, open a new session or send an \
          Idempotency-Key"
     )]
     UnknownSession,
-    /// Too many writes wait; nothing was applied.
-    #[error("too many writes wait for the leader; nothing was written, retry a little later")]
+    /// Too many writes are queued; nothing was applied.
+    #[error("too many writes are waiting for the leader; nothing was written, retry later")]
     Overloaded,
     /// The disk is full; nothing was applied.
     #[error("{0}; nothing was written, free space and retry")]
@@ -52,28 +52,28 @@ pub enum ReadError {
     /// The revision or the lease does not exist.
     #[error(transparent)]
     Rejected(#[from] Rejection),
-    /// No single revision belongs to a time.
+    /// The requested time does not map to exactly one revision.
     #[error(transparent)]
     Time(#[from] super::times::UnknownTime),
-    /// The result does not fit into one answer.
+    /// The result does not fit into one response.
     #[error("{0}")]
     TooLarge(String),
-    /// Too many reads wait for the leader.
-    #[error("too many reads wait for the leader; retry a little later")]
+    /// Too many reads are waiting for the leader.
+    #[error("too many reads are waiting for the leader; retry later")]
     Overloaded,
-    /// A scan has used up its budget, or its client has gone.
+    /// A scan has used up its budget, or its client has disconnected.
     #[error("the scan was interrupted; retry a little later")]
     Interrupted,
     /// A linearizable read reached no leader in time.
     #[error("{0}")]
     NoLeader(String),
-    /// This node did not become fresh enough in time.
+    /// This node did not catch up to the requested freshness in time.
     #[error("{0}")]
     TooStale(String),
-    /// The node is starting or stopping, or has no data yet. Another node may answer.
+    /// The node is starting or stopping, or has no data yet. Try another node.
     #[error("{0}")]
     NotReady(String),
-    /// The disk failed, or the data on it is damaged.
+    /// The disk failed, or the data on it is corrupt.
     #[error("{0}")]
     Storage(String),
 }

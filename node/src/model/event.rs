@@ -1,4 +1,4 @@
-//! A change of one key, and its place among all changes.
+//! A change to one key, and its position among all changes.
 
 use std::sync::OnceLock;
 
@@ -6,22 +6,22 @@ use bytes::Bytes;
 
 use super::Versioned;
 
-/// A place in the order of all events.
+/// The position of an event in the sequence of all key changes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Cursor {
     /// The revision.
     pub revision: u64,
-    /// The number of events before it in that revision.
+    /// The zero-based index of the event within its revision.
     pub nth: u64,
 }
 
 impl Cursor {
-    /// The place of the first event of a revision.
+    /// Returns the position of the first event of a revision.
     pub fn at(revision: u64) -> Self {
         Self { revision, nth: 0 }
     }
 
-    /// The last revision whose events all come before this place.
+    /// Returns the last revision whose events all precede this position.
     pub fn completed(self) -> u64 {
         self.revision.saturating_sub(1)
     }
@@ -30,18 +30,19 @@ impl Cursor {
 /// A change of one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// Its place.
+    /// The position of the event.
     pub at: Cursor,
     /// The key.
     pub key: Bytes,
-    /// The key afterwards; `None`: it was deleted.
+    /// The key after the change, or `None` if it was deleted.
     pub current: Option<Versioned>,
-    /// The key before; `None`: it was created.
+    /// The key before the change, or `None` if it was created.
     pub previous: Option<Versioned>,
-    /// The event as `/watch` sends it, without and with `previous`. The first watch encodes it for all others.
+    /// The cached text encodings of the event for `/watch`: one without and one with `previous`. The first watch
+    /// encodes the event, and the other watches reuse the result.
     pub as_text: [OnceLock<Bytes>; 2],
-    /// The encoded forms for gRPC.
+    /// The cached protobuf encodings for gRPC, without and with `previous`.
     pub as_protobuf: [OnceLock<Bytes>; 2],
-    /// The encoded forms for etcd's JSON gateway.
+    /// The cached encodings for etcd's JSON gateway, without and with `previous`.
     pub as_json: [OnceLock<Bytes>; 2],
 }

@@ -4,28 +4,30 @@ use serde::{Deserialize, Serialize};
 
 use super::operation::Outcome;
 
-/// How long the record is kept, by the stamps in the log entries: longer than any client retries.
-pub const REMEMBERED_MS: u64 = 10 * 60 * 1000;
+/// How long a write's outcome is kept for retries, in log time. This is longer than any client keeps retrying.
+pub const RETRY_WINDOW_MS: u64 = 10 * 60 * 1000;
 
-/// A write that had an idempotency key.
+/// The stored result of a write that had an idempotency key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Remembered {
+pub struct IdempotencyRecord {
     /// The digest of the request.
     pub digest: u64,
     /// The outcome of the write.
     pub outcome: Outcome,
-    /// The stamp of its log entry.
+    /// The log time of the write's entry.
     pub log_time_ms: u64,
 }
 
-impl Remembered {
-    /// Whether the record has expired. Every replica decides this alike, even if it removes the record later.
-    pub fn is_forgotten(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.log_time_ms) >= REMEMBERED_MS
+impl IdempotencyRecord {
+    /// Returns whether the record has expired at log time `now_ms`. The result is the same on all replicas, regardless
+    /// of when each one deletes the record.
+    pub fn is_expired(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.log_time_ms) >= RETRY_WINDOW_MS
     }
 
-    /// The outcome for another write with the same key.
-    pub fn answer(&self, digest: u64) -> Outcome {
+    /// Returns the outcome for a later write with the same idempotency key: the recorded outcome if `digest` shows that
+    /// it is the same request, and otherwise a mismatch.
+    pub fn outcome_for(&self, digest: u64) -> Outcome {
         if self.digest == digest { self.outcome.clone() } else { Outcome::IdempotencyMismatch }
     }
 }
@@ -37,11 +39,11 @@ mod tests {
     #[test]
     fn a_retry_gets_the_same_outcome_for_ten_minutes() {
         let outcome = Outcome::PrefixDeleted { revision: 7, deleted: 2 };
-        let remembered = Remembered { digest: 1, outcome: outcome.clone(), log_time_ms: 1_000 };
-        assert_eq!(remembered.answer(1), outcome);
-        assert_eq!(remembered.answer(2), Outcome::IdempotencyMismatch);
-        assert!(!remembered.is_forgotten(0), "an older stamp expires nothing");
-        assert!(!remembered.is_forgotten(1_000 + REMEMBERED_MS - 1));
-        assert!(remembered.is_forgotten(1_000 + REMEMBERED_MS));
+        let remembered = IdempotencyRecord { digest: 1, outcome: outcome.clone(), log_time_ms: 1_000 };
+        assert_eq!(remembered.outcome_for(1), outcome);
+        assert_eq!(remembered.outcome_for(2), Outcome::IdempotencyMismatch);
+        assert!(!remembered.is_expired(0), "an older stamp expires nothing");
+        assert!(!remembered.is_expired(1_000 + RETRY_WINDOW_MS - 1));
+        assert!(remembered.is_expired(1_000 + RETRY_WINDOW_MS));
     }
 }

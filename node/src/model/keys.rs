@@ -4,10 +4,10 @@ use bytes::Bytes;
 use muster_etcd_wire::messages::prefix_end;
 use serde::{Deserialize, Serialize};
 
-/// The lowest key, since no key is empty.
+/// The smallest possible key. It is a single zero byte, because keys cannot be empty.
 const FIRST_KEY: Bytes = Bytes::from_static(&[0]);
 
-/// Neighbouring keys, in byte order.
+/// A contiguous set of keys in byte order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Keys {
     /// One key.
@@ -18,7 +18,7 @@ pub enum Keys {
     Range {
         /// The first key.
         start: Bytes,
-        /// The first key that is outside; `None`: there is none.
+        /// The exclusive upper bound, or `None` if there is none.
         end: Option<Bytes>,
     },
 }
@@ -27,7 +27,7 @@ impl Keys {
     /// All keys.
     pub const ALL: Self = Self::Prefix(Bytes::new());
 
-    /// Whether the key is one of them.
+    /// Returns whether the set contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         match self {
             Self::One(one) => one == key,
@@ -36,13 +36,13 @@ impl Keys {
         }
     }
 
-    /// The lowest key. From there on, [`Self::contains`] holds until it fails for the first time.
+    /// Returns the inclusive lower bound of the set, which is where a scan for its keys starts.
     pub fn start(&self) -> &Bytes {
         let (Self::One(start) | Self::Prefix(start) | Self::Range { start, .. }) = self;
         start
     }
 
-    /// The bytes with which all of the keys begin.
+    /// Returns a prefix that all keys in the set share.
     pub fn common_prefix(&self) -> Bytes {
         match self {
             Self::One(prefix) | Self::Prefix(prefix) => prefix.clone(),
@@ -53,12 +53,12 @@ impl Keys {
         }
     }
 
-    /// Whether they are neither a single key nor all the keys with some prefix.
+    /// Returns whether the set is a range that cannot be expressed as a prefix.
     pub fn is_arbitrary_range(&self) -> bool {
         matches!(self, Self::Range { .. }) && Span::of(self) != Span::of(&Self::Prefix(self.common_prefix()))
     }
 
-    /// Bytes of its keys.
+    /// Returns the size of the bounds in bytes.
     pub fn size(&self) -> usize {
         match self {
             Self::Range { start, end: Some(end) } => start.len() + end.len(),
@@ -67,17 +67,17 @@ impl Keys {
     }
 }
 
-/// The keys from `start` up to `end`, in a form that is the same for the same keys.
+/// A half-open range of keys in canonical form, so that equal sets of keys compare equal.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Span {
     /// The first key.
     pub start: Bytes,
-    /// The first key that is outside; `None`: there is none.
+    /// The exclusive upper bound, or `None` if there is none.
     pub end: Option<Bytes>,
 }
 
 impl Span {
-    /// The span that covers these keys.
+    /// Returns the span that covers these keys.
     pub fn of(keys: &Keys) -> Self {
         let end = match keys {
             Keys::One(key) => Some([key, &[0][..]].concat().into()),
@@ -87,12 +87,12 @@ impl Span {
         Self { start: keys.start().clone().max(FIRST_KEY), end }
     }
 
-    /// Whether it has no key.
+    /// Returns whether no key is covered.
     pub fn is_empty(&self) -> bool {
         self.end.as_ref().is_some_and(|end| *end <= self.start)
     }
 
-    /// Whether each of its keys is in one of the spans.
+    /// Returns whether the union of `spans` covers this span.
     pub fn lies_within(mut self, mut spans: Vec<Self>) -> bool {
         spans.sort();
         for span in spans {
@@ -105,12 +105,12 @@ impl Span {
     }
 }
 
-/// Any set of keys, as sorted spans that do not touch.
+/// An arbitrary set of keys, stored as sorted spans that neither overlap nor touch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeySet(Vec<Span>);
 
 impl KeySet {
-    /// The union of these keys.
+    /// Returns the union of these keys.
     pub fn of<'a>(parts: impl IntoIterator<Item = &'a Keys>) -> Self {
         let mut parts: Vec<Span> = parts.into_iter().map(Span::of).filter(|span| !span.is_empty()).collect();
         parts.sort();
@@ -124,7 +124,7 @@ impl KeySet {
         Self(spans)
     }
 
-    /// The part of the set that lies within `keys`.
+    /// Returns the part of the set that lies within `keys`.
     pub fn within(self, keys: &Keys) -> Self {
         let bounds = Span::of(keys);
         let clip = |Span { start, end }| Span {
@@ -134,18 +134,18 @@ impl KeySet {
         Self(self.0.into_iter().map(clip).filter(|span| !span.is_empty()).collect())
     }
 
-    /// Whether it has no key.
+    /// Returns whether no key is covered.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether it has this key.
+    /// Returns whether the set contains `key`.
     pub fn contains(&self, key: &[u8]) -> bool {
         let begun = self.0.partition_point(|span| span.start <= key);
         self.0[..begun].last().is_some_and(|span| span.end.as_ref().is_none_or(|end| *end > key))
     }
 
-    /// Its ranges in order.
+    /// Returns the set's ranges in order.
     pub fn ranges(&self) -> impl Iterator<Item = Keys> {
         self.0.iter().cloned().map(|Span { start, end }| Keys::Range { start, end })
     }

@@ -1,21 +1,22 @@
-//! Decodes the retry marks that releases up to 3.4 write at cluster version 0.
+//! Decodes the ids with which releases up to 3.4 identify retried writes at cluster version 0.
 //!
 //! ```text
 //! key "retry"                    digest 7   an idempotency key
 //! key "\u{1}<32 hex digits>-1f"  digest 30  write 31 of a session; the writes below 30 are settled
 //! ```
 //!
-//! This release creates no such mark. It finds them in old logs, and replicates them unchanged.
+//! This release never creates ids in this format, but it finds them in old logs and replicates them unchanged.
 
 use serde::{Deserialize, Serialize};
 
 use super::Idempotency;
 use super::session::WriteId;
 
-/// Begins the key of a session write. Keys that callers choose are visible text.
+/// The first character of a session write's key. It cannot clash with the keys that callers choose, which are
+/// printable.
 const SESSION_PREFIX: char = '\u{1}';
 
-/// A retry mark as it stands in an old log entry.
+/// The id that identifies the retries of a write, in the format of releases up to 3.4.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LegacyMark(Idempotency);
 
@@ -24,7 +25,8 @@ pub struct LegacyMark(Idempotency);
 pub enum LegacyRetry<'a> {
     /// An idempotency key.
     Key(&'a Idempotency),
-    /// A number in a session. The mark names neither the owner of the session nor the digest of the request.
+    /// A sequence number in a session. The old format stores neither the owner of the session nor the digest of the
+    /// request.
     Session(WriteId),
 }
 
@@ -34,7 +36,7 @@ impl LegacyMark {
         Self(Idempotency { key: key.to_owned(), digest })
     }
 
-    /// Tells a session write from a write with a key.
+    /// Decodes the id as either a session's sequence number or an idempotency key.
     pub fn decode(&self) -> LegacyRetry<'_> {
         self.write_id().map_or(LegacyRetry::Key(&self.0), LegacyRetry::Session)
     }

@@ -1,17 +1,17 @@
-//! The deadlines of leases. Time is an argument.
+//! Tracks the deadlines of leases. The current time is always passed in as an argument.
 //!
-//! Every node has a lessor and starts a lease's time when it applies the grant. Only the leader's lessor hears of all
-//! renewals, and only the leader ends leases.
+//! Every node has a lessor, which starts a lease's timer when the node applies the grant. Only the leader's lessor sees
+//! all renewals, and only the leader expires leases.
 //!
 //! | lease | a renewal | a new leader |
 //! |---|---|---|
 //! | short | is known to the leader alone | starts the whole time to live again |
 //! | long, or of a key with a TTL | is also written to the log | keeps its deadline |
 //!
-//! So no lease ends early, and frequent elections do not keep a long lease alive for ever.
+//! As a result, no lease expires early, and frequent elections cannot keep a long lease alive forever.
 //!
-//! The time of all leases stands still while the cluster can take no renewals. The lessor recognises such an outage as a
-//! gap between two calls of [`Lessor::handle_contact`].
+//! All timers are paused while the cluster cannot accept renewals. The lessor detects such an outage as a gap between
+//! two calls of [`Lessor::handle_contact`].
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -20,13 +20,15 @@ use tokio::time::Instant;
 
 use super::LeaseId;
 
-/// Five minutes. Clients renew a longer lease so seldom that the log can take each renewal.
-const LONG: Duration = Duration::from_secs(300);
-/// Three hundred years, more than etcd allows. A longer time could overflow the clock.
+/// Leases with at least this TTL count as long leases. Clients renew those so rarely that every renewal can be written
+/// to the log.
+const LONG_TTL: Duration = Duration::from_secs(300);
+/// The upper limit for a TTL, which keeps deadlines from overflowing the clock. 300 years is more than etcd allows.
 const MAX_TTL: Duration = Duration::from_secs(300 * 365 * 24 * 60 * 60);
 /// How often the caller of [`Lessor::handle_contact`] checks that the cluster works.
 pub const CONTACT_INTERVAL: Duration = Duration::from_millis(200);
-/// A longer gap between two contacts is an outage. It leaves 300 ms for a round trip to the voters.
+/// If two calls of [`Lessor::handle_contact`] are further apart than this, the gap counts as an outage. The value is
+/// [`CONTACT_INTERVAL`] plus 300 ms for a round trip to the voters.
 const MAX_GAP: Duration = Duration::from_millis(500);
 
 /// The deadlines of all leases.
@@ -34,36 +36,36 @@ const MAX_GAP: Duration = Duration::from_millis(500);
 pub struct Lessor {
     timers: HashMap<LeaseId, Timer>,
     by_deadline: BTreeSet<(Instant, LeaseId)>,
-    /// The last term in which this node took over.
+    /// The last term in which this node became the leader.
     term: Option<u64>,
-    /// When the cluster was last known to take renewals.
+    /// When the cluster was last known to accept renewals.
     contact: Option<Instant>,
 }
 
-/// The time of one lease.
+/// The timer of one lease.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timer {
-    /// Its time to live.
+    /// The time to live.
     pub ttl: Duration,
-    /// Whether the log has all its renewals.
+    /// Whether every renewal is written to the log.
     pub is_logged: bool,
-    /// The lease may end from this moment on.
+    /// The earliest time at which the lease may expire.
     pub deadline: Instant,
-    /// The stamp of the entry that granted or last renewed it, in milliseconds.
+    /// The log time of the entry that granted or last renewed the lease, in milliseconds.
     log_time_ms: u64,
-    /// The term in which it was granted, if this node has applied the grant since its start.
+    /// The term in which the lease was granted, if this process applied the grant.
     pub granted_in: Option<u64>,
     /// Whether an outage has moved the deadline since the last renewal.
     was_postponed: bool,
 }
 
 impl Timer {
-    /// Starts the time of a lease whose last entry in the log has this stamp.
-    pub fn new(ttl: Duration, is_of_a_key: bool, log_time_ms: u64, now: Instant) -> Self {
+    /// Starts the timer of a lease whose latest log entry has the log time `log_time_ms`.
+    pub fn new(ttl: Duration, is_key_ttl: bool, log_time_ms: u64, now: Instant) -> Self {
         let ttl = ttl.min(MAX_TTL);
         Self {
             ttl,
-            is_logged: is_of_a_key || ttl >= LONG,
+            is_logged: is_key_ttl || ttl >= LONG_TTL,
             deadline: now + ttl,
             log_time_ms,
             granted_in: None,
@@ -71,9 +73,10 @@ impl Timer {
         }
     }
 
-    /// Gives back the time of an outage that ends now. A part of each further outage counts, so that an abandoned lease
-    /// also ends in a cluster that is always slow.
-    fn postpone(&mut self, outage: Duration, now: Instant) {
+    /// Extends the deadline by the length of an outage that has just ended. From the second outage since the last
+    /// renewal on, only the part beyond [`MAX_GAP`] is added, so that an abandoned lease still expires in a cluster
+    /// that is always slow.
+    fn extend_deadline(&mut self, outage: Duration, now: Instant) {
         let credit = if self.was_postponed { outage - MAX_GAP } else { outage };
         self.deadline = (self.deadline + credit).min(now + self.ttl);
         self.was_postponed = true;
@@ -81,7 +84,7 @@ impl Timer {
 }
 
 impl Lessor {
-    /// Sets the timer of a lease; `None`: the lease has ended.
+    /// Sets the timer of a lease, or removes it if `timer` is `None`.
     pub fn set(&mut self, id: LeaseId, timer: Option<Timer>) {
         let old = match timer {
             Some(timer) => self.timers.insert(id, timer),
@@ -90,75 +93,83 @@ impl Lessor {
         if let Some(old) = old {
             self.by_deadline.remove(&(old.deadline, id));
         }
-        self.by_deadline.extend(timer.map(|timer| (timer.deadline, id)));
+        if let Some(timer) = timer {
+            self.by_deadline.insert((timer.deadline, id));
+        }
     }
 
-    /// Notes that the cluster takes renewals now. Call it before any decision about a lease.
+    /// Records that the cluster can accept renewals at `now`, and extends the deadlines if there was an outage since
+    /// the previous call. Call this before any decision about a lease.
     pub fn handle_contact(&mut self, now: Instant) {
         let Some(last) = self.contact.replace(now) else { return };
         let gap = now - last;
         if gap <= MAX_GAP {
             return;
         }
-        // A lease that was due before the outage stays due, because its expiry may be in the log.
+        // Don't extend a lease that had reached its deadline before the outage, because its expiry may already be in
+        // the log.
         for timer in self.timers.values_mut().filter(|timer| timer.deadline > last) {
-            timer.postpone(gap, now);
+            timer.extend_deadline(gap, now);
         }
-        self.sort();
+        self.rebuild_deadline_index();
     }
 
-    /// Takes over as the leader of a term, unless it has done so already. `log_time_ms` is the last applied stamp.
+    /// Adjusts the deadlines when this node becomes the leader, at most once per term. `log_time_ms` is the log time of
+    /// the last applied entry.
     pub fn lead(&mut self, term: u64, log_time_ms: u64, now: Instant) {
         if self.term >= Some(term) {
             return;
         }
         self.term = Some(term);
-        // No earlier leader can have renewed a lease that was granted in this term.
+        // Skip the leases that were granted in this term, because no earlier leader can have renewed them.
         for timer in self.timers.values_mut().filter(|timer| timer.granted_in != Some(term)) {
             let age = Duration::from_millis(log_time_ms.saturating_sub(timer.log_time_ms));
-            timer.deadline = match timer.is_logged {
-                // This node may have started long after the grant. Stamps never run faster than time.
-                true => timer.deadline.min(now + timer.ttl.saturating_sub(age)),
-                // The earlier leader may have renewed it just now.
-                false => now + timer.ttl,
+            timer.deadline = if timer.is_logged {
+                // The timer may have been started long after the grant, when this node restarted, so subtract the
+                // lease's age. That cannot expire the lease early, because log time never advances faster than real
+                // time.
+                timer.deadline.min(now + timer.ttl.saturating_sub(age))
+            } else {
+                // The previous leader may have just renewed the lease without logging it, so restart the full TTL.
+                now + timer.ttl
             };
         }
-        self.sort();
+        self.rebuild_deadline_index();
     }
 
-    fn sort(&mut self) {
+    fn rebuild_deadline_index(&mut self) {
         self.by_deadline = self.timers.iter().map(|(id, timer)| (timer.deadline, *id)).collect();
     }
 
-    /// The timer of a lease whose deadline has not come.
+    /// Returns the timer of a lease that has not reached its deadline.
     pub fn running(&self, id: LeaseId, now: Instant) -> Option<Timer> {
         self.timers.get(&id).copied().filter(|timer| now < timer.deadline)
     }
 
-    /// Starts the time of a lease again. After its deadline that is too late, because its expiry may be in the log.
+    /// Restarts the timer of a lease. Returns `None` after the deadline, because the expiry may already be in the log.
     pub fn renew(&mut self, id: LeaseId, now: Instant) -> Option<Timer> {
-        let timer =
-            self.running(id, now).map(|timer| Timer { deadline: now + timer.ttl, was_postponed: false, ..timer })?;
+        let running = self.running(id, now)?;
+        let timer = Timer { deadline: now + running.ttl, was_postponed: false, ..running };
         self.set(id, Some(timer));
         Some(timer)
     }
 
-    /// The leases whose deadline has come, the earliest first.
+    /// Returns the leases that have reached their deadline, earliest first.
     pub fn due(&self, now: Instant) -> impl Iterator<Item = LeaseId> {
         self.by_deadline.iter().take_while(move |(deadline, _)| *deadline <= now).map(|(_, id)| *id)
     }
 
-    /// The earliest deadline.
+    /// Returns the earliest deadline.
     pub fn first_deadline(&self) -> Option<Instant> {
         self.by_deadline.first().map(|(deadline, _)| *deadline)
     }
 
-    /// The leases, the earliest deadline first.
+    /// Returns all leases, ordered by deadline.
     pub fn ids(&self) -> Vec<LeaseId> {
         self.by_deadline.iter().map(|(_, id)| *id).collect()
     }
 
-    /// The number of leases.
+    /// Returns the number of leases.
     pub fn count(&self) -> usize {
         self.timers.len()
     }

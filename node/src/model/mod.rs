@@ -1,5 +1,5 @@
-//! The values of the log keyspace and the rules over them: commands, transactions, leases, users and retry sessions.
-//! Nothing here uses the disk or the network.
+//! The data model of the Raft-replicated keyspace: commands, transactions, leases, users and retry sessions, and their
+//! rules. Nothing here uses the disk or the network.
 
 pub mod access;
 pub mod backup;
@@ -24,7 +24,7 @@ pub use access::{AccessError, Author, Rights};
 pub use command::{ClusterOperation, Command, Envelope, Origin, RetryMark, Write};
 pub use error::{ReadError, WriteError};
 pub use event::{Cursor, Event};
-pub use idempotency::Remembered;
+pub use idempotency::IdempotencyRecord;
 pub use keys::Keys;
 pub use muster_api::lease::LeaseId;
 pub use operation::{

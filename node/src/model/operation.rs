@@ -9,28 +9,31 @@ use serde::{Deserialize, Serialize};
 use super::users::UserError;
 use super::{AccessError, Keys, LeaseId, Step, Txn};
 
-/// 16 MiB: applying a write may read this much of stored values, and as much of ranges. All other writes wait meanwhile,
-/// on every replica. A copy of this size fits into the disk's reserve.
+/// The most bytes of stored values that applying one write may read. The same limit applies separately to the key
+/// ranges in its conditions. The limit exists because all other writes wait in the meantime, on every replica. The
+/// disk's reserve is large enough for a copy of this size.
 pub const MAX_STORED_BYTES: usize = 16 << 20;
 
-/// The stored data that an operation reads when it is applied, in any branch. The operation's size does not bound it.
+/// The stored data that applying an operation may read, in either branch of a transaction. Even a small operation can
+/// read a lot of data.
 #[derive(Debug, Default)]
 pub struct StoredReads<'a> {
-    /// The keys whose values a put keeps. Each replica writes these values again.
+    /// The keys of puts that reuse the stored value (`ignore_value`). Each replica reads these values and writes them
+    /// again.
     pub copied: Vec<&'a Bytes>,
     /// The keys whose values a condition compares with `<` or `>`.
     pub compared: Vec<&'a Bytes>,
-    /// The ranges and prefixes of conditions.
+    /// The key ranges and prefixes that the conditions of a transaction scan.
     pub ranges: Vec<&'a Keys>,
 }
 
 impl<'a> StoredReads<'a> {
-    /// Whether the operation reads no such data.
+    /// Returns whether the operation reads no stored values and scans no ranges.
     pub fn is_empty(&self) -> bool {
         self.copied.is_empty() && self.compared.is_empty() && self.ranges.is_empty()
     }
 
-    /// The keys whose values count against [`MAX_STORED_BYTES`].
+    /// Returns the keys whose values count against [`MAX_STORED_BYTES`].
     pub fn values(&self) -> impl Iterator<Item = &'a Bytes> {
         self.copied.iter().chain(&self.compared).copied()
     }
@@ -44,7 +47,7 @@ impl<'a> StoredReads<'a> {
     fn add_txn(&mut self, txn: &'a Txn) {
         for compare in &txn.compares {
             match &compare.keys {
-                Keys::One(key) if compare.orders_values() => self.compared.push(key),
+                Keys::One(key) if compare.compares_value_order() => self.compared.push(key),
                 Keys::One(_) => {}
                 range => self.ranges.push(range),
             }
@@ -59,7 +62,7 @@ impl<'a> StoredReads<'a> {
     }
 }
 
-/// A user's write. It takes one revision if it changes any key, and none otherwise.
+/// A user's write. It creates one new revision if it changes any key, and none otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Operation {
     /// Sets a key if the condition holds.
@@ -68,16 +71,16 @@ pub enum Operation {
     Delete(Bytes, Condition),
     /// Removes every key with this prefix. An empty prefix removes all keys.
     DeletePrefix(Bytes),
-    /// Runs a transaction, which was [checked](Txn::check).
+    /// Runs a transaction, which must have passed [`Txn::check`].
     Txn(Arc<Txn>),
     /// Creates a lease.
     Grant {
-        /// Its id; `None`: the state picks one.
+        /// The lease id, or `None` to have one assigned.
         id: Option<LeaseId>,
-        /// Its time to live, in milliseconds.
+        /// The time to live, in milliseconds.
         ttl_ms: u64,
     },
-    /// Ends a lease, and removes its keys.
+    /// Revokes a lease and deletes its keys.
     Revoke(LeaseId),
     /// Drops the history before this revision.
     Compact(u64),
@@ -88,35 +91,35 @@ pub enum Operation {
 pub struct Put {
     /// The key.
     pub key: Bytes,
-    /// Any bytes; `None`: the key must exist, and keeps its value and content type.
+    /// The new value. If it is `None`, the key must exist, and keeps its value and content type.
     pub value: Option<Bytes>,
     /// The `Content-Type` for reads.
     pub content_type: Option<Bytes>,
-    /// When the key ends.
+    /// When the key expires.
     pub lifetime: Lifetime,
 }
 
-/// When a key ends without a delete.
+/// When a key expires.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Lifetime {
-    /// Never.
+    /// The key never expires.
     #[default]
     Unlimited,
-    /// With this lease, which must exist.
+    /// The key expires together with the given lease, which must exist.
     Lease(LeaseId),
-    /// This many milliseconds after the write. The key gets a lease of its own.
+    /// The key expires the given number of milliseconds after the write. The key gets a lease of its own.
     Ttl(u64),
-    /// As before this write. The key must exist.
+    /// The key keeps its current lease, if any. The key must exist.
     Unchanged,
 }
 
 impl Put {
-    /// A put without a content type, of a key that stays.
+    /// Creates a put without a content type or an expiry.
     pub fn new(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         Self { key: key.into(), value: Some(value.into()), content_type: None, lifetime: Lifetime::Unlimited }
     }
 
-    /// Bytes of its key and value.
+    /// Returns the size of the key and the value in bytes.
     pub fn size(&self) -> usize {
         self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
@@ -129,7 +132,7 @@ impl From<Put> for Operation {
 }
 
 impl Operation {
-    /// The first keys that it names, and whether it writes any key.
+    /// Returns the first keys that the operation names, and whether the operation writes or only reads.
     pub fn first_keys(&self) -> Option<(Access, Keys)> {
         Some(match self {
             Self::Put(Put { key, .. }, _) | Self::Delete(key, _) => (Access::Write, Keys::One(key.clone())),
@@ -139,7 +142,8 @@ impl Operation {
         })
     }
 
-    /// Whether it is refused on a full disk. Deletes and compactions free space.
+    /// Returns whether the operation is refused on a full disk. Deletes and compactions are not, because they free
+    /// space.
     pub fn needs_space(&self) -> bool {
         match self {
             Self::Put(..) | Self::Grant { .. } => true,
@@ -148,7 +152,7 @@ impl Operation {
         }
     }
 
-    /// The stored data that applying it reads, apart from the keys that it deletes.
+    /// Returns the stored data that applying the operation reads, apart from the keys that it deletes.
     pub fn stored_reads(&self) -> StoredReads<'_> {
         let mut reads = StoredReads::default();
         match self {
@@ -159,13 +163,13 @@ impl Operation {
         reads
     }
 
-    /// Whether applying it may take much longer than its size suggests.
+    /// Returns whether applying the operation may take much longer than its size suggests.
     pub fn may_take_long(&self) -> bool {
         let deletes_a_range = |step: &Step| matches!(step, Step::Delete(keys) if !matches!(keys, Keys::One(_)));
         match self {
             Self::DeletePrefix(_) | Self::Revoke(_) | Self::Compact(_) => true,
             Self::Txn(txn) => txn.any(&deletes_a_range) || !self.stored_reads().is_empty(),
-            // The old value may be large, and is written again.
+            // A put without a value copies the stored value, which may be large.
             Self::Put(put, _) => put.value.is_none(),
             Self::Delete(..) | Self::Grant { .. } => false,
         }
@@ -189,7 +193,8 @@ pub enum Condition {
 }
 
 impl Condition {
-    /// Whether it holds for a key with the modify revision `current`, or for an absent key (`None`).
+    /// Returns whether the condition holds for a key with the modify revision `current`, which is `None` for an absent
+    /// key.
     pub fn holds(&self, current: Option<u64>) -> bool {
         match self {
             Self::Always => true,
@@ -206,13 +211,14 @@ impl Condition {
 pub struct Idempotency {
     /// The caller's `Idempotency-Key`.
     pub key: String,
-    /// The digest of the request, which detects another request under the same key.
+    /// The digest of the request, used to detect a different request with the same key.
     pub digest: u64,
 }
 
-/// The result of a [`Write`](super::Write). Its revision is the one that it took, or else that of the store.
+/// The result of a [`Write`](super::Write). Each `revision` is the revision that the write created, or the store's
+/// current revision if the write changed nothing.
 ///
-/// Outcomes are stored and sent by their position, so new variants go at the end.
+/// Variants are encoded by their index, so new variants go at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// A put was applied.
@@ -236,42 +242,43 @@ pub enum Outcome {
         /// The number of deleted keys.
         deleted: u64,
     },
-    /// A cluster operation or a compaction was applied. It takes no revision.
+    /// A cluster operation or a compaction was applied. Neither creates a revision.
     Configured,
     /// The condition did not hold; nothing changed.
     ConditionFailed {
         /// The key's modify revision, if the key exists.
         current: Option<u64>,
     },
-    /// The idempotency key belongs to another request, or to a finished one; nothing changed.
+    /// The idempotency key or sequence number was already used by a different request, or by a request that the client
+    /// has settled; nothing changed.
     IdempotencyMismatch,
-    /// A transaction was applied. The history has the results of its reads.
+    /// A transaction was applied. The results of its reads are obtained from the history.
     Txn {
         /// The revision of this write.
         revision: u64,
-        /// The branches that it took, see [`Txn::choose`].
+        /// The branches that the transaction took; see [`Txn::choose`].
         path: Vec<bool>,
         /// For each step that ran, the number of keys that it replaced or deleted.
         existed: Vec<u64>,
     },
     /// A lease was created.
     Granted(LeaseId),
-    /// The state does not allow the write; nothing changed.
+    /// The write was rejected; nothing changed.
     Rejected(Rejection),
-    /// The session has expired, belongs to another user, or finds no room; nothing changed.
+    /// The session has expired or belongs to another user, or there are too many sessions; nothing changed.
     UnknownSession,
 }
 
-/// Why the state does not allow a request.
+/// Why a request is not valid for the current state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {
     /// The lease does not exist.
     #[error("there is no lease {0}: it has expired, was revoked, or was never granted")]
     NoLease(LeaseId),
     /// A lease with this id exists.
-    #[error("the lease {0} exists already")]
+    #[error("the lease {0} already exists")]
     LeaseExists(LeaseId),
-    /// The put keeps the old value or lease, but the key does not exist.
+    /// The put asks to reuse the key's current value or lease, but the key does not exist.
     #[error("there is no such key")]
     NoKey,
     /// The history no longer has the revision.
@@ -280,8 +287,8 @@ pub enum Rejection {
         /// The oldest revision for which the request works.
         oldest: u64,
     },
-    /// No write has taken the revision yet.
-    #[error("this revision lies in the future; the store is at revision {latest}")]
+    /// The store has not reached the revision yet.
+    #[error("this revision is in the future; the store is at revision {latest}")]
     Future {
         /// The revision of the store.
         latest: u64,
@@ -292,8 +299,8 @@ pub enum Rejection {
          `ignore_value` and with < or > on values; split it, or use longer prefixes"
     )]
     TooManyKeys,
-    /// The lease was made for the TTL of one key.
-    #[error("the lease {0} belongs to a key with a TTL; grant a lease for keys that end together")]
+    /// The lease was created for the TTL of a single key.
+    #[error("the lease {0} belongs to a key with a TTL; grant a lease for keys that should expire together")]
     LeaseOfAKey(LeaseId),
     /// A change to users or roles is not possible.
     #[error(transparent)]
@@ -303,11 +310,11 @@ pub enum Rejection {
     Denied(AccessError),
 }
 
-/// An applied write to the keys.
+/// The result of a successful write to the keyspace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Written {
-    /// The revision that it took, or else that of the store.
+    /// The revision that the write created, or the store's current revision if it changed nothing.
     pub revision: u64,
-    /// The number of keys that it replaced or deleted.
+    /// The number of keys that the write replaced or deleted.
     pub existed: u64,
 }

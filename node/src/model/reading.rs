@@ -11,9 +11,10 @@ use super::{Keys, LeaseId};
 /// How fresh a read must be.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Freshness {
-    /// A majority confirms that it includes every earlier write.
+    /// Whether a quorum must confirm that the read reflects every earlier write.
     pub linearizable: bool,
-    /// The data is at most this old. If the node cannot prove that, the read becomes linearizable.
+    /// The maximum age of the data. If the node cannot guarantee this bound locally, it performs a linearizable read
+    /// instead.
     pub max_staleness: Option<Duration>,
     /// Wait until this node has applied this revision.
     pub min_revision: Option<u64>,
@@ -29,15 +30,16 @@ impl Freshness {
 pub struct Versioned {
     /// The bytes of the value.
     pub value: Bytes,
-    /// The `Content-Type` that it was written with.
+    /// The `Content-Type` that the value was written with.
     pub content_type: Option<Bytes>,
     /// The revision that created the key.
     pub create_revision: u64,
-    /// The revision that last set it.
+    /// The revision that last modified the key.
     pub modify_revision: u64,
-    /// The number of writes since it was created, from 1. Writes before the history began count as one.
+    /// The number of writes to the key since it was created, starting at 1. All writes from before the history was
+    /// enabled count as one.
     pub version: u64,
-    /// The lease with which it ends.
+    /// The lease that the key is attached to.
     pub lease: Option<LeaseId>,
 }
 
@@ -59,27 +61,27 @@ pub struct Reading<T> {
 pub struct PageQuery {
     /// The keys.
     pub keys: Keys,
-    /// Only keys after this one.
+    /// If set, the page only contains keys greater than this key.
     pub start_after: Option<Bytes>,
-    /// The most keys to list, from 1.
+    /// The maximum number of keys to return, at least 1.
     pub limit: usize,
     /// Leave the values out.
     pub keys_only: bool,
-    /// The revision at which to read; `None`: the latest.
+    /// The revision at which to read, or `None` for the latest revision.
     pub revision: Option<u64>,
 }
 
 impl From<Keys> for PageQuery {
-    /// The latest values of these keys, as many as fit into a page.
+    /// Selects the latest values of these keys, as many as fit into a page.
     fn from(keys: Keys) -> Self {
         Self { keys, start_after: None, limit: usize::MAX, keys_only: false, revision: None }
     }
 }
 
-/// A page of keys in byte order. It ends after [`MAX_PAGE_BYTES`](muster_api::kv::MAX_PAGE_BYTES).
+/// A page of keys in byte order. Its size is limited by [`MAX_PAGE_BYTES`](muster_api::kv::MAX_PAGE_BYTES).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Page {
-    /// The revision at which all of it was read.
+    /// The revision at which the whole page was read.
     pub revision: u64,
     /// Keys and values (empty bytes with `keys_only`).
     pub items: Vec<(Bytes, Versioned)>,
@@ -88,12 +90,15 @@ pub struct Page {
 }
 
 impl Page {
-    /// The `start_after` of the next page, if there is one.
+    /// Returns the `start_after` of the next page, if there is one.
     pub fn next(&self) -> Option<Bytes> {
-        self.items.last().filter(|_| self.more).map(|(key, _)| key.clone())
+        if !self.more {
+            return None;
+        }
+        self.items.last().map(|(key, _)| key.clone())
     }
 
-    /// Bytes of its keys and values.
+    /// Returns the size of the keys and values in bytes.
     pub fn size(&self) -> usize {
         self.items.iter().map(|(key, found)| key.len() + found.value.len()).sum()
     }

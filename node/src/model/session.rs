@@ -1,7 +1,8 @@
-//! How the state recognises a retried write of a session (see [`muster_api::session`]).
+//! How the state recognizes a retried write of a session (see [`muster_api::session`]).
 //!
-//! The state remembers the outcomes of the writes that are not settled: a few for each client, not ten minutes of
-//! writes. A node also opens a session of its own, for writes that came without any.
+//! A write is *settled* once its client has declared that it will not retry the write. The state machine only stores
+//! the outcomes of unsettled writes, which are a few per client instead of ten minutes' worth. Each node also opens its
+//! own session for writes that arrive without one.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -9,17 +10,19 @@ use std::ops::RangeInclusive;
 pub use muster_api::session::WriteId;
 use serde::{Deserialize, Serialize};
 
-use super::idempotency::REMEMBERED_MS;
+use super::idempotency::RETRY_WINDOW_MS;
 use super::operation::Outcome;
 
-/// 65,536 sessions take about 50 MB on each node. Clients beyond that send idempotency keys, which are kept on disk.
-/// Replicas decide by this number, so a change needs a new cluster version.
+/// The maximum number of open sessions, which take about 50 MB on each node. Further clients fall back to idempotency
+/// keys, which are stored on disk. All replicas must agree on this limit, so changing it requires a new cluster
+/// version.
 pub const MAX_SESSIONS: usize = 1 << 16;
 
 /// The owner of a session. New variants go at the end.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum SessionOwner {
-    /// The session began without authentication, or with a legacy mark. The next user that writes in it owns it.
+    /// The session was opened without authentication, or by release 3.4 or older. The next user that writes in the
+    /// session becomes its owner.
     #[default]
     Unknown,
     /// A node.
@@ -29,8 +32,9 @@ pub enum SessionOwner {
 }
 
 impl SessionOwner {
-    /// Whether it may open another session, if it has `own` of `all` sessions. A user leaves as many places free as it
-    /// takes. So one user gets half of the table at most, and the next one half of the rest.
+    /// Returns whether this owner may open another session. `own` is the number of sessions that the owner has, and
+    /// `all` is the total. A user must leave as many sessions available as it has open, so one user gets at most half
+    /// of [`MAX_SESSIONS`], and the next user half of the remainder.
     pub fn has_room(&self, own: usize, all: usize) -> bool {
         let free = MAX_SESSIONS.saturating_sub(all);
         match self {
@@ -41,7 +45,8 @@ impl SessionOwner {
     }
 }
 
-/// The outcomes that the state remembers for one session. They are the same on every replica after the same entries.
+/// The stored outcomes of one session's unsettled writes. They are identical on all replicas that have applied the same
+/// entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SessionOutcomes {
     settled_below: u64,
@@ -52,37 +57,40 @@ pub struct SessionOutcomes {
 /// An applied write of a session.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SessionWrite {
-    /// The digest of its request. Writes in a node's own session and writes with a legacy mark have none.
+    /// The digest of the request. It is `None` for writes in a node's own session, and for writes in the format of
+    /// release 3.4 or older.
     pub digest: Option<u64>,
-    /// Its outcome.
+    /// The outcome of the write.
     pub outcome: Outcome,
 }
 
-/// The past of a write, before the state applies it.
+/// Whether a session's write has been applied before.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Past {
-    /// It was not applied yet.
+pub enum RetryStatus {
+    /// The write has not been applied yet.
     New,
-    /// It was applied, with this outcome.
+    /// The write was applied with this outcome.
     Applied(Outcome),
-    /// Another request was applied under its number.
+    /// A different request was applied with the same number.
     Taken,
-    /// The client has settled it, so its outcome is forgotten. It must not be applied (again).
+    /// The client has declared that it will not retry the write, so the outcome was discarded. The write must not be
+    /// applied (again).
     Settled,
 }
 
 impl SessionOutcomes {
-    /// Looks a write up.
-    pub fn past(&self, id: WriteId, digest: Option<u64>) -> Past {
+    /// Looks up whether a write has been applied before.
+    pub fn retry_status(&self, id: WriteId, digest: Option<u64>) -> RetryStatus {
         match self.outcomes.get(&id.number) {
-            Some(first) if first.digest.zip(digest).is_some_and(|(first, now)| first != now) => Past::Taken,
-            Some(first) => Past::Applied(first.outcome.clone()),
-            None if id.number < self.settled_below => Past::Settled,
-            None => Past::New,
+            Some(first) if first.digest.zip(digest).is_some_and(|(first, now)| first != now) => RetryStatus::Taken,
+            Some(first) => RetryStatus::Applied(first.outcome.clone()),
+            None if id.number < self.settled_below => RetryStatus::Settled,
+            None => RetryStatus::New,
         }
     }
 
-    /// Adds the outcome of a write, and forgets those that the write declares settled.
+    /// Stores the outcome of a write, and discards the outcomes of the writes below `id.settled_below`, which the
+    /// client will not retry.
     pub fn remember(&mut self, id: WriteId, write: SessionWrite, now_ms: u64) {
         self.log_time_ms = self.log_time_ms.max(now_ms);
         self.settled_below = self.settled_below.max(id.settled_below);
@@ -94,7 +102,7 @@ impl SessionOutcomes {
         }
     }
 
-    /// Adds a part of what was stored, in any order.
+    /// Merges outcomes that were loaded from disk. The parts may arrive in any order.
     pub fn restore(
         &mut self,
         settled_below: u64,
@@ -107,24 +115,24 @@ impl SessionOutcomes {
         self.outcomes = self.outcomes.split_off(&self.settled_below);
     }
 
-    /// All writes below this number are settled.
+    /// Returns the sequence number below which the client will not retry any write.
     pub fn settled_below(&self) -> u64 {
         self.settled_below
     }
 
-    /// The stamp of the last entry with a write of this session.
+    /// Returns the log time of the session's last write.
     pub fn log_time_ms(&self) -> u64 {
         self.log_time_ms
     }
 
-    /// The remembered outcomes within a range of numbers.
+    /// Returns the remembered outcomes within a range of numbers.
     pub fn outcomes(&self, numbers: RangeInclusive<u64>) -> impl Iterator<Item = (u64, &SessionWrite)> {
         self.outcomes.range(numbers).map(|(number, outcome)| (*number, outcome))
     }
 
-    /// Whether the session was idle for so long that its client may be gone.
-    pub fn is_forgotten(&self, now_ms: u64) -> bool {
-        now_ms.saturating_sub(self.log_time_ms) >= REMEMBERED_MS
+    /// Returns whether the session was idle for so long that its client may be gone.
+    pub fn is_expired(&self, now_ms: u64) -> bool {
+        now_ms.saturating_sub(self.log_time_ms) >= RETRY_WINDOW_MS
     }
 }
 
@@ -149,15 +157,15 @@ mod tests {
         let mut session = SessionOutcomes::default();
         session.remember(write(1, 1), applied(10), 0);
         session.remember(write(3, 1), applied(11), 0);
-        assert_eq!(session.past(write(1, 1), None), Past::Applied(outcome(10)));
-        assert_eq!(session.past(write(2, 1), None), Past::New, "write 3 overtook it");
+        assert_eq!(session.retry_status(write(1, 1), None), RetryStatus::Applied(outcome(10)));
+        assert_eq!(session.retry_status(write(2, 1), None), RetryStatus::New, "write 3 overtook it");
         session.remember(write(4, 3), applied(12), 0);
-        assert_eq!(session.past(write(1, 1), None), Past::Settled);
-        assert_eq!(session.past(write(2, 1), None), Past::Settled, "it may have been applied");
-        assert_eq!(session.past(write(3, 1), None), Past::Applied(outcome(11)));
+        assert_eq!(session.retry_status(write(1, 1), None), RetryStatus::Settled);
+        assert_eq!(session.retry_status(write(2, 1), None), RetryStatus::Settled, "it may have been applied");
+        assert_eq!(session.retry_status(write(3, 1), None), RetryStatus::Applied(outcome(11)));
         // An older proposal with a lower limit brings nothing back.
         session.remember(write(5, 1), applied(13), 0);
-        assert_eq!(session.past(write(2, 1), None), Past::Settled);
+        assert_eq!(session.retry_status(write(2, 1), None), RetryStatus::Settled);
     }
 
     #[test]
@@ -165,8 +173,8 @@ mod tests {
         let mut session = SessionOutcomes::default();
         session.remember(write(1, 1), applied(1), 5_000);
         session.remember(write(2, 1), applied(1), 4_000);
-        assert!(!session.is_forgotten(5_000 + REMEMBERED_MS - 1));
-        assert!(session.is_forgotten(5_000 + REMEMBERED_MS));
-        assert!(!session.is_forgotten(0));
+        assert!(!session.is_expired(5_000 + RETRY_WINDOW_MS - 1));
+        assert!(session.is_expired(5_000 + RETRY_WINDOW_MS));
+        assert!(!session.is_expired(0));
     }
 }

@@ -1,4 +1,4 @@
-//! The replicated configuration: names, defaults, and how their texts are read.
+//! The replicated configuration: setting names, defaults and parsing.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,69 +8,74 @@ use uuid::Uuid;
 
 use super::backup::RestoreId;
 
-/// The wanted number of voters.
+/// The target number of voters.
 pub const VOTERS: &str = "voters";
-/// The number of voters below which absent voters keep their votes.
+/// The number of voters below which unreachable voters are not demoted.
 pub const MIN_VOTERS: &str = "min_voters";
-/// How long a node is dead before its data of the ring moves, and the leader forgets it.
+/// How long a node must be down before its ring data is moved and the leader removes it.
 pub const REPLACE_AFTER: &str = "replace_after";
-/// How long the history keeps a revision.
+/// The setting for how long the history retains a revision.
 pub const HISTORY_KEEP: &str = "history_keep";
-/// The size beyond which the history drops its oldest revisions earlier.
+/// The size limit of the history. Beyond it, the oldest revisions are dropped early.
 pub const HISTORY_SIZE: &str = "history_size";
-/// The stamp until which neither of these two limits applies.
+/// The log time until which `history_keep` is suspended and `history_size` is quadrupled.
 pub const RETENTION_PAUSED: &str = "retention_paused";
 /// When the cluster was bootstrapped, in seconds since 1970. Clusters from before release 4.0 lack it.
 pub const CREATED: &str = "created";
 /// The [`RestoreId`] of the restore that the cluster began with, in JSON.
 pub const RESTORED_FROM: &str = "restored_from";
-/// Precedes the id of a node that was removed.
+/// The prefix of the setting that records a node's removal. The node's id follows the prefix.
 const REMOVED: &str = "removed/";
-/// Precedes the id of a cluster that this one replaced, in a recovery from one disk.
+/// The prefix of the setting that records which cluster was replaced in a recovery. The old cluster's id follows the
+/// prefix.
 const REPLACED: &str = "replaced/";
 
-/// Five voters: two may fail, and more make every write wait for more disks. Used until the founder's flags are
-/// applied.
+/// The target number of voters until the bootstrap node's flags are applied. Five voters tolerate two failures, and
+/// more would make every write wait for more disks.
 const DEFAULT_VOTERS: usize = 5;
-/// Three voters: the fewest that tolerate a failure.
+/// The default of `min_voters`: the smallest number of voters that tolerates a failure.
 const DEFAULT_MIN_VOTERS: usize = 3;
-/// Five minutes: longer than a reboot or an upgrade.
+/// The default of `replace_after`, chosen to be longer than a reboot or an upgrade.
 const DEFAULT_REPLACE_AFTER: Duration = Duration::from_secs(300);
-/// One second: several elections, or the restart of a process. With less than that, every crash would replace a voter.
+/// The minimum of `replace_after`. One second covers several elections or a process restart. With less, every crash
+/// would replace a voter.
 const MIN_REPLACE_AFTER: Duration = Duration::from_secs(1);
 
-/// One hour: a client that was away for longer reads the keys again.
+/// The default of `history_keep`. A watch can resume within this time; after a longer disconnect, the client has to
+/// read the keys again.
 const DEFAULT_HISTORY_KEEP: Duration = Duration::from_secs(3_600);
-/// 8 GiB: about 20 minutes of a Kubernetes cluster with 5,000 nodes. A small disk has a lower limit.
+/// The default of `history_size`. 8 GiB hold about 20 minutes of changes of a Kubernetes cluster with 5,000 nodes. On a
+/// small disk, the effective limit is lower.
 pub const DEFAULT_HISTORY_SIZE: u64 = 8 << 30;
-/// 1 MiB. The history has at least one file of up to 4 MiB anyway.
+/// The minimum of `history_size`. A lower limit would be pointless, because the history always has at least one file of
+/// up to 4 MiB.
 pub const MIN_HISTORY: u64 = 1 << 20;
 
-/// How long the history keeps a revision.
+/// Returns how long the history keeps a revision.
 pub fn history_keep(configuration: &BTreeMap<String, String>) -> Duration {
     configuration.get(HISTORY_KEEP).and_then(|text| text.parse().ok()).map_or(DEFAULT_HISTORY_KEEP, |Span(keep)| keep)
 }
 
-/// The size limit of the history, in bytes.
+/// Returns the size limit of the history, in bytes.
 pub fn history_size(configuration: &BTreeMap<String, String>) -> u64 {
     configuration.get(HISTORY_SIZE).and_then(|text| text.parse().ok()).map_or(DEFAULT_HISTORY_SIZE, |Size(bytes)| bytes)
 }
 
-/// The wanted number of voters.
+/// Returns the target number of voters.
 pub fn voters(configuration: &BTreeMap<String, String>) -> usize {
     configuration.get(VOTERS).and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_VOTERS)
 }
 
-/// The number of voters below which absent voters keep their votes. It is at most [`voters`].
+/// Returns the number of voters below which unreachable voters are not demoted. It is at most [`voters`].
 pub fn min_voters(configuration: &BTreeMap<String, String>) -> usize {
     let wanted = configuration.get(MIN_VOTERS).and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_MIN_VOTERS);
     wanted.min(voters(configuration))
 }
 
-/// How long a node is dead before its data of the ring moves, and the leader forgets it.
+/// Returns how long a node must be down before its ring data is moved and the leader removes it.
 pub fn replace_after(configuration: &BTreeMap<String, String>) -> Duration {
     let span = configuration.get(REPLACE_AFTER).and_then(|text| text.parse::<Span>().ok());
-    // Releases up to 2.2 accepted less.
+    // Enforce the minimum here too, because releases up to 2.2 allowed smaller values to be stored.
     span.map_or(DEFAULT_REPLACE_AFTER, |span| span.0.max(MIN_REPLACE_AFTER))
 }
 
@@ -86,22 +91,23 @@ pub fn parse_replace_after(text: &str) -> Result<Span, String> {
     Ok(span)
 }
 
-/// When the cluster was bootstrapped, since 1970.
+/// Returns when the cluster was bootstrapped, as the time since 1970.
 pub fn created(configuration: &BTreeMap<String, String>) -> Option<Duration> {
     configuration.get(CREATED)?.parse().ok().map(Duration::from_secs)
 }
 
-/// The restore that the cluster began with, if any.
+/// Returns the restore that the cluster began with, if any.
 pub fn restored_from(configuration: &BTreeMap<String, String>) -> Option<RestoreId> {
     serde_json::from_str(configuration.get(RESTORED_FROM)?).ok()
 }
 
-/// Whether a restore keeps an entry. Those about single nodes mean nothing in the new cluster.
-pub fn outlives_members(name: &str) -> bool {
+/// Returns whether the setting `name` is carried over when a backup is restored. Settings about individual nodes are
+/// not, because they are meaningless in the new cluster.
+pub fn is_kept_by_restore(name: &str) -> bool {
     [VOTERS, MIN_VOTERS, REPLACE_AFTER, HISTORY_KEEP, HISTORY_SIZE].contains(&name) || name.starts_with(REPLACED)
 }
 
-/// Whether only the disk limits the history at this stamp.
+/// Returns whether retention is paused at this log time; see [`RETENTION_PAUSED`].
 pub(crate) fn is_retention_paused(configuration: &BTreeMap<String, String>, log_time_ms: u64) -> bool {
     configuration
         .get(RETENTION_PAUSED)
@@ -109,29 +115,29 @@ pub(crate) fn is_retention_paused(configuration: &BTreeMap<String, String>, log_
         .is_some_and(|until: u64| log_time_ms < until)
 }
 
-/// The name of the entry for a removed node.
+/// Returns the name of the setting that records the removal of node `id`.
 pub(crate) fn removed(id: Uuid) -> String {
     format!("{REMOVED}{id}")
 }
 
-/// When this cluster replaced another one, in seconds since 1970; `None` if it did not.
+/// Returns when this cluster replaced `cluster`, in seconds since 1970, or `None` if it did not.
 pub(crate) fn replaced_at(configuration: &BTreeMap<String, String>, cluster: Uuid) -> Option<u64> {
-    // The note has three numbers: when it began, a revision, and an index.
+    // The entry holds three numbers: when the recovery began, a revision, and an index.
     let note = configuration.get(&replaced(cluster))?;
     Some(note.split(' ').next().and_then(|began| began.parse().ok()).unwrap_or(u64::MAX))
 }
 
-/// The name of the entry for a cluster that this one replaced.
+/// Returns the name of the setting that records that this cluster replaced `cluster`.
 pub(crate) fn replaced(cluster: Uuid) -> String {
     format!("{REPLACED}{cluster}")
 }
 
-/// The clusters that this one replaced.
-pub fn all_replaced(configuration: &BTreeMap<String, String>) -> Vec<Uuid> {
-    configuration.keys().filter_map(|name| read_replaced(name)).collect()
+/// Returns the clusters that this one replaced.
+pub fn replaced_clusters(configuration: &BTreeMap<String, String>) -> Vec<Uuid> {
+    configuration.keys().filter_map(|name| parse_replaced_cluster(name)).collect()
 }
 
-/// The replaced cluster, if this is the name of such an entry.
-pub(crate) fn read_replaced(name: &str) -> Option<Uuid> {
+/// Returns the id of the replaced cluster if `name` is a setting of the form `replaced/<id>`.
+pub(crate) fn parse_replaced_cluster(name: &str) -> Option<Uuid> {
     name.strip_prefix(REPLACED)?.parse().ok()
 }

@@ -1,11 +1,12 @@
-//! Sums by group, in bounded memory. A full table keeps its heaviest groups, and adds the others to wider groups:
+//! Sums amounts by group in bounded memory. When the table is full, the groups with the largest sums stay as they are,
+//! and the others are merged into their parent groups:
 //!
 //! ```text
 //! jobs/ 900, users/1/ 2, users/2/ 1, users/3/ 1    ──>    jobs/ 900, users/ 4
 //! ```
 //!
 //! - The sum over all groups is exact.
-//! - If the groups arrive one after the other, the [`MAX_ROWS`] heaviest ones are exact too.
+//! - If all amounts of a group arrive consecutively, the sums of the [`MAX_ROWS`] heaviest groups are exact too.
 
 use std::cmp::Ordering;
 use std::hash::Hash;
@@ -15,50 +16,51 @@ use muster_api::usage::{MAX_ROWS, Requests, Stored};
 
 const CAPACITY: usize = 4 * MAX_ROWS;
 
-/// The name of a row.
+/// The key that amounts are grouped by.
 pub(crate) trait Group: Ord + Hash {
-    /// A group that includes this one. Repeated calls must lead to one of a few widest groups.
+    /// Returns a group that includes this one. Repeated calls must converge on a small number of groups.
     fn wider(self) -> Self;
 }
 
-/// The numbers of a row.
+/// A quantity that can be summed and ranked.
 pub(crate) trait Amount: Default + Copy {
     fn add(&mut self, other: Self);
     fn weight(&self) -> f64;
 }
 
-/// The table.
+/// A bounded table of sums by group.
 #[derive(Debug, Clone)]
 pub(crate) struct Tally<G, A>(HashMap<G, A>);
 
 impl<G: Group, A: Amount> Tally<G, A> {
     pub(crate) fn add(&mut self, group: G, amount: A) {
         if self.0.len() >= CAPACITY && !self.0.contains_key(&group) {
-            self.shrink();
+            self.merge_light_groups();
         }
         self.0.entry(group).or_default().add(amount);
     }
 
-    /// The rows, the heaviest first.
+    /// Returns the rows, the heaviest first.
     pub(crate) fn into_rows(self) -> Vec<(G, A)> {
         let mut rows = Vec::from_iter(self.0);
         rows.sort_unstable_by(Self::heaviest_first);
         rows
     }
 
-    fn shrink(&mut self) {
+    fn merge_light_groups(&mut self) {
         while self.0.len() > CAPACITY / 2 {
             let mut rows = Vec::from_iter(self.0.drain());
             rows.select_nth_unstable_by(MAX_ROWS, Self::heaviest_first);
             for (rank, (group, amount)) in rows.into_iter().enumerate() {
-                // One more row stays, because the sum of the light groups may be among the heaviest.
+                // Leave `MAX_ROWS + 1` rows unmerged, because one of the largest rows may itself be a sum of merged
+                // groups.
                 let group = if rank <= MAX_ROWS { group } else { group.wider() };
                 self.0.entry(group).or_default().add(amount);
             }
         }
     }
 
-    /// The names break a tie, so the order of the hashes decides nothing.
+    /// Orders rows by weight. Ties are broken by name, so that the result does not depend on hash order.
     fn heaviest_first((group, amount): &(G, A), (other_group, other_amount): &(G, A)) -> Ordering {
         other_amount.weight().total_cmp(&amount.weight()).then_with(|| group.cmp(other_group))
     }
@@ -70,7 +72,7 @@ impl<G, A> Default for Tally<G, A> {
     }
 }
 
-/// `None` stands for all other groups.
+/// `None` is the catch-all group into which small groups are merged.
 impl<T: Ord + Hash> Group for Option<T> {
     fn wider(self) -> Self {
         None
@@ -99,8 +101,9 @@ impl Amount for Requests {
     }
 }
 
-/// The lengths of the folders above a key: 2 and 4 for `a/b/c`. A slash at the start ends no folder.
-pub(crate) fn folder_ends(key: &[u8]) -> impl Iterator<Item = usize> {
+/// Returns the lengths of a key's parent directories, such as 2 and 4 for `a/b/c`. A leading slash does not count as a
+/// directory.
+pub(crate) fn directory_ends(key: &[u8]) -> impl Iterator<Item = usize> {
     (2..=key.len()).filter(|end| key[end - 1] == b'/')
 }
 

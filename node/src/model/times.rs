@@ -1,4 +1,4 @@
-//! Finds the revision for a time of day, from the times that the leaders have noted.
+//! Finds the revision for a wall-clock time, using the times that leaders have recorded.
 //!
 //! ```text
 //! second     100   103   104
@@ -7,21 +7,21 @@
 
 use muster_api::time::Time;
 
-/// Why no single revision belongs to a time.
+/// Why a time does not map to exactly one revision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages say it")]
+#[allow(missing_docs, reason = "the messages document the variants")]
 pub enum UnknownTime {
-    #[error("this time lies in the future")]
+    #[error("this time is in the future")]
     Future,
-    #[error("this time is before the history, whose times begin after {0}")]
+    #[error("this time is before the history, which only has times after {0}")]
     TooEarly(Time),
-    #[error("this time is ambiguous, because the leader's clock went back over it; use a revision")]
+    #[error("this time is ambiguous, because the leader's clock jumped backwards past it; use a revision")]
     Ambiguous,
-    #[error("the history has no times yet, because releases before 3.8 noted none; use a revision")]
+    #[error("the history has no times yet, because releases before 3.8 did not record them; use a revision")]
     NoTimes,
 }
 
-/// A search for the revision at the start of a second.
+/// A search for the revision that the store had at the start of a given second.
 #[derive(Debug)]
 pub struct TimeSearch {
     wanted: u64,
@@ -29,12 +29,12 @@ pub struct TimeSearch {
 }
 
 impl TimeSearch {
-    /// `wanted` counts the seconds since 1970.
+    /// Starts a search for the time `wanted`, in seconds since 1970.
     pub fn new(wanted: u64) -> Self {
         Self { wanted, result: Err(UnknownTime::NoTimes) }
     }
 
-    /// Takes the fact that the store was at a revision during a second. The newest revision comes first.
+    /// Records that the store was at `revision` during `second`. Call it for the newest revision first.
     pub fn note(&mut self, second: u64, revision: u64) {
         let is_earlier = second < self.wanted;
         self.result = match (self.result, is_earlier) {
@@ -45,7 +45,7 @@ impl TimeSearch {
         };
     }
 
-    /// The revision, after all facts were noted.
+    /// Returns the result of the search. Call this after passing all recorded times to [`Self::note`].
     pub fn finish(self) -> Result<u64, UnknownTime> {
         self.result
     }

@@ -1,11 +1,11 @@
-//! Users, roles and permissions. They are replicated like the keys, and their rules are those of etcd.
+//! Users, roles and permissions. They are replicated like the keys, and follow etcd's rules.
 //!
 //! ```text
 //! user alice ──> role web ──> read [a, c), read [c, f), write c      alice may list [b, e), but not put b
 //! ```
 //!
 //! - The role `root` may do everything.
-//! - While requests need a user, the user `root` exists and has that role.
+//! - While authentication is enabled, the user `root` exists and has that role.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -20,30 +20,31 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::Keys;
 use super::keys::Span;
 
-/// 1 MiB for all users and roles, because each change writes all of them. That is room for 5,000 of each.
+/// The size limit for all users and roles together, because every change rewrites all of them. The limit allows about
+/// 5,000 of each.
 const MAX_BYTES: usize = 1 << 20;
 /// The longest name of a user or a role, in bytes.
 const MAX_NAME: usize = 255;
-/// A password's hash may have up to 2^14 rounds of bcrypt, which take a second.
+/// The maximum bcrypt cost of a password hash. Its 2^14 rounds take about a second.
 pub const MAX_COST: u32 = 14;
 
 /// All users and roles.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Users {
-    /// Whether requests need a user.
+    /// Whether authentication is enabled.
     pub enabled: bool,
     /// The number of changes so far.
     pub changes: u64,
     /// The users, by name.
     pub users: BTreeMap<String, User>,
-    /// The permissions of each role, in the order of their first keys.
+    /// The permissions of each role, sorted by the start of their key ranges.
     pub roles: BTreeMap<String, Vec<Permission>>,
 }
 
 /// A user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
-    /// The user's password and secret.
+    /// The user's password hash and signing key.
     pub secrets: Secrets,
     /// The user's roles.
     pub roles: BTreeSet<String>,
@@ -52,9 +53,9 @@ pub struct User {
 /// The secrets against which a node checks a user's credentials.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secrets {
-    /// The bcrypt hash of the password; `None`: the user needs a certificate.
+    /// The bcrypt hash of the password, or `None` if the user can only log in with a certificate.
     pub hash: Option<String>,
-    /// Signs the user's tokens. A new password comes with a new one, which ends the tokens.
+    /// The key that signs the user's tokens. Changing the password replaces the key, which invalidates the tokens.
     pub signer: [u8; 32],
 }
 
@@ -69,10 +70,10 @@ pub struct Permission {
     pub keys: Keys,
 }
 
-/// A change. The first text in each variant names a user or a role. New variants go at the end.
+/// A change to users or roles. The first string in each variant names the user or role. New variants go at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum UserChange {
-    /// Sets whether requests need a user.
+    /// Enables or disables authentication.
     Enable(bool),
     /// Adds a user.
     AddUser(String, Secrets),
@@ -80,35 +81,35 @@ pub enum UserChange {
     DeleteUser(String),
     /// Sets a user's password.
     SetPassword(String, Secrets),
-    /// Gives a role to a user.
+    /// Grants a role to a user.
     GrantRole(String, String),
-    /// Takes a role from a user.
+    /// Revokes a role from a user.
     RevokeRole(String, String),
     /// Adds a role.
     AddRole(String),
     /// Deletes a role.
     DeleteRole(String),
-    /// Gives a permission to a role.
+    /// Grants a permission to a role.
     Allow(String, Permission),
-    /// Takes the permission for exactly these keys from a role.
+    /// Revokes a role's permission for exactly these keys.
     Disallow(String, Space, Keys),
-    /// Replaces only the signer of a user, which ends its tokens and profiles. Since release 3.8.
+    /// Replaces only a user's signing key, which invalidates the user's tokens and profiles. Since release 3.8.
     LogOut(String, Secrets),
 }
 
 /// Why a change is refused. New variants go at the end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages say it")]
+#[allow(missing_docs, reason = "the messages document the variants")]
 pub enum UserError {
-    #[error("the name of a user or a role has 1 to {MAX_NAME} bytes")]
+    #[error("the name of a user or a role must be 1 to {MAX_NAME} bytes long")]
     InvalidName,
     #[error("there is no such user")]
     NoUser,
-    #[error("this user exists already")]
+    #[error("this user already exists")]
     UserExists,
     #[error("there is no such role")]
     NoRole,
-    #[error("this role exists already")]
+    #[error("this role already exists")]
     RoleExists,
     #[error("the user does not have this role")]
     RoleNotGranted,
@@ -120,26 +121,29 @@ pub enum UserError {
     NoRootUser,
     #[error("the user `root` must have the role `root` first")]
     NoRootRole,
-    #[error("the user `root` and its role cannot be removed while requests need a user")]
+    #[error("the user `root` and its role cannot be removed while authentication is enabled")]
     RootMustStay,
-    #[error("users and roles may take 1 MiB together")]
+    #[error("users and roles are limited to 1 MiB in total")]
     TooMany,
     #[error("a cluster with --secret always needs a user")]
     RequiredBySecret,
 }
 
 impl Users {
-    /// The users after all of the changes.
+    /// Applies all of the changes, and returns the result.
     ///
     /// # Errors
-    /// The first refusal.
+    /// Returns the error of the first invalid change, or [`UserError::TooMany`] if the result is too large.
     pub fn changed(mut self, changes: &[UserChange]) -> Result<Self, UserError> {
-        changes.iter().try_for_each(|change| self.apply(change.clone()))?;
+        changes.iter().try_for_each(|change| self.apply_change(change.clone()))?;
         self.changes += 1;
-        postcard::to_stdvec(&self).is_ok_and(|bytes| bytes.len() <= MAX_BYTES).then_some(self).ok_or(UserError::TooMany)
+        match postcard::to_stdvec(&self) {
+            Ok(bytes) if bytes.len() <= MAX_BYTES => Ok(self),
+            _ => Err(UserError::TooMany),
+        }
     }
 
-    fn apply(&mut self, change: UserChange) -> Result<(), UserError> {
+    fn apply_change(&mut self, change: UserChange) -> Result<(), UserError> {
         use UserChange::{
             AddRole, AddUser, Allow, DeleteRole, DeleteUser, Disallow, Enable, GrantRole, LogOut, RevokeRole,
             SetPassword,
@@ -162,14 +166,19 @@ impl Users {
             DeleteUser(name) => {
                 self.users.remove(&name).ok_or(UserError::NoUser)?;
             }
-            SetPassword(name, secrets) => self.user(&name)?.secrets = secrets,
-            LogOut(name, secrets) => self.user(&name)?.secrets.signer = secrets.signer,
+            SetPassword(name, secrets) => self.user_mut(&name)?.secrets = secrets,
+            LogOut(name, secrets) => self.user_mut(&name)?.secrets.signer = secrets.signer,
             GrantRole(user, role) => {
                 let exists = role == ROOT || self.roles.contains_key(&role);
-                self.user(&user)?.roles.insert(exists.then_some(role).ok_or(UserError::NoRole)?);
+                // A missing user is reported before a missing role.
+                let user = self.user_mut(&user)?;
+                if !exists {
+                    return Err(UserError::NoRole);
+                }
+                user.roles.insert(role);
             }
             RevokeRole(user, role) => {
-                self.user(&user)?.roles.take(&role).ok_or(UserError::RoleNotGranted)?;
+                self.user_mut(&user)?.roles.take(&role).ok_or(UserError::RoleNotGranted)?;
             }
             AddRole(name) if self.roles.contains_key(&name) => return Err(UserError::RoleExists),
             AddRole(name) => {
@@ -198,28 +207,28 @@ impl Users {
         Ok(())
     }
 
-    fn user(&mut self, name: &str) -> Result<&mut User, UserError> {
+    fn user_mut(&mut self, name: &str) -> Result<&mut User, UserError> {
         self.users.get_mut(name).ok_or(UserError::NoUser)
     }
 
-    /// Whether a user has the role `root`.
+    /// Returns whether a user has the role `root`.
     pub fn is_root(&self, user: &str) -> bool {
         self.users.get(user).is_some_and(|user| user.roles.contains(ROOT))
     }
 
-    /// The [`fingerprint`] of a user's secret.
+    /// Returns the [`fingerprint`] of a user's signing key.
     pub fn fingerprint(&self, user: &str) -> Option<u64> {
         self.users.get(user).map(|user| fingerprint(&user.secrets.signer))
     }
 
-    /// The keys of each permission that gives a user this access.
+    /// Returns the keys of each permission that gives a user this access.
     pub fn granted(&self, user: &str, access: Access, space: Space) -> impl Iterator<Item = &Keys> {
         let roles = self.users.get(user).into_iter().flat_map(|user| &user.roles);
         let all = roles.filter_map(|role| self.roles.get(role)).flatten().filter(move |given| given.space == space);
         all.filter(move |given| given.access == access || given.access == Access::ReadWrite).map(|given| &given.keys)
     }
 
-    /// Whether the permissions of a user together cover the wanted one.
+    /// Returns whether a user's permissions together cover `wanted`.
     pub fn allows(&self, user: &str, wanted: &Permission) -> bool {
         let covers = |access| {
             Span::of(&wanted.keys).lies_within(self.granted(user, access, wanted.space).map(Span::of).collect())
@@ -237,7 +246,7 @@ impl Permission {
         self.space == space && Span::of(&self.keys) == Span::of(keys)
     }
 
-    /// The permission as Muster's API shows it.
+    /// Returns the permission as Muster's API shows it.
     pub fn to_json(&self) -> json::Permission {
         let keys = match (&self.keys, Span::of(&self.keys)) {
             (Keys::One(key), _) => Scope::Key(key.clone().into()),
@@ -250,7 +259,7 @@ impl Permission {
 }
 
 impl Secrets {
-    /// With this hash, and a new secret from the system's random numbers.
+    /// Creates secrets with this password hash and a new random signing key.
     pub fn new(hash: Option<String>) -> Self {
         let mut signer = [0; 32];
         for half in signer.chunks_mut(16) {
@@ -260,24 +269,25 @@ impl Secrets {
     }
 }
 
-/// Whether the check of a password against this hash would hold up all other logins.
+/// Returns whether checking a password against this hash would be slow enough to delay all other logins.
 pub fn is_too_costly(hash: &str) -> bool {
     hash.parse::<bcrypt::HashParts>().is_ok_and(|parts| parts.get_cost() > MAX_COST)
 }
 
-/// Identifies a [`Secrets::signer`]. It differs after a new password, and for a new user with an old name.
+/// Returns a hash that identifies a signing key ([`Secrets::signer`]). The hash changes with the password, and when a
+/// user is deleted and recreated.
 pub fn fingerprint(signer: &[u8; 32]) -> u64 {
     xxh3_64(signer)
 }
 
-/// Shows no secret.
+/// Omits the secrets.
 impl fmt::Debug for Secrets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secrets")
     }
 }
 
-/// For the log.
+/// Describes the change for log messages.
 impl fmt::Display for UserChange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

@@ -19,16 +19,17 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-/// The longest body. The longest log entry has 37 MiB: two values of 16 MiB, 1 MiB behind each of them, and the keys of
-/// two thousand writes. Release 2.3.0 wrote such entries, and a log may still have one.
+/// The maximum size of a frame's body. It must exceed the largest possible log entry, which has 37 MiB: two values of
+/// 16 MiB, 1 MiB of batched writes after each, and the keys of two thousand writes. Release 2.3.0 wrote such entries,
+/// and a log may still contain one.
 pub(crate) const MAX_BODY: usize = 48 * 1024 * 1024;
-/// The longest greeting: an id, or a sentence for people.
+/// The maximum size of a greeting, which holds an id or a short message.
 const MAX_GREETING: usize = 4 * 1024;
 const HEADER: usize = 12;
-/// The first growth of the buffer for a long frame.
+/// How much the buffer initially grows for a large frame.
 const FIRST_CHUNK: usize = 64 * 1024;
-/// A larger buffer is released once it is empty.
-const KEEP: usize = 256 * 1024;
+/// A buffer with more capacity than this is freed once it is empty, so that idle connections use little memory.
+const MAX_IDLE_CAPACITY: usize = 256 * 1024;
 
 /// Reads frames from a stream.
 #[derive(Debug)]
@@ -43,12 +44,14 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Self { stream, buffer: BytesMut::with_capacity(16 * 1024), limit: MAX_BODY }
     }
 
-    /// For the first frame of a connection. A peer that is not welcomed yet must not make this node reserve memory.
-    pub(crate) fn of_greetings(stream: R) -> Self {
+    /// Creates a reader for the handshake. It only accepts small frames, so that a peer cannot make this node allocate
+    /// much memory before the connection is accepted.
+    pub(crate) fn for_greeting(stream: R) -> Self {
         Self { stream, buffer: BytesMut::new(), limit: MAX_GREETING }
     }
 
-    /// The number and the body of the next frame. `None`: the peer closed the connection between two frames.
+    /// Returns the number and the body of the next frame, or `None` if the peer closed the connection between two
+    /// frames.
     ///
     /// # Errors
     /// The connection's errors, and `InvalidData` for a frame that is too long or malformed. The connection cannot be
@@ -58,7 +61,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             if let Some(frame) = self.take()? {
                 return Ok(Some(frame));
             }
-            if !self.more().await? {
+            if !self.fill_buffer().await? {
                 return Ok(None);
             }
         }
@@ -74,14 +77,14 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
             if let Some(frame) = self.take()? {
                 return Ok(Some(frame));
             }
-            if !timeout(stall, self.more()).await.map_err(stalled)?? {
+            if !timeout(stall, self.fill_buffer()).await.map_err(stalled)?? {
                 return Ok(None);
             }
         }
     }
 
-    /// Waits for more bytes. `false`: the peer closed the connection between two frames.
-    async fn more(&mut self) -> io::Result<bool> {
+    /// Reads more bytes. Returns false if the peer closed the connection between two frames.
+    async fn fill_buffer(&mut self) -> io::Result<bool> {
         if self.stream.read_buf(&mut self.buffer).await? > 0 {
             return Ok(true);
         }
@@ -91,7 +94,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed in the middle of a frame"))
     }
 
-    /// The next frame, if all of it has arrived.
+    /// Returns the next frame if it is already fully buffered.
     pub(super) fn take<T: DeserializeOwned>(&mut self) -> io::Result<Option<(u64, T)>> {
         let Some(mut header) = self.buffer.get(..HEADER) else {
             return Ok(None);
@@ -99,18 +102,19 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         let length = header.get_u32_le() as usize;
         let number = header.get_u64_le();
         if length > self.limit {
-            return Err(invalid(format!("a frame of {length} bytes, the limit is {}", self.limit)));
+            return Err(invalid_data_error(format!("a frame of {length} bytes, the limit is {}", self.limit)));
         }
         let Some(body) = self.buffer.get(HEADER..HEADER + length) else {
-            // The buffer grows with the bytes that have arrived, not with the announced length.
+            // Grow the buffer in proportion to the bytes that have arrived, so that a false length in the header cannot
+            // force a large allocation.
             let missing = HEADER + length - self.buffer.len();
             self.buffer.reserve(missing.min(self.buffer.len().max(FIRST_CHUNK)));
             return Ok(None);
         };
-        let decoded =
-            postcard::from_bytes(body).map_err(|error| invalid(format!("a frame that does not decode: {error}")))?;
+        let decoded = postcard::from_bytes(body)
+            .map_err(|error| invalid_data_error(format!("cannot decode a frame: {error}")))?;
         self.buffer.advance(HEADER + length);
-        if self.buffer.is_empty() && self.buffer.capacity() > KEEP {
+        if self.buffer.is_empty() && self.buffer.capacity() > MAX_IDLE_CAPACITY {
             self.buffer = BytesMut::with_capacity(16 * 1024);
         }
         Ok(Some((number, decoded)))
@@ -130,42 +134,42 @@ pub(crate) fn put<T: Serialize>(buffer: &mut BytesMut, number: u64, body: &T) ->
     let length = buffer.len() - start - HEADER;
     if let Err(error) = written {
         buffer.truncate(start);
-        return Err(invalid(format!("a message that does not encode: {error}")));
+        return Err(invalid_data_error(format!("cannot encode a message: {error}")));
     }
     if length > MAX_BODY {
         buffer.truncate(start);
-        return Err(invalid(format!("a message of {length} bytes, the limit is {MAX_BODY}")));
+        return Err(invalid_data_error(format!("a message of {length} bytes, the limit is {MAX_BODY}")));
     }
-    let length = u32::try_from(length).map_err(|_| invalid(format!("a message of {length} bytes")))?;
+    let length = u32::try_from(length).map_err(|_| invalid_data_error(format!("a message of {length} bytes")))?;
     buffer[start..start + 4].copy_from_slice(&length.to_le_bytes());
     Ok(())
 }
 
-/// Empties a buffer for the next frame. Memory for a long frame is released after a short one, and kept between long
-/// ones.
+/// Clears a buffer for the next frame. A large allocation is kept while the frames are large, and released after a
+/// small frame.
 pub(crate) fn clear(buffer: &mut BytesMut) {
-    if buffer.capacity() > KEEP && buffer.len() <= KEEP {
+    if buffer.capacity() > MAX_IDLE_CAPACITY && buffer.len() <= MAX_IDLE_CAPACITY {
         *buffer = BytesMut::new();
     }
     buffer.clear();
 }
 
-fn invalid(why: String) -> io::Error {
+fn invalid_data_error(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
-/// How much is written at once. A sealed connection takes all of it or nothing, so 8 KiB must pass within every
-/// `stall`: that is 16 kbit/s for 4 s.
-const BITE: usize = 8 * 1024;
+/// The most bytes per write call. On an encrypted connection, a write completes entirely or not at all, so a whole
+/// chunk must be sent within each `stall` timeout. With a timeout of 4 s, that requires 16 kbit/s.
+const WRITE_CHUNK: usize = 8 * 1024;
 
-/// Writes a frame. Fails when the peer takes less than [`BITE`] within `stall`; the system would notice only after half
-/// a minute.
+/// Writes a frame. Fails if the peer accepts less than [`WRITE_CHUNK`] bytes within the timeout `stall`. The operating
+/// system would take half a minute to notice such a stall.
 ///
 /// # Errors
 /// The connection's errors, and `TimedOut`. Part of the frame may have been written.
 pub(crate) async fn write(writer: &mut (impl AsyncWrite + Unpin), mut frame: &[u8], stall: Duration) -> io::Result<()> {
     while !frame.is_empty() {
-        match timeout(stall, writer.write(bite(frame))).await.map_err(|_| stalled(stall))?? {
+        match timeout(stall, writer.write(next_chunk(frame))).await.map_err(|_| stalled(stall))?? {
             0 => return Err(io::ErrorKind::WriteZero.into()),
             written => frame = &frame[written..],
         }
@@ -173,14 +177,14 @@ pub(crate) async fn write(writer: &mut (impl AsyncWrite + Unpin), mut frame: &[u
     Ok(())
 }
 
-/// The part of a frame to write next.
-pub(crate) fn bite(frame: &[u8]) -> &[u8] {
-    &frame[..frame.len().min(BITE)]
+/// Returns the part of a frame to write next.
+pub(crate) fn next_chunk(frame: &[u8]) -> &[u8] {
+    &frame[..frame.len().min(WRITE_CHUNK)]
 }
 
-/// The error for a peer that took nothing for so long.
+/// Returns the error for a write that made no progress for `stall`.
 pub(crate) fn stalled(stall: Duration) -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, format!("the peer took nothing for {stall:?}"))
+    io::Error::new(io::ErrorKind::TimedOut, format!("the peer accepted no data for {stall:?}"))
 }
 
 #[cfg(test)]
@@ -257,12 +261,12 @@ mod tests {
     #[test]
     fn memory_of_a_long_frame_is_released_after_a_short_one() {
         let mut buffer = BytesMut::new();
-        put(&mut buffer, 1, &"x".repeat(2 * KEEP)).unwrap();
+        put(&mut buffer, 1, &"x".repeat(2 * MAX_IDLE_CAPACITY)).unwrap();
         clear(&mut buffer);
-        assert!(buffer.is_empty() && buffer.capacity() > KEEP, "the next may be as long");
+        assert!(buffer.is_empty() && buffer.capacity() > MAX_IDLE_CAPACITY, "the next may be as long");
         put(&mut buffer, 2, &"short".to_owned()).unwrap();
         clear(&mut buffer);
-        assert!(buffer.is_empty() && buffer.capacity() <= KEEP);
+        assert!(buffer.is_empty() && buffer.capacity() <= MAX_IDLE_CAPACITY);
     }
 
     #[tokio::test]
@@ -281,8 +285,8 @@ mod tests {
             }
         }
         let mut whole = Whole(0);
-        write(&mut whole, &vec![1; 5 * BITE + 1], Duration::from_secs(1)).await.unwrap();
-        assert_eq!(whole.0, BITE);
+        write(&mut whole, &vec![1; 5 * WRITE_CHUNK + 1], Duration::from_secs(1)).await.unwrap();
+        assert_eq!(whole.0, WRITE_CHUNK);
     }
 
     #[tokio::test]
@@ -301,7 +305,7 @@ mod tests {
         assert_eq!(cut.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
         let mut greeting = BytesMut::new();
         put(&mut greeting, 1, &"x".repeat(MAX_GREETING)).unwrap();
-        let greeted = FrameReader::of_greetings(&greeting[..HEADER]).next::<String>().await;
+        let greeted = FrameReader::for_greeting(&greeting[..HEADER]).next::<String>().await;
         assert_eq!(greeted.unwrap_err().kind(), io::ErrorKind::InvalidData);
         let long = [0xff; 64];
         assert_eq!(FrameReader::new(&long[..]).next::<String>().await.unwrap_err().kind(), io::ErrorKind::InvalidData);

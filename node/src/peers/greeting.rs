@@ -1,4 +1,4 @@
-//! The first exchange on every connection: the nodes of different clusters exchange nothing else.
+//! The handshake at the start of every connection. Nodes of different clusters exchange nothing else.
 
 use std::io;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use uuid::Uuid;
 use super::PeerStream;
 use super::frame::{self, FrameReader};
 
-/// A peer sends its [`Hello`] at once. A connection that stays silent for so long is not from a peer.
+/// How long to wait for the [`Hello`] on an incoming connection. A real peer sends it immediately.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// First frame on every connection, from the node that opened it.
@@ -22,42 +22,43 @@ pub(crate) struct Hello {
     pub(crate) cluster_id: Option<Uuid>,
 }
 
-/// The answer to a [`Hello`].
+/// The response to a [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Welcome {
-    /// Go on.
+    /// The connection is accepted.
     Granted,
-    /// The answering node is part of another cluster.
+    /// The responding node belongs to another cluster.
     OtherCluster(Uuid),
-    /// The answering node cannot serve this connection now. The text is for people.
+    /// The responding node cannot serve this connection yet. Contains a human-readable reason.
     NotReady(String),
-    /// The answering node's cluster replaced the caller's, in a recovery from one disk.
+    /// The responding node's cluster has replaced the caller's cluster in a recovery or a restore.
     Replaced {
-        /// The answering node's cluster.
+        /// The responding node's cluster.
         by: Uuid,
-        /// How many seconds ago, by the clock of the answering node's machine.
+        /// How many seconds ago the caller's cluster was replaced, according to the responding node's clock.
         ago: u64,
     },
 }
 
-/// Sends a [`Hello`] and waits for the answer. `None`: the peer closed the connection.
+/// Sends a [`Hello`] and waits for the response. Returns `None` if the peer closed the connection.
 pub(super) async fn greet(stream: &mut PeerStream, hello: &Hello) -> io::Result<Option<Welcome>> {
     let mut buffer = BytesMut::new();
     frame::put(&mut buffer, 0, hello)?;
     stream.write_all(&buffer).await?;
-    Ok(FrameReader::of_greetings(stream).next::<Welcome>().await?.map(|(_, welcome)| welcome))
+    Ok(FrameReader::for_greeting(stream).next::<Welcome>().await?.map(|(_, welcome)| welcome))
 }
 
-/// Waits for the [`Hello`] of a peer. `None`: the peer closed the connection.
+/// Waits for a peer's [`Hello`]. Returns `None` if the peer closed the connection.
 pub(crate) async fn hello(stream: &mut PeerStream) -> io::Result<Option<Hello>> {
     let silent = |_| io::Error::new(io::ErrorKind::TimedOut, "the peer sent no hello");
-    // The peer sends nothing else before it is welcomed, so this reader cannot have read more than the hello.
-    let mut reader = FrameReader::of_greetings(stream);
+    // It is safe to drop this reader and its buffer afterwards, because the peer sends nothing after its `Hello` until
+    // it gets a response.
+    let mut reader = FrameReader::for_greeting(stream);
     Ok(timeout(HELLO_TIMEOUT, reader.next()).await.map_err(silent)??.map(|(_, hello)| hello))
 }
 
-/// Answers a [`Hello`].
-pub(crate) async fn answer(stream: &mut PeerStream, welcome: &Welcome) -> io::Result<()> {
+/// Responds to a [`Hello`].
+pub(crate) async fn respond(stream: &mut PeerStream, welcome: &Welcome) -> io::Result<()> {
     let mut buffer = BytesMut::new();
     frame::put(&mut buffer, 0, welcome)?;
     stream.write_all(&buffer).await

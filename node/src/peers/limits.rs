@@ -1,8 +1,8 @@
-//! Limits on the connections that peers have open here.
+//! Limits the incoming connections per peer and per address.
 //!
-//! A peer needs one connection of each kind, and for a while a second one while the first is given up. A peer with more
-//! is broken or hostile, or its former connections have broken unnoticed. So the newest connections stay, and the
-//! oldest one ends.
+//! A peer needs one connection of each kind, and briefly a second one while it replaces the first. A peer with many
+//! more is broken or hostile, or its earlier connections have broken unnoticed. So the oldest connection is closed to
+//! make room for a new one.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -10,15 +10,16 @@ use std::net::IpAddr;
 use tokio::task::AbortHandle;
 use uuid::Uuid;
 
-/// Our own nodes dial up to four times at once, both for short and for long requests. The connections before may not
-/// have ended yet.
+/// The most connections per member and stream kind. A node may have four dials in flight for small requests and four
+/// for large requests, while its previous connections are still open.
 const PER_MEMBER: usize = 16;
-/// Enough for several hundred members on one machine. An attacker can choose its id, but not its address.
+/// The most connections per IP address, which is enough for several hundred members on one machine. This second limit
+/// exists because an attacker can choose its member id, but not its address.
 const PER_ADDRESS: usize = 1_024;
-/// How many connections have to come until those that ended are forgotten.
+/// Closed connections are cleaned up after this many new connections.
 const SWEEP_EVERY: usize = 256;
 
-/// The tasks that serve connections.
+/// Tracks the tasks that serve incoming connections, by member and by address, to limit their number.
 #[derive(Debug, Default)]
 pub(crate) struct ConnectionLimits {
     members: BTreeMap<(Uuid, u8), VecDeque<AbortHandle>>,
@@ -27,20 +28,21 @@ pub(crate) struct ConnectionLimits {
 }
 
 impl ConnectionLimits {
-    /// Adds the task that serves a new connection. Ends the oldest one if there are too many.
+    /// Registers the task that serves a new connection. Aborts the oldest task if there are too many.
     pub(crate) fn add(&mut self, from: Uuid, kind: u8, address: IpAddr, serving: AbortHandle) {
         self.added += 1;
         if self.added.is_multiple_of(SWEEP_EVERY) {
-            self.sweep();
+            self.remove_finished_tasks();
         }
-        let of_member = push(self.members.entry((from, kind)).or_default(), serving.clone(), PER_MEMBER);
-        let from_address = push(self.addresses.entry(address).or_default(), serving, PER_ADDRESS);
+        let of_member =
+            push_evicting_oldest(self.members.entry((from, kind)).or_default(), serving.clone(), PER_MEMBER);
+        let from_address = push_evicting_oldest(self.addresses.entry(address).or_default(), serving, PER_ADDRESS);
         if of_member || from_address {
-            log::debug!("{from} at {address} has too many streams of kind {kind} open here; the oldest was ended");
+            log::debug!("{from} at {address} has too many open streams of kind {kind}; closed the oldest");
         }
     }
 
-    fn sweep(&mut self) {
+    fn remove_finished_tasks(&mut self) {
         let is_open = |tasks: &mut VecDeque<AbortHandle>| {
             tasks.retain(|task| !task.is_finished());
             !tasks.is_empty()
@@ -50,14 +52,16 @@ impl ConnectionLimits {
     }
 }
 
-/// Whether the oldest task was ended.
-fn push(tasks: &mut VecDeque<AbortHandle>, next: AbortHandle, limit: usize) -> bool {
+/// Adds the task `next`, and aborts the oldest task if `limit` is reached. Returns whether a task was aborted.
+fn push_evicting_oldest(tasks: &mut VecDeque<AbortHandle>, next: AbortHandle, limit: usize) -> bool {
     if tasks.len() >= limit {
         tasks.retain(|task| !task.is_finished());
     }
     let oldest = if tasks.len() >= limit { tasks.pop_front() } else { None };
     tasks.push_back(next);
-    oldest.inspect(AbortHandle::abort).is_some()
+    let Some(oldest) = oldest else { return false };
+    oldest.abort();
+    true
 }
 
 #[cfg(test)]

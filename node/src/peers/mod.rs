@@ -1,4 +1,5 @@
-//! Connections to the other nodes of the cluster, for every protocol between them. Knows nothing of what they carry.
+//! Connections to the other nodes of the cluster. Every peer protocol uses them, and this module knows none of those
+//! protocols.
 //!
 //! ```text
 //! Peers::connect(id, kind) --> gossip's address of that id --> Hello, Welcome --> frames
@@ -6,7 +7,7 @@
 //! RpcClient::call(id, request) -- one open connection for each peer+--> request and response frames
 //! ```
 //!
-//! A peer is found by its id through gossip, never by a configured address.
+//! A peer's address is always resolved from its id through gossip, never configured.
 
 pub(crate) mod frame;
 pub(crate) mod greeting;
@@ -21,36 +22,36 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use greeting::{Hello, Welcome};
-/// The half of a connection that reads.
+/// The read half of a connection.
 pub(crate) use muster_cluster::runtime::PeerReader;
-/// A connection to or from a peer, behind the cluster library's preface.
+/// A connection to or from a peer, on which the cluster library has completed its own handshake.
 pub use muster_cluster::runtime::PeerStream;
-/// The half of a connection that writes.
+/// The write half of a connection.
 pub(crate) use muster_cluster::runtime::PeerWriter;
 use muster_cluster::runtime::{Cluster, OpenError};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-/// How long the dialling node waits for the answer to its hello. A live peer takes one round trip.
+/// How long the dialing node waits for the response to its hello. A live peer takes one round trip.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The kind of a connection that is closed after the greeting.
+/// The stream kind for a connection that only identifies a node, and is closed right after the handshake.
 const NO_PROTOCOL: u8 = 255;
 
-/// Why there is no connection to a peer. Nothing of what was to be sent has been sent.
+/// The reason why a connection to a peer could not be opened. No request has been sent.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ConnectError {
     /// Gossip has no address for this id.
-    #[error("no address of it is known")]
+    #[error("the peer's address is unknown")]
     Unknown,
     /// The host refused the connection: the peer's process is gone.
     #[error("connection refused: {0}")]
     Refused(String),
-    /// There was no answer, or none in time. The host, the network or the process may be gone or slow.
+    /// The peer did not respond in time. The host, the network or the process may be down or slow.
     #[error("unreachable: {0}")]
     Unreachable(String),
-    /// The peer answered, and one of the two nodes declined.
+    /// The peer responded, but one of the two nodes declined the connection.
     #[error("declined: {0}")]
     Declined(String),
     /// The peer is part of the cluster that replaced this node's.
@@ -58,7 +59,7 @@ pub(crate) enum ConnectError {
     Replaced {
         /// The peer's cluster.
         by: Uuid,
-        /// How many seconds ago.
+        /// How many seconds ago this node's cluster was replaced.
         ago: u64,
     },
 }
@@ -68,7 +69,7 @@ pub(crate) enum ConnectError {
 pub struct Reach {
     /// Whether the last attempt succeeded and no connection has broken since.
     pub connected: bool,
-    /// Why not.
+    /// The last error, if the peer is not connected.
     pub last_error: Option<String>,
     /// The wire version of the last connection.
     pub version: Option<u16>,
@@ -87,13 +88,15 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Finds peers through `gossip`, and greets them as a node of the cluster that `cluster_id` names at that time.
+    /// Creates a handle that resolves peers through `gossip`, and introduces this node with the current value of
+    /// `cluster_id`.
     pub fn new(gossip: Cluster, cluster_id: watch::Receiver<Option<Uuid>>, why_refused: PeerFilter) -> Self {
         Self { gossip, cluster_id, why_refused, reach: Arc::default() }
     }
 
-    /// Asks the node at an address for its id, and for its cluster if it has one. Gossip need not know that node.
-    /// The cluster is an error if the node accepts the connection, but does not respond in time.
+    /// Asks the node at `address` for its node id and its cluster id, even if gossip does not know that node. Returns
+    /// `None` if the connection fails. The cluster id is `Ok(None)` if the node names no cluster, and `Err` if the node
+    /// accepts the connection but does not respond in time.
     pub(crate) async fn identify(&self, address: SocketAddr) -> Option<(Uuid, Result<Option<Uuid>, ()>)> {
         let mut stream = self.gossip.open_stream(address, NO_PROTOCOL).await.ok()?;
         let hello = Hello { cluster_id: None };
@@ -106,7 +109,7 @@ impl Peers {
         Some((stream.peer(), cluster))
     }
 
-    /// Opens a connection of this kind, and returns it once the peer has welcomed this node.
+    /// Opens a connection of this kind, and returns it once the peer has accepted the greeting.
     pub(crate) async fn connect(&self, peer: Uuid, kind: u8) -> Result<PeerStream, ConnectError> {
         let connected = self.dial(peer, kind).await;
         let mut reach = self.reach.lock();
@@ -117,9 +120,9 @@ impl Peers {
             }
             Err(error) => {
                 let why = error.to_string();
-                // Only a change is logged: a peer that stays away would fill the log.
+                // Only log a new error, because a peer that stays down would otherwise flood the log.
                 if entry.last_error.as_ref() != Some(&why) {
-                    log::info!("no stream to {peer}: {why}");
+                    log::info!("cannot connect to {peer}: {why}");
                 }
                 *entry = Reach { connected: false, last_error: Some(why), version: entry.version };
             }
@@ -142,7 +145,11 @@ impl Peers {
         let hello = Hello { cluster_id: *self.cluster_id.borrow() };
         let welcome = match tokio::time::timeout(WELCOME_TIMEOUT, greeting::greet(&mut stream, &hello)).await {
             Ok(welcome) => welcome.map_err(|error| ConnectError::Unreachable(error.to_string()))?,
-            Err(_) => return Err(ConnectError::Unreachable(format!("no welcome for {WELCOME_TIMEOUT:?}"))),
+            Err(_) => {
+                return Err(ConnectError::Unreachable(format!(
+                    "no response to the greeting within {WELCOME_TIMEOUT:?}"
+                )));
+            }
         };
         match welcome {
             Some(Welcome::Granted) => Ok(stream),
@@ -153,33 +160,33 @@ impl Peers {
         }
     }
 
-    /// Notes that a connection to a peer broke.
-    fn lost(&self, peer: Uuid, error: &io::Error) {
+    /// Records that a connection to a peer broke.
+    fn record_broken_connection(&self, peer: Uuid, error: &io::Error) {
         let mut reach = self.reach.lock();
         let entry = reach.entry(peer).or_default();
         entry.connected = false;
         entry.last_error = Some(error.to_string());
     }
 
-    /// The result of the last attempt to reach each peer.
+    /// Returns the result of the last attempt to reach each peer.
     pub(crate) fn reach(&self) -> BTreeMap<Uuid, Reach> {
         self.reach.lock().clone()
     }
 }
 
-/// Peers of a node that knows no other, for tests.
+/// Returns the `Peers` of a node that knows no other node, for tests.
 #[cfg(test)]
 pub(crate) async fn none(me: Uuid, cluster_id: watch::Receiver<Option<Uuid>>) -> Peers {
-    use muster_cluster::runtime::{Options, StampStore};
-    use muster_cluster::swim::{Config, Stamp};
+    use muster_cluster::runtime::{Options, TimestampStore};
+    use muster_cluster::swim::{Config, HlcTimestamp};
 
     struct NoDisk;
-    impl StampStore for NoDisk {
-        fn load(&mut self) -> io::Result<Stamp> {
-            Ok(Stamp::ZERO)
+    impl TimestampStore for NoDisk {
+        fn load(&mut self) -> io::Result<HlcTimestamp> {
+            Ok(HlcTimestamp::ZERO)
         }
 
-        fn store(&mut self, _: Stamp) -> io::Result<()> {
+        fn store(&mut self, _: HlcTimestamp) -> io::Result<()> {
             Ok(())
         }
     }

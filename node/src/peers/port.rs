@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use muster_cluster::world::net::{TcpListener, UdpSocket};
 
-/// How many free ports are tried. A port that is free for TCP may be taken for UDP.
+/// How many ephemeral ports to try. A port that is free for TCP may be in use for UDP.
 const PORT_TRIES: usize = 16;
 
 /// Binds UDP and TCP to the same port. Port 0 picks one that is free for both.

@@ -7,9 +7,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
+use super::rollback;
+use super::transport::snapshot_stream;
 use super::types::{Batch, Payload, TypeConfig};
-use super::wire::{AdminCall, Answer, AppendResponse, Call, DiskReport, FollowerState, PeerRecord, Refusal};
-use super::{rollback, snapshot_stream};
+use super::wire::{AdminCall, AppendResponse, Call, DiskReport, FollowerState, PeerRecord, Refusal, Response};
 use crate::fuzz::same_again;
 use crate::model::{Operation, Write};
 use crate::peers::frame::{self, FrameReader};
@@ -20,15 +21,15 @@ pub(crate) fn frames(bytes: &[u8]) {
     read::<Hello>(bytes);
     read::<Welcome>(bytes);
     read::<Call>(bytes);
-    read::<Answer>(bytes);
+    read::<Response>(bytes);
     read::<AppendEntriesRequest<TypeConfig>>(bytes);
     read::<AppendResponse>(bytes);
     read::<SnapshotResponse<TypeConfig>>(bytes);
-    snapshot_stream::take_any(bytes);
+    snapshot_stream::fuzz_decode(bytes);
 }
 
 fn read<T: DeserializeOwned + Serialize>(bytes: &[u8]) {
-    for mut reader in [FrameReader::new(bytes), FrameReader::of_greetings(bytes)] {
+    for mut reader in [FrameReader::new(bytes), FrameReader::for_greeting(bytes)] {
         while let Some(Ok(Some((number, message)))) = reader.next::<T>().now_or_never() {
             let mut again = BytesMut::new();
             frame::put(&mut again, number, &message).expect("a decoded message can be encoded");
@@ -51,15 +52,15 @@ pub(crate) fn samples() -> Vec<Vec<u8>> {
         framed(&Welcome::Granted),
         framed(&Welcome::NotReady("starting".to_owned())),
         framed(&Call::Ping),
-        framed(&Answer::Probe(Box::default())),
+        framed(&Response::Probe(Box::default())),
         framed(&Call::ReadIndex(Some(FollowerState { term: 3, applied: 300 }))),
         framed(&Call::Election(vec![1, 2, 3])),
         framed(&Call::Admin(AdminCall::Leave(id))),
         framed(&Call::Report(DiskReport { mark: Default::default(), full: true })),
         framed(&Call::Write(writes())),
-        framed(&Answer::Recall(record)),
-        framed(&Answer::ReadIndex(Err(Refusal::NotLeader(Some(id))))),
-        framed(&snapshot_stream::a_message()),
+        framed(&Response::Recall(record)),
+        framed(&Response::ReadIndex(Err(Refusal::NotLeader(Some(id))))),
+        framed(&snapshot_stream::sample_message()),
     ];
     // Several frames in a row.
     samples.push([samples[0].clone(), samples[3].clone(), samples[7].clone()].concat());
@@ -79,11 +80,11 @@ pub(crate) fn payloads() -> Vec<Vec<u8>> {
     bytes
 }
 
-/// The file `witness` of a data dir.
+/// Decodes the bytes as a `witness` file.
 pub(crate) fn witness(bytes: &[u8]) {
-    rollback::take_any(bytes);
+    rollback::fuzz_decode(bytes);
 }
 
 pub(crate) fn witness_samples() -> Vec<Vec<u8>> {
-    (0..4).map(rollback::a_file).collect()
+    (0..4).map(rollback::sample_file).collect()
 }

@@ -5,39 +5,43 @@ use std::sync::atomic::Ordering;
 
 use uuid::Uuid;
 
-use super::intake::Intake;
-use super::leader_lease::handle_vote;
-use super::tally::Round;
-use super::wire::{APPEND_STREAM, AdminCall, AdminRefusal, Answer, CALL_STREAM, Call, Refusal, SNAPSHOT_STREAM};
-use super::{Replication, replication_stream, snapshot_stream};
+use super::Replication;
+use super::election::leader_lease::handle_vote;
+use super::election::tally::Round;
+use super::transport::intake::Intake;
+use super::transport::{replication_stream, snapshot_stream};
+use super::wire::{APPEND_STREAM, AdminCall, AdminRefusal, CALL_STREAM, Call, Refusal, Response, SNAPSHOT_STREAM};
 use crate::model::Author;
 use crate::peers::greeting::{Hello, Welcome};
 use crate::peers::{PeerStream, rpc};
 
 impl Replication {
-    /// Whether a peer may open a connection of this kind: only one of the same cluster.
+    /// Decides whether a peer may open a connection of this kind. Only peers of the same cluster may.
     pub(crate) fn welcome(&self, kind: u8, hello: &Hello) -> Welcome {
         let Some(own) = self.view.cluster_id() else {
-            return Welcome::NotReady("neither of the two is part of a cluster yet".to_owned());
+            return Welcome::NotReady("the peer has not joined a cluster yet".to_owned());
         };
         if hello.cluster_id != Some(own) {
-            let replaced = hello.cluster_id.and_then(|theirs| {
-                let began = self.view.replaced_at(theirs)?;
-                Some(Welcome::Replaced { by: own, ago: self.view.clock.now().as_secs().saturating_sub(began) })
-            });
-            return replaced.unwrap_or(Welcome::OtherCluster(own));
+            if let Some(theirs) = hello.cluster_id
+                && let Some(replaced_at) = self.view.replaced_at(theirs)
+            {
+                return Welcome::Replaced { by: own, ago: self.view.clock.now().as_secs().saturating_sub(replaced_at) };
+            }
+            return Welcome::OtherCluster(own);
         }
-        // The disk may yet turn out to be an old copy that is set aside, so this node acknowledges no entries yet.
+        // Until the rollback guard has confirmed the disk, its data might still be quarantined. The node must not
+        // acknowledge entries before then, so it only accepts RPC connections.
         let eligibility = self.view.eligibility.borrow();
-        match eligibility.may_vote || kind == CALL_STREAM {
-            true => Welcome::Granted,
-            false => Welcome::NotReady(eligibility.why_no_vote()),
+        if eligibility.may_vote || kind == CALL_STREAM {
+            Welcome::Granted
+        } else {
+            Welcome::NotReady(eligibility.why_no_vote())
         }
     }
 
-    /// Serves a connection of a peer that was welcomed, until it ends.
+    /// Serves an accepted peer connection until it closes.
     pub(crate) async fn serve(&self, from: Uuid, kind: u8, stream: PeerStream) -> io::Result<()> {
-        self.calls.check(from);
+        self.calls.ping_open_connections(from);
         let view = &self.view;
         match kind {
             APPEND_STREAM => {
@@ -49,73 +53,81 @@ impl Replication {
                 let mut eligibility = view.eligibility.clone();
                 let served = tokio::select! {
                     served = replication_stream::serve(&intake, stream, &view.contact) => served,
-                    // Its acknowledgements would count towards a majority.
+                    // Close the stream if this node loses its right to vote, because its acknowledgements would count
+                    // toward a quorum.
                     _ = eligibility.wait_for(|now| !now.may_vote) => Ok(()),
                 };
-                view.contact.stream_broke(from);
+                view.contact.record_broken_stream(from);
                 served
             }
-            CALL_STREAM => rpc::serve(stream.into_split(), |call| answer(self, from, call)).await,
+            CALL_STREAM => rpc::serve(stream.into_split(), |call| handle_call(self, from, call)).await,
             SNAPSHOT_STREAM => {
-                snapshot_stream::serve(&view.raft, self.storage.state(), &self.snapshot_room, stream).await
+                snapshot_stream::serve(&view.raft, self.storage.state(), &self.snapshot_space, stream).await
             }
-            other => Err(io::Error::new(io::ErrorKind::InvalidData, format!("streams of kind {other} are not known"))),
+            other => Err(io::Error::new(io::ErrorKind::InvalidData, format!("unknown stream kind {other}"))),
         }
     }
 }
 
-fn stopped(error: impl std::fmt::Display) -> Answer {
-    Answer::Stopped(error.to_string())
+fn stopped_response(error: impl std::fmt::Display) -> Response {
+    Response::Stopped(error.to_string())
 }
 
-async fn answer(this: &Replication, from: Uuid, call: Call) -> Answer {
-    let forbidden = || {
-        let eligibility = this.view.eligibility.borrow();
-        (!eligibility.may_vote).then(|| Answer::Stopped(eligibility.why_no_vote()))
-    };
+/// Returns a refusal if this node may not vote.
+fn refuse_if_ineligible(this: &Replication) -> Option<Response> {
+    let eligibility = this.view.eligibility.borrow();
+    if eligibility.may_vote { None } else { Some(Response::Stopped(eligibility.why_no_vote())) }
+}
+
+/// Dispatches an RPC from the peer `from`.
+async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
     match call {
-        // A node whose disk may be an old copy grants nothing and does not campaign. No answer is no vote, and leaves
-        // the candidate's term alone.
-        Call::Vote(_) | Call::PreVote(_) | Call::Transfer(_) if let Some(refused) = forbidden() => refused,
-        Call::Transfer(request) if this.view.has_dropped_state() && request.to_node_id().0 == this.view.me() => {
-            stopped("it has dropped its data and waits for a snapshot")
+        // A node whose disk may be an old copy neither votes nor campaigns. `Stopped` counts as a missing vote, and
+        // does not affect the candidate's term.
+        Call::Vote(_) | Call::PreVote(_) | Call::Transfer(_) if let Some(refused) = refuse_if_ineligible(this) => {
+            refused
         }
-        Call::Vote(request) => handle_vote(&this.view, Round::Vote, request).await.map_or_else(stopped, Answer::Vote),
+        Call::Transfer(request) if this.view.has_dropped_state() && request.to_node_id().0 == this.view.me() => {
+            stopped_response("it has dropped its data and waits for a snapshot")
+        }
+        Call::Vote(request) => {
+            handle_vote(&this.view, Round::Vote, request).await.map_or_else(stopped_response, Response::Vote)
+        }
         Call::PreVote(request) => {
-            handle_vote(&this.view, Round::PreVote, request).await.map_or_else(stopped, Answer::Vote)
+            handle_vote(&this.view, Round::PreVote, request).await.map_or_else(stopped_response, Response::Vote)
         }
         Call::Transfer(request) => {
-            this.view.contact.give_up(request.from_leader().leader_id.term);
-            this.view.raft.handle_transfer_leader(request).await.map_or_else(stopped, Answer::Transfer)
+            this.view.contact.end_leader_lease(request.from_leader().leader_id.term);
+            this.view.raft.handle_transfer_leader(request).await.map_or_else(stopped_response, Response::Transfer)
         }
-        Call::Ping => Answer::Pong,
-        Call::Presence => Answer::Presence(this.health.handle_presence()),
-        Call::Probe(wanted) => Answer::Probe(Box::new(this.health.handle_probe(wanted).await)),
-        Call::Recall => Answer::Recall(this.guard.record_of(from)),
-        Call::Report(report) => Answer::Report { full: this.guard.handle_report(from, report).await },
+        Call::Ping => Response::Pong,
+        Call::Presence => Response::Presence(this.health.handle_presence()),
+        Call::Probe(wanted) => Response::Probe(Box::new(this.health.handle_probe(wanted).await)),
+        Call::Recall => Response::Recall(this.guard.record_of(from)),
+        Call::Report(report) => Response::Report { full: this.guard.handle_report(from, report).await },
         Call::Election(message) => {
-            // A full mailbox loses the message, as the network might.
+            // Drop the message if the mailbox is full. The election tolerates lost messages.
             let _: Result<_, _> = this.mailbox.try_send((from, message));
-            Answer::Election
+            Response::Election
         }
-        Call::ReadIndex(follower) => Answer::ReadIndex(this.reads.confirm_for(&this.view, from, follower).await),
-        Call::Lease(call) => Answer::Lease(this.leases.answer(call).await),
+        Call::ReadIndex(follower) => Response::ReadIndex(this.reads.confirm_for(&this.view, from, follower).await),
+        Call::Lease(call) => Response::Lease(this.leases.handle_call(call).await),
         Call::Write(writes) => {
             if this.stopping.load(Ordering::Relaxed) && !this.view.leads() {
-                return Answer::Write(Err(Refusal::NotLeader(this.view.leader())), None);
+                return Response::Write(Err(Refusal::NotLeader(this.view.leader())), None);
             }
             let outcomes = this.proposer.propose_forwarded(writes).await;
-            Answer::Write(outcomes, this.log_store.commit())
+            Response::Write(outcomes, this.log_store.commit())
         }
         Call::Admin(AdminCall::YouHaveLeft) => {
             this.guard.check_removal(from).await;
-            Answer::Admin(Ok(()))
+            Response::Admin(Ok(()))
         }
-        // Any node that knows the cluster's id could send this.
-        Call::Admin(_) | Call::AuthoredAdmin(..) if !this.view.is_replica(from) => {
-            Answer::Admin(Err(AdminRefusal::Conflict("only members that replicate may ask this".to_owned())))
-        }
-        Call::Admin(call) => Answer::Admin(this.requests.carry_out_forwarded(call, &Author::Node).await),
-        Call::AuthoredAdmin(call, author) => Answer::Admin(this.requests.carry_out_forwarded(call, &author).await),
+        // Any node that knows the cluster id could send these, so only accept them from replicas.
+        Call::Admin(_) | Call::AuthoredAdmin(..) if !this.view.is_replica(from) => Response::Admin(Err(
+            AdminRefusal::Conflict("only voters and learners may send membership requests".to_owned()),
+        )),
+        Call::Admin(call) => Response::Admin(this.requests.execute_forwarded(call, &Author::Node).await),
+        Call::AuthoredAdmin(call, author) => Response::Admin(this.requests.execute_forwarded(call, &author).await),
     }
 }

@@ -1,59 +1,45 @@
-//! Replication of the log keyspace: openraft over our log and our state. No other folder names openraft.
+//! Replicates the log keyspace with openraft. No other directory names openraft.
 //!
 //! ```text
-//!   http --> keyspace --> proposer ----> openraft ---> log_store  --> storage::log
-//!                   \---> read_index --> (core)   ---> state_machine --> storage::state
-//!                                          |  ^
-//!   campaign: when this node campaigns ----+  |        replication_stream, snapshot_stream, peers::rpc
-//!   membership: which nodes vote              +------- network / incoming --> connections to peers
-//!   rollback: whether this node may vote
-//!   health: which nodes the cluster can afford to lose
+//!   service::kv --> keyspace --> openraft --> store -----> storage::log, storage::state
+//!                                  ^   |
+//!        election, membership -----+   +----> transport --> peers --> `incoming` on the other node
 //! ```
 //!
-//! openraft keeps the term and the vote, matches the logs, changes the membership and sends snapshots. The rest of this
-//! folder is policy and adapters. [`Replication`] creates the parts and connects them; callers use the parts directly.
+//! openraft keeps the term and the vote, matches the logs, changes the membership and decides when to send a snapshot.
+//! The rest of this directory is policy and adapters. These are its layers, from top to bottom. Each layer imports only
+//! the layers below it, which `.ci/imports` checks.
+//!
+//! - `membership`: which nodes replicate and vote, and requests to remove a member.
+//! - `rollback`: whether this node may vote, given that its disk might be an old copy.
+//! - `transport`: sending entries and snapshots to followers, and log compaction.
+//! - `election`: when this node campaigns, votes, transfers the leadership or steps down.
+//! - `health`: which nodes are ready, and which nodes the cluster can afford to lose.
+//! - `keyspace`: writes, linearizable reads and leases.
+//! - `view`: what this node knows about the cluster.
+//! - `store`: openraft's log storage and state machine.
+//! - `wire`: the messages between nodes.
+//! - `types`: openraft's type parameters.
+//!
+//! On top of the layers, [`Replication`] creates the parts from the [`Options`] and connects them, and `incoming`
+//! serves the connections of peers. Callers use the parts directly. [`offline`] works on the log of a stopped node.
 
-mod absences;
-mod campaign;
-mod check_quorum;
-mod compaction;
-mod costly_writes;
-mod death;
-mod engine;
-mod eviction;
-mod full_disks;
+mod election;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 pub(crate) mod health;
-mod held;
 mod incoming;
-mod intake;
-mod leader_lease;
-mod leadership;
-mod leases;
-mod log_store;
+mod keyspace;
 pub mod membership;
-mod network;
 pub mod offline;
-mod proposer;
-mod read_index;
-mod replication_stream;
-mod requests;
+mod options;
 mod rollback;
-mod round_trips;
-mod rounds;
 #[cfg(simulated)]
 mod simulated;
-mod snapshot_room;
-mod snapshot_stream;
-mod stamps;
-mod state_machine;
-#[cfg(test)]
-mod suite;
-mod tally;
+mod store;
 #[cfg(test)]
 mod testing;
-mod transfer;
+mod transport;
 pub(crate) mod types;
 mod view;
 mod wire;
@@ -63,62 +49,64 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-pub use compaction::Compaction;
-pub use engine::Options;
-use full_disks::FullDisks;
+use election::transfer::Transfer;
+use election::{campaign, check_quorum, step_down, tally};
 pub(crate) use health::HealthMonitor;
-use leadership::Contact;
-pub use leases::LeaseTime;
-pub(crate) use leases::{LeaseCall, Leases};
+pub(crate) use keyspace::leases::Leases;
+pub(crate) use keyspace::proposer::Proposer;
+pub(crate) use keyspace::read_index::{Point, ReadIndex};
 use membership::controller::Controller;
-use muster_cluster::election::{self, Activity, Election};
+pub use membership::requests::Requests;
+use muster_cluster::election::{Activity, Config, Election};
 use muster_cluster::world;
 use openraft::async_runtime::WatchReceiver;
-pub(crate) use proposer::Proposer;
-pub(crate) use read_index::{Point, ReadIndex};
-pub use requests::Requests;
-pub use rollback::{Disqualification, Eligibility, Guard, Others, Registries};
+pub use options::Options;
+pub use rollback::{Guard, Others, Registries};
 #[cfg(simulated)]
 pub use simulated::to_json;
-use snapshot_room::SnapshotRoom;
-pub use snapshot_room::SnapshotShortage;
+use store::{Raft, log_store, state_machine};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
-use transfer::Transfer;
-use types::{Node, NodeId, Raft};
+pub use transport::compaction::Compaction;
+use transport::snapshot_space::SnapshotSpace;
+use transport::{compaction, network, snapshot_stream};
+use types::{Node, NodeId};
 use uuid::Uuid;
-pub use view::{ClusterView, RaftMetrics, RaftRole};
-pub use wire::AdminRefusal;
+use view::full_disks::FullDisks;
+use view::leadership::{self, Contact};
+use view::round_trips::RoundTrips;
+pub use view::{ClusterView, Disqualification, Eligibility, RaftMetrics, RaftRole, SnapshotShortage};
 use wire::Calls;
-pub(crate) use wire::{CALL_STREAM, Refusal};
+pub use wire::{AdminRefusal, LeaseTime};
+pub(crate) use wire::{CALL_STREAM, LeaseCall, Refusal};
 
 use crate::members::member_list::MemberList;
 use crate::peers::Peers;
 use crate::peers::rpc::RpcClient;
 use crate::storage::{OpenError, Storage};
 
-/// How long a stopping leader waits for its successor. A transfer takes a few milliseconds, and some hosts give a
-/// container only a second to stop.
-const HAND_OVER: Duration = Duration::from_millis(300);
+/// How long a leader that is shutting down waits for its successor. A transfer takes a few milliseconds, and some hosts
+/// give a container only a second to stop.
+const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Why a node cannot replicate. The data is as it was.
+/// The reason why replication could not start. The data on disk is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The time-outs contradict each other.
-    #[error("the timings cannot work: {0}")]
+    /// The heartbeat interval and the timeouts contradict each other.
+    #[error("invalid heartbeat interval or election timeout: {0}")]
     Timing(String),
-    /// The file with the reports of other voters cannot be used.
+    /// The `witness` file, which holds the reports of other voters, cannot be used.
     #[error(transparent)]
     Data(#[from] OpenError),
-    /// The engine refused what is on the disk.
+    /// Raft rejected the log or the state on disk.
     #[error("the log or the state cannot be used: {0}")]
-    Engine(String),
+    Raft(String),
 }
 
 impl StartError {
-    fn engine(error: impl std::fmt::Display) -> Self {
-        Self::Engine(error.to_string())
+    fn raft(error: impl std::fmt::Display) -> Self {
+        Self::Raft(error.to_string())
     }
 }
 
@@ -126,19 +114,19 @@ impl StartError {
 pub struct Replication {
     /// The cluster as this node sees it.
     pub view: Arc<ClusterView>,
-    /// Membership requests.
+    /// Executes requests to transfer the leadership or to remove a member.
     pub requests: Requests,
-    /// Whether this node may vote.
+    /// Decides whether this node may vote.
     pub guard: Arc<Guard>,
     /// The connections to other nodes.
     pub peers: Peers,
-    /// Applies writes.
+    /// Proposes writes.
     pub(crate) proposer: Proposer,
-    /// Read indices and proofs of freshness.
+    /// Provides read indexes, and tracks how fresh this node's data is.
     pub(crate) reads: ReadIndex,
-    /// Renewals of leases.
+    /// Renews and expires leases.
     pub(crate) leases: Leases,
-    /// The health of the nodes.
+    /// Tracks the health of the nodes.
     pub(crate) health: Arc<HealthMonitor>,
     name: String,
     storage: Arc<Storage>,
@@ -147,9 +135,9 @@ pub struct Replication {
     transfer: Transfer,
     mailbox: mpsc::Sender<(Uuid, Vec<u8>)>,
     snapshots: snapshot_stream::Progress,
-    snapshot_room: SnapshotRoom,
+    snapshot_space: SnapshotSpace,
     stopping: Arc<AtomicBool>,
-    /// Whether entries wait for space on the disk before they are applied.
+    /// Whether the state machine waits for disk space before it applies entries.
     waits_for_space: Arc<AtomicBool>,
     tasks: [AbortOnDropHandle<()>; 10],
 }
@@ -161,11 +149,11 @@ impl std::fmt::Debug for Replication {
 }
 
 impl Replication {
-    /// Starts the engine with the data on the disk. It answers peers from then on, and votes and campaigns once they
-    /// have confirmed its disk.
+    /// Starts Raft on the data on disk. The node responds to peers from then on, but it only votes and campaigns once
+    /// they have confirmed that its disk was not rolled back.
     ///
     /// # Errors
-    /// When the timings or the disk cannot be used.
+    /// Fails if the timeouts are inconsistent or the data on disk cannot be used.
     pub async fn start(
         options: Options,
         storage: Arc<Storage>,
@@ -176,24 +164,24 @@ impl Replication {
         let started = Instant::now();
         let heartbeat = options.heartbeat;
         let lease = options.election_timeout;
-        let timing = election::Config { heartbeat, lease, seed: world::random() };
+        let timing = Config { heartbeat, lease, seed: world::random() };
         let election = Election::new(options.id, timing.clone());
         let election = election.map_err(|error| StartError::Timing(error.to_string()))?;
-        let memory = rollback::Memory::open(&options.data_dir)?;
-        // Read now, because the engine changes the disk.
-        let held = rollback::held(&storage, options.stamp);
+        let witness = rollback::Witness::open(&options.data_dir)?;
+        // Read the stored term and log index for the rollback guard first, because starting Raft may write to the log.
+        let on_disk = rollback::read_disk_progress(&storage, options.incarnation);
         let calls = RpcClient::new(peers.clone(), CALL_STREAM, heartbeat);
 
         let snapshots = snapshot_stream::Progress::default();
         let (refusals, refused) = mpsc::channel(tally::QUEUE);
-        let begin = compaction::Begin::default();
-        let round_trips = round_trips::RoundTrips::default();
+        let min_log_index = compaction::MinLogIndex::default();
+        let round_trips = RoundTrips::default();
         let network = network::Network {
             round_trips: round_trips.clone(),
             peers: peers.clone(),
             calls: calls.clone(),
             snapshots: snapshots.clone(),
-            begin: begin.clone(),
+            min_log_index: min_log_index.clone(),
             refusals,
             election_timeout: options.election_timeout,
         };
@@ -201,13 +189,14 @@ impl Replication {
         let waits_for_space = Arc::new(AtomicBool::new(false));
         let disk = state_machine::DiskGuard { log: storage.log().clone(), waits: waits_for_space.clone() };
         let machine = state_machine::StateMachine::new(storage.state().clone(), disk);
-        let config = Arc::new(engine::config(&options)?);
+        let config = Arc::new(options::openraft_config(&options)?);
         let raft = Raft::new(NodeId(options.id), config, network, log_store.clone(), machine).await;
-        let raft = raft.map_err(StartError::engine)?;
+        let raft = raft.map_err(StartError::raft)?;
         waits_for_space.store(true, Ordering::Relaxed);
-        // The engine answers this once it has read the disk. From then on the membership is known.
-        raft.is_initialized().await.map_err(StartError::engine)?;
+        // This call returns once Raft has read the disk, so the membership is known from here on.
+        raft.is_initialized().await.map_err(StartError::raft)?;
 
+        // Create the parts, starting with the view on which all others depend.
         let (eligibility, eligible) = watch::channel(Eligibility::default());
         let (activity, activity_seen) = watch::channel(Activity::Idle);
         let view = Arc::new(ClusterView {
@@ -229,8 +218,8 @@ impl Replication {
             full_disks: FullDisks::default(),
             round_trips,
             election_timeout: options.election_timeout,
-            patience: options.patience(),
-            lately: options.lately(),
+            quorum_timeout: options.quorum_timeout(),
+            liveness_window: options.liveness_window(),
         });
         let stopping = Arc::new(AtomicBool::new(false));
         let reads = ReadIndex::start(view.clone(), calls.clone(), log_store.clone());
@@ -244,7 +233,7 @@ impl Replication {
             calls: calls.clone(),
             transfer: transfer.clone(),
         };
-        let guard = Arc::new(Guard::new(held, memory, eligibility, guard));
+        let guard = Arc::new(Guard::new(on_disk, witness, eligibility, guard));
         let progress = storage.state().progress();
         let proposer = Proposer::start(view.clone(), calls.clone(), storage.clone());
         let leases = Leases {
@@ -255,7 +244,7 @@ impl Replication {
             state: storage.state().clone(),
         };
         let controller = Controller::new(calls.clone(), transfer.clone(), reads.clone());
-        let snapshot_room = SnapshotRoom::new(view.clone(), storage.clone(), health.clone());
+        let snapshot_space = SnapshotSpace::new(view.clone(), storage.clone(), health.clone());
         let requests = Requests {
             view: view.clone(),
             users: storage.state().users(),
@@ -265,6 +254,7 @@ impl Replication {
             transfer: transfer.clone(),
         };
 
+        // Start the background tasks. They are aborted when `Replication` is dropped.
         let (mailbox, mail) = mpsc::channel(campaign::MAILBOX);
         let campaigning = campaign::Context {
             view: view.clone(),
@@ -279,19 +269,19 @@ impl Replication {
         };
         let tasks = [
             tokio::spawn(campaign::run(election, campaigning)),
-            tokio::spawn(engine::send_heartbeats(view.clone(), options.clone())),
+            tokio::spawn(options::send_heartbeats(view.clone(), options.clone())),
             tokio::spawn(reads.clone().refresh(progress)),
             tokio::spawn(compaction::run(
                 view.clone(),
                 storage.clone(),
                 health.clone(),
                 snapshots.clone(),
-                begin,
+                min_log_index,
                 options.compaction,
             )),
             tokio::spawn(health.clone().run()),
             tokio::spawn(controller.run()),
-            tokio::spawn(eviction::run(transfer.clone())),
+            tokio::spawn(step_down::run(transfer.clone())),
             tokio::spawn(check_quorum::run(transfer.clone(), calls.clone())),
             tokio::spawn(guard.clone().run()),
             tokio::spawn(leases.clone().run()),
@@ -312,36 +302,37 @@ impl Replication {
             transfer,
             mailbox,
             snapshots,
-            snapshot_room,
+            snapshot_space,
             stopping,
             waits_for_space,
             tasks: tasks.map(AbortOnDropHandle::new),
         }))
     }
 
-    /// Begins the log of a new cluster, with this node as its only voter. The log may have begun before.
+    /// Initializes the log of a new cluster, with this node as its only voter. Does nothing if the log is already
+    /// initialized.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails if the log cannot be written.
     pub async fn bootstrap(&self) -> Result<(), StartError> {
-        if !self.view.raft.is_initialized().await.map_err(StartError::engine)? {
-            let founder = (NodeId(self.view.me()), Node { name: self.name.clone() });
-            self.view.raft.initialize(BTreeMap::from([founder])).await.map_err(StartError::engine)?;
+        if !self.view.raft.is_initialized().await.map_err(StartError::raft)? {
+            let bootstrap_node = (NodeId(self.view.me()), Node { name: self.name.clone() });
+            self.view.raft.initialize(BTreeMap::from([bootstrap_node])).await.map_err(StartError::raft)?;
             self.guard.handle_bootstrap();
         }
         Ok(())
     }
 
-    /// The progress of each snapshot that this node sends, in percent, by receiver.
+    /// Returns the progress of each snapshot that this node is sending, in percent, by receiver.
     pub fn snapshots(&self) -> BTreeMap<Uuid, u8> {
         self.snapshots.lock().iter().filter_map(|(id, sent)| Some((id.0, sent.percent?))).collect()
     }
 
-    /// Prepares to stop: this node stops campaigning, and hands the leadership over if it leads.
-    pub async fn step_aside(&self) {
+    /// Prepares for a shutdown: stops campaigning, and transfers the leadership if this node is the leader.
+    pub async fn prepare_shutdown(&self) {
         let failures_tolerated = self.health.current().kv_failures_tolerated();
         self.stopping.store(true, Ordering::Relaxed);
-        // While entries wait for space, openraft answers nothing, not even the request to stop.
+        // While entries wait for disk space, openraft handles no requests, not even a shutdown.
         self.storage.log().stop_waiting();
         if !self.view.leads() {
             return;
@@ -350,34 +341,35 @@ impl Replication {
             0 => "writes stop until this node returns",
             _ => "an election follows",
         };
-        match timeout(HAND_OVER, self.transfer.to_best_successor()).await {
+        match timeout(SHUTDOWN_TRANSFER_TIMEOUT, self.transfer.to_best_successor()).await {
             Ok(Ok(())) => {}
-            Ok(Err(refusal)) => log::info!("the leadership was not handed over: {refusal}; {writes}"),
-            Err(_) => log::info!("no node took over the leadership within {HAND_OVER:?}; {writes}"),
+            Ok(Err(refusal)) => log::info!("could not transfer the leadership: {refusal}; {writes}"),
+            Err(_) => log::info!("no node took over the leadership within {SHUTDOWN_TRANSFER_TIMEOUT:?}; {writes}"),
         }
     }
 
-    /// Stops the engine. All acknowledged writes are on the disk.
+    /// Shuts Raft down. All acknowledged writes are already on disk.
     pub async fn shutdown(&self) {
         self.waits_for_space.store(false, Ordering::Relaxed);
         self.storage.log().stop_waiting();
-        self.guard.save().await;
+        self.guard.save_witness_file().await;
         if let Err(error) = self.view.raft.shutdown().await {
-            log::warn!("the engine did not stop cleanly: {error}");
+            log::warn!("Raft did not shut down cleanly: {error}");
         }
         for task in &self.tasks {
             task.abort();
         }
     }
 
-    /// Waits until the engine has stopped by itself, and returns the reason. The usual one is a broken disk.
+    /// Waits until Raft stops on its own, and returns the reason, which is usually a disk failure.
     pub async fn failed(&self) -> String {
-        // These metrics change with the membership and the term only, and the others with every write.
+        // Wait on the server metrics, which change only with the membership and the term. The full metrics change with
+        // every write.
         let mut server = self.view.raft.server_metrics();
         while server.changed().await.is_ok() {}
         match &self.view.raft.metrics().borrow_watched().running_state {
             Err(error) => error.to_string(),
-            Ok(()) => "the engine was shut down".to_owned(),
+            Ok(()) => "Raft was shut down".to_owned(),
         }
     }
 }

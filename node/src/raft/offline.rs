@@ -1,13 +1,13 @@
-//! The part of a [recovery](crate::startup::recovery) that reads and extends the log of a stopped node, so that this node can go
-//! on as the only voter.
+//! The Raft side of a [recovery](crate::startup::recovery): reads and extends the log of a stopped node, so that the
+//! node can continue as the only voter.
 //!
 //! ```text
 //!   ... applied entries | other entries | membership: one voter | skipped revisions, note about the old cluster
 //!                                        \___________________ written here ____________________________________/
 //! ```
 //!
-//! No entry is removed, because each of them may have been acknowledged: a node learns only later that a majority has
-//! an entry. The other entries had an unknown outcome, so they may be applied.
+//! No entry is removed, because any of them may have been acknowledged: a node only learns later that a quorum has an
+//! entry. The entries that were not acknowledged had an unknown outcome, so applying them is also correct.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -21,14 +21,14 @@ use crate::model::{ClusterOperation, Command, Operation, Write, settings};
 use crate::storage::log::{Callback, LogError, Record};
 use crate::storage::{Position, Storage};
 
-/// Revisions that a recovery skips: as many as a cluster assigns in eight hours at full speed. Lost writes may have had
-/// some of them, and a revision must never stand for two writes.
+/// How many revisions a recovery skips: as many as a cluster assigns in eight hours at full speed. Lost writes may have
+/// used some of them, and a revision must never identify two different writes.
 pub const SKIPPED_REVISIONS: u64 = 1_000_000_000;
 
 /// Bytes of the log that are read at a time.
-const PIECE_BYTES: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 
-/// The contents of the disk.
+/// A summary of the Raft log and the state on a stopped node's disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DiskContents {
     /// The voters, by id, with their names from when they joined.
@@ -45,7 +45,7 @@ pub struct DiskContents {
     pub applied: Option<Position>,
     /// The revision of the last write that was applied.
     pub revision: u64,
-    /// Writes in entries that were not applied yet.
+    /// The number of key writes in log entries that were not applied yet.
     pub waiting: u64,
     /// Clusters that this one replaced, in earlier recoveries.
     pub replaced: BTreeSet<Uuid>,
@@ -56,11 +56,11 @@ pub struct DiskContents {
 pub struct Continuation {
     /// The only voter.
     pub node: Uuid,
-    /// Its name, for people.
+    /// The voter's name.
     pub name: String,
-    /// The first entry.
+    /// The term and index of the first entry that the recovery appends.
     pub at: Position,
-    /// The number of revisions that stay unused.
+    /// How many revision numbers the recovery skips, so that none is issued twice.
     pub skipped: u64,
     /// The entries to add to the replicated configuration, such as the note about the replaced cluster.
     pub settings: Vec<(String, String)>,
@@ -69,23 +69,23 @@ pub struct Continuation {
 /// Reads the disk of a stopped node.
 ///
 /// # Errors
-/// When it cannot be read.
-pub fn look(storage: &Storage) -> io::Result<DiskContents> {
+/// Fails if the log or the state cannot be read or decoded.
+pub fn inspect(storage: &Storage) -> io::Result<DiskContents> {
     let progress = *storage.state().progress().borrow();
     let membership = storage.state().membership().map_err(io::Error::other)?;
-    let membership = membership.map(|bytes| postcard::from_bytes::<StoredMembership>(&bytes).map_err(invalid));
+    let membership = membership.map(|bytes| postcard::from_bytes::<StoredMembership>(&bytes).map_err(decode_error));
     let mut membership = membership.transpose()?.map(|stored| stored.membership().clone()).unwrap_or_default();
     let configuration = storage.state().configuration().borrow().clone();
-    let mut replaced = BTreeSet::from_iter(settings::all_replaced(&configuration));
+    let mut replaced = BTreeSet::from_iter(settings::replaced_clusters(&configuration));
     let bounds = storage.log().bounds();
     let mut waiting = 0;
     let mut next = progress.applied.map_or(0, |applied| applied.index + 1);
     loop {
-        let piece = storage.log().read(next, u64::MAX, PIECE_BYTES).map_err(io::Error::other)?;
-        let Some(last) = piece.last() else { break };
+        let chunk = storage.log().read(next, u64::MAX, CHUNK_BYTES).map_err(io::Error::other)?;
+        let Some(last) = chunk.last() else { break };
         next = last.position.index + 1;
-        for record in piece {
-            match postcard::from_bytes::<Payload>(&record.payload).map_err(invalid)? {
+        for record in chunk {
+            match postcard::from_bytes::<Payload>(&record.payload).map_err(decode_error)? {
                 Payload::Blank => {}
                 Payload::Membership(later) => membership = later,
                 Payload::Normal(batch) => {
@@ -94,7 +94,7 @@ pub fn look(storage: &Storage) -> io::Result<DiskContents> {
                             Command::Kv(Operation::Compact(_)) => {}
                             Command::Kv(_) => waiting += 1,
                             Command::Cluster(ClusterOperation::Configure { name, .. }) => {
-                                replaced.extend(settings::read_replaced(name));
+                                replaced.extend(settings::parse_replaced_cluster(name));
                             }
                             Command::Cluster(_) => {}
                         }
@@ -105,7 +105,8 @@ pub fn look(storage: &Storage) -> io::Result<DiskContents> {
     }
     let name =
         |id: NodeId| (Uuid::from(id), membership.get_node(&id).map(|node| node.name.clone()).unwrap_or_default());
-    let vote = storage.log().vote().map(|vote| postcard::from_bytes::<Vote>(&vote).map_err(invalid)).transpose()?;
+    let vote =
+        storage.log().vote().map(|vote| postcard::from_bytes::<Vote>(&vote).map_err(decode_error)).transpose()?;
     Ok(DiskContents {
         voters: membership.voter_ids().map(name).collect(),
         learners: membership.non_write_voter_ids().map(name).collect(),
@@ -127,11 +128,11 @@ pub fn latest_users(storage: &Storage) -> io::Result<Users> {
     let mut users = Users::clone(&storage.state().users().borrow());
     let mut next = storage.state().applied().map_or(0, |applied| applied.index + 1);
     loop {
-        let records = storage.log().read(next, u64::MAX, PIECE_BYTES).map_err(io::Error::other)?;
+        let records = storage.log().read(next, u64::MAX, CHUNK_BYTES).map_err(io::Error::other)?;
         let Some(last) = records.last() else { return Ok(users) };
         next = last.position.index + 1;
         for record in records {
-            let Payload::Normal(batch) = postcard::from_bytes(&record.payload).map_err(invalid)? else { continue };
+            let Payload::Normal(batch) = postcard::from_bytes(&record.payload).map_err(decode_error)? else { continue };
             for write in batch.writes.iter() {
                 if let Command::Cluster(ClusterOperation::ChangeUsers(changes)) = &write.command
                     && let Ok(changed) = users.clone().changed(changes)
@@ -143,11 +144,11 @@ pub fn latest_users(storage: &Storage) -> io::Result<Users> {
     }
 }
 
-/// Makes one node the only voter. The entries are on the disk when this returns. After a crash in between, call it
-/// again.
+/// Makes one node the only voter. The new entries are durable when this returns. It is safe to call this again after a
+/// crash.
 ///
 /// # Errors
-/// When the disk fails, or has changed since the continuation was planned.
+/// Fails if the disk cannot be written, or has changed since the continuation was planned.
 pub fn continue_alone(storage: &Storage, how: &Continuation) -> io::Result<()> {
     let log = storage.log();
     let before = how.at.index.checked_sub(1);
@@ -158,43 +159,43 @@ pub fn continue_alone(storage: &Storage, how: &Continuation) -> io::Result<()> {
         return Err(io::Error::other(format!("the log ends at {last:?}, which is not where this recovery began")));
     }
     let vote = Vote::new(how.at.term, NodeId(how.node));
-    let vote = postcard::to_stdvec(&vote).map_err(invalid)?;
-    done(|done| log.save_vote(vote.into(), done))?;
-    // A crash may have left a part of these entries.
+    let vote = postcard::to_stdvec(&vote).map_err(decode_error)?;
+    wait_until_durable(|done| log.save_vote(vote.into(), done))?;
+    // An earlier attempt may have crashed after writing some of the new entries.
     if log.bounds().last.is_some_and(|last| last.term == how.at.term) {
-        done(|done| log.truncate_after(before, done))?;
+        wait_until_durable(|done| log.truncate_after(before, done))?;
     }
-    // A snapshot was installed, but the log was not shortened yet.
+    // The node may have stopped after installing a snapshot, but before purging the log.
     if let Some(applied) = applied.filter(|applied| log.bounds().last.is_none_or(|last| last.index < applied.index)) {
-        done(|done| log.purge(applied, done))?;
+        wait_until_durable(|done| log.purge(applied, done))?;
     }
     let node = Node { name: how.name.clone() };
     let voters = vec![BTreeSet::from([NodeId(how.node)])];
     let membership = Membership::new(voters, BTreeMap::from([(NodeId(how.node), node)])).map_err(io::Error::other)?;
     let configure = how.settings.iter().cloned().map(|(name, value)| ClusterOperation::Configure { name, value });
     let writes = configure.chain([ClusterOperation::SkipRevisions { count: how.skipped }]).map(Write::from);
-    // A stamp of 0 counts as the one before, because stamps only grow.
+    // Pass 0 as the log time. Log time never decreases, so the entry inherits the previous entry's log time.
     let payloads = [Payload::Membership(membership), Payload::Normal(Batch::new(0, writes.collect()))];
     let mut records = Vec::new();
     for (index, payload) in (how.at.index..).zip(&payloads) {
-        let payload = postcard::to_stdvec(payload).map_err(invalid)?.into();
+        let payload = postcard::to_stdvec(payload).map_err(decode_error)?.into();
         records.push(Record { position: Position { index, ..how.at }, payload });
     }
     let mut accepted = Ok(());
-    let written = done(|done| accepted = log.append(records, done));
+    let written = wait_until_durable(|done| accepted = log.append(records, done));
     accepted.map_err(io::Error::other).and(written)
 }
 
 /// Sends a request to the log and waits until it is on the disk.
-fn done(ask: impl FnOnce(Callback)) -> io::Result<()> {
-    let (sender, answer) = mpsc::channel();
+fn wait_until_durable(ask: impl FnOnce(Callback)) -> io::Result<()> {
+    let (sender, receiver) = mpsc::channel();
     ask(Box::new(move |result| drop(sender.send(result))));
-    match answer.recv() {
+    match receiver.recv() {
         Ok(result) => result.map_err(io::Error::other),
         Err(mpsc::RecvError) => Err(io::Error::other(LogError::Closed)),
     }
 }
 
-fn invalid(error: postcard::Error) -> io::Error {
+fn decode_error(error: postcard::Error) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("an entry of the log or the state cannot be decoded: {error}"))
 }

@@ -1,4 +1,4 @@
-//! For a simulated world: openraft's runtime, with the random numbers of the simulation, and readable messages.
+//! Support for the simulation: an openraft runtime that uses its random numbers, and decoding of messages to JSON.
 
 use std::future::Future;
 use std::io;
@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::types::TypeConfig;
-use super::wire::{APPEND_STREAM, Answer, AppendResponse, CALL_STREAM, Call};
+use super::wire::{APPEND_STREAM, AppendResponse, CALL_STREAM, Call, Response};
 
 type TokioRuntime = openraft::impls::TokioRuntime;
 
@@ -94,7 +94,7 @@ pub fn to_json(kind: u8, is_answer: bool, body: &[u8]) -> Option<Value> {
         (APPEND_STREAM, false) => convert::<AppendEntriesRequest<TypeConfig>>(body),
         (APPEND_STREAM, true) => convert::<AppendResponse>(body),
         (CALL_STREAM, false) => convert::<Call>(body),
-        (CALL_STREAM, true) => convert::<Answer>(body),
+        (CALL_STREAM, true) => convert::<Response>(body),
         _ => None,
     }
 }

@@ -1,4 +1,4 @@
-//! A node for the tests of this folder.
+//! A test node for the tests in this directory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -22,7 +22,7 @@ use crate::storage::{Storage, StorageOptions};
 /// Far longer than any test takes, so that only a hang runs into it.
 pub(super) const DEADLINE: Duration = Duration::from_secs(20);
 
-/// Node 1 and its data dir. It never reaches another node.
+/// Node 1 and its data directory. It never reaches another node.
 pub(super) struct TestNode {
     pub(super) replication: Arc<Replication>,
     cluster_id: watch::Sender<Option<Uuid>>,
@@ -111,7 +111,7 @@ pub(super) async fn start(
         election_timeout,
         compaction: Compaction::new(64 << 20, Some(64 << 20)),
         data_dir: dir.path().to_owned(),
-        stamp: 0,
+        incarnation: 0,
     };
     let (belongs, cluster_id) = watch::channel(storage.cluster_id());
     let peers = peers::none(id(1), cluster_id.clone()).await;
@@ -119,14 +119,14 @@ pub(super) async fn start(
     TestNode { replication, cluster_id: belongs, gossip, _dir: dir }
 }
 
-/// Starts the node with an empty disk, and founds a cluster of this one node.
-pub(super) async fn found(others: impl IntoIterator<Item = Uuid>, election_timeout: Duration) -> TestNode {
+/// Starts the node with an empty disk, and bootstraps a single-node cluster.
+pub(super) async fn bootstrap(others: impl IntoIterator<Item = Uuid>, election_timeout: Duration) -> TestNode {
     let dir = TempDir::new().unwrap();
     let storage = storage(&dir);
     let node = start(dir, storage.clone(), others, election_timeout).await;
     node.cluster_id.send_replace(Some(id(100)));
     node.bootstrap().await.unwrap();
-    // The engine changes no members before its first entry is committed.
+    // openraft doesn't change the membership before its first entry is committed.
     let mut progress = storage.state().progress();
     let led = progress.wait_for(|now| now.applied.is_some_and(|applied| applied.index > 0));
     timeout(DEADLINE, led).await.unwrap().unwrap();

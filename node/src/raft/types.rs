@@ -1,6 +1,6 @@
-//! The types for openraft: node ids, log entries and their results.
+//! The types that openraft is instantiated with: node ids, log entries and their results.
 //!
-//! The leader id is that of the Raft paper. There is one leader in each term, so a term identifies its leader and can
+//! Leader ids work as in the Raft paper. There is at most one leader per term, so a term identifies its leader and can
 //! serve as a fencing token.
 
 use std::fmt;
@@ -41,35 +41,31 @@ pub(crate) type Vote = openraft::type_config::alias::VoteOf<TypeConfig>;
 pub(crate) type LeaderId = openraft::type_config::alias::LeaderIdOf<TypeConfig>;
 /// Voters and learners.
 pub(crate) type Membership = openraft::Membership<NodeId, Node>;
-/// A membership and the entry that brought it.
+/// A membership and the id of the entry that contains it.
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 /// Last entry and membership of a snapshot.
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
-/// A snapshot's meta with its data.
-pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<TypeConfig, super::state_machine::SnapshotData>;
 
-/// The engine.
-pub(crate) type Raft = openraft::Raft<TypeConfig, super::state_machine::StateMachine>;
-
-/// The id of a node: the UUID of its data dir.
+/// The id of a node, which is the UUID of its data directory.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct NodeId(pub(crate) Uuid);
 
-/// The data of a node in the membership. It has no address, because peers are found by id through gossip.
+/// What the Raft membership stores about a node. There is no address, because gossip resolves ids to addresses.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Node {
-    /// Its name when it joined, for people.
+    /// The node's name at the time it joined.
     pub(crate) name: String,
 }
 
-/// The writes of one log entry, which share one sync. Cheap to clone.
+/// The writes of one log entry, which share one fsync. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Batch {
-    /// The cluster's time when the leader proposed this, in milliseconds (see `raft/stamps.rs`). Idempotency keys age
-    /// by it. A stamp below an earlier one counts as that one.
+    /// The log time at which the leader proposed this batch, in milliseconds (see `raft/keyspace/log_clock.rs`).
+    /// Idempotency keys expire by this time. It never goes back: a lower value counts as the highest one before it.
     pub(crate) log_time_ms: u64,
-    /// Applied in this order. Shared, since one entry is cached, sent to every follower and applied.
+    /// The writes, in the order in which they are applied. They are shared because the same entry is cached, sent to
+    /// every follower and applied.
     #[serde(serialize_with = "serialize_writes", deserialize_with = "deserialize_writes")]
     pub(crate) writes: Arc<[Write]>,
 }
@@ -77,22 +73,22 @@ pub(crate) struct Batch {
 /// The result of a [`Batch`]: one outcome for each write, in order. Empty for entries without a command.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Applied {
-    /// In the order of the writes.
+    /// The outcome of each write, in the order of the batch.
     pub(crate) outcomes: Vec<Outcome>,
 }
 
-/// A log id as the storage knows it.
+/// Converts a log id to the storage layer's representation.
 pub(super) fn position(id: LogId) -> Position {
     Position { term: id.leader_id.term, index: id.index }
 }
 
-/// A position as openraft knows it.
+/// Converts a position to openraft's representation.
 pub(super) fn log_id(position: Position) -> LogId {
     LogId::new_term_index(position.term, position.index)
 }
 
 impl Batch {
-    /// A batch of these writes.
+    /// Creates a batch.
     pub(crate) fn new(log_time_ms: u64, writes: Vec<Write>) -> Self {
         Self { log_time_ms, writes: writes.into() }
     }

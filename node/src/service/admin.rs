@@ -1,5 +1,5 @@
-//! The service behind `/cluster`. It combines the members that gossip knows with the replicas that
-//! replication knows, and passes changes to the leader.
+//! The service behind `/cluster`. It combines gossip's member list with Raft's membership, and forwards changes to the
+//! leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,13 +9,13 @@ use muster_api::health::MemberHealth;
 use muster_api::quantity::{Size, Span};
 use muster_cluster::runtime::Cluster;
 use muster_cluster::swim;
-use muster_ring_core::plan::{self, Needed};
+use muster_ring_core::plan::{self, ForgetError};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::flags::Flags;
-use crate::members::discovery::Picture;
+use crate::members::discovery::DiscoveryState;
 use crate::members::member_list::MemberList;
 use crate::model::{Author, ClusterVersion, Rejection, WriteError, settings};
 use crate::raft::health::{ClusterHealth, NodeReport};
@@ -26,10 +26,10 @@ use crate::service::lifecycle::Lifecycle;
 use crate::service::ring::Ring;
 use crate::storage::{Storage, StorageStatus};
 
-/// How often this node checks whether it knows the new leader.
+/// How often to poll while waiting for a new leader or a new ring layout to reach this node.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Reads and changes the cluster, as this node knows it.
+/// Reports this node's view of the cluster, and performs administrative changes.
 #[derive(Debug)]
 pub(crate) struct Admin {
     pub(crate) flags: Arc<Flags>,
@@ -42,10 +42,10 @@ pub(crate) struct Admin {
     pub(crate) storage: Arc<Storage>,
     pub(crate) member_list: watch::Receiver<Arc<MemberList>>,
     pub(crate) gossip: Cluster,
-    pub(crate) registries: Option<watch::Receiver<Picture>>,
-    /// The reason why this node has no cluster yet, for people.
+    pub(crate) registries: Option<watch::Receiver<DiscoveryState>>,
+    /// A human-readable reason why this node has not joined a cluster yet.
     pub(crate) waits_for: watch::Receiver<Option<String>>,
-    /// The backups that may begin. Each keeps the tables and the memory of its moment.
+    /// Limits concurrent backups, because each one pins the tables and memtables of its snapshot.
     pub(crate) backups: Arc<Semaphore>,
 }
 
@@ -58,16 +58,16 @@ pub(crate) enum AdminError {
     /// The value is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// The state of the cluster forbids it. The text says what to change first.
+    /// The cluster's current state does not allow the change. The message says what to do first.
     #[error("{0}")]
     Conflict(String),
     /// There is no leader, or it was not reached in time.
     #[error("{0}; nothing was changed")]
     NoLeader(String),
-    /// The change has begun, but did not end in time. It may still be made.
+    /// The change was started, but did not finish in time. It may still take effect.
     #[error("{0}")]
     Timeout(String),
-    /// This node cannot answer now. Another one may.
+    /// This node cannot serve the request right now, but another node may be able to.
     #[error("{0}")]
     NotReady(String),
     /// The setting was not written, or may not have been.
@@ -76,7 +76,7 @@ pub(crate) enum AdminError {
 }
 
 impl Admin {
-    /// The members.
+    /// Lists the members of this node's cluster.
     pub(crate) fn members(&self) -> Members {
         let member_list = self.member_list.borrow().clone();
         let voters = self.view.voters();
@@ -89,9 +89,9 @@ impl Admin {
             _ => None,
         };
         let now = self.gossip.now();
-        // Gossip separates clusters by name only, and two may have the same one.
+        // Gossip tells clusters apart only by name, and two clusters can share a name.
         let own = self.view.cluster_id();
-        let ours = member_list.members.iter().filter(|(_, entry)| !entry.metadata.is_of_another(own));
+        let ours = member_list.members.iter().filter(|(_, entry)| !entry.metadata.is_in_other_cluster(own));
         let members = ours.map(|(id, entry)| {
             let heard = entry.last_heard.map(|heard| now.saturating_since(heard));
             let heard = if *id == self.view.me() { Some(Duration::ZERO) } else { heard };
@@ -100,17 +100,17 @@ impl Admin {
                 name: entry.metadata.name.clone(),
                 http: entry.metadata.http.clone(),
                 peer: entry.peer.to_string(),
-                state: state_of(entry.state),
+                state: to_api_member_state(entry.state),
                 incarnation: entry.incarnation,
                 role: role(*id),
                 priority: entry.metadata.priority,
                 zone: entry.metadata.zone.clone(),
                 last_seen_ms: heard.map(milliseconds),
-                round_trip_ms: entry.round_trip.map(to_the_microsecond),
+                round_trip_ms: entry.round_trip.map(to_fractional_millis),
                 suspected_by: entry.suspected_by.clone(),
             }
         });
-        // They still count as voters, and can be removed.
+        // Replicas that gossip has forgotten still count in Raft's membership, so list them to allow their removal.
         let forgotten = self.view.forgotten().into_iter().map(|id| Member {
             id,
             name: self.view.name(id),
@@ -127,24 +127,26 @@ impl Admin {
         });
         let mut members: Vec<Member> = members.chain(forgotten).collect();
         members.sort_by_key(|member| member.id);
-        let foreign =
-            member_list.members.values().filter(|entry| entry.state.is_live() && entry.metadata.is_of_another(own));
+        let foreign = member_list
+            .members
+            .values()
+            .filter(|entry| entry.state.is_live() && entry.metadata.is_in_other_cluster(own));
         let foreign = foreign.map(|entry| entry.metadata.http.clone()).collect();
         Members { cluster_id: own, local: self.view.me(), leader, members, foreign }
     }
 
-    /// Gossip's set of members: an LWW element set.
+    /// Returns gossip's membership state, which is an LWW element set.
     pub(crate) async fn state(&self) -> Result<State, AdminError> {
         let state = self.gossip.state().await.map_err(|_| AdminError::NotReady("gossip has stopped".to_owned()))?;
         let add_set = state.add_set.iter().map(|(id, (address, stamp))| (format!("{id}={address}"), stamp.to_bits()));
-        let removed = |(id, (address, stamp)): (&Uuid, &(Option<std::net::SocketAddr>, swim::Stamp))| {
+        let removed = |(id, (address, stamp)): (&Uuid, &(Option<std::net::SocketAddr>, swim::HlcTimestamp))| {
             let address = address.map(|address| address.to_string()).unwrap_or_default();
             (format!("{id}={address}"), stamp.to_bits())
         };
         Ok(State { add_set: add_set.collect(), remove_set: state.remove_set.iter().map(removed).collect() })
     }
 
-    /// The leader, if this node knows one.
+    /// Returns the leader, if this node knows one.
     pub(crate) fn leader(&self) -> Option<Leader> {
         let id = self.view.leader()?;
         let member_list = self.member_list.borrow().clone();
@@ -152,20 +154,20 @@ impl Admin {
         Some(Leader { id, name: metadata.name, http: metadata.http, term: self.view.raft_metrics().term })
     }
 
-    /// The reason why this node knows no leader, for people.
+    /// Returns a human-readable reason why this node has no leader.
     pub(crate) fn no_leader_reason(&self) -> String {
-        match (self.trouble(), self.view.cluster_id(), self.registries.as_ref()) {
-            _ if self.view.has_no_space_to_begin() => self.view.why_disk_full(),
+        match (self.why_not_participating(), self.view.cluster_id(), self.registries.as_ref()) {
+            _ if self.view.is_full_before_join() => self.view.why_disk_full(),
             (Some(trouble), ..) => trouble,
             (None, None, Some(picture)) => {
                 let picture = picture.borrow();
-                picture.trouble().unwrap_or_else(|| picture.story())
+                picture.problem().unwrap_or_else(|| picture.summary())
             }
             _ => self.view.why_no_leader(),
         }
     }
 
-    /// The state of this node, without the part about its client port.
+    /// Returns this node's status, except for the fields that describe its client port.
     pub(crate) fn status(&self) -> Status {
         let raft = self.view.raft_metrics();
         let health = self.replication.health.current();
@@ -187,7 +189,7 @@ impl Admin {
                 matched_index: index,
                 lag: index.map(|index| raft.last_log_index.saturating_sub(index)),
                 state: match member_list.members.get(&id) {
-                    Some(entry) => Some(state_of(entry.state)),
+                    Some(entry) => Some(to_api_member_state(entry.state)),
                     None => forgotten.contains(&id).then_some(MemberState::Failed),
                 },
                 snapshot_percent: snapshots.get(&id).copied(),
@@ -220,8 +222,8 @@ impl Admin {
             failures_tolerated: health.failures_tolerated().try_into().unwrap_or(u32::MAX),
             voter_failures_tolerated: health.kv_failures_tolerated().try_into().ok(),
             health: health.members().into_iter().map(|id| self.member_health(&health, id)).collect(),
-            disk: self.disk(),
-            network: self.links(&member_list),
+            disk: self.disk_status(),
+            network: self.peer_links(&member_list),
             security: None,
             time_ms: Some(self.view.clock.now().as_millis() as u64),
             keys: self.storage.state().keys(),
@@ -243,7 +245,7 @@ impl Admin {
         }
     }
 
-    fn disk(&self) -> Disk {
+    fn disk_status(&self) -> Disk {
         let status = self.storage.status();
         let StorageStatus { log_bytes, state_bytes, applied_bytes, sync_p50, sync_p99, disk, .. } = status;
         let ms = |duration: Duration| duration.as_secs_f64() * 1_000.0;
@@ -262,8 +264,8 @@ impl Admin {
         }
     }
 
-    /// The connections to other members, with the round trips that gossip measured.
-    fn links(&self, member_list: &MemberList) -> Vec<Link> {
+    /// Returns the connections to other members, with the round trips that gossip measured.
+    fn peer_links(&self, member_list: &MemberList) -> Vec<Link> {
         let reach = self.replication.peers.reach();
         let own = self.view.cluster_id();
         let replaced = self.view.replaced();
@@ -271,20 +273,20 @@ impl Admin {
         let link = |(id, entry): (&Uuid, &crate::members::member_list::MemberEntry)| {
             let reached = reach.get(id);
             let alive = entry.state == swim::MemberState::Alive;
-            let other_cluster = alive.then(|| entry.metadata.told_of_another(own, &replaced)).flatten();
-            let outdated = self.view.why_too_old(*id, &entry.metadata).filter(|_| alive);
+            let other_cluster = if alive { entry.metadata.other_cluster_warning(own, &replaced) } else { None };
+            let outdated = if alive { self.view.why_too_old(*id, &entry.metadata) } else { None };
             Link {
                 id: *id,
                 connected: reached.is_some_and(|reach| reach.connected),
                 version: reached.and_then(|reach| reach.version),
-                round_trip_ms: entry.round_trip.map(to_the_microsecond),
+                round_trip_ms: entry.round_trip.map(to_fractional_millis),
                 last_error: other_cluster.or(outdated).or_else(|| reached.and_then(|reach| reach.last_error.clone())),
             }
         };
         others.map(link).collect()
     }
 
-    /// The replicated configuration.
+    /// Returns the replicated configuration.
     pub(crate) fn config(&self) -> Config {
         let stored = self.storage.state().configuration().borrow().clone();
         Config {
@@ -334,7 +336,7 @@ impl Admin {
         Ok(self.config())
     }
 
-    /// Checks that the setting `voters` or `min_voters` may get this value.
+    /// Validates a new value for the setting `voters` or `min_voters`.
     async fn check_voter_count(&self, name: &str, count: u32, deadline: Instant) -> Result<(), AdminError> {
         let Config { voters, min_voters, .. } = self.config();
         if name == settings::VOTERS {
@@ -350,20 +352,21 @@ impl Admin {
                 "min-voters: {count} is above voters ({voters}); raise that first"
             )));
         }
-        if !self.view.reaches(ClusterVersion::V4_0, deadline).await {
+        if !self.view.wait_for_version(ClusterVersion::V4_0, deadline).await {
             let why = "min-voters needs release 4.0; upgrade all nodes, and run `muster finalize-upgrade` first";
             return Err(AdminError::Conflict(why.to_owned()));
         }
         Ok(())
     }
 
-    /// Ends a held upgrade: raises the cluster version, after which the previous release refuses the data.
+    /// Completes an upgrade that `--hold-version` has delayed, by raising the cluster version. After that, the previous
+    /// release refuses to open the data.
     pub(crate) async fn finalize_upgrade(&self, author: &Author, timeout: Duration) -> Result<(), AdminError> {
         self.keyspace.linearize(Instant::now() + timeout).await.map_err(WriteError::from)?;
         if self.view.version() >= ClusterVersion::NEWEST {
             return Ok(());
         }
-        if !self.view.all_know(ClusterVersion::NEWEST) {
+        if !self.view.all_support(ClusterVersion::NEWEST) {
             let why = "not all members run this release; upgrade or remove the others first. Nothing was changed";
             return Err(AdminError::Conflict(why.to_owned()));
         }
@@ -379,8 +382,12 @@ impl Admin {
     ) -> Result<Leader, AdminError> {
         let deadline = Instant::now() + timeout;
         let before = self.view.leadership().borrow().leader;
-        self.replication.requests.transfer(to, author, deadline).await.map_err(|refusal| self.refused(refusal))?;
-        // This node may hear from the new leader up to a heartbeat after the transfer.
+        self.replication
+            .requests
+            .transfer(to, author, deadline)
+            .await
+            .map_err(|refusal| self.refusal_to_error(refusal))?;
+        // It can take up to one heartbeat interval for this node to hear from the new leader.
         let is_new = |leader| to.map_or(before != Some(leader), |to| to == leader);
         let known = async {
             while !self.view.leader().is_some_and(is_new) {
@@ -395,7 +402,7 @@ impl Admin {
         })
     }
 
-    /// Removes a member that `is_live`, or a dead one.
+    /// Removes member `id`. With `is_live`, the member leaves gracefully; otherwise it is removed as a dead member.
     pub(crate) async fn remove(
         &self,
         id: Uuid,
@@ -410,10 +417,10 @@ impl Admin {
         } else {
             requests.remove(id, author, deadline).await
         };
-        removed.map_err(|refusal| self.refused(refusal))
+        removed.map_err(|refusal| self.refusal_to_error(refusal))
     }
 
-    /// Forgets the ring's data of a member that is gone for good, see [`plan::forget`].
+    /// Gives up on the ring data of a permanently lost member, see [`plan::forget`].
     pub(crate) async fn forget(
         &self,
         id: Uuid,
@@ -428,16 +435,16 @@ impl Admin {
         loop {
             let change = match plan::forget(&ring.layout(), id, force) {
                 Ok(None) => return Ok(()),
-                Err(Needed::Unknown) => return Err(AdminError::NotFound(format!("the ring has no member {id}"))),
+                Err(ForgetError::Unknown) => return Err(AdminError::NotFound(format!("the ring has no member {id}"))),
                 Ok(Some(_)) | Err(_) if ring.is_alive(id) => {
                     return refuse(format!(
                         "{name} is alive, and gives its data to others when it leaves: `muster leave`"
                     ));
                 }
-                Err(Needed::Member) => {
+                Err(ForgetError::Member) => {
                     return refuse(format!("{name} is still a member of the cluster; `muster remove` removes it"));
                 }
-                Err(Needed::Owner(slots)) => {
+                Err(ForgetError::Owner(slots)) => {
                     return refuse(format!(
                         "{name} still owns {slots} slots; `muster ring` shows when others have them. If they cannot \
                          move because a second disk is lost, see `--force` in `muster ring forget --help`"
@@ -447,7 +454,7 @@ impl Admin {
             };
             let version = change.version;
             self.keyspace.change_layout(change, author, deadline.saturating_duration_since(Instant::now())).await?;
-            // Another change may have come first. The next turn shows it.
+            // A concurrent change may have won instead of ours. The next iteration checks that against the new layout.
             while ring.layout().version < version {
                 if Instant::now() >= deadline {
                     let why =
@@ -459,9 +466,9 @@ impl Admin {
         }
     }
 
-    fn refused(&self, refusal: AdminRefusal) -> AdminError {
+    fn refusal_to_error(&self, refusal: AdminRefusal) -> AdminError {
         match refusal {
-            AdminRefusal::NotLeader(_) => AdminError::NoLeader(self.view.why_unanswered()),
+            AdminRefusal::NotLeader(_) => AdminError::NoLeader(self.view.why_leader_unavailable()),
             AdminRefusal::NotFound(reason) => AdminError::NotFound(reason),
             AdminRefusal::Conflict(reason) => AdminError::Conflict(reason),
             AdminRefusal::Timeout(reason) => AdminError::Timeout(reason),
@@ -469,7 +476,8 @@ impl Admin {
         }
     }
 
-    /// On the leader, the entries that the slowest replica lacks. Elsewhere, the committed ones that are not applied.
+    /// Returns the replication lag in log entries. On the leader, this is the lag of the slowest replica. On other
+    /// nodes, it is the number of committed entries that are not applied yet.
     pub(crate) fn lag(&self) -> u64 {
         let raft = self.view.raft_metrics();
         let slowest = self.view.matched().into_values().map(Option::unwrap_or_default).min();
@@ -478,20 +486,21 @@ impl Admin {
         })
     }
 
-    /// On the leader, how many milliseconds the slowest live replica is behind. Elsewhere, how far this node is behind.
+    /// Returns the replication lag in milliseconds: that of the slowest live replica on the leader, and this node's own
+    /// lag on other nodes.
     pub(crate) fn lag_ms(&self) -> u64 {
         let health = self.replication.health.current();
         let replicas = self.view.matched().into_keys().chain([self.view.me()]);
         replicas.filter_map(|id| health.report(id)).map(|report| milliseconds(report.lag.time)).max().unwrap_or(0)
     }
 
-    /// How many more nodes may fail before writes to either keyspace stop.
+    /// Returns how many more nodes may fail before writes to either keyspace stop.
     pub(crate) fn failures_tolerated(&self) -> u32 {
         self.replication.health.current().failures_tolerated().try_into().unwrap_or(u32::MAX)
     }
 }
 
-fn state_of(state: swim::MemberState) -> MemberState {
+fn to_api_member_state(state: swim::MemberState) -> MemberState {
     match state {
         swim::MemberState::Alive => MemberState::Alive,
         swim::MemberState::Suspect => MemberState::Suspect,
@@ -500,9 +509,9 @@ fn state_of(state: swim::MemberState) -> MemberState {
     }
 }
 
-/// Milliseconds with three digits behind the point, as far as binary fractions can.
-fn to_the_microsecond(duration: Duration) -> f64 {
-    // Exact below 2^53 microseconds, some 285 years.
+/// Converts a duration to fractional milliseconds with microsecond precision.
+fn to_fractional_millis(duration: Duration) -> f64 {
+    // The conversion to `f64` is exact below 2^53 microseconds, which is about 285 years.
     duration.as_micros() as f64 / 1_000.0
 }
 

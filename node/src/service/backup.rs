@@ -1,7 +1,7 @@
 //! Writes and reads backups, in [their format](muster_api::backup).
 //!
-//! A backup has `/kv` at one revision, with the leases, the users and the settings, but without the history. The ring
-//! has no common instant: each of its keys is at least as new as the start of the backup.
+//! A backup contains `/kv` at a single revision, including leases, users and settings, but not the history. The ring
+//! has no point-in-time snapshot: each of its keys is at least as new as the start of the backup.
 
 use std::io::{self, Read};
 use std::ops::ControlFlow::{Break, Continue};
@@ -27,25 +27,25 @@ use crate::service::admin::Admin;
 use crate::service::ring::{RingError, RingScan};
 use crate::storage::state::Reader;
 
-/// The node sends 256 KiB at a time. gRPC clients accept messages of up to 4 MiB.
+/// The size of one chunk of the backup stream. It must stay below the 4 MiB message limit of gRPC clients.
 const PIECE: usize = 256 << 10;
-/// After this time without a whole piece, the node sends what it has, because clients give up on a silent stream.
+/// If no full piece is ready after this time, send a partial one, because clients give up on an idle stream.
 const KEEPALIVE: Duration = Duration::from_secs(1);
 /// A backup that may be stale waits this long for a quorum, which is enough for an election.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a client may stop reading a backup. An upload or a compressor behind it can pause for minutes.
 pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(15 * 60);
 
-/// Where the pieces of a backup go.
+/// The channel that carries a backup to the client.
 type Pieces = mpsc::Sender<Result<Bytes, ReadError>>;
 
 /// The header of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BackupHeader {
-    /// `None` for a snapshot of etcd.
+    /// The cluster that made the backup, or `None` for an etcd snapshot.
     pub(crate) cluster: Option<Uuid>,
     pub(crate) revision: u64,
-    /// When it was made, in seconds since 1970; 0: that is not known.
+    /// The creation time in Unix seconds, or 0 if it is unknown.
     pub(crate) made: u64,
 }
 
@@ -53,16 +53,16 @@ pub(crate) struct BackupHeader {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BackupOptions {
     pub(crate) with_ring: bool,
-    /// Save the ring although some slots lack a quorum. A stale backup does so in any case.
+    /// Include the ring even if some slots lack a quorum of live owners. A stale backup always does.
     pub(crate) allow_partial_ring: bool,
     /// Without a quorum, save what can be reached and mark the backup as stale, instead of failing.
     pub(crate) allow_stale: bool,
 }
 
-/// A backup under way.
+/// A backup in progress.
 struct BackupWriter {
     pending: Vec<u8>,
-    /// The checksum and the length of the bytes before the pending ones.
+    /// The checksum and the length of everything written before `pending`.
     sum: Context,
     length: usize,
     summary: Summary,
@@ -70,7 +70,8 @@ struct BackupWriter {
 }
 
 impl Admin {
-    /// Begins a backup, and returns its revision and its bytes. It includes every earlier write unless it is marked as stale.
+    /// Starts a backup, and returns its revision and its byte stream. Unless it is marked as stale, the backup includes
+    /// every earlier write.
     pub(crate) async fn backup(
         &self,
         BackupOptions { with_ring, allow_partial_ring, allow_stale }: BackupOptions,
@@ -89,8 +90,11 @@ impl Admin {
         if stale {
             log::warn!("making a backup without a quorum, so it may lack recent writes");
         }
-        let ring =
-            if with_ring { Some(self.ring.scan(stale || allow_partial_ring).await.map_err(ring_error)?) } else { None };
+        let ring = if with_ring {
+            Some(self.ring.scan(stale || allow_partial_ring).await.map_err(to_backup_error)?)
+        } else {
+            None
+        };
         let state = self.storage.state().clone();
         let reader = world::spawn_blocking(move || state.reader()).await;
         let reader = reader.map_err(|error| ReadError::Storage(error.to_string()))??;
@@ -103,11 +107,11 @@ impl Admin {
             secured: !self.gossip.keys().is_open(),
             ..Summary::default()
         };
-        // One piece waits, so the node reads as fast as the client does.
+        // Buffer only one piece, so that a slow client applies backpressure.
         let (pieces, mut written) = mpsc::channel(1);
         tokio::spawn(async move {
             let _permit = permit;
-            if let Err(error) = write(reader, ring, summary, pieces.clone()).await
+            if let Err(error) = write_backup(reader, ring, summary, pieces.clone()).await
                 && !pieces.is_closed()
             {
                 log::warn!("a backup has failed: {error}");
@@ -118,9 +122,14 @@ impl Admin {
     }
 }
 
-/// Writes a backup, and adds the counts to its `summary`. Without `ring`, the backup says that it lacks the ring. Fails
-/// with [`ReadError::Interrupted`] if the client has gone.
-async fn write(reader: Reader, ring: Option<RingScan>, summary: Summary, pieces: Pieces) -> Result<(), ReadError> {
+/// Writes a backup and fills in the counts of its `summary`. Without `ring`, the summary records that the ring was
+/// omitted. Fails with [`ReadError::Interrupted`] if the client disconnects.
+async fn write_backup(
+    reader: Reader,
+    ring: Option<RingScan>,
+    summary: Summary,
+    pieces: Pieces,
+) -> Result<(), ReadError> {
     let Summary { cluster, revision, made, .. } = summary;
     let mut pending = [&MAGIC[..], &FORMAT.to_le_bytes()].concat();
     append(&BackupHeader { cluster, revision, made }, &mut pending)?;
@@ -133,15 +142,16 @@ async fn write(reader: Reader, ring: Option<RingScan>, summary: Summary, pieces:
     writer.finish().await
 }
 
-/// The error of a backup whose ring cannot be read.
-fn ring_error(error: RingError) -> ReadError {
+/// Returns the error of a backup whose ring cannot be read.
+fn to_backup_error(error: RingError) -> ReadError {
     ReadError::NotReady(format!(
-        "the backup would lack keys of the ring: {error}; `--stale` saves what can be reached, and `--without-ring` only /kv"
+        "the backup would lack keys of the ring: {error}; `--stale` saves what can be reached, and \
+         `--without-ring` only /kv"
     ))
 }
 
 impl BackupWriter {
-    /// Blocks.
+    /// Appends the contents of `/kv` to the backup. Call this on a blocking thread.
     fn add_kv(&mut self, reader: &Reader) -> Result<(), ReadError> {
         let mut added = Ok(());
         reader.export(|item| {
@@ -159,7 +169,7 @@ impl BackupWriter {
             Item::Setting(..) | Item::End => {}
         }
         append(item, &mut self.pending)?;
-        for piece in self.take_pieces(PIECE) {
+        for piece in self.drain_chunks(PIECE) {
             self.pieces.blocking_send(Ok(piece)).map_err(|_| ReadError::Interrupted)?;
         }
         Ok(())
@@ -168,13 +178,13 @@ impl BackupWriter {
     async fn add_ring(&mut self, mut scan: RingScan) -> Result<(), ReadError> {
         let mut keys = 0;
         let mut last_sent = Instant::now();
-        while let Some(page) = scan.next_page().await.map_err(ring_error)? {
-            for record in page.into_iter().filter_map(|(key, record)| ring_record(key, record)) {
+        while let Some(page) = scan.next_page().await.map_err(to_backup_error)? {
+            for record in page.into_iter().filter_map(|(key, record)| to_backup_record(key, record)) {
                 append(&Some(record), &mut self.pending)?;
                 keys += 1;
             }
             let min_piece = if last_sent.elapsed() >= KEEPALIVE { 1 } else { PIECE };
-            for piece in self.take_pieces(min_piece) {
+            for piece in self.drain_chunks(min_piece) {
                 self.pieces.send(Ok(piece)).await.map_err(|_| ReadError::Interrupted)?;
                 last_sent = Instant::now();
             }
@@ -185,8 +195,8 @@ impl BackupWriter {
         Ok(())
     }
 
-    /// Takes as many pending bytes as are a multiple of `unit`.
-    fn take_pieces(&mut self, unit: usize) -> Vec<Bytes> {
+    /// Removes the largest multiple of `unit` bytes from the pending buffer, and splits it into pieces.
+    fn drain_chunks(&mut self, unit: usize) -> Vec<Bytes> {
         let taken = self.pending.drain(..self.pending.len() / unit * unit);
         self.sum.update(taken.as_slice());
         self.length += taken.len();
@@ -204,9 +214,10 @@ impl BackupWriter {
     }
 }
 
-/// `None`: the key has no value left. A delete beside a value stays, because it may hide that value. A value stays with
-/// its expiry even if that has passed, so that no clock can thin out a backup.
-fn ring_record(key: Bytes, record: Record) -> Option<RingRecord> {
+/// Converts a record for the backup, or returns `None` if the key is deleted. A tombstone that is concurrent with a
+/// value is kept, because it may hide that value. Expired values are kept too, so that a wrong clock cannot drop data
+/// from a backup.
+fn to_backup_record(key: Bytes, record: Record) -> Option<RingRecord> {
     let sibling = |Version { value, metadata, .. }| RingSibling {
         value,
         content_type: metadata.content_type,
@@ -216,6 +227,7 @@ fn ring_record(key: Bytes, record: Record) -> Option<RingRecord> {
     (!record.is_deleted()).then_some(RingRecord { key, siblings })
 }
 
+/// Encodes `record` as one length-prefixed frame of a backup, and appends the frame to `into`.
 pub(crate) fn append(record: &impl Serialize, into: &mut Vec<u8>) -> Result<(), ReadError> {
     let failed = |why: String| ReadError::Storage(format!("an item of the backup cannot be encoded: {why}"));
     let bytes = postcard::to_stdvec(record).map_err(|error| failed(error.to_string()))?;
@@ -227,7 +239,7 @@ pub(crate) fn append(record: &impl Serialize, into: &mut Vec<u8>) -> Result<(), 
     Ok(())
 }
 
-/// Reads the head, an item, or an optional record of the ring.
+/// Reads and decodes one length-prefixed frame of a backup: the header, a `/kv` item, or an optional ring record.
 pub(crate) fn read<T: DeserializeOwned>(file: &mut impl Read) -> io::Result<T> {
     let frame = read_frame(file)?;
     postcard::from_bytes(&frame).map_err(|error| io::Error::other(format!("an item in it cannot be read ({error})")))

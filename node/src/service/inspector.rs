@@ -1,7 +1,7 @@
-//! Asks other nodes about themselves, for views of the whole cluster.
+//! Queries other nodes for their status, to build cluster-wide views.
 //!
-//! The questions use the peer port, because a node has no credentials for the client ports. The answers are JSON, so a
-//! later release may add fields.
+//! Queries use the peer port, because a node has no credentials for other nodes' client ports. Responses are JSON, so
+//! that later releases can add fields.
 
 use std::io;
 use std::sync::{Arc, OnceLock, Weak};
@@ -18,29 +18,52 @@ use crate::peers::rpc::{self, Request, RpcClient, RpcError};
 use crate::peers::{ConnectError, PeerStream};
 use crate::raft::{ClusterView, Replication};
 
-/// The kind of the connections.
+/// The stream type of inspection connections.
 pub(crate) const INSPECT_STREAM: u8 = 20;
 
-/// A node answers from memory, so it is in trouble if it takes longer.
+/// The timeout for one query. It is short because a healthy node responds from memory.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A question to a node. New variants go at the end.
+/// An inspection request to a node. Add new variants at the end, to keep the wire format compatible.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum Question {
     Ping,
-    /// Its status, members, readiness and ring.
+    /// Asks for the node's status, member list, readiness and view of the ring.
     View,
-    /// The requests that it has served lately.
+    /// Asks for statistics on the requests that the node has served recently.
     Traffic,
 }
 
-/// The part of a node that knows the answers.
+/// The component that produces this node's responses.
 pub(crate) trait Respondent: Send + Sync {
-    /// Returns JSON.
-    fn answer(&self, question: Question) -> BoxFuture<'_, Option<String>>;
+    /// Returns the response as JSON.
+    fn respond(&self, question: Question) -> BoxFuture<'_, Option<String>>;
 }
 
-/// Asks and answers.
+/// Why a node gave no usable response. Operators see these messages next to the name of the node.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InspectError {
+    #[error("no answer within {} s", TIMEOUT.as_secs())]
+    Timeout,
+    #[error("it is starting or stopping")]
+    NotServing,
+    #[error("its address is unknown")]
+    UnknownAddress,
+    #[error("it is in no cluster yet")]
+    NoCluster,
+    #[error("it runs a release before 3.8")]
+    TooOld,
+    #[error("connection refused")]
+    Refused,
+    #[error("{0}")]
+    Connect(ConnectError),
+    #[error("{0}")]
+    Rpc(RpcError),
+    #[error(transparent)]
+    Malformed(#[from] serde_json::Error),
+}
+
+/// Sends questions to other nodes, and serves theirs.
 #[derive(Debug)]
 pub(crate) struct Inspector {
     view: Arc<ClusterView>,
@@ -54,22 +77,21 @@ impl Inspector {
         Self { view: replication.view.clone(), calls, respondent: OnceLock::new() }
     }
 
-    /// Begins to answer.
-    pub(crate) fn answer_with(&self, respondent: Weak<dyn Respondent>) {
+    /// Starts serving questions with `respondent`.
+    pub(crate) fn set_respondent(&self, respondent: Weak<dyn Respondent>) {
         self.respondent.get_or_init(|| respondent);
     }
 
-    /// Asks any node, including this one. The error says why there is no answer, for people.
-    pub(crate) async fn ask<T: DeserializeOwned>(&self, id: Uuid, question: Question) -> Result<T, String> {
+    /// Sends a question to any node, including this one.
+    pub(crate) async fn ask<T: DeserializeOwned>(&self, id: Uuid, question: Question) -> Result<T, InspectError> {
         let asked = async {
-            if id == self.view.me() { Ok(self.answer(question).await) } else { self.ask_peer(id, question).await }
+            if id == self.view.me() { Ok(self.respond(question).await) } else { self.ask_peer(id, question).await }
         };
-        let answer =
-            timeout(TIMEOUT, asked).await.map_err(|_| format!("no answer within {} s", TIMEOUT.as_secs()))??;
-        serde_json::from_str(&answer.ok_or("it is starting or stopping")?).map_err(|error| error.to_string())
+        let response = timeout(TIMEOUT, asked).await.map_err(|_| InspectError::Timeout)??;
+        Ok(serde_json::from_str(&response.ok_or(InspectError::NotServing)?)?)
     }
 
-    /// Whether a node is alive, but runs a release that knows no questions.
+    /// Returns whether a node is alive, but runs a release that does not support inspection.
     pub(crate) fn is_too_old(&self, id: Uuid) -> bool {
         self.view
             .member_list()
@@ -80,28 +102,28 @@ impl Inspector {
 
     /// Serves a connection of a peer, until it ends.
     pub(crate) async fn serve(&self, stream: PeerStream) -> io::Result<()> {
-        rpc::serve(stream.into_split(), |question| self.answer(question)).await
+        rpc::serve(stream.into_split(), |question| self.respond(question)).await
     }
 
-    async fn ask_peer(&self, id: Uuid, question: Question) -> Result<Option<String>, String> {
+    async fn ask_peer(&self, id: Uuid, question: Question) -> Result<Option<String>, InspectError> {
         let member_list = self.view.member_list();
-        let metadata = &member_list.members.get(&id).ok_or("its address is unknown")?.metadata;
-        // A connection would admit the node, which only the leader may do.
+        let metadata = &member_list.members.get(&id).ok_or(InspectError::UnknownAddress)?.metadata;
+        // Connecting to a node that has no cluster would admit it to ours, which only the leader may do.
         if metadata.cluster_id.is_none() {
-            return Err("it is in no cluster yet".to_owned());
+            return Err(InspectError::NoCluster);
         }
         if metadata.version < ClusterVersion::V3_8 {
-            return Err("it runs a release before 3.8".to_owned());
+            return Err(InspectError::TooOld);
         }
         self.calls.send(id, question).await.map_err(|error| match error {
-            RpcError::Unsent(ConnectError::Refused(_)) => "connection refused".to_owned(),
-            RpcError::Unsent(why) => why.to_string(),
-            error => error.to_string(),
+            RpcError::Unsent(ConnectError::Refused(_)) => InspectError::Refused,
+            RpcError::Unsent(why) => InspectError::Connect(why),
+            error => InspectError::Rpc(error),
         })
     }
 
-    async fn answer(&self, question: Question) -> Option<String> {
-        self.respondent.get()?.upgrade()?.answer(question).await
+    async fn respond(&self, question: Question) -> Option<String> {
+        self.respondent.get()?.upgrade()?.respond(question).await
     }
 }
 

@@ -14,20 +14,20 @@ use muster_api::usage::{KeyGroup, MAX_ROWS, Stored, Usage};
 use super::kv::Keyspace;
 use super::ring::{Ring, RingError};
 use crate::model::keys::KeySet;
-use crate::model::tally::{Amount, Tally, folder_ends};
+use crate::model::tally::{Amount, Tally, directory_ends};
 use crate::model::{Freshness, Keys, LeaseId, ReadError, Rejection};
 use crate::storage::state::{KeyRow, Reader};
 
-/// A list of leases names this many keys of each.
+/// The number of keys that a lease listing shows for each lease.
 const SHOWN_KEYS: usize = 3;
 
-/// At most this many questions about leases go to the leader at once.
+/// The maximum number of concurrent lease lookups on the leader.
 const LEASES_AT_ONCE: usize = 64;
 
-/// The name of a group is cut after this many bytes below the prefix.
+/// Group names are truncated to this many bytes after the prefix.
 const MAX_GROUP_NAME: usize = 1_024;
 
-/// Sums up keys by their folders, `depth` levels below a prefix.
+/// Aggregates key counts and sizes by directory, `depth` levels below a prefix.
 #[derive(Debug, Clone)]
 pub(crate) struct UsageCounter {
     prefix: Key,
@@ -37,23 +37,23 @@ pub(crate) struct UsageCounter {
 }
 
 impl UsageCounter {
-    /// `depth` is at least 1.
+    /// Creates a counter that groups the keys `depth` levels below `prefix`. `depth` must be at least 1.
     pub(crate) fn new(prefix: Key, depth: usize) -> Self {
         Self { prefix, depth, groups: Tally::default(), total: Stored::default() }
     }
 
-    /// Counts this node's copy of `/kv`. It reads no large values.
+    /// Counts the keys and bytes in this node's copy of `/kv`, without loading large values.
     pub(crate) async fn count_kv(self, keyspace: &Keyspace, readable: KeySet) -> Result<Usage, ReadError> {
         let keys = readable.within(&Keys::Prefix(self.prefix.clone().into()));
         let count = move |reader: &Reader| {
             let mut counter = self.clone();
-            scan(reader, &keys, None, |row| counter.add(row.key, row.value_len()))?;
+            scan_key_set(reader, &keys, None, |row| counter.add(row.key, row.value_len()))?;
             Ok(counter.finish())
         };
         Ok(keyspace.scan(count).await?.data)
     }
 
-    /// Counts the ring. It reads all records, because their hashes scatter the keys of a prefix.
+    /// Counts the keys and bytes in the ring. This scans every record, because hashing scatters the keys of a prefix.
     pub(crate) async fn count_ring(mut self, ring: &Ring, readable: KeySet) -> Result<Usage, RingError> {
         let keys = readable.within(&Keys::Prefix(self.prefix.clone().into()));
         if keys.is_empty() {
@@ -74,7 +74,7 @@ impl UsageCounter {
 
     fn add(&mut self, key: &[u8], value_len: usize) {
         let start = self.prefix.as_bytes().len();
-        let end = folder_ends(key).filter(|end| *end > start).nth(self.depth - 1).unwrap_or(key.len());
+        let end = directory_ends(key).filter(|end| *end > start).nth(self.depth - 1).unwrap_or(key.len());
         let stored = Stored { keys: 1, bytes: (key.len() + value_len) as u64 };
         self.groups.add(Some(key[..end.min(start + MAX_GROUP_NAME)].to_vec()), stored);
         self.total.add(stored);
@@ -89,7 +89,8 @@ impl UsageCounter {
     }
 }
 
-/// Lists the locks in this node's copy. It looks at every key, because etcd's clients put locks anywhere.
+/// Lists the locks in this node's copy of `/kv`. This scans every key, because etcd clients may create locks under any
+/// prefix.
 pub(crate) async fn locks(
     keyspace: &Keyspace,
     readable: KeySet,
@@ -99,8 +100,8 @@ pub(crate) async fn locks(
     let list = move |reader: &Reader| {
         let mut locks: BTreeMap<Key, HeldLock> = BTreeMap::new();
         let mut more = false;
-        scan(reader, &readable, Some(after.as_bytes()), |row| {
-            let Some((prefix, contender)) = contender(&row).filter(|(prefix, _)| *prefix > after) else { return };
+        scan_key_set(reader, &readable, Some(after.as_bytes()), |row| {
+            let Some((prefix, contender)) = parse_lock_key(&row).filter(|(prefix, _)| *prefix > after) else { return };
             let holder = match locks.remove(&prefix) {
                 Some(known) if known.token < contender.token => HeldLock { waiting: known.waiting + 1, ..known },
                 Some(known) => HeldLock { waiting: known.waiting + 1, ..contender },
@@ -112,14 +113,14 @@ pub(crate) async fn locks(
                 more = true;
             }
         })?;
-        let next = locks.keys().next_back().filter(|_| more).cloned();
+        let next = if more { locks.keys().next_back().cloned() } else { None };
         Ok(LockPage { locks: locks.into_values().collect(), next })
     };
     Ok(keyspace.scan(list).await?.data)
 }
 
-/// If a key belongs to a lock, returns the lock's prefix, and the lock as if this key held it.
-fn contender(row: &KeyRow<'_>) -> Option<(Key, HeldLock)> {
+/// If `row` is a key in a lock's queue, returns the lock's prefix and a `HeldLock` that names this key as the holder.
+fn parse_lock_key(row: &KeyRow<'_>) -> Option<(Key, HeldLock)> {
     let found = row.without_value();
     let prefix = lock_of(row.key, found.lease)?;
     let path = prefix.strip_suffix(b"/")?;
@@ -131,7 +132,7 @@ fn contender(row: &KeyRow<'_>) -> Option<(Key, HeldLock)> {
     ))
 }
 
-/// Lists the leases in this node's copy, and asks the leader for their times.
+/// Lists the leases in this node's copy, and asks the leader for their remaining time.
 pub(crate) async fn leases(
     keyspace: &Keyspace,
     readable: KeySet,
@@ -149,17 +150,17 @@ pub(crate) async fn leases(
     let mut page = keyspace.read(None, Freshness::default(), timeout, select).await?.data;
     let more = page.len() > limit;
     page.truncate(limit);
-    let next = page.last().filter(|_| more).map(|(id, _)| *id);
-    let described = stream::iter(page).map(|(id, keys)| describe(keyspace, id, keys, timeout));
+    let next = if more { page.last().map(|(id, _)| *id) } else { None };
+    let described = stream::iter(page).map(|(id, keys)| fetch_lease_info(keyspace, id, keys, timeout));
     let leases: Vec<Option<LeaseInfo>> = described.buffered(LEASES_AT_ONCE).try_collect().await?;
     Ok(LeasePage { leases: leases.into_iter().flatten().collect(), next })
 }
 
-/// A lease with its first keys, if the caller may know of it.
+/// Returns a lease with its first keys, or `None` if the caller is not allowed to see it.
 fn visible_lease(reader: &Reader, id: LeaseId, readable: &KeySet) -> Result<Option<(LeaseId, Vec<Key>)>, ReadError> {
     let first = reader.leased(id, None, SHOWN_KEYS + 1)?.unwrap_or_default();
     if *readable != KeySet::of([&Keys::ALL]) {
-        // The id of an empty lease would let a limited user revoke it.
+        // Hide empty leases from restricted users, who could revoke them if they knew their ids.
         if first.is_empty() {
             return Ok(None);
         }
@@ -174,8 +175,8 @@ fn visible_lease(reader: &Reader, id: LeaseId, readable: &KeySet) -> Result<Opti
     Ok(Some((id, first.into_iter().map(Key::from).collect())))
 }
 
-/// Adds the time that a lease has left. `None`: it has ended meanwhile.
-async fn describe(
+/// Looks up a lease's remaining time. Returns `None` if the lease has ended in the meantime.
+async fn fetch_lease_info(
     keyspace: &Keyspace,
     id: LeaseId,
     mut keys: Vec<Key>,
@@ -187,11 +188,11 @@ async fn describe(
     };
     let more = keys.len() > SHOWN_KEYS;
     keys.truncate(SHOWN_KEYS);
-    let next = keys.last().filter(|_| more).cloned();
+    let next = if more { keys.last().cloned() } else { None };
     Ok(Some(LeaseInfo { id, ttl: Span(time.ttl), remaining_ms: time.remaining.as_millis() as u64, keys, next }))
 }
 
-fn scan(
+fn scan_key_set(
     reader: &Reader,
     keys: &KeySet,
     after: Option<&[u8]>,

@@ -1,4 +1,4 @@
-//! The first and the last step of this node as a member, and the question whether another node may stop.
+//! Handles how this node joins and leaves a cluster, and decides whether a node is safe to stop.
 //!
 //! ```text
 //!           live nodes have the votes and                    other nodes have
@@ -7,7 +7,8 @@
 //!                                       ^─────────────────┘ restarted
 //! ```
 //!
-//! Orchestrators stop the next old node as soon as a new node is ready. So a new node is ready only when that is safe.
+//! Orchestrators stop the next old node as soon as a new node is ready, so a new node reports ready only once that is
+//! safe.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,9 +21,9 @@ use uuid::Uuid;
 
 use crate::members::context::Context;
 use crate::members::member_list::{NodeMetadata, Phase};
-use crate::model::{Author, ClusterVersion};
-use crate::raft::Replication;
+use crate::model::{Author, ClusterVersion, ReadError};
 use crate::raft::health::Blocker;
+use crate::raft::{AdminRefusal, Replication};
 use crate::service::kv::Keyspace;
 use crate::storage::Storage;
 
@@ -31,12 +32,27 @@ const MIN_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 /// How long this node may take to catch up before it probes the others.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a stopping node tries to begin leaving. Docker kills a container after 10 s by default.
+/// How long a stopping node keeps trying to start leaving. Docker kills a container after 10 s by default.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Once its data moves, the node also outlasts an election or the restart of a receiver.
+/// How long a leaving node keeps retrying after an error once its data has started to move. This is long enough for an
+/// election or the restart of a receiving node.
 const INTERRUPTION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the leader may take to remove this node, once the node has no data.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Why this node cannot leave its cluster.
+#[derive(Debug, thiserror::Error)]
+pub enum LeaveError {
+    /// This node could not catch up with the leader.
+    #[error(transparent)]
+    NotCaughtUp(#[from] ReadError),
+    /// Some nodes are too old to support leaving.
+    #[error("not all nodes run release 3.6 or later")]
+    OldRelease,
+    /// The leader refused the removal, or did not confirm it in time.
+    #[error(transparent)]
+    Refused(#[from] AdminRefusal),
+}
 
 /// Moves this node from one [`Phase`] to the next.
 #[derive(Debug)]
@@ -46,7 +62,8 @@ pub struct Lifecycle {
     replication: Arc<Replication>,
     keyspace: Arc<Keyspace>,
     storage: Arc<Storage>,
-    /// Once this check has passed, it never fails again.
+    /// The readiness check that reports whether a new node has finished joining. Once it has passed, it never fails
+    /// again.
     takeover: Mutex<Check>,
 }
 
@@ -65,16 +82,16 @@ impl Lifecycle {
         Self { context, metadata, replication, keyspace, storage, takeover: Mutex::new(takeover) }
     }
 
-    /// The check of `/readyz` for a new node.
-    pub(crate) fn takeover(&self) -> Check {
+    /// Returns the `/readyz` check that keeps a new node unready until it has finished joining.
+    pub(crate) fn takeover_check(&self) -> Check {
         self.takeover.lock().clone()
     }
 
-    /// Probes all members, and says whether the cluster would survive the loss of `node` with its disk. Without a
-    /// `node`, it says that for every node.
+    /// Probes all members, and checks whether the cluster would survive losing `node` and its disk. If `node` is
+    /// `None`, checks that for each node.
     pub async fn safe_to_stop(&self, node: Option<Uuid>) -> Check {
-        if let Err(why) = self.catch_up().await {
-            return Check::failed(why);
+        if let Err(why) = self.catch_up_with_leader().await {
+            return Check::failed(why.to_string());
         }
         let health = self.replication.health.probe_all().await;
         let (blockers, who) = match node {
@@ -84,45 +101,47 @@ impl Lifecycle {
         if blockers.is_empty() {
             Check::passed(format!("{who} may stop"))
         } else {
-            Check::failed(self.describe(&blockers))
+            Check::failed(self.describe_blockers(&blockers))
         }
     }
 
-    /// On a new node, waits until live nodes have the votes and slots of absent nodes. The node is ready afterwards.
-    /// There is no timeout: if slots have lost their quorum, only their owners or an operator can end the wait.
+    /// On a new node, waits until live nodes have taken over the votes and slots of nodes that are down, and then marks
+    /// the node as ready. There is no timeout: if slots have lost their quorum, only their owners or an operator can
+    /// end the wait.
     pub(crate) async fn take_over(&self) {
-        if self.takeover().ok {
+        if self.takeover_check().ok {
             return;
         }
         let mut pause = MIN_PAUSE;
         loop {
-            // After an error, the other checks say why this node has not caught up.
-            if self.catch_up().await.is_ok() {
+            // An error needs no report here, because the other readiness checks explain why this node has not caught
+            // up.
+            if self.catch_up_with_leader().await.is_ok() {
                 let monitor = &self.replication.health;
                 monitor.note_joining();
                 let blockers = monitor.probe_all().await.why_new_node_waits(self.replication.view.me());
                 if blockers.is_empty() {
                     break;
                 }
-                *self.takeover.lock() = Check::failed(self.describe(&blockers));
+                *self.takeover.lock() = Check::failed(self.describe_blockers(&blockers));
             }
             sleep(pause).await;
             pause = MAX_PAUSE.min(pause * 2);
         }
         log::info!("this node has finished joining");
         *self.takeover.lock() = Check::passed("this node has finished joining");
-        self.enter(Phase::Serving);
+        self.publish_phase(Phase::Serving);
         if let Err(error) = self.context.with_identity(|identity| identity.set_was_ready()).await {
             log::warn!("{error}; after a restart, this node waits like a new one");
         }
     }
 
-    /// Gives this node's slots to other nodes, and then has the leader remove it. Until that last step, the cluster
-    /// notes no removal, so the node stays a member if its process ends.
+    /// Hands off this node's slots, and then asks the leader to remove it. The cluster records no removal before that
+    /// last step, so the node remains a member if its process exits early.
     ///
     /// # Errors
-    /// The reason why the node cannot leave, for people.
-    pub async fn leave(&self) -> Result<(), String> {
+    /// Returns the last [`LeaveError`] if the node is still unable to leave when the timeout expires.
+    pub async fn leave(&self) -> Result<(), LeaveError> {
         let mut deadline = Instant::now() + REFUSAL_TIMEOUT;
         loop {
             match self.try_to_leave().await {
@@ -135,35 +154,35 @@ impl Lifecycle {
         }
     }
 
-    /// Returns false while this node still has data of the ring.
-    async fn try_to_leave(&self) -> Result<bool, String> {
+    /// Makes one attempt to leave. Returns false while this node still holds ring data.
+    async fn try_to_leave(&self) -> Result<bool, LeaveError> {
         let Replication { view, requests, .. } = &*self.replication;
         let me = view.me();
-        self.catch_up().await?;
+        self.catch_up_with_leader().await?;
         if view.version() < ClusterVersion::V3_6 {
-            return Err("not all nodes run release 3.6 or later".to_owned());
+            return Err(LeaveError::OldRelease);
         }
-        requests.check_removal(me, true).await.map_err(|refusal| refusal.to_string())?;
-        self.enter(Phase::Leaving);
+        requests.check_removal(me, true).await?;
+        self.publish_phase(Phase::Leaving);
         if self.storage.state().layout().borrow().may_have_data(me) {
             return Ok(false);
         }
-        let removed = requests.leave(me, &Author::Node, Instant::now() + REMOVAL_TIMEOUT).await;
-        removed.map(|()| true).map_err(|refusal| refusal.to_string())
+        requests.leave(me, &Author::Node, Instant::now() + REMOVAL_TIMEOUT).await?;
+        Ok(true)
     }
 
-    /// A leaving node keeps that phase.
-    fn enter(&self, phase: Phase) {
+    /// Publishes a new phase, unless the node is already leaving.
+    fn publish_phase(&self, phase: Phase) {
         if self.metadata.borrow().phase != Phase::Leaving {
             self.metadata.send_modify(|metadata| metadata.phase = phase);
         }
     }
 
-    async fn catch_up(&self) -> Result<(), String> {
-        self.keyspace.linearize(Instant::now() + CATCH_UP_TIMEOUT).await.map_err(|error| error.to_string())
+    async fn catch_up_with_leader(&self) -> Result<(), ReadError> {
+        self.keyspace.linearize(Instant::now() + CATCH_UP_TIMEOUT).await
     }
 
-    fn describe(&self, blockers: &[Blocker]) -> String {
+    fn describe_blockers(&self, blockers: &[Blocker]) -> String {
         let texts = blockers.iter().map(|blocker| blocker.describe(|id| self.replication.view.label(id)));
         texts.collect::<Vec<_>>().join("; ")
     }

@@ -1,4 +1,4 @@
-//! Locks, made of keys, leases and watches.
+//! Distributed locks, built on keys, leases and watches.
 //!
 //! ```text
 //! _locks/backup/<lease A>   created at revision 7    holds the lock, with the token 7
@@ -6,13 +6,14 @@
 //! _locks/backup/<lease B>   created at revision 12   watches the key of C
 //! ```
 //!
-//! Each client puts a key with its lease, and the oldest key holds the lock. So clients get the lock in the order in
-//! which they asked, tokens grow, and a release wakes only one client.
+//! Each client puts a key attached to its lease, and the oldest key holds the lock. As a result, clients acquire the
+//! lock in FIFO order, fencing tokens increase, and a release wakes only one client.
 //!
 //! # Calls that give up
 //!
-//! A call that ends without the lock must remove its key, because the lease may live on. But all calls with one lease
-//! share that key, also on different nodes, and another call may have reported the lock. The modify revision decides:
+//! A call that ends without the lock must remove its key, because the lease may outlive the call. However, all calls
+//! with the same lease share that key, even across nodes, and another call may have told the client that it holds the
+//! lock. The key's modify revision therefore decides which call owns it:
 //!
 //! | the call finds | it writes the key | if it gives up, it deletes the key |
 //! |---|---|---|
@@ -20,7 +21,7 @@
 //! | a key that waits | once, if the key still waits, and owns it | the same |
 //! | a key that holds the lock, and that it does not own | before it reports the lock | never |
 //!
-//! So at most one call can delete a key, and no call can once the lock was reported.
+//! So at most one call can delete a key, and none can once the client has been told that it holds the lock.
 
 use std::num::NonZeroU64;
 use std::sync::Arc;
@@ -39,9 +40,9 @@ use crate::model::{
 };
 use crate::service::kv::Keyspace;
 
-/// Ten years. A cleanup waits for a leader without a limit, because no lease expires meanwhile.
-const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
-/// The pause before a cleanup that was refused is tried again.
+/// Effectively no timeout. A cleanup waits indefinitely for a leader, because no lease expires without one.
+const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 3_600);
+/// The delay before retrying a failed cleanup.
 const RETRY: Duration = Duration::from_millis(100);
 
 /// A client that holds a lock or waits for it.
@@ -49,29 +50,30 @@ const RETRY: Duration = Duration::from_millis(100);
 pub struct Contender {
     /// The fencing token: the create revision of its key.
     pub token: u64,
-    /// Its lease.
+    /// The lease that the contender's key is attached to.
     pub lease: LeaseId,
-    /// Its key.
+    /// The contender's key in the lock's queue.
     pub key: Bytes,
-    /// The value of that key.
+    /// The value of `key`.
     pub value: Bytes,
-    /// The modify revision of that key.
+    /// The modify revision of `key`.
     modified: u64,
 }
 
 /// A request for a lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LockRequest {
-    /// The lock.
+    /// The lock to acquire.
     pub name: LockName,
-    /// The client. The node cleans up in its own name, because the client may have lost its permissions by then.
+    /// The client's identity. Cleanups run as the node instead, because the client may have lost its permissions by
+    /// then.
     pub author: Author,
     /// The lease of the client's key.
     pub lease: LockLease,
-    /// The value of that key. `None`: a new key is empty, and an existing key keeps its value.
+    /// The value to store in the client's key. With `None`, a new key is empty and an existing key keeps its value.
     pub value: Option<Bytes>,
-    /// How long the call waits; `None`: until it is dropped. A client that sets a limit can ask again, so its
-    /// [`LockLease::Given`] keeps the place in the queue when the time is over or the node stops.
+    /// How long the call waits, or `None` to wait until it is dropped. A client that sets a limit is expected to retry,
+    /// so a [`LockLease::Given`] keeps its position in the queue when the wait times out or the node stops.
     pub wait: Option<Duration>,
     /// How long each read or write may take.
     pub timeout: Duration,
@@ -82,32 +84,32 @@ pub struct LockRequest {
 pub enum LockLease {
     /// A new lease with this time to live. The node renews it during the wait, and revokes it if the wait fails.
     New(Duration),
-    /// A lease of the client.
+    /// An existing lease that the client owns.
     Given(LeaseId),
 }
 
-/// The place of a lock among the keys.
+/// Identifies a lock by the keys that it uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LockName {
-    /// The prefix of its keys.
+    /// The prefix shared by all keys in the lock's queue.
     pub prefix: Bytes,
-    is_of_etcd: bool,
+    is_etcd: bool,
 }
 
 impl LockName {
-    /// A lock of Muster's API.
+    /// Names a lock of Muster's own API.
     pub fn new(name: &Key) -> Self {
-        Self { prefix: lock_prefix(name).into(), is_of_etcd: false }
+        Self { prefix: lock_prefix(name).into(), is_etcd: false }
     }
 
-    /// A lock or an election of etcd's API. It has the keys that etcd's Go client makes for it.
+    /// Names a lock or an election of etcd's API, using the same keys as etcd's Go client.
     pub fn of_etcd(name: &[u8]) -> Self {
-        Self { prefix: [name, b"/"].concat().into(), is_of_etcd: true }
+        Self { prefix: [name, b"/"].concat().into(), is_etcd: true }
     }
 
-    /// The key of a client.
+    /// Returns the key of the contender with this lease.
     pub fn key(&self, lease: LeaseId) -> Bytes {
-        let id = match (self.is_of_etcd, lease.0.get() as i64) {
+        let id = match (self.is_etcd, lease.0.get() as i64) {
             (false, _) => lease.to_string(),
             (true, id @ ..0) => format!("-{:x}", id.unsigned_abs()),
             (true, id) => format!("{id:x}"),
@@ -117,15 +119,16 @@ impl LockName {
 }
 
 impl Keyspace {
-    /// Waits for a lock. `None`: another client still holds it. Drop the future to leave the queue.
+    /// Acquires a lock. Returns `None` if another client still holds it when the wait times out. Drop the future to
+    /// leave the queue.
     pub async fn lock(self: &Arc<Self>, request: &LockRequest) -> Result<Option<Contender>, WriteError> {
-        let until = Instant::now() + request.wait.unwrap_or(FOR_EVER);
+        let until = Instant::now() + request.wait.unwrap_or(FOREVER);
         let lease = match request.lease {
             LockLease::New(ttl) => return self.lock_with_new_lease(request, ttl, until).await,
             LockLease::Given(id) => id,
         };
         let mut waiter = Waiter::new(self, request, lease);
-        let locked = waiter.wait(until).await;
+        let locked = waiter.wait_for_lock(until).await;
         let asks_elsewhere = request.wait.is_some() && self.is_stopping();
         if locked.is_ok() || asks_elsewhere {
             waiter.keep_key();
@@ -140,34 +143,35 @@ impl Keyspace {
         until: Instant,
     ) -> Result<Option<Contender>, WriteError> {
         let timeout = request.timeout;
-        let (lease, revoke) = self.grant_for_call(request, ttl).await?;
+        let (lease, revoke) = self.grant_lease_with_cleanup(request, ttl).await?;
         let renew = async {
             loop {
                 sleep(ttl / 3).await;
-                // If the lease ends, the wait notices that.
+                // Ignore errors: if the lease expires, its key is deleted and the waiter notices that.
                 let _: Result<_, _> = self.renew(lease, timeout).await;
             }
         };
         let mut waiter = Waiter::new(self, request, lease);
         let locked = tokio::select! {
-            locked = waiter.wait(until) => locked?,
+            locked = waiter.wait_for_lock(until) => locked?,
             never = renew => never,
         };
-        // The key ends with the lease.
+        // The key needs no cleanup of its own, because revoking the lease deletes it.
         waiter.keep_key();
         if locked.is_some() {
-            // The client gets the whole time to live.
+            // Renew once more, so that the client gets the full TTL.
             self.renew(lease, timeout).await?;
             revoke.cancel();
         } else if self.write(Operation::Revoke(lease), Origin::NODE, timeout.min(ttl)).await.is_ok() {
-            // The answer has waited for this write, so that the client's next request does not queue behind the key.
+            // The lease was revoked before responding, so the client's next request does not queue behind its old key.
             revoke.cancel();
         }
         Ok(locked)
     }
 
-    /// Grants a lease that the cleanup revokes, even if the call ends before the grant does.
-    async fn grant_for_call(
+    /// Grants a lease, and returns it with a guard that revokes it when dropped. The lease is revoked even if the
+    /// caller is cancelled while the grant is in flight.
+    async fn grant_lease_with_cleanup(
         self: &Arc<Self>,
         request: &LockRequest,
         ttl: Duration,
@@ -175,22 +179,22 @@ impl Keyspace {
         let keyspace = self.clone();
         let origin = Origin::from(&request.author);
         let timeout = request.timeout;
-        let (answer, answered) = oneshot::channel();
+        let (result_tx, result_rx) = oneshot::channel();
         let revoke = Cleanup::prepare(self, async move {
             let granted = keyspace.grant(None, ttl, origin, timeout).await;
-            let _: Result<_, _> = answer.send(granted.clone());
+            let _: Result<_, _> = result_tx.send(granted.clone());
             granted.ok().map(Operation::Revoke)
         });
-        let lease = answered.await.map_err(|_| WriteError::Unknown)??;
+        let lease = result_rx.await.map_err(|_| WriteError::Unknown)??;
         Ok((lease, revoke))
     }
 
-    /// The holder of a lock, if it has one.
+    /// Returns the holder of a lock, if it has one.
     pub async fn holder(&self, name: &LockName, timeout: Duration) -> Result<Option<Contender>, ReadError> {
         Ok(self.queue(name, timeout).await?.0.into_iter().next())
     }
 
-    /// Releases a lock, and returns the revision of that. `None`: no client has this token any more.
+    /// Releases a lock and returns the revision of the release, or `None` if no contender has this token any more.
     pub async fn unlock(
         &self,
         name: &LockName,
@@ -202,13 +206,13 @@ impl Keyspace {
         let Some(Contender { key, .. }) = queue.into_iter().find(|contender| contender.token == token) else {
             return Ok(None);
         };
-        let compares = vec![created_at(&key, token)];
+        let compares = vec![has_create_revision(&key, token)];
         let txn = Txn { compares, then: vec![Step::Delete(Keys::One(key))], otherwise: Vec::new() };
         let released = self.txn(Arc::new(txn), author.into(), timeout).await?;
         Ok((released.path == [true]).then_some(released.revision))
     }
 
-    /// The clients of a lock in their order, and the revision at which that was so.
+    /// Returns the contenders for a lock in queue order, and the revision at which they were read.
     async fn queue(&self, name: &LockName, timeout: Duration) -> Result<(Vec<Contender>, u64), ReadError> {
         let prefix = &name.prefix;
         let mut query = PageQuery::from(Keys::Prefix(prefix.clone()));
@@ -217,11 +221,13 @@ impl Keyspace {
             let page = self.list(query.clone(), Freshness::LINEARIZABLE, timeout).await?.data;
             query.start_after = page.next();
             query.revision = Some(page.revision);
-            // The name counts, not the lease: a holder must not lose its lock unawares because it has put its key anew.
+            // Take the lease from the key's name, not from its attachment. Otherwise a holder that overwrites its key
+            // would silently lose the lock.
             queue.extend(page.items.into_iter().filter_map(|(key, found)| {
                 let named = str::from_utf8(&key[prefix.len()..]).ok().and_then(|id| id.parse().ok());
-                // In etcd, every key with the prefix waits in the queue. Only the caller's own lease is ever returned.
-                let lease = named.or(name.is_of_etcd.then_some(LeaseId(NonZeroU64::MAX)))?;
+                // In etcd, any key under the prefix is a contender, even if its name is not a lease id. A placeholder
+                // id is safe, because only the caller's own lease is ever returned.
+                let lease = named.or(name.is_etcd.then_some(LeaseId(NonZeroU64::MAX)))?;
                 Some(Contender {
                     token: found.create_revision,
                     lease,
@@ -238,7 +244,7 @@ impl Keyspace {
     }
 }
 
-/// One call in the queue of a lock.
+/// The state of one lock request while it waits in the lock's queue.
 struct Waiter<'a> {
     keyspace: &'a Arc<Keyspace>,
     request: &'a LockRequest,
@@ -253,31 +259,37 @@ impl<'a> Waiter<'a> {
         Self { keyspace, request, lease, key: request.name.key(lease), cleanup: None }
     }
 
-    async fn wait(&mut self, until: Instant) -> Result<Option<Contender>, WriteError> {
+    async fn wait_for_lock(&mut self, until: Instant) -> Result<Option<Contender>, WriteError> {
         // The revision at which this call took the ownership of the key.
         let mut written = None;
         loop {
             let (queue, revision) = self.keyspace.queue(&self.request.name, self.request.timeout).await?;
-            let place = queue.iter().position(|waiter| waiter.key == self.key);
-            match (place, written) {
-                // The client may have held and released the lock through another call. It must not get it again.
+            let position = queue.iter().position(|waiter| waiter.key == self.key);
+            match (position, written) {
+                // This call's key was deleted. The client may have acquired and released the lock through another call,
+                // so fail instead of acquiring it again.
                 (None, Some(written)) if queue.first().is_none_or(|holder| holder.token > written) => {
-                    return Err(self.why_deleted().await);
+                    return Err(self.deleted_key_error().await);
                 }
-                (None, _) => written = self.own(self.create()).await?,
+                // The key is not in the queue, so create it.
+                (None, _) => written = self.take_key_ownership(self.create_key_txn()).await?,
+                // The key is first in the queue, so it holds the lock. Unless this call was its last writer, rewrite
+                // it, so that another call's cleanup cannot delete it.
                 (Some(0), _) => {
                     let own = &queue[0];
-                    if written == Some(own.modified) || self.claim(own).await? {
+                    if written == Some(own.modified) || self.rewrite_holder_key(own).await? {
                         let value = self.request.value.as_ref().unwrap_or(&own.value).clone();
                         return Ok(Some(Contender { lease: self.lease, value, ..own.clone() }));
                     }
                 }
-                (Some(place), None) => {
-                    let rewrite = self.rewrite(&queue[place - 1..=place]);
-                    written = self.own(rewrite).await?;
+                // Another call with the same lease has queued the key. Take it over.
+                (Some(position), None) => {
+                    let rewrite = self.rewrite_key_txn(&queue[position - 1..=position]);
+                    written = self.take_key_ownership(rewrite).await?;
                 }
-                (Some(place), Some(_)) => {
-                    if !self.changed(&queue[place - 1], revision, until).await? {
+                // This call owns a waiting key. Wait for the contender just ahead.
+                (Some(position), Some(_)) => {
+                    if !self.wait_for_queue_change(&queue[position - 1], revision, until).await? {
                         return Ok(None);
                     }
                 }
@@ -285,55 +297,60 @@ impl<'a> Waiter<'a> {
         }
     }
 
+    /// Cancels the cleanup, so that the key stays in the queue after this call ends.
     fn keep_key(self) {
         if let Some(cleanup) = self.cleanup {
             cleanup.cancel();
         }
     }
 
-    /// The transaction that creates the key.
-    fn create(&self) -> Txn {
+    /// Returns the transaction that creates the key.
+    fn create_key_txn(&self) -> Txn {
         let value = self.request.value.clone().unwrap_or_default();
         let put = Put { lifetime: Lifetime::Lease(self.lease), ..Put::new(self.key.clone(), value) };
-        Txn { compares: vec![created_at(&self.key, 0)], then: vec![Step::Put(put)], otherwise: Vec::new() }
+        Txn { compares: vec![has_create_revision(&self.key, 0)], then: vec![Step::Put(put)], otherwise: Vec::new() }
     }
 
-    /// The transaction that writes the key again, if these clients are still in the queue.
-    fn rewrite(&self, present: &[Contender]) -> Txn {
-        let compares = present.iter().map(|client| created_at(&client.key, client.token)).collect();
+    /// Returns a transaction that rewrites this call's key, provided that all contenders in `present` are still in the
+    /// queue.
+    fn rewrite_key_txn(&self, present: &[Contender]) -> Txn {
+        let compares = present.iter().map(|client| has_create_revision(&client.key, client.token)).collect();
         let value = self.request.value.clone();
         let put = Put { key: self.key.clone(), value, content_type: None, lifetime: Lifetime::Unchanged };
         Txn { compares, then: vec![Step::Put(put)], otherwise: Vec::new() }
     }
 
-    /// Writes the key as its owner, and returns the revision. `None`: the queue has changed, and nothing was written.
+    /// Writes the key to take ownership of it, and returns the revision. Returns `None` if the queue has changed, in
+    /// which case nothing was written.
     ///
-    /// The write is a part of the cleanup. It may commit long after this call has ended, and must be undone then.
-    async fn own(&mut self, txn: Txn) -> Result<Option<u64>, WriteError> {
+    /// The write runs in the cleanup task, because it may commit long after this call has ended and must then be
+    /// undone.
+    async fn take_key_ownership(&mut self, txn: Txn) -> Result<Option<u64>, WriteError> {
         let keyspace = self.keyspace.clone();
         let key = self.key.clone();
         let author = self.request.author.clone();
-        let (answer, answered) = oneshot::channel();
+        let (result_tx, result_rx) = oneshot::channel();
         self.cleanup = Some(Cleanup::prepare(self.keyspace, async move {
-            let written = put_if(&keyspace, txn, &author, FOR_EVER).await;
-            let _: Result<_, _> = answer.send(written.clone());
+            let written = run_conditional_txn(&keyspace, txn, &author, FOREVER).await;
+            let _: Result<_, _> = result_tx.send(written.clone());
             let revision = written.ok().flatten()?;
             Some(Operation::Delete(key, Condition::ModifiedAt(vec![revision])))
         }));
-        match timeout(self.request.timeout, answered).await {
+        match timeout(self.request.timeout, result_rx).await {
             Ok(Ok(written)) => written,
             Ok(Err(_)) | Err(_) => Err(WriteError::Unknown),
         }
     }
 
-    /// Writes the key that holds the lock, so that its owner can no longer delete it. False: the key is gone.
-    async fn claim(&self, own: &Contender) -> Result<bool, WriteError> {
-        let txn = self.rewrite(std::slice::from_ref(own));
-        Ok(put_if(self.keyspace, txn, &self.request.author, self.request.timeout).await?.is_some())
+    /// Rewrites the key that holds the lock, so that the call that owned it can no longer delete it. Returns false if
+    /// the key is gone.
+    async fn rewrite_holder_key(&self, own: &Contender) -> Result<bool, WriteError> {
+        let txn = self.rewrite_key_txn(std::slice::from_ref(own));
+        Ok(run_conditional_txn(self.keyspace, txn, &self.request.author, self.request.timeout).await?.is_some())
     }
 
-    /// Waits for a change of this call's key, or of the key ahead. False: `until` came first.
-    async fn changed(&self, ahead: &Contender, revision: u64, until: Instant) -> Result<bool, ReadError> {
+    /// Waits until this call's key or the key ahead of it changes. Returns false if `until` passes first.
+    async fn wait_for_queue_change(&self, ahead: &Contender, revision: u64, until: Instant) -> Result<bool, ReadError> {
         let changed = |key: &Bytes| self.keyspace.changed(key.clone(), revision, until, self.request.timeout);
         tokio::select! {
             ahead = changed(&ahead.key) => ahead,
@@ -341,8 +358,8 @@ impl<'a> Waiter<'a> {
         }
     }
 
-    /// The error for a call whose key is gone. Usually its lease has ended.
-    async fn why_deleted(&self) -> WriteError {
+    /// Returns the error for a call whose key is gone. Usually its lease has ended.
+    async fn deleted_key_error(&self) -> WriteError {
         match self.keyspace.lease(self.lease, None, 0, self.request.timeout).await {
             Ok(_) => {
                 WriteError::NotReady("another request has removed this lease from the queue; ask again".to_owned())
@@ -352,11 +369,12 @@ impl<'a> Waiter<'a> {
     }
 }
 
-/// A write that the node makes when this value is dropped.
+/// A guard that performs an undo write when it is dropped, unless it was cancelled.
 struct Cleanup(oneshot::Sender<()>);
 
 impl Cleanup {
-    /// Runs `undo` at once and to its end. It returns the write, or `None` if there is nothing to undo.
+    /// Starts `undo` immediately and runs it to completion. `undo` returns the write to perform on drop, or `None` if
+    /// there is nothing to undo.
     fn prepare(keyspace: &Arc<Keyspace>, undo: impl Future<Output = Option<Operation>> + Send + 'static) -> Self {
         let (cancel, cancelled) = oneshot::channel();
         let writer = keyspace.clone();
@@ -366,7 +384,7 @@ impl Cleanup {
                 return;
             }
             loop {
-                match writer.change(undo.clone(), Origin::NODE, Instant::now() + FOR_EVER).await {
+                match writer.change(undo.clone(), Origin::NODE, Instant::now() + FOREVER).await {
                     Ok(_) | Err(WriteError::ConditionFailed { .. } | WriteError::Rejected(_)) => return,
                     Err(_) => sleep(RETRY).await,
                 }
@@ -381,12 +399,17 @@ impl Cleanup {
 }
 
 /// Runs a transaction, and returns its revision if its conditions held.
-async fn put_if(keyspace: &Keyspace, txn: Txn, author: &Author, timeout: Duration) -> Result<Option<u64>, WriteError> {
+async fn run_conditional_txn(
+    keyspace: &Keyspace,
+    txn: Txn,
+    author: &Author,
+    timeout: Duration,
+) -> Result<Option<u64>, WriteError> {
     let result = keyspace.txn(Arc::new(txn), author.into(), timeout).await?;
     Ok((result.path == [true]).then_some(result.revision))
 }
 
-/// The condition that a key has this create revision; 0: that it is absent.
-fn created_at(key: &Bytes, revision: u64) -> Compare {
+/// Returns the condition that a key has this create revision, where 0 means that the key does not exist.
+fn has_create_revision(key: &Bytes, revision: u64) -> Compare {
     Compare { keys: Keys::One(key.clone()), relation: Relation::Equal, field: Field::Create(revision) }
 }

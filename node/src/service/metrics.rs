@@ -10,7 +10,7 @@ use crate::raft::RaftRole;
 use crate::storage::StorageStatus;
 
 impl Admin {
-    /// Adds the metrics to `/metrics`.
+    /// Adds the replication, health, keyspace, disk and gossip metrics to the `/metrics` page.
     pub(crate) async fn collect(&self, into: &mut Page) {
         self.collect_replication(into);
         self.collect_health(into);
@@ -25,14 +25,18 @@ impl Admin {
         into.gauge("muster_raft_term", "The term.", raft.term);
         into.gauge("muster_raft_leader", "Whether this node leads.", u32::from(leads));
         let has_leader = u32::from(self.view.leader().is_some());
-        into.gauge("muster_has_leader", "Whether this node hears a leader, or leads a majority.", has_leader);
+        into.gauge(
+            "muster_has_leader",
+            "Whether this node hears from a leader, or is the leader of a quorum.",
+            has_leader,
+        );
         into.gauge("muster_raft_last_log_index", "Last entry in the log.", raft.last_log_index);
         into.gauge("muster_raft_committed_index", "Last committed entry.", raft.committed_index);
         into.gauge("muster_raft_applied_index", "Last entry applied here.", raft.applied_index);
         into.gauge("muster_raft_snapshot_index", "Last entry that the last snapshot covers.", raft.snapshot_index);
         into.gauge(
             "muster_raft_purged_index",
-            "Last entry that the log holds no more: a replica that lacks it is sent a snapshot.",
+            "Last entry purged from the log. A replica that lacks it needs a snapshot.",
             raft.purged_index,
         );
         into.gauge(
@@ -106,11 +110,11 @@ impl Admin {
         );
         into.gauge(
             "muster_disk_stalled_seconds",
-            "How long the disk has not answered; 0: it answers.",
+            "How long the disk has been unresponsive; 0 if it is responding.",
             disk.stalled().map_or(0.0, |since| since.as_secs_f64()),
         );
         let syncs = [("0.5", sync_p50.as_secs_f64()), ("0.99", sync_p99.as_secs_f64())];
-        into.gauges("muster_disk_sync_seconds", "Percentiles of the last log syncs.", "quantile", syncs);
+        into.gauges("muster_disk_sync_seconds", "Percentiles of recent log fsync latency.", "quantile", syncs);
     }
 
     async fn collect_gossip(&self, into: &mut Page) {
@@ -118,7 +122,7 @@ impl Admin {
         let count = |state| member_list.members.values().filter(|entry| entry.state == state).count();
         into.gauges(
             "muster_members",
-            "Members as gossip sees them; a voter that it knows no more has failed.",
+            "Members by gossip state. A voter that gossip has forgotten counts as failed.",
             "state",
             [
                 ("alive", count(MemberState::Alive)),

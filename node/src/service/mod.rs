@@ -1,4 +1,4 @@
-//! What a node does for its clients, whichever protocol they speak.
+//! The node's client-facing services, independent of the wire protocol.
 
 pub(crate) mod admin;
 pub(crate) mod backup;

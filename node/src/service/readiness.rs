@@ -9,7 +9,7 @@ use super::admin::Admin;
 use crate::storage::{DiskSpace, StorageStatus};
 
 impl Admin {
-    /// The checks of `/readyz`.
+    /// Returns the checks of `/readyz`.
     pub(crate) fn health_checks(&self) -> BTreeMap<String, Check> {
         let leader = match self.leader() {
             Some(leader) => Check { ok: true, message: format!("{} leads in term {}", leader.name, leader.term) },
@@ -17,7 +17,7 @@ impl Admin {
         };
         let disk = self.check_disk();
         let cluster_id = self.view.cluster_id();
-        let cluster = match (self.trouble(), self.others()) {
+        let cluster = match (self.why_not_participating(), self.other_cluster_warning()) {
             (Some(trouble), _) => Check { ok: false, message: trouble },
             // Only a warning: one stray node must not make load balancers drop every member of a working cluster.
             (None, Some(trouble)) => Check { ok: cluster_id.is_some(), message: trouble },
@@ -31,15 +31,16 @@ impl Admin {
         } else if self.replication.reads.has_caught_up() {
             Check::passed("this node has caught up with the others since its start")
         } else {
-            Check::failed("this node has yet to catch up with the others")
+            Check::failed("this node has not yet caught up with the others")
         };
-        let takeover = self.lifecycle.takeover();
+        let takeover = self.lifecycle.takeover_check();
         let checks =
             [("leader", leader), ("disk", disk), ("cluster", cluster), ("replica", replica), ("takeover", takeover)];
         checks.into_iter().chain(self.fault_checks()).map(|(name, check)| (name.to_owned(), check)).collect()
     }
 
-    /// The checks that fail only while a healthier node is ready, so that small faults never empty a load balancer.
+    /// Returns the checks that fail only while a healthier node is ready, so that minor faults never take every node
+    /// out of a load balancer.
     fn fault_checks(&self) -> [(&'static str, Check); 3] {
         let me = self.view.me();
         let health = self.replication.health.current();
@@ -61,9 +62,9 @@ impl Admin {
         ]
     }
 
-    /// The check of `/readyz/ring`: whether this node can serve all keys of the ring.
+    /// Checks for `/readyz/ring` whether this node can serve every key of the ring.
     pub(crate) fn check_ring(&self) -> Check {
-        let takeover = self.lifecycle.takeover();
+        let takeover = self.lifecycle.takeover_check();
         if !takeover.ok {
             return takeover;
         }
@@ -97,7 +98,8 @@ impl Admin {
             (None, None, DiskSpace::Critical) => {
                 Check::failed(format!("{full}; this node serves reads, and takes writes once there is space"))
             }
-            // All replicas fill up together. Load balancers must still pass on the deletes that free the space.
+            // Stay ready: all replicas fill up at the same time, and load balancers must still forward the deletes that
+            // free space.
             (None, None, DiskSpace::Low) => Check::passed(format!(
                 "{full}; this node serves reads and deletes, and takes new values once there is space"
             )),
@@ -105,26 +107,26 @@ impl Admin {
         }
     }
 
-    /// Whether this node refuses new values for lack of space.
+    /// Returns whether this node refuses new values for lack of space.
     pub(crate) fn is_full(&self) -> bool {
         self.storage.disk().borrow().is_full()
     }
 
-    /// The reason why this node takes no part in the cluster, for people.
-    pub(super) fn trouble(&self) -> Option<String> {
+    /// Returns a human-readable reason why this node is not participating in the cluster, if that is the case.
+    pub(super) fn why_not_participating(&self) -> Option<String> {
         let disqualification = self.replication.guard.eligibility().borrow().why_barred();
         disqualification.or_else(|| self.waits_for.borrow().clone())
     }
 
-    /// A warning about other clusters of this name that registries or gossip know, for people.
-    fn others(&self) -> Option<String> {
-        let registries = self.registries.as_ref().and_then(|picture| picture.borrow().trouble());
+    /// Returns a warning if a registry or gossip knows of another cluster with the same name.
+    fn other_cluster_warning(&self) -> Option<String> {
+        let registries = self.registries.as_ref().and_then(|picture| picture.borrow().problem());
         registries.or_else(|| {
             let own = self.view.cluster_id();
             let replaced = self.view.replaced();
             let member_list = self.member_list.borrow();
             let mut alive = member_list.members.values().filter(|entry| entry.state == swim::MemberState::Alive);
-            alive.find_map(|entry| entry.metadata.told_of_another(own, &replaced))
+            alive.find_map(|entry| entry.metadata.other_cluster_warning(own, &replaced))
         })
     }
 }

@@ -1,4 +1,5 @@
-//! Watches. Each one is a cursor in the history, and has no queue.
+//! Watches on keys. Each watch is a cursor into the history, and has no event queue of its own. Events are read in
+//! batches called pieces.
 //!
 //! ```text
 //!                     the dispatcher's position
@@ -8,12 +9,12 @@
 //!    reads the disk shares the pieces
 //! ```
 //!
-//! One task, the dispatcher, reads each new event once. It wakes only the idle watches that the event concerns. From
-//! there on, a watch reads by itself until it has caught up. So:
+//! A single dispatcher task reads each new event once, and wakes only the idle watches that match it. A woken watch
+//! then reads on its own until it has caught up. As a result:
 //!
 //! - There is no gap between old and live events, because both come from one cursor.
 //! - The progress of a watch is its cursor, and is never ahead of its events.
-//! - A client that does not read holds one piece in memory, and takes no processor time.
+//! - A client that stops reading holds one piece in memory, and uses no CPU time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::future::poll_fn;
@@ -31,18 +32,21 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::model::{Cursor, Event, Keys, ReadError};
 use crate::storage::state::{Bookmark, Piece, State};
 
-/// The dispatcher wakes watches at most every 2 ms. Under load, a watch then sends many events with one system call.
+/// The minimum interval between two wakeups of the dispatcher. Under load, this lets a watch send many events with one
+/// system call.
 const ROUND: Duration = Duration::from_millis(2);
-/// 1 MiB of recent events are shared. With their encoded forms they take four to six times as much.
+/// The size of the cache of recent events that all watches share. Together with their encoded forms, the events use
+/// four to six times as much memory.
 const RECENT_BYTES: usize = 1 << 20;
-/// A watch takes about 64 KiB of events at a time.
+/// The approximate size of the batch of events that a watch reads from the cache at a time.
 const BATCH_BYTES: usize = 64 << 10;
-/// Watches also share the last eight pieces that they have read themselves. After a failover, many need the same ones.
+/// The number of older pieces (batches of events) that are cached after a lagging watch has read them. After a
+/// failover, many watches need the same ones.
 const OLDER: usize = 8;
-/// These pieces have at most 8 MiB together.
+/// The total size limit of the cached older pieces.
 const OLDER_BYTES: usize = 8 << 20;
-/// Watches that read the disk at a time. The others wait, so that thousands of them do not start a thread each. The
-/// dispatcher does not wait.
+/// The number of watches that may read from disk concurrently, so that thousands of watches do not start a thread each.
+/// The dispatcher is exempt.
 const READERS: usize = 2;
 
 /// All watches of a node.
@@ -50,7 +54,7 @@ const READERS: usize = 2;
 pub struct Watches {
     state: Arc<State>,
     table: Mutex<Table>,
-    /// Wakes the dispatcher for the first watch.
+    /// Wakes the dispatcher when the first watch is created.
     wanted: Notify,
     readers: Semaphore,
 }
@@ -63,19 +67,20 @@ struct Table {
     /// The number of watches on [arbitrary ranges](Keys::is_arbitrary_range).
     arbitrary_ranges: usize,
     position: Bookmark,
-    /// The pieces that the dispatcher has read last. They end at `position`.
+    /// The batches of events that the dispatcher has read most recently. The last one ends at `position`.
     recent: VecDeque<Arc<Piece>>,
     recent_bytes: usize,
-    /// The last pieces that watches have read themselves, with the keys of those watches.
+    /// The batches of events that lagging watches have read most recently, each with the key range that it was read
+    /// for.
     older: VecDeque<(Keys, Arc<Piece>)>,
 }
 
-/// An index of the idle watches. An event visits only the watches that it concerns, and those on arbitrary ranges near
-/// its key.
+/// An index of the idle watches. An event is checked only against matching watches, and against watches on arbitrary
+/// ranges near its key.
 #[derive(Debug, Default)]
 struct IdleWatches {
     single_keys: BTreeSet<IdleWatch>,
-    /// By the length of the prefix.
+    /// The watches on prefixes and ranges, grouped by the length of their keys' common prefix.
     prefixes: BTreeMap<usize, BTreeSet<IdleWatch>>,
 }
 
@@ -85,7 +90,8 @@ type IdleWatch = (Bytes, Cursor, u64);
 #[derive(Debug)]
 struct Slot {
     keys: Keys,
-    /// The watch has taken all its events before this place. If it is idle, also those before the dispatcher's position.
+    /// The watch has consumed all of its events before this position. An idle watch has also consumed all events before
+    /// the dispatcher's position.
     next: Bookmark,
     is_idle: bool,
     waker: Option<Waker>,
@@ -97,16 +103,16 @@ pub struct Watcher {
     watches: Arc<Watches>,
     id: u64,
     keys: Keys,
-    /// The end of the history when the watch began. The watch does not wait for the dispatcher to get there, so its
-    /// past events come together, as clients of etcd expect.
+    /// The end of the history when the watch started. The watch reads up to here without waiting for the dispatcher, so
+    /// that past events arrive in one batch, as etcd clients expect.
     past: Cursor,
-    /// The last event so far of a revision that may have more.
+    /// The latest event of a revision that may have more events, held back until the next batch.
     held: Option<Arc<Event>>,
     group: Option<WatchGroup>,
 }
 
-/// Watches that one task polls. Only a few of them read old events at a time. If the task stops for a slow client, they
-/// hold a few pieces in memory, and not one each.
+/// A group of watches polled by one task. Only a few of them read old events at a time, so if a slow client stalls the
+/// task, the group holds a few pieces in memory instead of one per watch.
 #[derive(Debug, Clone)]
 pub struct WatchGroup(Arc<Semaphore>);
 
@@ -117,7 +123,7 @@ impl Default for WatchGroup {
 }
 
 impl Watches {
-    /// The watches of a state. They need [`Self::dispatch`] to run.
+    /// Creates an empty set of watches. The caller must run [`Self::dispatch`].
     pub fn new(state: Arc<State>) -> Self {
         Self { state, table: Mutex::default(), wanted: Notify::new(), readers: Semaphore::new(READERS) }
     }
@@ -125,9 +131,9 @@ impl Watches {
     /// Watches keys from a revision on.
     pub fn watch(self: &Arc<Self>, keys: Keys, from: u64) -> Watcher {
         let mut table = self.table.lock();
-        let past = self.end();
+        let past = self.history_end();
         if table.slots.is_empty() {
-            table.restart(past);
+            table.reset_position(past);
             self.wanted.notify_one();
         }
         table.last_id += 1;
@@ -139,17 +145,18 @@ impl Watches {
         Watcher { watches: self.clone(), id, keys, past, held: None, group: None }
     }
 
-    /// The number of watches.
+    /// Returns the number of watches.
     pub fn count(&self) -> usize {
         self.table.lock().slots.len()
     }
 
-    /// The number of watches on [arbitrary ranges](Keys::is_arbitrary_range). Each may cost time for every event.
+    /// Returns the number of watches on [arbitrary ranges](Keys::is_arbitrary_range). They are expensive, because each
+    /// may have to be checked against every event.
     pub fn arbitrary_ranges(&self) -> usize {
         self.table.lock().arbitrary_ranges
     }
 
-    /// The dispatcher. It runs until it is dropped, and costs nothing while there is no watch.
+    /// Runs the dispatcher until the future is dropped. It does no work while there are no watches.
     pub async fn dispatch(self: Arc<Self>) {
         let mut progress = self.state.progress();
         let mut next_round = Instant::now();
@@ -160,10 +167,12 @@ impl Watches {
                 let mut table = self.table.lock();
                 if is_dropped {
                     // Wakes the idle watches, which then end with an error.
-                    table.restart(end);
+                    table.reset_position(end);
                 }
                 (table.position, !table.slots.is_empty())
             };
+
+            // Sleep until there are both watches and new events.
             if !is_wanted || position.at >= end {
                 tokio::select! {
                     () = self.wanted.notified() => {}
@@ -175,15 +184,17 @@ impl Watches {
                 next_round = Instant::now() + ROUND;
                 continue;
             }
-            let piece = self.read(&Keys::ALL, position).await;
+
+            // Read the next events once, and wake the idle watches that match them.
+            let piece = self.read_events(&Keys::ALL, position).await;
             {
                 let mut table = self.table.lock();
                 match piece {
-                    // All watches have ended meanwhile, and a new one has begun.
+                    // The table was reset during the read, so this piece is stale.
                     _ if table.position != position => {}
-                    Ok(piece) => table.add(piece),
+                    Ok(piece) => table.dispatch_piece(piece),
                     // Each watch reads these events itself, and gets the error only if it needs them.
-                    Err(_) => table.restart(end),
+                    Err(_) => table.reset_position(end),
                 }
             }
             tokio::task::coop::consume_budget().await;
@@ -196,18 +207,19 @@ impl Watches {
         table.slots.get(&id).map_or(0, |slot| next(slot).completed())
     }
 
-    fn end(&self) -> Cursor {
+    fn history_end(&self) -> Cursor {
         Cursor::at(self.state.progress().borrow().revision + 1)
     }
 
-    /// A piece that contains `next`, for a watch that is behind the recent ones.
-    async fn read_older(&self, keys: Keys, next: Bookmark) -> Result<Arc<Piece>, ReadError> {
-        let _turn = self.readers.acquire().await;
-        if let Some(piece) = self.table.lock().older_from(&keys, next.at) {
+    /// Returns a piece that contains `next`, for a watch that is behind the recent pieces.
+    async fn read_older_piece(&self, keys: Keys, next: Bookmark) -> Result<Arc<Piece>, ReadError> {
+        let _permit = self.readers.acquire().await;
+        if let Some(piece) = self.table.lock().find_older_piece(&keys, next.at) {
             return Ok(piece);
         }
-        let piece = Arc::new(self.read(&keys, next).await?);
-        // A short piece would split the past events of another watch.
+        let piece = Arc::new(self.read_events(&keys, next).await?);
+        // Don't cache a piece that was cut short, because another watch would then receive its past events in several
+        // batches.
         if !piece.is_short() && piece.bytes <= OLDER_BYTES {
             let older = &mut self.table.lock().older;
             older.push_front((keys, piece.clone()));
@@ -218,7 +230,7 @@ impl Watches {
         Ok(piece)
     }
 
-    async fn read(&self, keys: &Keys, from: Bookmark) -> Result<Piece, ReadError> {
+    async fn read_events(&self, keys: &Keys, from: Bookmark) -> Result<Piece, ReadError> {
         if self.state.has_in_memory(from.at.revision) {
             return self.state.events(keys, from);
         }
@@ -230,8 +242,8 @@ impl Watches {
 }
 
 impl Table {
-    /// Moves the position over a piece, and wakes the watches that it concerns.
-    fn add(&mut self, piece: Piece) {
+    /// Advances the dispatcher's position past a piece, and wakes the watches that match its events.
+    fn dispatch_piece(&mut self, piece: Piece) {
         for event in &piece.events {
             for id in self.idle.candidates(&event.key, event.at) {
                 if let Some(slot) = self.slots.get_mut(&id)
@@ -250,8 +262,8 @@ impl Table {
         self.recent.push_back(Arc::new(piece));
     }
 
-    /// Moves the position without a look at the events. The idle watches must read them by themselves.
-    fn restart(&mut self, position: Cursor) {
+    /// Jumps to `position` without dispatching events. Wakes the idle watches, which must read those events themselves.
+    fn reset_position(&mut self, position: Cursor) {
         for slot in self.slots.values_mut().filter(|slot| slot.is_idle) {
             slot.wake(self.position);
         }
@@ -262,7 +274,8 @@ impl Table {
         self.position = position.into();
     }
 
-    /// Moves the cursor of a watch. If it `may_idle` and has caught up, the dispatcher takes over.
+    /// Moves the cursor of watch `id` to `next`. If `may_idle` is set and the watch has caught up, marks it as idle
+    /// until the dispatcher finds a matching event.
     fn advance(&mut self, id: u64, next: Bookmark, may_idle: bool) {
         let Some(slot) = self.slots.get_mut(&id) else { return };
         slot.next = next;
@@ -272,8 +285,8 @@ impl Table {
         }
     }
 
-    /// Some recent pieces, the first of which contains `next`.
-    fn recent_from(&self, next: Cursor) -> Vec<Arc<Piece>> {
+    /// Returns a batch of recent pieces, starting with the piece that contains `next`.
+    fn recent_pieces_from(&self, next: Cursor) -> Vec<Arc<Piece>> {
         let first = self.recent.partition_point(|piece| piece.to.at <= next);
         if self.recent.get(first).is_none_or(|piece| piece.from.at > next) {
             return Vec::new();
@@ -290,7 +303,7 @@ impl Table {
         pieces
     }
 
-    fn older_from(&self, keys: &Keys, next: Cursor) -> Option<Arc<Piece>> {
+    fn find_older_piece(&self, keys: &Keys, next: Cursor) -> Option<Arc<Piece>> {
         let fits = |(of, piece): &&(Keys, Arc<Piece>)| of == keys && (piece.from.at..piece.to.at).contains(&next);
         self.older.iter().find(fits).map(|(_, piece)| piece.clone())
     }
@@ -306,7 +319,7 @@ impl IdleWatches {
         watches.insert((prefix, slot.next.at, id));
     }
 
-    /// Does nothing if the watch is not idle.
+    /// Removes watch `id` from the index. Does nothing if the watch is not idle.
     fn remove(&mut self, id: u64, slot: &Slot) {
         let prefix = slot.keys.common_prefix();
         let length = prefix.len();
@@ -321,18 +334,18 @@ impl IdleWatches {
         }
     }
 
-    /// The ids of the watches that an event may concern.
+    /// Returns the ids of the watches that may match an event.
     fn candidates(&self, key: &Bytes, at: Cursor) -> Vec<u64> {
-        let mut ids = Vec::from_iter(started_by(&self.single_keys, key.clone(), at));
+        let mut ids = Vec::from_iter(watches_at_or_before(&self.single_keys, key.clone(), at));
         for (length, watches) in self.prefixes.range(..=key.len()) {
-            ids.extend(started_by(watches, key.slice(..*length), at));
+            ids.extend(watches_at_or_before(watches, key.slice(..*length), at));
         }
         ids
     }
 }
 
-/// The ids of the watches with this prefix whose cursor is not after `at`.
-fn started_by(watches: &BTreeSet<IdleWatch>, prefix: Bytes, at: Cursor) -> impl Iterator<Item = u64> {
+/// Returns the ids of the watches with this prefix whose cursor is not after `at`.
+fn watches_at_or_before(watches: &BTreeSet<IdleWatch>, prefix: Bytes, at: Cursor) -> impl Iterator<Item = u64> {
     watches.range((prefix.clone(), Cursor::default(), 0)..=(prefix, at, u64::MAX)).map(|(_, _, id)| *id)
 }
 
@@ -349,7 +362,7 @@ impl Slot {
 }
 
 impl Watcher {
-    /// The same watch as a member of a group.
+    /// Adds this watch to a group.
     pub fn in_group(mut self, group: &WatchGroup) -> Self {
         self.group = Some(group.clone());
         self
@@ -357,11 +370,11 @@ impl Watcher {
 
     /// Waits for the next events. Cancel-safe.
     ///
-    /// A large revision comes in several parts. If the last event is beyond [`Self::progress`], another event of its
-    /// revision follows.
+    /// A large revision is returned in several batches. If the last event's revision is greater than
+    /// [`Self::progress`], more events of that revision follow.
     ///
     /// # Errors
-    /// When the history no longer has the next events. The watch cannot go on then.
+    /// Fails if the next events have been compacted. The watch cannot continue after that.
     pub async fn next(&mut self) -> Result<Vec<Arc<Event>>, ReadError> {
         loop {
             let events = self.step().await?;
@@ -374,6 +387,7 @@ impl Watcher {
     /// Like [`Self::next`], but also returns after a part of the history that has no event for this watch.
     pub async fn step(&mut self) -> Result<Vec<Arc<Event>>, ReadError> {
         tokio::task::coop::consume_budget().await;
+        // Wait until the dispatcher wakes this watch, and take the recent pieces at its cursor.
         let (mut next, mut pieces) = poll_fn(|cx| {
             let mut table = self.watches.table.lock();
             self.watches.state.check_not_dropped()?;
@@ -383,21 +397,25 @@ impl Watcher {
                 return Poll::Pending;
             }
             let next = slot.next;
-            let pieces = if table.position.at < self.past { Vec::new() } else { table.recent_from(next.at) };
+            let pieces = if table.position.at < self.past { Vec::new() } else { table.recent_pieces_from(next.at) };
             Poll::Ready(Ok::<_, ReadError>((next, pieces)))
         })
         .await?;
+
+        // The recent pieces do not cover the cursor, so read from the history.
         if pieces.is_empty() {
-            let _turn = match &self.group {
-                Some(WatchGroup(turns)) => turns.acquire().await.ok(),
+            let _permit = match &self.group {
+                Some(WatchGroup(permits)) => permits.acquire().await.ok(),
                 None => None,
             };
             let watches = self.watches.clone();
             let keys = self.keys.clone();
-            // In a task of its own, because a caller that stops polling must not keep its turn.
-            let read = AbortOnDropHandle::new(tokio::spawn(async move { watches.read_older(keys, next).await }));
+            // Read in a separate task, so that a caller that stops polling does not hold on to a reader permit.
+            let read = AbortOnDropHandle::new(tokio::spawn(async move { watches.read_older_piece(keys, next).await }));
             pieces.push(read.await.map_err(|error| ReadError::Storage(error.to_string()))??);
         }
+
+        // Select the matching events. If the last revision may continue, hold back its last event.
         let mut events = Vec::from_iter(self.held.take());
         for piece in pieces {
             let new = piece.events.iter().filter(|event| event.at >= next.at && self.keys.contains(&event.key));
@@ -409,24 +427,24 @@ impl Watcher {
         Ok(events)
     }
 
-    /// The revision up to which [`Self::next`] has returned all events. For a watch from a future revision, it is the
-    /// one before that.
+    /// Returns the revision up to which [`Self::next`] has returned all events. For a watch that starts at a future
+    /// revision, returns the revision before its start.
     pub fn progress(&self) -> u64 {
         self.watches.progress(self.id)
     }
 
-    /// Another watch of the same keys, which reads their events again. It is in no group, so it can run while the
+    /// Starts another watch on the same keys at `revision`. It belongs to no group, so it makes progress even while the
     /// other watches are not polled.
     pub fn again_from(&self, revision: u64) -> Self {
         self.watches.watch(self.keys.clone(), revision)
     }
 
-    /// Its keys.
+    /// Returns the watched keys.
     pub fn keys(&self) -> &Keys {
         &self.keys
     }
 
-    /// A function that returns [`Self::progress`] while [`Self::next`] waits.
+    /// Returns a function that reports [`Self::progress`], for use while [`Self::next`] is pending.
     pub fn gauge(&self) -> impl Fn() -> u64 + use<> {
         let watches = self.watches.clone();
         let id = self.id;
@@ -442,7 +460,7 @@ impl Drop for Watcher {
             table.idle.remove(self.id, &slot);
         }
         if table.slots.is_empty() {
-            table.restart(Cursor::default());
+            table.reset_position(Cursor::default());
         }
     }
 }

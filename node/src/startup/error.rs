@@ -1,4 +1,4 @@
-//! Why a node cannot start or go on.
+//! The errors that stop a node from starting or running.
 
 use std::io;
 use std::net::SocketAddr;
@@ -19,7 +19,7 @@ use crate::storage::{KEEP_DATA_DIR, OpenError};
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// Another program uses the port.
-    #[error("{address} is in use by another program; stop that one, or choose another address with {flag}")]
+    #[error("{address} is in use by another program; stop that program, or choose another address with {flag}")]
     InUse {
         /// The address.
         address: SocketAddr,
@@ -36,30 +36,30 @@ pub enum StartError {
         /// The system's error.
         cause: io::Error,
     },
-    /// The system provides no threads or signals.
+    /// The OS failed to provide a resource, such as a thread or a signal handler.
     #[error("cannot start: {0}; look at this process's limits (ulimit -a)")]
     System(#[from] io::Error),
-    /// The data dir cannot be used.
+    /// The data directory cannot be used.
     #[error(transparent)]
     Data(#[from] OpenError),
     /// The identity cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The last stamp in gossip cannot be used.
-    #[error("{path} cannot be used ({cause}); {}", stamp_advice(.cause))]
-    Stamp {
+    /// The file with the last gossip incarnation cannot be read.
+    #[error("{path} cannot be used ({cause}); {}", incarnation_advice(.cause))]
+    Incarnation {
         /// The file.
         path: PathBuf,
         /// The system's error.
         cause: io::Error,
     },
-    /// The data dir was deleted or moved under a running node.
+    /// The data directory was deleted or moved under a running node.
     #[error(
-        "stopped: the data dir {0} was deleted or renamed while this node used it; bring it back if you \
-         can. Start with an empty one only while the other nodes have a leader, and with --join unless a registry is named"
+        "stopped: the data directory {0} was deleted or renamed while in use; restore it if you can. Only start with \
+         an empty directory while the other nodes have a leader, and pass --join unless a registry is configured"
     )]
     Gone(PathBuf),
-    /// The engine cannot be started.
+    /// Raft cannot be started.
     #[error(transparent)]
     Replication(#[from] raft::StartError),
     /// Gossip cannot be started.
@@ -71,11 +71,11 @@ pub enum StartError {
     /// A certificate or its key cannot be used.
     #[error(transparent)]
     Tls(#[from] FileError),
-    /// The data dir belongs to etcd.
-    #[error("{0} is a data dir of etcd, which Muster cannot read. {advice}", advice = restore::ETCD_ADVICE)]
+    /// The data directory belongs to etcd.
+    #[error("{0} is an etcd data directory, which Muster cannot read. {advice}", advice = restore::ETCD_ADVICE)]
     EtcdData(PathBuf),
     /// A restore was interrupted.
-    #[error("{0} holds a part of a backup, because a restore was interrupted; run the same restore again")]
+    #[error("{0} holds a partial backup, because a restore was interrupted; run the same restore again")]
     Restoring(PathBuf),
     /// The restored data cannot be read or moved into place.
     #[error("cannot use the restored data in {dir}: {cause}")]
@@ -85,13 +85,13 @@ pub enum StartError {
         /// The error.
         cause: io::Error,
     },
-    /// The data of a node that was replaced cannot be moved.
+    /// The data of a replaced node cannot be quarantined.
     #[error(
-        "the old data in {dir} cannot be set aside ({cause}); {}, then start the node again",
+        "the old data in {dir} cannot be quarantined ({cause}); {}, then start the node again",
         IoCause::of(.cause)
     )]
     Quarantine {
-        /// The data dir.
+        /// The data directory.
         dir: PathBuf,
         /// The system's error.
         cause: io::Error,
@@ -99,15 +99,15 @@ pub enum StartError {
     /// A recovery that was interrupted cannot be finished.
     #[error("a recovery was interrupted here and cannot be finished: {0}")]
     Recovery(#[from] RecoveryError),
-    /// Gossip has ended by itself.
-    #[error("stopped: gossip has ended because of a defect; the lines before say more. Start the node again")]
+    /// Gossip stopped unexpectedly.
+    #[error("stopped: gossip failed because of a bug; see the preceding log lines, then restart the node")]
     GossipEnded,
     /// A flag cannot be used here.
     #[error("{0}")]
     Flag(String),
-    /// The engine has stopped by itself.
+    /// Raft or the ring's storage stopped after a fatal error.
     #[error(
-        "stopped: {0}; all acknowledged writes are on the disks of a majority. Check this disk, then start the node \
+        "stopped: {0}; all acknowledged writes are on the disks of a quorum. Check this disk, then start the node \
          again"
     )]
     Failed(String),
@@ -133,7 +133,7 @@ fn keys_advice(error: &ReadKeysError) -> String {
     }
 }
 
-fn stamp_advice(cause: &io::Error) -> String {
+fn incarnation_advice(cause: &io::Error) -> String {
     match cause.kind() {
         io::ErrorKind::InvalidData => format!("restore it. Otherwise {KEEP_DATA_DIR}"),
         _ => IoCause::of(cause).to_string(),

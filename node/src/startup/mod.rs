@@ -1,11 +1,11 @@
-//! Creates the parts of a node, connects them, and stops them in order.
+//! Creates a node's components, wires them together, and shuts them down in order.
 //!
 //! ```text
-//! data dir --> storage, identity
-//! sockets  --> client port, peer port
-//! address  --> advertised, bound, remembered, or the way to the others
-//! gossip   --> members --> replication --> keyspace --> http
-//! cluster  --> known from the disk, founded, or joined
+//! data directory --> storage, identity
+//! sockets        --> client port, peer port
+//! address        --> advertised, bound, saved, or taken from the route to other nodes
+//! gossip         --> members --> replication --> keyspace --> http
+//! cluster        --> read from disk, bootstrapped, or joined
 //! ```
 
 mod error;
@@ -42,21 +42,22 @@ use crate::raft::offline;
 use crate::startup::parts::{Data, End, Parts};
 use crate::storage::{self, Storage, StorageOptions};
 
-/// How long a stopping node waits until others have heard its goodbye. Containers get one second to stop.
-const GOODBYE: Duration = Duration::from_millis(400);
+/// How long a stopping node waits for gossip to spread its leave message. Containers get one second to stop.
+const LEAVE_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// How long the threads of a node may take to end. They only take that long if the disk hangs.
-const STOP: Duration = Duration::from_secs(1);
-/// The threads get more time if the node starts again, because no thread may use the data dir then.
-const RESTART: Duration = Duration::from_secs(5);
+/// How long shutdown waits for the runtime's threads. They only take this long if the disk hangs.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an in-process restart waits for the old runtime's threads. This is longer than [`STOP_TIMEOUT`], because no
+/// old thread may still be using the data directory afterwards.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// One thread for every two cores. A write passes half a dozen tasks one after the other, and with more threads each
-/// step would wake another one. HTTP has its own threads, one for each core.
-fn engine_threads() -> usize {
+/// Returns the size of the main runtime: one thread per two cores. A write passes through half a dozen tasks in
+/// sequence, and with more threads each step would wake another thread. HTTP has its own threads, one per core.
+fn worker_thread_count() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1))
 }
 
-/// Runs until SIGTERM or SIGINT.
+/// Starts the node and runs it until SIGTERM or SIGINT, restarting it in-process when necessary.
 pub fn run(mut flags: Flags) -> Result<(), StartError> {
     warn_about_etcd_variables();
     log_memory_limit(&flags);
@@ -69,7 +70,7 @@ pub fn run(mut flags: Flags) -> Result<(), StartError> {
         return Err(StartError::Restoring(flags.data_dir));
     }
     if quarantine::is_unfinished(&flags.data_dir) {
-        quarantine(&flags, quarantine::finish)?;
+        run_quarantine_step(&flags, quarantine::finish)?;
     }
     if recovery::is_unfinished(&flags.data_dir) {
         recovery::finish_before_start(&flags.data_dir)?;
@@ -78,29 +79,30 @@ pub fn run(mut flags: Flags) -> Result<(), StartError> {
         let identity = Identity::open(&flags.data_dir, false)?;
         if flags.leave_on_stop && identity.has_left() {
             info!("this node has left its cluster, so it joins again as a new node");
-            quarantine(&flags, quarantine::quarantine)?;
+            run_quarantine_step(&flags, quarantine::quarantine)?;
         }
         if identity.is_isolated() {
             info!("this node serves an isolated copy of a backup, and ignores --registry-address and --join");
             flags = Flags { registry_address: Vec::new(), join: Vec::new(), ..flags };
         }
     }
-    // The secret may come from a pipe, which can be read only once.
+    // Load the credentials outside the restart loop, because the secret may come from a pipe, which can be read only
+    // once.
     let tls = flags.tls.load(&[flags.names(), flags.allowed_hosts.clone()].concat())?;
     loop {
-        muster_listener::can_open(1)?;
-        let threads = engine_threads();
+        muster_listener::check_file_limit(1)?;
+        let threads = worker_thread_count();
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
-        let end = runtime.block_on(serve(&flags, tls.clone()));
-        runtime.shutdown_timeout(if matches!(end, Err(_) | Ok(End::Stopped)) { STOP } else { RESTART });
+        let end = runtime.block_on(run_node_once(&flags, tls.clone()));
+        runtime.shutdown_timeout(if matches!(end, Err(_) | Ok(End::Stopped)) { STOP_TIMEOUT } else { RESTART_TIMEOUT });
         match end? {
             End::Stopped => return Ok(()),
-            // The next run reports that.
+            // The next iteration reports that the node has left.
             End::Left => {}
-            // The next run moves the data into place.
+            // The next iteration moves the restored data into place.
             End::Restored => {}
-            End::RolledBack => quarantine(&flags, quarantine::quarantine)?,
-            End::Reopen => info!("the disk has space again: the node opens its data dir again"),
+            End::RolledBack => run_quarantine_step(&flags, quarantine::quarantine)?,
+            End::Reopen => info!("the disk has space again, reopening the data directory"),
         }
     }
 }
@@ -113,46 +115,53 @@ fn log_memory_limit(flags: &Flags) {
     } else if flags.cache_size.0 > limit / 4 {
         warn!("{known}: with --cache-size {}, the system may kill this node under load", flags.cache_size);
     } else {
-        info!("{known}, so caches and budgets are smaller");
+        info!("{known}, so caches and buffers are scaled down");
     }
 }
 
-/// Logs only the names, because the values may be secret.
+/// Warns about `ETCD_*` variables. Logs only their names, because the values may be secret.
 fn warn_about_etcd_variables() {
     let names = std::env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
     let mut ignored: Vec<String> = names.filter(|name| name.starts_with("ETCD_")).collect();
     ignored.sort();
     if !ignored.is_empty() {
-        warn!("Muster ignores the variables of etcd: {}; `muster-node --help` lists its own", ignored.join(", "));
+        warn!("ignoring etcd's environment variables: {}; `muster-node --help` lists Muster's", ignored.join(", "));
     }
 }
 
-/// Refuses to start an empty store in place of etcd's, whose clients would conclude that all their keys were deleted.
+/// Refuses to start an empty store in etcd's data directory, because clients would conclude that all their keys were
+/// deleted.
 fn check_for_etcd_data(dir: &Path) -> Result<(), StartError> {
-    // The operator may have named the folder `member` inside etcd's data dir.
-    let etcd_dir = dir.parent().filter(|_| dir.ends_with("member") && dir.join("wal").is_dir()).unwrap_or(dir);
+    // The operator may have passed the `member` subdirectory of etcd's data directory.
+    let etcd_dir = match dir.parent() {
+        Some(parent) if dir.ends_with("member") && dir.join("wal").is_dir() => parent,
+        _ => dir,
+    };
     if !restore::is_etcd_data_dir(etcd_dir) {
         return Ok(());
     }
     if !Identity::exists(dir) {
         return Err(StartError::EtcdData(etcd_dir.to_owned()));
     }
-    // Releases before 3.4 started here, and the node must keep serving the data that it got since.
-    warn!("{} also holds data of etcd, which this node does not serve. {}", dir.display(), restore::ETCD_ADVICE);
+    // Releases before 3.4 did start in such a directory, and the node must keep serving the data written since then.
+    warn!("{} also holds etcd data, which this node does not serve. {}", dir.display(), restore::ETCD_ADVICE);
     Ok(())
 }
 
-/// Sets the data of a rolled-back node aside, or finishes that after a crash.
-fn quarantine(flags: &Flags, how: fn(&Path) -> io::Result<()>) -> Result<(), StartError> {
+/// Locks the data directory and runs `how`, which starts or finishes a quarantine.
+fn run_quarantine_step(flags: &Flags, how: fn(&Path) -> io::Result<()>) -> Result<(), StartError> {
     let dir = &flags.data_dir;
     let _lock = storage::lock(dir)?;
     how(dir).map_err(|cause| StartError::Quarantine { dir: dir.clone(), cause })
 }
 
-async fn serve(flags: &Flags, tls: Option<Tls>) -> Result<End, StartError> {
-    // This comes first, because a program that reads `ready` may send a signal at once.
+/// Runs the node once, from opening its data directory to shutting down, and returns why it stopped.
+async fn run_node_once(flags: &Flags, tls: Option<Tls>) -> Result<End, StartError> {
+    // Install the signal handlers first, because a supervisor may send a signal as soon as it reads `ready`.
     let mut stop = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
-    let bind_metrics = |address| muster_listener::bind_metrics(address).map_err(refused(address, "--metrics-http"));
+
+    // Open the data directory, and refuse to expose previously secured data without credentials.
+    let bind_metrics = |address| muster_listener::bind_metrics(address).map_err(bind_error(address, "--metrics-http"));
     let site = Site {
         allowed_origins: flags.allowed_origins.clone(),
         metrics_socket: flags.metrics_http.map(bind_metrics).transpose()?,
@@ -162,23 +171,27 @@ async fn serve(flags: &Flags, tls: Option<Tls>) -> Result<End, StartError> {
         ..Site::default()
     };
     let secret = site.tls.as_ref().and_then(Tls::secret).cloned();
-    let keys = keys(flags, secret.as_ref())?;
+    let keys = load_peer_keys(flags, secret.as_ref())?;
     let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
     let mut data = Data::open(flags, &options)?;
-    stay_secured(flags, &keys, &data.storage)?;
-    let (http, peer) = bind(flags, &data.identity).await?;
+    refuse_security_downgrade(flags, &keys, &data.storage)?;
+
+    // Bind the ports.
+    let (http, peer) = bind_ports(flags, &data.identity).await?;
     if data.identity.has_left() {
         drop(peer);
-        return report_left(flags, http, site, &mut stop).await.map(|()| End::Stopped);
+        return serve_left_cluster_notice(flags, http, site, &mut stop).await.map(|()| End::Stopped);
     }
     let http_at = http.address;
     let peer_at = peer.1.local_addr()?;
-    data.identity.keep_ports(http_at.port(), peer_at.port())?;
+    data.identity.set_ports(http_at.port(), peer_at.port())?;
+
+    // Start the components. If the disk is too full to apply the log, wait for space and start over.
     let storage = data.storage.clone();
-    let discovery = discover(flags, &data, secret.clone(), http_at, peer_at)?;
+    let discovery = start_discovery(flags, &data, secret.clone(), http_at, peer_at)?;
     let started = tokio::select! {
         started = Parts::start(flags, data, peer, http_at, discovery.clone(), secret) => started,
-        _ = asked_to_stop(&mut stop) => return Ok(End::Stopped),
+        _ = next_stop_signal(&mut stop) => return Ok(End::Stopped),
     };
     let parts = match started {
         Err(_) if storage.state().ran_out_of_space() => {
@@ -192,41 +205,48 @@ async fn serve(flags: &Flags, tls: Option<Tls>) -> Result<End, StartError> {
             );
             return tokio::select! {
                 () = storage.has_space() => Ok(End::Reopen),
-                _ = asked_to_stop(&mut stop) => Ok(End::Stopped),
+                _ = next_stop_signal(&mut stop) => Ok(End::Stopped),
             };
         }
         parts => parts?,
     };
     drop(storage);
+
+    // Start serving clients.
     let Parts { id, keyspace, replication, .. } = &parts;
     let needs_credentials = site.tls.as_ref().is_some_and(|tls| tls.needs_certificate() || tls.is_secret_enforced());
     let app = AppState::new(parts.admin.clone(), site.tls.clone(), flags);
     let http = http.serve(site, app)?;
     if !keyspace.users().borrow().enabled && !needs_credentials && !http_at.ip().is_loopback() {
-        warn!("this node knows no users: every host that reaches {http_at} can read and write all data (see --secret)");
+        warn!(
+            "clients are not authenticated: any host that can reach {http_at} can read and write all data \
+             (see --secret)"
+        );
     }
     if keys.is_open() && !peer_at.ip().is_loopback() {
-        warn!("there are no keys: every host that reaches {peer_at} can read and write all data");
-    } else if keys.takes_plain() && !keys.is_open() {
-        info!(
-            "peers without a key are still let in at {peer_at}, until `plain` is removed from the ring (muster keys)"
+        warn!(
+            "peer traffic is not encrypted or authenticated: any host that can reach {peer_at} can read and write all \
+             data"
         );
+    } else if keys.accepts_plain() && !keys.is_open() {
+        info!("peers without a key are accepted at {peer_at} until `plain` is removed from the keyring (muster keys)");
     }
     let state = if replication.view.cluster_id().is_some() { "" } else { " (but it has not joined a cluster yet)" };
     info!("ready: {} ({id}) serves clients on {http_at} and peers on {peer_at}{state}", flags.name);
 
+    // Run until the node stops on its own or receives a signal.
     let mut was_asked = false;
     let asked = async {
-        let name = asked_to_stop(&mut stop).await;
+        let name = next_stop_signal(&mut stop).await;
         was_asked = true;
         if !flags.leave_on_stop {
-            info!("{name}: stopping; another one stops at once");
+            info!("received {name}, shutting down (send it again to exit immediately)");
             return Ok(End::Stopped);
         }
-        info!("{name}: leaving the cluster; after another one, this node stops and stays a member");
+        info!("received {name}, leaving the cluster (send it again to shut down and remain a member)");
         tokio::select! {
             end = parts.leave() => end,
-            _ = asked_to_stop(&mut stop) => Ok(End::Stopped),
+            _ = next_stop_signal(&mut stop) => Ok(End::Stopped),
         }
     };
     let end = tokio::select! {
@@ -236,9 +256,11 @@ async fn serve(flags: &Flags, tls: Option<Tls>) -> Result<End, StartError> {
     if matches!(end, Ok(End::Left)) {
         info!("this node was removed from its cluster");
     }
+
+    // Shut down gracefully, unless another signal arrives first.
     let stopping = async {
         if end.is_ok() {
-            replication.step_aside().await;
+            replication.prepare_shutdown().await;
         }
         keyspace.stop_waiting();
         http.stop().await;
@@ -246,31 +268,32 @@ async fn serve(flags: &Flags, tls: Option<Tls>) -> Result<End, StartError> {
         if let Some(discovery) = &discovery {
             if matches!(end, Ok(End::Left)) { discovery.leave().await } else { discovery.stop().await }
         }
-        // The others would take a goodbye for the loss of the node that they have chosen to bootstrap.
+        // Don't announce a leave before restarting with restored data. The other nodes would conclude that their
+        // bootstrap node is gone.
         if matches!(end, Ok(End::Restored)) {
             parts.gossip.stop().await;
         } else {
-            let _: Result<_, _> = parts.gossip.leave(GOODBYE).await;
+            let _: Result<_, _> = parts.gossip.leave(LEAVE_TIMEOUT).await;
         }
         replication.shutdown().await;
     };
     tokio::select! {
         () = stopping => info!("stopped"),
-        _ = asked_to_stop(&mut stop) => warn!("stopped without waiting for requests in flight"),
+        _ = next_stop_signal(&mut stop) => warn!("stopped without waiting for requests in flight"),
     }
     if was_asked { end.map(|_| End::Stopped) } else { end }
 }
 
-/// Whether users are required and root has no password. That identifies data which release 3.8 used with `--secret`,
-/// because that release left no mark.
+/// Whether authentication is enabled and root has no password. This identifies data that release 3.8 served with
+/// `--secret`, because that release wrote no marker file for secured data directories.
 fn root_needs_secret(storage: &Storage) -> bool {
-    // The start reports a log that cannot be read.
+    // Ignore an unreadable log here, because a later step of the startup reports that error.
     let Ok(users) = offline::latest_users(storage) else { return false };
     users.enabled && users.users.get(muster_api::users::ROOT).is_some_and(|root| root.secrets.hash.is_none())
 }
 
 /// Refuses to serve a secured data directory without keys.
-fn stay_secured(flags: &Flags, keys: &Keyring, storage: &Storage) -> Result<(), StartError> {
+fn refuse_security_downgrade(flags: &Flags, keys: &Keyring, storage: &Storage) -> Result<(), StartError> {
     if keys.is_open() && flags.tls.tls_client_ca.is_none() && !flags.allow_insecure && root_needs_secret(storage) {
         muster_listener::mark_secured(&flags.data_dir)?;
     }
@@ -278,8 +301,8 @@ fn stay_secured(flags: &Flags, keys: &Keyring, storage: &Storage) -> Result<(), 
     Ok(muster_listener::stay_secured(&flags.data_dir, is_secured, flags.allow_insecure, "--secret or --keys-file")?)
 }
 
-/// The keys of `--secret` or `--keys-file`.
-fn keys(flags: &Flags, secret: Option<&SecretFile>) -> Result<Keyring, StartError> {
+/// Loads the peer keys from `--secret` or `--keys-file`.
+fn load_peer_keys(flags: &Flags, secret: Option<&SecretFile>) -> Result<Keyring, StartError> {
     if let Some(secret) = secret {
         return Ok(secret.current().keyring().clone());
     }
@@ -288,21 +311,21 @@ fn keys(flags: &Flags, secret: Option<&SecretFile>) -> Result<Keyring, StartErro
     Ok(KeyFile::new(path).read()?)
 }
 
-async fn bind(flags: &Flags, identity: &Identity) -> Result<(Bound, (UdpSocket, TcpListener)), StartError> {
+async fn bind_ports(flags: &Flags, identity: &Identity) -> Result<(Bound, (UdpSocket, TcpListener)), StartError> {
     let (http_port, peer_port) = identity.ports();
     let kept = |address: SocketAddr, port: Option<u16>| match (address.port(), port) {
         (0, Some(port)) => SocketAddr::new(address.ip(), port),
         _ => address,
     };
     let http_at = kept(flags.http.address, http_port);
-    let http = server::bind(http_at).map_err(refused(http_at, "--http"))?;
+    let http = server::bind(http_at).map_err(bind_error(http_at, "--http"))?;
     let peer_at = kept(flags.peer, peer_port);
-    let peer = port::bind(peer_at).await.map_err(refused(peer_at, "--peer"))?;
+    let peer = port::bind(peer_at).await.map_err(bind_error(peer_at, "--peer"))?;
     Ok((http, peer))
 }
 
-/// Explains why the address of a flag cannot be bound.
-fn refused(address: SocketAddr, flag: &'static str) -> impl Fn(io::Error) -> StartError {
+/// Returns a function that converts a bind error into a message that names the responsible flag.
+fn bind_error(address: SocketAddr, flag: &'static str) -> impl Fn(io::Error) -> StartError {
     move |cause: io::Error| match cause.kind() {
         io::ErrorKind::AddrInUse => StartError::InUse { address, flag },
         _ if IoCause::of(&cause).is_temporary() => StartError::System(cause),
@@ -310,7 +333,7 @@ fn refused(address: SocketAddr, flag: &'static str) -> impl Fn(io::Error) -> Sta
     }
 }
 
-fn discover(
+fn start_discovery(
     flags: &Flags,
     data: &Data,
     secret: Option<SecretFile>,
@@ -321,9 +344,12 @@ fn discover(
         return Ok(None);
     }
     let registration = data.registration(flags, http_at, peer_at);
+    // With `--secret`, the client certificate is issued from the secret instead.
+    let identity =
+        if flags.tls.secret.is_none() { flags.tls.tls_cert.clone().zip(flags.tls.tls_key.clone()) } else { None };
     let credentials = Credentials {
         ca: flags.registry_ca.clone(),
-        identity: flags.tls.tls_cert.clone().zip(flags.tls.tls_key.clone()).filter(|_| flags.tls.secret.is_none()),
+        identity,
         issuer: secret.map(SecretFile::into_issuer),
         login: None,
         registry_token: flags.registry_token.clone(),
@@ -332,23 +358,28 @@ fn discover(
     discovery.map(Some).map_err(|error| StartError::Flag(error.to_string()))
 }
 
-/// Reports that this node has left its cluster, until it is asked to stop. If it ended, a restart policy would start it
-/// again and again.
-async fn report_left(flags: &Flags, http: Bound, site: Site, stop: &mut [Signal; 2]) -> Result<(), StartError> {
+/// Serves a notice that this node has left its cluster, until a stop signal arrives. If the process exited instead, a
+/// restart policy would restart it in a loop.
+async fn serve_left_cluster_notice(
+    flags: &Flags,
+    http: Bound,
+    site: Site,
+    stop: &mut [Signal; 2],
+) -> Result<(), StartError> {
     let what = format!(
-        "this node has left its cluster for good, and its data is no longer used; to use the machine again, start the \
-         node with another --data-dir or remove {} (of a container: its volume)",
+        "this node has permanently left its cluster, and its data is no longer used; to reuse the machine, start the \
+         node with another --data-dir or remove {} (for a container, its volume)",
         flags.data_dir.display()
     );
     warn!("{what}");
     let http = http.serve_left(site, what)?;
-    let name = asked_to_stop(stop).await;
-    info!("{name}: stopping");
+    let name = next_stop_signal(stop).await;
+    info!("received {name}, shutting down");
     http.stop(true).await;
     Ok(())
 }
 
-async fn asked_to_stop([terminate, interrupt]: &mut [Signal; 2]) -> &'static str {
+async fn next_stop_signal([terminate, interrupt]: &mut [Signal; 2]) -> &'static str {
     tokio::select! {
         _ = terminate.recv() => "SIGTERM",
         _ = interrupt.recv() => "SIGINT",

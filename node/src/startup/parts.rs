@@ -1,4 +1,4 @@
-//! A node without its client port and its signals, so that a simulation can run it as well.
+//! The components of a node, without the client port and signal handling, so that the simulation can run them too.
 
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use muster_api::registry::Registration;
-use muster_cluster::runtime::{Cluster, StampFile, StampStore};
+use muster_cluster::runtime::{Cluster, TimestampFile, TimestampStore};
 use muster_cluster::world::net::{TcpListener, UdpSocket};
 use muster_secret::SecretFile;
 use parking_lot::Mutex;
@@ -16,7 +16,7 @@ use uuid::Uuid;
 use crate::flags::Flags;
 use crate::members::context::Context;
 use crate::members::discovery::Discovery;
-use crate::members::gossip::{Gossip, STAMP_FILE};
+use crate::members::gossip::{Gossip, INCARNATION_FILE};
 use crate::members::identity::Identity;
 use crate::members::member_list::NodeMetadata;
 use crate::members::restored::Restored;
@@ -36,37 +36,37 @@ use crate::startup::StartError;
 use crate::startup::joining::Joining;
 use crate::storage::{Storage, StorageOptions};
 
-/// How a run ended.
+/// Why the node stopped running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum End {
-    /// It was asked to stop.
+    /// The node received a stop signal.
     Stopped,
-    /// This node has left its cluster for good.
+    /// The node has permanently left its cluster.
     Left,
-    /// The disk is an old copy, and the cluster continues without it.
+    /// The disk was rolled back, and the cluster has moved on without it.
     RolledBack,
-    /// The state engine found no space, and there is space again. The data dir has to be opened again.
+    /// The storage engine ran out of disk space, and space is available again. The data directory must be reopened.
     Reopen,
     /// This node bootstraps the cluster with its restored data, which the next start moves into place.
     Restored,
 }
 
-/// An open data dir.
+/// An open data directory.
 #[derive(Debug)]
 pub struct Data {
     /// The identity of this node.
     pub identity: Identity,
-    /// Its log and its state.
+    /// The node's Raft log and state machine.
     pub storage: Arc<Storage>,
-    /// Restored data that waits for the bootstrap.
+    /// The data from `muster restore`, if no cluster has been bootstrapped from it yet.
     restored: Option<Restored>,
 }
 
 impl Data {
-    /// Opens a data dir, or creates it.
+    /// Opens or creates the data directory.
     ///
     /// # Errors
-    /// When it cannot be used or belongs to another cluster, or when the node could never find a cluster.
+    /// Fails if the directory is unusable or belongs to another cluster, or if the flags can never lead to a cluster.
     pub fn open(flags: &Flags, options: &StorageOptions) -> Result<Self, StartError> {
         let restored = Restored::resume(&flags.data_dir, options)
             .map_err(|cause| StartError::Restored { dir: flags.data_dir.clone(), cause })?;
@@ -83,8 +83,8 @@ impl Data {
             && flags.join.is_empty()
         {
             return Err(StartError::Flag(format!(
-                "--bootstrap-expect {expected} needs --registry-address or --join, or this node finds no other; leave \
-                 it out to found a cluster of one node"
+                "--bootstrap-expect {expected} needs --registry-address or --join to find the other nodes; omit it \
+                 to bootstrap a single-node cluster"
             )));
         }
         if let Some(name) = identity.cluster()
@@ -92,17 +92,17 @@ impl Data {
             && storage.cluster_id().is_some()
         {
             return Err(StartError::Flag(format!(
-                "the data in {} is of the cluster named `{name}`, not `{}`; nothing was changed: start with --cluster \
-                 {name}, or with another --data-dir",
+                "the data in {} belongs to the cluster named `{name}`, not `{}`; nothing was changed: start with \
+                 --cluster {name}, or with another --data-dir",
                 flags.data_dir.display(),
                 flags.cluster
             )));
         }
-        identity.keep_cluster(&flags.cluster)?;
+        identity.set_cluster(&flags.cluster)?;
         Ok(Self { identity, storage, restored })
     }
 
-    /// The registration of this node.
+    /// Builds the registration that this node sends to the registries.
     pub(crate) fn registration(&self, flags: &Flags, http_at: SocketAddr, peer_at: SocketAddr) -> Registration {
         Registration {
             name: flags.name.clone(),
@@ -114,35 +114,35 @@ impl Data {
             bootstrap_expect: flags.bootstrap_expect.map_or(1, NonZeroU32::get),
             replaces: match &self.restored {
                 Some(restored) => restored.predecessors.clone(),
-                None => settings::all_replaced(&self.storage.state().configuration().borrow()),
+                None => settings::replaced_clusters(&self.storage.state().configuration().borrow()),
             },
             restored: self.restored.is_some(),
         }
     }
 }
 
-/// The running parts.
+/// The running components of a node.
 #[derive(Debug)]
 pub struct Parts {
-    /// This node.
+    /// This node's id.
     pub id: Uuid,
-    /// Writes and reads.
+    /// The Raft-replicated keyspace (`/kv`).
     pub keyspace: Arc<Keyspace>,
     /// The ring keyspace.
     pub(crate) ring: RunningRing,
-    /// The engine.
+    /// Raft replication.
     pub replication: Arc<Replication>,
-    /// Takes over from absent nodes, and leaves.
+    /// Takes over from nodes that are down, and leaves the cluster on request.
     pub lifecycle: Arc<Lifecycle>,
     /// The service behind `/cluster`.
     pub(crate) admin: Arc<Admin>,
-    /// Gossip.
+    /// The handle to the gossip protocol.
     pub gossip: Cluster,
     joining: Joining,
 }
 
 impl Parts {
-    /// Starts gossip, then replication. The node founds or joins a cluster in [`Self::run`].
+    /// Starts gossip, then replication. The node bootstraps or joins a cluster later, in [`Self::run`].
     ///
     /// # Errors
     /// When the disk or the flags cannot be used.
@@ -163,8 +163,8 @@ impl Parts {
             election_timeout: flags.election_timeout.0,
             compaction: Compaction::new(flags.snapshot_every.0, flags.log_keep.map(|size| size.0)),
             data_dir: flags.data_dir.clone(),
-            // Read now, because gossip writes a new one.
-            stamp: last_stamp(&flags.data_dir)?,
+            // Read this before gossip starts and overwrites it.
+            incarnation: last_incarnation(&flags.data_dir)?,
         };
         let identity = Arc::new(Mutex::new(identity));
         let context = Context { flags: Arc::new(flags.clone()), identity, discovery, secret, restored };
@@ -193,7 +193,7 @@ impl Parts {
             storage: storage.clone(),
             member_list: gossip.members.clone(),
             gossip: gossip.cluster.clone(),
-            registries: context.discovery.as_ref().map(Discovery::picture),
+            registries: context.discovery.as_ref().map(Discovery::state),
             waits_for: waiting,
             backups: Arc::new(Semaphore::new(2)),
         };
@@ -231,7 +231,7 @@ impl Parts {
         self.admin.status()
     }
 
-    /// Makes this node's disk count as full, or not.
+    /// Sets whether this node treats its disk as full.
     #[cfg(simulated)]
     pub fn simulate_full_disk(&self, is_full: bool) {
         self.joining.storage.simulate_full_disk(is_full);
@@ -247,7 +247,7 @@ impl Parts {
         pieces.map_ok(Vec::from).try_concat().await
     }
 
-    /// Drops this node's `/kv` state, as if a snapshot needed the room.
+    /// Drops this node's `/kv` state, as if the disk space were needed to receive a snapshot.
     #[cfg(simulated)]
     pub fn simulate_dropped_state(&self) -> Result<(), String> {
         let state = self.joining.storage.state();
@@ -257,29 +257,30 @@ impl Parts {
             .map_err(|error| error.to_string())
     }
 
-    /// Leaves the cluster for good, see [`Lifecycle::leave`]. [`Self::run`] must go on meanwhile.
+    /// Leaves the cluster permanently, see [`Lifecycle::leave`]. [`Self::run`] must keep being polled meanwhile.
     ///
     /// # Errors
-    /// When the node has left, but cannot note that on its disk.
+    /// Fails if the node has left but cannot record that on disk.
     pub async fn leave(&self) -> Result<End, StartError> {
         if let Err(why) = self.lifecycle.leave().await {
             log::warn!("this node has not left its cluster, so keep its data: {why}");
             return Ok(End::Stopped);
         }
-        self.note_left().await
+        self.record_cluster_departure().await
     }
 
-    async fn note_left(&self) -> Result<End, StartError> {
+    async fn record_cluster_departure(&self) -> Result<End, StartError> {
         self.joining.context.with_identity(|identity| identity.set_left()).await?;
         Ok(End::Left)
     }
 
-    /// Founds or joins a cluster, and returns when the node has to stop. May be called once.
+    /// Bootstraps or joins a cluster, and runs until the node must stop. Call this only once.
     ///
     /// # Errors
     /// When the node cannot continue.
     pub async fn run(&self) -> Result<End, StartError> {
-        // `wait_for` returns a lock. Kept while `left` is written, it would block all that read the eligibility.
+        // Drop the guard that `wait_for` returns. Holding it while `left` is written to disk would block all readers of
+        // the eligibility.
         let until =
             async |is: fn(&Eligibility) -> bool| self.replication.guard.eligibility().wait_for(is).await.map(drop);
         let taking_over = async {
@@ -290,12 +291,12 @@ impl Parts {
             joined = self.joining.run() => joined.map(|()| End::Restored),
             never = taking_over => never,
             never = self.joining.storage.run_corruption_rechecks() => match never {},
-            Ok(()) = until(|now| now.removed) => self.note_left().await,
+            Ok(()) = until(|now| now.removed) => self.record_cluster_departure().await,
             Ok(()) = until(|now| now.replaceable) => Ok(End::RolledBack),
             dir = self.joining.storage.gone() => Err(StartError::Gone(dir.to_owned())),
             failure = self.ring.ring.failed() => match failure.is_full {
                 true => Ok(End::Reopen),
-                false => Err(StartError::Failed(failure.error.0.clone())),
+                false => Err(StartError::Failed(failure.error.to_string())),
             },
             why = self.replication.failed() => match self.joining.storage.state().ran_out_of_space() {
                 true => Ok(End::Reopen),
@@ -305,10 +306,10 @@ impl Parts {
     }
 }
 
-/// The last stamp of this node in gossip, or 0.
-fn last_stamp(dir: &Path) -> Result<u64, StartError> {
-    let path = dir.join(STAMP_FILE);
-    let stamp = StampFile::new(path.clone()).load().map_err(|cause| StartError::Stamp { path, cause })?;
+/// Reads this node's last gossip incarnation, or 0 if there is none.
+fn last_incarnation(dir: &Path) -> Result<u64, StartError> {
+    let path = dir.join(INCARNATION_FILE);
+    let stamp = TimestampFile::new(path.clone()).load().map_err(|cause| StartError::Incarnation { path, cause })?;
     Ok(stamp.to_bits())
 }
 

@@ -1,9 +1,9 @@
-//! Writes and syncs a few bytes again and again, so that the [monitor](super::disk) sees a disk that is slow or hangs.
+//! Periodically writes and fsyncs a few bytes, so that the [monitor](super::disk) can detect a slow or hung disk.
 //!
-//! A thread that waits for such a disk can report nothing, and a leader could go on sending heartbeats from memory.
+//! A thread that is blocked on such a disk cannot report it, and a leader could keep sending heartbeats from memory.
 //!
-//! The canary also checks that the data dir still has its name. Open files can be written after they were deleted, so a
-//! node would acknowledge writes that are lost when it ends.
+//! The canary also checks that the data directory still exists. Writes to open files succeed even after the files are
+//! deleted, so the node would otherwise acknowledge writes that are lost when it exits.
 
 #[cfg(not(simulated))]
 use std::fs::File;
@@ -23,15 +23,16 @@ use tokio::sync::Notify;
 
 use super::disk::DiskMonitor;
 
-/// 250 ms between two writes: four syncs of one sector in a second.
+/// The interval between canary writes. At 250 ms, the canary costs four single-sector fsyncs per second.
 #[cfg(any(test, not(simulated)))]
 const INTERVAL: Duration = Duration::from_millis(250);
 
-/// The data dir is gone when two checks in a row miss it. A network file system may fail once.
+/// How many consecutive checks must find the data directory missing before the canary reports it. One check is not
+/// enough, because a network file system may fail briefly.
 #[cfg(any(test, not(simulated)))]
 const CHECKS: u32 = 2;
 
-/// The thread, and how to end it.
+/// A handle to the canary thread, which stops when the handle is dropped.
 #[derive(Debug)]
 pub(super) struct Canary {
     shared: Arc<CanaryShared>,
@@ -47,19 +48,19 @@ struct CanaryShared {
 }
 
 impl Canary {
-    /// Does nothing in a simulated world. Its disks always answer, and a thread would have its own clock.
+    /// Does nothing in the simulation, where disks never hang and a real thread would not follow the simulated clock.
     #[cfg(simulated)]
     pub(super) fn start(_: &Path, _: &str, disk: Arc<DiskMonitor>) -> io::Result<Self> {
         Ok(Self { shared: Arc::default(), disk, thread: None })
     }
 
-    /// Writes to a file of its own in `dir`. Every data dir has the file `kept`.
+    /// Starts writing to the file `canary` in `dir`. `kept` names a file that every data directory contains.
     #[cfg(not(simulated))]
     pub(super) fn start(dir: &Path, kept: &str, disk: Arc<DiskMonitor>) -> io::Result<Self> {
         let file = File::options().create(true).truncate(false).write(true).open(dir.join("canary"))?;
         let kept = dir.join(kept);
         let mut count: u64 = 0;
-        Self::run(disk, move || {
+        Self::spawn_thread(disk, move || {
             count += 1;
             file.write_all_at(&count.to_le_bytes(), 0)?;
             file.sync_data()?;
@@ -67,10 +68,13 @@ impl Canary {
         })
     }
 
-    /// `attempt` returns whether the data dir exists. An I/O error is not a stall: code that uses the disk will see the
-    /// same error.
+    /// Starts the thread. `attempt` returns whether the data directory exists. An I/O error does not count as a stall,
+    /// because other code that uses the disk will see the same error.
     #[cfg(any(test, not(simulated)))]
-    fn run(disk: Arc<DiskMonitor>, mut attempt: impl FnMut() -> io::Result<bool> + Send + 'static) -> io::Result<Self> {
+    fn spawn_thread(
+        disk: Arc<DiskMonitor>,
+        mut attempt: impl FnMut() -> io::Result<bool> + Send + 'static,
+    ) -> io::Result<Self> {
         let shared = Arc::new(CanaryShared::default());
         let own = shared.clone();
         let monitor = disk.clone();
@@ -88,7 +92,8 @@ impl Canary {
                 let took = began.elapsed();
                 monitor.update(|measured| {
                     measured.writing_since = None;
-                    // A single slow sync does not make a slow disk.
+                    // Report the faster of the last two fsyncs, so that one outlier does not make the disk count as
+                    // slow.
                     measured.sync_time = took.min(took_before);
                 });
                 took_before = took;
@@ -105,7 +110,7 @@ impl Canary {
         Ok(Self { shared, disk, thread: Some(thread) })
     }
 
-    /// Waits until the data dir is deleted or renamed. Reports it once.
+    /// Waits until the data directory is deleted or renamed. This is reported only once.
     pub(super) async fn gone(&self) {
         self.shared.gone.notified().await;
     }
@@ -115,7 +120,7 @@ impl Drop for Canary {
     fn drop(&mut self) {
         *self.shared.ends.lock() = true;
         self.shared.ended.notify_all();
-        // A thread that waits for a hanging disk ends once the disk answers.
+        // Do not join a thread that is blocked on a hung disk. It exits by itself once the disk responds.
         if self.disk.state().stalled().is_none()
             && let Some(thread) = self.thread.take()
             && thread.join().is_err()
@@ -136,7 +141,7 @@ mod tests {
     fn a_write_that_takes_too_long_is_a_stall() {
         let (end, ends) = mpsc::channel::<()>();
         let monitor = Arc::new(DiskMonitor::default());
-        let canary = Canary::run(monitor.clone(), move || {
+        let canary = Canary::spawn_thread(monitor.clone(), move || {
             let _: Result<_, _> = ends.recv();
             Ok(true)
         });
@@ -165,7 +170,7 @@ mod tests {
     async fn a_missing_data_dir_is_reported_after_two_checks_in_a_row() {
         let mut there = [true, false, true, false, false].into_iter();
         let (look, looks) = mpsc::channel::<()>();
-        let canary = Canary::run(Arc::default(), move || {
+        let canary = Canary::spawn_thread(Arc::default(), move || {
             let _: Result<_, _> = looks.recv();
             Ok(there.next().unwrap_or(true))
         });

@@ -30,30 +30,33 @@ pub const KEEP_DATA_DIR: &str = "keep the data directory (move it, never delete 
 
 const MARKS_FILE: &str = "corrupt.json";
 
-/// Each new mark costs an fsync, and a missing file fails every read of it. Further faults are not recorded.
+/// The maximum number of corruption marks per file. Each new mark costs an fsync, and without a cap every failed read
+/// of a missing file could add one.
 const MAX_MARKS_PER_FILE: usize = 8;
 
 /// A file that a read has found corrupt, truncated or missing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CorruptFile {
-    /// Its path relative to the data directory. It is the directory `tables` until the corrupt table is identified.
+    /// The file's path relative to the data directory. Until a corrupt table has been identified, this is the path of
+    /// the `tables` directory.
     pub path: String,
-    /// Whether it belongs to the ring, and not to `/kv`.
+    /// Whether the file belongs to the ring keyspace rather than to `/kv`.
     pub in_ring: bool,
-    /// What is wrong with it, without advice.
+    /// What is wrong with the file. The text includes no advice for the operator.
     pub reason: String,
 }
 
-/// The data that has to be read again to verify a mark.
+/// Identifies the data that was found corrupt, so that a later recheck can read the same data again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Subject {
-    /// One of the tables. The errors of `lsm-tree` do not say which.
+    /// An unidentified table of the engine. The errors of `lsm-tree` do not name the corrupt table.
     AnyTable,
     Table {
         id: u64,
     },
-    /// A value keeps its address when the collector moves it to another file.
+    /// A value in the value log. It is identified by address, which stays the same when the garbage collector moves the
+    /// value to another file.
     Value {
         address: u64,
         length: u32,
@@ -63,16 +66,17 @@ pub(super) enum Subject {
         address: u64,
     },
     LogRecord {
-        generation: u64,
+        #[serde(rename = "generation")]
+        reuse_count: u64,
         offset: u64,
     },
 }
 
-/// A fault in a file.
+/// A corruption mark: a record that one piece of data in a file was found corrupt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Mark {
     subject: Subject,
-    /// Relative to the directory of the marks.
+    /// The path of the corrupt file, relative to [`CorruptionMarks::dir`].
     file: PathBuf,
     reason: String,
 }
@@ -85,26 +89,27 @@ struct MarksFile {
 /// The result of reading a [`Subject`] again.
 #[derive(Debug)]
 pub(super) enum Verdict {
-    /// It verifies, or is no longer in use.
+    /// The data is now intact or no longer in use, so its corruption mark can be removed.
     Clear,
-    /// It is still corrupt, or an I/O error prevented the check.
+    /// The data is still corrupt, or an I/O error prevented the check, so its corruption mark stays.
     Keep,
-    /// Like [`Self::Keep`], for data that may have moved to another file.
+    /// The data is still corrupt, and is now in the given file, which may differ from the file that was first reported.
     KeepIn(PathBuf),
 }
 
-/// The marks of one engine or log.
+/// The list of known corruption in the files of one storage engine or one log.
 #[derive(Debug)]
 pub(super) struct CorruptionMarks {
     dir: PathBuf,
-    /// No thread touches the disk while it holds this lock.
+    /// The current corruption marks. This lock is never held during disk I/O.
     marks: Mutex<Vec<Mark>>,
-    /// The marks that are on disk; `None`: they are never saved. The lock is held while the file is written.
+    /// The corruption marks as last written to disk, or `None` if saving is disabled. The lock is held while the file
+    /// is written.
     saved: Mutex<Option<Vec<Mark>>>,
 }
 
 impl CorruptionMarks {
-    /// Creates marks that last until the process ends.
+    /// Creates an empty list of corruption marks that is never saved to disk.
     pub(super) fn in_memory(dir: &Path) -> Self {
         Self { dir: dir.to_owned(), marks: Mutex::default(), saved: Mutex::new(None) }
     }
@@ -116,7 +121,7 @@ impl CorruptionMarks {
     pub(super) fn open(dir: &Path) -> io::Result<Self> {
         let path = dir.join(MARKS_FILE);
         let marks = match std::fs::read(&path) {
-            Ok(text) => parse(&text).unwrap_or_else(|error| {
+            Ok(text) => parse_marks_file(&text).unwrap_or_else(|error| {
                 log::warn!("{}: ignoring the list of corrupt files: {error}", path.display());
                 Vec::new()
             }),
@@ -130,10 +135,11 @@ impl CorruptionMarks {
         Ok(this)
     }
 
-    /// Marks a file, and returns the error for the read that failed. Blocks if the mark is new.
+    /// Records that `subject` in the file at `path` is corrupt, and returns the error for the failed read. Blocks to
+    /// save the list if the corruption was not known yet.
     pub(super) fn report(&self, subject: Subject, path: &Path, reason: &str) -> StateError {
         let error = error(path, reason);
-        let file = self.relative(path);
+        let file = self.relative_path(path);
         let mut marks = self.marks.lock();
         let of_this_file = marks.iter().filter(|mark| mark.file == file).count();
         if of_this_file >= MAX_MARKS_PER_FILE || marks.iter().any(|mark| mark.subject == subject) {
@@ -148,12 +154,12 @@ impl CorruptionMarks {
         error
     }
 
-    /// Returns what is marked.
+    /// Returns all data that is currently recorded as corrupt.
     pub(super) fn subjects(&self) -> Vec<Subject> {
         self.marks.lock().iter().map(|mark| mark.subject).collect()
     }
 
-    /// Lists each marked file once. Touches no disk.
+    /// Returns the path of each corrupt file, with one reason per file. Does no disk I/O.
     pub(super) fn files(&self) -> Vec<(PathBuf, String)> {
         let mut files: Vec<_> =
             self.marks.lock().iter().map(|mark| (self.dir.join(&mark.file), mark.reason.clone())).collect();
@@ -162,7 +168,8 @@ impl CorruptionMarks {
         files
     }
 
-    /// Applies the verdict of `verify` to each mark, and saves the result. Blocks.
+    /// Calls `verify` for each corruption mark, keeps or removes the mark according to the verdict, and saves the list.
+    /// Blocks.
     pub(super) fn recheck(&self, mut verify: impl FnMut(Subject) -> Verdict) {
         let before = self.files();
         for subject in self.subjects() {
@@ -171,7 +178,7 @@ impl CorruptionMarks {
                 Verdict::Clear => self.marks.lock().retain(|mark| mark.subject != subject),
                 Verdict::KeepIn(path) => {
                     if let Some(mark) = self.marks.lock().iter_mut().find(|mark| mark.subject == subject) {
-                        mark.file = self.relative(&path);
+                        mark.file = self.relative_path(&path);
                     }
                 }
             }
@@ -185,7 +192,8 @@ impl CorruptionMarks {
         self.save();
     }
 
-    /// Stops saving marks. Readers may outlive the engine, and must not create files in a directory that is being deleted.
+    /// Stops saving marks. Readers may outlive the engine, and must not create files in a directory that is being
+    /// deleted.
     pub(super) fn close(&self) {
         *self.saved.lock() = None;
     }
@@ -209,18 +217,19 @@ impl CorruptionMarks {
         }
     }
 
-    fn relative(&self, path: &Path) -> PathBuf {
+    fn relative_path(&self, path: &Path) -> PathBuf {
         path.strip_prefix(&self.dir).unwrap_or(path).to_owned()
     }
 }
 
 /// Returns the error for a read of a corrupt file.
 pub(super) fn error(path: &Path, reason: &str) -> StateError {
-    StateError(format!("{} is corrupt: {reason}; {ASK_DOCTOR}", path.display()))
+    StateError::CorruptFile { path: path.to_owned(), reason: reason.to_owned() }
 }
 
-/// Describes an error of a read if it shows that data was lost. `None`: the error may be transient.
-pub(super) fn data_loss(error: &io::Error) -> Option<&'static str> {
+/// Returns a description if a read error shows that the file is missing or truncated. Returns `None` for other errors,
+/// which may be transient.
+pub(super) fn data_loss_reason(error: &io::Error) -> Option<&'static str> {
     match error.kind() {
         ErrorKind::NotFound => Some("the file is missing"),
         ErrorKind::UnexpectedEof => Some("the file is truncated"),
@@ -228,7 +237,7 @@ pub(super) fn data_loss(error: &io::Error) -> Option<&'static str> {
     }
 }
 
-fn parse(text: &[u8]) -> Result<Vec<Mark>, serde_json::Error> {
+fn parse_marks_file(text: &[u8]) -> Result<Vec<Mark>, serde_json::Error> {
     let (object, _) = json_file::parse(text)?;
     Ok(serde_json::from_value::<MarksFile>(object)?.marks)
 }

@@ -1,4 +1,4 @@
-//! One published state of the disk: how much space is left, and whether the disk answers.
+//! Publishes the state of the disk: how much space is left, and whether the disk is responsive.
 //!
 //! ```text
 //! log          free bytes, next segment ──┐
@@ -9,13 +9,13 @@
 //!                Critical             Low                                      Ok
 //! ```
 //!
-//! A node with a 64 MiB reserve, a segment of 16 MiB that is ready and 40 MiB of tables needs 104 MiB. With 90 MiB free
-//! it refuses new values, shortens its log and still takes deletes. With 20 MiB free it applies nothing.
+//! For example, a node with a 64 MiB reserve, a spare segment and 40 MiB of tables needs 104 MiB. With 90 MiB free, it
+//! refuses new values and purges its log, but still accepts deletes. With 20 MiB free, it stops applying entries.
 //!
-//! - The node itself stops at `Low`. Only other programs, or what another leader sends, bring a disk to `Critical`.
-//! - Both keyspaces share this account. Each adds its own segment and its own merge.
-//! - Every level clears by itself.
-//! - No subscriber touches the disk, so none hangs with it.
+//! - The node stops its own writes at `Low`. Only other programs, or entries from another leader, can cause `Critical`.
+//! - Both keyspaces share this budget, and each adds its own next segment and next merge.
+//! - Every level clears automatically once there is space.
+//! - Subscribers never touch the disk, so a hung disk cannot block them.
 //! - Subscribers always see the latest state, but only a new level wakes them.
 
 use std::time::{Duration, Instant};
@@ -23,21 +23,22 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-/// A disk that has not answered for 1 s hangs: a sync on a busy disk takes far less.
+/// A disk counts as stalled after this long without a response. Even on a busy disk, an fsync takes far less.
 pub(super) const STALLED: Duration = Duration::from_secs(1);
 
-/// 16 MiB: writes that are in flight when the disk becomes full may use a quarter of the reserve. Deletes need half of it.
+/// How much of the disk reserve (a quarter, by default) may be used by writes that are already in flight when the disk
+/// fills up. The limit leaves enough for deletes, which need half of the reserve.
 pub(crate) const IN_FLIGHT_BYTES: u64 = 16 << 20;
 
 /// A level of free space.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DiskSpace {
-    /// The node takes all writes.
+    /// The node accepts all writes.
     #[default]
     Ok,
-    /// The node refuses new values. It takes deletes, votes and changes of the membership.
+    /// The node refuses new values, but accepts deletes, votes and membership changes.
     Low,
-    /// No entry is applied: the state engine could not be opened again after a write that found no space.
+    /// No entries are applied, because the state engine could not be reopened after running out of space.
     Critical,
 }
 
@@ -48,16 +49,16 @@ pub struct DiskState {
     pub space: DiskSpace,
     /// Bytes that this process may still write.
     pub free_bytes: u64,
-    /// Bytes that must be free for new values.
+    /// The free space, in bytes, below which the node refuses new values.
     pub needed_bytes: u64,
-    /// When the write in flight began.
+    /// When the canary's current test write began, or `None` if no such write is in progress.
     pub(crate) writing_since: Option<Instant>,
-    /// How long a sync takes at present, up to a second.
+    /// The current fsync latency, capped at one second.
     pub(crate) sync_time: Duration,
 }
 
 impl DiskState {
-    /// Whether new values are refused.
+    /// Returns whether new values are refused.
     pub fn is_full(&self) -> bool {
         self.space != DiskSpace::Ok
     }
@@ -67,18 +68,19 @@ impl DiskState {
         self.free_bytes.saturating_sub(self.needed_bytes)
     }
 
-    /// Whether new values of this many bytes leave enough of the reserve for deletes.
+    /// Returns whether new values of this many bytes leave enough of the reserve for deletes.
     pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
-        // A disk that is not full has 0 free bytes only if the system does not report them.
+        // On a disk that is not full, `free_bytes == 0` means that the OS does not report free space, so allow the
+        // write.
         !self.is_full() && (self.free_bytes == 0 || bytes <= self.spare_bytes().saturating_add(IN_FLIGHT_BYTES))
     }
 
-    /// How long the disk has not answered, if it hangs.
+    /// Returns how long the disk has been unresponsive, if it is stalled.
     pub fn stalled(&self) -> Option<Duration> {
         self.stalled_at(Instant::now())
     }
 
-    /// The disk cannot count as hanging before this time has passed.
+    /// Returns the minimum time until the disk could count as stalled.
     pub(crate) fn until_stalled(&self) -> Duration {
         self.writing_since.map_or(STALLED, |since| STALLED.saturating_sub(since.elapsed()))
     }
@@ -88,22 +90,22 @@ impl DiskState {
     }
 }
 
-/// Measurements by the parts of the storage.
+/// The raw measurements that the storage components report.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Measured {
-    /// Free bytes; `None`: the system does not say.
+    /// The number of free bytes, or `None` if the OS does not report it.
     pub(super) free: Option<u64>,
     /// Bytes that are kept free for the state engine and for deletes.
     pub(super) reserve: u64,
-    /// The needs of each [`DiskUser`].
+    /// The free space that each keyspace needs, indexed by [`DiskUser`].
     needs: [Needs; 2],
-    /// When the write in flight began.
+    /// When the canary's current test write began, or `None` if no such write is in progress.
     pub(super) writing_since: Option<Instant>,
-    /// How long a sync takes at present.
+    /// The current fsync latency.
     pub(super) sync_time: Duration,
 }
 
-/// A keyspace, which has a log and an engine on the disk.
+/// A keyspace, which has a log and an engine on disk.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum DiskUser {
     Kv,
@@ -113,11 +115,12 @@ pub(super) enum DiskUser {
 /// The free space that one keyspace needs.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Needs {
-    /// Bytes of the segment that the log has yet to create; 0: one is ready.
+    /// The size of the next segment that the log must create, or 0 if a spare is ready.
     pub(super) segment: u64,
-    /// Bytes that the engine writes before it removes the tables that it merges.
+    /// The temporary space that the engine's next table merge needs, because it writes the new tables before deleting
+    /// the old ones.
     pub(super) merge: u64,
-    /// The last write that needed space found none.
+    /// Whether the last write that needed new disk space failed.
     pub(super) write_failed: bool,
 }
 
@@ -126,21 +129,21 @@ impl Measured {
         &mut self.needs[user as usize]
     }
 
-    fn needed(&self) -> u64 {
+    fn needed_bytes(&self) -> u64 {
         self.needs.iter().flat_map(|needs| [needs.segment, needs.merge]).fold(self.reserve, u64::saturating_add)
     }
 
     fn space(&self) -> DiskSpace {
         match self.free {
             Some(free) if free < self.reserve / 2 => DiskSpace::Critical,
-            Some(free) if free < self.needed() => DiskSpace::Low,
+            Some(free) if free < self.needed_bytes() => DiskSpace::Low,
             _ if self.needs.iter().any(|needs| needs.write_failed) => DiskSpace::Low,
             _ => DiskSpace::Ok,
         }
     }
 }
 
-/// Takes in measurements, and publishes what follows from them.
+/// Collects measurements, and publishes the resulting [`DiskState`].
 #[derive(Debug, Default)]
 pub(super) struct DiskMonitor {
     measured: Mutex<Measured>,
@@ -172,7 +175,7 @@ impl DiskMonitor {
         let state = DiskState {
             space: measured.space(),
             free_bytes: measured.free.unwrap_or(0),
-            needed_bytes: measured.needed(),
+            needed_bytes: measured.needed_bytes(),
             writing_since: measured.writing_since,
             sync_time: measured.sync_time.min(STALLED),
         };
@@ -186,10 +189,10 @@ impl DiskMonitor {
         match state.space {
             DiskSpace::Ok => log::info!("the disk has enough free space again: {free} MiB"),
             DiskSpace::Low if free >= needed => {
-                log::error!("the log cannot grow, as the line before says; only deletes are taken");
+                log::error!("the log cannot grow (see the previous error); only deletes are accepted");
             }
             DiskSpace::Low => {
-                log::error!("the disk is full: {free} MiB are free, {needed} MiB are needed; only deletes are taken");
+                log::error!("the disk is full: {free} MiB are free, {needed} MiB are needed; accepting only deletes");
             }
             DiskSpace::Critical => {
                 log::error!("the disk is full: {free} MiB are free, {needed} MiB are needed; nothing is applied");

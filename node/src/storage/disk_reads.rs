@@ -1,6 +1,6 @@
-//! Reads that may need the disk. They run on other threads, so that a slow disk holds up no read from memory.
+//! Runs reads that may need the disk on blocking threads, so that a slow disk does not delay reads from memory.
 //!
-//! Single keys have threads of their own. While long scans take all other threads, short scans may use these too.
+//! Point reads have their own threads. Short scans may borrow them while long scans occupy all the scan threads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,16 +16,18 @@ use crate::model::{ReadError, Versioned};
 use crate::storage::state::{Reader, ScanBudget, State};
 use crate::trace::{self, Phase};
 
-/// Threads for single keys, and as many for longer reads. Further reads wait, and admission bounds their number.
+/// The number of threads for point reads, and also for scans. Further reads queue, bounded by admission control.
 const THREADS: usize = 8;
-/// A short scan reads at most 64 KiB before its last value.
+/// The byte budget of a scan that borrows a point-read thread. A scan that exceeds the budget restarts on a scan
+/// thread.
 const SHORT_SCAN: i64 = 64 << 10;
-/// A thread reads about 1 MiB of values for single keys. Its place stays taken until a request has received the last one.
+/// A thread stops serving a batch of point reads after about this many bytes. It then keeps its permit until the last
+/// value has been received, which bounds the memory used by results.
 const BATCH_BYTES: usize = 1 << 20;
-/// A read may take one second, even if its request has less time left.
+/// The minimum timeout for a read, even if its request has less time left.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The files of a keyspace.
+/// A keyspace whose keys [`DiskReads`] can read from disk.
 pub(crate) trait OnDisk: Send + Sync + 'static {
     /// The result for one key.
     type Found: std::fmt::Debug + Send;
@@ -33,7 +35,7 @@ pub(crate) trait OnDisk: Send + Sync + 'static {
     /// Reads a key. Blocks.
     fn read_key(&self, key: &[u8]) -> Result<Self::Found, ReadError>;
 
-    /// The bytes that a result keeps in memory.
+    /// Returns the memory size of a read result, in bytes.
     fn size_of(_: &Self::Found) -> usize {
         0
     }
@@ -51,16 +53,16 @@ impl OnDisk for State {
     }
 }
 
-/// A key, and the channel for its result.
+/// A queued point read: the key, and the channel on which to send the result.
 type Wanted<T> = (Vec<u8>, oneshot::Sender<(Result<T, ReadError>, Option<OwnedSemaphorePermit>)>);
 
-/// The reads of one keyspace.
+/// Schedules the disk reads of one keyspace on a limited number of blocking threads.
 #[derive(Debug)]
 pub(crate) struct DiskReads<S: OnDisk = State> {
     state: Arc<S>,
     scans: Arc<Semaphore>,
     batches: Arc<Semaphore>,
-    /// The next batch of [`Self::get`].
+    /// The point reads that [`Self::get`] has queued for the next batch.
     keys: Mutex<Vec<Wanted<S::Found>>>,
 }
 
@@ -77,34 +79,36 @@ impl<S: OnDisk> DiskReads<S> {
         read: impl FnOnce(&S) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
         let _phase = trace::enter(Phase::DiskRead);
-        in_time(deadline, async { self.on_thread(wait_for_thread(&self.scans).await?, read).await }).await
+        in_time(deadline, async { self.run_on_blocking_thread(wait_for_thread(&self.scans).await?, read).await }).await
     }
 
-    async fn on_thread<T: Send + 'static>(
+    async fn run_on_blocking_thread<T: Send + 'static>(
         &self,
         permit: OwnedSemaphorePermit,
         read: impl FnOnce(&S) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
         let state = self.state.clone();
-        // The permit returns with the result, so it also bounds the results that wait in memory.
-        let (result, _permit) = world::spawn_blocking(move || (read(&state), permit)).await.map_err(|_| panicked())?;
+        // Release the permit only after the result has been received, so that the semaphore also bounds the number of
+        // results waiting in memory.
+        let (result, _permit) =
+            world::spawn_blocking(move || (read(&state), permit)).await.map_err(|_| read_panicked_error())?;
         result
     }
 
-    /// Reads a key. Keys that are asked for together share a thread, because waking it costs more than a read.
+    /// Reads a key. Concurrent point reads are batched onto one thread, because waking a thread costs more than a read.
     pub(crate) async fn get(self: &Arc<Self>, key: &[u8], deadline: Instant) -> Result<S::Found, ReadError> {
         let _phase = trace::enter(Phase::DiskRead);
-        let (answer, answered) = oneshot::channel();
+        let (reply, result_rx) = oneshot::channel();
         let is_first = {
             let mut keys = self.keys.lock();
-            keys.push((key.to_vec(), answer));
+            keys.push((key.to_vec(), reply));
             keys.len() == 1
         };
         if is_first {
-            // The runtime starts this task after the requests that are ready now.
+            // The spawned task runs after the tasks that are already runnable, so their reads can join this batch.
             tokio::spawn(self.clone().read_batch());
         }
-        in_time(deadline, async { answered.await.map_err(|_| panicked())?.0 }).await
+        in_time(deadline, async { result_rx.await.map_err(|_| read_panicked_error())?.0 }).await
     }
 
     async fn read_batch(self: Arc<Self>) {
@@ -113,34 +117,40 @@ impl<S: OnDisk> DiskReads<S> {
             let permit = tokio::select! {
                 biased;
                 Ok(permit) = self.batches.clone().acquire_owned() => permit,
-                // While the disk hangs, batches must not pile up.
-                _ = join_all(keys.iter_mut().map(|(_, answer)| answer.closed())) => return,
+                // Give up once all callers have stopped waiting, so that batches do not pile up while the disk hangs.
+                _ = join_all(keys.iter_mut().map(|(_, reply)| reply.closed())) => return,
             };
             let reads = self.clone();
-            keys = world::spawn_blocking(move || reads.read_some(keys, permit)).await.unwrap_or_default();
+            keys = world::spawn_blocking(move || reads.serve_keys_up_to_byte_limit(keys, permit))
+                .await
+                .unwrap_or_default();
         }
     }
 
-    /// Answers the first keys, and returns the others. Blocks.
-    fn read_some(&self, keys: Vec<Wanted<S::Found>>, permit: OwnedSemaphorePermit) -> Vec<Wanted<S::Found>> {
-        let mut wanted = keys.into_iter().filter(|(_, answer)| !answer.is_closed());
+    /// Reads keys and sends their results until [`BATCH_BYTES`] have been read. Returns the keys that are left. Blocks.
+    fn serve_keys_up_to_byte_limit(
+        &self,
+        keys: Vec<Wanted<S::Found>>,
+        permit: OwnedSemaphorePermit,
+    ) -> Vec<Wanted<S::Found>> {
+        let mut wanted = keys.into_iter().filter(|(_, reply)| !reply.is_closed());
         let mut bytes = 0;
-        for (key, answer) in &mut wanted {
+        for (key, reply) in &mut wanted {
             let result = self.state.read_key(&key);
             bytes += result.as_ref().map_or(0, S::size_of);
             if bytes >= BATCH_BYTES {
-                let _: Result<_, _> = answer.send((result, Some(permit)));
+                let _: Result<_, _> = reply.send((result, Some(permit)));
                 break;
             }
-            let _: Result<_, _> = answer.send((result, None));
+            let _: Result<_, _> = reply.send((result, None));
         }
         wanted.collect()
     }
 }
 
 impl DiskReads<State> {
-    /// Reads from a snapshot, for as long as that takes. `read` may be interrupted and called again. The scan ends when
-    /// this future is dropped.
+    /// Runs `read` on a snapshot, without a timeout. `read` may be interrupted and called again. Dropping the future
+    /// cancels the scan.
     pub(crate) async fn scan<T: Send + 'static>(
         &self,
         read: impl Fn(&Reader) -> Result<T, ReadError> + Send + Sync + 'static,
@@ -152,7 +162,7 @@ impl DiskReads<State> {
             let budget = ScanBudget::new(bytes);
             async move {
                 let _cancel = CancelOnDrop(budget.clone());
-                self.on_thread(permit, move |state| read(&state.reader()?.with_budget(budget))).await
+                self.run_on_blocking_thread(permit, move |state| read(&state.reader()?.with_budget(budget))).await
             }
         };
         if self.scans.available_permits() == 0 {
@@ -177,11 +187,11 @@ async fn wait_for_thread(threads: &Arc<Semaphore>) -> Result<OwnedSemaphorePermi
     threads.clone().acquire_owned().await.map_err(|closed| ReadError::Storage(closed.to_string()))
 }
 
-fn panicked() -> ReadError {
+fn read_panicked_error() -> ReadError {
     ReadError::Storage("a read of the state has panicked".to_owned())
 }
 
-/// Waits for a read until a deadline.
+/// Awaits `read`, and fails if it has not finished by `deadline`. Always allows at least [`MIN_TIMEOUT`].
 pub(crate) async fn in_time<T>(
     deadline: Instant,
     read: impl Future<Output = Result<T, ReadError>>,

@@ -1,4 +1,4 @@
-//! The file `format`: the version of the data dir, and the cluster that the data belongs to.
+//! The `format` file, which holds the data directory's format version and the id of the cluster that it belongs to.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -10,10 +10,10 @@ use uuid::Uuid;
 use super::{OpenError, in_place, json_file};
 use crate::model::ClusterVersion;
 
-/// Every data dir has this file from its first start on.
+/// The name of the format file, which is created on a node's first start.
 pub(super) const FORMAT_FILE: &str = "format";
 
-/// The format of the data dir as a whole, at cluster version 0. Release 3.3 can still open it.
+/// The data directory's format at cluster version 0. Release 3.3 can still open it.
 pub(super) const FORMAT: u16 = 4;
 /// Each cluster version raises the format by one, so that older releases refuse data that they cannot read.
 const NEWEST_FORMAT: u16 = FORMAT + ClusterVersion::NEWEST.0;
@@ -25,16 +25,16 @@ pub(super) struct FormatFile {
     pub(super) cluster_id: Option<Uuid>,
 }
 
-/// The file `format` of an open data dir.
+/// The `format` file of an open data directory.
 #[derive(Debug)]
 pub(super) struct Format {
     pub(super) dir: PathBuf,
-    /// Its content. The lock is held while the file is written.
+    /// The content of the `format` file. The lock is held while the file is written.
     pub(super) file: Mutex<FormatFile>,
 }
 
 impl Format {
-    /// Changes to the format of a cluster version. That is on the disk when this returns.
+    /// Upgrades to the format of a cluster version. The change is durable when this returns.
     pub(super) fn raise(&self, version: ClusterVersion) -> Result<(), OpenError> {
         let format = FORMAT + version.0;
         let mut file = self.file.lock();
@@ -60,14 +60,14 @@ pub(super) fn read_format(dir: &Path) -> Result<Option<FormatFile>, OpenError> {
     let corrupt = |error: serde_json::Error| {
         OpenError::corrupt(&path, 0, &format!("it is not what this program writes: {error}"))
     };
-    // The version first, since a newer release may have changed the rest.
-    let (object, vouched) = json_file::parse(&bytes).map_err(corrupt)?;
+    // Check the version first, because a newer release may have changed the other fields.
+    let (object, has_checksum) = json_file::parse(&bytes).map_err(corrupt)?;
     let version = Version::deserialize(&object).map_err(corrupt)?;
     if version.format > NEWEST_FORMAT {
         return Err(OpenError::newer(&path, version.format));
     }
     let format: FormatFile = serde_json::from_value(object).map_err(corrupt)?;
-    if !vouched
+    if !has_checksum
         && format.format >= FORMAT
         && let Err(why) = write_format(dir, format.format, format.cluster_id)
     {

@@ -1,4 +1,4 @@
-//! Fuzz entry points for the files of a data dir; see `crate::fuzz`.
+//! Fuzz entry points for the files of a data directory; see `crate::fuzz`.
 
 use std::path::Path;
 
@@ -6,7 +6,7 @@ pub(crate) use super::log::fuzz::*;
 pub(crate) use super::snapshot::fuzz::*;
 pub(crate) use super::state::fuzz::*;
 
-/// The file `format` of a data dir.
+/// Fuzzes the file `format` of a data directory.
 pub(crate) fn format(dir: &Path) {
     let _: Result<_, _> = super::read_format(dir);
 }

@@ -1,7 +1,7 @@
-//! Small JSON files of a data dir. Each is an object that contains its own checksum, since an id with a flipped bit may
-//! still be a valid id.
+//! Small JSON files in the data directory. Each is an object that embeds its own checksum, because an id with a flipped
+//! bit may still be a valid id.
 //!
-//! A new version is written to another file, synced, and renamed. A crash leaves the old version or the new one.
+//! An update is written to a temporary file, fsynced and renamed, so a crash leaves either the old or the new version.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -13,8 +13,8 @@ use serde_json::{Error, Map, Value};
 
 use super::log::sync_dir;
 
-/// The member with the checksum: CRC-32 (IEEE) of all other members as compact JSON, in eight hexadecimal digits.
-/// Releases before 2.4 ignore it.
+/// The checksum field: the CRC-32 (IEEE) of all other fields as compact JSON, in eight hexadecimal digits. Releases
+/// before 2.4 ignore it.
 const SUM: &str = "sum";
 
 /// Parses a file. Returns the object, and whether it had a checksum.
@@ -23,36 +23,36 @@ const SUM: &str = "sum";
 /// When it is not an object, or its checksum is wrong.
 pub(crate) fn parse(text: &[u8]) -> Result<(Value, bool), Error> {
     let mut object: Map<String, Value> = serde_json::from_slice(text)?;
-    let Some(said) = object.remove(SUM) else { return Ok((Value::Object(object), false)) };
-    if said != sum(&object)? {
+    let Some(stored) = object.remove(SUM) else { return Ok((Value::Object(object), false)) };
+    if stored != checksum_of_fields(&object)? {
         return Err(Error::custom(format_args!(
-            "its checksum is wrong: the disk has damaged it, or it was edited (remove `{SUM}` after an edit)"
+            "its checksum is wrong: it is corrupt, or it was edited (remove `{SUM}` after an edit)"
         )));
     }
     Ok((Value::Object(object), true))
 }
 
-fn sum(object: &Map<String, Value>) -> Result<String, Error> {
+fn checksum_of_fields(object: &Map<String, Value>) -> Result<String, Error> {
     Ok(format!("{:08x}", crc32fast::hash(&serde_json::to_vec(object)?)))
 }
 
 /// Replaces the file. The new version is on disk when this returns.
 ///
 /// # Errors
-/// When the system refuses. The file is unchanged then.
+/// Fails on an I/O error, which leaves the file unchanged.
 pub(crate) fn replace(path: &Path, content: &impl Serialize) -> io::Result<()> {
     let Value::Object(mut object) = serde_json::to_value(content)? else {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "only objects can contain a checksum"));
     };
-    object.insert(SUM.to_owned(), sum(&object)?.into());
-    let beside = path.with_extension("new");
-    let mut file = File::create(&beside)?;
+    object.insert(SUM.to_owned(), checksum_of_fields(&object)?.into());
+    let temporary = path.with_extension("new");
+    let mut file = File::create(&temporary)?;
     serde_json::to_writer_pretty(&mut file, &object)?;
     file.write_all(b"\n")?;
     file.sync_all()?;
     #[cfg(simulated)]
     muster_cluster::world::disk::reached()?;
-    std::fs::rename(&beside, path)?;
+    std::fs::rename(&temporary, path)?;
     path.parent().map_or(Ok(()), sync_dir)
 }
 

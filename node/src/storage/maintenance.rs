@@ -1,4 +1,4 @@
-//! Threads that look after the keyspaces: one measures them, one counts keys, and one frees their memory and disk space.
+//! Background threads for the keyspaces: one measures disk usage, one counts keys, and one frees memory and disk space.
 
 use std::io;
 use std::sync::Arc;
@@ -12,10 +12,11 @@ use super::ring::RingSpace;
 use super::state::State;
 
 const MEASURE_INTERVAL: Duration = Duration::from_millis(250);
-/// 2 s: soon after a load, and too seldom to cost anything.
+/// How often memory and disk space are reclaimed. The interval is short enough to clean up soon after a burst of
+/// writes, and long enough to cost almost nothing.
 const TIDY_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The threads end when this is dropped. A simulated world has none.
+/// Owns the storage maintenance threads, and stops them when dropped. The simulation starts no such threads.
 pub(super) struct Maintenance {
     keyspaces: Arc<Keyspaces>,
     threads: Vec<JoinHandle<()>>,
@@ -34,9 +35,9 @@ impl Maintenance {
         let keyspaces = Keyspaces { state, ring, disk, ring_bytes: AtomicU64::new(0), is_closing: false.into() };
         let mut this = Self { keyspaces: Arc::new(keyspaces), threads: Vec::new() };
         if cfg!(not(simulated)) {
-            this.repeat("state-measure", MEASURE_INTERVAL, Keyspaces::measure)?;
-            this.repeat("state-tidy", TIDY_INTERVAL, Keyspaces::tidy)?;
-            this.repeat("state-count", TIDY_INTERVAL, Keyspaces::count)?;
+            this.spawn_periodic_thread("state-measure", MEASURE_INTERVAL, Keyspaces::measure_disk_usage)?;
+            this.spawn_periodic_thread("state-tidy", TIDY_INTERVAL, Keyspaces::reclaim_memory_and_disk)?;
+            this.spawn_periodic_thread("state-count", TIDY_INTERVAL, Keyspaces::count_keys)?;
         }
         Ok(this)
     }
@@ -46,7 +47,7 @@ impl Maintenance {
         self.keyspaces.ring_bytes.load(Ordering::Relaxed)
     }
 
-    fn repeat(&mut self, name: &str, interval: Duration, work: fn(&Keyspaces)) -> io::Result<()> {
+    fn spawn_periodic_thread(&mut self, name: &str, interval: Duration, work: fn(&Keyspaces)) -> io::Result<()> {
         let keyspaces = self.keyspaces.clone();
         self.threads.push(std::thread::Builder::new().name(name.to_owned()).spawn(move || {
             while !keyspaces.is_closing.load(Ordering::SeqCst) {
@@ -59,30 +60,32 @@ impl Maintenance {
 }
 
 impl Keyspaces {
-    fn measure(&self) {
+    fn measure_disk_usage(&self) {
         self.ring_bytes.store(self.ring.measure(), Ordering::Relaxed);
         let merge = self.state.merge_bytes();
         self.disk.update(|measured| measured.needs(DiskUser::Kv).merge = merge);
     }
 
-    fn count(&self) {
+    fn count_keys(&self) {
         if let Err(error) = self.state.count_keys(|| self.is_closing.load(Ordering::SeqCst)) {
             log::warn!("the number of keys is unknown until this node restarts: {error}");
         }
     }
 
-    fn tidy(&self) {
-        // mimalloc returns unused memory to the system only when it frees a page, and an idle node frees none.
+    fn reclaim_memory_and_disk(&self) {
+        // Allocate and free a large buffer to make mimalloc return unused memory to the OS. It does so only when it
+        // frees a page, and an idle node frees none.
         drop(std::hint::black_box(Vec::<u8>::with_capacity(1 << 20)));
-        // Files need space. Without it the engine could not be used until it is opened again.
+        // Skip the rest on a critically full disk. Reclaiming space writes files first, and running out of space would
+        // make the engine unusable until it is reopened.
         if self.disk.state().space == DiskSpace::Critical || self.state.ran_out_of_space() {
             return;
         }
-        self.ring.allow_formats_of(self.state.version());
+        self.ring.enable_formats_for_version(self.state.version());
         let results = [
-            self.state.rest(self.disk.state()),
+            self.state.maintain_when_idle(self.disk.state()),
             self.state.maintain_values(self.disk.state()),
-            self.ring.rest(self.disk.state()),
+            self.ring.reclaim_space_if_idle(self.disk.state()),
             self.ring.maintain_values(self.disk.state()),
         ];
         for error in results.into_iter().filter_map(Result::err) {

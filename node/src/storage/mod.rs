@@ -1,16 +1,16 @@
-//! The data dir: the log, the state that the log is applied to, and snapshots of that state. Knows nothing of
-//! replication.
+//! The data directory: the log, the state that it is applied to, and snapshots of that state. This layer knows nothing
+//! about replication.
 //!
 //! ```text
-//! DIR/lock        held by the process that uses the dir
-//! DIR/canary      a few bytes, written again and again to find out whether the disk answers
+//! DIR/lock        held by the process that uses the directory
+//! DIR/canary      a few bytes, rewritten periodically to detect a hung disk
 //! DIR/format      format version, and the cluster that the data belongs to
 //! DIR/log/        segments, and the control file with the vote
 //! DIR/ring/       the log and the records of the ring keyspace, once it was used
-//! DIR/state/      the engine in use, and one that receives a snapshot
+//! DIR/state/      the current generation of the state, and one that receives a snapshot
 //! ```
 //!
-//! `docs/internals/storage.md` has the formats, and describes how each kind of damage is handled.
+//! `docs/internals/storage.md` describes the formats, and how each kind of corruption is handled.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -55,18 +55,18 @@ use self::maintenance::Maintenance;
 use self::ring::{Failure, RingMember, RingSpace, RingStore};
 use self::state::{State, StateError};
 
-/// 64 MiB stay free for the tables of the state engine, and for deletes.
+/// The disk space reserved for the state engine's tables and for deletes.
 const RESERVE: u64 = 64 << 20;
 
 /// How often the files that are marked as corrupt are read again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The folder of the ring keyspace.
+/// The directory of the ring keyspace.
 const RING: &str = "ring";
 
-/// The content of a data dir, except the identity. The dir stays locked until this is dropped.
+/// Everything in a data directory except the node's identity. The directory stays locked until this is dropped.
 pub struct Storage {
-    /// It comes first, so that its threads end before the other parts are closed.
+    /// Declared first, so that its threads stop before the other fields are dropped.
     maintenance: Maintenance,
     dir: PathBuf,
     options: StorageOptions,
@@ -78,63 +78,63 @@ pub struct Storage {
     ring: Arc<AsyncMutex<()>>,
     canary: Canary,
     ring_space: Arc<RingSpace>,
-    /// The data dir is locked while this file is open.
+    /// The data directory is locked while this file is open.
     _lock: File,
 }
 
-/// How to open a data dir.
+/// How to open a data directory.
 #[derive(Debug, Clone)]
 pub struct StorageOptions {
     /// Bytes of the cache for the state (`--cache-size`).
     pub cache_bytes: u64,
     /// Size of a log segment.
     pub segment_bytes: u64,
-    /// With less than this free on the file system the disk counts as full.
+    /// The disk counts as full when the file system has less free space than this.
     pub reserve_bytes: u64,
 }
 
 impl Default for StorageOptions {
     fn default() -> Self {
         Self {
-            // The default of `--cache-size`. Memory is taken as the cache fills.
+            // The default of `--cache-size`. The memory is allocated gradually as the cache fills.
             cache_bytes: 64 << 20,
-            // Under full load a segment lasts about two seconds, so the few milliseconds of a change do not count.
+            // Under full load a segment lasts about two seconds, so the few milliseconds per switch are negligible.
             segment_bytes: 16 << 20,
             reserve_bytes: RESERVE,
         }
     }
 }
 
-/// Why a data dir cannot be used. Each is one line that says what to do.
+/// Why a data directory cannot be used. Each message is a single line that tells the operator what to do.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// Another process uses it. Nothing was changed.
+    /// Another process is using the data directory. Nothing was changed.
     #[error("{0}")]
     Locked(String),
-    /// A newer release has written it. Nothing was changed.
+    /// A newer release has written the data directory. Nothing was changed.
     #[error("{0}")]
     Newer(String),
-    /// It belongs to another cluster. Nothing was changed.
+    /// The data directory belongs to another cluster. Nothing was changed.
     #[error("{0}")]
     OtherCluster(String),
-    /// A file is damaged. Nothing was repaired.
+    /// A file is corrupt. Nothing was repaired.
     #[error("{0}")]
     Corrupt(String),
-    /// The system refused. The data is not affected.
+    /// An I/O error occurred. The data is not affected.
     #[error("{0}")]
     Io(String),
 }
 
-/// Metrics of the data dir and its disk.
+/// Metrics of the data directory and its disk.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StorageStatus {
-    /// Bytes that the log takes.
+    /// The disk usage of the log, in bytes.
     pub log_bytes: u64,
-    /// Bytes that the state takes.
+    /// The disk usage of the state, in bytes.
     pub state_bytes: u64,
-    /// Bytes that the log and the records of the ring take.
+    /// The disk usage of the log and the records of the ring, in bytes.
     pub ring_bytes: u64,
-    /// Bytes that the history takes.
+    /// The disk usage of the history, in bytes.
     pub history_bytes: u64,
     /// Bytes that the log wrote since the start.
     pub log_written: u64,
@@ -142,13 +142,13 @@ pub struct StorageStatus {
     pub state_written: u64,
     /// Bytes of keys and values in the writes that were applied since the start.
     pub applied_bytes: u64,
-    /// Median of the last log syncs.
+    /// Median of the recent log fsyncs.
     pub sync_p50: Duration,
-    /// 99th percentile of the last log syncs.
+    /// 99th percentile of the recent log fsyncs.
     pub sync_p99: Duration,
-    /// Why the log failed. It takes nothing more until a restart.
+    /// Why the log failed, or `None` if it is healthy. A failed log accepts no writes until the node restarts.
     pub failed: Option<String>,
-    /// Free space, and whether the disk answers.
+    /// The free space, and whether the disk is responsive.
     pub disk: DiskState,
 }
 
@@ -159,34 +159,35 @@ impl OpenError {
 
     fn locked(path: &Path) -> Self {
         Self::Locked(format!(
-            "{}: another process uses this data dir; stop it, or name another with --data-dir",
+            "{}: another process uses this data directory; stop it, or choose another with --data-dir",
             path.display()
         ))
     }
 
-    /// For a file of a newer release.
+    /// Returns the error for a file that a newer release has written.
     pub(crate) fn newer(path: &Path, version: u16) -> Self {
         Self::Newer(format!(
-            "{}: written by a newer release (format {version}); start that release, or a newer one, on this data dir",
+            "{}: written by a newer release (format {version}); open this data directory with that release or later",
             path.display()
         ))
     }
 
     fn corrupt(path: &Path, offset: u64, what: &str) -> Self {
         Self::Corrupt(format!(
-            "{}: damaged at byte {offset}: {what}; check the disk, and {KEEP_DATA_DIR}",
+            "{}: corrupt at byte {offset}: {what}; check the disk, and {KEEP_DATA_DIR}",
             path.display()
         ))
     }
 }
 
 impl Storage {
-    /// Opens or creates what is in `dir`, and locks it.
+    /// Opens or creates the data directory, and locks it.
     pub fn open(dir: &Path, options: &StorageOptions) -> Result<Self, OpenError> {
         log::create_dir(dir).map_err(|error| OpenError::io("create", dir, error))?;
         let lock = lock(dir)?;
         let format = read_format(dir)?;
         let cluster_id = format.as_ref().and_then(|format| format.cluster_id);
+        // Without a format file, the directory must be new.
         if format.is_none() {
             for part in ["log", "state"] {
                 let path = dir.join(part);
@@ -194,27 +195,30 @@ impl Storage {
                     return Err(OpenError::corrupt(
                         &dir.join(FORMAT_FILE),
                         0,
-                        &format!("it is missing, but {part}/ is there"),
+                        &format!("it is missing, but {part}/ exists"),
                     ));
                 }
             }
             write_format(dir, FORMAT, None)?;
         }
-        // A killed process may have left names in the system's memory only. From here on the node relies on them, and
-        // removes the files that they replaced.
+        // A killed process may have left directory entries that are not durable yet. Fsync them, because the node is
+        // about to rely on them and to delete the files that they replaced.
         for names in [dir.to_owned(), dir.join("log"), dir.join("state")].into_iter().filter(|names| names.is_dir()) {
             log::sync_dir(&names).map_err(|error| OpenError::io("sync", &names, error))?;
         }
-        // Acknowledged entries and the vote are in the log, however much the state has applied.
+        // A cluster member must never start with a fresh log, even if its state is up to date: the log holds its vote
+        // and the entries that it has acknowledged.
         let control = dir.join("log").join("control");
         if cluster_id.is_some() && !exists(&control)? {
             return Err(OpenError::corrupt(&control, 0, "it is missing, although the data is part of a cluster"));
         }
+
+        // Open the log and the state, and check that there is no gap between them.
         let log_options = LogOptions { segment_bytes: options.segment_bytes, reserve_bytes: options.reserve_bytes };
         let log = Log::open(&dir.join("log"), &log_options)?;
         if format.as_ref().is_some_and(|format| format.format < FORMAT) {
             state::check_old_tables(&dir.join("state"), log.bounds().purged)?;
-            // Now, so that no older release opens what this one changes.
+            // Upgrade the format now, so that no older release opens the files that this release is about to modify.
             write_format(dir, FORMAT, cluster_id)?;
         }
         let file = FormatFile { format: format.map_or(FORMAT, |found| found.format.max(FORMAT)), cluster_id };
@@ -225,6 +229,8 @@ impl Storage {
         let state = Arc::new(state);
         let log = Arc::new(log);
         let ring_space = Arc::new(RingSpace::default());
+
+        // Start the background threads.
         let canary = Canary::start(dir, FORMAT_FILE, log.monitor().clone());
         let canary = canary.map_err(|error| OpenError::io("watch", dir, error))?;
         let maintenance = Maintenance::start(state.clone(), ring_space.clone(), log.monitor().clone());
@@ -243,17 +249,17 @@ impl Storage {
         })
     }
 
-    /// The log.
+    /// Returns the log.
     pub fn log(&self) -> &Arc<Log> {
         &self.log
     }
 
-    /// The state.
+    /// Returns the state.
     pub fn state(&self) -> &Arc<State> {
         &self.state
     }
 
-    /// The member of the ring that the records on this disk belong to; `None`: there are none.
+    /// Returns the member of the ring that the records on this disk belong to, or `None` if there are none.
     ///
     /// # Errors
     /// When the file cannot be read.
@@ -261,7 +267,7 @@ impl Storage {
         RingMember::read(&self.dir.join(RING))
     }
 
-    /// Checks that the files are there without which the ring would seem empty. Opening it finds all other losses.
+    /// Checks for the files whose loss would make the ring appear empty. Opening the ring detects all other losses.
     ///
     /// # Errors
     /// When a file is missing.
@@ -275,8 +281,8 @@ impl Storage {
         Ok(())
     }
 
-    /// Opens the records of the ring keyspace for a member, or creates them. Waits until those that were opened before are
-    /// closed, also if their caller was cancelled.
+    /// Opens or creates the ring store for a member. First waits until any previous store is closed, even if the call
+    /// that opened it was cancelled.
     ///
     /// # Errors
     /// When the files cannot be used.
@@ -295,14 +301,15 @@ impl Storage {
             let _context = runtime.enter();
             RingStore::open(&dir, member, closed_since, &options, disk, in_use, failure)
         };
-        let opened = spawn_blocking(open).await.map_err(|error| StateError(error.to_string()))?;
-        let store = opened.map_err(|error| StateError(error.to_string()))?;
-        self.ring_space.follow(&store);
-        self.ring_space.allow_formats_of(self.state.version());
+        let opened = spawn_blocking(open).await.map_err(|error| StateError::TaskFailed(error.to_string()))?;
+        let store = opened.map_err(StateError::Open)?;
+        self.ring_space.track_store(&store);
+        self.ring_space.enable_formats_for_version(self.state.version());
         Ok(store)
     }
 
-    /// Lists the files that reads have found corrupt, truncated or missing, also before a restart. Touches no disk.
+    /// Lists the files that reads have found corrupt, truncated or missing, including findings from before a restart.
+    /// Does no disk I/O.
     pub fn corrupt_files(&self) -> Vec<CorruptFile> {
         let marked = [self.log.marks().files(), self.state.corrupt_files(), self.ring_space.corrupt_files()];
         let mut files = Vec::new();
@@ -339,43 +346,44 @@ impl Storage {
         self.log.monitor().update(|measured| measured.needs(disk::DiskUser::Kv).merge = merge);
     }
 
-    /// Renames the folder with the records, and returns its new path. It must be closed.
+    /// Moves the ring's directory into quarantine, and returns its new path. The store must be closed.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// When the directory cannot be renamed.
     pub(crate) fn quarantine_ring(&self) -> Result<PathBuf, StateError> {
-        let aside = self.dir.join(format!("set-aside-{RING}-{}", muster_cluster::world::uuid()));
-        std::fs::rename(self.dir.join(RING), &aside).map_err(|error| StateError(error.to_string()))?;
-        Ok(aside)
+        let quarantined = self.dir.join(format!("set-aside-{RING}-{}", muster_cluster::world::uuid()));
+        std::fs::rename(self.dir.join(RING), &quarantined).map_err(StateError::io)?;
+        Ok(quarantined)
     }
 
-    /// The cluster that the data belongs to; `None` before the node has founded or joined one.
+    /// Returns the cluster that the data belongs to, or `None` until the node has bootstrapped or joined one.
     pub fn cluster_id(&self) -> Option<Uuid> {
         *self.cluster_id.borrow()
     }
 
-    /// Follows [`Self::cluster_id`].
+    /// Subscribes to changes of [`Self::cluster_id`].
     pub(crate) fn follow_cluster_id(&self) -> watch::Receiver<Option<Uuid>> {
         self.cluster_id.subscribe()
     }
 
-    /// Binds the data to a cluster. That is on the disk when this returns.
+    /// Binds the data to a cluster. The binding is durable when this returns.
     ///
     /// # Errors
     /// When the data belongs to another cluster, or the disk fails.
     pub fn set_cluster_id(&self, id: Uuid) -> Result<(), OpenError> {
-        self.bind(None, id)
+        self.rebind_cluster_id(None, id)
     }
 
-    /// Binds the data to the cluster that replaces its own after a recovery, in the same way.
+    /// Durably changes the cluster id of the data directory from `from` to `to`, after a disaster recovery has replaced
+    /// the cluster.
     ///
     /// # Errors
     /// When the data belongs to neither, or the disk fails.
     pub fn replace_cluster_id(&self, from: Uuid, to: Uuid) -> Result<(), OpenError> {
-        self.bind(Some(from), to)
+        self.rebind_cluster_id(Some(from), to)
     }
 
-    fn bind(&self, from: Option<Uuid>, to: Uuid) -> Result<(), OpenError> {
+    fn rebind_cluster_id(&self, from: Option<Uuid>, to: Uuid) -> Result<(), OpenError> {
         let mut file = self.format.file.lock();
         match self.cluster_id() {
             Some(own) if own == to => Ok(()),
@@ -383,32 +391,33 @@ impl Storage {
                 write_format(&self.dir, file.format, Some(to))?;
                 file.cluster_id = Some(to);
                 self.cluster_id.send_replace(Some(to));
-                ::log::info!("the data belongs to cluster {to} now");
+                ::log::info!("this data directory now belongs to cluster {to}");
                 Ok(())
             }
             own => Err(OpenError::OtherCluster(format!(
-                "{}: the data is of {}, not of cluster {to}; start the node with the flags of its own \
-                 cluster, or name another --data-dir and keep this one",
+                "{}: the data belongs to {}, not to cluster {to}; start the node with the flags of its own \
+                 cluster, or choose another --data-dir and keep this one",
                 self.dir.display(),
                 own.map_or_else(|| "no cluster".to_owned(), |own| format!("cluster {own}"))
             ))),
         }
     }
 
-    /// Follows how much space the disk has, and whether it answers.
+    /// Subscribes to the disk's free space and responsiveness.
     pub fn disk(&self) -> watch::Receiver<DiskState> {
         self.log.disk()
     }
 
     /// Measures the free space now; `None` if the system does not report it. Blocks.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
-        // Some file systems free the space of deleted files only with this. After an error, the result is merely too low.
+        // Some file systems free the space of deleted files only after an fsync of the directory. An error is ignored,
+        // because it only makes the reported free space too low.
         let _: Result<_, _> = self.state.sync_directories();
         log::free_bytes(&self.dir)
     }
 
-    /// Purges all entries that the state has on disk, if the disk is full. A node calls this before it starts
-    /// replication: later, the purge could wait behind entries that wait for space.
+    /// If disk space is low, flushes the state and purges all applied entries from the log. A node calls this before it
+    /// starts replication, because later the purge could queue behind appends that are waiting for space.
     pub fn purge_if_full(&self) {
         if self.log.monitor().state().space != DiskSpace::Low {
             return;
@@ -420,22 +429,22 @@ impl Storage {
         }
     }
 
-    /// Waits until the disk has space for everything again.
+    /// Waits until the free space is back at [`DiskSpace::Ok`].
     pub async fn has_space(&self) {
-        // After a failed write, the published state may still be the one from before it.
+        // Measure now, because the published disk state may predate the write that just failed.
         self.log.measure_disk();
-        // The monitor lives as long as the log.
+        // Waiting cannot fail, because the monitor that sends the updates lives as long as the log.
         let _: Result<_, _> = self.disk().wait_for(|disk| disk.space == DiskSpace::Ok).await;
     }
 
-    /// Waits until the data dir is deleted or renamed, and returns its path. Later writes are lost when the process
-    /// ends. Returns once only.
+    /// Waits until the data directory is deleted or renamed, and returns its path. Any later writes are lost when the
+    /// process exits. This is reported only once.
     pub async fn gone(&self) -> &Path {
         self.canary.gone().await;
         &self.dir
     }
 
-    /// The metrics, up to half a second old. Touches no disk, so it returns even while the disk hangs.
+    /// Returns the metrics, up to half a second old. Touches no disk, so it returns even while the disk hangs.
     pub fn status(&self) -> StorageStatus {
         let (sync_p50, sync_p99) = self.log.sync_times();
         StorageStatus {
@@ -460,18 +469,19 @@ impl fmt::Debug for Storage {
     }
 }
 
-/// Runs a call that may block for a while, but seldom does. So it stays on this thread.
+/// Runs a closure that may block. On a multi-threaded runtime, the other tasks of this thread move to another thread
+/// first.
 pub(crate) fn in_place<T>(run: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(run),
-        // In a runtime with one thread, no other thread could take its tasks.
+        // Without a multi-threaded runtime, there is no other thread to move tasks to.
         Ok(_) | Err(_) => run(),
     }
 }
 
 /// Lowers the priority of the calling thread, so that requests run first. If that fails, the priority stays as it is.
-fn low_priority() {
-    // On other systems, this call would slow down the whole process.
+fn lower_thread_priority() {
+    // Only Linux applies `nice` to a single thread. Elsewhere it would slow down the whole process.
     #[cfg(target_os = "linux")]
     let _: Result<_, _> = rustix::process::nice(10);
 }
@@ -481,7 +491,7 @@ pub(crate) fn cluster_id_in(dir: &Path) -> Result<Option<Uuid>, OpenError> {
     Ok(read_format(dir)?.and_then(|format| format.cluster_id))
 }
 
-/// Locks a data dir until the file is dropped.
+/// Locks a data directory until the file is dropped.
 pub(crate) fn lock(dir: &Path) -> Result<File, OpenError> {
     let path = dir.join("lock");
     let file = File::options().create(true).truncate(false).read(true).write(true).open(&path);
@@ -493,7 +503,7 @@ pub(crate) fn lock(dir: &Path) -> Result<File, OpenError> {
     }
 }
 
-/// Unlike [`Path::exists`], does not take an error for a missing file.
+/// Like [`Path::exists`], but reports I/O errors instead of treating them as a missing file.
 fn exists(path: &Path) -> Result<bool, OpenError> {
     path.try_exists().map_err(|error| OpenError::io("look for", path, error))
 }
@@ -506,6 +516,6 @@ fn check_state_reaches_log(dir: &Path, log: &Log, state: &State) -> Result<(), O
         return Ok(());
     }
     let number = |index: Option<u64>| index.map_or_else(|| "nothing".to_owned(), |index| format!("entry {index}"));
-    let what = format!("it holds the log up to {}, but the log begins behind {}", number(applied), number(purged));
+    let what = format!("it holds the log up to {}, but the log begins after {}", number(applied), number(purged));
     Err(OpenError::corrupt(&dir.join("state"), 0, &what))
 }

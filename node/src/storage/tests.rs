@@ -1,4 +1,4 @@
-//! The data dir as a whole.
+//! The data directory as a whole.
 
 use super::*;
 use crate::storage::log::Record;
@@ -79,7 +79,7 @@ fn purge_unapplied(dir: &Path) {
 fn a_state_behind_the_purged_log_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     purge_unapplied(dir.path());
-    assert!(matches!(refusal(dir.path()), OpenError::Corrupt(line) if line.contains("begins behind entry 0")));
+    assert!(matches!(refusal(dir.path()), OpenError::Corrupt(line) if line.contains("begins after entry 0")));
 }
 
 #[test]
@@ -160,12 +160,12 @@ async fn a_corrupt_value_of_the_ring_is_marked_across_restarts() {
     let member = RingMember { ring: Uuid::nil(), number: muster_ring_core::NodeNumber(1), succeeds: None, promised: 0 };
     let open = async || storage.open_ring(member, tokio::time::Instant::now(), Arc::default()).await.unwrap();
     let store = open().await;
-    storage.ring_space.allow_formats_of(crate::model::ClusterVersion::NEWEST);
+    storage.ring_space.enable_formats_for_version(crate::model::ClusterVersion::NEWEST);
     let record = ring::tests::record(1, &"v".repeat(300_000));
     store.merge(ring::RingKey::new(1, b"k"), &record).unwrap().await.unwrap();
     // The ring flushes once it has been idle for one call.
     for _ in 0..2 {
-        storage.ring_space.rest(DiskState::default()).unwrap();
+        storage.ring_space.reclaim_space_if_idle(DiskState::default()).unwrap();
     }
     let file = format!("ring/state/1/values/{:020}", 0);
     flip(&dir.path().join(&file), 100);

@@ -41,7 +41,7 @@ impl Node {
         // What it still says must be read, or it would wait for room in the pipe.
         std::thread::spawn(move || lines.for_each(drop));
         let this = Self { address, process, _data: data };
-        // A node alone founds its cluster first.
+        // A node alone bootstraps its cluster first.
         until("readiness", || this.get("/readyz").status == 200);
         this
     }

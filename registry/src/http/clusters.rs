@@ -1,12 +1,12 @@
-//! `/clusters`: the founding records.
+//! `/clusters`: the bootstrap records.
 
 use actix_web::http::StatusCode;
 use actix_web::{HttpRequest, HttpResponse, web};
-use muster_api::registry::{Clusters, Forgotten, Founding, check_name};
+use muster_api::registry::{BootstrapRecord, Clusters, Forgotten, check_name};
 use serde::Deserialize;
 use uuid::Uuid;
 
-use super::{NoQuery, Refusal, last_segment};
+use super::{ApiError, NoQuery, last_path_segment};
 use crate::registry::Registry;
 
 #[derive(Deserialize)]
@@ -17,9 +17,9 @@ pub(super) struct Only {
     cluster_id: Option<Uuid>,
 }
 
-fn cluster_name(request: &HttpRequest) -> Result<String, Refusal> {
-    let name = last_segment(request)?;
-    check_name(&name).map_err(Refusal::bad_request)?;
+fn cluster_name_from_path(request: &HttpRequest) -> Result<String, ApiError> {
+    let name = last_path_segment(request)?;
+    check_name(&name).map_err(ApiError::bad_request)?;
     Ok(name)
 }
 
@@ -32,18 +32,18 @@ pub(super) async fn list(registry: web::Data<Registry>, _: web::Query<NoQuery>) 
     web::Json(registry.clusters())
 }
 
-/// Record a founding, unless the name has another record.
+/// Store a bootstrap record, unless the name already has a different one.
 #[cfg_attr(test, utoipa::path(
     put, path = "/clusters/{name}", operation_id = "found",
     params(
         ("name" = String, Path, min_length = 1, max_length = 128, pattern = r"^(?!\.\.?$)[^/\x00-\x1f\x7f-\x9f]+$",
             description = "The cluster's name: 1 to 128 bytes, no `/`, no control characters."),
     ),
-    request_body = Founding,
+    request_body = BootstrapRecord,
     responses(
-        (status = 200, body = Founding, description = "This founding was recorded before."),
-        (status = 201, body = Founding, description = "Recorded and synced to disk."),
-        (status = 409, body = muster_api::registry::FoundingConflict,
+        (status = 200, body = BootstrapRecord, description = "The same record was already stored."),
+        (status = 201, body = BootstrapRecord, description = "Stored and fsynced."),
+        (status = 409, body = muster_api::registry::BootstrapConflict,
             description = "Another cluster is known; nothing was changed."),
         (status = 413, body = muster_api::ErrorBody, description = "The body is longer than 16 KiB."),
         (status = 429, body = muster_api::ErrorBody, description = "4,096 clusters are recorded already."),
@@ -52,30 +52,30 @@ pub(super) async fn list(registry: web::Data<Registry>, _: web::Query<NoQuery>) 
         (status = 503, body = muster_api::ErrorBody,
             description = "The registry started without saved data and is waiting to hear from existing nodes; \
                 retry in a second."),
-        (status = 507, body = muster_api::ErrorBody, description = "No room on disk; not confirmed."),
+        (status = 507, body = muster_api::ErrorBody, description = "The disk is full; not confirmed."),
     ),
 ))]
-pub(super) async fn found(
+pub(super) async fn record(
     registry: web::Data<Registry>,
     request: HttpRequest,
-    wanted: web::Json<Founding>,
+    wanted: web::Json<BootstrapRecord>,
     _: web::Query<NoQuery>,
-) -> Result<HttpResponse, Refusal> {
-    let name = cluster_name(&request)?;
+) -> Result<HttpResponse, ApiError> {
+    let name = cluster_name_from_path(&request)?;
     let wanted = wanted.into_inner();
-    if wanted.cluster_id.is_nil() || wanted.founder.is_nil() {
-        return Err(Refusal::bad_request("the nil UUID is not a valid id"));
+    if wanted.cluster_id.is_nil() || wanted.bootstrap_node.is_nil() {
+        return Err(ApiError::bad_request("the nil UUID is not a valid id"));
     }
-    let founding = wanted.clone();
-    let new = run_blocking(move || registry.found(&name, founding)).await??;
+    let record = wanted.clone();
+    let new = run_blocking(move || registry.record(&name, record)).await??;
     let status = if new { StatusCode::CREATED } else { StatusCode::OK };
     Ok(HttpResponse::build(status).json(wanted))
 }
 
-/// Delete the founding record.
+/// Delete the bootstrap record.
 ///
-/// Afterwards a new cluster may be founded under the name. Nodes that wait for the old cluster to let them in look for
-/// another one, even if this registry had lost the record before.
+/// A new cluster can then be bootstrapped under the name. Nodes that are waiting for the old cluster to admit them
+/// start over, even if this registry had already lost the record.
 #[cfg_attr(test, utoipa::path(
     delete, path = "/clusters/{name}", operation_id = "forget",
     params(
@@ -85,25 +85,25 @@ pub(super) async fn found(
     ),
     responses(
         (status = 200, body = Forgotten, description = "Nothing is recorded under the name."),
-        (status = 409, body = muster_api::registry::FoundingConflict,
+        (status = 409, body = muster_api::registry::BootstrapConflict,
             description = "Another cluster is recorded; nothing was changed."),
         (status = 500, body = muster_api::ErrorBody,
             description = "The disk failed. The record may or may not be deleted; retry."),
         (status = 507, body = muster_api::ErrorBody,
-            description = "No room on disk. The record may or may not be deleted."),
+            description = "The disk is full. The record may or may not be deleted."),
     ),
 ))]
 pub(super) async fn forget(
     registry: web::Data<Registry>,
     request: HttpRequest,
     only: web::Query<Only>,
-) -> Result<web::Json<Forgotten>, Refusal> {
-    let name = cluster_name(&request)?;
+) -> Result<web::Json<Forgotten>, ApiError> {
+    let name = cluster_name_from_path(&request)?;
     let existed = run_blocking(move || registry.forget(&name, only.cluster_id)).await??;
     Ok(web::Json(Forgotten { existed }))
 }
 
-/// Runs a call that syncs the disk on a thread that serves no other call.
-async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Refusal> {
-    web::block(work).await.map_err(|_| Refusal::abandoned())
+/// Runs work that needs an fsync on a blocking thread, so that it doesn't delay other requests.
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, ApiError> {
+    web::block(work).await.map_err(|_| ApiError::interrupted())
 }

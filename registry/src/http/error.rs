@@ -1,44 +1,45 @@
-//! All refusals, with their messages and statuses.
+//! Error responses, with their messages and status codes.
 
 use std::fmt;
 
 use actix_web::error::{JsonPayloadError, PayloadError, QueryPayloadError};
 use actix_web::http::{Method, StatusCode, header};
 use actix_web::{HttpResponse, HttpResponseBuilder, ResponseError};
-use muster_api::registry::{FoundingConflict, Standing};
+use muster_api::registry::{BootstrapConflict, ExistingCluster};
 use muster_api::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
 use muster_listener::{IoCause, TooMuchUnread};
 
 use super::MAX_BODY;
 use crate::registry::{NotRecorded, RegisterError};
 
-/// A refused call.
+/// An error response.
 #[derive(Debug)]
-pub struct Refusal {
+pub struct ApiError {
     error: ErrorDetail,
-    /// For a refused founding: the cluster that is known.
-    standing: Option<Option<Standing>>,
+    /// Set only if a bootstrap record was refused. The inner value is the cluster that already has the name, or `None`
+    /// if there is no single such cluster.
+    existing: Option<Option<ExistingCluster>>,
     retry_after: Option<u64>,
 }
 
-impl Refusal {
+impl ApiError {
     fn new(code: ErrorCode, message: impl fmt::Display, outcome: Option<Outcome>) -> Self {
         let error = ErrorDetail::new(code, message.to_string(), outcome);
-        Self { error, standing: None, retry_after: None }
+        Self { error, existing: None, retry_after: None }
     }
 
-    /// 400.
+    /// Creates a 400 response for a malformed request.
     pub fn bad_request(message: impl fmt::Display) -> Self {
         Self::new(ErrorCode::BadRequest, message, None)
     }
 
-    /// 404.
-    pub fn no_path(path: &str) -> Self {
+    /// Creates a 404 response for a path that has no route.
+    pub fn unknown_path(path: &str) -> Self {
         Self::new(ErrorCode::NotFound, format!("there is nothing at {path}; /openapi.json lists what there is"), None)
     }
 
-    /// 405.
-    pub fn no_method(method: &Method, path: &str) -> Self {
+    /// Creates a 405 response for a method that `path` does not support.
+    pub fn method_not_allowed(method: &Method, path: &str) -> Self {
         Self::new(
             ErrorCode::MethodNotAllowed,
             format!("{method} is not possible at {path}; see the Allow header"),
@@ -46,25 +47,25 @@ impl Refusal {
         )
     }
 
-    /// 500: the call was interrupted.
-    pub fn abandoned() -> Self {
-        let message = "the registry was interrupted; send the request again, which does no harm";
+    /// Creates a 500 response for a request whose handler did not finish, so that its outcome is unknown.
+    pub fn interrupted() -> Self {
+        let message = "the registry was interrupted; the request is safe to retry";
         Self::new(ErrorCode::Internal, message, Some(Outcome::Unknown))
     }
 
-    fn retry_after(self, seconds: u64) -> Self {
+    fn with_retry_after(self, seconds: u64) -> Self {
         Self { retry_after: Some(seconds), ..self }
     }
 }
 
-impl From<TooMuchUnread> for Refusal {
+impl From<TooMuchUnread> for ApiError {
     fn from(_: TooMuchUnread) -> Self {
-        let message = "clients have left too many answers unread; retry a little later";
-        Self::new(ErrorCode::Overloaded, message, None).retry_after(1)
+        let message = "clients have left too many responses unread; retry a little later";
+        Self::new(ErrorCode::Overloaded, message, None).with_retry_after(1)
     }
 }
 
-impl From<JsonPayloadError> for Refusal {
+impl From<JsonPayloadError> for ApiError {
     fn from(error: JsonPayloadError) -> Self {
         let too_large = matches!(
             error,
@@ -75,7 +76,7 @@ impl From<JsonPayloadError> for Refusal {
         if too_large {
             Self::new(
                 ErrorCode::TooLarge,
-                format!("a body here is at most {MAX_BODY} bytes; nothing was changed"),
+                format!("the body is larger than {MAX_BODY} bytes; nothing was changed"),
                 None,
             )
         } else if let JsonPayloadError::Deserialize(error) = error {
@@ -86,39 +87,39 @@ impl From<JsonPayloadError> for Refusal {
     }
 }
 
-impl From<QueryPayloadError> for Refusal {
+impl From<QueryPayloadError> for ApiError {
     fn from(error: QueryPayloadError) -> Self {
         match error {
             QueryPayloadError::Deserialize(error) => {
-                Self::bad_request(format!("the query is not one of this call: {error}"))
+                Self::bad_request(format!("invalid query for this endpoint: {error}"))
             }
             error => Self::bad_request(error),
         }
     }
 }
 
-impl From<RegisterError> for Refusal {
+impl From<RegisterError> for ApiError {
     fn from(error: RegisterError) -> Self {
         match error {
             RegisterError::Malformed(error) => Self::bad_request(error),
             RegisterError::Full(error) => {
-                Self::new(ErrorCode::Overloaded, error, Some(Outcome::NotApplied)).retry_after(5)
+                Self::new(ErrorCode::Overloaded, error, Some(Outcome::NotApplied)).with_retry_after(5)
             }
         }
     }
 }
 
-impl From<NotRecorded> for Refusal {
+impl From<NotRecorded> for ApiError {
     fn from(error: NotRecorded) -> Self {
         let refuse = |code, outcome| Self::new(code, &error, Some(outcome));
         match &error {
-            NotRecorded::Stands(standing) => {
-                Self { standing: Some(*standing), ..refuse(ErrorCode::Conflict, Outcome::NotApplied) }
+            NotRecorded::NameTaken(existing) => {
+                Self { existing: Some(*existing), ..refuse(ErrorCode::Conflict, Outcome::NotApplied) }
             }
             NotRecorded::Quiet(left) => {
-                refuse(ErrorCode::NotReady, Outcome::NotApplied).retry_after(left.as_secs() + 1)
+                refuse(ErrorCode::NotReady, Outcome::NotApplied).with_retry_after(left.as_secs() + 1)
             }
-            NotRecorded::Full => refuse(ErrorCode::Overloaded, Outcome::NotApplied).retry_after(60),
+            NotRecorded::Full => refuse(ErrorCode::Overloaded, Outcome::NotApplied).with_retry_after(60),
             NotRecorded::Disk(disk) => {
                 log::error!("{error}");
                 let full = IoCause::of(disk) == IoCause::Space;
@@ -128,31 +129,31 @@ impl From<NotRecorded> for Refusal {
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for ApiError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.error.message)
     }
 }
 
-impl ResponseError for Refusal {
+impl ResponseError for ApiError {
     fn status_code(&self) -> StatusCode {
         StatusCode::from_u16(self.error.code.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
     }
 
     fn error_response(&self) -> HttpResponse {
-        let mut answer = HttpResponseBuilder::new(self.status_code());
+        let mut response = HttpResponseBuilder::new(self.status_code());
         if let Some(seconds) = self.retry_after {
-            answer.insert_header((header::RETRY_AFTER, seconds.to_string()));
+            response.insert_header((header::RETRY_AFTER, seconds.to_string()));
         }
         let error = self.error.clone();
-        match self.standing {
-            Some(standing) => answer.json(FoundingConflict { error, standing }),
-            None => answer.json(ErrorBody { error }),
+        match self.existing {
+            Some(existing) => response.json(BootstrapConflict { error, existing }),
+            None => response.json(ErrorBody { error }),
         }
     }
 }
 
-impl actix_web::Responder for Refusal {
+impl actix_web::Responder for ApiError {
     type Body = actix_web::body::BoxBody;
 
     fn respond_to(self, _: &actix_web::HttpRequest) -> HttpResponse {

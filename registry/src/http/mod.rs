@@ -1,4 +1,4 @@
-//! The HTTP calls: the routing table, and one file for each group of calls.
+//! The HTTP API: the routing table, and one file per group of endpoints.
 //!
 //! A new call needs a handler with a `utoipa::path` attribute, and a row in the table. Then
 //! `UPDATE=1 cargo test --lib openapi` generates `registry/openapi.json`.
@@ -11,30 +11,30 @@ mod openapi;
 
 use actix_web::http::{Method, header};
 use actix_web::{HttpRequest, Responder, web};
-pub use error::Refusal;
+pub use error::ApiError;
 
-/// 16 KiB: a registration with the longest names is under 2 KiB.
+/// The size limit for request bodies. It is generous: even with the longest names, a registration is under 2 KiB.
 pub const MAX_BODY: usize = 16 * 1024;
 
-/// Adds the routes, and the limits of their requests.
+/// Adds the routes to `app`, and configures the body size limit and the error responses.
 pub fn configure(app: &mut web::ServiceConfig) {
     let json = web::JsonConfig::default()
         .limit(MAX_BODY)
-        // curl sends the content type of a form unless told otherwise.
+        // Accept any content type, because `curl -d` labels JSON as form data by default.
         .content_type_required(false)
         .content_type(|_| true)
-        .error_handler(|error, _| Refusal::from(error).into());
+        .error_handler(|error, _| ApiError::from(error).into());
     app.app_data(json)
-        .app_data(web::QueryConfig::default().error_handler(|error, _| Refusal::from(error).into()))
-        .default_service(web::to(|request: HttpRequest| async move { Refusal::no_path(request.path()) }));
-    route(app);
+        .app_data(web::QueryConfig::default().error_handler(|error, _| ApiError::from(error).into()))
+        .default_service(web::to(|request: HttpRequest| async move { ApiError::unknown_path(request.path()) }));
+    add_routes(app);
 }
 
 macro_rules! routes {
     ($($path:literal { $($($method:ident)|+ => $module:ident::$handler:ident),+ })+) => {
-        fn route(app: &mut web::ServiceConfig) {
+        fn add_routes(app: &mut web::ServiceConfig) {
             $(
-                let resource = on($path, &[$($(stringify!($method)),+),+]);
+                let resource = resource_with_405($path, &[$($(stringify!($method)),+),+]);
                 app.service(resource$($(.route(web::method(Method::$method).to($module::$handler)))+)+);
             )+
         }
@@ -50,37 +50,38 @@ macro_rules! routes {
     };
 }
 
-// The server omits the body of a response to HEAD.
+// HEAD can share the handler of GET, because actix omits the body of a response to HEAD.
 routes! {
     "/nodes" { GET | HEAD => nodes::list }
     "/nodes/{id}" { PUT => nodes::register, DELETE => nodes::deregister }
     "/seeds" { GET | HEAD => nodes::seeds }
     "/clusters" { GET | HEAD => clusters::list }
-    "/clusters/{name}" { PUT => clusters::found, DELETE => clusters::forget }
+    "/clusters/{name}" { PUT => clusters::record, DELETE => clusters::forget }
     "/livez" { GET | HEAD => health::livez }
     "/readyz" { GET | HEAD => health::readyz }
     "/metrics" { GET | HEAD => health::metrics }
     "/openapi.json" { GET | HEAD => openapi::get }
 }
 
-/// The query of a call without parameters. A misspelt parameter is refused.
+/// The query string of an endpoint that has no parameters. Extracting it rejects any parameter, so typos are noticed.
 #[derive(serde::Deserialize)]
 #[serde(deny_unknown_fields)]
 struct NoQuery {}
 
-/// A path with its methods. Any other method is answered with 405 and this list.
-fn on(path: &str, methods: &'static [&str]) -> actix_web::Resource {
+/// Creates the resource for a path. Other methods get a 405 with `methods` in the `Allow` header.
+fn resource_with_405(path: &str, methods: &'static [&str]) -> actix_web::Resource {
     web::resource(path).default_service(web::to(move |request: HttpRequest| async move {
-        let refusal = Refusal::no_method(request.method(), request.path());
-        refusal.customize().insert_header((header::ALLOW, methods.join(", ")))
+        let error = ApiError::method_not_allowed(request.method(), request.path());
+        error.customize().insert_header((header::ALLOW, methods.join(", ")))
     }))
 }
 
-/// The last segment of the path. actix would replace bytes that are not UTF-8, so it is decoded here.
-fn last_segment(request: &HttpRequest) -> Result<String, Refusal> {
+/// Returns the percent-decoded last segment of the request's path. Invalid UTF-8 is an error, whereas actix's own
+/// extractor would silently replace the invalid bytes.
+fn last_path_segment(request: &HttpRequest) -> Result<String, ApiError> {
     let raw = request.uri().path().rsplit('/').next().unwrap_or_default();
     let decoded = percent_encoding::percent_decode_str(raw).decode_utf8();
-    decoded.map(|text| text.into_owned()).map_err(|_| Refusal::bad_request("the path is not UTF-8"))
+    decoded.map(|text| text.into_owned()).map_err(|_| ApiError::bad_request("the path is not UTF-8"))
 }
 
 #[cfg(test)]

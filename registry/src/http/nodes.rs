@@ -6,11 +6,11 @@ use muster_listener::Outgoing;
 use serde::Deserialize;
 use uuid::Uuid;
 
-use super::{NoQuery, Refusal, last_segment};
+use super::{ApiError, NoQuery, last_path_segment};
 use crate::registrations::SEEDS;
 use crate::registry::Registry;
 
-/// 100: more seeds than a client tries.
+/// The largest `limit` that `GET /seeds` accepts. No client tries this many nodes.
 const MAX_SEEDS: usize = 100;
 
 #[derive(Deserialize)]
@@ -34,9 +34,9 @@ pub(super) struct SomeOfCluster {
     limit: Option<usize>,
 }
 
-fn node_id(request: &HttpRequest) -> Result<Uuid, Refusal> {
-    let text = last_segment(request)?;
-    Uuid::try_parse(&text).map_err(|_| Refusal::bad_request(format!("`{text}` is not a node's id, which is a UUID")))
+fn node_id_from_path(request: &HttpRequest) -> Result<Uuid, ApiError> {
+    let text = last_path_segment(request)?;
+    Uuid::try_parse(&text).map_err(|_| ApiError::bad_request(format!("`{text}` is not a node's id, which is a UUID")))
 }
 
 /// Register, or renew the lease.
@@ -53,12 +53,12 @@ fn node_id(request: &HttpRequest) -> Result<Uuid, Refusal> {
 pub(super) async fn register(
     registry: web::Data<Registry>,
     request: HttpRequest,
-    said: web::Json<Registration>,
+    registration: web::Json<Registration>,
     _: web::Query<NoQuery>,
-) -> Result<web::Json<Registered>, Refusal> {
-    let id = node_id(&request)?;
-    let from = request.peer_addr().ok_or_else(|| Refusal::bad_request("the connection has no address"))?;
-    Ok(web::Json(registry.register(id, said.into_inner(), from.ip())?))
+) -> Result<web::Json<Registered>, ApiError> {
+    let id = node_id_from_path(&request)?;
+    let from = request.peer_addr().ok_or_else(|| ApiError::bad_request("the connection has no address"))?;
+    Ok(web::Json(registry.register(id, registration.into_inner(), from.ip())?))
 }
 
 /// End the registration.
@@ -71,8 +71,8 @@ pub(super) async fn deregister(
     registry: web::Data<Registry>,
     request: HttpRequest,
     _: web::Query<NoQuery>,
-) -> Result<web::Json<Forgotten>, Refusal> {
-    let id = node_id(&request)?;
+) -> Result<web::Json<Forgotten>, ApiError> {
+    let id = node_id_from_path(&request)?;
     Ok(web::Json(Forgotten { existed: registry.deregister(id) }))
 }
 
@@ -90,12 +90,12 @@ pub(super) async fn list(
     request: HttpRequest,
     outgoing: web::Data<Outgoing>,
     query: web::Query<OfCluster>,
-) -> Result<HttpResponse, Refusal> {
+) -> Result<HttpResponse, ApiError> {
     if let Some(name) = &query.cluster {
-        check_name(name).map_err(Refusal::bad_request)?;
+        check_name(name).map_err(ApiError::bad_request)?;
     }
-    // Up to 20 MB.
-    let nodes = serde_json::to_vec(&registry.nodes(query.cluster.as_deref())).map_err(|_| Refusal::abandoned())?;
+    // The list can be 20 MB, so `outgoing` charges it to the memory budget for unread responses.
+    let nodes = serde_json::to_vec(&registry.nodes(query.cluster.as_deref())).map_err(|_| ApiError::interrupted())?;
     Ok(HttpResponse::Ok().content_type("application/json").body(outgoing.body(request.peer_addr(), nodes.into())?))
 }
 
@@ -108,11 +108,11 @@ pub(super) async fn list(
 pub(super) async fn seeds(
     registry: web::Data<Registry>,
     query: web::Query<SomeOfCluster>,
-) -> Result<web::Json<Seeds>, Refusal> {
-    check_name(&query.cluster).map_err(Refusal::bad_request)?;
+) -> Result<web::Json<Seeds>, ApiError> {
+    check_name(&query.cluster).map_err(ApiError::bad_request)?;
     let limit = query.limit.unwrap_or(SEEDS);
     if !(1..=MAX_SEEDS).contains(&limit) {
-        return Err(Refusal::bad_request(format!("`limit` is from 1 to {MAX_SEEDS}")));
+        return Err(ApiError::bad_request(format!("`limit` is from 1 to {MAX_SEEDS}")));
     }
     Ok(web::Json(registry.seeds(&query.cluster, limit)))
 }

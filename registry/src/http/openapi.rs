@@ -8,7 +8,7 @@ use super::NoQuery;
 
 const DESCRIPTION: &str = include_str!("../../openapi.json");
 
-/// This description.
+/// Get the OpenAPI description of this API.
 #[cfg_attr(test, utoipa::path(
     method(get, head), path = "/openapi.json", operation_id = "openapi",
     responses((status = 200, body = Object, description = "OpenAPI 3.1.")),
@@ -29,7 +29,7 @@ mod tests {
     use crate::http::{CALLS, Operations};
 
     const INTRODUCTION: &str = "\
-        Discovery for Muster: which nodes there are, and which of them founds the cluster. \
+        Discovery for Muster: tracks which nodes exist, and chooses the node that bootstraps a cluster. \
         It gives hints, and decides nothing about data. Unknown query parameters are refused.";
 
     #[test]

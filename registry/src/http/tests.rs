@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use actix_web::{App, HttpServer, web};
-use muster_api::registry::{FoundingConflict, Nodes, Registered};
+use muster_api::registry::{BootstrapConflict, Nodes, Registered};
 use muster_api::{ErrorBody, ErrorCode};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -22,7 +22,7 @@ struct Served {
 /// A registry with saved data, so that it need not wait for nodes.
 fn served() -> Served {
     let dir = TempDir::new().unwrap();
-    crate::store::Store::open(dir.path()).unwrap().0.record(&std::collections::BTreeMap::new()).unwrap();
+    crate::store::Store::open(dir.path()).unwrap().0.write_records(&std::collections::BTreeMap::new()).unwrap();
     let registry = web::Data::new(Registry::open(dir.path(), Duration::from_secs(60)).unwrap());
     let outgoing = web::Data::new(muster_listener::Outgoing::new(usize::MAX));
     let app = move || App::new().app_data(registry.clone()).app_data(outgoing.clone()).configure(super::configure);
@@ -36,10 +36,10 @@ impl Served {
     async fn raw(&self, request: &[u8]) -> (u16, String, String) {
         let mut stream = tokio::net::TcpStream::connect(self.at).await.unwrap();
         stream.write_all(request).await.unwrap();
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).await.unwrap();
-        let answer = String::from_utf8(answer).unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).await.unwrap();
+        let response = String::from_utf8(response).unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         (head.split(' ').nth(1).unwrap().parse().unwrap(), head.to_lowercase(), body.to_owned())
     }
 
@@ -47,14 +47,15 @@ impl Served {
         let length = body.len();
         let head =
             format!("{method} {path} HTTP/1.1\r\nHost: r\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
-        let (status, _, answer) = self.raw(format!("{head}{body}").as_bytes()).await;
-        (status, answer)
+        let (status, _, response) = self.raw(format!("{head}{body}").as_bytes()).await;
+        (status, response)
     }
 
     async fn refused(&self, method: &str, path: &str, body: &str) -> (u16, ErrorCode, String) {
-        let (status, answer) = self.call(method, path, body).await;
-        let error =
-            serde_json::from_str::<ErrorBody>(&answer).unwrap_or_else(|_| panic!("{method} {path}: {answer}")).error;
+        let (status, response) = self.call(method, path, body).await;
+        let error = serde_json::from_str::<ErrorBody>(&response)
+            .unwrap_or_else(|_| panic!("{method} {path}: {response}"))
+            .error;
         (status, error.code, error.message)
     }
 }
@@ -64,8 +65,11 @@ async fn a_node_registers_is_listed_and_goes() {
     let served = served();
     let (status, body) = served.call("PUT", &format!("/nodes/{A}"), SAID).await;
     assert_eq!(status, 200, "{body}");
-    let answer: Registered = serde_json::from_str(&body).unwrap();
-    assert_eq!((answer.lease_ms, answer.observed_ip.to_string().as_str(), answer.found), (60_000, "127.0.0.1", true));
+    let response: Registered = serde_json::from_str(&body).unwrap();
+    assert_eq!(
+        (response.lease_ms, response.observed_ip.to_string().as_str(), response.may_bootstrap),
+        (60_000, "127.0.0.1", true)
+    );
     let (_, body) = served.call("GET", "/nodes?cluster=muster", "").await;
     let nodes: Nodes = serde_json::from_str(&body).unwrap();
     assert_eq!((nodes.nodes[0].http.as_str(), nodes.nodes[0].peer.as_str()), ("127.0.0.1:8050", "127.0.0.1:8051"));
@@ -77,21 +81,21 @@ async fn a_node_registers_is_listed_and_goes() {
 }
 
 #[actix_web::test]
-async fn a_founding_is_recorded_once_and_forgotten_deliberately() {
+async fn a_bootstrap_is_recorded_once_and_forgotten_deliberately() {
     let served = served();
-    let founding = |cluster: &str| format!(r#"{{"cluster_id":"{cluster}","founder":"{A}"}}"#);
-    assert_eq!(served.call("PUT", "/clusters/muster", &founding(A)).await, (201, founding(A)));
-    assert_eq!(served.call("PUT", "/clusters/muster", &founding(A)).await, (200, founding(A)));
-    let (status, body) = served.call("PUT", "/clusters/muster", &founding(B)).await;
-    let conflict: FoundingConflict = serde_json::from_str(&body).unwrap();
-    assert_eq!((status, conflict.standing.unwrap().cluster_id.to_string().as_str()), (409, A));
+    let record = |cluster: &str| format!(r#"{{"cluster_id":"{cluster}","founder":"{A}"}}"#);
+    assert_eq!(served.call("PUT", "/clusters/muster", &record(A)).await, (201, record(A)));
+    assert_eq!(served.call("PUT", "/clusters/muster", &record(A)).await, (200, record(A)));
+    let (status, body) = served.call("PUT", "/clusters/muster", &record(B)).await;
+    let conflict: BootstrapConflict = serde_json::from_str(&body).unwrap();
+    assert_eq!((status, conflict.existing.unwrap().cluster_id.to_string().as_str()), (409, A));
     assert!(std::fs::read_to_string(served.dir.path().join("foundings")).unwrap().contains(A));
     let (_, shown) = served.call("GET", "/clusters", "").await;
     assert_eq!(shown, format!(r#"{{"clusters":[{{"name":"muster","cluster_id":"{A}","founder":"{A}","seen":[]}}]}}"#));
     assert_eq!(served.call("DELETE", &format!("/clusters/muster?cluster_id={B}"), "").await.0, 409);
     assert_eq!(served.call("DELETE", &format!("/clusters/muster?cluster_id={A}"), "").await.1, r#"{"existed":true}"#);
     assert_eq!(served.call("DELETE", "/clusters/muster", "").await.1, r#"{"existed":false}"#);
-    assert_eq!(served.call("PUT", "/clusters/gr%C3%B6%C3%9Fe", &founding(B)).await.0, 201);
+    assert_eq!(served.call("PUT", "/clusters/gr%C3%B6%C3%9Fe", &record(B)).await.0, 201);
     assert!(served.call("GET", "/clusters", "").await.1.contains("größe"));
 }
 
@@ -101,7 +105,7 @@ async fn what_is_malformed_is_400_with_words() {
     let node = format!("/nodes/{A}");
     let long = format!("/clusters/{}", "x".repeat(129));
     let nobody = format!(r#"{{"cluster_id":"{}","founder":"{A}"}}"#, uuid::Uuid::nil());
-    let founding = format!(r#"{{"cluster_id":"{A}","founder":"{A}"}}"#);
+    let record = format!(r#"{{"cluster_id":"{A}","founder":"{A}"}}"#);
     for (method, path, body) in [
         ("PUT", "/nodes/7", SAID),
         ("PUT", "/nodes/%FF", SAID),
@@ -124,9 +128,9 @@ async fn what_is_malformed_is_400_with_words() {
         ("GET", "/seeds?cluster=muster&limit=101", ""),
         ("PUT", "/clusters/muster", "{}"),
         ("PUT", "/clusters/muster", &nobody),
-        ("PUT", "/clusters/a%2Fb", &founding),
-        ("PUT", "/clusters/%C3", &founding),
-        ("PUT", long.as_str(), &founding),
+        ("PUT", "/clusters/a%2Fb", &record),
+        ("PUT", "/clusters/%C3", &record),
+        ("PUT", long.as_str(), &record),
         ("DELETE", "/clusters/muster?cluster_id=7", ""),
     ] {
         let (status, code, message) = served.refused(method, path, body).await;
@@ -175,13 +179,13 @@ async fn head_is_get_without_the_body() {
 async fn no_call_takes_a_parameter_that_it_does_not_know() {
     let served = served();
     let node = format!("/nodes/{A}?x=1");
-    let founding = format!(r#"{{"cluster_id":"{B}","founder":"{A}"}}"#);
+    let record = format!(r#"{{"cluster_id":"{B}","founder":"{A}"}}"#);
     for path in ["/nodes", "/seeds", "/clusters", "/livez", "/readyz", "/metrics", "/openapi.json"] {
         assert_eq!(served.refused("GET", &format!("{path}?x=1"), "").await.0, 400, "{path}");
     }
     assert_eq!(served.refused("PUT", &node, SAID).await.0, 400);
     assert_eq!(served.refused("DELETE", &node, "").await.0, 400);
-    assert_eq!(served.refused("PUT", "/clusters/muster?x=1", &founding).await.0, 400);
+    assert_eq!(served.refused("PUT", "/clusters/muster?x=1", &record).await.0, 400);
     assert_eq!(served.call("GET", "/nodes", "").await.1, r#"{"nodes":[]}"#);
     assert_eq!(served.call("GET", "/clusters", "").await.1, r#"{"clusters":[]}"#);
 }

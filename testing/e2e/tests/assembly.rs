@@ -162,8 +162,8 @@ async fn a_killed_registry_remembers_all_nodes() {
     let after: Nodes = cluster.http.get(&nodes).ok().await.json();
     assert_eq!(ids(&after), ids(&before));
     let again: Clusters = cluster.http.get(format!("{}/clusters", cluster.registry.url())).ok().await.json();
-    assert_eq!(again.clusters[0].founding, clusters.clusters[0].founding);
-    assert!(again.clusters[0].founding.is_some());
+    assert_eq!(again.clusters[0].record, clusters.clusters[0].record);
+    assert!(again.clusters[0].record.is_some());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -218,7 +218,7 @@ async fn clusters_of_different_names_never_mix() {
     assert!(left.members.iter().all(|member| member.name != "n5"), "{left:?}");
     let clusters: Clusters = http.get(format!("{}/clusters", cluster.registry.url())).ok().await.json();
     let ids: BTreeSet<_> =
-        clusters.clusters.iter().filter_map(|one| one.founding.as_ref()).map(|f| f.cluster_id).collect();
+        clusters.clusters.iter().filter_map(|one| one.record.as_ref()).map(|f| f.cluster_id).collect();
     assert_eq!(ids.len(), 2, "{clusters:?}");
 }
 
@@ -327,7 +327,7 @@ async fn a_node_that_starts_before_its_network_is_found_later() {
     cluster.nodes[2].moved(at.into());
     cluster.nodes[2].start().await;
     eventually("the node starts without an answer from the registry", SOON, async || {
-        cluster.nodes[2].process.has_logged("no registry answers to tell this node its address").then_some(())
+        cluster.nodes[2].process.has_logged("no registry responded with this node's address").then_some(())
     })
     .await;
     net.power_on(2);
@@ -346,7 +346,7 @@ async fn a_node_that_starts_before_its_network_is_found_later() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
-async fn a_founder_with_two_networks_is_found() {
+async fn a_bootstrap_node_with_two_networks_is_found() {
     let net = Net::new(2).expect("this test needs root and network namespaces");
     let mut cluster = Plan::new(0).without_registry().lay();
     // The default route uses a network that the other machine cannot reach.
@@ -416,12 +416,12 @@ async fn a_node_follows_the_address_of_its_name() {
     names.are("");
     cluster.nodes[2].start().await;
     cluster.settled().await;
-    assert!(cluster.nodes[2].process.has_logged(&format!("others are told {at}, as before")));
+    assert!(cluster.nodes[2].process.has_logged(&format!("advertising the previous address {at} for now")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
-async fn a_founder_on_the_registrys_machine_is_found() {
+async fn a_bootstrap_node_on_the_registrys_machine_is_found() {
     let net = Net::new(3).expect("this test needs root and network namespaces");
     let mut cluster = Plan::new(0).without_registry().lay();
     let everywhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 8080));

@@ -194,7 +194,7 @@ async fn the_data_dir_of_etcd_is_refused_with_working_advice() {
     // An earlier release may have put its data beside etcd's. Such a node still starts.
     fs::create_dir(format!("{new}/member")).unwrap();
     cluster.nodes[0].start().await;
-    assert!(cluster.nodes[0].process.has_logged("also holds data of etcd"));
+    assert!(cluster.nodes[0].process.has_logged("also holds etcd data"));
     cluster.leader().await;
     assert_eq!(everything(&connect(cluster.endpoint(0)).await.unwrap(), 0).await, expected);
 }

@@ -21,11 +21,11 @@ async fn alone() -> (Disk, Cluster) {
     cluster.usable().await;
     // Wait until the node has recorded on its disk that the bootstrap is complete. Otherwise it could not restart with
     // a full disk.
-    let founded = until(SOON, async || {
+    let bootstrapped = until(SOON, async || {
         let answer = cluster.http.get(cluster.nodes[0].url("/readyz")).within(Duration::from_secs(5)).send().await;
         answer.ok().filter(|answer| answer.status == 200)
     });
-    assert!(founded.await.is_some(), "the node is not ready");
+    assert!(bootstrapped.await.is_some(), "the node is not ready");
     (disk, cluster)
 }
 
@@ -140,7 +140,7 @@ async fn a_stopped_node_restarted_with_a_full_disk_serves_reads() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
-async fn a_founder_with_a_full_disk_waits_for_space() {
+async fn a_bootstrap_node_with_a_full_disk_waits_for_space() {
     let disk = Disk::mount().expect("this test needs root and /dev/fuse");
     let mut cluster = Plan::new(1).lay();
     std::os::unix::fs::symlink(disk.path(), cluster.nodes[0].dir()).unwrap();
@@ -148,14 +148,14 @@ async fn a_founder_with_a_full_disk_waits_for_space() {
     cluster.nodes[0].start().await;
     let asks = until(SOON, async || {
         let state = cluster.http.get(cluster.nodes[0].url("/cluster/state")).send().await.ok()?;
-        (state.is_ok() && cluster.nodes[0].process.has_logged("does not answer yet")).then_some(())
+        (state.is_ok() && cluster.nodes[0].process.has_logged("is not responding yet")).then_some(())
     });
     assert_eq!(asks.await, Some(()), "the node runs and waits for the registry");
     disk.fill(0);
     cluster.registry.start().await;
     let waits = until(SOON, async || {
         assert!(cluster.nodes[0].is_running(), "the node ended");
-        cluster.nodes[0].process.has_logged("the founding waits until the disk has room").then_some(())
+        cluster.nodes[0].process.has_logged("the bootstrap is waiting for free disk space").then_some(())
     });
     assert_eq!(waits.await, Some(()), "the log says that the node waits for space");
     let told = until(SOON, async || {

@@ -6,6 +6,7 @@
 
 mod assembly;
 mod backup;
+mod bootstrap;
 mod cli;
 mod clocks;
 mod containers;
@@ -17,7 +18,6 @@ mod disks;
 mod distance;
 mod etcd;
 mod failover;
-mod founding;
 mod full_disks;
 mod gossip;
 mod growth;

@@ -114,7 +114,7 @@ async fn a_node_that_left_stays_away() {
     }
     eventually("it keeps running, and says why it stays away", SOON, async || {
         let ready = cluster.http.get(cluster.nodes[leaver].url("/readyz")).send().await.ok()?;
-        (ready.status == 503 && ready.text().contains("has left its cluster for good")).then_some(())
+        (ready.status == 503 && ready.text().contains("has permanently left its cluster")).then_some(())
     })
     .await;
     assert!(cluster.nodes[leaver].stop().await.success());
@@ -185,7 +185,7 @@ async fn a_node_whose_data_dir_is_deleted_stops() {
     std::fs::rename(cluster.nodes[victim].dir(), cluster.directory("moved")).unwrap();
     let status = cluster.nodes[victim].process.wait(SOON).await;
     assert_eq!(status.code(), Some(1));
-    assert!(cluster.nodes[victim].process.has_logged("was deleted or renamed while this node used it"));
+    assert!(cluster.nodes[victim].process.has_logged("was deleted or renamed while in use"));
     cluster.usable().await;
     cluster.http.put(cluster.nodes[(victim + 1) % 3].url("/kv/after"), "1").ok().await;
     // Follow the advice in the log: restart with an empty data directory.

@@ -199,7 +199,7 @@ async fn a_copy_of_the_leader_takes_neither_identity_nor_vote() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
-async fn an_old_disk_of_the_founder_does_not_fork_the_cluster() {
+async fn an_old_disk_of_the_bootstrap_node_does_not_fork_the_cluster() {
     let mut cluster = Plan::new(1).args(&["--replace-after", "2s"]).start().await;
     let before = cluster.nodes[0].id(&cluster.http).await;
     put(&cluster, 0, "early").await;
@@ -243,7 +243,7 @@ async fn an_old_disk_of_the_founder_does_not_fork_the_cluster() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
-async fn a_rolled_back_founder_without_peers_rejoins() {
+async fn a_rolled_back_bootstrap_node_without_peers_rejoins() {
     let mut cluster = Plan::new(1).without_registry().args(&["--replace-after", "2s"]).lay();
     cluster.nodes[0].start().await;
     let before = cluster.nodes[0].id(&cluster.http).await;

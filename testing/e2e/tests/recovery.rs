@@ -101,14 +101,16 @@ async fn a_cluster_continues_from_one_of_three_disks() {
     cluster.nodes[survivor].kill();
 
     let said = recover(&dir, &[]).await.exits(0);
-    for part in [old.to_string().as_str(), "(this node)", "LOST FOR GOOD", "--confirm", "Copy this data dir first"] {
+    for part in
+        [old.to_string().as_str(), "(this node)", "PERMANENTLY LOST", "--confirm", "Copy this data directory first"]
+    {
         assert!(said.out.contains(part), "`{part}` is not in\n{}", said.out);
     }
     let said = recover(&dir, &["--confirm", &Uuid::new_v4().to_string()]).await.exits(1);
     assert!(said.err.contains("nothing was changed"), "{}", said.err);
     recover(&dir, &["--confirm", &old.to_string()]).await.exits(0);
     let said = recover(&dir, &["--confirm", &old.to_string()]).await.exits(0);
-    assert!(said.out.contains("done before"), "{}", said.out);
+    assert!(said.out.contains("already done"), "{}", said.out);
 
     cluster.nodes[survivor].start().await;
     let took = cluster.usable().await;
@@ -140,11 +142,7 @@ async fn a_cluster_continues_from_one_of_three_disks() {
     assert!(had.keys().all(|key| whole.contains_key(key)));
     eventually("the registry records the new cluster", SOON, async || {
         let known: Clusters = cluster.http.get(format!("{}/clusters", cluster.registry.url())).ok().await.json();
-        known
-            .clusters
-            .iter()
-            .any(|cluster| cluster.founding.as_ref().is_some_and(|f| f.cluster_id == new))
-            .then_some(())
+        known.clusters.iter().any(|cluster| cluster.record.as_ref().is_some_and(|f| f.cluster_id == new)).then_some(())
     })
     .await;
 
@@ -233,11 +231,7 @@ async fn new_nodes_wait_for_the_survivor_with_a_wiped_registry() {
     let new = cluster_id(&cluster, survivor).await;
     eventually("the registry has recorded the cluster again", SOON, async || {
         let known: Clusters = cluster.http.get(format!("{}/clusters", cluster.registry.url())).ok().await.json();
-        known
-            .clusters
-            .iter()
-            .any(|cluster| cluster.founding.as_ref().is_some_and(|f| f.cluster_id == new))
-            .then_some(())
+        known.clusters.iter().any(|cluster| cluster.record.as_ref().is_some_and(|f| f.cluster_id == new)).then_some(())
     })
     .await;
 }
@@ -265,7 +259,7 @@ async fn the_survivor_with_the_newer_log_can_be_identified() {
     // The command must refuse while another survivor runs, because that one may have newer data.
     let [dir, other] = [ahead, behind].map(|node| cluster.nodes[node].dir().to_owned());
     let said = recover(&other, &["--confirm", &old]).await.exits(1);
-    assert!(said.err.contains("a program answers at"), "{}", said.err);
+    assert!(said.err.contains("a process is listening at"), "{}", said.err);
     cluster.nodes[ahead].kill();
     let [here, there] = [recover(&dir, &[]).await.exits(0), recover(&other, &[]).await.exits(0)];
     assert!(ends_with(&here) > ends_with(&there), "{}{}", here.out, there.out);
@@ -309,7 +303,7 @@ async fn an_encrypted_cluster_continues_with_the_same_keys() {
     cluster.nodes[survivor].kill();
     let dir = cluster.nodes[survivor].dir().to_owned();
     let said = recover(&dir, &["--confirm", &old]).await.exits(1);
-    assert!(said.err.contains("a program answers at"), "survivors are found despite encryption: {}", said.err);
+    assert!(said.err.contains("a process is listening at"), "survivors are found despite encryption: {}", said.err);
     for node in lost {
         cluster.nodes[node].kill();
         cluster.nodes[node].wipe();

@@ -291,7 +291,7 @@ async fn invalid_peer_addresses_are_skipped_and_logged() {
     edit(&path, |identity| drop(identity.insert("peers".to_owned(), peers))).unwrap();
     cluster.nodes[0].start().await;
     cluster.usable().await;
-    assert!(cluster.nodes[0].process.has_logged("`garbage` is no address of a peer"));
+    assert!(cluster.nodes[0].process.has_logged("invalid peer address `garbage`"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -452,7 +452,7 @@ async fn too_many_open_files_are_not_reported_as_damage() {
         command.args(["-c", &script, "bash"]).arg(node).arg("--data-dir").arg(cluster.nodes[0].dir());
         let output = command.args(["--http", "127.0.0.1:0", "--peer", "127.0.0.1:0"]).output().await.unwrap();
         let said = String::from_utf8_lossy(&output.stderr).to_lowercase();
-        for wrong in ["damaged", "aside", "panicked"] {
+        for wrong in ["damaged", "corrupt at", "is corrupt", "aside", "panicked"] {
             assert!(!said.contains(wrong), "with {files} files: {said}");
         }
         refused += u32::from(said.contains("too many open files"));

@@ -17,7 +17,7 @@ const MB: usize = 1_000_000;
 /// The smallest disk that is supported (docs/operations/sizing.md).
 const SMALLEST: u64 = 256 * MB as u64;
 
-/// A node that founds a cluster by itself, on an empty disk of this size.
+/// A node that bootstraps a cluster by itself, on an empty disk of this size.
 async fn alone(size: u64) -> (Disk, Cluster) {
     alone_with(size, &[]).await
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use muster_api::lease::Holder;
 use muster_client::Client;
 use muster_client::http::{Credentials, Login};
-use muster_cluster::runtime::{self, Options, StampFile};
+use muster_cluster::runtime::{self, Options, TimestampFile};
 use muster_cluster::swim::Config;
 use muster_e2e::cli::muster;
 use muster_e2e::cluster::{SOON, own_loopback};
@@ -275,7 +275,7 @@ async fn a_node_before_3_4_is_refused_and_told_why() {
     let tcp = TcpListener::bind((own_loopback(), 0)).await.unwrap();
     let address = tcp.local_addr().unwrap();
     let udp = UdpSocket::bind(address).await.unwrap();
-    let stamps = StampFile::new(cluster.directory("stamp"));
+    let stamps = TimestampFile::new(cluster.directory("stamp"));
     let mut options = Options::new(Config::lan("muster"), Uuid::new_v4(), address, stamps);
     options.seeds = vec![node.peer().to_string()];
     options.metadata = b"\x03old\x03h:1\0\0\x02\0\x02\0\x01\x01".to_vec().into();

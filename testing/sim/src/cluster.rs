@@ -63,7 +63,7 @@ pub struct Cluster {
     nodes: Vec<Node>,
     clients: usize,
     /// The cluster exists. From now on, a node with an empty disk joins it.
-    founded: bool,
+    bootstrapped: bool,
     /// The number of leader transfers.
     transfers: Arc<AtomicU64>,
     directory: TempDir,
@@ -128,7 +128,7 @@ impl Cluster {
             seeds: count,
             nodes,
             clients: count,
-            founded: false,
+            bootstrapped: false,
             transfers,
             directory,
         };
@@ -160,7 +160,7 @@ impl Cluster {
             add("--zone", zone.to_string());
         }
         // The first node creates the cluster. Later, with an empty disk, it has to join the others.
-        if !self.nodes[node].alone && (node != 0 || self.founded) {
+        if !self.nodes[node].alone && (node != 0 || self.bootstrapped) {
             for other in (0..self.seeds).filter(|other| *other != node) {
                 add("--join", format!("{}:{PEER_PORT}", address(other)));
             }
@@ -227,7 +227,7 @@ impl Cluster {
         self.sim.within(node, || {
             // The recovery would try to connect to the known peers with real sockets.
             Identity::open(dir, true)
-                .and_then(|mut identity| identity.keep_peers(Vec::new()))
+                .and_then(|mut identity| identity.set_peers(Vec::new()))
                 .map_err(|error| error.to_string())?;
             recovery::run(dir, &recover).map_err(|error| error.to_string())
         })
@@ -283,7 +283,7 @@ impl Cluster {
         process.lock().unwrap_or_else(PoisonError::into_inner).is_stopping = true;
         self.sim.spawn(node, async move {
             let end = if leaves { parts.leave().await } else { Ok(End::Stopped) };
-            parts.replication.step_aside().await;
+            parts.replication.prepare_shutdown().await;
             let _: Result<_, _> = parts.gossip.leave(GOODBYE).await;
             process.lock().unwrap_or_else(PoisonError::into_inner).ended = Some(end.map_err(|error| error.to_string()));
         });
@@ -355,8 +355,8 @@ impl Cluster {
     }
 
     /// Call this once the cluster is complete. From now on, a node with an empty disk joins it.
-    pub fn set_founded(&mut self) {
-        self.founded = true;
+    pub fn set_bootstrapped(&mut self) {
+        self.bootstrapped = true;
     }
 
     /// The number of voters, according to the leader.

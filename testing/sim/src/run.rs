@@ -157,7 +157,7 @@ impl Run {
         } else {
             self.wait_until_complete("the start")?;
         }
-        self.cluster.set_founded();
+        self.cluster.set_bootstrapped();
         // The checkers count revisions from here on.
         let begin = Call::List { prefix: "nothing/".to_owned(), freshness: Freshness::Linearizable };
         self.perform(0, begin)?;

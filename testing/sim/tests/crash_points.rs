@@ -131,7 +131,7 @@ fn script(seed: u64, count: usize, crash: Option<Crash>) -> (Record, Vec<u64>) {
     }
     (0..count).for_each(|node| run.cluster.start(node));
     run.until("all nodes are voters", |cluster| cluster.is_complete().is_ok());
-    run.cluster.set_founded();
+    run.cluster.set_bootstrapped();
     let worker = run.worker();
     run.run_client(async move {
         // The checkers count revisions from here on.

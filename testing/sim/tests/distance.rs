@@ -13,7 +13,7 @@ fn start_apart(count: usize, round_trip: Millis) -> Cluster {
         cluster.start(from);
     }
     until(&mut cluster, "a complete cluster", |cluster| cluster.is_complete().ok());
-    cluster.set_founded();
+    cluster.set_bootstrapped();
     run_for(&mut cluster, 3_000);
     cluster
 }

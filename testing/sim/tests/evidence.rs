@@ -41,7 +41,7 @@ fn every_fault_has_a_measurable_effect() {
     let mut cluster = Cluster::new(1, 5);
     (0..5).for_each(|node| cluster.start(node));
     wait_until_complete(&mut cluster);
-    cluster.set_founded();
+    cluster.set_bootstrapped();
     for fault in ALL {
         if NEED_TIME.contains(&fault) {
             let begun = fault.begin(&mut cluster);

@@ -94,7 +94,7 @@ fn a_new_node_stays_unready_while_slots_have_no_quorum() {
 #[test]
 fn nodes_that_stopped_first_name_the_last_voters() {
     let mut cluster = start_cluster(1, 5);
-    cluster.set_founded();
+    cluster.set_bootstrapped();
     (0..2).for_each(|node| cluster.stop(node, false));
     wait_for_voters(&mut cluster, 3);
     (2..5).for_each(|node| cluster.stop(node, false));
@@ -110,7 +110,7 @@ fn nodes_that_stopped_first_name_the_last_voters() {
 }
 
 #[test]
-fn the_zone_of_the_founders_may_fail() {
+fn the_zone_of_the_bootstrap_nodes_may_fail() {
     let mut cluster = Cluster::new(1, 7);
     cluster.zones = "aaabbcc".chars().collect();
     (0..5).for_each(|node| cluster.start(node));

@@ -1,8 +1,9 @@
-//! The command that `lock` or `watch` runs, together with the processes that it starts.
+//! Supervises the command that `lock` or `watch` runs, along with all its descendants.
 //!
 //! The command stays in this program's process group, because only the foreground group may read a terminal. So signals
-//! go to each descendant, not to a group. On Linux, this program adopts orphans, so a descendant cannot hide when its
-//! parent exits. macOS does not allow that. There, this program finds only the orphans that it has signalled before.
+//! are sent to each descendant instead of a group. On Linux, this program is a subreaper, so it still finds a
+//! descendant whose parent has exited. macOS has no subreapers, so there it finds only the orphans that it has
+//! signalled before.
 
 mod processes;
 mod watchdog;
@@ -21,24 +22,24 @@ use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{Instant, sleep};
 pub(crate) use watchdog::Watchdog;
 
-/// The usual time between SIGTERM and SIGKILL.
+/// The default grace period between SIGTERM and SIGKILL.
 pub(crate) const GRACE: Duration = Duration::from_secs(1);
-/// How often [`Running::stop`] looks for processes that are left.
+/// How often [`Running::stop`] checks whether any of the command's processes are still running.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// The signals that ask this program to end.
+/// Listens for the termination signals SIGTERM, SIGINT, SIGHUP and SIGQUIT.
 pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
 
 impl Signals {
-    /// Catches them from now on. A signal that was ignored stays so, as `nohup` expects.
+    /// Installs the signal handlers. A signal that was ignored at startup stays ignored, as `nohup` expects.
     pub(crate) fn catch() -> io::Result<Self> {
-        let is_heeded = |signal: &Signal| !processes::is_ignored(*signal);
-        let signals = [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT].into_iter().filter(is_heeded);
+        let is_handled = |signal: &Signal| !processes::is_signal_ignored(*signal);
+        let signals = [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT].into_iter().filter(is_handled);
         let caught = signals.map(|signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?)));
         caught.collect::<io::Result<_>>().map(Self)
     }
 
-    /// Waits for the next one. Cancel-safe.
+    /// Waits for the next signal. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Signal {
         future::poll_fn(|cx| {
             let mut caught = self.0.iter_mut();
@@ -49,7 +50,7 @@ impl Signals {
     }
 }
 
-/// Starts the program that `words` name, as a shell would.
+/// Starts the command line `words` (a program and its arguments), as a shell would.
 fn spawn(words: &[OsString], prepare: impl Fn(&mut Command)) -> io::Result<Child> {
     let (program, args) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let start = |command: &mut Command| {
@@ -57,7 +58,7 @@ fn spawn(words: &[OsString], prepare: impl Fn(&mut Command)) -> io::Result<Child
         command.spawn()
     };
     let started = match start(Command::new(program).args(args)) {
-        // Only a shell can run a script without a `#!` line.
+        // `ENOEXEC` suggests a script without a `#!` line, which only a shell can run.
         Err(error) if Errno::from_io_error(&error) == Some(Errno::NOEXEC) => {
             start(Command::new("/bin/sh").args(["-c", r#"exec "$0" "$@""#]).args(words))
         }
@@ -66,14 +67,14 @@ fn spawn(words: &[OsString], prepare: impl Fn(&mut Command)) -> io::Result<Child
     started.map_err(|error| io::Error::other(format!("{} cannot be started: {error}", program.display())))
 }
 
-/// A command that was started. It gets SIGTERM if this program is killed.
+/// A running child command. A watchdog sends it SIGTERM if this program is killed.
 pub(crate) struct Running {
     pub(crate) child: Child,
-    /// The last signal that this program got meanwhile.
+    /// The last termination signal that this program received while the command was running.
     pub(crate) signal: Option<Signal>,
-    /// The children that this program had before.
+    /// The children of this program that existed before the command started.
     unrelated: Vec<Pid>,
-    /// The processes that got the last signal.
+    /// The processes that were last sent a signal. They are remembered so that they can be found again as orphans.
     signalled: Vec<Process>,
     exits: unix::Signal,
     watchdog: Watchdog,
@@ -85,27 +86,28 @@ impl Running {
         #[cfg(target_os = "linux")]
         rustix::process::set_child_subreaper(Some(getpid()))?;
         let mut watchdog = Watchdog::start();
-        let children = processes::all().into_iter().filter(|process| process.parent == Some(getpid()));
+        let children = processes::list_all().into_iter().filter(|process| process.parent == Some(getpid()));
         let unrelated = children.map(|process| process.id).collect();
         let exits = unix::signal(SignalKind::child())?;
         let child = spawn(words, prepare)?;
-        watchdog.guard(child.id());
+        watchdog.set_child(child.id());
         Ok(Self { child, signal: None, unrelated, signalled: Vec::new(), exits, watchdog })
     }
 
-    /// Waits for the command, and passes signals on to it. Cancel-safe.
+    /// Waits for the command to exit, and forwards termination signals to it. Cancel-safe.
     pub(crate) async fn wait(&mut self, signals: &mut Signals) -> io::Result<ExitStatus> {
         loop {
             tokio::select! {
                 biased;
                 signal = signals.next() => {
                     self.signal = Some(signal);
-                    // The terminal has sent these to the command too.
+                    // Do not forward SIGINT or SIGQUIT in the foreground, where the terminal has already sent them to
+                    // the command.
                     if !([Signal::INT, Signal::QUIT].contains(&signal) && processes::is_in_foreground()) {
-                        self.send(signal);
+                        self.signal_descendants(signal);
                     }
                 }
-                // This also reaps the orphans.
+                // On SIGCHLD, reap all exited children, including adopted orphans.
                 _ = self.exits.recv() => while let Some((pid, status)) = wait(WaitOptions::NOHANG)? {
                     if pid == Pid::from_child(&self.child) {
                         self.watchdog.dismiss();
@@ -116,32 +118,32 @@ impl Running {
         }
     }
 
-    /// Ends all processes that are left: with SIGTERM, and after `grace` with SIGKILL.
+    /// Stops all remaining processes with SIGTERM, and with SIGKILL after `grace`.
     pub(crate) async fn stop(&mut self, grace: Duration) {
         let kill_at = Instant::now() + grace;
         if self.signal != Some(Signal::TERM) {
-            self.send(Signal::TERM);
+            self.signal_descendants(Signal::TERM);
         }
-        // A process of another user survives SIGKILL too.
+        // Bound the wait, because this program cannot kill a process of another user.
         while !self.descendants().is_empty() && Instant::now() < kill_at + GRACE {
             if Instant::now() >= kill_at {
-                self.send(Signal::KILL);
+                self.signal_descendants(Signal::KILL);
             }
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn send(&mut self, signal: Signal) {
+    fn signal_descendants(&mut self, signal: Signal) {
         self.signalled = self.descendants();
         for process in &self.signalled {
-            // It may have just ended.
+            // Ignore errors, because the process may have just exited.
             let _: Result<_, _> = kill_process(process.id, signal);
         }
     }
 
-    /// The living processes of the command, parents first.
+    /// Returns the command's live processes, parents first.
     fn descendants(&self) -> Vec<Process> {
-        let mut candidates = processes::all();
+        let mut candidates = processes::list_all();
         candidates.retain(|process| !self.unrelated.contains(&process.id));
         processes::descendants(getpid(), &self.signalled, candidates)
     }

@@ -1,26 +1,26 @@
-//! Asks the system about its processes.
+//! Lists and inspects the processes of the system.
 //!
-//! Linux answers through `/proc`, because a container may lack `ps`. macOS has no `/proc`, but always has `ps` and
-//! `sh`. Both ways compile on both systems, so that tests on Linux can compare them.
+//! On Linux this reads `/proc`, because a container may lack `ps`. macOS has no `/proc`, but always has `ps` and `sh`.
+//! Both implementations compile on both systems, so that tests on Linux can compare them.
 
 use std::process::{Command, Stdio};
 use std::{fs, io};
 
 use rustix::process::{Pid, Signal, getpid};
 
-/// A living process.
+/// A running process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Process {
     pub(super) id: Pid,
-    /// `None` if the parent is outside this container.
+    /// The parent's id, or `None` if the parent is outside this container.
     pub(super) parent: Option<Pid>,
     group: Option<Pid>,
-    /// Whether its group gets the signals of a terminal.
+    /// Whether the process is in its terminal's foreground group, and so receives signals such as Ctrl-C.
     in_foreground: bool,
 }
 
 impl Process {
-    /// Returns `None` for a process that has ended.
+    /// Parses the fields that `/proc` or `ps` reports for a process. Returns `None` for a zombie.
     fn parse([id, state, parent, group, foreground]: [&str; 5]) -> Option<Self> {
         if state.starts_with('Z') {
             return None;
@@ -30,20 +30,21 @@ impl Process {
     }
 }
 
-/// All living processes.
-pub(super) fn all() -> Vec<Process> {
-    let listed = if cfg!(target_os = "linux") { from_proc() } else { from_ps() };
+/// Lists all running processes.
+pub(super) fn list_all() -> Vec<Process> {
+    let listed = if cfg!(target_os = "linux") { list_from_proc() } else { list_from_ps() };
     listed.unwrap_or_default()
 }
 
-/// Whether this program gets the signals of a terminal.
+/// Returns whether this program is in its terminal's foreground group, and so receives signals such as Ctrl-C.
 pub(super) fn is_in_foreground() -> bool {
-    all().iter().any(|process| process.id == getpid() && process.in_foreground)
+    list_all().iter().any(|process| process.id == getpid() && process.in_foreground)
 }
 
-/// Selects the descendants of `root`, parents first. They include `earlier` descendants that init has adopted.
+/// Selects the descendants of `root` among `candidates`, parents first. Processes in `earlier`, the result of a
+/// previous call, still count as descendants if init has adopted them since.
 pub(super) fn descendants(root: Pid, earlier: &[Process], mut candidates: Vec<Process>) -> Vec<Process> {
-    // The group tells an orphan from a new process that has reused its id.
+    // The process group distinguishes an orphan from a new process that has reused its id.
     let is_orphan = |process: &Process| {
         process.parent == Some(Pid::INIT)
             && earlier.iter().any(|old| old.id == process.id && old.group == process.group)
@@ -59,7 +60,7 @@ pub(super) fn descendants(root: Pid, earlier: &[Process], mut candidates: Vec<Pr
 }
 
 /// Whether this program ignores a signal.
-pub(super) fn is_ignored(signal: Signal) -> bool {
+pub(super) fn is_signal_ignored(signal: Signal) -> bool {
     if !cfg!(target_os = "linux") {
         return shell_ignores(Command::new("/bin/sh"), signal);
     }
@@ -68,17 +69,19 @@ pub(super) fn is_ignored(signal: Signal) -> bool {
     mask.unwrap_or(0) & (1 << (signal.as_raw() - 1)) != 0
 }
 
-/// A shell inherits the ignored signals, and POSIX forbids it to trap them.
+/// Tests whether `signal` is ignored by having a shell send it to itself. The shell inherits ignored signals, and POSIX
+/// forbids it to trap them, so the trap runs only if the signal is not ignored.
 fn shell_ignores(mut shell: Command, signal: Signal) -> bool {
     let script = format!("trap 'exit 1' {0}; kill -{0} $$; exit 0", signal.as_raw());
     shell.args(["-c", &script]).output().is_ok_and(|output| output.status.success())
 }
 
-fn from_proc() -> io::Result<Vec<Process>> {
+fn list_from_proc() -> io::Result<Vec<Process>> {
     let read = |entry: fs::DirEntry| {
         let stat = fs::read(entry.path().join("stat")).ok()?;
         let stat = String::from_utf8_lossy(&stat);
-        // The program's name comes before these fields, and may contain any character.
+        // Split at the last `) `, because the program's name comes first, in parentheses, and may contain any
+        // character.
         let fields = Vec::from_iter(stat.rsplit_once(") ")?.1.split(' '));
         let [state, parent, group, _session, _terminal, foreground, ..] = fields[..] else { return None };
         Process::parse([entry.file_name().to_str()?, state, parent, group, foreground])
@@ -86,7 +89,7 @@ fn from_proc() -> io::Result<Vec<Process>> {
     Ok(fs::read_dir("/proc")?.flatten().filter_map(read).collect())
 }
 
-fn from_ps() -> io::Result<Vec<Process>> {
+fn list_from_ps() -> io::Result<Vec<Process>> {
     let ps = Command::new("/bin/ps")
         .args(["-A", "-o", "pid=", "-o", "state=", "-o", "ppid=", "-o", "pgid=", "-o", "tpgid="])
         .stdout(Stdio::piped())
@@ -106,9 +109,9 @@ mod tests {
     #[cfg_attr(target_os = "linux", ignore = "needs `ps`, which a minimal Linux lacks")]
     fn ps_describes_this_process() {
         let own = |listed: Vec<Process>| listed.into_iter().find(|process| process.id == getpid()).unwrap();
-        let described = own(from_ps().unwrap());
+        let described = own(list_from_ps().unwrap());
         assert_eq!(described.parent, rustix::process::getppid());
-        assert_eq!(described, own(all()));
+        assert_eq!(described, own(list_all()));
     }
 
     #[test]

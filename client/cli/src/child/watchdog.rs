@@ -13,7 +13,8 @@ use std::process::{Child, Command, ExitCode, Stdio};
 
 use rustix::process::{Pid, Signal, kill_process};
 
-/// The first line of input is the id of the child. A second line dismisses the watchdog.
+/// The watchdog's shell script. It reads the child's process id, and kills the child if its input ends before a second
+/// line arrives.
 const SCRIPT: &str = r#"read child && ! read dismissed && kill "$child""#;
 
 /// The hidden flag that makes this program do what [`SCRIPT`] does.
@@ -28,8 +29,8 @@ pub(crate) struct Watchdog {
 impl Watchdog {
     /// Starts the watchdog. Call this before the child starts, so that the child can be guarded at once.
     pub(crate) fn start() -> Self {
-        let shell = spawn(Command::new("/bin/sh").args(["-c", SCRIPT]));
-        let process = shell.or_else(|_| spawn(Command::new(std::env::current_exe()?).arg(FLAG)));
+        let shell = spawn_detached(Command::new("/bin/sh").args(["-c", SCRIPT]));
+        let process = shell.or_else(|_| spawn_detached(Command::new(std::env::current_exe()?).arg(FLAG)));
         if let Err(error) = &process {
             log::warn!("if this program is killed, its child will keep running: no watchdog can be started: {error}");
         }
@@ -51,25 +52,26 @@ impl Watchdog {
         Some(ExitCode::SUCCESS)
     }
 
-    /// Names the child.
-    pub(crate) fn guard(&mut self, pid: u32) {
-        self.send(&format!("{pid}\n"));
+    /// Tells the watchdog which child to stop.
+    pub(crate) fn set_child(&mut self, pid: u32) {
+        self.write_line(&format!("{pid}\n"));
     }
 
-    /// Ends the watchdog without a signal. Call this once the child is reaped, because its id may then be reused.
+    /// Makes the watchdog exit without killing the child. Call this once the child is reaped, because its process id
+    /// may then be reused.
     pub(crate) fn dismiss(&mut self) {
-        self.send("\n");
-        self.close();
+        self.write_line("\n");
+        self.close_and_wait();
     }
 
-    fn send(&mut self, line: &str) {
+    fn write_line(&mut self, line: &str) {
         if let Some(pipe) = self.process.as_mut().and_then(|process| process.stdin.as_mut()) {
             // The write fails only if the watchdog was killed.
             let _: Result<_, _> = pipe.write_all(line.as_bytes());
         }
     }
 
-    fn close(&mut self) {
+    fn close_and_wait(&mut self) {
         if let Some(mut process) = self.process.take() {
             // `wait` first closes the pipe, so the watchdog ends at once.
             let _: Result<_, _> = process.wait();
@@ -79,18 +81,19 @@ impl Watchdog {
 
 impl Drop for Watchdog {
     fn drop(&mut self) {
-        self.close();
+        self.close_and_wait();
     }
 }
 
-fn spawn(command: &mut Command) -> io::Result<Child> {
+fn spawn_detached(command: &mut Command) -> io::Result<Child> {
     command
-        // TMOUT would make `read` give up.
+        // Clear the environment, because `TMOUT` would make the shell's `read` time out.
         .env_clear()
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::null())
-        // Signals for this program's group, such as ctrl-C, must not end the watchdog.
+        // Use a separate process group, so that signals for this program's group, such as Ctrl-C, do not kill the
+        // watchdog.
         .process_group(0)
         .spawn()
 }
@@ -105,7 +108,7 @@ mod tests {
     fn signal_after(end: impl FnOnce(Watchdog)) -> Option<i32> {
         let mut watchdog = Watchdog::start();
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
-        watchdog.guard(child.id());
+        watchdog.set_child(child.id());
         end(watchdog);
         child.wait().unwrap().signal()
     }

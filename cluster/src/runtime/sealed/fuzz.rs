@@ -14,8 +14,8 @@ static KEY: LazyLock<Key> = LazyLock::new(|| Key::new([7; crate::keyring::KEY_LE
 /// The two ends of a handshake. It takes a hundred times as long as a record, so all runs share it.
 static ENDS: LazyLock<[Arc<StatelessTransportState>; 2]> = LazyLock::new(|| {
     let agree = || -> Result<_, HandshakeError> {
-        let mut dialler = builder(&KEY, &[])?.build_initiator().map_err(bad_seal)?;
-        let mut acceptor = builder(&KEY, &[])?.build_responder().map_err(bad_seal)?;
+        let mut dialler = noise_builder(&KEY, &[])?.build_initiator().map_err(bad_seal)?;
+        let mut acceptor = noise_builder(&KEY, &[])?.build_responder().map_err(bad_seal)?;
         let mut message = [0; 128];
         let mut payload = [0; 128];
         let n = dialler.write_message(&[], &mut message).map_err(bad_seal)?;
@@ -95,7 +95,7 @@ pub(crate) fn records(data: &[u8]) {
     for record in body.chunks(usize::from(*size) + 1) {
         sealer.seal(record).unwrap_or_else(|error| panic!("{error}"));
     }
-    sealer.end().unwrap_or_else(|error| panic!("{error}"));
+    sealer.queue_final_record().unwrap_or_else(|error| panic!("{error}"));
     let mut sealed = std::mem::take(&mut sealer.out);
     let (out, end) = read(&mut opener(), &sealed, piece);
     assert!(out == body && end.is_ok(), "{end:?}");

@@ -16,12 +16,16 @@ fn preface() -> Preface {
     Preface::new(StreamKind::Application(20), CLUSTER, Uuid::from_u128(1), None)
 }
 
-fn accepting_answer() -> [u8; Answer::LEN] {
-    preface().answer(CLUSTER, Uuid::from_u128(2)).encode()
+fn accepting_answer() -> [u8; PrefaceResponse::LEN] {
+    preface().respond(CLUSTER, Uuid::from_u128(2)).encode()
 }
 
 /// The acceptor's side of the handshake.
-async fn accept(mut there: DuplexStream, key: &Key, answer: [u8; Answer::LEN]) -> io::Result<(Channel, DuplexStream)> {
+async fn accept(
+    mut there: DuplexStream,
+    key: &Key,
+    response: [u8; PrefaceResponse::LEN],
+) -> io::Result<(Channel, DuplexStream)> {
     let mut first = [0; FIRST];
     there.read_exact(&mut first).await?;
     if Responder::key_name(&first, CLUSTER)? != key.name() {
@@ -29,7 +33,7 @@ async fn accept(mut there: DuplexStream, key: &Key, answer: [u8; Answer::LEN]) -
     }
     let (responder, bytes) = Responder::open(&first, key)?;
     assert_eq!(Preface::decode(&bytes).map_err(io::Error::other)?, preface());
-    Ok((responder.answer(&mut there, &answer).await?, there))
+    Ok((responder.respond(&mut there, &response).await?, there))
 }
 
 async fn pair() -> ((Channel, DuplexStream), (Channel, DuplexStream)) {
@@ -89,11 +93,11 @@ async fn a_handshake_needs_the_same_key_on_both_sides() {
 #[tokio::test]
 async fn a_refusal_is_encrypted_and_needs_no_proof() {
     let (mut here, there) = duplex(1024);
-    let refusal = Answer::refuse(Refusal::Busy, Uuid::from_u128(2)).encode();
+    let refusal = PrefaceResponse::refuse(Refusal::Busy, Uuid::from_u128(2)).encode();
     let key = key();
     let preface = preface();
     let (dialled, accepted) = tokio::join!(dial(&mut here, &key, &preface), accept(there, &key, refusal));
-    assert_eq!(Answer::decode(&dialled.unwrap().0).unwrap().verdict, Err(Refusal::Busy));
+    assert_eq!(PrefaceResponse::decode(&dialled.unwrap().0).unwrap().verdict, Err(Refusal::Busy));
     assert!(accepted.is_ok());
 }
 

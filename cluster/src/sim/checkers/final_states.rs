@@ -1,4 +1,4 @@
-//! After a long time without faults, the events that each program received agree with the state of each member.
+//! After a long fault-free period, the events that each application received match the members' real states.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -38,7 +38,7 @@ impl Checker for FinalStates {
         Ok(())
     }
 
-    fn calm(&mut self, _: Duration) -> Result<(), String> {
+    fn check_quiescent(&mut self, _: Duration) -> Result<(), String> {
         for ((host, id), lives) in &self.reported {
             if *lives != self.runs.values().any(|other| other == id) {
                 let (is, said) = if *lives { ("down", "is alive") } else { ("alive", "is down") };
@@ -58,12 +58,12 @@ mod tests {
     fn violations_are_detected() {
         let mut checker: FinalStates = of_two_hosts();
         assert_eq!(heard(&mut checker, 0, Event::Joined(member(2, 1))), Ok(()));
-        assert_eq!(checker.calm(Duration::ZERO), Ok(()));
+        assert_eq!(checker.check_quiescent(Duration::ZERO), Ok(()));
         assert_eq!(heard(&mut checker, 0, Event::Failed(member(2, 1))), Ok(()));
-        assert!(checker.calm(Duration::ZERO).is_err(), "it is alive");
+        assert!(checker.check_quiescent(Duration::ZERO).is_err(), "it is alive");
         assert_eq!(checker.note(Duration::ZERO, &Observation::Ended { host: 1 }), Ok(()));
-        assert_eq!(checker.calm(Duration::ZERO), Ok(()));
+        assert_eq!(checker.check_quiescent(Duration::ZERO), Ok(()));
         assert_eq!(heard(&mut checker, 0, Event::Joined(member(2, 2))), Ok(()));
-        assert!(checker.calm(Duration::ZERO).is_err(), "it is down");
+        assert!(checker.check_quiescent(Duration::ZERO).is_err(), "it is down");
     }
 }

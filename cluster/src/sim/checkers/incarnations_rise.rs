@@ -1,4 +1,5 @@
-//! Incarnation numbers rise: a process uses each stamp once, and no observer sees a member return to an earlier one.
+//! Incarnation numbers rise: a process uses each timestamp once, and no observer sees a member return to an earlier
+//! one.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -7,15 +8,15 @@ use uuid::Uuid;
 
 use super::Checker;
 use crate::sim::Observation;
-use crate::swim::{Event, Stamp};
+use crate::swim::{Event, HlcTimestamp};
 
 /// See the module documentation.
 #[derive(Debug, Default)]
 pub struct IncarnationsRise {
-    /// The last stamp of each running member, by host.
-    own: HashMap<usize, Stamp>,
-    /// The last stamp that each running observer saw, by observer and member.
-    seen: HashMap<(usize, Uuid), Stamp>,
+    /// The last timestamp of each running member, by host.
+    own: HashMap<usize, HlcTimestamp>,
+    /// The last timestamp that each running observer saw, by observer and member.
+    seen: HashMap<(usize, Uuid), HlcTimestamp>,
 }
 
 impl Checker for IncarnationsRise {
@@ -25,10 +26,10 @@ impl Checker for IncarnationsRise {
                 self.own.remove(host);
                 self.seen.retain(|(other, _), _| other != host);
             }
-            Observation::Persisted { host, stamp, .. } => {
-                let before = self.own.insert(*host, *stamp);
-                if before.is_some_and(|before| *stamp <= before) {
-                    return Err(format!("host {host} went from stamp {before:?} to {stamp}"));
+            Observation::Persisted { host, timestamp, .. } => {
+                let before = self.own.insert(*host, *timestamp);
+                if before.is_some_and(|before| *timestamp <= before) {
+                    return Err(format!("host {host} went from stamp {before:?} to {timestamp}"));
                 }
             }
             Observation::Heard {
@@ -68,7 +69,8 @@ mod tests {
         assert_eq!(heard(&mut checker, 0, Event::Joined(member(1, 5))), Ok(()));
         assert_eq!(heard(&mut checker, 0, Event::Suspected(member(1, 5))), Ok(()));
         assert!(heard(&mut checker, 0, Event::Refuted(member(1, 4))).is_err(), "an earlier stamp");
-        let persisted = |stamp| Observation::Persisted { host: 0, id: id(1), stamp: Stamp::from_bits(stamp) };
+        let persisted =
+            |timestamp| Observation::Persisted { host: 0, id: id(1), timestamp: HlcTimestamp::from_bits(timestamp) };
         assert_eq!(checker.note(Duration::ZERO, &persisted(7)), Ok(()));
         assert!(checker.note(Duration::ZERO, &persisted(7)).is_err(), "used twice");
         assert_eq!(checker.note(Duration::ZERO, &started(0, 1)), Ok(()));

@@ -16,8 +16,8 @@ mod no_false_left;
 mod no_resurrection;
 mod one_view;
 mod packet_budget;
-mod stamp_on_disk;
 mod suspicion_ends;
+mod timestamp_on_disk;
 
 use std::fmt;
 use std::time::Duration;
@@ -29,11 +29,11 @@ pub use no_false_left::NoFalseLeft;
 pub use no_resurrection::NoResurrection;
 pub use one_view::converges;
 pub use packet_budget::PacketBudget;
-pub use stamp_on_disk::StampOnDisk;
 pub use suspicion_ends::SuspicionEnds;
+pub use timestamp_on_disk::TimestampOnDisk;
 
 use super::{Observation, Watch};
-use crate::swim::{Parameters, Stamp, Swim};
+use crate::swim::{HlcTimestamp, Parameters, Swim};
 
 /// The number of violations that are reported.
 const KEPT: usize = 16;
@@ -53,7 +53,7 @@ pub trait Checker: fmt::Debug {
     ///
     /// # Errors
     /// A violation.
-    fn stepped(&mut self, host: usize, swim: &Swim, disk: Stamp) -> Result<(), String> {
+    fn stepped(&mut self, host: usize, swim: &Swim, disk: HlcTimestamp) -> Result<(), String> {
         let _ = (host, swim, disk);
         Ok(())
     }
@@ -62,7 +62,7 @@ pub trait Checker: fmt::Debug {
     ///
     /// # Errors
     /// A violation.
-    fn calm(&mut self, at: Duration) -> Result<(), String> {
+    fn check_quiescent(&mut self, at: Duration) -> Result<(), String> {
         let _ = at;
         Ok(())
     }
@@ -72,14 +72,14 @@ pub trait Checker: fmt::Debug {
 #[derive(Debug)]
 pub struct Checks {
     checkers: Vec<Box<dyn Checker>>,
-    broken: Vec<String>,
+    violations: Vec<String>,
 }
 
 impl Checks {
     /// The given checkers.
     #[must_use]
     pub const fn of(checkers: Vec<Box<dyn Checker>>) -> Self {
-        Self { checkers, broken: Vec::new() }
+        Self { checkers, violations: Vec::new() }
     }
 
     /// All checkers, for members with these parameters.
@@ -92,15 +92,15 @@ impl Checks {
             Box::new(BroadcastOnce::default()),
             Box::new(SuspicionEnds::new(parameters)),
             Box::new(PacketBudget),
-            Box::new(StampOnDisk::default()),
+            Box::new(TimestampOnDisk::default()),
             Box::new(FinalStates::default()),
         ])
     }
 
     /// Checks the end of a run, after a long time without faults.
-    pub fn calm(&mut self, at: Duration) {
+    pub fn check_quiescent(&mut self, at: Duration) {
         for checker in &mut self.checkers {
-            keep(&mut self.broken, at, checker.calm(at));
+            record_violation(&mut self.violations, at, checker.check_quiescent(at));
         }
     }
 
@@ -109,28 +109,28 @@ impl Checks {
     /// # Errors
     /// The first violations with their times.
     pub fn verdict(&self) -> Result<(), String> {
-        if self.broken.is_empty() { Ok(()) } else { Err(self.broken.join("\n")) }
+        if self.violations.is_empty() { Ok(()) } else { Err(self.violations.join("\n")) }
     }
 }
 
-fn keep(broken: &mut Vec<String>, at: Duration, checked: Result<(), String>) {
+fn record_violation(violations: &mut Vec<String>, at: Duration, checked: Result<(), String>) {
     if let Err(what) = checked
-        && broken.len() < KEPT
+        && violations.len() < KEPT
     {
-        broken.push(format!("{:.3}s: {what}", at.as_secs_f64()));
+        violations.push(format!("{:.3}s: {what}", at.as_secs_f64()));
     }
 }
 
 impl Watch for Checks {
     fn note(&mut self, at: Duration, observation: &Observation<'_>) {
         for checker in &mut self.checkers {
-            keep(&mut self.broken, at, checker.note(at, observation));
+            record_violation(&mut self.violations, at, checker.note(at, observation));
         }
     }
 
-    fn stepped(&mut self, at: Duration, host: usize, swim: &Swim, disk: Stamp) {
+    fn stepped(&mut self, at: Duration, host: usize, swim: &Swim, disk: HlcTimestamp) {
         for checker in &mut self.checkers {
-            keep(&mut self.broken, at, checker.stepped(host, swim, disk));
+            record_violation(&mut self.violations, at, checker.stepped(host, swim, disk));
         }
     }
 }
@@ -148,7 +148,7 @@ mod history {
         Uuid::from_u128(number)
     }
 
-    pub(super) fn member(number: u128, stamp: u64) -> Member {
+    pub(super) fn member(number: u128, timestamp: u64) -> Member {
         Member {
             id: id(number),
             address: crate::sim::Sim::<()>::address(1),
@@ -156,7 +156,7 @@ mod history {
             boot: 1,
             versions: VERSIONS,
             state: MemberState::Alive,
-            incarnation: Stamp::from_bits(stamp),
+            incarnation: HlcTimestamp::from_bits(timestamp),
             last_heard: None,
             round_trip: None,
             suspected_by: Vec::new(),

@@ -1,4 +1,4 @@
-//! A member is reported as left only if its program asked it to leave.
+//! A member is reported as left only if its application asked it to leave.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;

@@ -9,26 +9,26 @@ use uuid::Uuid;
 
 use super::Checker;
 use crate::sim::Observation;
-use crate::swim::{Event, Member, Stamp};
+use crate::swim::{Event, HlcTimestamp, Member};
 
 /// See the module documentation.
 #[derive(Debug, Default)]
 pub struct NoResurrection {
     /// The latest incarnation that each observer saw end, by observer and member.
-    ended: HashMap<(usize, Uuid), Stamp>,
-    /// All stamps that were persisted.
-    started: HashSet<(Uuid, Stamp)>,
+    ended: HashMap<(usize, Uuid), HlcTimestamp>,
+    /// All timestamps that were persisted.
+    started: HashSet<(Uuid, HlcTimestamp)>,
 }
 
 impl NoResurrection {
     fn check_alive(&self, host: usize, member: &Member) -> Result<(), String> {
         let id = member.id;
-        let stamp = member.incarnation;
-        if self.ended.get(&(host, id)).is_some_and(|ended| stamp <= *ended) {
-            return Err(format!("host {host} saw {id} return at {stamp}"));
+        let timestamp = member.incarnation;
+        if self.ended.get(&(host, id)).is_some_and(|ended| timestamp <= *ended) {
+            return Err(format!("host {host} saw {id} return at {timestamp}"));
         }
-        if !self.started.contains(&(id, stamp)) {
-            return Err(format!("host {host} saw {id} alive at {stamp}, which it never used"));
+        if !self.started.contains(&(id, timestamp)) {
+            return Err(format!("host {host} saw {id} alive at {timestamp}, which it never used"));
         }
         Ok(())
     }
@@ -38,8 +38,8 @@ impl Checker for NoResurrection {
     fn note(&mut self, _: Duration, observation: &Observation<'_>) -> Result<(), String> {
         match observation {
             Observation::Started { host, .. } => self.ended.retain(|(other, _), _| other != host),
-            Observation::Persisted { id, stamp, .. } => {
-                self.started.insert((*id, *stamp));
+            Observation::Persisted { id, timestamp, .. } => {
+                self.started.insert((*id, *timestamp));
             }
             Observation::Heard {
                 host,
@@ -68,8 +68,9 @@ mod tests {
     #[test]
     fn violations_are_detected() {
         let mut checker = NoResurrection::default();
-        for stamp in [1, 2] {
-            let observation = Observation::Persisted { host: 0, id: id(1), stamp: Stamp::from_bits(stamp) };
+        for timestamp in [1, 2] {
+            let observation =
+                Observation::Persisted { host: 0, id: id(1), timestamp: HlcTimestamp::from_bits(timestamp) };
             assert_eq!(checker.note(Duration::ZERO, &observation), Ok(()));
         }
         let mut heard = |host, event| heard(&mut checker, host, event);

@@ -1,4 +1,4 @@
-//! Every suspicion ends within its time-out (SWIM, section 4.2).
+//! Every suspicion ends within its timeout (SWIM, section 4.2).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub struct SuspicionEnds {
 }
 
 impl SuspicionEnds {
-    /// For clusters of up to 100 members. The bound is twice the longest time-out, because clocks may be slow.
+    /// For clusters of up to 100 members. The bound is twice the longest timeout, because clocks may be slow.
     #[must_use]
     pub const fn new(parameters: Parameters) -> Self {
         let periods = parameters.suspicion_multiplier.saturating_mul(SUSPICION_MAX_MULTIPLIER);
@@ -66,7 +66,7 @@ impl Checker for SuspicionEnds {
         Ok(())
     }
 
-    fn calm(&mut self, at: Duration) -> Result<(), String> {
+    fn check_quiescent(&mut self, at: Duration) -> Result<(), String> {
         self.overdue(at)
     }
 }
@@ -81,15 +81,15 @@ mod tests {
         let mut checker = SuspicionEnds::new(Parameters::LAN);
         let hour = Duration::from_secs(3_600);
         assert_eq!(heard(&mut checker, 0, Event::Suspected(member(1, 1))), Ok(()));
-        assert_eq!(checker.calm(Duration::from_secs(1)), Ok(()));
-        assert!(checker.calm(hour).is_err(), "never ended");
+        assert_eq!(checker.check_quiescent(Duration::from_secs(1)), Ok(()));
+        assert!(checker.check_quiescent(hour).is_err(), "never ended");
         let late = Event::Failed(member(1, 1));
         assert!(checker.note(hour, &Observation::Heard { host: 0, event: &late }).is_err(), "ended late");
-        assert_eq!(checker.calm(hour), Ok(()));
+        assert_eq!(checker.check_quiescent(hour), Ok(()));
         assert_eq!(heard(&mut checker, 0, Event::Suspected(member(1, 1))), Ok(()));
         assert_eq!(checker.note(Duration::ZERO, &Observation::Held { host: 0, held: true }), Ok(()));
-        assert_eq!(checker.calm(hour), Ok(()), "the observer is suspended");
+        assert_eq!(checker.check_quiescent(hour), Ok(()), "the observer is suspended");
         assert_eq!(checker.note(hour, &Observation::Held { host: 0, held: false }), Ok(()));
-        assert!(checker.calm(2 * hour).is_err());
+        assert!(checker.check_quiescent(2 * hour).is_err());
     }
 }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use uuid::Uuid;
 
 use super::WireError;
-use crate::swim::hlc::Stamp;
+use crate::swim::membership::hlc::HlcTimestamp;
 
 /// Reads from the front of a slice.
 #[derive(Debug, Clone)]
@@ -62,9 +62,9 @@ impl<'a> Reader<'a> {
         self.array().map(Uuid::from_bytes)
     }
 
-    /// Any stamp. The caller rejects those that are too far ahead.
-    pub(super) fn stamp(&mut self) -> Result<Stamp, WireError> {
-        self.u64().map(Stamp::from_bits)
+    /// Any timestamp. The caller rejects those that are too far ahead.
+    pub(super) fn timestamp(&mut self) -> Result<HlcTimestamp, WireError> {
+        self.u64().map(HlcTimestamp::from_bits)
     }
 
     pub(super) fn address(&mut self) -> Result<SocketAddr, WireError> {
@@ -74,8 +74,12 @@ impl<'a> Reader<'a> {
             _ => return Err(WireError::Malformed("address family")),
         };
         let address = SocketAddr::new(ip, self.u16()?);
-        // A packet to a multicast address could reach a whole network.
-        if crate::swim::member::reachable(&address) { Ok(address) } else { Err(WireError::Malformed("address")) }
+        // Reject unusable addresses. A multicast address in particular could make us send packets to a whole network.
+        if crate::swim::membership::member::is_usable_address(&address) {
+            Ok(address)
+        } else {
+            Err(WireError::Malformed("address"))
+        }
     }
 }
 
@@ -108,8 +112,8 @@ impl Writer {
         self.bytes(id.as_bytes());
     }
 
-    pub(super) fn stamp(&mut self, stamp: Stamp) {
-        self.u64(stamp.to_bits());
+    pub(super) fn timestamp(&mut self, timestamp: HlcTimestamp) {
+        self.u64(timestamp.to_bits());
     }
 
     pub(super) fn address(&mut self, address: SocketAddr) {

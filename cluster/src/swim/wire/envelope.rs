@@ -5,35 +5,35 @@ use uuid::Uuid;
 use super::codec::{Reader, Writer};
 use super::message::{Message, is_payload};
 use super::{ClusterHash, PACKET_BUDGET, SEAL_OVERHEAD, VERSIONS, WireError};
-use crate::swim::hlc::Stamp;
+use crate::swim::membership::hlc::HlcTimestamp;
 
 /// `MS`.
 const MAGIC: [u8; 2] = *b"MS";
 
-/// The part that stays readable in encrypted packets: magic, version, flags and cluster.
-pub(in crate::swim) const PACKET_HEAD: usize = 2 + 1 + 1 + 8;
+/// The length of the packet header, which is never encrypted: magic, version, flags and cluster hash.
+pub(crate) const PACKET_HEAD: usize = 2 + 1 + 1 + 8;
 
-/// The header and the sender.
-pub(in crate::swim) const ENVELOPE_HEAD: usize = PACKET_HEAD + 16;
+/// The length of the packet header plus the sender's id.
+pub(crate) const ENVELOPE_HEAD: usize = PACKET_HEAD + 16;
 
-/// The rest of the packet is encrypted.
-pub(in crate::swim) const FLAG_SEALED: u8 = 1;
+/// The header flag indicating that the rest of the packet is encrypted.
+pub(crate) const FLAG_SEALED: u8 = 1;
 
-/// The encrypted packet is bound to one start of the receiver.
-pub(in crate::swim) const FLAG_BOUND: u8 = 2;
+/// The header flag indicating that the receiver's boot number is part of the authenticated data.
+pub(crate) const FLAG_BOUND: u8 = 2;
 
-/// The space for messages in a packet.
-pub(in crate::swim) const PACKET_ROOM: usize = PACKET_BUDGET - SEAL_OVERHEAD - ENVELOPE_HEAD;
+/// The number of bytes available for messages in one packet.
+pub(crate) const PACKET_ROOM: usize = PACKET_BUDGET - SEAL_OVERHEAD - ENVELOPE_HEAD;
 
 /// A decoded packet or frame.
 #[derive(Debug)]
-pub(in crate::swim) struct Envelope {
-    pub(in crate::swim) sender: Uuid,
+pub(crate) struct Envelope {
+    pub(crate) sender: Uuid,
     /// The messages, without those of unknown types.
-    pub(in crate::swim) messages: Vec<Message>,
-    /// The number of statements that were left out because their stamps are years ahead. The other statements count,
-    /// so one member with a wrong clock does not block exchanges.
-    pub(in crate::swim) absurd: u64,
+    pub(crate) messages: Vec<Message>,
+    /// The number of statements that were left out because their timestamps are years ahead. The remaining statements
+    /// are still applied, so one member with a wrong clock does not block exchanges.
+    pub(crate) implausible: u64,
 }
 
 impl Envelope {
@@ -41,35 +41,35 @@ impl Envelope {
     ///
     /// # Errors
     /// Some part is malformed. The caller then ignores all of it.
-    pub(in crate::swim) fn open(
+    pub(crate) fn open(
         bytes: &[u8],
         cluster: ClusterHash,
-        believable: Stamp,
+        max_plausible: HlcTimestamp,
         mut messages: Vec<Message>,
     ) -> Result<Self, WireError> {
-        // A flag changes the format of the rest. The flags of encryption were removed before.
+        // Any flag would change the format of what follows. Decryption has already cleared the encryption flags.
         if check_head(bytes, cluster)? != 0 {
             return Err(WireError::Malformed("flags"));
         }
         let mut reader = Reader::new(bytes.get(PACKET_HEAD..).unwrap_or_default());
         let sender = reader.id()?;
-        let mut absurd = 0;
+        let mut implausible = 0;
         while !reader.is_empty() {
-            match Message::read(&mut reader, believable) {
+            match Message::read(&mut reader, max_plausible) {
                 Ok(known) => messages.extend(known),
-                Err(WireError::AbsurdStamp) => absurd += 1,
+                Err(WireError::ImplausibleTimestamp) => implausible += 1,
                 Err(error) => return Err(error),
             }
         }
-        Ok(Self { sender, messages, absurd })
+        Ok(Self { sender, messages, implausible })
     }
 }
 
 /// Checks the header of a packet or frame, and returns its flags.
 ///
 /// # Errors
-/// It is not of this protocol or cluster.
-pub(in crate::swim) fn check_head(bytes: &[u8], cluster: ClusterHash) -> Result<u8, WireError> {
+/// If the header belongs to another protocol, version or cluster.
+pub(crate) fn check_head(bytes: &[u8], cluster: ClusterHash) -> Result<u8, WireError> {
     let mut reader = Reader::new(bytes);
     if reader.bytes(2)? != MAGIC {
         return Err(WireError::Malformed("magic"));
@@ -87,7 +87,7 @@ pub(in crate::swim) fn check_head(bytes: &[u8], cluster: ClusterHash) -> Result<
 }
 
 /// Whether a packet that this member built contains a user message or broadcast.
-pub(in crate::swim) fn carries_payload(packet: &[u8]) -> bool {
+pub(crate) fn carries_payload(packet: &[u8]) -> bool {
     let mut rest = packet.get(ENVELOPE_HEAD..).unwrap_or_default();
     while let [kind, low, high, behind @ ..] = rest {
         if is_payload(*kind) {
@@ -98,13 +98,13 @@ pub(in crate::swim) fn carries_payload(packet: &[u8]) -> bool {
     false
 }
 
-/// The beginning of a packet or frame.
-pub(in crate::swim) fn head(cluster: ClusterHash, sender: Uuid) -> Vec<u8> {
+/// Returns a new buffer that holds the header and sender of a packet or frame.
+pub(crate) fn head(cluster: ClusterHash, sender: Uuid) -> Vec<u8> {
     head_in(Vec::with_capacity(256), cluster, sender)
 }
 
-/// The beginning of a packet or frame, in an empty buffer.
-pub(in crate::swim) fn head_in(buffer: Vec<u8>, cluster: ClusterHash, sender: Uuid) -> Vec<u8> {
+/// Writes the header and sender of a packet or frame into an empty buffer.
+pub(crate) fn head_in(buffer: Vec<u8>, cluster: ClusterHash, sender: Uuid) -> Vec<u8> {
     let mut out = Writer(buffer);
     out.bytes(&MAGIC);
     out.u8(VERSIONS.min);

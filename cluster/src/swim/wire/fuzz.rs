@@ -6,8 +6,8 @@ use uuid::Uuid;
 use super::codec::Reader;
 use super::envelope::{Envelope, head};
 use super::message::Message;
-use super::{Answer, ClusterHash, FRAME_HEAD, Preface, frame_len};
-use crate::swim::hlc::Stamp;
+use super::{ClusterHash, FRAME_HEAD, Preface, PrefaceResponse, frame_len};
+use crate::swim::membership::hlc::HlcTimestamp;
 
 /// The cluster of fuzzed packets.
 pub(crate) fn cluster() -> ClusterHash {
@@ -25,8 +25,8 @@ pub(crate) fn with_head(sender: Uuid, data: &[u8]) -> Bytes {
 pub(crate) fn envelope(data: &[u8]) {
     for bytes in [Bytes::copy_from_slice(data), with_head(Uuid::from_u128(2), data)] {
         let len = bytes.len();
-        let believable = Stamp::from_bits(1 << 60);
-        let Ok(envelope) = Envelope::open(&bytes, cluster(), believable, Vec::new()) else { continue };
+        let max_plausible = HlcTimestamp::from_bits(1 << 60);
+        let Ok(envelope) = Envelope::open(&bytes, cluster(), max_plausible, Vec::new()) else { continue };
         let messages = envelope.messages.len();
         // Each message has at least three bytes.
         assert!(messages * 3 <= len, "{messages} messages in {len} bytes");
@@ -35,20 +35,20 @@ pub(crate) fn envelope(data: &[u8]) {
 
 /// Decodes one message.
 pub(crate) fn message(data: &[u8]) {
-    let read = |bytes: &[u8]| Message::read(&mut Reader::new(bytes), Stamp::from_bits(u64::MAX));
+    let read = |bytes: &[u8]| Message::read(&mut Reader::new(bytes), HlcTimestamp::from_bits(u64::MAX));
     let Ok(Some(message)) = read(data) else { return };
     let again = message.encode();
     assert_eq!(read(&again), Ok(Some(message)), "encoded again, it differs");
 }
 
-/// Decodes a preface, its answer and the head of a frame.
+/// Decodes a preface, its response and the head of a frame.
 pub(crate) fn preface(data: &[u8]) {
     if let Some(Ok(preface)) = data.first_chunk().map(Preface::decode) {
         assert_eq!(Preface::decode(&preface.encode()), Ok(preface));
-        let _ = preface.answer(cluster(), Uuid::from_u128(1));
+        let _ = preface.respond(cluster(), Uuid::from_u128(1));
     }
-    if let Some(Ok(answer)) = data.first_chunk().map(Answer::decode) {
-        assert_eq!(Answer::decode(&answer.encode()), Ok(answer));
+    if let Some(Ok(response)) = data.first_chunk().map(PrefaceResponse::decode) {
+        assert_eq!(PrefaceResponse::decode(&response.encode()), Ok(response));
     }
     if let Some(Ok(len)) = data.first_chunk::<FRAME_HEAD>().map(|head| frame_len(*head)) {
         assert!(len <= super::MAX_FRAME);

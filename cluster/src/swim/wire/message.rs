@@ -8,74 +8,75 @@ use uuid::Uuid;
 
 use super::codec::{Reader, Writer};
 use super::{MAX_METADATA, VersionRange, WireError};
-use crate::swim::hlc::Stamp;
-use crate::swim::lww::{Incarnation, Reason, Removal};
+use crate::swim::membership::hlc::HlcTimestamp;
+use crate::swim::membership::lww::{Incarnation, Reason, Removal};
 use crate::swim::{MAX_BROADCAST, MAX_MESSAGE};
 
-/// The type and the length.
-pub(in crate::swim) const MESSAGE_HEAD: usize = 3;
+/// The length of a message's header, which contains its type and its length.
+pub(crate) const MESSAGE_HEAD: usize = 3;
 
 /// The length of a ping or ack.
-pub(in crate::swim) const PROBE_LEN: usize = MESSAGE_HEAD + 4 + 16;
+pub(crate) const PROBE_LEN: usize = MESSAGE_HEAD + 4 + 16;
 
-/// The largest number of accusers in a statement.
-pub(in crate::swim) const MAX_ACCUSERS: usize = 8;
+/// The maximum number of accusers in a statement.
+pub(crate) const MAX_ACCUSERS: usize = 8;
 
 /// The length of the longest suspicion.
-pub(in crate::swim) const ACCUSATION_LEN: usize = MESSAGE_HEAD + 16 + 8 + 16 * MAX_ACCUSERS;
+pub(crate) const ACCUSATION_LEN: usize = MESSAGE_HEAD + 16 + 8 + 16 * MAX_ACCUSERS;
 
 /// The length of the shortest statement, a removal.
-pub(in crate::swim) const MIN_STATEMENT: usize = MESSAGE_HEAD + 16 + 8 + 1 + 4;
+pub(crate) const MIN_STATEMENT: usize = MESSAGE_HEAD + 16 + 8 + 1 + 4;
 
 /// The length of a digest.
-pub(in crate::swim) const DIGEST_LEN: usize = MESSAGE_HEAD + 8;
+pub(crate) const DIGEST_LEN: usize = MESSAGE_HEAD + 8;
 
 /// The length of the longest user broadcast.
-pub(in crate::swim) const BROADCAST_LEN: usize = MESSAGE_HEAD + 16 + 8 + 8 + MAX_BROADCAST;
+pub(crate) const BROADCAST_LEN: usize = MESSAGE_HEAD + 16 + 8 + 8 + MAX_BROADCAST;
 
 /// A statement about a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::swim) enum Statement {
+pub(crate) enum Statement {
     /// An incarnation, issued by the member itself.
     Alive { id: Uuid, incarnation: Arc<Incarnation> },
-    /// The member did not answer those in `by`. There is at least one, and the first accuser comes first.
-    Suspect { id: Uuid, stamp: Stamp, by: Vec<Uuid> },
+    /// The member did not respond to probes from the accusers in `by`, which is never empty and starts with the first
+    /// accuser.
+    Suspect { id: Uuid, timestamp: HlcTimestamp, by: Vec<Uuid> },
     /// The incarnation ended `age_secs` ago.
     Removed { id: Uuid, removal: Removal, age_secs: u32 },
 }
 
 impl Statement {
     /// A suspicion with one accuser.
-    pub(in crate::swim) fn suspect(id: Uuid, stamp: Stamp, by: Uuid) -> Self {
-        Self::Suspect { id, stamp, by: vec![by] }
+    pub(crate) fn suspect(id: Uuid, timestamp: HlcTimestamp, by: Uuid) -> Self {
+        Self::Suspect { id, timestamp, by: vec![by] }
     }
 
-    /// The member.
-    pub(in crate::swim) const fn id(&self) -> Uuid {
+    /// Returns the id of the member that the statement is about.
+    pub(crate) const fn id(&self) -> Uuid {
         match self {
             Self::Alive { id, .. } | Self::Suspect { id, .. } | Self::Removed { id, .. } => *id,
         }
     }
 
-    /// The stamp of the incarnation.
-    pub(in crate::swim) fn stamp(&self) -> Stamp {
+    /// The timestamp of the incarnation.
+    pub(crate) fn timestamp(&self) -> HlcTimestamp {
         match self {
-            Self::Alive { incarnation, .. } => incarnation.stamp,
-            Self::Suspect { stamp, .. } => *stamp,
-            Self::Removed { removal, .. } => removal.stamp,
+            Self::Alive { incarnation, .. } => incarnation.timestamp,
+            Self::Suspect { timestamp, .. } => *timestamp,
+            Self::Removed { removal, .. } => removal.timestamp,
         }
     }
 }
 
 /// A message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::swim) enum Message {
+pub(crate) enum Message {
     /// Asks `target` for an ack.
     Ping {
         seq: u32,
         target: Uuid,
     },
-    /// `subject` is alive.
+    /// Confirms that the member `subject` is alive.
     Ack {
         seq: u32,
         subject: Uuid,
@@ -87,7 +88,7 @@ pub(in crate::swim) enum Message {
         address: SocketAddr,
     },
     Statement(Statement),
-    /// A user broadcast. `seq` is unique for one start of the origin.
+    /// A user broadcast. `seq` is unique per origin and boot number.
     Broadcast {
         origin: Uuid,
         boot: u64,
@@ -99,7 +100,7 @@ pub(in crate::swim) enum Message {
         to: Uuid,
         payload: Bytes,
     },
-    /// From a relay: `subject` has not sent an ack yet.
+    /// Sent by a relay to report that `subject` has not acked the relay's ping.
     Nack {
         seq: u32,
         subject: Uuid,
@@ -112,7 +113,7 @@ pub(in crate::swim) enum Message {
     Buckets {
         sums: Vec<u64>,
     },
-    /// The hashes of the rows in one of `buckets` buckets.
+    /// The row hashes of one digest bucket. `bucket` is its index, and `buckets` is the total number of buckets.
     Hashes {
         buckets: u16,
         bucket: u16,
@@ -125,11 +126,11 @@ pub(in crate::swim) enum Message {
     },
     /// The statements that follow are the full state. First message of a frame.
     Sync {
-        answer_wanted: bool,
+        response_wanted: bool,
     },
     /// The statements that follow are a page of the full state, in order of the ids. First message of a frame.
     ///
-    /// The dialler asks for the members after `after`. In the answer, `after` is the last member of the page.
+    /// The dialler asks for the members after `after`. In the response, `after` is the last member of the page.
     /// `complete`: this is the sender's last page.
     Page {
         after: Uuid,
@@ -156,25 +157,25 @@ const PAGE: u8 = 15;
 const REASON_FAILED: u8 = 1;
 const REASON_LEFT: u8 = 2;
 
-const ANSWER_WANTED: u8 = 1;
+const RESPONSE_WANTED: u8 = 1;
 
 const COMPLETE: u8 = 1;
 
-/// Whether messages of this type carry data of the program.
+/// Whether messages of this type carry data of the application.
 pub(super) const fn is_payload(kind: u8) -> bool {
     matches!(kind, BROADCAST | MESSAGE)
 }
 
 impl Message {
     /// Encodes the message.
-    pub(in crate::swim) fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         self.encode_into(&mut out);
         out
     }
 
     /// Appends the encoded message.
-    pub(in crate::swim) fn encode_into(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
         let begin = out.len();
         let mut writer = Writer(std::mem::take(out));
         writer.u8(0);
@@ -207,7 +208,7 @@ impl Message {
             }
             Self::Statement(Statement::Alive { id, incarnation }) => {
                 out.id(*id);
-                out.stamp(incarnation.stamp);
+                out.timestamp(incarnation.timestamp);
                 out.u64(incarnation.boot);
                 out.address(incarnation.address);
                 out.u8(incarnation.versions.min);
@@ -215,9 +216,9 @@ impl Message {
                 out.bytes(&incarnation.metadata);
                 ALIVE
             }
-            Self::Statement(Statement::Suspect { id, stamp, by }) => {
+            Self::Statement(Statement::Suspect { id, timestamp, by }) => {
                 out.id(*id);
-                out.stamp(*stamp);
+                out.timestamp(*timestamp);
                 for by in by.iter().take(MAX_ACCUSERS) {
                     out.id(*by);
                 }
@@ -225,7 +226,7 @@ impl Message {
             }
             Self::Statement(Statement::Removed { id, removal, age_secs }) => {
                 out.id(*id);
-                out.stamp(removal.stamp);
+                out.timestamp(removal.timestamp);
                 out.u8(match removal.reason {
                     Reason::Failed => REASON_FAILED,
                     Reason::Left => REASON_LEFT,
@@ -275,8 +276,8 @@ impl Message {
                 }
                 WANT
             }
-            Self::Sync { answer_wanted } => {
-                out.u8(if *answer_wanted { ANSWER_WANTED } else { 0 });
+            Self::Sync { response_wanted } => {
+                out.u8(if *response_wanted { RESPONSE_WANTED } else { 0 });
                 SYNC
             }
             Self::Page { after, complete } => {
@@ -287,9 +288,9 @@ impl Message {
         }
     }
 
-    /// Decodes one message, or returns nothing for an unknown type. Additional bytes behind the known fields are from
-    /// a later version and are skipped, unless the body ends in a payload.
-    pub(super) fn read(reader: &mut Reader<'_>, believable: Stamp) -> Result<Option<Self>, WireError> {
+    /// Decodes one message, or returns `None` for an unknown type. Extra bytes after the known fields are from a later
+    /// version and are skipped, unless the body ends in a payload.
+    pub(super) fn read(reader: &mut Reader<'_>, max_plausible: HlcTimestamp) -> Result<Option<Self>, WireError> {
         let kind = reader.u8()?;
         let len = reader.u16()?;
         let mut body = Reader::new(reader.bytes(usize::from(len))?);
@@ -304,31 +305,32 @@ impl Message {
                 origin: body.id()?,
                 boot: body.u64()?,
                 seq: body.u64()?,
-                payload: payload(body.rest(), MAX_BROADCAST)?,
+                payload: copy_payload(body.rest(), MAX_BROADCAST)?,
             },
-            MESSAGE => Self::Direct { to: body.id()?, payload: payload(body.rest(), MAX_MESSAGE)? },
+            MESSAGE => Self::Direct { to: body.id()?, payload: copy_payload(body.rest(), MAX_MESSAGE)? },
             NACK => Self::Nack { seq: body.u32()?, subject: body.id()? },
             DIGEST => Self::Digest { sum: body.u64()? },
-            BUCKETS => Self::Buckets { sums: all(&mut body, |body| body.u64())? },
+            BUCKETS => Self::Buckets { sums: read_until_end(&mut body, |body| body.u64())? },
             HASHES => Self::Hashes {
                 buckets: body.u16()?,
                 bucket: body.u16()?,
-                rows: all(&mut body, |body| Ok((body.id()?, body.u64()?)))?,
+                rows: read_until_end(&mut body, |body| Ok((body.id()?, body.u64()?)))?,
             },
-            WANT => Self::Want { ids: all(&mut body, |body| body.id())? },
-            SYNC => Self::Sync { answer_wanted: body.u8()? & ANSWER_WANTED != 0 },
+            WANT => Self::Want { ids: read_until_end(&mut body, |body| body.id())? },
+            SYNC => Self::Sync { response_wanted: body.u8()? & RESPONSE_WANTED != 0 },
             PAGE => Self::Page { complete: body.u8()? & COMPLETE != 0, after: body.id_or_nil()? },
             _ => return Ok(None),
         };
         match &message {
-            Self::Statement(statement) if statement.stamp() > believable => Err(WireError::AbsurdStamp),
+            Self::Statement(statement) if statement.timestamp() > max_plausible => Err(WireError::ImplausibleTimestamp),
             _ => Ok(Some(message)),
         }
     }
 }
 
-/// Reads values until the body ends. Its length is at most 64 KiB.
-fn all<T>(
+/// Calls `one` repeatedly until `body` is exhausted, and collects the values. A body has at most 64 KiB, which bounds
+/// the result.
+fn read_until_end<T>(
     body: &mut Reader<'_>,
     mut one: impl FnMut(&mut Reader<'_>) -> Result<T, WireError>,
 ) -> Result<Vec<T>, WireError> {
@@ -341,43 +343,43 @@ fn all<T>(
 
 fn read_alive(body: &mut Reader<'_>) -> Result<Statement, WireError> {
     let id = body.id()?;
-    let stamp = body.stamp()?;
+    let timestamp = body.timestamp()?;
     let boot = body.u64()?;
     let address = body.address()?;
     let versions = VersionRange { min: body.u8()?, max: body.u8()? };
     if versions.min == 0 || versions.min > versions.max {
         return Err(WireError::Malformed("version range"));
     }
-    let metadata = at_most(body.rest(), MAX_METADATA)?.into();
-    Ok(Statement::Alive { id, incarnation: Arc::new(Incarnation { stamp, boot, address, versions, metadata }) })
+    let metadata = check_max_len(body.rest(), MAX_METADATA)?.into();
+    Ok(Statement::Alive { id, incarnation: Arc::new(Incarnation { timestamp, boot, address, versions, metadata }) })
 }
 
 fn read_suspect(body: &mut Reader<'_>) -> Result<Statement, WireError> {
     let id = body.id()?;
-    let stamp = body.stamp()?;
+    let timestamp = body.timestamp()?;
     let mut by = vec![body.id()?];
     while by.len() < MAX_ACCUSERS && !body.is_empty() {
         by.push(body.id()?);
     }
-    Ok(Statement::Suspect { id, stamp, by })
+    Ok(Statement::Suspect { id, timestamp, by })
 }
 
 fn read_removed(body: &mut Reader<'_>) -> Result<Statement, WireError> {
     let id = body.id()?;
-    let stamp = body.stamp()?;
+    let timestamp = body.timestamp()?;
     let reason = match body.u8()? {
         REASON_FAILED => Reason::Failed,
         REASON_LEFT => Reason::Left,
         _ => return Err(WireError::Malformed("reason of a removal")),
     };
-    Ok(Statement::Removed { id, removal: Removal { stamp, reason }, age_secs: body.u32()? })
+    Ok(Statement::Removed { id, removal: Removal { timestamp, reason }, age_secs: body.u32()? })
 }
 
-/// A copy, so that a short payload does not keep a long frame in memory.
-fn payload(bytes: &[u8], max: usize) -> Result<Bytes, WireError> {
-    at_most(bytes, max).map(Bytes::copy_from_slice)
+/// Copies a payload, so that it does not keep a large frame buffer alive.
+fn copy_payload(bytes: &[u8], max: usize) -> Result<Bytes, WireError> {
+    check_max_len(bytes, max).map(Bytes::copy_from_slice)
 }
 
-fn at_most(bytes: &[u8], max: usize) -> Result<&[u8], WireError> {
+fn check_max_len(bytes: &[u8], max: usize) -> Result<&[u8], WireError> {
     if bytes.len() > max { Err(WireError::Malformed("payload too long")) } else { Ok(bytes) }
 }

@@ -6,23 +6,23 @@ mod envelope;
 pub(crate) mod fuzz;
 mod message;
 mod preface;
-pub(super) mod sum;
+pub(crate) mod sum;
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
 
-pub(super) use envelope::{
+pub(crate) use envelope::{
     ENVELOPE_HEAD, Envelope, FLAG_BOUND, FLAG_SEALED, PACKET_HEAD, PACKET_ROOM, carries_payload, check_head, head,
     head_in,
 };
-pub(super) use message::{ACCUSATION_LEN, BROADCAST_LEN, DIGEST_LEN, MIN_STATEMENT, Message, PROBE_LEN, Statement};
-pub use preface::{Answer, Preface, PrefaceError, Refusal, StreamKind};
+pub(crate) use message::{ACCUSATION_LEN, BROADCAST_LEN, DIGEST_LEN, MIN_STATEMENT, Message, PROBE_LEN, Statement};
+pub use preface::{Preface, PrefaceError, PrefaceResponse, Refusal, StreamKind};
 
 /// The protocol versions that this build speaks.
 pub const VERSIONS: VersionRange = VersionRange { min: 3, max: 3 };
 
-/// The longest metadata of a member. With it, two statements fit into a packet.
+/// The maximum size of a member's metadata in bytes, chosen so that two statements always fit into one packet.
 pub const MAX_METADATA: usize = 512;
 
 /// The longest name of a cluster in bytes.
@@ -52,8 +52,8 @@ pub(crate) fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, fold)
 }
 
-/// The hash of a cluster's name. It prevents that clusters on one network mix by mistake. Only keys protect against an
-/// attacker.
+/// The hash of a cluster's name. It keeps clusters on the same network from merging by accident. Only keys protect
+/// against an attacker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterHash(u64);
 
@@ -86,13 +86,13 @@ impl fmt::Display for ClusterHash {
 /// The longest datagram. With IPv6 and UDP headers and 52 bytes for a tunnel, it fits into an Ethernet frame.
 pub const PACKET_BUDGET: usize = 1_400;
 
-/// The longest body of a frame. It holds the records of 25,000 members with the longest metadata.
+/// The maximum size of a frame's body, enough for 25,000 members with metadata of the maximum size.
 pub const MAX_FRAME: usize = 16 << 20;
 
 /// The number of bytes before a frame's body.
 pub const FRAME_HEAD: usize = 4;
 
-/// The bytes before a frame's body, which contain its length.
+/// Encodes the length prefix of a frame.
 ///
 /// # Errors
 /// The body is longer than [`MAX_FRAME`].
@@ -103,8 +103,8 @@ pub fn frame_head(body: &[u8]) -> Result<[u8; FRAME_HEAD], FrameTooLong> {
     }
 }
 
-/// The length of the body that follows. Do not allocate a buffer of this length at once: let it grow with the bytes
-/// that arrive.
+/// Decodes the length prefix of a frame. The length is untrusted, so the caller should grow its buffer as bytes arrive
+/// instead of allocating the full length up front.
 ///
 /// # Errors
 /// The body is longer than [`MAX_FRAME`]. Close the stream.
@@ -125,20 +125,20 @@ pub struct FrameTooLong {
 /// It is reserved in all packets, so encryption never makes one too long.
 pub const SEAL_OVERHEAD: usize = 48;
 
-// The longest broadcast fits beside a ping, a digest and an accusation.
+// The longest broadcast fits alongside a ping, a digest and an accusation.
 const _: () = assert!(BROADCAST_LEN + PROBE_LEN + DIGEST_LEN + ACCUSATION_LEN <= PACKET_ROOM);
 
 /// Why a packet or frame cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum WireError {
-    #[error("cut short")]
+pub(crate) enum WireError {
+    #[error("truncated")]
     Short,
     #[error("malformed: {0}")]
     Malformed(&'static str),
     #[error("protocol version {0}")]
     Version(u8),
-    #[error("of a cluster with another name")]
+    #[error("belongs to a different cluster")]
     OtherCluster,
-    #[error("a stamp that lies years ahead")]
-    AbsurdStamp,
+    #[error("timestamp is years in the future")]
+    ImplausibleTimestamp,
 }

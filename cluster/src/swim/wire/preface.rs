@@ -1,9 +1,9 @@
-//! The head of every stream. The dialler sends a [`Preface`], and the acceptor answers with an [`Answer`]. Both have
-//! a fixed length.
+//! The handshake that opens every stream. The dialler sends a [`Preface`], and the acceptor replies with a
+//! [`PrefaceResponse`]. Both have a fixed length.
 
 use uuid::Uuid;
 
-use super::sum::short;
+use super::sum::crc8;
 use super::{ClusterHash, VERSIONS, VersionRange};
 
 /// `MSTR`.
@@ -17,13 +17,13 @@ const SUM: usize = 7;
 pub enum StreamKind {
     /// An exchange of the membership (0).
     Exchange,
-    /// A probe of a member that does not answer datagrams (1).
+    /// A probe of a member that does not respond to datagrams (1).
     Probe,
     /// A request to list or change the keys (2). Only on encrypted streams.
     Keys,
     /// Reserved for later versions of the protocol (3 to 15).
     Reserved(u8),
-    /// For the program (16 to 255).
+    /// For the application (16 to 255).
     Application(u8),
 }
 
@@ -81,7 +81,7 @@ impl Preface {
         Self { versions: VERSIONS, kind, cluster, sender, target }
     }
 
-    /// Encodes it.
+    /// Encodes the preface for the wire.
     #[must_use]
     pub fn encode(&self) -> [u8; Self::LEN] {
         let mut out = [0; Self::LEN];
@@ -92,29 +92,29 @@ impl Preface {
         out[8..16].copy_from_slice(&self.cluster.to_bits().to_le_bytes());
         out[16..32].copy_from_slice(self.sender.as_bytes());
         out[32..].copy_from_slice(self.target.as_bytes());
-        out[SUM] = Self::sum(&out);
+        out[SUM] = Self::checksum(&out);
         out
     }
 
-    fn sum(bytes: &[u8; Self::LEN]) -> u8 {
-        short(bytes[..SUM].iter().chain(&bytes[SUM + 1..]).copied())
+    fn checksum(bytes: &[u8; Self::LEN]) -> u8 {
+        crc8(bytes[..SUM].iter().chain(&bytes[SUM + 1..]).copied())
     }
 
-    /// Decodes it.
+    /// Decodes a preface and verifies its checksum.
     ///
     /// # Errors
-    /// It is not a preface, or is damaged. Close the stream.
+    /// If `bytes` is not a valid preface. The caller should close the stream.
     pub fn decode(bytes: &[u8; Self::LEN]) -> Result<Self, PrefaceError> {
         let [m0, m1, m2, m3, min, max, kind, sum, rest @ ..] = bytes;
         if [*m0, *m1, *m2, *m3] != MAGIC {
             return Err(PrefaceError::Magic);
         }
-        if *sum != Self::sum(bytes) {
+        if *sum != Self::checksum(bytes) {
             return Err(PrefaceError::Malformed);
         }
         let (cluster, ids) = rest.split_at(8);
         let (sender, target) = ids.split_at(16);
-        let sender = uuid(sender)?;
+        let sender = parse_uuid(sender)?;
         if *min == 0 || min > max || sender.is_nil() {
             return Err(PrefaceError::Malformed);
         }
@@ -125,14 +125,14 @@ impl Preface {
                 cluster.try_into().map_err(|_| PrefaceError::Malformed)?,
             )),
             sender,
-            target: uuid(target)?,
+            target: parse_uuid(target)?,
         })
     }
 
-    /// The answer of member `me` of `cluster`. The caller must refuse kinds that it does not serve, and streams
-    /// beyond its limit.
+    /// Builds the response of member `me` of `cluster`. The caller must refuse kinds that it does not serve, and
+    /// streams beyond its limit.
     #[must_use]
-    pub fn answer(&self, cluster: ClusterHash, me: Uuid) -> Answer {
+    pub fn respond(&self, cluster: ClusterHash, me: Uuid) -> PrefaceResponse {
         let verdict = if self.cluster != cluster {
             Err(Refusal::OtherCluster)
         } else if !self.target.is_nil() && self.target != me {
@@ -140,13 +140,13 @@ impl Preface {
         } else {
             VERSIONS.common(self.versions).ok_or(Refusal::Version)
         };
-        Answer { verdict, versions: VERSIONS, sender: me }
+        PrefaceResponse { verdict, versions: VERSIONS, sender: me }
     }
 }
 
-/// The acceptor's answer to a [`Preface`].
+/// The acceptor's response to a [`Preface`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Answer {
+pub struct PrefaceResponse {
     /// The version to speak, or the reason for the refusal.
     pub verdict: Result<u8, Refusal>,
     /// The versions that the acceptor speaks.
@@ -155,17 +155,17 @@ pub struct Answer {
     pub sender: Uuid,
 }
 
-impl Answer {
+impl PrefaceResponse {
     /// Length on the wire.
     pub const LEN: usize = 24;
 
-    /// An answer that refuses the stream.
+    /// Builds a response that refuses the stream.
     #[must_use]
     pub const fn refuse(why: Refusal, me: Uuid) -> Self {
         Self { verdict: Err(why), versions: VERSIONS, sender: me }
     }
 
-    /// Encodes it.
+    /// Encodes the response for the wire.
     #[must_use]
     pub fn encode(&self) -> [u8; Self::LEN] {
         let mut out = [0; Self::LEN];
@@ -180,10 +180,10 @@ impl Answer {
         out
     }
 
-    /// Decodes it.
+    /// Decodes a response to a preface.
     ///
     /// # Errors
-    /// It is not an answer, or is damaged. Close the stream.
+    /// If `bytes` is not a valid response. The caller should close the stream.
     pub fn decode(bytes: &[u8; Self::LEN]) -> Result<Self, PrefaceError> {
         let [m0, m1, m2, m3, version, reason, min, max, sender @ ..] = bytes;
         if [*m0, *m1, *m2, *m3] != MAGIC {
@@ -196,16 +196,16 @@ impl Answer {
             (_, _) => return Err(PrefaceError::Malformed),
         };
         let versions = VersionRange { min: *min, max: *max };
-        // The version must follow from both ranges. Otherwise a flipped bit would let the two sides speak different
-        // versions.
+        // The version must be the highest one in both ranges. Otherwise a flipped bit would let the two sides speak
+        // different versions.
         if verdict.is_ok_and(|version| VERSIONS.common(versions) != Some(version)) {
             return Err(PrefaceError::Malformed);
         }
-        Ok(Self { verdict, versions, sender: uuid(sender)? })
+        Ok(Self { verdict, versions, sender: parse_uuid(sender)? })
     }
 }
 
-fn uuid(bytes: &[u8]) -> Result<Uuid, PrefaceError> {
+fn parse_uuid(bytes: &[u8]) -> Result<Uuid, PrefaceError> {
     Uuid::from_slice(bytes).map_err(|_| PrefaceError::Malformed)
 }
 
@@ -213,13 +213,13 @@ fn uuid(bytes: &[u8]) -> Result<Uuid, PrefaceError> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// There is no common version (1). Upgrade the older side.
-    #[error("there is no protocol version that both sides speak")]
+    #[error("the two sides have no protocol version in common")]
     Version,
     /// The acceptor's cluster has another name (2).
-    #[error("it belongs to a cluster of another name")]
+    #[error("it belongs to a cluster with a different name")]
     OtherCluster,
     /// The acceptor has another id (3). The member has moved, or another one uses its address now.
-    #[error("it is another member than the one to reach")]
+    #[error("it is not the expected member")]
     NotMe,
     /// The acceptor does not serve this kind of stream (4).
     #[error("it does not serve streams of this kind")]
@@ -264,14 +264,14 @@ impl Refusal {
 /// The head of a stream is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PrefaceError {
-    /// It does not begin with the magic bytes.
+    /// The stream does not begin with the magic bytes.
     #[error("the other side does not speak this protocol")]
     Magic,
-    /// Another field is invalid.
+    /// A field other than the magic bytes is invalid.
     #[error("the head of the stream is malformed")]
     Malformed,
-    /// It is not encrypted with our key.
-    #[error("its answer is not encrypted with our key")]
+    /// The peer's response is not encrypted with our key.
+    #[error("its response is not encrypted with our key")]
     Seal,
 }
 
@@ -290,26 +290,26 @@ mod tests {
     fn prefaces_and_answers_round_trip() {
         assert_eq!(Preface::decode(&preface().encode()), Ok(preface()));
         let cluster = ClusterHash::of("muster");
-        for answer in [
-            preface().answer(cluster, Uuid::from_u128(2)),
-            preface().answer(cluster, Uuid::from_u128(3)),
-            preface().answer(ClusterHash::of("other"), Uuid::from_u128(2)),
-            Answer::refuse(Refusal::Busy, Uuid::from_u128(2)),
+        for response in [
+            preface().respond(cluster, Uuid::from_u128(2)),
+            preface().respond(cluster, Uuid::from_u128(3)),
+            preface().respond(ClusterHash::of("other"), Uuid::from_u128(2)),
+            PrefaceResponse::refuse(Refusal::Busy, Uuid::from_u128(2)),
         ] {
-            assert_eq!(Answer::decode(&answer.encode()), Ok(answer));
+            assert_eq!(PrefaceResponse::decode(&response.encode()), Ok(response));
         }
     }
 
     #[test]
     fn only_the_target_accepts_a_preface() {
         let cluster = ClusterHash::of("muster");
-        assert_eq!(preface().answer(cluster, Uuid::from_u128(2)).verdict, Ok(VERSIONS.max));
-        assert_eq!(preface().answer(cluster, Uuid::from_u128(3)).verdict, Err(Refusal::NotMe));
-        assert_eq!(preface().answer(ClusterHash::of("x"), Uuid::from_u128(2)).verdict, Err(Refusal::OtherCluster));
+        assert_eq!(preface().respond(cluster, Uuid::from_u128(2)).verdict, Ok(VERSIONS.max));
+        assert_eq!(preface().respond(cluster, Uuid::from_u128(3)).verdict, Err(Refusal::NotMe));
+        assert_eq!(preface().respond(ClusterHash::of("x"), Uuid::from_u128(2)).verdict, Err(Refusal::OtherCluster));
         let newer = Preface { versions: VersionRange { min: 7, max: 9 }, ..preface() };
-        assert_eq!(newer.answer(cluster, Uuid::from_u128(2)).verdict, Err(Refusal::Version));
+        assert_eq!(newer.respond(cluster, Uuid::from_u128(2)).verdict, Err(Refusal::Version));
         let anyone = Preface { target: Uuid::nil(), ..preface() };
-        assert_eq!(anyone.answer(cluster, Uuid::from_u128(3)).verdict, Ok(VERSIONS.max));
+        assert_eq!(anyone.respond(cluster, Uuid::from_u128(3)).verdict, Ok(VERSIONS.max));
     }
 
     #[test]
@@ -325,7 +325,7 @@ mod tests {
     fn only_members_that_speak_version_3_are_accepted() {
         let verdict = |max| {
             let preface = Preface { versions: VersionRange { min: 1, max }, ..preface() };
-            preface.answer(ClusterHash::of("muster"), Uuid::from_u128(2)).verdict
+            preface.respond(ClusterHash::of("muster"), Uuid::from_u128(2)).verdict
         };
         assert_eq!(verdict(2), Err(Refusal::Version));
         assert_eq!(verdict(3), Ok(3));
@@ -333,14 +333,14 @@ mod tests {
 
     #[test]
     fn an_answer_with_a_wrong_version_is_refused() {
-        let answer = preface().answer(ClusterHash::of("muster"), Uuid::from_u128(2));
+        let response = preface().respond(ClusterHash::of("muster"), Uuid::from_u128(2));
         // The agreed version and the low bits of the acceptor's versions. A flip in a higher bit does not change the
         // agreed version.
         for (byte, bits) in [(4, 0..8), (7, 0..2)] {
             for bit in bits {
-                let mut bytes = answer.encode();
+                let mut bytes = response.encode();
                 bytes[byte] ^= 1 << bit;
-                assert!(Answer::decode(&bytes).is_err(), "bit {bit} of byte {byte}");
+                assert!(PrefaceResponse::decode(&bytes).is_err(), "bit {bit} of byte {byte}");
             }
         }
     }
@@ -352,11 +352,11 @@ mod tests {
             preface[..32].copy_from_slice(&bytes);
             preface[..4].copy_from_slice(&MAGIC);
             let _ = Preface::decode(&preface);
-            let mut answer = [0; Answer::LEN];
-            answer[4..].copy_from_slice(&bytes[..20]);
-            let _ = Answer::decode(&answer);
-            answer[..4].copy_from_slice(&MAGIC);
-            let _ = Answer::decode(&answer);
+            let mut response = [0; PrefaceResponse::LEN];
+            response[4..].copy_from_slice(&bytes[..20]);
+            let _ = PrefaceResponse::decode(&response);
+            response[..4].copy_from_slice(&MAGIC);
+            let _ = PrefaceResponse::decode(&response);
         }
     }
 }

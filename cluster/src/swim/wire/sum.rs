@@ -1,9 +1,8 @@
 //! Checksums for packets that are not encrypted.
 //!
 //! The checksums of UDP and TCP are not enough. Network cards and switches recompute them, also for packets that they
-//! have damaged themselves (J. Stone, C. Partridge, "When the CRC and TCP checksum disagree", SIGCOMM 2000). This
-//! checksum covers the whole way from the sender to the receiver. It has a fixed position, so a damaged length field
-//! cannot hide it.
+//! have corrupted themselves (J. Stone, C. Partridge, "When the CRC and TCP checksum disagree", SIGCOMM 2000). This
+//! checksum is end-to-end. It has a fixed position, so a corrupt length field cannot hide it.
 //!
 //! A checksum does not protect against an attacker. Encryption does.
 
@@ -11,14 +10,15 @@ use super::envelope::ENVELOPE_HEAD;
 
 /// The message type of a checksum.
 pub(super) const SUM: u8 = 16;
-/// Type, length and CRC-32.
-pub(in crate::swim) const SUM_LEN: usize = 3 + 4;
+/// The length of the checksum message: type, length and CRC-32.
+pub(crate) const SUM_LEN: usize = 3 + 4;
 
+/// The type and length bytes that begin the checksum message.
 const HEAD: [u8; 3] = [SUM, 4, 0];
 const AT: usize = ENVELOPE_HEAD + HEAD.len();
 
 /// Inserts a checksum before all other messages.
-pub(in crate::swim) fn put(packet: &mut Vec<u8>) {
+pub(crate) fn put(packet: &mut Vec<u8>) {
     let len = packet.len();
     packet.resize(len + SUM_LEN, 0);
     packet.copy_within(ENVELOPE_HEAD..len, ENVELOPE_HEAD + SUM_LEN);
@@ -28,7 +28,7 @@ pub(in crate::swim) fn put(packet: &mut Vec<u8>) {
 }
 
 /// Whether the packet has a correct checksum.
-pub(in crate::swim) fn holds(packet: &[u8]) -> bool {
+pub(crate) fn verify(packet: &[u8]) -> bool {
     packet.get(ENVELOPE_HEAD..AT) == Some(&HEAD) && packet.get(AT..AT + 4) == Some(&sum(packet))
 }
 
@@ -41,7 +41,7 @@ fn sum(packet: &[u8]) -> [u8; 4] {
 }
 
 /// CRC-8 with the polynomial x^8 + x^2 + x + 1. It detects every single flipped bit of a preface.
-pub(super) fn short(bytes: impl IntoIterator<Item = u8>) -> u8 {
+pub(super) fn crc8(bytes: impl IntoIterator<Item = u8>) -> u8 {
     let step = |sum: u8| if sum & 0x80 == 0 { sum << 1 } else { sum << 1 ^ 0x07 };
     bytes.into_iter().fold(0, |sum, byte| (0..8).fold(sum ^ byte, |sum, _| step(sum)))
 }
@@ -55,22 +55,22 @@ mod tests {
         let plain: Vec<u8> = (0..100).collect();
         let mut packet = plain.clone();
         put(&mut packet);
-        assert!(holds(&packet));
+        assert!(verify(&packet));
         assert_eq!(packet.len(), plain.len() + SUM_LEN);
         assert_eq!((&packet[..ENVELOPE_HEAD], &packet[ENVELOPE_HEAD + SUM_LEN..]), plain.split_at(ENVELOPE_HEAD));
         for bit in 0..packet.len() * 8 {
             let mut flipped = packet.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(!holds(&flipped), "bit {bit}");
+            assert!(!verify(&flipped), "bit {bit}");
         }
         for len in 0..packet.len() {
-            assert!(!holds(&packet[..len]), "{len} bytes");
+            assert!(!verify(&packet[..len]), "{len} bytes");
         }
     }
 
     #[test]
     fn the_short_checksum_is_crc_8() {
         // The check value of CRC-8/SMBUS.
-        assert_eq!(short(*b"123456789"), 0xf4);
+        assert_eq!(crc8(*b"123456789"), 0xf4);
     }
 }

@@ -9,19 +9,19 @@ use uuid::Uuid;
 
 use super::message::MAX_ACCUSERS;
 use super::*;
-use crate::swim::hlc::Stamp;
-use crate::swim::lww::{Incarnation, Reason, Removal};
+use crate::swim::membership::hlc::HlcTimestamp;
+use crate::swim::membership::lww::{Incarnation, Reason, Removal};
 use crate::swim::{MAX_BROADCAST, MAX_MESSAGE};
 
 const CLUSTER: ClusterHash = ClusterHash::from_bits(7);
-const ANY: Stamp = Stamp::from_bits(u64::MAX);
+const ANY: HlcTimestamp = HlcTimestamp::from_bits(u64::MAX);
 
 fn id() -> impl Strategy<Value = Uuid> {
     (1..u128::MAX).prop_map(Uuid::from_u128)
 }
 
-fn stamp() -> impl Strategy<Value = Stamp> {
-    any::<u64>().prop_map(Stamp::from_bits)
+fn timestamp() -> impl Strategy<Value = HlcTimestamp> {
+    any::<u64>().prop_map(HlcTimestamp::from_bits)
 }
 
 fn address() -> impl Strategy<Value = SocketAddr> {
@@ -38,11 +38,11 @@ fn payload(max: usize) -> impl Strategy<Value = Bytes> {
 
 fn statement() -> impl Strategy<Value = Statement> {
     prop_oneof![
-        (id(), stamp(), any::<u64>(), address(), 1..9_u8, payload(MAX_METADATA)).prop_map(
-            |(id, stamp, boot, address, min, metadata)| Statement::Alive {
+        (id(), timestamp(), any::<u64>(), address(), 1..9_u8, payload(MAX_METADATA)).prop_map(
+            |(id, timestamp, boot, address, min, metadata)| Statement::Alive {
                 id,
                 incarnation: Arc::new(Incarnation {
-                    stamp,
+                    timestamp,
                     boot,
                     address,
                     versions: VersionRange { min, max: 9 },
@@ -50,15 +50,14 @@ fn statement() -> impl Strategy<Value = Statement> {
                 }),
             }
         ),
-        (id(), stamp(), prop::collection::vec(id(), 1..=MAX_ACCUSERS)).prop_map(|(id, stamp, by)| Statement::Suspect {
-            id,
-            stamp,
-            by
-        }),
-        (id(), stamp(), any::<bool>(), any::<u32>()).prop_map(|(id, stamp, left, age_secs)| Statement::Removed {
-            id,
-            removal: Removal { stamp, reason: if left { Reason::Left } else { Reason::Failed } },
-            age_secs,
+        (id(), timestamp(), prop::collection::vec(id(), 1..=MAX_ACCUSERS))
+            .prop_map(|(id, timestamp, by)| Statement::Suspect { id, timestamp, by }),
+        (id(), timestamp(), any::<bool>(), any::<u32>()).prop_map(|(id, timestamp, left, age_secs)| {
+            Statement::Removed {
+                id,
+                removal: Removal { timestamp, reason: if left { Reason::Left } else { Reason::Failed } },
+                age_secs,
+            }
         }),
     ]
 }
@@ -78,7 +77,7 @@ fn message() -> impl Strategy<Value = Message> {
         (any::<u16>(), any::<u16>(), prop::collection::vec((id(), any::<u64>()), 0..40))
             .prop_map(|(buckets, bucket, rows)| Message::Hashes { buckets, bucket, rows }),
         prop::collection::vec(id(), 0..40).prop_map(|ids| Message::Want { ids }),
-        any::<bool>().prop_map(|answer_wanted| Message::Sync { answer_wanted }),
+        any::<bool>().prop_map(|response_wanted| Message::Sync { response_wanted }),
         (any::<u128>(), any::<bool>())
             .prop_map(|(after, complete)| Message::Page { after: Uuid::from_u128(after), complete }),
     ]
@@ -100,7 +99,7 @@ proptest! {
     #[test]
     fn messages_round_trip(messages in prop::collection::vec(message(), 0..6)) {
         let envelope = open(packet(&messages)).expect("valid");
-        prop_assert_eq!((envelope.messages, envelope.absurd), (messages, 0));
+        prop_assert_eq!((envelope.messages, envelope.implausible), (messages, 0));
     }
 
     #[test]
@@ -163,17 +162,17 @@ fn headers_are_checked() {
 }
 
 #[test]
-fn a_stamp_far_ahead_drops_one_statement_only() {
-    let suspect = |stamp| {
+fn a_timestamp_far_ahead_drops_one_statement_only() {
+    let suspect = |timestamp| {
         Message::Statement(Statement::Suspect {
             id: Uuid::from_u128(1),
-            stamp: Stamp::from_bits(stamp),
+            timestamp: HlcTimestamp::from_bits(timestamp),
             by: vec![Uuid::from_u128(2)],
         })
     };
     let bytes = packet(&[suspect(11), suspect(10)]);
-    let envelope = Envelope::open(&bytes, CLUSTER, Stamp::from_bits(10), Vec::new()).expect("readable");
-    assert_eq!((envelope.messages, envelope.absurd), (vec![suspect(10)], 1));
+    let envelope = Envelope::open(&bytes, CLUSTER, HlcTimestamp::from_bits(10), Vec::new()).expect("readable");
+    assert_eq!((envelope.messages, envelope.implausible), (vec![suspect(10)], 1));
 }
 
 #[test]
@@ -190,14 +189,14 @@ fn length_constants_are_correct() {
     assert_eq!(packet(&[]).len(), ENVELOPE_HEAD);
     assert_eq!(Message::Ping { seq: 1, target: Uuid::from_u128(2) }.encode().len(), PROBE_LEN);
     let id = Uuid::from_u128(1);
-    let suspect = Statement::Suspect { id, stamp: ANY, by: vec![id; MAX_ACCUSERS] };
+    let suspect = Statement::Suspect { id, timestamp: ANY, by: vec![id; MAX_ACCUSERS] };
     assert_eq!(Message::Statement(suspect).encode().len(), ACCUSATION_LEN);
-    let removal = Removal { stamp: ANY, reason: Reason::Left };
+    let removal = Removal { timestamp: ANY, reason: Reason::Left };
     assert!(Message::Statement(Statement::Removed { id, removal, age_secs: 1 }).encode().len() <= ACCUSATION_LEN);
     let payload = Bytes::from(vec![0; MAX_BROADCAST]);
     assert_eq!(Message::Broadcast { origin: id, boot: 1, seq: 1, payload }.encode().len(), BROADCAST_LEN);
     let incarnation = Arc::new(Incarnation {
-        stamp: ANY,
+        timestamp: ANY,
         boot: 1,
         address: "[fd00::1]:1".parse().expect("an address"),
         versions: VERSIONS,

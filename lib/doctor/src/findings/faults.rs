@@ -7,65 +7,70 @@ use super::{Evidence, Level, Report, statuses};
 use crate::views;
 use crate::words::short;
 
-/// 100 ms: twice the default heartbeat. Every write waits for a log sync.
+/// A disk is reported as slow if its p99 fsync latency exceeds this value, which is twice the default heartbeat
+/// interval. The latency matters because every write waits for an fsync of the log.
 const SLOW_SYNC_MS: f64 = 100.0;
-/// 256 MiB: room for a log segment, a snapshot, and a few minutes to act.
+/// Less free disk space than this causes a warning. It is enough for a log segment and a snapshot, and leaves the
+/// operator a few minutes to act.
 const LITTLE_SPACE: u64 = 256 << 20;
 
 const FREE_SPACE: &str =
     "Delete keys or free some space. For the ring, more nodes also help. Writes then resume by themselves.";
 
 impl Report<'_> {
-    pub(super) fn disks(&mut self, evidence: &Evidence) {
+    pub(super) fn check_disks(&mut self, evidence: &Evidence) {
         for status in statuses(evidence) {
-            let node = self.label(status.id);
+            let node = self.name_and_id(status.id);
             if let Some(ms) = status.disk.stalled_ms {
                 let what = format!("the disk of {node} has not responded for {} s", ms / 1_000);
-                let advice = "The node neither leads nor acknowledges writes until the disk responds. Check the disk and the machine.";
-                self.add_cause(status.id, Level::Critical, what, advice);
+                let advice = "The node neither leads nor acknowledges writes until the disk responds. Check the disk \
+                    and the machine.";
+                self.add_member_problem(status.id, Level::Critical, what, advice);
             } else if status.disk.full {
                 let what = format!("the disk of {node} is full: it refuses writes");
-                self.add_cause(status.id, Level::Critical, what, FREE_SPACE);
+                self.add_member_problem(status.id, Level::Critical, what, FREE_SPACE);
             }
         }
     }
 
-    /// Reports the faults that the nodes' health model has found.
-    pub(super) fn faults(&mut self, evidence: &Evidence) {
+    /// Reports the faults that nodes detect themselves: a full disk, corruption, lag and clock skew.
+    pub(super) fn check_faults(&mut self, evidence: &Evidence) {
         let members: Vec<Uuid> = self.members.iter().map(|member| member.id).filter(|id| self.is_up(*id)).collect();
         for id in members {
-            for fault in views::faults(&evidence.nodes, id) {
+            for fault in views::member_faults(&evidence.nodes, id) {
                 let (level, advice) = match fault.kind {
-                    // A full or hanging disk has been reported, and explains the lag too.
+                    // Skip a member that already has a finding, such as a full or stalled disk, which also explains its
+                    // lag.
                     FaultKind::DiskFull | FaultKind::Lag if self.explained.contains(&id) => continue,
                     FaultKind::DiskFull => (Level::Critical, FREE_SPACE.to_owned()),
-                    FaultKind::Corruption => (Level::Warning, self.how_to_replace(id)),
+                    FaultKind::Corruption => (Level::Warning, self.advice_for_corrupt_node(id)),
                     FaultKind::Lag => {
                         let advice = "It catches up by itself once the cause is gone. Stop no other node meanwhile.";
                         (Level::Warning, advice.to_owned())
                     }
                     FaultKind::Clock => {
-                        let advice = "Check the time synchronization of its machine. Until then, it refuses ring writes with a TTL.";
+                        let advice = "Check the time synchronization of its machine. Until then, it refuses ring \
+                            writes with a TTL.";
                         (Level::Warning, advice.to_owned())
                     }
                     FaultKind::Other => (Level::Warning, String::new()),
                 };
-                self.add_cause(id, level, format!("{} {}", self.label(id), fault.message), advice);
+                self.add_member_problem(id, level, format!("{} {}", self.name_and_id(id), fault.message), advice);
             }
         }
     }
 
     /// Reports the disks that are likely to cause a fault soon.
-    pub(super) fn slow_disks(&mut self, evidence: &Evidence) {
+    pub(super) fn check_slow_disks(&mut self, evidence: &Evidence) {
         for status in statuses(evidence) {
-            let node = self.label(status.id);
+            let node = self.name_and_id(status.id);
             let disk = &status.disk;
             if self.explained.contains(&status.id) {
                 continue;
             }
             if disk.free_bytes > 0 && disk.free_bytes < LITTLE_SPACE {
                 let what = format!("the disk of {node} has only {} MiB left", disk.free_bytes >> 20);
-                self.add(Level::Warning, what, "Free some space before the node has to refuse writes.");
+                self.add_finding(Level::Warning, what, "Free some space before the node has to refuse writes.");
             }
             if disk.sync_ms_p99 > SLOW_SYNC_MS {
                 let p50 = disk.sync_ms_p50;
@@ -74,22 +79,25 @@ impl Report<'_> {
                     format!("the disk of {node} is slow: an fsync takes {p50:.0} ms at the median, {p99:.0} ms at p99");
                 let advice =
                     "Check what else writes to it. If the node leads, `muster leader transfer` reduces the effect.";
-                self.add(Level::Warning, what, advice);
+                self.add_finding(Level::Warning, what, advice);
             }
         }
     }
 
-    /// The advice for a corrupt node. It never gives up a copy that a quorum needs.
-    fn how_to_replace(&self, id: Uuid) -> String {
+    /// Returns the advice for a node with corrupt files. It suggests replacing the node only if the quorum does not
+    /// depend on that node's data.
+    fn advice_for_corrupt_node(&self, id: Uuid) -> String {
         let wait = format!("`muster wait safe-to-stop={}`", short(id));
         let may_stop = self.best.and_then(|best| best.health_of(id)).is_some_and(|health| health.may_stop);
         if may_stop && self.no_leader.is_none() {
             format!(
-                "Check its disk, and replace it: once {wait} succeeds, stop the node, move its data directory away, and start it with an empty one."
+                "Check its disk, and replace it: once {wait} succeeds, stop the node, move its data directory away, \
+                 and start it with an empty one."
             )
         } else {
             format!(
-                "Keep it running, and keep its data directory, because the cluster needs it. Repair the other nodes or start new ones. Replace it only after {wait} succeeds."
+                "Keep it running, and keep its data directory, because the cluster needs it. Repair the other nodes or \
+                 start new ones. Replace it only after {wait} succeeds."
             )
         }
     }

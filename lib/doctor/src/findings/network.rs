@@ -1,4 +1,4 @@
-//! Findings about nodes that do not answer, or that cannot reach each other.
+//! Findings about nodes that do not respond, or that cannot reach each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,82 +6,90 @@ use muster_api::cluster::{Member, MemberState, Status};
 use uuid::Uuid;
 
 use super::{Evidence, Level, Report, statuses};
-use crate::views::{NodeView, current};
+use crate::views::{NodeView, current_members};
 use crate::words::state_text;
 
-/// The reason for a missing connection begins with this if the peer has answered.
+/// The prefix of a link's `last_error` if the peer was reachable but rejected the connection.
 const DECLINED: &str = "declined";
 
 impl Report<'_> {
-    pub(super) fn silence(&mut self, evidence: &Evidence) {
+    pub(super) fn check_unreachable(&mut self, evidence: &Evidence) {
         if evidence.nodes.is_empty() && evidence.registries.iter().any(|view| view.answer.is_err()) {
-            let what = "no node is known, because the registry does not answer";
-            return self.add(Level::Critical, what, "The nodes may be running. Name one with --endpoint.");
+            let what = "no node is known, because the registry does not respond";
+            return self.add_finding(Level::Critical, what, "The nodes may be running. Name one with --endpoint.");
         }
         if evidence.nodes.is_empty() {
             let what = format!("no node of the cluster `{}` is known", evidence.cluster);
-            return self.add(Level::Critical, what, "Start nodes, or name one with --endpoint.");
+            return self.add_finding(Level::Critical, what, "Start nodes, or name one with --endpoint.");
         }
-        let members: Vec<Member> = current(&self.members).cloned().collect();
+        let members: Vec<Member> = current_members(&self.members).cloned().collect();
         let mut unreachable = Vec::new();
         for member in &members {
-            let failure = failure_at(evidence, &member.http);
+            let failure = request_error_at(evidence, &member.http);
             if self.up_elsewhere.contains(&member.id) {
                 unreachable.extend(failure.map(|_| format!("{} ({})", member.name, member.http)));
             } else if !self.reached.contains(&member.id) && !self.explained.contains(&member.id) {
-                self.member_is_down(member, failure, evidence);
+                self.report_down_member(member, failure, evidence);
             }
         }
         for node in &evidence.nodes {
             // The address of a former member needs no finding: that node has been replaced or removed.
             let is_known = self.members.iter().any(|member| member.http == node.address);
-            if let Some(why) = failure_at(evidence, &node.address)
+            if let Some(why) = request_error_at(evidence, &node.address)
                 && !is_known
             {
-                let mut advice = how_to_reach(why).to_owned();
+                let mut advice = advice_for_request_error(why).to_owned();
                 let mut level = Level::Warning;
                 if self.reached.is_empty() {
                     advice += " Or name another node with --endpoint, or a registry with --registry-address.";
                     level = Level::Critical;
                 }
-                self.add(level, format!("{} does not answer: {why}", node.address), advice);
+                self.add_finding(level, format!("{} does not respond: {why}", node.address), advice);
             }
         }
         if !unreachable.is_empty() {
             let what = format!("not reachable from here, but connected to the other nodes: {}", unreachable.join(", "));
-            let advice = "The address may be valid only inside the cluster's network. To check such a node too, name an address that works with --endpoint.";
-            self.add(Level::Note, what, advice);
+            let advice = "The address may be valid only inside the cluster's network. To check such a node too, name \
+                an address that works with --endpoint.";
+            self.add_finding(Level::Note, what, advice);
         }
     }
 
-    /// Reports a member that answers neither this command nor the other nodes. `failure` is the error of this command.
-    fn member_is_down(&mut self, member: &Member, failure: Option<&str>, evidence: &Evidence) {
+    /// Reports a member that responds neither to the doctor nor to the other nodes. `failure` is the error of the
+    /// doctor's own request, if it sent one.
+    fn report_down_member(&mut self, member: &Member, failure: Option<&str>, evidence: &Evidence) {
         let has_address = |other: &&Member| other.http == member.http && self.reached.contains(&other.id);
         let successor = self.members.iter().find(has_address);
-        // A node that is starting or has left answers only `/readyz`, and `readiness` reports that.
-        let is_unready = evidence.nodes.iter().any(|node| node.address == member.http && is_only_unready(node));
+        // A node that is starting or has left only serves `/readyz`, and `check_readiness` reports that.
+        let is_unready =
+            evidence.nodes.iter().any(|node| node.address == member.http && serves_only_failing_readyz(node));
         let why = match (successor, failure) {
             (Some(successor), _) => format!("{} has its address now", successor.name),
             (None, _) if is_unready => return,
             (None, Some(why)) => why.to_owned(),
-            (None, None) => "the other nodes get no answer".to_owned(),
+            (None, None) => "the other nodes get no response".to_owned(),
         };
         let at = if member.http.is_empty() { String::new() } else { format!(" at {}", member.http) };
-        let what = format!("{} does not answer{at}: {why}", self.label(member.id));
-        let advice = format!("{} If it is gone for good, start a new node, which replaces it.", how_to_reach(&why));
-        self.add_cause(member.id, Level::Warning, what, advice);
+        let what = format!("{} does not respond{at}: {why}", self.name_and_id(member.id));
+        let advice = format!(
+            "{} If it is permanently gone, start a new node, which replaces it.",
+            advice_for_request_error(&why)
+        );
+        self.add_member_problem(member.id, Level::Warning, what, advice);
     }
 
-    pub(super) fn streams(&mut self, evidence: &Evidence) {
+    pub(super) fn check_peer_connections(&mut self, evidence: &Evidence) {
         let of_a_cluster = || statuses(evidence).filter(|status| status.cluster_id.is_some());
         let here: BTreeMap<Uuid, &Status> = of_a_cluster().map(|status| (status.id, status)).collect();
         let mut cut: BTreeMap<(Uuid, Uuid), &str> = BTreeMap::new();
         for from in here.values() {
             for link in from.network.iter().filter(|link| !link.connected) {
-                // Without an error, the node has not tried to connect.
+                // Consider only links to nodes that responded, and that have an error. A link without one was never
+                // tried.
                 let Some(to) = here.get(&link.id) else { continue };
                 let Some(why) = &link.last_error else { continue };
-                // Nodes open streams only within a cluster. A peer without a leader says itself why it declines.
+                // Two failures are expected: nodes of different clusters never connect, and a peer without a leader may
+                // decline the connection, which another finding explains.
                 let is_explained = why.starts_with(DECLINED) && to.leader.is_none();
                 if from.cluster_id == to.cluster_id && !is_explained {
                     cut.insert((from.id, to.id), why);
@@ -95,34 +103,35 @@ impl Report<'_> {
                 continue;
             }
             self.explained.extend([from, to]);
-            let from = self.name(*from);
-            let to = self.name(*to);
+            let from = self.member_name(*from);
+            let to = self.member_name(*to);
             let what = match both {
                 true => format!("{from} and {to} cannot reach each other over their peer ports: {why}"),
                 false => format!("{from} cannot reach the peer port of {to}, though {to} reaches {from}: {why}"),
             };
             let advice = match why.starts_with(DECLINED) {
-                true => "The network is fine, because the peer has answered. Look into the logs of both nodes.",
+                true => "The network is fine, because the peer has responded. Look at the logs of both nodes.",
                 false => {
                     "Both nodes are up. Check the firewall and the route between them (TCP and UDP), and --advertise."
                 }
             };
-            self.add(Level::Warning, what, advice);
+            self.add_finding(Level::Warning, what, advice);
         }
         for status in of_a_cluster() {
             let known: BTreeSet<Uuid> = status.network.iter().map(|link| link.id).chain([status.id]).collect();
             let unknown = status.voters.iter().map(|voter| voter.id);
             let unknown: Vec<Uuid> = unknown.filter(|id| here.contains_key(id) && !known.contains(id)).collect();
             if !unknown.is_empty() {
-                let what = format!("{} does not know the addresses of {}", status.name, self.names(&unknown));
-                let advice = "They have just started, or their addresses have changed. Restart one node with --join and the peer port of another, or with a registry.";
-                self.add(Level::Warning, what, advice);
+                let what = format!("{} does not know the addresses of {}", status.name, self.member_names(&unknown));
+                let advice = "They have just started, or their addresses have changed. Restart one node with --join \
+                    and the peer port of another, or with a registry.";
+                self.add_finding(Level::Warning, what, advice);
             }
         }
     }
 
-    pub(super) fn gossip(&mut self, evidence: &Evidence) {
-        // For each member, the nodes that see it in each state.
+    pub(super) fn check_gossip(&mut self, evidence: &Evidence) {
+        // For each member, lists the gossip states that were reported for it, each with the nodes that reported it.
         let mut views: BTreeMap<Uuid, Vec<(MemberState, Vec<Uuid>)>> = BTreeMap::new();
         for list in evidence.nodes.iter().filter_map(|node| node.members.as_ref().ok()) {
             for member in &list.members {
@@ -134,7 +143,7 @@ impl Report<'_> {
             }
         }
         for (id, states) in views {
-            let name = self.name(id);
+            let name = self.member_name(id);
             let doubts = |state: &MemberState| matches!(state, MemberState::Suspect | MemberState::Failed);
             let doubting: Vec<Uuid> =
                 states.iter().filter(|(state, _)| doubts(state)).flat_map(|(_, by)| by.clone()).collect();
@@ -142,13 +151,14 @@ impl Report<'_> {
                 continue;
             }
             if self.reached.contains(&id) && !doubting.is_empty() {
-                let what = format!("{name} is up, but {} cannot reach it by gossip", self.names(&doubting));
+                let what = format!("{name} is up, but {} cannot reach it by gossip", self.member_names(&doubting));
                 let advice = "UDP to its peer port may be blocked, or the node is overloaded or has just started.";
-                self.add(Level::Warning, what, advice);
+                self.add_finding(Level::Warning, what, advice);
             } else if states.len() > 1 {
-                let sides = states.iter().map(|(state, by)| format!("{} at {}", state_text(*state), self.names(by)));
+                let sides =
+                    states.iter().map(|(state, by)| format!("{} at {}", state_text(*state), self.member_names(by)));
                 let what = format!("nodes disagree about {name}: {}", sides.collect::<Vec<_>>().join(", "));
-                self.add(
+                self.add_finding(
                     Level::Note,
                     what,
                     "This is normal for some seconds after a change. If it persists, check the network.",
@@ -158,25 +168,25 @@ impl Report<'_> {
     }
 }
 
-/// Why this command got no answer at an address; `None` if it got one, or did not ask.
-fn failure_at<'a>(evidence: &'a Evidence, address: &str) -> Option<&'a str> {
-    let asked = evidence.nodes.iter().filter(|node| node.address == address && !is_only_unready(node));
+/// Returns the error of the doctor's status request to `address`, or `None` if the node responded or was not queried.
+fn request_error_at<'a>(evidence: &'a Evidence, address: &str) -> Option<&'a str> {
+    let asked = evidence.nodes.iter().filter(|node| node.address == address && !serves_only_failing_readyz(node));
     asked.filter_map(|node| node.status.as_ref().err()).map(String::as_str).next()
 }
 
-fn is_only_unready(node: &NodeView) -> bool {
+fn serves_only_failing_readyz(node: &NodeView) -> bool {
     node.status.is_err() && node.health.as_ref().is_some_and(|health| !health.ok)
 }
 
-/// The advice for an error of a request.
-fn how_to_reach(why: &str) -> &'static str {
+/// Returns advice for an operator, chosen by keywords in the error message `why`.
+fn advice_for_request_error(why: &str) -> &'static str {
     if ["TLS", "certificate", "profile", "password"].iter().any(|word| why.contains(word)) {
         "Check your --secret, --profile or --user, and the clocks of both machines."
     } else if why.contains("refused") {
-        "Nothing listens there. Start the node, or look into its log."
-    } else if why.contains("no answer") {
-        "The process hangs, or the network is cut. Check that it runs, and look into its log."
+        "Nothing listens there. Start the node, or look at its log."
+    } else if why.contains("no answer") || why.contains("no response") {
+        "The process hangs, or the network is cut. Check that it runs, and look at its log."
     } else {
-        "Check that it runs, and look into its log."
+        "Check that it runs, and look at its log."
     }
 }

@@ -99,7 +99,7 @@ fn silence(evidence: &mut Evidence, n: usize) {
     evidence.nodes[n - 1].members = Err("Connection refused".to_owned());
 }
 
-/// The node does not answer, and the streams of the others to it are cut.
+/// The node does not respond, and the streams of the others to it are cut.
 fn kill(evidence: &mut Evidence, n: usize) {
     silence(evidence, n);
     for status in evidence.nodes.iter_mut().filter_map(|node| node.status.as_mut().ok()) {
@@ -166,7 +166,7 @@ fn a_hanging_node_is_reported_once_also_if_it_was_not_asked() {
         let found = found(&evidence);
         let warnings: Vec<_> = found.iter().filter(|(level, _)| *level == Level::Warning).collect();
         let [(_, what)] = warnings[..] else { panic!("{found:?}") };
-        assert!(what.starts_with("n3 (00000003) does not answer at h:3: "), "{what}");
+        assert!(what.starts_with("n3 (00000003) does not respond at h:3: "), "{what}");
         assert!(what.ends_with("; no further failure is tolerated"), "{what}");
     }
 }
@@ -179,7 +179,7 @@ fn a_dead_member_is_named_by_its_id_and_not_by_its_address() {
     for node in &mut evidence.nodes[..2] {
         node.members.as_mut().unwrap().members[2].http = "h:2".to_owned();
     }
-    let what = "n3 (00000003) does not answer at h:2: n2 has its address now; no further failure is tolerated";
+    let what = "n3 (00000003) does not respond at h:2: n2 has its address now; no further failure is tolerated";
     assert_eq!(found(&evidence), [(Level::Warning, what.to_owned())]);
 }
 
@@ -247,7 +247,7 @@ fn the_advice_for_a_lost_quorum_counts_the_newest_voters() {
 fn a_hanging_leader_is_critical_while_its_followers_still_name_it() {
     let mut evidence = Evidence { silent_peers: [id(1)].into(), ..well() };
     silence(&mut evidence, 1);
-    let what = "the leader, n1, does not answer, and no other node has taken over: writes fail";
+    let what = "the leader, n1, does not respond, and no other node has taken over: writes fail";
     assert_eq!(found(&evidence)[0], (Level::Critical, what.to_owned()));
 }
 
@@ -300,7 +300,8 @@ fn the_ring_has_findings_of_its_own() {
         ring.failures_tolerated = 0;
         ring.nodes[2].alive = false;
     });
-    let what = "7 of 1024 slots of the ring have too few live owners, because n3 (00000003) is down: most requests for their keys fail";
+    let what = "7 of 1024 slots of the ring have too few live owners, because n3 (00000003) is down: most requests for \
+        their keys fail";
     assert_eq!(unavailable, [(Level::Critical, what.to_owned())]);
     let moving = found(&|ring| ring.moving = 1);
     assert_eq!(moving, [(Level::Note, "1 slot of the ring is still to move".to_owned())]);
@@ -379,7 +380,7 @@ fn a_dead_leader_that_the_others_still_name_is_critical() {
     let mut evidence = well();
     kill(&mut evidence, 1);
     let first = &diagnose(&evidence)[0];
-    let what = "the leader, n1, does not answer, and no other node has taken over: writes fail";
+    let what = "the leader, n1, does not respond, and no other node has taken over: writes fail";
     assert_eq!((first.level, &*first.what), (Level::Critical, what));
     assert!(first.advice.starts_with("Enough voters are up"), "{}", first.advice);
 }
@@ -469,7 +470,7 @@ fn a_peer_that_declines_has_answered() {
 
 #[test]
 fn old_disks_of_a_majority_need_a_decision() {
-    let old = "the data dir is an old copy (n3 remembers more). Once another node leads, it sets the data aside";
+    let old = "the data directory is an old copy (n3 remembers more). Once another node leads, it quarantines it";
     let mut evidence = well();
     for n in 1..=3 {
         let why = if n == 3 { "no majority" } else { old };
@@ -484,7 +485,7 @@ fn old_disks_of_a_majority_need_a_decision() {
     let all = diagnose(&evidence);
     let what = "there is no leader, so writes fail (no majority; old copies of disks must not vote: n1, n2)";
     assert_eq!(all[0].what, what);
-    assert!(all[0].advice.contains("delete the file `witness` in every data dir"), "{}", all[0].advice);
+    assert!(all[0].advice.contains("delete the file `witness` in every data directory"), "{}", all[0].advice);
     let misleads = |text: &str| text.contains("Once another") || text.contains("firewall") || text.contains("may fail");
     assert!(!all.iter().any(|finding| misleads(&finding.what) || misleads(&finding.advice)), "{all:?}");
 }
@@ -500,12 +501,12 @@ fn gossip_may_miss_a_node_that_is_up() {
 fn a_registry_may_be_down_or_know_another_cluster() {
     let mut evidence = well();
     let away = RegistryView { is_open: false, address: "r1".to_owned(), answer: Err("Connection refused".to_owned()) };
-    let founding = muster_api::registry::Founding { cluster_id: Uuid::from_u128(5), founder: id(1) };
-    let cluster = Cluster { name: "muster".to_owned(), founding: Some(founding), seen: vec![CLUSTER] };
+    let record = muster_api::registry::BootstrapRecord { cluster_id: Uuid::from_u128(5), bootstrap_node: id(1) };
+    let cluster = Cluster { name: "muster".to_owned(), record: Some(record), seen: vec![CLUSTER] };
     let wrong = Registered { registry: String::new(), nodes: Vec::new(), cluster: Some(cluster) };
     evidence.registries = vec![away, RegistryView { is_open: false, address: "r2".to_owned(), answer: Ok(wrong) }];
     let found = found(&evidence);
-    assert!(found[0].1.starts_with("the registry r1 does not answer"), "{found:?}");
+    assert!(found[0].1.starts_with("the registry r1 does not respond"), "{found:?}");
     assert!(found[1].1.starts_with("the registry r2 records"), "{found:?}");
 }
 
@@ -516,7 +517,7 @@ fn a_cluster_without_nodes_is_critical() {
     let silent =
         RegistryView { is_open: false, address: "r1".to_owned(), answer: Err("Connection refused".to_owned()) };
     let first = &diagnose(&Evidence { registries: vec![silent], ..nothing })[0];
-    assert_eq!(first.what, "no node is known, because the registry does not answer");
+    assert_eq!(first.what, "no node is known, because the registry does not respond");
     assert!(first.advice.starts_with("The nodes may be running"), "{}", first.advice);
 }
 

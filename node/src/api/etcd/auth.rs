@@ -1,4 +1,4 @@
-//! The service `Auth`. It shows only the permissions for the log keyspace.
+//! etcd's `Auth` service. It exposes only the permissions for the Raft-replicated keyspace, not those for the ring.
 
 use std::time::Duration;
 
@@ -11,24 +11,25 @@ use muster_etcd_wire::messages::{
 use muster_etcd_wire::{Method, Status};
 
 use super::Call;
-use super::range::keys;
+use super::range::parse_key_range;
 use crate::api::gate::Level;
 use crate::api::login;
 use crate::model::Keys;
 use crate::model::keys::Span;
 use crate::model::users::{Permission, Secrets, UserChange};
 
-/// A token lives for an hour, which leaves room for clocks that differ. After that it lives while it is used.
+/// The minimum lifetime of a token. An hour leaves room for clock skew between nodes. After that hour, a token stays
+/// valid as long as the client keeps using it.
 const TOKEN_TTL: Duration = Duration::from_secs(3_600);
 
-/// `AuthStatus`.
+/// Handles `AuthStatus`.
 pub(super) async fn status(call: &Call, _: Empty) -> Result<AuthStatusResponse, Status> {
-    call.app.gate.catch_up().await;
+    call.app.gate.wait_for_latest_users().await;
     let users = call.app.gate.users();
-    Ok(AuthStatusResponse { header: call.now(), enabled: users.enabled, auth_revision: users.changes + 1 })
+    Ok(AuthStatusResponse { header: call.current_header(), enabled: users.enabled, auth_revision: users.changes + 1 })
 }
 
-/// `Authenticate`.
+/// Handles `Authenticate`.
 pub(super) async fn authenticate(call: &Call, request: AuthenticateRequest) -> Result<AuthenticateResponse, Status> {
     let gate = &call.app.gate;
     let login = gate.log_in(call.caller.address, &request.name, &request.password).await?;
@@ -36,47 +37,54 @@ pub(super) async fn authenticate(call: &Call, request: AuthenticateRequest) -> R
         return Err(Status::AUTH_DISABLED);
     }
     let login = login.ok_or(Status::WRONG_PASSWORD)?;
-    Ok(AuthenticateResponse { header: call.now(), token: call.app.gate.logins.token(&login, TOKEN_TTL, true) })
+    Ok(AuthenticateResponse {
+        header: call.current_header(),
+        token: call.app.gate.logins.issue_token(&login, TOKEN_TTL, true),
+    })
 }
 
-/// `UserGet`. Users may ask about themselves.
-pub(super) async fn user(call: &Call, request: NameRequest) -> Result<RolesResponse, Status> {
-    call.app.gate.catch_up().await;
+/// Handles `UserGet`. A user without the root role may query only their own account.
+pub(super) async fn get_user(call: &Call, request: NameRequest) -> Result<RolesResponse, Status> {
+    call.app.gate.wait_for_latest_users().await;
     let is_own = call.caller.name() == Some(&request.name);
-    call.app.gate.allow_call(&call.caller, if is_own { Level::User } else { Level::Root }, "UserGet")?;
+    call.app.gate.check_level_and_audit(&call.caller, if is_own { Level::User } else { Level::Root }, "UserGet")?;
     let roles = call.app.gate.users().users.get(&request.name).ok_or(Status::NO_USER)?.roles.iter().cloned().collect();
-    Ok(RolesResponse { header: call.now(), roles })
+    Ok(RolesResponse { header: call.current_header(), roles })
 }
 
-/// `UserList`.
-pub(super) async fn users(call: &Call, _: Empty) -> Result<UsersResponse, Status> {
-    call.app.gate.catch_up().await;
-    call.app.gate.allow(&call.caller, Level::Root)?;
-    Ok(UsersResponse { header: call.now(), users: call.app.gate.users().users.keys().cloned().collect() })
+/// Handles `UserList`.
+pub(super) async fn list_users(call: &Call, _: Empty) -> Result<UsersResponse, Status> {
+    call.app.gate.wait_for_latest_users().await;
+    call.app.gate.check_level(&call.caller, Level::Root)?;
+    Ok(UsersResponse { header: call.current_header(), users: call.app.gate.users().users.keys().cloned().collect() })
 }
 
-/// `RoleGet`. Users may ask about their roles.
-pub(super) async fn role(call: &Call, RoleRequest { role }: RoleRequest) -> Result<RoleGetResponse, Status> {
-    call.app.gate.catch_up().await;
+/// Handles `RoleGet`. A user without the root role may query only the roles that they have.
+pub(super) async fn get_role(call: &Call, RoleRequest { role }: RoleRequest) -> Result<RoleGetResponse, Status> {
+    call.app.gate.wait_for_latest_users().await;
     let users = call.app.gate.users();
     let is_own =
         call.caller.name().and_then(|name| users.users.get(name)).is_some_and(|user| user.roles.contains(&role));
-    call.app.gate.allow_call(&call.caller, if is_own { Level::User } else { Level::Root }, "RoleGet")?;
+    call.app.gate.check_level_and_audit(&call.caller, if is_own { Level::User } else { Level::Root }, "RoleGet")?;
     let permissions = users.roles.get(&role).ok_or(Status::NO_ROLE)?.iter().filter(|given| given.space == Space::Kv);
     let everything = Permission { access: Access::ReadWrite, space: Space::Kv, keys: Keys::ALL };
-    let perm = if role == ROOT { vec![message(&everything)] } else { permissions.map(message).collect() };
-    Ok(RoleGetResponse { header: call.now(), perm })
+    let perm = if role == ROOT {
+        vec![permission_to_proto(&everything)]
+    } else {
+        permissions.map(permission_to_proto).collect()
+    };
+    Ok(RoleGetResponse { header: call.current_header(), perm })
 }
 
-/// `RoleList`.
-pub(super) async fn roles(call: &Call, _: Empty) -> Result<RolesResponse, Status> {
-    call.app.gate.catch_up().await;
-    call.app.gate.allow(&call.caller, Level::Root)?;
-    Ok(RolesResponse { header: call.now(), roles: call.app.gate.users().roles.keys().cloned().collect() })
+/// Handles `RoleList`.
+pub(super) async fn list_roles(call: &Call, _: Empty) -> Result<RolesResponse, Status> {
+    call.app.gate.wait_for_latest_users().await;
+    call.app.gate.check_level(&call.caller, Level::Root)?;
+    Ok(RolesResponse { header: call.current_header(), roles: call.app.gate.users().roles.keys().cloned().collect() })
 }
 
-/// All calls that change users or roles.
-pub(super) async fn change(call: &Call, method: Method, request: Bytes) -> Result<Done, Status> {
+/// Handles all calls that change users or roles.
+pub(super) async fn change_users_or_roles(call: &Call, method: Method, request: Bytes) -> Result<Done, Status> {
     let codec = call.codec;
     let change = match method {
         Method::UserAdd => {
@@ -85,15 +93,19 @@ pub(super) async fn change(call: &Call, method: Method, request: Bytes) -> Resul
             if request.name.is_empty() {
                 return Err(Status::EMPTY_USER);
             }
-            let secrets = match has_password {
-                true => secrets(call, request.password, &request.hashed_password).await?,
-                false => Secrets::new(None),
+            let secrets = if has_password {
+                build_user_secrets(call, request.password, &request.hashed_password).await?
+            } else {
+                Secrets::new(None)
             };
             UserChange::AddUser(request.name, secrets)
         }
         Method::UserChangePassword => {
             let request: pb::UserChangePasswordRequest = codec.decode(request)?;
-            UserChange::SetPassword(request.name, secrets(call, request.password, &request.hashed_password).await?)
+            UserChange::SetPassword(
+                request.name,
+                build_user_secrets(call, request.password, &request.hashed_password).await?,
+            )
         }
         Method::UserDelete => UserChange::DeleteUser(codec.decode::<NameRequest>(request)?.name),
         Method::UserGrantRole => {
@@ -111,29 +123,30 @@ pub(super) async fn change(call: &Call, method: Method, request: Bytes) -> Resul
         Method::RoleDelete => UserChange::DeleteRole(codec.decode::<RoleRequest>(request)?.role),
         Method::RoleGrantPermission => {
             let pb::RoleGrantPermissionRequest { name, perm } = codec.decode(request)?;
-            UserChange::Allow(name, permission(&perm.ok_or(Status::NO_PERMISSION_GIVEN)?)?)
+            UserChange::Allow(name, parse_permission(&perm.ok_or(Status::NO_PERMISSION_GIVEN)?)?)
         }
         Method::RoleRevokePermission => {
             let pb::RoleRevokePermissionRequest { role, key, range_end } = codec.decode(request)?;
-            UserChange::Disallow(role, Space::Kv, permission(&pb::Permission { kind: 0, key, range_end })?.keys)
+            UserChange::Disallow(role, Space::Kv, parse_permission(&pb::Permission { kind: 0, key, range_end })?.keys)
         }
         _ => UserChange::Enable(method == Method::AuthEnable),
     };
-    call.app.gate.change(&call.caller, vec![change], call.timeout).await?;
-    Ok(call.done())
+    call.app.gate.change_users(&call.caller, vec![change], call.timeout).await?;
+    Ok(call.header_only_response())
 }
 
-/// Without a password or a hash, the user needs a certificate.
-async fn secrets(call: &Call, password: String, hash: &str) -> Result<Secrets, Status> {
+/// Builds a user's stored credentials from a plain password or a precomputed hash. A user with neither can only log in
+/// with a certificate.
+async fn build_user_secrets(call: &Call, password: String, hash: &str) -> Result<Secrets, Status> {
     Ok(Secrets::new(match (password.is_empty(), hash.is_empty()) {
-        (_, false) => Some(login::given_hash(hash)?),
-        (false, true) => Some(call.app.gate.logins.hash(password).await?),
+        (_, false) => Some(login::parse_hash(hash)?),
+        (false, true) => Some(call.app.gate.logins.hash_password(password).await?),
         (true, true) => None,
     }))
 }
 
-/// Checks a permission.
-pub(crate) fn permission(given: &pb::Permission) -> Result<Permission, Status> {
+/// Validates a permission from an etcd message and converts it to Muster's [`Permission`].
+pub(crate) fn parse_permission(given: &pb::Permission) -> Result<Permission, Status> {
     let access = match given.kind {
         PermissionType::READ => Access::Read,
         PermissionType::WRITE => Access::Write,
@@ -145,11 +158,11 @@ pub(crate) fn permission(given: &pb::Permission) -> Result<Permission, Status> {
     Ok(Permission {
         access,
         space: Space::Kv,
-        keys: keys(key, &given.range_end).map_err(|_| Status::INVALID_AUTH_CHANGE)?,
+        keys: parse_key_range(key, &given.range_end).map_err(|_| Status::INVALID_AUTH_CHANGE)?,
     })
 }
 
-fn message(permission: &Permission) -> pb::Permission {
+fn permission_to_proto(permission: &Permission) -> pb::Permission {
     let kind = match permission.access {
         Access::Read => PermissionType::READ,
         Access::Write => PermissionType::WRITE,

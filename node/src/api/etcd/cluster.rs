@@ -1,4 +1,4 @@
-//! The services `Cluster`, `Maintenance` and `Health`.
+//! etcd's `Cluster` and `Maintenance` services, and gRPC's `Health` service.
 
 use std::borrow::Cow;
 use std::ops::ControlFlow::Continue;
@@ -15,91 +15,93 @@ use muster_etcd_wire::messages::{
 use muster_etcd_wire::{Code, Status};
 use tokio::time::{Instant, sleep};
 
-use super::{Call, Reply, VERSION, short};
+use super::{Call, Reply, VERSION, etcd_id};
 use crate::api::gate::Level;
 use crate::model::{Freshness, Keys, ReadError};
 use crate::service::backup::BackupOptions;
 use crate::storage::state::Reader;
 
-/// The answer to `MemberAdd` and `MemberUpdate`.
+/// The error returned for `MemberAdd` and `MemberUpdate`, which Muster does not need because nodes join by themselves.
 pub(super) const MEMBERS_JOIN: Status = Status {
     code: Code::FailedPrecondition,
     message: Cow::Borrowed(
         "Muster's nodes join and announce their addresses by themselves; start the node with --join or --registry-address",
     ),
 };
-/// How often a watch of the health looks at it.
+/// How often `Health/Watch` polls the node's health.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// `MemberList`: the voters and the learners.
-pub(super) async fn members(call: &Call, request: MemberListRequest) -> Result<MembersResponse, Status> {
+/// Handles `MemberList` by returning the Raft voters and learners.
+pub(super) async fn list_members(call: &Call, request: MemberListRequest) -> Result<MembersResponse, Status> {
     if request.linearizable {
         call.app.keyspace.linearize(Instant::now() + call.timeout).await?;
-        call.app.gate.allow(&call.caller, Level::User)?;
+        call.app.gate.check_level(&call.caller, Level::User)?;
     }
     let url =
         |scheme: &str, address: String| Vec::from_iter((!address.is_empty()).then(|| format!("{scheme}://{address}")));
     let member = |member: cluster::Member| Member {
-        id: short(member.id),
+        id: etcd_id(member.id),
         name: member.name,
         peer_urls: url("http", member.peer),
         client_urls: url(call.app.etcd.scheme, member.http),
         is_learner: member.role == Some(Role::Learner),
     };
-    Ok(MembersResponse { header: call.header(0), members: replicas(call).map(member).collect() })
+    Ok(MembersResponse { header: call.header(0), members: raft_members(call).map(member).collect() })
 }
 
-/// `MemberRemove`.
-pub(super) async fn remove(call: &Call, request: MemberRequest) -> Result<MembersResponse, Status> {
-    let member = replica(call, request.id).ok_or(Status::NO_MEMBER)?;
+/// Handles `MemberRemove`.
+pub(super) async fn remove_member(call: &Call, request: MemberRequest) -> Result<MembersResponse, Status> {
+    let member = find_raft_member(call, request.id).ok_or(Status::NO_MEMBER)?;
     let admin = &call.app.admin;
     let removed = admin.remove(member.id, member.state == MemberState::Alive, &call.caller.author, call.timeout);
     call.caller.audit(format!("remove the member {}", member.id), removed).await?;
-    let mut response = members(call, MemberListRequest::default()).await?;
-    // This node may not have applied the change yet.
+    let mut response = list_members(call, MemberListRequest::default()).await?;
+    // Filter out the removed member, because this node may not have applied the removal yet.
     response.members.retain(|member| member.id != request.id);
     Ok(response)
 }
 
-/// `MemberPromote`.
-pub(super) async fn promote(call: &Call, request: MemberRequest) -> Result<MembersResponse, Status> {
+/// Handles `MemberPromote`. It always fails, because Muster promotes learners automatically.
+pub(super) async fn promote_member(call: &Call, request: MemberRequest) -> Result<MembersResponse, Status> {
     let why = "Muster promotes learners by itself while it has fewer voters than `muster config voters` says";
-    Err(match replica(call, request.id).ok_or(Status::NO_MEMBER)?.role {
+    Err(match find_raft_member(call, request.id).ok_or(Status::NO_MEMBER)?.role {
         Some(Role::Learner) => Status::new(Code::FailedPrecondition, why),
         _ => Status::NOT_A_LEARNER,
     })
 }
 
-/// `MoveLeader`. Every node accepts it.
+/// Handles `MoveLeader`. The request may be sent to any node, not only to the leader.
 pub(super) async fn move_leader(call: &Call, request: MoveLeaderRequest) -> Result<Done, Status> {
-    let to =
-        replica(call, request.target_id).filter(|to| to.role != Some(Role::Learner)).ok_or(Status::BAD_TRANSFEREE)?;
+    let to = find_raft_member(call, request.target_id)
+        .filter(|to| to.role != Some(Role::Learner))
+        .ok_or(Status::BAD_TRANSFEREE)?;
     let moved = call.app.admin.transfer(Some(to.id), &call.caller.author, call.timeout);
     call.caller.audit(format!("transfer the leadership to {}", to.id), moved).await?;
-    Ok(call.done())
+    Ok(call.header_only_response())
 }
 
-fn replicas(call: &Call) -> impl Iterator<Item = cluster::Member> {
+fn raft_members(call: &Call) -> impl Iterator<Item = cluster::Member> {
     call.app.admin.members().members.into_iter().filter(|member| member.role.is_some())
 }
 
-fn replica(call: &Call, id: u64) -> Option<cluster::Member> {
-    replicas(call).find(|member| short(member.id) == id)
+fn find_raft_member(call: &Call, id: u64) -> Option<cluster::Member> {
+    raft_members(call).find(|member| etcd_id(member.id) == id)
 }
 
-/// `Alarm`. Lists the alarms of all members, which raise and clear them by themselves.
+/// Handles `Alarm`. Lists the alarms of all members. Members raise and clear their alarms automatically.
 pub(super) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmResponse, Status> {
     let level = if request.action == AlarmAction::GET { Level::User } else { Level::Root };
-    call.app.gate.allow_call(&call.caller, level, "Alarm")?;
+    call.app.gate.check_level_and_audit(&call.caller, level, "Alarm")?;
     if request.action == AlarmAction::ACTIVATE {
         return Err(Status::new(Code::FailedPrecondition, "Muster raises and clears its alarms by itself"));
     }
-    let mut alarms = if request.action == AlarmAction::GET { alarms(&call.app.admin.status()) } else { Vec::new() };
+    let mut alarms =
+        if request.action == AlarmAction::GET { active_alarms(&call.app.admin.status()) } else { Vec::new() };
     alarms.retain(|alarm| request.alarm == AlarmType::NONE || request.alarm == alarm.alarm);
-    Ok(AlarmResponse { header: call.now(), alarms })
+    Ok(AlarmResponse { header: call.current_header(), alarms })
 }
 
-fn alarms(status: &cluster::Status) -> Vec<Alarm> {
+fn active_alarms(status: &cluster::Status) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     for member in &status.health {
         for fault in &member.faults {
@@ -108,13 +110,13 @@ fn alarms(status: &cluster::Status) -> Vec<Alarm> {
                 FaultKind::Corruption => AlarmType::CORRUPT,
                 FaultKind::Lag | FaultKind::Clock | FaultKind::Other => continue,
             };
-            alarms.push(Alarm { member_id: short(member.id), alarm });
+            alarms.push(Alarm { member_id: etcd_id(member.id), alarm });
         }
     }
     alarms
 }
 
-/// `Status`.
+/// Handles `Status`.
 pub(super) async fn status(call: &Call, _: Empty) -> Result<StatusResponse, Status> {
     let status = call.app.admin.status();
     let size = (status.disk.state_bytes + status.disk.history_bytes).max(1) as i64;
@@ -122,17 +124,17 @@ pub(super) async fn status(call: &Call, _: Empty) -> Result<StatusResponse, Stat
     if status.leader.is_none() {
         errors.push(Status::NO_LEADER.message.into());
     }
-    for Alarm { member_id, alarm } in alarms(&status) {
-        if member_id == short(status.id) {
+    for Alarm { member_id, alarm } in active_alarms(&status) {
+        if member_id == etcd_id(status.id) {
             let name = if alarm == AlarmType::NOSPACE { "NOSPACE" } else { "CORRUPT" };
             errors.push(format!("memberID:{member_id} alarm:{name} "));
         }
     }
     Ok(StatusResponse {
-        header: call.now(),
+        header: call.current_header(),
         version: VERSION.to_owned(),
         db_size: size,
-        leader: status.leader.map_or(0, short),
+        leader: status.leader.map_or(0, etcd_id),
         raft_index: status.committed_index,
         raft_term: status.term,
         raft_applied_index: status.applied_index,
@@ -145,8 +147,8 @@ pub(super) async fn status(call: &Call, _: Empty) -> Result<StatusResponse, Stat
     })
 }
 
-/// `Hash` and `HashKV`: a checksum of the keys at a revision, which is the same on all nodes.
-pub(super) async fn hash(call: &Call, request: HashRequest) -> Result<HashResponse, Status> {
+/// Handles `Hash` and `HashKV`. Returns a checksum of all keys at a revision, which is the same on all nodes.
+pub(super) async fn hash_keys(call: &Call, request: HashRequest) -> Result<HashResponse, Status> {
     let revision = (request.revision > 0).then_some(request.revision as u64);
     let hash = move |reader: &Reader| {
         let mut hasher = crc32fast::Hasher::new();
@@ -158,7 +160,7 @@ pub(super) async fn hash(call: &Call, request: HashRequest) -> Result<HashRespon
         Ok(hasher.finalize())
     };
     let reading = call.scan(revision, Freshness::default(), hash).await?;
-    call.app.gate.allow(&call.caller, Level::Root)?;
+    call.app.gate.check_level(&call.caller, Level::Root)?;
     Ok(HashResponse {
         header: call.header(reading.revision),
         hash: reading.data,
@@ -167,12 +169,14 @@ pub(super) async fn hash(call: &Call, request: HashRequest) -> Result<HashRespon
     })
 }
 
-/// `Snapshot`: a backup, which `muster restore` reads. As in etcd, it needs no quorum, but it is marked as stale without one.
+/// Handles `Snapshot`: streams a backup for `muster restore`. As in etcd, it works without a quorum, but the backup is then
+/// marked as stale.
 pub(super) async fn snapshot(call: &Call, _: Empty) -> Result<Reply, Status> {
     let options = BackupOptions { with_ring: true, allow_partial_ring: false, allow_stale: true };
     let backup = call.caller.audit("make a backup", call.app.admin.backup(options, call.timeout)).await;
     let (revision, pieces) = backup.map_err(|error| match error {
-        // A person reads this text. It may name the limit of backups, which etcd lacks.
+        // Pass the reason on instead of mapping it to one of etcd's fixed messages. The operator needs to see it, for
+        // example when the limit on concurrent backups is reached.
         ReadError::NotReady(why) => Status::new(Code::Unavailable, why),
         error => error.into(),
     })?;
@@ -180,13 +184,13 @@ pub(super) async fn snapshot(call: &Call, _: Empty) -> Result<Reply, Status> {
     let response =
         move |blob| SnapshotResponse { header: header.clone(), remaining_bytes: 0, blob, version: VERSION.to_owned() };
     let Call { app, caller, .. } = call.clone();
-    Ok(call.many(pieces.map(move |piece| {
-        app.gate.allow(&caller, Level::Root)?;
+    Ok(call.streaming_reply(pieces.map(move |piece| {
+        app.gate.check_level(&caller, Level::Root)?;
         Ok(response(piece?))
     })))
 }
 
-/// `Downgrade`.
+/// Handles `Downgrade`. It always fails, because Muster has no etcd release to downgrade to.
 pub(super) async fn downgrade(_: &Call, request: DowngradeRequest) -> Result<Done, Status> {
     Err(match request.action {
         DowngradeAction::CANCEL => Status::NO_DOWNGRADE,
@@ -197,19 +201,19 @@ pub(super) async fn downgrade(_: &Call, request: DowngradeRequest) -> Result<Don
     })
 }
 
-/// `grpc.health.v1.Health/Check`, which says the same as `/readyz`.
+/// Handles `grpc.health.v1.Health/Check`, the equivalent of `/readyz`.
 pub(super) async fn health(call: &Call, request: HealthRequest) -> Result<HealthResponse, Status> {
-    match serving(call, &request) {
+    match serving_status(call, &request) {
         ServingStatus::SERVICE_UNKNOWN => Err(Status::new(Code::NotFound, "unknown service")),
         status => Ok(HealthResponse { status }),
     }
 }
 
-/// `grpc.health.v1.Health/Watch`.
+/// Handles `grpc.health.v1.Health/Watch`.
 pub(super) async fn watch_health(call: &Call, request: HealthRequest) -> Result<Reply, Status> {
-    Ok(call.many(stream::unfold((call.clone(), request, None), async |(call, request, reported)| {
+    Ok(call.streaming_reply(stream::unfold((call.clone(), request, None), async |(call, request, reported)| {
         loop {
-            let status = serving(&call, &request);
+            let status = serving_status(&call, &request);
             if reported != Some(status) {
                 return Some((Ok(HealthResponse { status }), (call, request, Some(status))));
             }
@@ -218,10 +222,12 @@ pub(super) async fn watch_health(call: &Call, request: HealthRequest) -> Result<
     })))
 }
 
-fn serving(call: &Call, request: &HealthRequest) -> i32 {
-    match request.service.is_empty() {
-        false => ServingStatus::SERVICE_UNKNOWN,
-        true if call.app.admin.health_checks().values().all(|check| check.ok) => ServingStatus::SERVING,
-        true => ServingStatus::NOT_SERVING,
+fn serving_status(call: &Call, request: &HealthRequest) -> i32 {
+    if !request.service.is_empty() {
+        ServingStatus::SERVICE_UNKNOWN
+    } else if call.app.admin.health_checks().values().all(|check| check.ok) {
+        ServingStatus::SERVING
+    } else {
+        ServingStatus::NOT_SERVING
     }
 }

@@ -1,4 +1,4 @@
-//! The two encodings of messages.
+//! Encodes and decodes messages as protobuf or JSON.
 
 use bytes::Bytes;
 use muster_etcd_wire::json::{self, Json};
@@ -16,11 +16,11 @@ pub(in crate::api) enum Codec {
 }
 
 impl Codec {
-    /// Refuses a request that would take far more memory than its length once it is decoded.
+    /// Rejects a request that would take far more memory once decoded than its length suggests.
     pub(super) fn check_complexity(self, method: Method, request: &[u8], limits: WriteLimits) -> Result<(), Status> {
         let is_too_complex = match self {
-            Self::Grpc => method == Method::Txn && complexity::txn_exceeds(request, limits.nested_operations()),
-            Self::Json => complexity::json_elements(request) > limits.json_elements(),
+            Self::Grpc => method == Method::Txn && complexity::txn_exceeds(request, limits.max_nested_operations()),
+            Self::Json => complexity::count_json_elements(request) > limits.max_json_elements(),
         };
         match (is_too_complex, method) {
             (false, _) => Ok(()),
@@ -33,16 +33,14 @@ impl Codec {
         match self {
             Self::Grpc => grpc::decode(request),
             Self::Json if request.trim_ascii().is_empty() => Ok(M::default()),
-            Self::Json => serde_json::from_slice(&request)
-                .map_err(|error| error.to_string())
-                .and_then(|value| M::read(&value, &[]))
-                .map_err(|error| {
-                    Status::new(Code::InvalidArgument, format!("the body is not the JSON of this call: {error:.300}"))
-                }),
+            Self::Json => {
+                let value: serde_json::Value = serde_json::from_slice(&request).map_err(invalid_json)?;
+                M::read(&value, &[]).map_err(invalid_json)
+            }
         }
     }
 
-    /// The only response of a call.
+    /// Encodes the response to a unary call.
     pub(super) fn encode(self, response: &impl Message) -> Bytes {
         match self {
             Self::Grpc => grpc::frame(response),
@@ -50,7 +48,7 @@ impl Codec {
         }
     }
 
-    /// A response in a stream.
+    /// Encodes one response of a stream.
     pub(super) fn encode_item(self, response: &impl Message) -> Bytes {
         match self {
             Self::Grpc => grpc::frame(response),
@@ -58,7 +56,7 @@ impl Codec {
         }
     }
 
-    /// An event for [`Self::encode_events`].
+    /// Encodes an event for [`Self::encode_events`].
     pub(super) fn encode_event(self, event: Event) -> Bytes {
         match self {
             Self::Grpc => prost::Message::encode_to_vec(&WatchResponse { events: vec![event], ..Default::default() }),
@@ -67,7 +65,7 @@ impl Codec {
         .into()
     }
 
-    /// The parts of a watch's response. `head` has all of its fields except the events.
+    /// Encodes a watch response as a list of parts. `head` holds all fields except the events.
     pub(super) fn encode_events(self, head: &WatchResponse, events: Vec<Bytes>) -> Vec<Bytes> {
         if events.is_empty() {
             return vec![self.encode_item(head)];
@@ -76,7 +74,8 @@ impl Codec {
         self.continue_events(Some(beginning), events, true)
     }
 
-    /// The beginning of a watch's response whose encoded events take `length` bytes.
+    /// Encodes the opening bytes of a watch response: `head`, and the framing for events whose encoded size totals
+    /// `length` bytes.
     pub(super) fn begin_events(self, head: &WatchResponse, length: usize) -> Bytes {
         match self {
             Self::Grpc => {
@@ -91,7 +90,8 @@ impl Codec {
         }
     }
 
-    /// The parts for some events of that response. The first events follow its `beginning`.
+    /// Encodes the next events of a response that was started with [`Self::begin_events`]. Pass the result of that call
+    /// as `beginning` with the first events, and `None` afterwards.
     pub(super) fn continue_events(self, beginning: Option<Bytes>, events: Vec<Bytes>, is_last: bool) -> Vec<Bytes> {
         let is_first = beginning.is_some();
         let mut parts = Vec::from_iter(beginning);
@@ -108,8 +108,9 @@ impl Codec {
         parts
     }
 
-    /// The beginning of a long response. `head` has all its fields except the keys. After the `first` keys follow more,
-    /// which take `rest` bytes in protobuf.
+    /// Encodes the opening bytes of a response that is sent in pieces. `head` has all fields except the keys, and
+    /// `first` has the first keys. `rest` is the protobuf size of all later keys, which gRPC's length prefix must
+    /// include.
     pub(super) fn begin_keys<R: WithKeys>(self, head: R, first: Vec<KeyValue>, rest: usize) -> Result<Bytes, Status> {
         Ok(match self {
             Self::Grpc => {
@@ -129,7 +130,8 @@ impl Codec {
         })
     }
 
-    /// Further keys of a long response. Protobuf appends the items of a field that comes again.
+    /// Encodes the next keys of a response that was started with [`Self::begin_keys`]. For protobuf, this is simply a
+    /// message with only these keys, because decoders concatenate repeated fields.
     pub(super) fn continue_keys<R: WithKeys>(self, kvs: Vec<KeyValue>, is_last: bool) -> Bytes {
         match self {
             Self::Grpc => R::of_keys(kvs).encode_to_vec().into(),
@@ -141,12 +143,17 @@ impl Codec {
     }
 }
 
+/// Returns the status for an unparsable JSON request. The message may quote the request, so it is truncated.
+fn invalid_json(error: impl std::fmt::Display) -> Status {
+    Status::new(Code::InvalidArgument, format!("the body is not valid JSON for this call: {:.300}", error.to_string()))
+}
+
 /// A response with a list of keys that may be sent in pieces.
 pub(super) trait WithKeys: Message {
-    /// The name of the list in JSON.
+    /// The JSON name of the field that contains the keys.
     const FIELD: &str;
 
-    /// A response with only these keys.
+    /// Creates a response that contains `kvs` and leaves all other fields at their defaults.
     fn of_keys(kvs: Vec<KeyValue>) -> Self;
 }
 

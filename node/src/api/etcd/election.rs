@@ -1,4 +1,5 @@
-//! The services `Lock` and `Election`. Both are [locks](crate::service::lock::LockName), and the holder of the lock is the leader.
+//! etcd's `Lock` and `Election` services. Both are built on [locks](crate::service::lock::LockName): the leader of an
+//! election is the holder of its lock.
 
 use std::time::Duration;
 
@@ -17,67 +18,68 @@ use super::{Call, MAX_WAIT, Reply, kv, lease, range};
 use crate::model::{Freshness, Keys};
 use crate::service::lock::{Contender, LockLease, LockName, LockRequest};
 
-/// A client without a lease gets one of a minute, as in etcd.
+/// The TTL of the lease created for a client that supplies none, as in etcd.
 const DEFAULT_TTL: Duration = Duration::from_secs(60);
 
-/// `Lock`.
+/// Handles `Lock`.
 pub(super) async fn lock(call: &Call, request: CampaignRequest) -> Result<LockResponse, Status> {
-    let holder = acquire(call, &request, None).await?;
-    Ok(LockResponse { header: call.now(), key: holder.key })
+    let holder = acquire_lock(call, &request, None).await?;
+    Ok(LockResponse { header: call.current_header(), key: holder.key })
 }
 
-/// `Unlock`.
+/// Handles `Unlock`.
 pub(super) async fn unlock(call: &Call, request: UnlockRequest) -> Result<Done, Status> {
     let deleted = kv::delete_in_txn(call, DeleteRangeRequest { key: request.key, ..Default::default() }).await?;
     Ok(Done { header: deleted.header })
 }
 
-/// `Campaign`.
+/// Handles `Campaign`.
 pub(super) async fn campaign(call: &Call, request: CampaignRequest) -> Result<CampaignResponse, Status> {
     if request.value.len() > call.app.etcd_limits.value_size {
         return Err(Status::TOO_LARGE);
     }
-    let Contender { token, lease, key, .. } = acquire(call, &request, Some(request.value.clone())).await?;
+    let Contender { token, lease, key, .. } = acquire_lock(call, &request, Some(request.value.clone())).await?;
     let leader = Some(LeaderKey { name: request.name, key, rev: token as i64, lease: lease.0.get() as i64 });
-    Ok(CampaignResponse { header: call.now(), leader })
+    Ok(CampaignResponse { header: call.current_header(), leader })
 }
 
-/// `Proclaim`.
+/// Handles `Proclaim`.
 pub(super) async fn proclaim(call: &Call, request: ProclaimRequest) -> Result<Done, Status> {
     let put = |leader: LeaderKey| {
         PutRequest { key: leader.key, value: request.value, lease: leader.lease, ..Default::default() }.into()
     };
-    let response = as_leader(call, request.leader, put).await?;
+    let response = run_if_still_leader(call, request.leader, put).await?;
     if !response.succeeded {
         return Err(Status::new(Code::Unknown, "election: not leader"));
     }
     Ok(Done { header: response.header })
 }
 
-/// `Resign`.
+/// Handles `Resign`.
 pub(super) async fn resign(call: &Call, request: ProclaimRequest) -> Result<Done, Status> {
     let delete = |leader: LeaderKey| DeleteRangeRequest { key: leader.key, ..Default::default() }.into();
-    Ok(Done { header: as_leader(call, request.leader, delete).await?.header })
+    Ok(Done { header: run_if_still_leader(call, request.leader, delete).await?.header })
 }
 
-/// `Leader`.
+/// Handles `Leader`.
 pub(super) async fn leader(call: &Call, request: LeaderRequest) -> Result<LeaderResponse, Status> {
-    let response = first(call, &LockName::of_etcd(&request.name), 0).await?;
+    let response = oldest_contender(call, &LockName::of_etcd(&request.name), 0).await?;
     if response.kv.is_none() {
         return Err(Status::new(Code::Unknown, "election: no leader"));
     }
     Ok(response)
 }
 
-/// `Observe`: each leader, and each value that it proclaims.
+/// Handles `Observe`: streams each leader and each value that it proclaims.
 pub(super) async fn observe(call: &Call, request: LeaderRequest) -> Result<Reply, Status> {
     let call = Call { timeout: MAX_WAIT, ..call.clone() };
     let name = LockName::of_etcd(&request.name);
-    let present = first(&call, &name, 0).await?;
-    let from = present.header.as_ref().map(|header| header.revision as u64 + 1);
+    let current = oldest_contender(&call, &name, 0).await?;
+    let from = current.header.as_ref().map(|header| header.revision as u64 + 1);
     let watcher =
         call.app.keyspace.watch(Keys::Prefix(name.prefix.clone()), from, Freshness::default(), call.timeout).await?;
-    // Each change of the queue may change the leader, so the node reads the leader at each of these revisions.
+    // Any change to the contenders' keys may change the leader, so look up the leader at each revision that the watch
+    // reports, starting with the current one.
     let revisions = std::collections::BTreeSet::from_iter(from.map(|from| from - 1));
     let reported = None::<KeyValue>;
     let leaders = stream::try_unfold((call.clone(), name, watcher, revisions, reported), async |state| {
@@ -87,18 +89,19 @@ pub(super) async fn observe(call: &Call, request: LeaderRequest) -> Result<Reply
                 revisions.extend(watcher.next().await?.iter().map(|event| event.at.revision));
                 continue;
             };
-            let kv = first(&call, &name, revision as i64).await?.kv;
+            let kv = oldest_contender(&call, &name, revision as i64).await?.kv;
             if kv.is_some() && kv != reported {
                 let response = LeaderResponse { header: call.header(revision), kv: kv.clone() };
                 return Ok(Some((response, (call, name, watcher, revisions, kv))));
             }
         }
     });
-    Ok(call.many(leaders))
+    Ok(call.streaming_reply(leaders))
 }
 
-/// The oldest key of a lock at a revision; 0: now.
-async fn first(call: &Call, name: &LockName, revision: i64) -> Result<LeaderResponse, Status> {
+/// Returns the key of the oldest contender, which is the current leader. Reads at `revision`, or at the latest revision
+/// if `revision` is 0.
+async fn oldest_contender(call: &Call, name: &LockName, revision: i64) -> Result<LeaderResponse, Status> {
     let key = name.prefix.clone();
     let range_end = prefix_end(&name.prefix);
     let serializable = revision > 0;
@@ -111,12 +114,13 @@ async fn first(call: &Call, name: &LockName, revision: i64) -> Result<LeaderResp
         sort_target: SortTarget::CREATE,
         ..Default::default()
     };
-    let mut response = range::short(call, oldest).await?;
+    let mut response = range::range_in_one_piece(call, oldest).await?;
     Ok(LeaderResponse { header: response.header, kv: response.kvs.pop() })
 }
 
-/// Runs an operation if the leader's key is still the same.
-async fn as_leader(
+/// Runs `operation` in a transaction that succeeds only if `leader` still leads, meaning that its key still exists with
+/// the same create revision.
+async fn run_if_still_leader(
     call: &Call,
     leader: Option<LeaderKey>,
     operation: impl FnOnce(LeaderKey) -> RequestOp,
@@ -131,17 +135,18 @@ async fn as_leader(
     kv::txn(call, TxnRequest { compare: vec![same], success: vec![operation(leader)], failure: Vec::new() }).await
 }
 
-async fn acquire(call: &Call, request: &CampaignRequest, value: Option<Bytes>) -> Result<Contender, Status> {
+async fn acquire_lock(call: &Call, request: &CampaignRequest, value: Option<Bytes>) -> Result<Contender, Status> {
     let name = LockName::of_etcd(&request.name);
-    let given = lease::id(request.lease);
-    // The key of a client must not be too long.
-    range::keys(&[&name.prefix, &[0; 17][..]].concat().into(), &Bytes::new())?;
+    let given = lease::to_lease_id(request.lease);
+    // Reject a name that would make the contender's key too long.
+    range::parse_key_range(&[&name.prefix, &[0; 17][..]].concat().into(), &Bytes::new())?;
     let gate = &call.app.gate;
     let keyspace = &call.app.keyspace;
-    let allow = || gate.allow_keys(&call.caller, Access::ReadWrite, Space::Kv, || Keys::Prefix(name.prefix.clone()));
+    let allow =
+        || gate.check_key_access(&call.caller, Access::ReadWrite, Space::Kv, || Keys::Prefix(name.prefix.clone()));
     allow()?;
-    gate.allow_leases(&call.caller, Access::Write, given.into_iter().collect(), call.timeout).await?;
-    let _permit = call.app.load.await_others(call.caller.address)?;
+    gate.check_lease_access(&call.caller, Access::Write, given.into_iter().collect(), call.timeout).await?;
+    let _permit = call.app.load.begin_long_wait(call.caller.address)?;
     let lease = given.map_or(LockLease::New(DEFAULT_TTL), LockLease::Given);
     let request = LockRequest {
         name: name.clone(),
@@ -152,7 +157,7 @@ async fn acquire(call: &Call, request: &CampaignRequest, value: Option<Bytes>) -
         timeout: MAX_WAIT,
     };
     let locked = gate.while_allowed(allow, keyspace.lock(&request));
-    // A client that hangs or is cut off does not cancel its call at the deadline.
+    // Enforce the deadline here, because a hung or partitioned client will not cancel its call.
     let locked = timeout(call.client_timeout.unwrap_or(Duration::MAX), locked).await;
     let locked = locked.map_err(|_| Status::new(Code::DeadlineExceeded, "context deadline exceeded"))?;
     locked??.ok_or(Status::TIMEOUT)

@@ -1,4 +1,4 @@
-//! Gives each error the code and the text that etcd's clients know.
+//! Maps errors to the codes and messages that etcd's clients expect.
 
 use muster_etcd_wire::{Code, Status};
 
@@ -15,9 +15,10 @@ pub(in crate::api) fn unknown_method(path: &str) -> Status {
     Status::new(Code::Unimplemented, format!("etcd's API has no call {path:.100}"))
 }
 
-/// The error of a node that cannot answer now. Clients compare the whole text, so only the log has the reason.
-fn unavailable(why: &str) -> Status {
-    log::debug!("a call of etcd's API has failed: {why}");
+/// Returns the status for a node that cannot serve a call right now. etcd's clients match on exact error messages, so
+/// `why` is logged instead of being sent.
+fn unavailable_status(why: &str) -> Status {
+    log::debug!("etcd API call failed: {why}");
     if why == STOPPING { Status::STOPPED } else { Status::TIMEOUT }
 }
 
@@ -103,10 +104,10 @@ impl From<ReadError> for Status {
             ReadError::Overloaded | ReadError::Interrupted => Self::OVERLOADED,
             ReadError::NoLeader(_) => Self::NO_LEADER,
             ReadError::TooStale(_) => Self::TIMEOUT,
-            ReadError::NotReady(why) => unavailable(&why),
+            ReadError::NotReady(why) => unavailable_status(&why),
             ReadError::Storage(cause) => {
                 log::error!("{cause}");
-                Self::new(Code::Unavailable, "this node failed, and its log says why; another node may answer")
+                Self::new(Code::Unavailable, "internal error; see this node's log, or try another node")
             }
         }
     }
@@ -133,7 +134,7 @@ impl From<WriteError> for Status {
             }
             WriteError::Overloaded => Self::OVERLOADED,
             WriteError::DiskFull(_) => Self::NO_SPACE,
-            WriteError::NotReady(why) => unavailable(&why),
+            WriteError::NotReady(why) => unavailable_status(&why),
             WriteError::NoResults(..)
             | WriteError::ConditionFailed { .. }
             | WriteError::IdempotencyMismatch
@@ -148,7 +149,7 @@ impl From<AdminError> for Status {
             AdminError::NotFound(_) => Self::NO_MEMBER,
             AdminError::Invalid(why) | AdminError::Conflict(why) => Self::new(Code::FailedPrecondition, why),
             AdminError::NoLeader(_) => Self::NO_LEADER,
-            AdminError::Timeout(why) | AdminError::NotReady(why) => unavailable(&why),
+            AdminError::Timeout(why) | AdminError::NotReady(why) => unavailable_status(&why),
             AdminError::Write(error) => error.into(),
         }
     }

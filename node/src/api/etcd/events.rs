@@ -1,7 +1,8 @@
-//! The events of one watch, encoded and in whole revisions.
+//! Reads and encodes the events of one watch, in batches of whole revisions.
 //!
-//! One delete may have gigabytes of previous values, and gRPC needs the length of a response before its content. So a
-//! [`LargeRevision`] is read from the history twice: first to measure it, and then to send it piece by piece.
+//! A single delete can carry gigabytes of previous values, and gRPC sends the length of a response before its content.
+//! A [`LargeRevision`] is therefore read from the history twice: first to measure it, and then to send it piece by
+//! piece.
 
 use std::sync::Arc;
 
@@ -16,46 +17,48 @@ use crate::model::{self, ReadError};
 use crate::service::watch::Watcher;
 use crate::storage::state::Hold;
 
-/// The memory that a waiting event takes in addition to its encoding.
+/// The estimated memory overhead of a buffered event in bytes, on top of its encoded size.
 const OVERHEAD: usize = 96;
-/// 8 MiB of a revision's events may wait in memory for the rest of it.
-const MAX_HELD: usize = 8 << 20;
-/// etcd puts up to 1,000 past revisions into a response.
+/// The maximum number of bytes buffered for one revision. A larger revision is streamed as a [`LargeRevision`].
+const MAX_BUFFERED: usize = 8 << 20;
+/// The maximum number of revisions from before the watch began that are combined into one response, as in etcd.
 const PAST_REVISIONS: usize = 1_000;
-/// This node also ends such a response at 2 MiB, which stays below the 4 MiB that gRPC clients accept by default.
+/// The size at which a response with revisions from before the watch began is split. It is well below the 4 MiB that
+/// gRPC clients accept by default.
 const PAST_BYTES: usize = 2 << 20;
 
 /// Encoded events, each with its revision.
 type Events = Vec<(u64, Bytes)>;
 
-/// Whole revisions.
+/// The events of one or more complete revisions.
 pub(super) struct Batch {
-    /// A revision that is too large for memory. It comes before `events`.
+    /// A revision whose events are too large to buffer. It must be sent before `events`.
     pub(super) large: Option<Box<LargeRevision>>,
     pub(super) events: Events,
-    /// Whether events from before the watch began may follow, although etcd would have sent them with these.
+    /// Whether the batch ended before all events from before the watch began were read. etcd would have sent the
+    /// remaining ones in the same response.
     pub(super) is_cut_short: bool,
 }
 
-/// Reads the batches of a watch.
+/// Reads the events of one watch and groups them into [`Batch`]es.
 pub(super) struct Source {
     call: Call,
     watcher: Watcher,
     options: Options,
     /// The store's revision when the watch began.
     created: u64,
-    /// Events of a revision that is not complete yet.
-    held: Events,
+    /// Buffered events that have not been returned in a batch yet.
+    buffered: Events,
 }
 
-/// The response for a revision that is too large to wait in memory.
+/// The response for a revision that is too large to buffer.
 pub(super) struct LargeRevision {
     pub(super) revision: u64,
     watcher: Watcher,
     options: Options,
-    /// Bytes of all its encoded events.
+    /// The total size of the revision's encoded events, in bytes.
     length: usize,
-    /// Bytes of the events that were sent.
+    /// The size of the events sent so far.
     sent: usize,
     _hold: Hold,
 }
@@ -66,7 +69,8 @@ struct Options {
     puts: bool,
     deletes: bool,
     fragments: bool,
-    /// Events after this revision have their previous values. Earlier values count as compacted.
+    /// Set if the client asked for previous values. Only events after this revision include them, because the previous
+    /// values of earlier events count as compacted.
     previous_after: Option<u64>,
 }
 
@@ -79,10 +83,10 @@ impl Source {
             fragments: request.fragment,
             previous_after: request.prev_kv.then_some(floor.min(request.start_revision as u64)),
         };
-        Self { call, watcher, options, created, held: Vec::new() }
+        Self { call, watcher, options, created, buffered: Vec::new() }
     }
 
-    /// The next batch, and its share of the memory for watches.
+    /// Returns the next batch, along with its share of the memory budget for watches.
     pub(super) async fn next(&mut self) -> Result<(Batch, Share), ReadError> {
         let app = self.call.app.clone();
         let client = self.call.caller.address;
@@ -91,72 +95,84 @@ impl Source {
         let mut bytes = 0;
         let mut counted = 0;
         let large = loop {
-            let events = if self.held.is_empty() {
-                app.events.with_room(client, async || self.watcher.next().await).await?
+            // Read more events. Whether this waits for the memory budget depends on what is already buffered.
+            let events = if self.buffered.is_empty() {
+                app.events.run_when_capacity_allows(client, async || self.watcher.next().await).await?
             } else if self.has_whole_revision() {
-                // The rest of the past may have no event for this watch.
+                // A batch is ready to send, so don't wait for another event: the remaining history may have none for
+                // this watch.
                 self.watcher.step().await?
             } else {
+                // Only part of a revision is buffered, and it cannot be sent until it is complete. Such watches could
+                // fill the budget and deadlock, so one at a time may exceed the budget.
                 if overdraft.is_none() {
-                    overdraft = app.events.room_or_overdraft(client).await;
+                    overdraft = app.events.wait_for_capacity_or_overdraft(client).await;
                 }
                 self.watcher.next().await?
             };
-            self.held.extend(self.options.encode(&self.call, &events));
-            let new = &self.held[counted..];
+            // Encode the new events and charge them to the budget.
+            self.buffered.extend(self.options.encode(&self.call, &events));
+            let new = &self.buffered[counted..];
             share.charge(unshared_memory(new));
             bytes += new.iter().map(|(_, event)| OVERHEAD + event.len()).sum::<usize>();
-            counted = self.held.len();
+            counted = self.buffered.len();
             let has_room = bytes < PAST_BYTES && app.events.budget().has_room(client, 0);
-            match self.held.first() {
+            // Decide whether the batch is complete.
+            match self.buffered.first() {
+                // Like etcd, keep collecting past revisions into one response.
                 Some(_) if self.has_whole_revision() && has_room && self.is_cut_short() => {}
                 Some(_) if self.has_whole_revision() => break None,
-                Some(&(revision, _)) if bytes > MAX_HELD => {
+                // The revision is too large to buffer, so drop its events and stream it later.
+                Some(&(revision, _)) if bytes > MAX_BUFFERED => {
                     drop(overdraft);
                     share = app.events.budget().share(client);
-                    let large = Box::pin(self.measure(revision)).await?;
-                    share.charge(unshared_memory(&self.held));
+                    let large = Box::pin(self.measure_large_revision(revision)).await?;
+                    share.charge(unshared_memory(&self.buffered));
                     break Some(Box::new(large));
                 }
                 _ => {}
             }
         };
+        // Return the complete revisions, and keep the events of an incomplete one for the next batch.
         let is_cut_short = self.is_cut_short();
         let progress = self.watcher.progress();
-        let incomplete = self.held.split_off(self.held.partition_point(|(revision, _)| *revision <= progress));
-        Ok((Batch { large, events: std::mem::replace(&mut self.held, incomplete), is_cut_short }, share))
+        let incomplete = self.buffered.split_off(self.buffered.partition_point(|(revision, _)| *revision <= progress));
+        Ok((Batch { large, events: std::mem::replace(&mut self.buffered, incomplete), is_cut_short }, share))
     }
 
     fn has_whole_revision(&self) -> bool {
-        self.held.first().is_some_and(|(revision, _)| *revision <= self.watcher.progress())
+        self.buffered.first().is_some_and(|(revision, _)| *revision <= self.watcher.progress())
     }
 
-    /// See [`Batch::is_cut_short`].
+    /// Whether unread events from before the watch began may still belong in the current response. See
+    /// [`Batch::is_cut_short`].
     fn is_cut_short(&self) -> bool {
-        self.watcher.progress() < self.created && self.held.chunk_by(|a, b| a.0 == b.0).count() < PAST_REVISIONS
+        self.watcher.progress() < self.created && self.buffered.chunk_by(|a, b| a.0 == b.0).count() < PAST_REVISIONS
     }
 
-    /// Reads to the end of a revision, and keeps only the length of its events.
-    async fn measure(&mut self, revision: u64) -> Result<LargeRevision, ReadError> {
+    /// Reads to the end of a revision, discarding its events and keeping only their total size.
+    async fn measure_large_revision(&mut self, revision: u64) -> Result<LargeRevision, ReadError> {
         let hold = self.call.app.keyspace.hold_history(Some(revision - 1));
         let mut length = 0;
         loop {
-            let measured = self.held.extract_if(.., |(of, _)| *of == revision);
+            let measured = self.buffered.extract_if(.., |(of, _)| *of == revision);
             length += measured.map(|(_, event)| event.len()).sum::<usize>();
             if self.watcher.progress() >= revision {
                 let watcher = self.watcher.again_from(revision);
                 return Ok(LargeRevision { revision, watcher, options: self.options, length, sent: 0, _hold: hold });
             }
             let events = self.watcher.step().await?;
-            self.held.extend(self.options.encode(&self.call, &events));
+            self.buffered.extend(self.options.encode(&self.call, &events));
         }
     }
 }
 
 impl LargeRevision {
-    /// The next fragment, or the next piece of the only response. `None` after the last.
+    /// Returns the next fragment, or the next piece of an unfragmented response. Returns `None` when all events are
+    /// sent.
     ///
-    /// It does not wait for room, which other watches of the stream may hold until this response is complete.
+    /// This does not wait for the memory budget. That could deadlock, because other watches on the same stream cannot
+    /// release their memory until this response is complete.
     pub(super) async fn next(&mut self, call: &Call, head: &WatchResponse) -> Result<Option<Vec<Bytes>>, Status> {
         if self.sent == self.length {
             return Ok(None);
@@ -167,7 +183,7 @@ impl LargeRevision {
             read.retain(|event| event.at.revision == self.revision);
             events.extend(self.options.encode(call, &read).map(|(_, event)| event));
         }
-        call.app.gate.allow_read(&call.caller, self.watcher.keys())?;
+        call.app.gate.check_read_access(&call.caller, self.watcher.keys())?;
         let is_first = self.sent == 0;
         self.sent += events.iter().map(Bytes::len).sum::<usize>();
         let is_last = self.sent == self.length;
@@ -191,7 +207,7 @@ impl Options {
         let wanted = events.iter().filter(move |event| if event.current.is_some() { self.puts } else { self.deletes });
         wanted.map(move |event| {
             let previous = self.previous_after.is_some_and(|floor| event.at.revision > floor);
-            (event.at.revision, encoded(call, event, previous))
+            (event.at.revision, encode_event_cached(call, event, previous))
         })
     }
 }
@@ -200,22 +216,26 @@ fn unshared_memory(events: &[(u64, Bytes)]) -> usize {
     events.iter().map(|(_, event)| OVERHEAD + if Outgoing::is_shared(event) { 0 } else { event.len() }).sum()
 }
 
-/// An event as a response carries it. All watches with the same codec share it.
-fn encoded(call: &Call, event: &model::Event, previous: bool) -> Bytes {
+/// Encodes an event for a response. The result is cached and shared by all watches with the same codec.
+fn encode_event_cached(call: &Call, event: &model::Event, previous: bool) -> Bytes {
     let forms = match call.codec {
         Codec::Grpc => &event.as_protobuf,
         Codec::Json => &event.as_json,
     };
-    let encode = || call.app.events.shared(call.caller.address, call.codec.encode_event(message(event, previous)));
+    let encode =
+        || call.app.events.charge_shared(call.caller.address, call.codec.encode_event(event_to_proto(event, previous)));
     forms[usize::from(previous)].get_or_init(encode).clone()
 }
 
-fn message(event: &model::Event, previous: bool) -> Event {
+fn event_to_proto(event: &model::Event, previous: bool) -> Event {
     let key = event.key.clone();
     let (kind, kv) = match event.current.clone() {
         Some(current) => (EventType::PUT, key_value(key, current)),
         None => (EventType::DELETE, KeyValue { key, mod_revision: event.at.revision as i64, ..KeyValue::default() }),
     };
-    let prev_kv = event.previous.clone().filter(|_| previous).map(|found| key_value(event.key.clone(), found));
+    let prev_kv = match &event.previous {
+        Some(found) if previous => Some(key_value(event.key.clone(), found.clone())),
+        Some(_) | None => None,
+    };
     Event { kind, kv: Some(kv), prev_kv }
 }

@@ -7,7 +7,7 @@ use muster_etcd_wire::messages::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RoleGrantPermissionRequest, TxnRequest, WatchRequest,
 };
 
-use super::{Codec, kv, permission};
+use super::{Codec, kv, parse_permission};
 use crate::api::login::{self, Logins};
 use crate::api::state::WriteLimits;
 use crate::model::users::{Secrets, UserChange, Users};
@@ -29,13 +29,14 @@ pub(crate) fn request(bytes: &[u8]) {
 
 fn message_of(codec: Codec, bytes: Bytes) {
     let _ = codec.decode::<WatchRequest>(bytes.clone());
-    let _ =
-        codec.decode::<RoleGrantPermissionRequest>(bytes.clone()).map(|request| request.perm.as_ref().map(permission));
+    let _ = codec
+        .decode::<RoleGrantPermissionRequest>(bytes.clone())
+        .map(|request| request.perm.as_ref().map(parse_permission));
     let Ok(request) = codec.decode::<TxnRequest>(bytes) else { return };
     assert_eq!(grpc::decode(grpc::frame(&request).slice(5..)).as_ref(), Ok(&request));
     assert_eq!(Codec::Json.decode(request.to_json().into()).as_ref(), Ok(&request));
     // Every replica must decode the same transaction from the log.
-    if let Ok((txn, _)) = kv::checked(request, LIMITS) {
+    if let Ok((txn, _)) = kv::validate_txn(request, LIMITS) {
         assert_eq!(postcard::from_bytes(&postcard::to_stdvec(&txn).unwrap()), Ok(txn));
     }
 }
@@ -50,7 +51,7 @@ pub(crate) fn request_samples() -> Vec<Vec<u8>> {
     let inner = TxnRequest { compare, success: vec![put.into(), range.into()], failure: Vec::new() };
     let delete = DeleteRangeRequest { key, range_end, prev_kv: true };
     let outer = TxnRequest { compare: Vec::new(), success: vec![inner.clone().into()], failure: vec![delete.into()] };
-    assert!(kv::checked(outer.clone(), LIMITS).is_ok());
+    assert!(kv::validate_txn(outer.clone(), LIMITS).is_ok());
     vec![grpc::frame(&inner).into(), grpc::frame(&outer).into(), inner.to_json(), outer.to_json(), b"500m".into()]
 }
 
@@ -60,12 +61,12 @@ pub(crate) fn credentials(bytes: &[u8]) {
     assert!(
         Logins::new(None, Default::default()).check_token(bytes, &Users::default().changed(&[user]).unwrap()).is_none()
     );
-    let _ = (login::basic(bytes), login::given_hash(&String::from_utf8_lossy(bytes)));
+    let _ = (login::parse_basic_credentials(bytes), login::parse_hash(&String::from_utf8_lossy(bytes)));
 }
 
 pub(crate) fn credentials_samples() -> Vec<Vec<u8>> {
     let hash = "JDJhJDEwJE45cW84dUxPaWNrZ3gyWk1SWm9NeWVJalpBZ2NmbDdwOTJsZEd4YWQ2OExKWmRMMTdsaFd5";
-    assert!(login::given_hash(hash).is_ok());
+    assert!(login::parse_hash(hash).is_ok());
     ["Basic YWxpY2U6c2VjcmV0", "Bearer AAAA_____wBhbGljZQ.AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA", hash]
         .map(Vec::from)
         .to_vec()

@@ -1,4 +1,4 @@
-//! Carries calls over HTTP/2.
+//! The gRPC transport for etcd's API.
 
 use std::future::poll_fn;
 use std::rc::Rc;
@@ -21,17 +21,17 @@ use super::{CallMetadata, Codec, Reply, Requests};
 use crate::api::AppState;
 use crate::service::backup;
 
-/// A client has 30 s to send a request, and to read each piece of a response.
+/// How long a client may take to send a request, or to read one piece of a response.
 const STALL: Duration = Duration::from_secs(30);
-/// The refusal of a stream waits up to 2 s for its first request.
+/// How long to wait for the client's first request on a stream before sending an error that is already known.
 const FIRST_REQUEST: Duration = Duration::from_secs(2);
 
-/// The handler for the listener.
+/// Returns the gRPC handler for the listener.
 pub(in crate::api) fn handler(app: Arc<AppState>) -> Grpc {
-    Arc::new(move |request, respond, peer| serve(app.clone(), request, respond, peer).map(drop).boxed_local())
+    Arc::new(move |request, respond, peer| serve_call(app.clone(), request, respond, peer).map(drop).boxed_local())
 }
 
-async fn serve(
+async fn serve_call(
     app: Arc<AppState>,
     request: Request<RecvStream>,
     mut respond: SendResponse<Bytes>,
@@ -42,12 +42,13 @@ async fn serve(
     response.headers_mut().insert(CONTENT_TYPE, grpc::CONTENT_TYPE);
     let reply = tokio::select! {
         biased;
-        reply = begin(&app, &head, body, &peer) => reply,
+        reply = start_call(&app, &head, body, &peer) => reply,
         _ = poll_fn(|cx| respond.poll_reset(cx)) => return Ok(()),
     };
     let is_watch = head.uri.path() == Method::Watch.grpc_path() && matches!(reply, Ok(Reply::Many(_)));
     let is_backup = head.uri.path() == Method::Snapshot.grpc_path();
-    // The headers are slices of the connection's buffer, which a long call must not keep.
+    // Drop the request headers now. They are slices of the connection's read buffer, and a long-running call would
+    // otherwise keep that whole buffer alive.
     drop(head);
     let reply = match reply {
         Ok(reply) => reply,
@@ -62,13 +63,14 @@ async fn serve(
     }
     let mut stream = respond.send_response(response, false)?;
     let mut trailers = HeaderMap::new();
-    let stalled = || async { if is_watch { app.events.stalled().await } else { sleep(max_pause).await } };
-    let result = send(&mut stream, reply, stalled).await?;
+    let stalled =
+        || async { if is_watch { app.events.wait_for_stall_timeout().await } else { sleep(max_pause).await } };
+    let result = send_reply(&mut stream, reply, stalled).await?;
     grpc::write_status(&result, &mut trailers);
     Ok(stream.send_trailers(trailers)?)
 }
 
-async fn begin(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &Peer) -> Result<Reply, Status> {
+async fn start_call(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &Peer) -> Result<Reply, Status> {
     let method = Method::of_grpc(head.uri.path()).ok_or_else(|| super::unknown_method(head.uri.path()))?;
     let header = |name: &str| head.headers.get(name).map(HeaderValue::as_bytes);
     let head = CallMetadata {
@@ -81,7 +83,7 @@ async fn begin(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &Peer)
     };
     let mut unread = Some(body);
     let read = async |limit| {
-        let mut inbox = Inbox::new(unread.take().ok_or_else(late)?, limit);
+        let mut inbox = Inbox::new(unread.take().ok_or_else(request_timed_out)?, limit);
         if super::is_client_streaming(method) {
             let client = peer.address;
             let requests = stream::try_unfold((app.clone(), inbox), move |(app, mut inbox)| async move {
@@ -90,7 +92,7 @@ async fn begin(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &Peer)
             });
             return Ok((Requests::Many(requests.boxed_local()), None));
         }
-        let mut share = app.load.body(peer.address, 0)?;
+        let mut share = app.load.admit_body(peer.address, 0)?;
         let only = async {
             let mut admit = |bytes| share.grow(bytes).map_err(|_| Status::OVERLOADED);
             match (inbox.next(&mut admit).await?, inbox.next(&mut admit).await?) {
@@ -98,38 +100,41 @@ async fn begin(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &Peer)
                 _ => Err(Status::new(Code::InvalidArgument, "this call takes exactly one request")),
             }
         };
-        let request = timeout(STALL, only).await.map_err(|_| late())??;
-        let in_flight = app.load.request(super::is_health(method))?;
+        let request = timeout(STALL, only).await.map_err(|_| request_timed_out())??;
+        let in_flight = app.load.admit_request(super::is_health(method))?;
         Ok((Requests::One(request), Some((share, in_flight))))
     };
-    let reply = super::answer(app, head, read).await;
-    if let Some(mut body) = unread.filter(|_| super::is_client_streaming(method)) {
-        // If a refusal overtakes the first request, Go's client reports a bare EOF instead of the reason.
+    let reply = super::handle(app, head, read).await;
+    if super::is_client_streaming(method)
+        && let Some(mut body) = unread
+    {
+        // The call was rejected, but wait for the client's first request before saying so. Otherwise Go's client
+        // reports a bare EOF instead of the reason.
         let _: Result<_, _> = timeout(FIRST_REQUEST, body.data()).await;
     }
     reply
 }
 
-/// The next request of a stream. The client may be silent for any time, but not in the middle of a request.
+/// Reads the next request of a stream. The client may be idle indefinitely, but not in the middle of a request.
 async fn next_request(app: &AppState, client: Remote, inbox: &mut Inbox) -> Result<Option<Bytes>, Status> {
-    let mut share = app.load.body(client, 0)?;
+    let mut share = app.load.admit_body(client, 0)?;
     share.grow(inbox.pending()).map_err(|_| Status::OVERLOADED)?;
     loop {
         let has_begun = inbox.pending() > 0;
         match timeout(STALL, inbox.next(|bytes| share.grow(bytes).map_err(|_| Status::OVERLOADED))).await {
             Ok(request) => return request,
-            Err(_) if has_begun => return Err(late()),
+            Err(_) if has_begun => return Err(request_timed_out()),
             Err(_) => {}
         }
     }
 }
 
-fn late() -> Status {
+fn request_timed_out() -> Status {
     Status::new(Code::DeadlineExceeded, "the request did not arrive within 30 s")
 }
 
-/// Sends the responses, and returns the result of the call. An error of this function resets the stream.
-async fn send<F: Future<Output = ()>>(
+/// Sends the responses and returns the call's status. The outer error means that the stream was reset.
+async fn send_reply<F: Future<Output = ()>>(
     stream: &mut SendStream<Bytes>,
     reply: Reply,
     stalled: impl Fn() -> F,

@@ -12,7 +12,7 @@ use muster_etcd_wire::messages::{
 };
 use tokio::time::Instant;
 
-use super::range::{self, MAX_AT_ONCE, Query, keys};
+use super::range::{self, MAX_AT_ONCE, Query, parse_key_range};
 use super::{Call, Reply, lease};
 use crate::api::state::WriteLimits;
 use crate::model::{
@@ -21,7 +21,7 @@ use crate::model::{
 };
 use crate::storage::state::Reader;
 
-/// The reads of a transaction's steps. It has the shape of the transaction.
+/// The reads that a transaction's steps need, in a tree with the same shape as the transaction.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     branches: [Vec<Read>; 2],
@@ -29,7 +29,7 @@ pub(super) struct Reads {
 
 #[derive(Debug)]
 enum Read {
-    /// For a range, and for a put or a delete that returns the old values.
+    /// The read for one step. It is `Some` for a range, and for a put or delete that returns previous values.
     Step(Option<Box<Query>>),
     Txn(Reads),
 }
@@ -37,10 +37,10 @@ enum Read {
 /// A step of the transaction returns keys, so the response needs a [`Reader`].
 struct NeedsReader;
 
-/// `Put`.
+/// Handles `Put`.
 pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse, Status> {
-    let lease = lease::id(request.lease);
-    let result = store(call, request).await;
+    let lease = lease::to_lease_id(request.lease);
+    let result = execute_put(call, request).await;
     // Outside a transaction, etcd reports a missing lease before a missing key.
     if let Some(lease) = lease
         && result.as_ref().err() == Some(&Status::NO_KEY)
@@ -50,95 +50,102 @@ pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse,
     result
 }
 
-async fn store(call: &Call, request: PutRequest) -> Result<PutResponse, Status> {
+async fn execute_put(call: &Call, request: PutRequest) -> Result<PutResponse, Status> {
     if request.prev_kv {
-        let (header, only) = Box::pin(alone(call, request.into())).await?;
+        let (header, only) = Box::pin(run_as_txn(call, request.into())).await?;
         return Ok(PutResponse { header, ..only.response_put.unwrap_or_default() });
     }
-    let written = write(call, checked_put(&request, call.app.etcd_limits)?.into()).await?;
+    let written = authorize_and_write(call, validate_put(&request, call.app.etcd_limits)?.into()).await?;
     Ok(PutResponse { header: call.header(written.revision), prev_kv: None })
 }
 
-/// `DeleteRange`.
+/// Handles `DeleteRange`.
 pub(super) async fn delete(call: &Call, request: DeleteRangeRequest) -> Result<Reply, Status> {
-    match (keys(&request.key, &request.range_end)?, request.prev_kv) {
+    match (parse_key_range(&request.key, &request.range_end)?, request.prev_kv) {
         (Keys::One(key), false) => {
-            let written = write(call, Operation::Delete(key, Condition::Always)).await?;
+            let written = authorize_and_write(call, Operation::Delete(key, Condition::Always)).await?;
             let header = call.header(written.revision);
-            call.one(&DeleteRangeResponse { header, deleted: written.existed as i64, prev_kvs: Vec::new() })
+            call.unary_reply(&DeleteRangeResponse { header, deleted: written.existed as i64, prev_kvs: Vec::new() })
         }
-        (Keys::One(_), true) | (_, false) => call.one(&delete_in_txn(call, request).await?),
+        (Keys::One(_), true) | (_, false) => call.unary_reply(&delete_in_txn(call, request).await?),
         (keys, true) => {
             // The previous values may not fit in memory, so they are streamed from the revision before the delete.
-            call.app.gate.allow_read(&call.caller, &keys)?;
+            call.app.gate.check_read_access(&call.caller, &keys)?;
             let hold = call.app.keyspace.hold_history(None);
             let response = delete_in_txn(call, DeleteRangeRequest { prev_kv: false, ..request.clone() }).await?;
             match response.deleted {
-                0 => call.one(&response),
-                _ => range::deleted(call, request, response, hold).await,
+                0 => call.unary_reply(&response),
+                _ => range::reply_with_deleted_values(call, request, response, hold).await,
             }
         }
     }
 }
 
 pub(super) async fn delete_in_txn(call: &Call, request: DeleteRangeRequest) -> Result<DeleteRangeResponse, Status> {
-    let (header, only) = alone(call, request.into()).await?;
+    let (header, only) = run_as_txn(call, request.into()).await?;
     Ok(DeleteRangeResponse { header, ..only.response_delete_range.unwrap_or_default() })
 }
 
-/// `Compact`.
+/// Handles `Compact`.
 pub(super) async fn compact(call: &Call, request: CompactionRequest) -> Result<Done, Status> {
     let compacted = call.app.keyspace.compact(request.revision.max(0) as u64, &call.caller.author, call.timeout);
     match call.caller.audit(format!("compact the history before revision {}", request.revision), compacted).await {
-        // An empty store begins at revision 1, which no compaction has dropped.
-        Ok(()) | Err(WriteError::Rejected(Rejection::Compacted { oldest: 1 })) => Ok(call.done()),
+        // An empty store starts at revision 1, so `oldest: 1` does not mean that an earlier compaction happened. Treat
+        // it as success.
+        Ok(()) | Err(WriteError::Rejected(Rejection::Compacted { oldest: 1 })) => Ok(call.header_only_response()),
         Err(error) => Err(error.into()),
     }
 }
 
-pub(super) async fn write(call: &Call, operation: Operation) -> Result<crate::model::Written, Status> {
-    call.app.gate.allow_operation(&call.caller, &operation)?;
+pub(super) async fn authorize_and_write(call: &Call, operation: Operation) -> Result<crate::model::Written, Status> {
+    call.app.gate.check_operation_access(&call.caller, &operation)?;
     Ok(call.app.keyspace.write(operation, call.caller.origin(), call.timeout).await?)
 }
 
-async fn alone(call: &Call, operation: RequestOp) -> Result<(Option<Header>, ResponseOp), Status> {
+async fn run_as_txn(call: &Call, operation: RequestOp) -> Result<(Option<Header>, ResponseOp), Status> {
     let mut response = txn(call, TxnRequest { success: vec![operation], ..TxnRequest::default() }).await?;
     Ok((response.header, response.responses.pop().unwrap_or_default()))
 }
 
-/// `Txn`.
+/// Handles `Txn`.
 pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse, Status> {
+    // As in etcd, a transaction is serializable only if it consists entirely of serializable ranges.
     let is_serializable = |op: &RequestOp| op.request_range.as_ref().is_some_and(|range| range.serializable);
     let linearizable = !request.success.iter().chain(&request.failure).all(is_serializable)
         || request.success.len() + request.failure.len() == 0;
-    let (txn, reads) = checked(request, call.app.etcd_limits)?;
+    let (txn, reads) = validate_txn(request, call.app.etcd_limits)?;
     let txn = Arc::new(txn);
     let keyspace = &call.app.keyspace;
     if linearizable || !txn.only_reads() {
         keyspace.await_leader_contact(call.timeout).await?;
     }
+    // Check the permissions for the operations, and for the previous values that they return.
     let operation = Operation::Txn(txn.clone());
-    call.app.gate.allow_operation(&call.caller, &operation)?;
+    call.app.gate.check_operation_access(&call.caller, &operation)?;
     let read_keys = reads.keys();
-    let allow_reads = || read_keys.iter().try_for_each(|keys| call.app.gate.allow_read(&call.caller, keys));
+    let allow_reads = || read_keys.iter().try_for_each(|keys| call.app.gate.check_read_access(&call.caller, keys));
     allow_reads()?;
     let (response, revision) = if txn.only_reads() {
+        // A read-only transaction bypasses the log and runs on a snapshot.
         let read = move |reader: &Reader| reads.respond(&txn, &reader.decide(&txn)?, reader);
         let reading = Box::pin(call.scan(None, call.freshness(!linearizable), read)).await?;
-        call.app.gate.allow_operation(&call.caller, &operation)?;
+        call.app.gate.check_operation_access(&call.caller, &operation)?;
         (reading.data, reading.revision)
     } else {
+        // Prevent compaction of the history, so that the results can still be read after the transaction is applied.
         let deadline = Instant::now() + call.timeout;
         let _hold = keyspace.hold_history(txn.oldest_read());
         let outcome = keyspace.apply_txn(txn.clone(), call.caller.origin(), deadline).await?;
         let revision = outcome.revision;
-        // Most transactions read nothing in the branch that they take, and need no thread.
+        // Try to build the response without reading any keys. This works for most transactions, and avoids a switch to
+        // a blocking thread.
         match reads.respond_without_reading(&txn, &outcome) {
             Ok(response) => (response, revision),
             Err(NeedsReader) => {
                 let read = move |reader: &Reader| reads.respond(&txn, &outcome, reader);
                 let response = Box::pin(keyspace.read_results(revision, deadline, read)).await?;
-                // The log does not say which previous values the client wants, so the replicas have not checked them.
+                // Check the read permissions again. The replicas could not check them when they applied the
+                // transaction, because the log entry does not say which previous values are returned.
                 allow_reads()
                     .map_err(|_| WriteError::NoResults(revision, Rejection::Denied(AccessError::Keys).into()))?;
                 (response, revision)
@@ -148,14 +155,14 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
     Ok(TxnResponse { header: call.header(revision), ..response })
 }
 
-/// Checks a transaction, and translates it for the keyspace.
-pub(super) fn checked(request: TxnRequest, limits: WriteLimits) -> Result<(Txn, Reads), Status> {
-    let (txn, reads) = translate(request, limits, &Cell::new(limits.nested_operations()))?;
+/// Validates a transaction and translates it for the keyspace.
+pub(super) fn validate_txn(request: TxnRequest, limits: WriteLimits) -> Result<(Txn, Reads), Status> {
+    let (txn, reads) = translate_txn(request, limits, &Cell::new(limits.max_nested_operations()))?;
     txn.check(limits.txn_operations)?;
     Ok((txn, reads))
 }
 
-fn translate(request: TxnRequest, limits: WriteLimits, left: &Cell<usize>) -> Result<(Txn, Reads), Status> {
+fn translate_txn(request: TxnRequest, limits: WriteLimits, left: &Cell<usize>) -> Result<(Txn, Reads), Status> {
     let TxnRequest { compare: compares, success, failure } = request;
     let largest = compares.len().max(success.len()).max(failure.len());
     let room = limits.txn_operations.checked_sub(largest).ok_or(Status::TOO_MANY_OPERATIONS)?;
@@ -163,21 +170,16 @@ fn translate(request: TxnRequest, limits: WriteLimits, left: &Cell<usize>) -> Re
     let count = compares.len() + success.len() + failure.len();
     let remaining = left.get().checked_sub(count).ok_or(Status::TOO_MANY_OPERATIONS)?;
     left.set(remaining);
-    let compares = compares.into_iter().map(compare).collect::<Result<_, _>>()?;
+    let compares = compares.into_iter().map(translate_compare).collect::<Result<_, _>>()?;
     let branch = |operations: Vec<RequestOp>| {
-        operations.into_iter().map(|op| step(op, limits, left)).collect::<Result<(Vec<_>, Vec<_>), _>>()
+        operations.into_iter().map(|op| translate_operation(op, limits, left)).collect::<Result<(Vec<_>, Vec<_>), _>>()
     };
     let (then, then_reads) = branch(success)?;
     let (otherwise, otherwise_reads) = branch(failure)?;
     Ok((Txn { compares, then, otherwise }, Reads { branches: [then_reads, otherwise_reads] }))
 }
 
-fn step(operation: RequestOp, limits: WriteLimits, left: &Cell<usize>) -> Result<(Step, Read), Status> {
-    let old_values = |wanted: bool, key: Bytes, range_end: Bytes| {
-        let query =
-            wanted.then(|| Query::new(RangeRequest { key, range_end, ..RangeRequest::default() }).map(Box::new));
-        query.transpose().map(Read::Step)
-    };
+fn translate_operation(operation: RequestOp, limits: WriteLimits, left: &Cell<usize>) -> Result<(Step, Read), Status> {
     Ok(match operation {
         RequestOp { request_range: Some(range), .. } => {
             let query = Query::new(*range)?;
@@ -187,28 +189,37 @@ fn step(operation: RequestOp, limits: WriteLimits, left: &Cell<usize>) -> Result
             )
         }
         RequestOp { request_put: Some(put), .. } => {
-            (Step::Put(checked_put(&put, limits)?), old_values(put.prev_kv, put.key, Bytes::new())?)
+            (Step::Put(validate_put(&put, limits)?), previous_values_read(put.prev_kv, put.key, Bytes::new())?)
         }
         RequestOp { request_delete_range: Some(delete), .. } => (
-            Step::Delete(keys(&delete.key, &delete.range_end)?),
-            old_values(delete.prev_kv, delete.key, delete.range_end)?,
+            Step::Delete(parse_key_range(&delete.key, &delete.range_end)?),
+            previous_values_read(delete.prev_kv, delete.key, delete.range_end)?,
         ),
         RequestOp { request_txn: Some(nested), .. } => {
-            translate(*nested, limits, left).map(|(txn, reads)| (Step::Txn(txn), Read::Txn(reads)))?
+            translate_txn(*nested, limits, left).map(|(txn, reads)| (Step::Txn(txn), Read::Txn(reads)))?
         }
         _ => return Err(Status::NO_KEY),
     })
 }
 
-fn checked_put(request: &PutRequest, limits: WriteLimits) -> Result<Put, Status> {
-    let key = keys(&request.key, &Bytes::new())?.start().clone();
+/// Returns the read for the previous values of a put or delete, if the client `wanted` them.
+fn previous_values_read(wanted: bool, key: Bytes, range_end: Bytes) -> Result<Read, Status> {
+    if !wanted {
+        return Ok(Read::Step(None));
+    }
+    let query = Query::new(RangeRequest { key, range_end, ..RangeRequest::default() })?;
+    Ok(Read::Step(Some(Box::new(query))))
+}
+
+fn validate_put(request: &PutRequest, limits: WriteLimits) -> Result<Put, Status> {
+    let key = parse_key_range(&request.key, &Bytes::new())?.start().clone();
     let value = match (request.ignore_value, request.value.len()) {
         (true, 0) => None,
         (true, _) => return Err(Status::VALUE_PROVIDED),
         (false, length) if length > limits.value_size => return Err(Status::TOO_LARGE),
         (false, _) => Some(request.value.clone()),
     };
-    let lifetime = match (request.ignore_lease, lease::id(request.lease)) {
+    let lifetime = match (request.ignore_lease, lease::to_lease_id(request.lease)) {
         (true, None) => Lifetime::Unchanged,
         (true, Some(_)) => return Err(Status::LEASE_PROVIDED),
         (false, lease) => lease.map_or(Lifetime::Unlimited, Lifetime::Lease),
@@ -216,8 +227,8 @@ fn checked_put(request: &PutRequest, limits: WriteLimits) -> Result<Put, Status>
     Ok(Put { key, value, content_type: None, lifetime })
 }
 
-fn compare(compare: pb::Compare) -> Result<Compare, Status> {
-    let keys = keys(&compare.key, &compare.range_end)?;
+fn translate_compare(compare: pb::Compare) -> Result<Compare, Status> {
+    let keys = parse_key_range(&compare.key, &compare.range_end)?;
     let invalid = || Status::new(muster_etcd_wire::Code::InvalidArgument, "a compare has an unknown result or target");
     let relation = match compare.result {
         CompareResult::EQUAL => Relation::Equal,
@@ -244,7 +255,7 @@ fn compare(compare: pb::Compare) -> Result<Compare, Status> {
 }
 
 impl Reads {
-    /// The keys that any branch returns.
+    /// Returns all keys and ranges whose values the transaction may return, in either branch.
     fn keys(&self) -> Vec<Keys> {
         let mut keys = Vec::new();
         for read in self.branches.iter().flatten() {
@@ -256,20 +267,21 @@ impl Reads {
         keys
     }
 
-    /// The response without its header.
+    /// Builds the transaction's response, without its header. Uses `reader` for the keys that the steps return.
     fn respond(&self, txn: &Txn, outcome: &TxnOutcome, reader: &Reader) -> Result<TxnResponse, ReadError> {
         let mut room = MAX_AT_ONCE;
         self.respond_with(txn, outcome, |query, steps, at| {
-            query.whole(&reader.before_step(outcome, steps, at)?, &mut room)
+            query.read_whole_response(&reader.before_step(outcome, steps, at)?, &mut room)
         })
     }
 
-    /// The response without its header, if no step that ran returns keys.
+    /// Builds the response without its header, provided that no executed step returns keys.
     fn respond_without_reading(&self, txn: &Txn, outcome: &TxnOutcome) -> Result<TxnResponse, NeedsReader> {
         self.respond_with(txn, outcome, |_, _, _| Err(NeedsReader))
     }
 
-    /// Builds a response. `read` gets the query of a step, all steps that ran, and the index of that step.
+    /// Builds the transaction's response, calling `read` for each executed step that returns keys. The arguments of
+    /// `read` are the step's query, the list of all executed steps, and the step's index in that list.
     fn respond_with<E>(
         &self,
         txn: &Txn,
@@ -279,7 +291,7 @@ impl Reads {
         let steps = txn.steps(&outcome.path);
         let mut at = 0;
         let before = outcome.revision - u64::from(outcome.changes(&steps));
-        self.walk(&mut outcome.path.iter(), &mut |query| {
+        self.build_branch_responses(&mut outcome.path.iter(), &mut |query| {
             let step = steps[at];
             let existed = outcome.existed[at];
             let mut range = match query {
@@ -287,7 +299,7 @@ impl Reads {
                 _ => pb::RangeResponse::default(),
             };
             at += 1;
-            // Each result has the revision of the store after its step.
+            // Each step's result carries the store's revision as of the end of that step.
             let header = Some(Header {
                 revision: (before + u64::from(outcome.changes(&steps[..at]))) as i64,
                 ..Header::default()
@@ -305,8 +317,9 @@ impl Reads {
         })
     }
 
-    /// Follows a path, and has `step` make the result of each put, delete and range.
-    fn walk<E>(
+    /// Builds the responses of the executed branch. `path` says for this and each nested transaction whether its
+    /// conditions held. `step` builds the result of each put, delete and range.
+    fn build_branch_responses<E>(
         &self,
         path: &mut std::slice::Iter<'_, bool>,
         step: &mut impl FnMut(Option<&Query>) -> Result<ResponseOp, E>,
@@ -314,9 +327,10 @@ impl Reads {
         let succeeded = path.next() == Some(&true);
         let responses = self.branches[usize::from(!succeeded)].iter().map(|read| match read {
             Read::Step(query) => step(query.as_deref()),
-            Read::Txn(nested) => {
-                Ok(ResponseOp { response_txn: Some(nested.walk(path, step)?), ..ResponseOp::default() })
-            }
+            Read::Txn(nested) => Ok(ResponseOp {
+                response_txn: Some(nested.build_branch_responses(path, step)?),
+                ..ResponseOp::default()
+            }),
         });
         Ok(TxnResponse { header: Some(Header::default()), succeeded, responses: responses.collect::<Result<_, _>>()? })
     }

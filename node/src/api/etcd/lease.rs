@@ -1,4 +1,4 @@
-//! The service `Lease`.
+//! etcd's `Lease` service.
 
 use std::num::NonZeroU64;
 use std::time::Duration;
@@ -15,18 +15,18 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{Call, MAX_WAIT, Messages, Reply, kv};
 use crate::model::{LeaseId, Operation, ReadError, Rejection};
 
-/// The limits of etcd, in seconds.
+/// etcd's TTL limits, in seconds.
 const MIN_TTL: i64 = 2;
 const MAX_TTL: i64 = 9_000_000_000;
-/// A client sends the renewals of all its leases over one stream. 128 of them are under way at a time.
+/// How many renewals of one stream run concurrently. A client renews all its leases over a single stream.
 const RENEWALS: usize = 128;
 
-/// The lease with this number; `None` for 0.
-pub(super) fn id(number: i64) -> Option<LeaseId> {
+/// Converts etcd's lease ID, where 0 means no lease.
+pub(super) fn to_lease_id(number: i64) -> Option<LeaseId> {
     NonZeroU64::new(number as u64).map(LeaseId)
 }
 
-/// `LeaseGrant`.
+/// Handles `LeaseGrant`.
 pub(super) async fn grant(call: &Call, request: LeaseGrantRequest) -> Result<LeaseResponse, Status> {
     let ttl = request.ttl.max(MIN_TTL);
     if ttl > MAX_TTL {
@@ -35,50 +35,57 @@ pub(super) async fn grant(call: &Call, request: LeaseGrantRequest) -> Result<Lea
     let granted = call
         .app
         .keyspace
-        .grant(id(request.id), Duration::from_secs(ttl as u64), call.caller.origin(), call.timeout)
+        .grant(to_lease_id(request.id), Duration::from_secs(ttl as u64), call.caller.origin(), call.timeout)
         .await?;
-    Ok(LeaseResponse { header: call.now(), id: granted.0.get() as i64, ttl })
+    Ok(LeaseResponse { header: call.current_header(), id: granted.0.get() as i64, ttl })
 }
 
-/// `LeaseRevoke`.
+/// Handles `LeaseRevoke`.
 pub(super) async fn revoke(call: &Call, request: Lease) -> Result<Done, Status> {
-    let written = kv::write(call, Operation::Revoke(id(request.id).ok_or(Status::NO_LEASE)?)).await?;
+    let written =
+        kv::authorize_and_write(call, Operation::Revoke(to_lease_id(request.id).ok_or(Status::NO_LEASE)?)).await?;
     Ok(Done { header: call.header(written.revision) })
 }
 
-/// `LeaseKeepAlive`. A lease that has ended has the TTL 0.
+/// Handles `LeaseKeepAlive`. An expired or revoked lease is reported with a TTL of 0.
 pub(super) fn keep_alive(call: Call, requests: Messages) -> Reply {
     let own = call.clone();
     let renew = move |request: Result<_, Status>| {
         let call = own.clone();
-        // In a task of its own, because this stream is not polled while its client does not read.
+        // Run each renewal in its own task. Otherwise it would stall whenever the client stops reading responses,
+        // because this stream is not polled then.
         let renewal = Box::pin(async move {
             let request: Lease = call.codec.decode(request?)?;
-            let header = call.now();
-            let _share = call.app.load.request(false)?;
-            let Some(id) = id(request.id) else { return Ok(LeaseResponse { header, id: 0, ttl: 0 }) };
-            call.app.gate.allow_leases(&call.caller, Access::Write, vec![id], MAX_WAIT).await?;
-            let ttl = unless_ended(call.app.keyspace.renew(id, MAX_WAIT).await)?;
+            let header = call.current_header();
+            let _share = call.app.load.admit_request(false)?;
+            let Some(id) = to_lease_id(request.id) else { return Ok(LeaseResponse { header, id: 0, ttl: 0 }) };
+            call.app.gate.check_lease_access(&call.caller, Access::Write, vec![id], MAX_WAIT).await?;
+            let ttl = none_if_lease_missing(call.app.keyspace.renew(id, MAX_WAIT).await)?;
             Ok(LeaseResponse { header, id: request.id, ttl: ttl.map_or(0, seconds) })
         });
         AbortOnDropHandle::new(tokio::task::spawn_local(renewal)).map(|done| done.unwrap_or(Err(Status::STOPPED)))
     };
-    call.many(requests.map(renew).buffered(RENEWALS))
+    call.streaming_reply(requests.map(renew).buffered(RENEWALS))
 }
 
-/// `LeaseTimeToLive`. A lease that has ended has the TTL -1.
+/// Handles `LeaseTimeToLive`. An expired or revoked lease is reported with a TTL of -1.
 pub(super) async fn time_to_live(
     call: &Call,
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, Status> {
-    let ended =
-        || LeaseTimeToLiveResponse { header: call.now(), id: request.id, ttl: -1, granted_ttl: 0, keys: Vec::new() };
-    let Some(id) = id(request.id) else { return Ok(ended()) };
+    let ended = || LeaseTimeToLiveResponse {
+        header: call.current_header(),
+        id: request.id,
+        ttl: -1,
+        granted_ttl: 0,
+        keys: Vec::new(),
+    };
+    let Some(id) = to_lease_id(request.id) else { return Ok(ended()) };
     let limit = if request.keys { usize::MAX } else { 0 };
-    let found = unless_ended(call.app.keyspace.lease(id, None, limit, call.timeout).await)?;
+    let found = none_if_lease_missing(call.app.keyspace.lease(id, None, limit, call.timeout).await)?;
     let Some((time, keys)) = found else { return Ok(ended()) };
     let keys = if request.keys { keys } else { Vec::new() };
-    call.app.gate.allow_leased_keys(&call.caller, id, &keys)?;
+    call.app.gate.check_leased_keys_readable(&call.caller, id, &keys)?;
     Ok(LeaseTimeToLiveResponse {
         ttl: time.remaining.as_secs() as i64,
         granted_ttl: seconds(time.ttl),
@@ -87,19 +94,19 @@ pub(super) async fn time_to_live(
     })
 }
 
-/// `LeaseLeases`.
+/// Handles `LeaseLeases`.
 pub(super) async fn list(call: &Call, _: Empty) -> Result<LeaseLeasesResponse, Status> {
     let ids = call.app.keyspace.leases(call.timeout).await?;
     let leases = ids.iter().map(|id| Lease { id: id.0.get() as i64 }).collect();
-    call.app.gate.allow_leases(&call.caller, Access::Read, ids, call.timeout).await?;
-    Ok(LeaseLeasesResponse { header: call.now(), leases })
+    call.app.gate.check_lease_access(&call.caller, Access::Read, ids, call.timeout).await?;
+    Ok(LeaseLeasesResponse { header: call.current_header(), leases })
 }
 
 fn seconds(ttl: Duration) -> i64 {
     ttl.as_secs() as i64
 }
 
-fn unless_ended<T>(result: Result<T, ReadError>) -> Result<Option<T>, ReadError> {
+fn none_if_lease_missing<T>(result: Result<T, ReadError>) -> Result<Option<T>, ReadError> {
     match result {
         Err(ReadError::Rejected(Rejection::NoLease(_))) => Ok(None),
         result => result.map(Some),

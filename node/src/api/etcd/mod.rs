@@ -3,7 +3,7 @@
 //! ```text
 //! gRPC (grpc.rs) ───────────────┐
 //!                               ├──> Call ──> kv, range, watch, lease, election, cluster, auth ──> keyspace, admin
-//! JSON (api/http/gateway.rs) ───┘
+//! JSON (http/routes/gateway.rs) ┘
 //! ```
 //!
 //! Handlers take and return messages. Only the [`Codec`] knows whether those are protobuf or JSON.
@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-pub(crate) use auth::permission;
+pub(crate) use auth::parse_permission;
 use bytes::Bytes;
 pub(super) use codec::Codec;
 pub(super) use error::unknown_method;
@@ -49,43 +49,45 @@ use crate::model::{Freshness, ReadError, Reading};
 use crate::storage::state::Reader;
 use crate::trace::{self, Phase};
 
-/// The release of etcd whose behaviour this API has. Clients choose features by it, and parse it as three numbers.
+/// The etcd version that this API emulates. Clients parse it as three numbers and use it to detect features.
 pub(super) const VERSION: &str = "3.6.0";
-/// 7 s, as in etcd. After that, a client with a later deadline has time left to ask another node.
+/// The maximum time that the server lets a call wait, as in etcd. If the client's own deadline is later, it still has
+/// time to try another node.
 const MAX_WAIT: Duration = Duration::from_secs(7);
-/// A call that requires a leader ends after one second without one: longer than an election.
-const LEADERLESS: Duration = Duration::from_secs(1);
-/// 64 KiB for each request in a stream, which hold two of the longest keys.
+/// How long a call with the `hasleader` flag waits for a leader before it fails. This is longer than a normal election.
+const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The size limit for each request in a client stream. It is enough for a watch request with two maximum-length keys.
 const STREAMED_REQUEST: usize = 64 << 10;
-/// 4 KiB for a request of a client that lacks a user or a certificate.
+/// The request size limit for an unauthenticated client.
 const UNAUTHENTICATED_REQUEST: usize = 4 << 10;
-/// The budget of `Health/Watch`, the only call that such a client can keep open. A proxy may carry it on a connection
-/// that the listener trusts.
+/// The limit on concurrent unauthenticated `Health/Watch` calls, the only call that can stay open without credentials.
+/// The listener's limit for untrusted connections is not enough, because a proxy may send such calls over a connection
+/// that another client has authenticated.
 const MAX_HEALTH_WATCHES: usize = 4_096;
 
-/// The state of this API on a node.
+/// The per-node state of the etcd API: caches, limits and metrics.
 #[derive(Debug)]
 pub(super) struct Etcd {
-    /// The URL scheme of the client ports of all members.
+    /// The URL scheme (`http` or `https`) used for the client URLs in `MemberList`.
     scheme: &'static str,
     counts: Arc<range::Counts>,
     health_watches: Budget,
-    /// For each method, its calls by code, and their times.
+    /// For each method, its call counts by status code, and its latencies.
     calls: Vec<([AtomicU64; Code::ALL.len()], Latencies)>,
 }
 
-/// The metadata of a call, as a transport has read it.
+/// The metadata of a call, as parsed by its transport.
 pub(super) struct CallMetadata<'a> {
     pub(super) method: Method,
     pub(super) codec: Codec,
     pub(super) credentials: Option<&'a [u8]>,
     pub(super) peer: Option<&'a Peer>,
     pub(super) timeout: Option<Duration>,
-    /// The metadata `hasleader`.
+    /// Whether the client set the `hasleader` flag, which asks the call to fail if the node has no leader.
     pub(super) needs_leader: bool,
 }
 
-/// Encoded messages.
+/// A stream of encoded messages.
 pub(super) type Messages = LocalBoxStream<'static, Result<Bytes, Status>>;
 
 /// The encoded responses of a stream.
@@ -94,36 +96,36 @@ pub(super) type Responses = LocalBoxStream<'static, Result<Parts, Status>>;
 /// The requests of a call.
 pub(super) enum Requests {
     One(Bytes),
-    /// Only if [`is_client_streaming`].
+    /// A stream of requests, for methods where [`is_client_streaming`] is true.
     Many(Messages),
 }
 
 /// The responses of a call, ready to be sent.
 pub(super) enum Reply {
     One(Bytes),
-    /// The pieces of one long response.
+    /// A single response that is too large to buffer, as a stream of pieces.
     Long(Messages),
     Many(Responses),
 }
 
-/// A call whose client is authenticated.
+/// The context that a handler gets for one authenticated call.
 #[derive(Clone)]
 struct Call {
     app: Arc<AppState>,
     codec: Codec,
     caller: Caller,
     timeout: Duration,
-    /// The timeout that the client has sent, which may be longer.
+    /// The timeout that the client sent. Unlike `timeout`, it is not capped at [`MAX_WAIT`].
     client_timeout: Option<Duration>,
 }
 
-/// Whether a method tells only whether the node is well.
+/// Whether a method is a health check.
 pub(super) fn is_health(method: Method) -> bool {
     matches!(method, Method::HealthCheck | Method::HealthWatch)
 }
 
-/// Whether a method should answer promptly.
-fn is_timed(method: Method) -> bool {
+/// Whether a method is expected to respond promptly.
+fn expects_prompt_response(method: Method) -> bool {
     use Method::*;
     matches!(
         method,
@@ -136,13 +138,13 @@ pub(super) fn is_client_streaming(method: Method) -> bool {
     matches!(method, Method::Watch | Method::LeaseKeepAlive)
 }
 
-/// What a call needs from this node, and the privilege that it requires. Handlers check keys separately, and a
-/// transaction that writes waits for a leader by itself.
-fn policy(method: Method) -> (CallClass, Level) {
+/// Returns a method's admission class and required privilege. Handlers check keys separately, and a transaction that
+/// writes waits for a leader in its handler.
+fn access_policy(method: Method) -> (CallClass, Level) {
     use Method::*;
     match method {
         HealthCheck | HealthWatch => (CallClass::Health, Level::Anyone),
-        // Each watch is checked when it is created.
+        // `Watch` is open to anyone here, because permissions are checked for each watch created on the stream.
         Authenticate | AuthStatus | Watch => (CallClass::Read, Level::Anyone),
         Range | RangeStream | Txn | Observe | MemberList | Status | Alarm => (CallClass::Read, Level::User),
         Snapshot => (CallClass::Read, Level::Root),
@@ -155,15 +157,18 @@ fn policy(method: Method) -> (CallClass, Level) {
     }
 }
 
-/// Answers a call, and counts it. `read` gets the length limit of a request. It runs only once the client is admitted,
-/// and returns what must stay reserved until the call is answered.
-pub(super) async fn answer<R>(
+/// Handles a call and records its metrics.
+///
+/// `read` receives the request size limit and is called only after the client has been admitted. It returns the
+/// requests, and any permits that must be held until the response is ready.
+pub(super) async fn handle<R>(
     app: &Arc<AppState>,
     head: CallMetadata<'_>,
     read: impl AsyncFnOnce(usize) -> Result<(Requests, R), Status>,
 ) -> Result<Reply, Status> {
     let method = head.method;
-    let observer = Observer::new(app, method.name(), head.peer.and_then(|peer| peer.address), is_timed(method));
+    let observer =
+        Observer::new(app, method.name(), head.peer.and_then(|peer| peer.address), expects_prompt_response(method));
     let reply = observer.run(pin!(serve(app, head, read))).await;
     let took = observer.elapsed();
     let (codes, times) = &app.etcd.calls[method as usize];
@@ -179,61 +184,79 @@ async fn serve<R>(
     read: impl AsyncFnOnce(usize) -> Result<(Requests, R), Status>,
 ) -> Result<Reply, Status> {
     let CallMetadata { method, codec, credentials, peer, timeout, needs_leader } = head;
-    let (class, level) = policy(method);
-    // Health checks need no certificate, so they must not reveal whether a password is right.
-    let credentials = credentials.filter(|_| !is_health(method));
+    let (class, level) = access_policy(method);
+    // Ignore credentials on health checks. These calls are open to clients without a certificate, who must not be able
+    // to use them to test passwords.
+    let credentials = if is_health(method) { None } else { credentials };
     let timeout = timeout.map_or(MAX_WAIT, |given| given.min(MAX_WAIT));
-    // A client that requires a leader wants to move on to another node quickly.
-    let wait = || if needs_leader && app.keyspace.leader().is_none() { timeout.min(LEADERLESS) } else { timeout };
+
+    // Wait until this node can serve the call. If the client set `hasleader` and there is no leader, wait only briefly,
+    // so that the client can fail over to another node.
+    let wait =
+        || if needs_leader && app.keyspace.leader().is_none() { timeout.min(NO_LEADER_TIMEOUT) } else { timeout };
     admission::admit(app, class, peer, credentials, wait).await?;
     if needs_leader && app.keyspace.leader().is_none() {
-        let _permit = app.load.unidentified(peer)?;
+        let _permit = app.load.admit_unauthenticated_wait(peer)?;
         Box::pin(require_leader(app)).await?;
     }
     if !is_health(method) && app.keyspace.history().is_none() {
-        // Before that, the store is at revision 0, which clients take for an error.
+        // Wait until the node has begun to record history. Before that, the store is at revision 0, which etcd's
+        // clients treat as an error.
         Box::pin(app.keyspace.wait_for_history(Instant::now() + timeout)).await?;
     }
+    // Authenticate the client. Some calls are open to anyone, but unauthenticated clients get tighter limits.
     let caller = app.gate.identify(credentials, peer).await?;
-    app.gate.allow_call(&caller, level, method.name())?;
-    let denial = if level == Level::Anyone { app.gate.allow(&caller, Level::User).err() } else { None };
+    app.gate.check_level_and_audit(&caller, level, method.name())?;
+    let denial = if level == Level::Anyone { app.gate.check_level(&caller, Level::User).err() } else { None };
     let is_unauthenticated = peer.is_some_and(|peer| peer.missing_credential.is_some()) || denial.is_some();
-    let needs_place = is_unauthenticated && method == Method::HealthWatch;
-    let place = needs_place.then(|| app.etcd.health_watches.take(caller.address, 1));
-    let place = place.transpose().map_err(|_| Status::OVERLOADED)?;
+    let health_watch_permit = if is_unauthenticated && method == Method::HealthWatch {
+        Some(app.etcd.health_watches.take(caller.address, 1).map_err(|_| Status::OVERLOADED)?)
+    } else {
+        None
+    };
+
+    // Read the request.
     let limit = if is_client_streaming(method) {
         STREAMED_REQUEST
     } else {
-        app.gate.request_limit(&caller, app.max_request_size())
+        app.gate.request_size_limit(&caller, app.max_request_size())
     };
     let phase = trace::enter(Phase::Receiving);
     let (requests, _reserved) = read(if is_unauthenticated { UNAUTHENTICATED_REQUEST } else { limit }).await?;
     drop(phase);
-    // The client chooses how long its request takes to arrive.
-    app.gate.allow(&caller, level)?;
+    // Check the privilege level again, because it may have been revoked while the client was sending its request.
+    app.gate.check_level(&caller, level)?;
     if let Requests::One(request) = &requests {
         codec.check_complexity(method, request, app.etcd_limits)?;
     }
+    // Run the handler.
     let call = Call { app: app.clone(), codec, caller, timeout, client_timeout: head.timeout };
     let reply = match (method, requests) {
         (Method::Watch, Requests::Many(requests)) => watch::serve(call, requests),
         (_, Requests::Many(requests)) => lease::keep_alive(call, requests),
         (Method::Range, Requests::One(request)) => range::range(&call, codec.decode(request)?).await?,
-        // Boxed, because every call would pay for the size of these futures.
-        (Method::Put, Requests::One(request)) => call.one(&Box::pin(kv::put(&call, codec.decode(request)?)).await?)?,
+        // Box these handlers' large futures. Otherwise they would enlarge this function's future for every call.
+        (Method::Put, Requests::One(request)) => {
+            call.unary_reply(&Box::pin(kv::put(&call, codec.decode(request)?)).await?)?
+        }
         (_, Requests::One(request)) => Box::pin(dispatch(&call, method, request)).await?,
     };
+    // For a streaming reply, add the conditions under which the server ends the stream.
     Ok(match (reply, denial) {
-        // Without a user, a watch can only be refused. The client logs in, and opens another stream.
+        // The client is unauthenticated, so any watch that it creates is rejected. Send the first rejection and close
+        // the stream, which makes the client log in and open a new stream.
         (Reply::Many(mut responses), Some(denial)) if method == Method::Watch => {
-            // The requests of JSON have all arrived. It must not wait, because it counts as a request in flight.
-            let patience = if codec == Codec::Json { Duration::ZERO } else { MAX_WAIT };
-            let refusal = Box::pin(tokio::time::timeout(patience, responses.next())).await.ok().flatten();
-            Reply::One(refusal.ok_or(denial)??.concat().into())
+            // With JSON, all requests arrived in the body, so don't wait for more. Waiting would needlessly count
+            // against the limit on in-flight requests.
+            let wait = if codec == Codec::Json { Duration::ZERO } else { MAX_WAIT };
+            match Box::pin(tokio::time::timeout(wait, responses.next())).await {
+                Ok(Some(rejection)) => Reply::One(rejection?.concat().into()),
+                Ok(None) | Err(_) => return Err(denial.into()),
+            }
         }
         (Reply::Many(responses), _) => {
-            let responses = Guarded::new(responses, place).boxed_local();
-            Reply::Many(until_ended(app.clone(), needs_leader, responses))
+            let responses = Guarded::new(responses, health_watch_permit).boxed_local();
+            Reply::Many(end_on_stop_or_leader_loss(app.clone(), needs_leader, responses))
         }
         (reply, _) => reply,
     })
@@ -242,7 +265,7 @@ async fn serve<R>(
 async fn dispatch(call: &Call, method: Method, request: Bytes) -> Result<Reply, Status> {
     macro_rules! unary {
         ($handler:path) => {
-            call.one(&$handler(call, call.codec.decode(request)?).await?)
+            call.unary_reply(&$handler(call, call.codec.decode(request)?).await?)
         };
     }
     macro_rules! streaming {
@@ -262,25 +285,25 @@ async fn dispatch(call: &Call, method: Method, request: Bytes) -> Result<Reply, 
         LeaseTimeToLive => unary!(lease::time_to_live),
         LeaseLeases => unary!(lease::list),
         MemberAdd | MemberUpdate => Err(cluster::MEMBERS_JOIN),
-        MemberRemove => unary!(cluster::remove),
-        MemberList => unary!(cluster::members),
-        MemberPromote => unary!(cluster::promote),
+        MemberRemove => unary!(cluster::remove_member),
+        MemberList => unary!(cluster::list_members),
+        MemberPromote => unary!(cluster::promote_member),
         Alarm => unary!(cluster::alarm),
         Status => unary!(cluster::status),
-        Defragment => call.one(&call.done()),
-        Hash | HashKv => unary!(cluster::hash),
+        Defragment => call.unary_reply(&call.header_only_response()),
+        Hash | HashKv => unary!(cluster::hash_keys),
         Snapshot => streaming!(cluster::snapshot),
         MoveLeader => unary!(cluster::move_leader),
         Downgrade => unary!(cluster::downgrade),
         AuthStatus => unary!(auth::status),
         Authenticate => unary!(auth::authenticate),
-        UserGet => unary!(auth::user),
-        UserList => unary!(auth::users),
-        RoleGet => unary!(auth::role),
-        RoleList => unary!(auth::roles),
+        UserGet => unary!(auth::get_user),
+        UserList => unary!(auth::list_users),
+        RoleGet => unary!(auth::get_role),
+        RoleList => unary!(auth::list_roles),
         AuthEnable | AuthDisable | UserAdd | UserDelete | UserChangePassword | UserGrantRole | UserRevokeRole
         | RoleAdd | RoleDelete | RoleGrantPermission | RoleRevokePermission => {
-            call.one(&auth::change(call, method, request).await?)
+            call.unary_reply(&auth::change_users_or_roles(call, method, request).await?)
         }
         Lock => unary!(election::lock),
         Unlock => unary!(election::unlock),
@@ -294,24 +317,24 @@ async fn dispatch(call: &Call, method: Method, request: Bytes) -> Result<Reply, 
     }
 }
 
-/// Waits for a leader, for up to [`LEADERLESS`].
+/// Waits for a leader, for up to [`NO_LEADER_TIMEOUT`].
 async fn require_leader(app: &AppState) -> Result<(), Status> {
-    let until = Instant::now() + LEADERLESS;
+    let until = Instant::now() + NO_LEADER_TIMEOUT;
     while app.keyspace.leader().is_none() {
         if Instant::now() >= until {
             return Err(Status::NO_LEADER);
         }
-        sleep(LEADERLESS / 50).await;
+        sleep(NO_LEADER_TIMEOUT / 50).await;
     }
     Ok(())
 }
 
 /// Ends a stream with an error when the node stops, or loses the leader that the client needs.
-fn until_ended(app: Arc<AppState>, needs_leader: bool, responses: Responses) -> Responses {
+fn end_on_stop_or_leader_loss(app: Arc<AppState>, needs_leader: bool, responses: Responses) -> Responses {
     let ended = async move {
         let leaderless = async {
             while require_leader(&app).await.is_ok() {
-                sleep(LEADERLESS / 2).await;
+                sleep(NO_LEADER_TIMEOUT / 2).await;
             }
         };
         tokio::select! {
@@ -332,13 +355,14 @@ fn until_ended(app: Arc<AppState>, needs_leader: bool, responses: Responses) -> 
     .boxed_local()
 }
 
-/// The id of a member or a cluster in this API. It is never 0, because it has the version bits of the UUID.
-fn short(id: Uuid) -> u64 {
+/// Returns etcd's 64-bit ID for a member or cluster. It is never 0, because it includes the UUID's version bits.
+fn etcd_id(id: Uuid) -> u64 {
     id.as_u64_pair().0
 }
 
 impl Call {
-    /// Reads from one snapshot. The wait for freshness has the usual limit, and the scan has only the client's deadline.
+    /// Runs `read` on a consistent snapshot of the keyspace. The wait for `freshness` is limited by the server's
+    /// timeout, but the scan itself only by the client's deadline.
     async fn scan<T: Send + 'static>(
         &self,
         revision: Option<u64>,
@@ -353,13 +377,13 @@ impl Call {
 
     fn header(&self, revision: u64) -> Option<Header> {
         let view = &self.app.admin.view;
-        let cluster_id = view.cluster_id().map_or(0, short);
-        let member_id = short(view.me());
+        let cluster_id = view.cluster_id().map_or(0, etcd_id);
+        let member_id = etcd_id(view.me());
         Some(Header { cluster_id, member_id, revision: revision as i64, raft_term: view.term() })
     }
 
-    /// The header with the revision that this node has now.
-    fn now(&self) -> Option<Header> {
+    /// Returns a header with this node's current revision.
+    fn current_header(&self) -> Option<Header> {
         self.header(self.app.keyspace.revision())
     }
 
@@ -367,32 +391,37 @@ impl Call {
         if serializable { Freshness::default() } else { Freshness::LINEARIZABLE }
     }
 
-    fn done(&self) -> Done {
-        Done { header: self.now() }
+    fn header_only_response(&self) -> Done {
+        Done { header: self.current_header() }
     }
 
-    fn one(&self, response: &impl Message) -> Result<Reply, Status> {
-        // Not `OVERLOADED`: the client would take that for a call without effect.
+    fn unary_reply(&self, response: &impl Message) -> Result<Reply, Status> {
+        // If the response does not fit the memory budget, report `Unknown`. On `OVERLOADED`, the client would wrongly
+        // assume that the call had no effect.
         let unread =
             |_| Status::new(Code::Unknown, "the call is complete, but clients have left too many responses unread");
-        self.app.outgoing.counted(self.caller.address, self.codec.encode(response)).map(Reply::One).map_err(unread)
+        self.app.outgoing.try_charge(self.caller.address, self.codec.encode(response)).map(Reply::One).map_err(unread)
     }
 
-    /// Like [`Self::one`], for a call that has changed nothing.
-    fn read(&self, response: &impl Message) -> Result<Reply, Status> {
-        self.one(response).map_err(|_| Status::OVERLOADED)
+    /// Like [`Self::unary_reply`], for a call without side effects. If the response does not fit the memory budget,
+    /// this fails with `OVERLOADED`, which is safe to retry.
+    fn read_only_reply(&self, response: &impl Message) -> Result<Reply, Status> {
+        self.unary_reply(response).map_err(|_| Status::OVERLOADED)
     }
 
-    /// A stream of responses. A long response waits until the client has room for it.
-    fn many<M: Message + 'static>(&self, responses: impl Stream<Item = Result<M, Status>> + 'static) -> Reply {
+    /// Replies with a stream of responses. A large response waits until it fits the client's budget.
+    fn streaming_reply<M: Message + 'static>(
+        &self,
+        responses: impl Stream<Item = Result<M, Status>> + 'static,
+    ) -> Reply {
         let codec = self.codec;
         let address = self.caller.address;
         let events = self.app.events.clone();
         let encode = move |response: M| {
             let events = events.clone();
             async move {
-                events.room_for(address, response.encoded_len()).await;
-                Ok(vec![events.charged(address, codec.encode_item(&response))])
+                events.wait_for_capacity(address, response.encoded_len()).await;
+                Ok(vec![events.force_charge(address, codec.encode_item(&response))])
             }
         };
         Reply::Many(responses.and_then(encode).boxed_local())
@@ -410,7 +439,7 @@ impl Etcd {
         }
     }
 
-    /// Adds its calls to `/metrics`.
+    /// Adds this API's metrics to `/metrics`.
     pub(super) fn collect(&self, into: &mut Page) {
         let methods = || Method::ALL.iter().map(|method| method.name()).zip(&self.calls);
         let mut calls = Vec::new();

@@ -1,11 +1,11 @@
 //! `Range` and `RangeStream`, also as steps of a transaction.
 //!
-//! The node filters by revisions, then sorts, then applies the limit. `count` is that of the whole range.
+//! Keys are filtered by revision, then sorted, then limited. `count` covers the whole range.
 //!
-//! A long response in the order of the keys needs the memory of one piece. A first pass measures it, because gRPC sends
-//! the length first. That pass reads no large value. Then the node reads the response piece by piece at the same
-//! revision. Once it has begun, neither a compaction nor other clients can end it: it holds the history of that
-//! revision, and the memory of one piece.
+//! A large response in key order needs memory for only one piece. gRPC sends the length first, so a first pass measures
+//! the response without reading large values. A second pass then reads it piece by piece at the same revision. Once a
+//! response has started, neither a compaction nor other clients can abort it, because it holds the history of its
+//! revision and the budget for one piece.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -30,35 +30,35 @@ use crate::model::keys::Span;
 use crate::model::{Freshness, Keys, LeaseId, ReadError, Versioned};
 use crate::storage::state::{Hold, KeyRow, Moment, Reader};
 
-/// 2 MiB: a longer response is sent in pieces of this size.
+/// A larger response is sent in pieces of this size.
 const PIECE: usize = 2 << 20;
-/// 64 MiB: the most that a sorted range, or all results of a transaction, may take.
+/// The memory limit for a sorted range, or for all results of a transaction.
 pub(super) const MAX_AT_ONCE: usize = 64 << 20;
-/// The counts of 64 listings are remembered.
+/// The number of recent range counts that [`Counts`] caches.
 const LISTINGS: usize = 64;
 
-/// Some keys of a long response, and whether they are the last.
+/// One piece of a large response: its keys, and whether it is the last piece.
 type Piece = (Vec<KeyValue>, bool);
 
-/// A request that was checked.
+/// A validated range request.
 #[derive(Debug, Clone)]
 pub(super) struct Query {
     pub(super) keys: Keys,
     request: RangeRequest,
 }
 
-/// The keys that follow the first piece of a response.
+/// The number and size of the keys that did not fit into the first piece of a response.
 #[derive(Debug, Clone, Default)]
 struct Rest {
     keys: usize,
-    /// Their length in protobuf.
+    /// The total protobuf size of those keys and their values, in bytes.
     bytes: usize,
 }
 
-/// The counts of recent listings.
+/// Caches the key counts of recent listings.
 ///
-/// Kubernetes lists in pages, and each page has the count of the whole rest. To count that anew for each page would take
-/// quadratic time. So the node subtracts the keys between the start of an earlier page and that of this one.
+/// Kubernetes lists in pages, and each page reports the number of remaining keys. Counting them for every page would
+/// take quadratic time, so the node starts from an earlier page's count and subtracts the keys in between.
 #[derive(Debug, Default)]
 pub(super) struct Counts(Mutex<VecDeque<Counted>>);
 
@@ -69,20 +69,23 @@ struct Counted {
     count: i64,
 }
 
-/// `Range`.
+/// Handles `Range`.
 pub(super) async fn range(call: &Call, request: RangeRequest) -> Result<Reply, Status> {
     let query = Query::new(request)?;
+    // Fast path: a single key at the latest revision needs no scan.
     if let Keys::One(key) = &query.keys
         && query.revision().is_none()
     {
-        call.app.gate.allow_read(&call.caller, &query.keys)?;
+        call.app.gate.check_read_access(&call.caller, &query.keys)?;
         let reading =
             call.app.keyspace.get(key, None, call.freshness(query.request.serializable), call.timeout).await?;
-        call.app.gate.allow_read(&call.caller, &query.keys)?;
+        call.app.gate.check_read_access(&call.caller, &query.keys)?;
         let count = reading.data.is_some().into();
-        let kvs =
-            reading.data.filter(|found| query.selects(found)).map(|found| query.shown(key_value(key.clone(), found)));
-        return call.read(&RangeResponse {
+        let kvs = reading
+            .data
+            .filter(|found| query.matches_filters(found))
+            .map(|found| query.strip_value_if_keys_only(key_value(key.clone(), found)));
+        return call.read_only_reply(&RangeResponse {
             header: call.header(reading.revision),
             kvs: kvs.into_iter().collect(),
             more: false,
@@ -90,19 +93,20 @@ pub(super) async fn range(call: &Call, request: RangeRequest) -> Result<Reply, S
         });
     }
     let hold = call.app.keyspace.hold_history(query.revision());
-    let (first, rest, revision) = Box::pin(begin(call, &query)).await?;
+    let (first, rest, revision) = Box::pin(read_first_piece(call, &query)).await?;
     if rest.keys == 0 {
-        return call.read(&first);
+        return call.read_only_reply(&first);
     }
     let codec = call.codec;
-    let pieces = pieces(call, query, &first, &rest, revision, hold)?
+    let pieces = stream_remaining_pieces(call, query, &first, &rest, revision, hold)?
         .map(move |piece| piece.map(|(kvs, is_last)| codec.continue_keys::<RangeResponse>(kvs, is_last)));
     let beginning = codec.begin_keys(RangeResponse { kvs: Vec::new(), ..first.clone() }, first.kvs, rest.bytes)?;
     Ok(Reply::Long(stream::iter([Ok(beginning)]).chain(pieces).boxed_local()))
 }
 
-/// Adds the previous values to the `response` of a delete. The caller took its `hold` before the delete.
-pub(super) async fn deleted(
+/// Replies to a range delete with `response` plus the deleted values, which are read from the history. The caller must
+/// acquire `hold` before the delete, so that those values cannot be compacted in between.
+pub(super) async fn reply_with_deleted_values(
     call: &Call,
     DeleteRangeRequest { key, range_end, .. }: DeleteRangeRequest,
     response: DeleteRangeResponse,
@@ -111,33 +115,33 @@ pub(super) async fn deleted(
     let revision = response.header.as_ref().map_or(0, |header| header.revision as u64);
     let query = Query::new(RangeRequest { key, range_end, ..RangeRequest::default() })?;
     let own = query.clone();
-    let read = move |reader: &Reader| own.select(&reader.held(revision - 1)?, None, PIECE);
+    let read = move |reader: &Reader| own.read_range(&reader.held(revision - 1)?, None, PIECE);
     let (first, rest) = call.app.keyspace.read_results(revision, Instant::now() + call.timeout, read).await?;
-    // From here on, an error must not look like that of a call without effect.
+    // The delete has been applied, so from here on an error must not suggest that the call had no effect.
     let applied = |status: Status| {
         Status::new(
             Code::Unknown,
             format!("the keys were deleted, but their values cannot be returned: {}", status.message),
         )
     };
-    call.app.gate.allow_read(&call.caller, &query.keys).map_err(|denial| applied(denial.into()))?;
+    call.app.gate.check_read_access(&call.caller, &query.keys).map_err(|denial| applied(denial.into()))?;
     if rest.keys == 0 {
-        return call.one(&DeleteRangeResponse { prev_kvs: first.kvs, ..response });
+        return call.unary_reply(&DeleteRangeResponse { prev_kvs: first.kvs, ..response });
     }
     let codec = call.codec;
-    let pieces = pieces(call, query, &first, &rest, revision - 1, hold).map_err(applied)?;
+    let pieces = stream_remaining_pieces(call, query, &first, &rest, revision - 1, hold).map_err(applied)?;
     let pieces =
         pieces.map(move |piece| piece.map(|(kvs, is_last)| codec.continue_keys::<DeleteRangeResponse>(kvs, is_last)));
     let beginning = codec.begin_keys(response, first.kvs, rest.bytes).map_err(applied)?;
     Ok(Reply::Long(stream::iter([Ok(beginning)]).chain(pieces.map_err(applied)).boxed_local()))
 }
 
-/// `RangeStream`. Only the last response has the header and the count.
+/// Handles `RangeStream`. Only the last response has the header and the count.
 pub(super) async fn stream(call: &Call, request: RangeRequest) -> Result<Reply, Status> {
     let query = Query::new(request)?;
     let hold = call.app.keyspace.hold_history(query.revision());
-    let (mut last, rest, revision) = begin(call, &query).await?;
-    let pieces = pieces(call, query, &last, &rest, revision, hold)?;
+    let (mut last, rest, revision) = read_first_piece(call, &query).await?;
+    let pieces = stream_remaining_pieces(call, query, &last, &rest, revision, hold)?;
     let first: Piece = (std::mem::take(&mut last.kvs), rest.keys == 0);
     let all = stream::once(future::ok(first)).chain(pieces);
     let codec = call.codec;
@@ -150,20 +154,21 @@ pub(super) async fn stream(call: &Call, request: RangeRequest) -> Result<Reply, 
     Ok(Reply::Many(responses.boxed_local()))
 }
 
-/// The whole response to a request with a small limit.
-pub(super) async fn short(call: &Call, request: RangeRequest) -> Result<RangeResponse, Status> {
-    Ok(begin(call, &Query::new(request)?).await?.0)
+/// Returns the whole response to a request whose result fits in one piece.
+pub(super) async fn range_in_one_piece(call: &Call, request: RangeRequest) -> Result<RangeResponse, Status> {
+    Ok(read_first_piece(call, &Query::new(request)?).await?.0)
 }
 
-/// The response with its first keys, and the revision at which they were read.
-async fn begin(call: &Call, query: &Query) -> Result<(RangeResponse, Rest, u64), Status> {
-    call.app.gate.allow_read(&call.caller, &query.keys)?;
+/// Reads the first piece of a range response. Also returns the number and size of the remaining keys, and the revision
+/// that was read.
+async fn read_first_piece(call: &Call, query: &Query) -> Result<(RangeResponse, Rest, u64), Status> {
+    call.app.gate.check_read_access(&call.caller, &query.keys)?;
     let own = query.clone();
     let counts = call.app.etcd.counts.clone();
-    let read = move |reader: &Reader| own.select(&reader.moment(own.revision())?, Some(&counts), PIECE);
+    let read = move |reader: &Reader| own.read_range(&reader.moment(own.revision())?, Some(&counts), PIECE);
     let freshness = call.freshness(query.request.serializable);
     let reading = call.scan(query.revision(), freshness, read).await?;
-    call.app.gate.allow_read(&call.caller, &query.keys)?;
+    call.app.gate.check_read_access(&call.caller, &query.keys)?;
     let (response, rest) = reading.data;
     Ok((
         RangeResponse { header: call.header(reading.revision), ..response },
@@ -172,8 +177,9 @@ async fn begin(call: &Call, query: &Query) -> Result<(RangeResponse, Rest, u64),
     ))
 }
 
-/// The keys after those of `first`. It fails if the client has no room for a piece.
-fn pieces(
+/// Streams the keys that come after those in `first`, one piece at a time. Reserves memory for one piece up front, and
+/// fails if that exceeds the client's budget.
+fn stream_remaining_pieces(
     call: &Call,
     query: Query,
     first: &RangeResponse,
@@ -195,9 +201,9 @@ fn pieces(
                 let mut kvs = Vec::new();
                 let mut bytes = 0;
                 reader.held(revision)?.scan(&own.keys, after.as_deref(), |row| {
-                    if own.selects(&row.without_value()) {
-                        let kv = load(row, !own.request.keys_only)?;
-                        bytes += size(&kv);
+                    if own.matches_filters(&row.without_value()) {
+                        let kv = row_to_key_value(row, !own.request.keys_only)?;
+                        bytes += encoded_size(&kv);
                         kvs.push(kv);
                     }
                     Ok(if bytes < PIECE && kvs.len() < left { Continue(()) } else { Break(()) })
@@ -205,7 +211,7 @@ fn pieces(
                 Ok(kvs)
             };
             let kvs = call.scan(Some(revision), Freshness::default(), read).await?.data;
-            call.app.gate.allow_read(&call.caller, &query.keys)?;
+            call.app.gate.check_read_access(&call.caller, &query.keys)?;
             let after = kvs.last().ok_or(Status::COMPACTED)?.key.clone();
             let left = left - kvs.len();
             Ok(Some(((kvs, left == 0), (call, query, Some(after), left))))
@@ -216,7 +222,7 @@ fn pieces(
 
 impl Query {
     pub(super) fn new(request: RangeRequest) -> Result<Self, Status> {
-        let keys = keys(&request.key, &request.range_end)?;
+        let keys = parse_key_range(&request.key, &request.range_end)?;
         let is_valid = (0..=SortOrder::DESCEND).contains(&request.sort_order)
             && (0..=SortTarget::VALUE).contains(&request.sort_target);
         if is_valid { Ok(Self { keys, request }) } else { Err(Status::INVALID_SORT) }
@@ -230,7 +236,7 @@ impl Query {
         usize::try_from(self.request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX)
     }
 
-    fn selects(&self, found: &Versioned) -> bool {
+    fn matches_filters(&self, found: &Versioned) -> bool {
         let within = |revision: u64, min: i64, max: i64| revision as i64 >= min && (max == 0 || revision as i64 <= max);
         let request = &self.request;
         !request.count_only
@@ -238,11 +244,11 @@ impl Query {
             && within(found.create_revision, request.min_create_revision, request.max_create_revision)
     }
 
-    fn shown(&self, kv: KeyValue) -> KeyValue {
+    fn strip_value_if_keys_only(&self, kv: KeyValue) -> KeyValue {
         if self.request.keys_only { KeyValue { value: Bytes::new(), ..kv } } else { kv }
     }
 
-    fn order(&self, a: &KeyValue, b: &KeyValue) -> Ordering {
+    fn compare_for_sort(&self, a: &KeyValue, b: &KeyValue) -> Ordering {
         let order = match self.request.sort_target {
             SortTarget::VERSION => a.version.cmp(&b.version),
             SortTarget::CREATE => a.create_revision.cmp(&b.create_revision),
@@ -253,18 +259,24 @@ impl Query {
         if self.request.sort_order == SortOrder::DESCEND { order.reverse() } else { order }
     }
 
-    /// The whole response without its header. Its bytes are taken from `room`.
-    pub(super) fn whole(&self, moment: &Moment<'_>, room: &mut usize) -> Result<RangeResponse, ReadError> {
-        let (response, rest) = self.select(moment, None, *room)?;
+    /// Reads the complete response, without its header. `room` is the remaining size allowance in bytes: this subtracts
+    /// the response's size from it, or fails if the response does not fit.
+    pub(super) fn read_whole_response(
+        &self,
+        moment: &Moment<'_>,
+        room: &mut usize,
+    ) -> Result<RangeResponse, ReadError> {
+        let (response, rest) = self.read_range(moment, None, *room)?;
         if rest.keys > 0 {
-            return Err(too_large());
+            return Err(result_too_large_error());
         }
-        *room = room.checked_sub(response.encoded_len()).ok_or_else(too_large)?;
+        *room = room.checked_sub(response.encoded_len()).ok_or_else(result_too_large_error)?;
         Ok(response)
     }
 
-    /// The response without its header. In the order of the keys, it has only about the first `piece` bytes.
-    fn select(
+    /// Reads the range and builds the response, without its header. For ascending key order, only about the first
+    /// `piece` bytes are loaded, and the remaining keys are just measured in the returned [`Rest`].
+    fn read_range(
         &self,
         moment: &Moment<'_>,
         counts: Option<&Counts>,
@@ -275,33 +287,35 @@ impl Query {
             return Ok((RangeResponse { count, ..Default::default() }, Rest::default()));
         }
         if self.request.sort_target != SortTarget::KEY || self.request.sort_order == SortOrder::DESCEND {
-            return Ok((self.sorted(moment)?, Rest::default()));
+            return Ok((self.read_sorted_range(moment)?, Rest::default()));
         }
+        // Scan up to the limit. Load the keys of the first piece, and only measure the rest.
         let mut response = RangeResponse::default();
         let mut rest = Rest::default();
         let mut first_omitted = None;
         let mut bytes = 0;
         moment.scan(&self.keys, None, |row| {
             response.count += 1;
-            if self.selects(&row.without_value()) {
+            if self.matches_filters(&row.without_value()) {
                 if response.kvs.len() + rest.keys == self.limit() {
                     first_omitted = Some(row.key.to_vec());
                     return Ok(Break(()));
                 } else if bytes < piece {
-                    let kv = load(row, !self.request.keys_only)?;
-                    bytes += size(&kv);
+                    let kv = row_to_key_value(row, !self.request.keys_only)?;
+                    bytes += encoded_size(&kv);
                     response.kvs.push(kv);
                 } else {
                     rest.keys += 1;
                     let value_len = if self.request.keys_only { 0 } else { row.value_len() };
-                    rest.bytes += field_size(load(row, false)?.encoded_len() + field_size(value_len));
+                    rest.bytes += field_size(row_to_key_value(row, false)?.encoded_len() + field_size(value_len));
                 }
             }
             Ok(Continue(()))
         })?;
+        // If the limit cut the scan short, the count must still cover the whole range.
         let Some(first_omitted) = first_omitted else { return Ok((response, rest)) };
         response.more = true;
-        response.count = match counts.map(|counts| counts.recall(moment, &self.keys)).transpose()?.flatten() {
+        response.count = match counts.map(|counts| counts.lookup(moment, &self.keys)).transpose()?.flatten() {
             Some(known) => known,
             None => response.count + moment.count(&self.keys, Some(&first_omitted))? as i64,
         };
@@ -313,20 +327,23 @@ impl Query {
         Ok((response, rest))
     }
 
-    fn sorted(&self, moment: &Moment<'_>) -> Result<RangeResponse, ReadError> {
+    fn read_sorted_range(&self, moment: &Moment<'_>) -> Result<RangeResponse, ReadError> {
         let mut response = RangeResponse::default();
         let mut bytes = 0;
+        // Sorts the keys, drops all beyond the limit, and returns the memory size of those that remain. Calling this
+        // repeatedly during the scan bounds the memory use.
         let keep_first = |response: &mut RangeResponse| {
-            response.kvs.sort_by(|a, b| self.order(a, b));
+            response.kvs.sort_by(|a, b| self.compare_for_sort(a, b));
             response.more |= response.kvs.len() > self.limit();
             response.kvs.truncate(self.limit());
-            response.kvs.iter().map(held).sum()
+            response.kvs.iter().map(memory_size).sum()
         };
         moment.scan(&self.keys, None, |row| {
             response.count += 1;
-            if self.selects(&row.without_value()) {
-                let kv = load(row, !self.request.keys_only || self.request.sort_target == SortTarget::VALUE)?;
-                bytes += held(&kv);
+            if self.matches_filters(&row.without_value()) {
+                let kv =
+                    row_to_key_value(row, !self.request.keys_only || self.request.sort_target == SortTarget::VALUE)?;
+                bytes += memory_size(&kv);
                 response.kvs.push(kv);
             }
             if response.kvs.len() / 2 > self.limit() || bytes > MAX_AT_ONCE {
@@ -335,21 +352,28 @@ impl Query {
             Ok(if bytes > MAX_AT_ONCE { Break(()) } else { Continue(()) })
         })?;
         if bytes > MAX_AT_ONCE {
-            return Err(too_large());
+            return Err(result_too_large_error());
         }
         keep_first(&mut response);
-        Ok(RangeResponse { kvs: response.kvs.into_iter().map(|kv| self.shown(kv)).collect(), ..response })
+        Ok(RangeResponse {
+            kvs: response.kvs.into_iter().map(|kv| self.strip_value_if_keys_only(kv)).collect(),
+            ..response
+        })
     }
 }
 
 impl Counts {
-    /// The number of `keys`, if a listing that ends with them was counted at this revision.
-    fn recall(&self, moment: &Moment<'_>, keys: &Keys) -> Result<Option<i64>, ReadError> {
+    /// Derives the number of keys in `keys` from a cached count. This needs a cached range at the same revision, with
+    /// the same end and the same or an earlier start. Returns `None` if there is none.
+    fn lookup(&self, moment: &Moment<'_>, keys: &Keys) -> Result<Option<i64>, ReadError> {
         let Span { start, end } = Span::of(keys);
         let fits =
             |old: &&Counted| Some(old.revision) == moment.revision() && old.span.end == end && old.span.start <= start;
         let nearest = self.0.lock().iter().filter(fits).map(|old| (old.span.start.clone(), old.count)).max();
-        let Some((earlier, mut count)) = nearest.filter(|_| !Span::of(keys).is_empty()) else { return Ok(None) };
+        let Some((earlier, mut count)) = nearest else { return Ok(None) };
+        if Span::of(keys).is_empty() {
+            return Ok(None);
+        }
         if earlier < start {
             count -= moment.count(&Keys::Range { start: earlier, end: Some(start) }, None)? as i64;
         }
@@ -363,13 +387,14 @@ impl Counts {
     }
 }
 
-/// The keys of a request.
-pub(super) fn keys(key: &Bytes, range_end: &Bytes) -> Result<Keys, Status> {
-    // The request may be long, and its keys may be kept.
+/// Validates the `key` and `range_end` fields of an etcd request, and converts them to [`Keys`].
+pub(super) fn parse_key_range(key: &Bytes, range_end: &Bytes) -> Result<Keys, Status> {
+    // Copy the keys so that they don't keep the whole request buffer alive.
     let copy = |key: &Bytes| Bytes::copy_from_slice(key);
     match (key.len(), &range_end[..]) {
         (0, _) => Err(Status::EMPTY_KEY),
-        // The bounds of a range may be a byte longer than a key.
+        // The bounds of a range may be one byte longer than a key, because clients append a zero byte to mean "after
+        // this key".
         (length, end) if length.max(end.len()) > MAX_STORED_KEY + usize::from(!end.is_empty()) => {
             Err(Status::new(Code::InvalidArgument, format!("a key has at most {MAX_STORED_KEY} bytes")))
         }
@@ -379,7 +404,7 @@ pub(super) fn keys(key: &Bytes, range_end: &Bytes) -> Result<Keys, Status> {
     }
 }
 
-fn load(row: KeyRow<'_>, with_value: bool) -> Result<KeyValue, ReadError> {
+fn row_to_key_value(row: KeyRow<'_>, with_value: bool) -> Result<KeyValue, ReadError> {
     let found = if with_value { row.read()? } else { row.without_value() };
     Ok(key_value(Bytes::copy_from_slice(row.key), found))
 }
@@ -395,7 +420,7 @@ pub(super) fn key_value(key: Bytes, found: Versioned) -> KeyValue {
     }
 }
 
-/// The inverse of [`key_value`].
+/// Converts etcd's `KeyValue` to Muster's stored value. This is the inverse of [`key_value`].
 pub(crate) fn versioned(kv: KeyValue) -> Versioned {
     Versioned {
         value: kv.value,
@@ -407,22 +432,23 @@ pub(crate) fn versioned(kv: KeyValue) -> Versioned {
     }
 }
 
-/// The bytes that a key adds to a response in protobuf.
-fn size(kv: &KeyValue) -> usize {
+/// Returns the number of bytes that `kv` adds to a protobuf response.
+fn encoded_size(kv: &KeyValue) -> usize {
     field_size(kv.encoded_len())
 }
 
-/// The bytes of a field of protobuf with this much content. An empty field is left out.
+/// Returns the encoded size of a length-delimited protobuf field with `content` bytes. An empty field is omitted, so
+/// its size is 0.
 fn field_size(content: usize) -> usize {
     if content == 0 { 0 } else { 1 + prost::length_delimiter_len(content) + content }
 }
 
-/// The bytes that a key takes in memory.
-fn held(kv: &KeyValue) -> usize {
+/// Returns the number of bytes that `kv` occupies in memory.
+fn memory_size(kv: &KeyValue) -> usize {
     size_of::<KeyValue>() + kv.key.len() + kv.value.len()
 }
 
-fn too_large() -> ReadError {
+fn result_too_large_error() -> ReadError {
     ReadError::TooLarge(format!(
         "a sorted range or a transaction returns at most {} MiB; ask for fewer keys, or read them in the order of their keys",
         MAX_AT_ONCE >> 20

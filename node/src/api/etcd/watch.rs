@@ -1,12 +1,14 @@
-//! The service `Watch`: one stream with any number of [watches](crate::service::watch).
+//! etcd's `Watch` service, which multiplexes any number of [watches](crate::service::watch) on one stream.
 //!
 //! - Responses to create requests come in the order of the requests, and before the events of their watch.
 //! - All events of a revision are in one response, or in fragments with no other response between them.
-//! - Each new revision has a response of its own. Revisions from before the watch began share responses: up to 1,000
-//!   as in etcd, under the store's revision. A response that is split earlier has the revision of its last event.
+//! - Each new revision gets its own response. As in etcd, up to 1,000 revisions from before the watch began share a
+//!   response, whose header has the store's revision. If such a response is split earlier, its header has the revision
+//!   of its last event.
 //! - Progress is never ahead of a watch's events, and never behind an event that was sent.
-//! - The stream reads neither requests nor events while responses wait. So a slow client takes little memory.
-//! - All watches share one copy of a long event. Without room for more, a watch waits and catches up from the history.
+//! - The stream reads neither requests nor events while responses are queued, so a slow client uses little memory.
+//! - All watches share one copy of a large event. When the budget is exhausted, a watch waits and later catches up from
+//!   the history.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -20,27 +22,29 @@ use muster_listener::{Parts, Share};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::events::{Batch, LargeRevision, Source};
-use super::range::keys;
+use super::range::parse_key_range;
 use super::{Call, MAX_WAIT, Messages, Reply};
 use crate::model::keys::Span;
 use crate::model::{Freshness, Keys, ReadError, Rejection};
 use crate::service::watch::WatchGroup;
 
-/// Watches that ask for it get their progress every 5 s, as Kubernetes wants. etcd's default is ten minutes.
+/// How often idle watches with `progress_notify` get a notification. This is much shorter than etcd's default of ten
+/// minutes, because Kubernetes relies on these notifications.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// The node drops a request for progress if the watches do not reach one revision within a second.
+/// A progress request is dropped if the watches do not reach a common revision within this time.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// 1.5 MiB, as in etcd.
+/// The maximum size of a fragment, as in etcd.
 const FRAGMENT: usize = 3 << 19;
-/// 262,144 watches on a node take about 300 MB.
+/// The maximum number of watches on a node. This many take about 300 MB of memory.
 const MAX_WATCHES: usize = 1 << 18;
-/// 4,096 of them may be on ranges that are not prefixes. The dispatcher may have to check each of these for every event.
+/// The maximum number of watches on ranges that are not prefixes. They are expensive, because each event may have to be
+/// compared with all of them.
 const MAX_ARBITRARY_RANGES: usize = 4_096;
 /// The id in responses that belong to no watch.
 const NO_WATCH: i64 = -1;
 
-/// A batch with its memory, or the reason why its watch cannot go on.
+/// A batch of events together with its memory reservation, or the error that ends the watch.
 type Delivery = Result<(Batch, Share), ReadError>;
 
 struct Watches {
@@ -50,17 +54,17 @@ struct Watches {
     batches: SelectAll<Abortable<LocalBoxStream<'static, (i64, Delivery)>>>,
     group: WatchGroup,
     next_id: i64,
-    /// A response that is being sent in pieces. All others wait for it.
+    /// The large response that is currently being sent in pieces. No other response is sent until it is complete.
     large: Option<(WatchResponse, Box<LargeRevision>)>,
-    /// Responses, each with its encoded events.
+    /// The responses that are queued for sending, each with its encoded events.
     ready: VecDeque<(WatchResponse, Vec<Bytes>)>,
-    /// The memory of these events.
+    /// The memory reservation for the events in `ready`.
     share: Option<Share>,
     /// The highest revision of an event that was sent.
     sent: u64,
-    /// A request for progress: the store's revision at that time, and the end of the wait.
-    asked: Option<(u64, Instant)>,
-    /// The watches are not checked for that request before this time.
+    /// A pending progress request: the store's revision when it arrived, and its deadline.
+    progress_request: Option<(u64, Instant)>,
+    /// The earliest time at which `progress_request` is checked again.
     next_check: Instant,
     next_progress: Instant,
 }
@@ -72,13 +76,14 @@ struct Open {
     /// The store's revision when the watch began.
     created: u64,
     fragments: bool,
-    /// `None`: it has no `progress_notify`. `Some(true)`: it has had no event since the last report.
+    /// Whether the watch has had no event since the last progress notification. `None` if the client did not ask for
+    /// `progress_notify`.
     is_quiet: Option<bool>,
     progress: Box<dyn Fn() -> u64>,
     cancel: AbortHandle,
 }
 
-/// `Watch`. It goes on after the last request.
+/// Handles `Watch`. The stream stays open after the client's last request.
 pub(super) fn serve(call: Call, requests: Messages) -> Reply {
     let watches = Watches {
         call,
@@ -91,7 +96,7 @@ pub(super) fn serve(call: Call, requests: Messages) -> Reply {
         ready: VecDeque::new(),
         share: None,
         sent: 0,
-        asked: None,
+        progress_request: None,
         next_check: Instant::now(),
         next_progress: Instant::now() + PROGRESS_INTERVAL,
     };
@@ -102,9 +107,10 @@ pub(super) fn serve(call: Call, requests: Messages) -> Reply {
 impl Watches {
     async fn next(&mut self) -> Result<Parts, Status> {
         loop {
+            // Send pending output first: the pieces of a large response, and then the queued responses.
             if let Some((head, large)) = &mut self.large {
                 match Box::pin(large.next(&self.call, head)).await? {
-                    Some(parts) => return Ok(self.call.app.events.message(self.call.caller.address, &parts)),
+                    Some(parts) => return Ok(self.call.app.events.assemble_message(self.call.caller.address, &parts)),
                     None => self.large = None,
                 }
             }
@@ -113,46 +119,52 @@ impl Watches {
                     self.share = None;
                 }
                 let parts = self.call.codec.encode_events(&head, events);
-                return Ok(self.call.app.events.message(self.call.caller.address, &parts));
+                return Ok(self.call.app.events.assemble_message(self.call.caller.address, &parts));
             }
+            // Nothing is left to send, so wait for a request, events or a timer.
             tokio::select! {
-                Some(request) = self.requests.next() => self.handle(self.call.codec.decode(request?)?).await?,
-                Some((id, batch)) = self.batches.next() => self.deliver(id, batch)?,
+                Some(request) = self.requests.next() => self.handle_request(self.call.codec.decode(request?)?).await?,
+                Some((id, batch)) = self.batches.next() => self.queue_batch(id, batch)?,
                 () = sleep_until(self.next_progress), if !self.open.is_empty() => self.report_quiet_watches(),
-                () = async { sleep(POLL_INTERVAL).await }, if self.asked.is_some() => {}
+                () = async { sleep(POLL_INTERVAL).await }, if self.progress_request.is_some() => {}
                 else => std::future::pending().await,
             }
-            self.answer_progress_request();
+            self.check_progress_request();
         }
     }
 
-    fn response(&self, watch_id: i64, revision: u64) -> WatchResponse {
+    fn empty_response(&self, watch_id: i64, revision: u64) -> WatchResponse {
         WatchResponse { header: self.call.header(revision), watch_id, ..WatchResponse::default() }
     }
 
-    fn send(&mut self, response: WatchResponse) {
+    fn queue_response(&mut self, response: WatchResponse) {
         self.ready.push_back((response, Vec::new()));
     }
 
-    async fn handle(&mut self, request: WatchRequest) -> Result<(), Status> {
+    async fn handle_request(&mut self, request: WatchRequest) -> Result<(), Status> {
         let revision = self.call.app.keyspace.revision();
         if let Some(create) = request.create_request {
-            if let Err(cancel_reason) = Box::pin(self.create(create)).await? {
-                let refused =
-                    WatchResponse { created: true, canceled: true, cancel_reason, ..self.response(NO_WATCH, revision) };
-                self.send(refused);
+            if let Err(cancel_reason) = Box::pin(self.create_watch(create)).await? {
+                let refused = WatchResponse {
+                    created: true,
+                    canceled: true,
+                    cancel_reason,
+                    ..self.empty_response(NO_WATCH, revision)
+                };
+                self.queue_response(refused);
             }
         } else if let Some(cancel) = request.cancel_request {
-            self.cancel(self.response(cancel.watch_id, revision));
+            self.cancel_watch(self.empty_response(cancel.watch_id, revision));
         } else if request.progress_request.is_some() {
-            self.asked = Some((revision, Instant::now() + PROGRESS_TIMEOUT));
+            self.progress_request = Some((revision, Instant::now() + PROGRESS_TIMEOUT));
         }
         Ok(())
     }
 
-    /// The inner error refuses the watch, and the outer one ends the stream.
-    async fn create(&mut self, request: WatchCreateRequest) -> Result<Result<(), String>, Status> {
-        let (keys, id, start) = match self.checked(&request) {
+    /// Creates a watch. The inner error is the `cancel_reason` that rejects this watch, and the outer error ends the
+    /// stream.
+    async fn create_watch(&mut self, request: WatchCreateRequest) -> Result<Result<(), String>, Status> {
+        let (keys, id, start) = match self.validate_create_request(&request) {
             Ok(checked) => checked,
             Err(reason) => return Ok(Err(reason)),
         };
@@ -163,15 +175,20 @@ impl Watches {
         {
             Ok(watcher) => watcher.in_group(&self.group),
             Err(ReadError::Rejected(Rejection::Compacted { oldest })) => {
-                self.send(WatchResponse { created: true, ..self.response(id, keyspace.revision()) });
-                self.send(WatchResponse { canceled: true, compact_revision: oldest as i64, ..self.response(id, 0) });
+                self.queue_response(WatchResponse { created: true, ..self.empty_response(id, keyspace.revision()) });
+                self.queue_response(WatchResponse {
+                    canceled: true,
+                    compact_revision: oldest as i64,
+                    ..self.empty_response(id, 0)
+                });
                 return Ok(Ok(()));
             }
             Err(error) => return Err(error.into()),
         };
-        // A client that gave no start resumes from this revision.
+        // Choose the revision for the "created" response. A client that gave no start revision uses it to resume after
+        // a reconnect, so it must be the watcher's actual position.
         let revision = if start == 0 { watcher.progress() } else { keyspace.revision() };
-        self.send(WatchResponse { created: true, ..self.response(id, revision) });
+        self.queue_response(WatchResponse { created: true, ..self.empty_response(id, revision) });
         let (cancel, registration) = AbortHandle::new_pair();
         let progress = Box::new(watcher.gauge());
         let is_quiet = request.progress_notify.then_some(true);
@@ -186,13 +203,13 @@ impl Watches {
         Ok(Ok(()))
     }
 
-    /// The keys, the id and the start of a new watch. The error is the reason for the client.
-    fn checked(&mut self, request: &WatchCreateRequest) -> Result<(Keys, i64, u64), String> {
+    /// Validates a new watch and returns its keys, ID and start revision. The error is the `cancel_reason`.
+    fn validate_create_request(&mut self, request: &WatchCreateRequest) -> Result<(Keys, i64, u64), String> {
         let start = u64::try_from(request.start_revision).map_err(|_| Status::COMPACTED.message)?;
         let key = if request.key.is_empty() { &Bytes::from_static(&[0]) } else { &request.key };
-        let keys = keys(key, &request.range_end).map_err(|status| status.to_string())?;
+        let keys = parse_key_range(key, &request.range_end).map_err(|status| status.to_string())?;
         let Call { app, caller, .. } = &self.call;
-        let allowed = app.gate.require_unexpired(caller).and_then(|()| app.gate.allow_read(caller, &keys));
+        let allowed = app.gate.require_unexpired(caller).and_then(|()| app.gate.check_read_access(caller, &keys));
         allowed.map_err(|denial| Status::from(denial).to_string())?;
         if Span::of(&keys).is_empty() {
             return Err("mvcc: watcher range is empty".to_owned());
@@ -218,24 +235,29 @@ impl Watches {
         Ok((keys, id, start))
     }
 
-    /// Ends a watch with this response, if it is open.
-    fn cancel(&mut self, last: WatchResponse) {
+    /// Cancels the watch `last.watch_id` and queues `last` as its final response. Does nothing if that watch is not
+    /// open.
+    fn cancel_watch(&mut self, last: WatchResponse) {
         if let Some(open) = self.open.remove(&last.watch_id) {
             open.cancel.abort();
-            self.send(WatchResponse { canceled: true, ..last });
+            self.queue_response(WatchResponse { canceled: true, ..last });
         }
     }
 
-    fn deliver(&mut self, id: i64, batch: Delivery) -> Result<(), Status> {
+    /// Queues the responses for a batch, or cancels the watch if it was compacted or has lost its permission.
+    fn queue_batch(&mut self, id: i64, batch: Delivery) -> Result<(), Status> {
         let Some(open) = self.open.get_mut(&id) else { return Ok(()) };
-        if let Err(denial) = self.call.app.gate.allow_read(&self.call.caller, &open.keys) {
-            self.cancel(WatchResponse { cancel_reason: Status::from(denial).to_string(), ..self.response(id, 0) });
+        if let Err(denial) = self.call.app.gate.check_read_access(&self.call.caller, &open.keys) {
+            self.cancel_watch(WatchResponse {
+                cancel_reason: Status::from(denial).to_string(),
+                ..self.empty_response(id, 0)
+            });
             return Ok(());
         }
         let (Batch { large, events, is_cut_short }, share) = match batch {
             Ok(batch) => batch,
             Err(ReadError::Rejected(Rejection::Compacted { oldest })) => {
-                self.cancel(WatchResponse { compact_revision: oldest as i64, ..self.response(id, 0) });
+                self.cancel_watch(WatchResponse { compact_revision: oldest as i64, ..self.empty_response(id, 0) });
                 return Ok(());
             }
             Err(error) => return Err(error.into()),
@@ -249,21 +271,22 @@ impl Watches {
         self.share = Some(share);
         if let Some(large) = large {
             self.sent = self.sent.max(large.revision);
-            self.large = Some((self.response(id, large.revision), large));
+            self.large = Some((self.empty_response(id, large.revision), large));
         }
         let (past, new) = events.split_at(events.partition_point(|(revision, _)| *revision <= created));
         if let Some((last, _)) = past.last() {
-            // Some clients resume after the revision in the header. etcd would not have split the past events here.
-            self.send_events(self.response(id, if is_cut_short { *last } else { created }), past, limit);
+            // Some clients resume after the revision in the header. So if more past events will follow, the header must
+            // name the last event sent, not the store's revision.
+            self.queue_events(self.empty_response(id, if is_cut_short { *last } else { created }), past, limit);
         }
         for events in new.chunk_by(|(one, _), (other, _)| one == other) {
-            self.send_events(self.response(id, events[0].0), events, limit);
+            self.queue_events(self.empty_response(id, events[0].0), events, limit);
         }
         Ok(())
     }
 
-    /// Sends one response, in fragments of up to `limit` bytes.
-    fn send_events(&mut self, head: WatchResponse, events: &[(u64, Bytes)], limit: usize) {
+    /// Queues one response with `events`, split into fragments of up to `limit` bytes.
+    fn queue_events(&mut self, head: WatchResponse, events: &[(u64, Bytes)], limit: usize) {
         let mut fragment = Vec::with_capacity(events.len());
         let mut bytes = 0;
         for (_, event) in events {
@@ -288,27 +311,27 @@ impl Watches {
             }
         }
         for (id, progress) in due {
-            self.send(self.response(id, progress));
+            self.queue_response(self.empty_response(id, progress));
         }
     }
 
-    fn answer_progress_request(&mut self) {
-        let Some((wanted, until)) = self.asked else { return };
+    fn check_progress_request(&mut self) {
+        let Some((wanted, until)) = self.progress_request else { return };
         let now = Instant::now();
         if now < self.next_check {
             return;
         }
-        // A check visits every watch, so a stream with thousands of watches must not make one for each request or event.
+        // A check visits every watch, so rate-limit it on streams with thousands of watches.
         self.next_check = now + POLL_INTERVAL * (self.open.len() / 1_024) as u32;
         let latest = self.call.app.keyspace.revision();
         let least = self.open.values().map(|open| open.start).fold(wanted.max(self.sent), u64::max);
         let common = self.open.values().map(|open| (open.progress)()).fold(latest, u64::min);
         let is_answered = common >= least && !self.open.is_empty();
         if is_answered {
-            self.send(self.response(NO_WATCH, common));
+            self.queue_response(self.empty_response(NO_WATCH, common));
         }
         if is_answered || least > latest || self.open.is_empty() || now >= until {
-            self.asked = None;
+            self.progress_request = None;
         }
     }
 }

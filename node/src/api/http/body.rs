@@ -1,4 +1,4 @@
-//! Request bodies, bounded in size and time. A long body that arrives in one piece is not copied.
+//! Reads request bodies with size and time limits. A large body that arrives in one piece is not copied.
 
 use std::time::Duration;
 
@@ -15,33 +15,35 @@ use crate::api::AppState;
 use crate::api::limits::Overloaded;
 use crate::trace::{self, Phase};
 
-/// 4 KiB suffice for a JSON body with a few short fields.
+/// The size limit for small JSON bodies that have only a few short fields.
 pub(super) const SHORT: usize = 4 << 10;
 
-/// Ten seconds for a short body.
+/// The base timeout for receiving a body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
-/// Two more seconds for every MiB, which a line of 4 Mbit/s needs. The longest body, of 16 MiB, has 42 s. The listener
-/// gives a request more.
+/// The time added to the body timeout for each MiB, enough for a 4 Mbit/s link. The largest body (16 MiB) gets 42 s in
+/// total, which is within the listener's own timeout.
 const FOR_EACH_MIB: Duration = Duration::from_secs(2);
 
-/// 4 KiB: copying a shorter body costs less than a new buffer for the connection, which has 32 KiB.
+/// Bodies up to this size are copied out of the connection's read buffer. That is cheaper than keeping the buffer,
+/// which would force the connection to allocate a new one of 32 KiB.
 const COPIED: usize = 4 * 1024;
 
-/// Memory for a whole body is reserved once an eighth of it has arrived.
+/// The buffer for the declared `Content-Length` is allocated only once 1/`TRUSTED` of the body has arrived, so that a
+/// client cannot cause a large allocation just by announcing one.
 const TRUSTED: usize = 8;
 
-/// Reads a body of up to `limit` bytes, with its share of the budget for bodies. Drop the share together with the
-/// bytes.
+/// Reads a body of up to `limit` bytes. Also returns the body's reservation in the memory budget, which the caller must
+/// keep for as long as it keeps the bytes.
 ///
-/// A declared length over the limit is refused before the body is read. While the client sends, the request does not
-/// count as one in flight. The client may lose its rights meanwhile, so they are checked again.
+/// A `Content-Length` over the limit is rejected before the body is read. The request does not count as in flight while
+/// the client is sending. The client's privileges may be revoked meanwhile, so they are checked again afterwards.
 pub(super) async fn read(
     app: &AppState,
     request: &HttpRequest,
     payload: Payload,
     limit: usize,
 ) -> Result<(Bytes, Share), ApiError> {
-    check_meaning(request.headers())?;
+    reject_partial_or_encoded(request.headers())?;
     let declared = request.headers().get(header::CONTENT_LENGTH);
     let declared = declared.and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
     // Without a declared length, the body may reach the limit.
@@ -49,21 +51,21 @@ pub(super) async fn read(
     if length > limit {
         return Err(ApiError::too_large(limit));
     }
-    let mut share = app.load.body(request.peer_addr(), length)?;
+    let mut share = app.load.admit_body(request.peer_addr(), length)?;
     if length == 0 {
         return Ok((Bytes::new(), share));
     }
     let _phase = trace::enter(Phase::Receiving);
-    let permit = app.load.await_client();
-    let body = in_time(length, collect(payload, declared, limit, &mut share)).await?;
+    let permit = app.load.begin_wait_for_client();
+    let body = with_timeout(length, collect_chunks(payload, declared, limit, &mut share)).await?;
     permit.resume()?;
-    app.metrics.received(body.len());
-    super::allow_again(app, request)?;
+    app.metrics.record_received_bytes(body.len());
+    super::recheck_level(app, request)?;
     Ok((body, share))
 }
 
-/// Reads a JSON body like [`read`]. An empty one is `{}`.
-pub(super) async fn json<T: DeserializeOwned>(
+/// Like [`read`], but parses the body as JSON. An empty body is treated as `{}`.
+pub(super) async fn read_json<T: DeserializeOwned>(
     app: &AppState,
     request: &HttpRequest,
     payload: Payload,
@@ -71,16 +73,17 @@ pub(super) async fn json<T: DeserializeOwned>(
 ) -> Result<(T, Share), ApiError> {
     let (bytes, share) = read(app, request, payload, limit).await?;
     let parsed = serde_json::from_slice(if bytes.is_empty() { b"{}" } else { &bytes });
-    Ok((parsed.map_err(not_the_json)?, share))
+    Ok((parsed.map_err(invalid_json)?, share))
 }
 
-/// The error for a body that does not parse. The message may quote the body, so it is cut.
-pub(super) fn not_the_json(error: serde_json::Error) -> ApiError {
-    ApiError::bad_request(format!("the body is not the JSON of this call: {:.300}", error.to_string()))
+/// Returns the error for an unparsable body. The message may quote the body, so it is truncated.
+pub(super) fn invalid_json(error: serde_json::Error) -> ApiError {
+    ApiError::bad_request(format!("the body is not valid JSON for this call: {:.300}", error.to_string()))
 }
 
-/// Refuses headers by which the body is not the value itself. Of a `Transfer-Encoding`, actix takes only `chunked`.
-fn check_meaning(headers: &HeaderMap) -> Result<(), ApiError> {
+/// Rejects a request with `Content-Range` or `Content-Encoding`, whose body is not the plain, complete value.
+/// `Transfer-Encoding` needs no check, because actix rejects everything except `chunked`.
+fn reject_partial_or_encoded(headers: &HeaderMap) -> Result<(), ApiError> {
     let given = |name| headers.get_all(name).map(|value| String::from_utf8_lossy(value.as_bytes()));
     if let Some(range) = given(header::CONTENT_RANGE).next() {
         let range: String = range.chars().take(100).collect();
@@ -95,22 +98,23 @@ fn check_meaning(headers: &HeaderMap) -> Result<(), ApiError> {
 }
 
 /// Bounds the time that a body of up to `length` bytes may take.
-async fn in_time<T>(length: usize, body: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
+async fn with_timeout<T>(length: usize, body: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
     let time = BODY_TIMEOUT + FOR_EACH_MIB.mul_f64(length as f64 / f64::from(1 << 20));
     tokio::time::timeout(time, body).await.map_err(|_| ApiError::slow_body(time))?
 }
 
-async fn collect(
+async fn collect_chunks(
     mut payload: Payload,
     declared: Option<u64>,
     limit: usize,
     share: &mut Share,
 ) -> Result<Bytes, ApiError> {
     let Some(first) = payload.next().await else { return Ok(Bytes::new()) };
-    let first = first.map_err(broken)?;
+    let first = first.map_err(truncated_body_error)?;
     share.grow(first.len()).map_err(Overloaded::from)?;
     if declared == Some(first.len() as u64) {
-        // The body is a slice of the connection's buffer. If it were kept, the buffer could not be used again.
+        // `first` is a slice of the connection's read buffer. Copy a small body, so that the connection can reuse that
+        // buffer.
         return Ok(if first.len() <= COPIED { Bytes::copy_from_slice(&first) } else { first });
     }
     let mut body = BytesMut::with_capacity(first.len());
@@ -121,7 +125,7 @@ async fn collect(
             return Err(ApiError::too_large(limit));
         }
         let Some(piece) = payload.next().await else { return Ok(body.freeze()) };
-        let piece = piece.map_err(broken)?;
+        let piece = piece.map_err(truncated_body_error)?;
         share.grow(piece.len()).map_err(Overloaded::from)?;
         if body.capacity() - body.len() < piece.len() && body.len() >= declared / TRUSTED {
             // Enough has arrived to trust the declared length. Before that, the buffer grows with the body.
@@ -131,7 +135,7 @@ async fn collect(
     }
 }
 
-fn broken(error: actix_web::error::PayloadError) -> ApiError {
+fn truncated_body_error(error: actix_web::error::PayloadError) -> ApiError {
     ApiError::bad_request(format!("the body ended early: {error}"))
 }
 
@@ -155,9 +159,9 @@ mod tests {
         let payload = Payload::from_request(&TestRequest::default().to_http_request(), &mut payload).await.unwrap();
         let admission = LoadLimits::new(16 << 20);
         let length = mib << 20;
-        let mut share = admission.body(None, length).unwrap();
+        let mut share = admission.admit_body(None, length).unwrap();
         let since = tokio::time::Instant::now();
-        let body = in_time(length, collect(payload, Some(length as u64), length, &mut share)).await;
+        let body = with_timeout(length, collect_chunks(payload, Some(length as u64), length, &mut share)).await;
         (body.is_ok_and(|body| body.len() == length), since.elapsed())
     }
 

@@ -1,8 +1,8 @@
 //! `If-Match` and `If-None-Match` (RFC 9110, section 13.1), as conditions on a key's modify revision.
 //!
-//! Our tags are `"<revision>"`. Proxies that compress a response change its tag, for example into `W/"5"`, and clients
-//! send that back. It still names revision 5, so `If-Match` takes it too, although the RFC lets weak tags never match
-//! there. A tag without a revision matches nothing. A header that is not a list of tags is refused.
+//! Our entity tags are `"<revision>"`. A proxy that compresses a response changes its tag, for example to `W/"5"`, and
+//! clients send that back. It still identifies revision 5, so `If-Match` accepts it, although the RFC says that weak
+//! tags never match there. A tag without a revision matches nothing. A header that is not a list of tags is rejected.
 
 use actix_web::http::header::{HeaderMap, IF_MATCH, IF_NONE_MATCH};
 use muster_api::header::tag_revision;
@@ -10,19 +10,20 @@ use muster_api::header::tag_revision;
 use super::error::ApiError;
 use crate::model::Condition;
 
-/// 64, because the tags of a condition are replicated.
+/// The maximum number of entity tags in one header. A write's tags are stored in the Raft log, so their number must be
+/// bounded.
 const MAX_TAGS: usize = 64;
 
-/// The value of a header.
+/// The parsed value of an `If-Match` or `If-None-Match` header.
 #[derive(Debug, PartialEq, Eq)]
 enum Tags {
     Any,
     Revisions(Vec<u64>),
 }
 
-/// The condition of a write.
-pub(super) fn of_write(headers: &HeaderMap) -> Result<Condition, ApiError> {
-    match (tags(headers, "If-Match")?, tags(headers, "If-None-Match")?) {
+/// Parses the condition of a write.
+pub(super) fn parse_for_write(headers: &HeaderMap) -> Result<Condition, ApiError> {
+    match (parse_tag_header(headers, "If-Match")?, parse_tag_header(headers, "If-None-Match")?) {
         (None, None) => Ok(Condition::Always),
         (Some(Tags::Any), None) => Ok(Condition::Exists),
         (Some(Tags::Revisions(revisions)), None) => Ok(Condition::ModifiedAt(revisions)),
@@ -35,7 +36,7 @@ pub(super) fn of_write(headers: &HeaderMap) -> Result<Condition, ApiError> {
 /// The result of a read's conditions.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// They hold: send the value.
+    /// The conditions hold, so send the value.
     Go,
     /// 304: the client already has this value.
     NotModified,
@@ -50,14 +51,18 @@ pub(super) struct OfRead {
     if_none_match: Option<Tags>,
 }
 
-/// The conditions of a read.
-pub(super) fn of_read(headers: &HeaderMap) -> Result<OfRead, ApiError> {
-    Ok(OfRead { if_match: tags(headers, "If-Match")?, if_none_match: tags(headers, "If-None-Match")? })
+/// Parses the conditions of a read.
+pub(super) fn parse_for_read(headers: &HeaderMap) -> Result<OfRead, ApiError> {
+    Ok(OfRead {
+        if_match: parse_tag_header(headers, "If-Match")?,
+        if_none_match: parse_tag_header(headers, "If-None-Match")?,
+    })
 }
 
 impl OfRead {
-    /// Whether the client has the key at this modify revision. Without `If-None-Match` it knows only an absent key.
-    pub(super) fn is_known(&self, current: Option<u64>) -> bool {
+    /// Whether the client's copy of the key is up to date. `current` is the key's modify revision, or `None` if the key
+    /// is absent. A client that sent no `If-None-Match` is assumed to believe that the key is absent.
+    pub(super) fn matches_client_copy(&self, current: Option<u64>) -> bool {
         match self.if_none_match {
             Some(_) => self.check(current) == Verdict::NotModified,
             None => current.is_none(),
@@ -65,7 +70,7 @@ impl OfRead {
     }
 
     /// The highest revision in `If-None-Match`, or 0.
-    pub(super) fn newest_known(&self) -> u64 {
+    pub(super) fn newest_client_revision(&self) -> u64 {
         match &self.if_none_match {
             Some(Tags::Revisions(revisions)) => revisions.iter().copied().max().unwrap_or(0),
             Some(Tags::Any) | None => 0,
@@ -82,14 +87,11 @@ impl OfRead {
         if self.if_match.as_ref().is_some_and(|tags| !listed(tags)) {
             return Verdict::Failed;
         }
-        match self.if_none_match.as_ref().is_some_and(listed) {
-            true => Verdict::NotModified,
-            false => Verdict::Go,
-        }
+        if self.if_none_match.as_ref().is_some_and(listed) { Verdict::NotModified } else { Verdict::Go }
     }
 }
 
-fn tags(headers: &HeaderMap, name: &'static str) -> Result<Option<Tags>, ApiError> {
+fn parse_tag_header(headers: &HeaderMap, name: &'static str) -> Result<Option<Tags>, ApiError> {
     let header = if name == "If-Match" { IF_MATCH } else { IF_NONE_MATCH };
     if !headers.contains_key(&header) {
         return Ok(None);
@@ -114,7 +116,7 @@ fn tags(headers: &HeaderMap, name: &'static str) -> Result<Option<Tags>, ApiErro
                 rest = after.trim_ascii_start();
                 continue;
             }
-            let (tag, after) = one_tag(rest).ok_or_else(malformed)?;
+            let (tag, after) = split_first_tag(rest).ok_or_else(malformed)?;
             seen += 1;
             if seen > MAX_TAGS {
                 return Err(ApiError::bad_request(format!("{name} has more than {MAX_TAGS} tags")));
@@ -133,8 +135,8 @@ fn tags(headers: &HeaderMap, name: &'static str) -> Result<Option<Tags>, ApiErro
     }
 }
 
-/// Reads `[W/]"..."` and what follows it.
-fn one_tag(text: &[u8]) -> Option<(&str, &[u8])> {
+/// Parses one `[W/]"..."` tag, and returns it with the remaining text.
+fn split_first_tag(text: &[u8]) -> Option<(&str, &[u8])> {
     let quoted = text.strip_prefix(b"W/").unwrap_or(text).strip_prefix(b"\"")?;
     let end = quoted.iter().position(|&byte| byte == b'"')?;
     let etagc = |byte: &u8| matches!(byte, 0x21 | 0x23..=0x7e | 0x80..=0xff);
@@ -142,7 +144,7 @@ fn one_tag(text: &[u8]) -> Option<(&str, &[u8])> {
         return None;
     }
     let after = &quoted[end + 1..];
-    // Text that is not UTF-8 is a tag, but none of ours.
+    // A tag that is not UTF-8 is valid HTTP but cannot contain a revision, so return it as an empty string.
     Some((std::str::from_utf8(&text[..text.len() - after.len()]).unwrap_or_default(), after))
 }
 
@@ -157,7 +159,7 @@ mod tests {
         for line in lines {
             headers.append(IF_MATCH, HeaderValue::from_str(line).unwrap());
         }
-        of_write(&headers)
+        parse_for_write(&headers)
     }
 
     #[test]
@@ -182,7 +184,7 @@ mod tests {
         let mut both = HeaderMap::new();
         both.insert(IF_MATCH, HeaderValue::from_static("*"));
         both.insert(IF_NONE_MATCH, HeaderValue::from_static("*"));
-        assert!(of_write(&both).is_err());
+        assert!(parse_for_write(&both).is_err());
     }
 
     #[test]
@@ -190,7 +192,7 @@ mod tests {
         let check = |header, value: &'static str, current| {
             let mut headers = HeaderMap::new();
             headers.insert(header, HeaderValue::from_static(value));
-            of_read(&headers).unwrap().check(current)
+            parse_for_read(&headers).unwrap().check(current)
         };
         assert_eq!(check(IF_NONE_MATCH, "\"5\"", Some(5)), Verdict::NotModified);
         assert_eq!(check(IF_NONE_MATCH, "W/\"5\"", Some(5)), Verdict::NotModified);

@@ -1,6 +1,7 @@
 //! The error responses of the client port.
 //!
-//! The client learns what happened to its data and what to do next. File paths and causes go to the log only.
+//! An error tells the client what happened to its data and what to do next. File paths and internal causes go only to
+//! the log.
 
 use actix_web::HttpResponse;
 use actix_web::http::StatusCode;
@@ -11,7 +12,7 @@ use muster_api::key::KeyError;
 use muster_api::quantity::Size;
 use muster_listener::{TooManyStreams, TooMuchUnread};
 
-use super::answer;
+use super::response;
 use crate::api::admission::Refusal;
 use crate::api::gate::Denial;
 use crate::api::limits::Overloaded;
@@ -20,10 +21,10 @@ use crate::model::{AccessError, ReadError, Rejection, WriteError};
 use crate::service::admin::AdminError;
 use crate::service::ring::RingError;
 
-/// One second: an election takes less, and so does a full queue.
+/// The `Retry-After` value in seconds. One second is enough for an election to finish or a full queue to drain.
 const RETRY_AFTER: HeaderValue = HeaderValue::from_static("1");
 
-/// A call that failed.
+/// The error of a failed call.
 #[derive(Debug)]
 pub(super) struct ApiError {
     code: ErrorCode,
@@ -31,11 +32,11 @@ pub(super) struct ApiError {
     outcome: Option<Outcome>,
     /// The key's modify revision, for the `ETag` of a failed condition.
     current: Option<u64>,
-    /// For the header `Muster-Revision`.
+    /// The value for the `Muster-Revision` response header.
     revision: Option<u64>,
     oldest_revision: Option<u64>,
     allow: Option<Box<str>>,
-    /// For the log, never for the client.
+    /// The internal cause of the error. It is logged, but never sent to the client.
     cause: Option<Box<str>>,
 }
 
@@ -54,29 +55,30 @@ impl ApiError {
         }
     }
 
-    /// The request is malformed, so sending it again does not help.
+    /// Creates the error for a malformed request, which the client should not retry.
     pub(super) fn bad_request(message: impl Into<String>) -> Self {
         Self::new(ErrorCode::BadRequest, message)
     }
 
-    /// There is no such path.
+    /// Creates the error for a path that matches no route.
     pub(super) fn no_such_path(path: &str) -> Self {
         let shown: String = path.chars().take(100).collect();
         Self::new(ErrorCode::NotFound, format!("there is no path `{shown}`; /openapi.json lists the paths"))
     }
 
-    /// There is no such key.
+    /// Creates the error for a key that does not exist.
     pub(super) fn no_such_key() -> Self {
         Self::new(ErrorCode::NotFound, "there is no such key")
     }
 
-    /// The path does not take this method. `allow` is the value of the header.
+    /// The path does not support this method. `allow` is the value of the `Allow` header.
     pub(super) fn method_not_allowed(allow: String) -> Self {
-        let message = format!("this path takes {allow}");
+        let message = format!("this path supports only {allow}");
         Self { allow: Some(allow.into()), ..Self::new(ErrorCode::MethodNotAllowed, message) }
     }
 
-    /// `If-Match` or `If-None-Match` does not hold.
+    /// Creates the error for a failed `If-Match` or `If-None-Match`. `current` is the key's modify revision, or `None`
+    /// if the key is absent.
     pub(super) fn condition_failed(current: Option<u64>) -> Self {
         let message = match current {
             Some(revision) => format!("the condition does not hold: the key is at revision {revision}"),
@@ -85,12 +87,13 @@ impl ApiError {
         Self { current, ..Self::new(ErrorCode::ConditionFailed, message) }
     }
 
-    /// Names a revision that includes the state which caused the error. Later reads of the client can wait for it.
+    /// Sets the `Muster-Revision` header of the error. A client that passes this revision as `min_revision` to a later
+    /// read will see the state that caused the error.
     pub(super) fn at_revision(self, revision: u64) -> Self {
         Self { revision: Some(revision), ..self }
     }
 
-    /// A body over the limit.
+    /// Creates the error for a body that is larger than `limit` bytes.
     pub(super) fn too_large(limit: usize) -> Self {
         let limit = Size(limit as u64);
         let message = format!(
@@ -100,7 +103,7 @@ impl ApiError {
         Self::new(ErrorCode::TooLarge, message)
     }
 
-    /// A body with a `Content-Encoding`.
+    /// Creates the error for a body with an unsupported `Content-Encoding`.
     pub(super) fn unsupported_encoding(given: &str) -> Self {
         let message = format!(
             "`Content-Encoding: {given}` is not supported; leave it out, and name the format of compressed data in \
@@ -109,25 +112,26 @@ impl ApiError {
         Self::new(ErrorCode::UnsupportedEncoding, message)
     }
 
-    /// There is no leader.
+    /// Creates the error for a node that currently knows no leader.
     pub(super) fn no_leader(reason: &str) -> Self {
         Self::new(ErrorCode::NoLeader, format!("this node knows no leader: {reason}"))
     }
 
-    /// The body did not arrive in time.
+    /// Creates the error for a body that did not arrive within `limit`.
     pub(super) fn slow_body(limit: std::time::Duration) -> Self {
         let message = format!("the body did not arrive within {} s; nothing was written", limit.as_secs());
         Self::new(ErrorCode::RequestTimeout, message)
     }
 
-    /// A defect or a broken disk. The client is told no details.
+    /// Creates the error for a bug or a disk failure. `cause` is logged, and the client gets no details.
     pub(super) fn internal(cause: impl Into<Box<str>>) -> Self {
-        let message = "this node failed, and its log says why; another node may answer";
+        let message = "internal error; see this node's log, or try another node";
         Self { cause: Some(cause.into()), ..Self::new(ErrorCode::Internal, message) }
     }
 
-    /// The error of a write. A refused write was not applied; after a failure or a timeout that is unknown.
-    pub(super) fn of_write(self) -> Self {
+    /// Tells the client whether its failed write may have taken effect, unless the outcome is already set. The outcome
+    /// is `Unknown` after an internal error or a timeout, and `NotApplied` otherwise.
+    pub(super) fn with_write_outcome(self) -> Self {
         let otherwise = match self.code {
             ErrorCode::Internal | ErrorCode::Timeout => Outcome::Unknown,
             _ => Outcome::NotApplied,
@@ -140,7 +144,7 @@ impl ApiError {
         StatusCode::from_u16(self.code.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
     }
 
-    /// The body for the client. Logs the cause.
+    /// Builds the error body and logs the cause.
     pub(super) fn body(&self) -> ErrorBody {
         if let Some(cause) = &self.cause {
             error!("{cause}");
@@ -149,22 +153,22 @@ impl ApiError {
         ErrorBody { error: ErrorDetail { code, message: self.message.clone(), outcome, oldest_revision } }
     }
 
-    /// The response to the client. Logs the cause.
+    /// Builds the response and logs the cause.
     pub(super) fn into_response(self) -> HttpResponse {
         let status = self.status();
-        let mut response = answer::json(status, &self.body());
+        let mut response = response::json(status, &self.body());
         let headers = response.headers_mut();
         if let Some(Ok(allow)) = self.allow.as_deref().map(HeaderValue::from_str) {
             headers.insert(header::ALLOW, allow);
         }
         if let Some(current) = self.current {
-            headers.insert(header::ETAG, answer::etag(current));
+            headers.insert(header::ETAG, response::etag(current));
         }
         if let Some(revision) = self.revision {
-            answer::revision(headers, revision);
+            response::set_revision_header(headers, revision);
         }
         if status == StatusCode::UNAUTHORIZED {
-            // With this, a browser asks its user for the password.
+            // This makes a browser prompt for a password.
             headers
                 .insert(header::WWW_AUTHENTICATE, HeaderValue::from_static(r#"Basic realm="Muster", charset="UTF-8""#));
         }
@@ -183,7 +187,7 @@ impl From<Overloaded> for ApiError {
 
 impl From<TooMuchUnread> for ApiError {
     fn from(_: TooMuchUnread) -> Self {
-        let message = "clients have not read too many long responses yet; retry a little later, or read less at a time";
+        let message = "clients have left too many large responses unread; retry later, or read less at a time";
         Self::new(ErrorCode::Overloaded, message)
     }
 }
@@ -255,7 +259,7 @@ impl From<WriteError> for ApiError {
             WriteError::Rejected(rejection) => return Self { message, ..rejection.into() },
             WriteError::Read(error) => return error.into(),
             WriteError::NoResults(_, error @ ReadError::Storage(_)) => return error.into(),
-            // It must not count as not applied.
+            // The write was applied, so it must not be reported as `not_applied`.
             WriteError::NoResults(_, error) => {
                 return Self { message, outcome: Some(Outcome::Unknown), ..error.into() };
             }
@@ -339,10 +343,10 @@ mod tests {
             (WriteError::NotReady(reason()), 503, ErrorCode::NotReady, Outcome::NotApplied),
         ];
         for (error, status, code, outcome) in cases {
-            let answered = ApiError::from(error.clone()).of_write();
-            assert_eq!((answered.status().as_u16(), answered.code), (status, code), "{error}");
-            assert_eq!(answered.outcome, Some(outcome), "{error}");
-            let response = answered.into_response();
+            let api_error = ApiError::from(error.clone()).with_write_outcome();
+            assert_eq!((api_error.status().as_u16(), api_error.code), (status, code), "{error}");
+            assert_eq!(api_error.outcome, Some(outcome), "{error}");
+            let response = api_error.into_response();
             let retry = response.headers().contains_key(header::RETRY_AFTER);
             assert_eq!(retry, matches!(status, 429 | 503), "{error}");
         }
@@ -350,10 +354,13 @@ mod tests {
 
     #[test]
     fn only_a_failed_write_may_have_been_applied() {
-        assert_eq!(ApiError::bad_request("x").of_write().outcome, Some(Outcome::NotApplied));
-        assert_eq!(ApiError::from(Overloaded).of_write().outcome, Some(Outcome::NotApplied));
-        assert_eq!(ApiError::internal("x").of_write().outcome, Some(Outcome::Unknown));
-        assert_eq!(ApiError::from(AdminError::Timeout("late".to_owned())).of_write().outcome, Some(Outcome::Unknown));
+        assert_eq!(ApiError::bad_request("x").with_write_outcome().outcome, Some(Outcome::NotApplied));
+        assert_eq!(ApiError::from(Overloaded).with_write_outcome().outcome, Some(Outcome::NotApplied));
+        assert_eq!(ApiError::internal("x").with_write_outcome().outcome, Some(Outcome::Unknown));
+        assert_eq!(
+            ApiError::from(AdminError::Timeout("late".to_owned())).with_write_outcome().outcome,
+            Some(Outcome::Unknown)
+        );
     }
 
     #[test]

@@ -3,7 +3,8 @@
 use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 
 use super::query::Query;
-use super::{Route, condition, idempotency, txn};
+use super::routes::txn;
+use super::{Route, condition, idempotency};
 use crate::api::state::WriteLimits;
 use crate::model::{Condition, Operation};
 
@@ -21,16 +22,16 @@ pub(crate) fn request<'a>(query: &str, values: impl Iterator<Item = &'a str>) {
         for name in [header::IF_MATCH, header::IF_NONE_MATCH, HeaderName::from_static("idempotency-key")] {
             let mut headers = HeaderMap::new();
             headers.insert(name, value.clone());
-            let _ = (condition::of_read(&headers), condition::of_write(&headers));
+            let _ = (condition::parse_for_read(&headers), condition::parse_for_write(&headers));
             let delete = Operation::Delete("key".into(), Condition::default());
-            let _: Result<_, _> = idempotency::of(&headers, None, &delete);
+            let _: Result<_, _> = idempotency::retry_mark(&headers, None, &delete);
         }
     }
 }
 
 /// The body of a transaction. If the node accepts it, every replica must decode the same one from the log.
 pub(crate) fn transaction(body: &[u8]) {
-    let Some(Ok(txn)) = serde_json::from_slice(body).ok().map(|given| txn::checked(given, LIMITS)) else { return };
+    let Some(Ok(txn)) = serde_json::from_slice(body).ok().map(|given| txn::validate_txn(given, LIMITS)) else { return };
     let logged = postcard::to_stdvec(&txn).expect("it can be encoded");
     assert_eq!(postcard::from_bytes(&logged).as_ref(), Ok(&txn));
     for holds in [true, false] {
@@ -46,7 +47,7 @@ pub(crate) fn transaction_samples() -> Vec<Vec<u8>> {
         r#"{"if":[{"key":"a","value":"MQ=="}],"then":[{"delete":{"key":"a"}},{"delete_prefix":{"prefix":"b"}}]}"#,
         r#"{"then":[{"put":{"key":"a","value":"","lease":"00000000000000ff","content_type":"a/b"}},{"get":{"key":"a"}}]}"#,
     ];
-    let is_valid = |body: &&str| serde_json::from_str(body).is_ok_and(|given| txn::checked(given, LIMITS).is_ok());
+    let is_valid = |body: &&str| serde_json::from_str(body).is_ok_and(|given| txn::validate_txn(given, LIMITS).is_ok());
     assert_eq!(samples.iter().find(|body| !is_valid(body)), None);
     samples.map(|body| body.as_bytes().to_vec()).to_vec()
 }

@@ -1,6 +1,8 @@
-//! How a caller marks a write so that the cluster recognises a retry: a session, or an `Idempotency-Key`.
+//! Idempotent writes. A client identifies a write with a session and sequence number or with an `Idempotency-Key`, so
+//! that the cluster can recognize a retry.
 //!
-//! A mark comes with a digest of the request, so that its use for another request is noticed.
+//! The resulting [`RetryMark`] includes a digest of the request, so that the cluster notices if the same identifier is
+//! reused for a different request.
 
 use actix_web::http::header::{HeaderMap, HeaderName};
 use crc32fast::Hasher;
@@ -12,11 +14,12 @@ use super::query::Query;
 use crate::model::{Command, Condition, Idempotency, Lifetime, Operation, Put, RetryMark};
 
 const NAME: HeaderName = HeaderName::from_static(IDEMPOTENCY_KEY);
-/// Every node keeps the outcomes of writes that are not settled in memory. A client with 65,536 of them has a defect.
+/// The maximum number of writes in a session whose results the client has not acknowledged yet. Every node keeps those
+/// results in memory, so their number must be bounded. Only a buggy client reaches this limit.
 const MAX_UNSETTLED: u64 = 1 << 16;
 
-/// Takes the number that a write has in its session.
-pub(super) fn session(query: &mut Query<'_>) -> Result<Option<WriteId>, ApiError> {
+/// Takes the write's session and sequence number from the query.
+pub(super) fn take_session(query: &mut Query<'_>) -> Result<Option<WriteId>, ApiError> {
     let Some(text) = query.text(PARAMETER) else { return Ok(None) };
     let id: WriteId = text.parse().map_err(|error: WriteIdError| ApiError::bad_request(error.to_string()))?;
     match id.number - id.settled_below {
@@ -25,21 +28,24 @@ pub(super) fn session(query: &mut Query<'_>) -> Result<Option<WriteId>, ApiError
     }
 }
 
-/// Marks `operation` as the caller asked.
-pub(super) fn of(
+/// Returns the identifier by which the cluster recognizes retries of `operation`, built from `session` or the
+/// `Idempotency-Key` header. Returns `None` if the client sent neither.
+pub(super) fn retry_mark(
     headers: &HeaderMap,
     session: Option<WriteId>,
     operation: &Operation,
 ) -> Result<Option<RetryMark>, ApiError> {
-    match (key(headers)?, session) {
-        (None, session) => Ok(session.map(|id| RetryMark::Session { id, digest: digest(operation) })),
-        (Some(key), None) => Ok(Some(RetryMark::Key(Idempotency { key: key.to_owned(), digest: digest(operation) }))),
-        (Some(_), Some(_)) => Err(ApiError::bad_request("a write has a session or an Idempotency-Key, not both")),
+    match (parse_key_header(headers)?, session) {
+        (None, session) => Ok(session.map(|id| RetryMark::Session { id, digest: operation_digest(operation) })),
+        (Some(key), None) => {
+            Ok(Some(RetryMark::Key(Idempotency { key: key.to_owned(), digest: operation_digest(operation) })))
+        }
+        (Some(_), Some(_)) => Err(ApiError::bad_request("a write can have a session or an Idempotency-Key, not both")),
     }
 }
 
-/// The `Idempotency-Key`.
-pub(super) fn key(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
+/// Returns the validated `Idempotency-Key` header.
+pub(super) fn parse_key_header(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
     let mut lines = headers.get_all(&NAME);
     let Some(line) = lines.next() else { return Ok(None) };
     let text = line.as_bytes();
@@ -52,11 +58,11 @@ pub(super) fn key(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
     }
 }
 
-/// Two checksums: one of the value, and one of everything else.
+/// Returns a digest of `operation`, made of one checksum of the value and one of everything else.
 ///
 /// The digest detects mistakes, not attacks. Nodes of different releases compare it, so it must be the same in every
 /// build. The standard library's hasher does not guarantee that.
-fn digest(operation: &Operation) -> u64 {
+fn operation_digest(operation: &Operation) -> u64 {
     let mut rest = Hasher::new();
     let mut of_value = Hasher::new();
     let mut text = |text: &[u8]| {
@@ -68,25 +74,25 @@ fn digest(operation: &Operation) -> u64 {
             text(b"put");
             text(key);
             text(content_type.as_deref().unwrap_or_default());
-            text(describe(condition).as_bytes());
+            text(condition_to_text(condition).as_bytes());
             of_value.update(value);
         }
         Operation::Delete(key, condition) => {
             text(b"delete");
             text(key);
-            text(describe(condition).as_bytes());
+            text(condition_to_text(condition).as_bytes());
         }
         Operation::DeletePrefix(prefix) => {
             text(b"delete prefix");
             text(prefix);
         }
-        // The encoding in the log never changes either.
+        // Hash all other operations in their Raft log encoding, which is also stable across releases.
         newer => text(&postcard::to_stdvec(&Command::Kv(newer.clone())).unwrap_or_default()),
     }
     u64::from(rest.finalize()) << 32 | u64::from(of_value.finalize())
 }
 
-fn describe(condition: &Condition) -> String {
+fn condition_to_text(condition: &Condition) -> String {
     let list = |name: &str, revisions: &[u64]| {
         let texts: Vec<String> = revisions.iter().map(u64::to_string).collect();
         format!("{name} {}", texts.join(","))
@@ -124,14 +130,14 @@ mod tests {
             Put { lifetime: Lifetime::Ttl(2_000), ..Put::new("k", "v") }.into(),
             Operation::DeletePrefix("k".into()),
         ]
-        .map(|operation| digest(&operation));
+        .map(|operation| operation_digest(&operation));
         let distinct: std::collections::BTreeSet<u64> = digests.into_iter().collect();
         assert_eq!(distinct.len(), digests.len());
     }
 
     #[test]
     fn a_digest_is_the_same_in_every_release() {
-        assert_eq!(digest(&put("k", "v", Condition::Absent)), 13_115_870_821_365_332_868);
+        assert_eq!(operation_digest(&put("k", "v", Condition::Absent)), 13_115_870_821_365_332_868);
     }
 
     #[test]
@@ -139,7 +145,7 @@ mod tests {
         let given = |value: &[u8]| {
             let mut headers = HeaderMap::new();
             headers.insert(NAME, HeaderValue::from_bytes(value).unwrap());
-            key(&headers).map(|key| key.map(str::to_owned))
+            parse_key_header(&headers).map(|key| key.map(str::to_owned))
         };
         assert_eq!(given(b"order 17").unwrap().unwrap(), "order 17");
         assert!(given(&[b'x'; 128]).is_ok());

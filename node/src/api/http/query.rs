@@ -1,4 +1,4 @@
-//! Query strings. Unknown parameters are refused, so that a misspelt one does not silently mean its default.
+//! Query string parsing. Unknown parameters are rejected, so that a typo does not silently select the default.
 
 use std::borrow::Cow;
 use std::str::FromStr;
@@ -15,14 +15,15 @@ use percent_encoding::percent_decode;
 use super::error::ApiError;
 use crate::model::Freshness;
 
-/// Used when a request has no `timeout`: longer than any election.
+/// The timeout for a request without a `timeout` parameter. It is long enough to outlast an election.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
-/// One minute. Proxies and clients may close a connection that is silent for longer.
+/// The longest timeout that a client may ask for. Proxies and clients may close a connection that is silent for longer.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
-/// No call has half as many parameters. The check for repeated names takes quadratic time.
+/// The maximum number of query parameters, far more than any call accepts. A limit is needed because the check for
+/// duplicates takes quadratic time.
 const MAX_PARAMETERS: usize = 32;
 
-/// The parameters of a request that were not taken yet.
+/// The query parameters that a handler has not consumed yet.
 #[derive(Debug, Default)]
 pub(super) struct Query<'a> {
     left: Vec<(Cow<'a, str>, Cow<'a, [u8]>)>,
@@ -38,11 +39,14 @@ impl<'a> Query<'a> {
                 return Err(ApiError::bad_request(format!("the query has more than {MAX_PARAMETERS} parameters")));
             }
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let name = text(decode(name)?);
+            let name = text(decode_component(name)?);
             if left.iter().any(|(known, _)| *known == name) {
-                return Err(ApiError::bad_request(format!("the query parameter `{}` is given twice", shown(&name))));
+                return Err(ApiError::bad_request(format!(
+                    "the query parameter `{}` is given twice",
+                    truncate_for_error(&name)
+                )));
             }
-            left.push((name, decode(value)?));
+            left.push((name, decode_component(value)?));
         }
         Ok(Self { left })
     }
@@ -52,14 +56,15 @@ impl<'a> Query<'a> {
         Some(self.left.swap_remove(at).1)
     }
 
-    /// Takes a parameter that has a syntax. Bytes that are not UTF-8 become U+FFFD, which no syntax allows.
+    /// Removes the parameter `name` and returns it as text. Invalid UTF-8 becomes U+FFFD, which the caller's parser
+    /// then rejects.
     pub(super) fn text(&mut self, name: &str) -> Option<Cow<'a, str>> {
         self.bytes(name).map(text)
     }
 
-    /// Takes a key, a prefix or a bound of keys. It may be empty.
+    /// Removes the parameter `name` and parses it as a key, prefix or range bound, which may be empty.
     pub(super) fn key(&mut self, name: &str) -> Result<Option<Key>, ApiError> {
-        self.bytes(name).map(|bytes| bound(name, bytes.into_owned().into())).transpose()
+        self.bytes(name).map(|bytes| validate_key_bound(name, bytes.into_owned().into())).transpose()
     }
 
     /// Like [`Self::key`], for the ring, whose keys are UTF-8.
@@ -67,61 +72,67 @@ impl<'a> Query<'a> {
         self.key(name)?.map(|key| Ok(key.to_str()?.to_owned())).transpose()
     }
 
-    /// Takes `true` or `false`; absent is `false`.
+    /// Removes the parameter `name` and parses it as `true` or `false`. A missing parameter means `false`.
     pub(super) fn flag(&mut self, name: &str) -> Result<bool, ApiError> {
         match self.text(name).as_deref() {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
-            Some(other) => Err(bad(name, other, "write true or false")),
+            Some(other) => Err(invalid_parameter(name, other, "write true or false")),
         }
     }
 
-    /// Takes the id of a node.
+    /// Removes the parameter `name` and parses it as a node id.
     pub(super) fn id(&mut self, name: &str) -> Result<Option<uuid::Uuid>, ApiError> {
-        self.text(name).map(|text| text.parse().map_err(|_| bad(name, &text, "write the id of a member"))).transpose()
+        self.text(name)
+            .map(|text| text.parse().map_err(|_| invalid_parameter(name, &text, "write the id of a member")))
+            .transpose()
     }
 
-    /// Takes a whole number.
+    /// Removes the parameter `name` and parses it as an unsigned integer.
     pub(super) fn number(&mut self, name: &str) -> Result<Option<u64>, ApiError> {
         let Some(text) = self.text(name) else { return Ok(None) };
         let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         match text.parse() {
             Ok(number) if digits => Ok(Some(number)),
-            _ => Err(bad(name, &text, "write a whole number")),
+            _ => Err(invalid_parameter(name, &text, "write a whole number")),
         }
     }
 
-    /// Takes the `limit` of a listing.
-    pub(super) fn page(&mut self) -> Result<usize, ApiError> {
-        page(self.number("limit")?)
+    /// Removes the `limit` parameter and returns it as a validated page size, or the default page size.
+    pub(super) fn page_limit(&mut self) -> Result<usize, ApiError> {
+        validate_page_limit(self.number("limit")?)
     }
 
-    /// Takes `depth`, a number of folders from 1 to `max`.
+    /// Removes the `depth` parameter and parses it as a number of directory levels from 1 to `max`.
     pub(super) fn depth(&mut self, max: usize) -> Result<Option<usize>, ApiError> {
         match self.number("depth")? {
             Some(depth) if !(1..=max as u64).contains(&depth) => {
-                Err(bad("depth", &depth.to_string(), &format!("it must be 1 to {max}")))
+                Err(invalid_parameter("depth", &depth.to_string(), &format!("it must be 1 to {max}")))
             }
             depth => Ok(depth.map(|depth| depth as usize)),
         }
     }
 
-    /// Takes a duration.
+    /// Removes the parameter `name` and parses it as a duration, such as `200ms`.
     pub(super) fn duration(&mut self, name: &str) -> Result<Option<Duration>, ApiError> {
         let Some(text) = self.text(name) else { return Ok(None) };
         match Span::from_str(&text) {
             Ok(span) => Ok(Some(span.0)),
-            Err(_) => Err(bad(name, &text, "write a whole number and ms, s, m or h, such as 200ms or 5s")),
+            Err(_) => {
+                Err(invalid_parameter(name, &text, "write a whole number and ms, s, m or h, such as 200ms or 5s"))
+            }
         }
     }
 
-    /// Takes `time`.
+    /// Removes the `time` parameter and parses it as an age or a timestamp.
     pub(super) fn time(&mut self) -> Result<Option<Time>, ApiError> {
-        let parse = |text: Cow<'_, str>| Time::from_str(&text).map_err(|why| bad("time", &text, &why.to_string()));
+        let parse = |text: Cow<'_, str>| {
+            Time::from_str(&text).map_err(|why| invalid_parameter("time", &text, &why.to_string()))
+        };
         self.text("time").map(parse).transpose()
     }
 
-    /// Takes `revision` and `time`, of which a read may have one.
+    /// Removes and parses the `revision` and `time` parameters, which are mutually exclusive.
     pub(super) fn revision_or_time(&mut self) -> Result<(Option<u64>, Option<Time>), ApiError> {
         match (self.number("revision")?, self.time()?) {
             (Some(_), Some(_)) => Err(ApiError::bad_request("`time` cannot be combined with `revision`")),
@@ -129,27 +140,28 @@ impl<'a> Query<'a> {
         }
     }
 
-    /// Takes `timeout`.
+    /// Removes and parses the `timeout` parameter, or returns the default timeout.
     pub(super) fn timeout(&mut self) -> Result<Duration, ApiError> {
-        Ok(self.wait("timeout")?.unwrap_or(DEFAULT_TIMEOUT))
+        Ok(self.wait_duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT))
     }
 
-    /// Takes a time for which the node stays silent.
-    pub(super) fn wait(&mut self, name: &str) -> Result<Option<Duration>, ApiError> {
-        self.duration(name)?.map(|wanted| wait(name, wanted)).transpose()
+    /// Removes the parameter `name` and parses it as a duration of at most [`MAX_TIMEOUT`].
+    pub(super) fn wait_duration(&mut self, name: &str) -> Result<Option<Duration>, ApiError> {
+        self.duration(name)?.map(|wanted| validate_wait(name, wanted)).transpose()
     }
 
-    /// The `timeout` of a request whose handler has not checked its query yet.
+    /// Returns a request's `timeout` parameter, for use before the handler runs. An invalid query gives the default
+    /// timeout, and the handler reports the error later.
     pub(super) fn timeout_of(request: &'a HttpRequest) -> Duration {
         Self::parse(request.query_string()).and_then(|mut query| query.timeout()).unwrap_or(DEFAULT_TIMEOUT)
     }
 
-    /// Checks the query of a request that knows no parameters.
-    pub(super) fn none(request: &'a HttpRequest) -> Result<(), ApiError> {
+    /// Checks that a request has no query parameters.
+    pub(super) fn require_empty(request: &'a HttpRequest) -> Result<(), ApiError> {
         Self::parse(request.query_string())?.finish()
     }
 
-    /// The query of a request that knows `timeout` and nothing else.
+    /// Parses a query whose only allowed parameter is `timeout`.
     pub(super) fn only_timeout(request: &'a HttpRequest) -> Result<Duration, ApiError> {
         let mut query = Self::parse(request.query_string())?;
         let timeout = query.timeout()?;
@@ -157,30 +169,30 @@ impl<'a> Query<'a> {
         Ok(timeout)
     }
 
-    /// Takes the parameters for the freshness of a read.
+    /// Removes and parses `consistency`, `max_staleness` and `min_revision`, which say how fresh a read must be.
     pub(super) fn freshness(&mut self) -> Result<Freshness, ApiError> {
         let linearizable = match self.text("consistency").as_deref() {
             None | Some("local") => false,
             Some("linearizable") => true,
-            Some(other) => return Err(bad("consistency", other, "write local or linearizable")),
+            Some(other) => return Err(invalid_parameter("consistency", other, "write local or linearizable")),
         };
         let max_staleness = self.duration("max_staleness")?;
         Ok(Freshness { linearizable, max_staleness, min_revision: self.number("min_revision")? })
     }
 
-    /// Refuses parameters that were not taken.
+    /// Fails if any parameter is left that the handler has not consumed.
     pub(super) fn finish(self) -> Result<(), ApiError> {
         match self.left.first() {
             None => Ok(()),
             Some((name, _)) => {
-                Err(ApiError::bad_request(format!("this call has no query parameter `{}`", shown(name))))
+                Err(ApiError::bad_request(format!("this call has no query parameter `{}`", truncate_for_error(name))))
             }
         }
     }
 }
 
-/// Checks the `limit` of a listing.
-pub(super) fn page(limit: Option<u64>) -> Result<usize, ApiError> {
+/// Validates the `limit` of a listing and returns it, or the default page size if there is none.
+pub(super) fn validate_page_limit(limit: Option<u64>) -> Result<usize, ApiError> {
     match limit {
         None => Ok(DEFAULT_PAGE),
         Some(limit) if (1..=MAX_PAGE as u64).contains(&limit) => Ok(limit as usize),
@@ -188,31 +200,32 @@ pub(super) fn page(limit: Option<u64>) -> Result<usize, ApiError> {
     }
 }
 
-/// Checks a time for which the node stays silent.
-pub(super) fn wait(name: &str, wanted: Duration) -> Result<Duration, ApiError> {
-    match wanted <= MAX_TIMEOUT {
-        true => Ok(wanted),
-        false => Err(ApiError::bad_request(format!("invalid `{name}` {}: the maximum is 1m", Span(wanted)))),
+/// Checks that `wanted`, the value of the parameter `name`, does not exceed [`MAX_TIMEOUT`].
+pub(super) fn validate_wait(name: &str, wanted: Duration) -> Result<Duration, ApiError> {
+    if wanted > MAX_TIMEOUT {
+        return Err(ApiError::bad_request(format!("invalid `{name}` {}: the maximum is 1m", Span(wanted))));
     }
+    Ok(wanted)
 }
 
-/// Checks a prefix or a bound of keys.
-pub(super) fn bound(name: &str, key: Key) -> Result<Key, ApiError> {
+/// Checks that `key`, a prefix or range bound given as the parameter `name`, is not too long.
+pub(super) fn validate_key_bound(name: &str, key: Key) -> Result<Key, ApiError> {
     match key.as_bytes().len() {
         ..=MAX_KEY => Ok(key),
-        // A page may end with a key from etcd's API.
+        // `start_after` may be longer, because the previous page may end with a key written through etcd's API, which
+        // allows longer keys.
         ..=MAX_STORED_KEY if name == "start_after" => Ok(key),
         long => Err(ApiError::bad_request(format!("`{name}` has {long} bytes; no key has more than {MAX_KEY}"))),
     }
 }
 
-/// Refuses the value of a parameter.
-pub(super) fn bad(name: &str, value: &str, hint: &str) -> ApiError {
-    ApiError::bad_request(format!("invalid query parameter `{name}`, `{}`: {hint}", shown(value)))
+/// Returns the error for an invalid parameter value.
+pub(super) fn invalid_parameter(name: &str, value: &str, hint: &str) -> ApiError {
+    ApiError::bad_request(format!("invalid query parameter `{name}`, `{}`: {hint}", truncate_for_error(value)))
 }
 
-/// The start of a client's text, for a message.
-fn shown(text: &str) -> String {
+/// Truncates a client's text for use in an error message.
+fn truncate_for_error(text: &str) -> String {
     text.chars().take(64).collect()
 }
 
@@ -223,17 +236,18 @@ fn text(bytes: Cow<'_, [u8]>) -> Cow<'_, str> {
     }
 }
 
-fn decode(raw: &str) -> Result<Cow<'_, [u8]>, ApiError> {
+fn decode_component(raw: &str) -> Result<Cow<'_, [u8]>, ApiError> {
     let bytes = raw.as_bytes();
     let whole = |at: usize| bytes.get(at + 1..at + 3).is_some_and(|two| two.iter().all(u8::is_ascii_hexdigit));
     if (0..bytes.len()).any(|at| bytes[at] == b'%' && !whole(at)) {
         let message = "the query has a `%` without two hexadecimal digits after it; write a percent sign as %25";
         return Err(ApiError::bad_request(message));
     }
-    Ok(match raw.contains('+') {
-        true => percent_decode(raw.replace('+', " ").as_bytes()).collect(),
-        false => percent_decode(bytes).into(),
-    })
+    if raw.contains('+') {
+        Ok(percent_decode(raw.replace('+', " ").as_bytes()).collect())
+    } else {
+        Ok(percent_decode(bytes).into())
+    }
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The client port's socket: its limits, start and stop.
+//! Binds, starts and stops the server on the client port.
 
 use std::convert::Infallible;
 use std::io;
@@ -16,34 +16,35 @@ use tokio::net::TcpSocket;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use super::answer;
 use super::error::ApiError;
+use super::response;
 use crate::api::{AppState, activity, etcd, security};
 
-/// 1,024 connections may wait to be accepted, for example when all clients reconnect after the leader failed.
+/// The listen backlog. It is large because all clients may reconnect at once, for example after the leader failed.
 const BACKLOG: u32 = 1_024;
 const LIMITS: Limits = Limits {
     workers: None,
-    // An idle connection costs about 20 KiB.
+    // An idle connection costs about 20 KiB, so this allows about 160 MiB per worker.
     connections_per_worker: 8_192,
-    // For the state's tables, the log, and the streams between nodes.
+    // File descriptors reserved for the storage engine, the Raft log and connections to other nodes.
     own_files: 2_048,
-    // The head of a request fits into a packet or two.
+    // Five seconds is plenty, because the request headers fit into a packet or two.
     head: Duration::from_secs(5),
-    // Longer than common clients keep idle connections (reqwest: 90 s), so that they do not use one that is being
-    // closed.
+    // Longer than common clients keep idle connections (reqwest: 90 s), so that they never reuse a connection that the
+    // server is closing.
     keep_alive: Duration::from_secs(120),
-    // The longest `timeout`, and the time for a body.
-    answer: Duration::from_secs(75),
-    // Two of the largest values, pipelined.
-    unanswered: 34 << 20,
-    // A line of 4 KiB/s needs 21 s for the 85 KiB that the kernel frees at a time.
+    // Enough for the longest `timeout` parameter (60 s), plus time to receive the body.
+    response: Duration::from_secs(75),
+    // Enough for two pipelined requests with maximum-size values.
+    max_pending_bytes: 34 << 20,
+    // The kernel accepts more data only after the client has read about 85 KiB, which takes 21 s on a slow 4 KiB/s
+    // link.
     stall: Duration::from_secs(30),
     linger: Duration::from_secs(1),
     shutdown_seconds: 2,
 };
 
-/// A listening socket that is not served yet. Its address is known, so it can be announced.
+/// A socket that is bound but not served yet, so that its address can already be announced.
 #[derive(Debug)]
 pub(crate) struct Bound {
     /// The address, with the port that was picked for port 0.
@@ -57,7 +58,7 @@ pub(crate) struct Running {
     app: Arc<AppState>,
     handle: ServerHandle,
     task: JoinHandle<io::Result<()>>,
-    /// Closes when the last thread has dropped the state.
+    /// This channel closes when the last server thread has dropped its [`AppState`].
     released: mpsc::Receiver<Infallible>,
 }
 
@@ -74,13 +75,13 @@ pub(crate) fn bind(address: SocketAddr) -> io::Result<Bound> {
 impl Bound {
     /// Serves on one thread for each core. Must be called within a tokio runtime.
     pub(crate) fn serve(self, site: Site, app: AppState) -> io::Result<Running> {
-        let node = answer::id(app.admin.view.me());
+        let node = response::id_header_value(app.admin.view.me());
         let (in_use, released) = mpsc::channel(1);
         let app = Arc::new(AppState { _in_use: Some(in_use), ..app });
-        app.admin.inspector.answer_with(Arc::<AppState>::downgrade(&app));
-        tokio::spawn(keep_staleness_low(Arc::downgrade(&app)));
-        tokio::spawn(activity::record(Arc::downgrade(&app)));
-        tokio::spawn(security::keep_users_required(Arc::downgrade(&app)));
+        app.admin.inspector.set_respondent(Arc::<AppState>::downgrade(&app));
+        tokio::spawn(refresh_staleness(Arc::downgrade(&app)));
+        tokio::spawn(activity::sample_periodically(Arc::downgrade(&app)));
+        tokio::spawn(security::keep_auth_enabled(Arc::downgrade(&app)));
         tokio::spawn(security::announce_users(app.keyspace.users(), app.admin.lifecycle.metadata.clone()));
         let shared = Arc::clone(&app);
         let routes = move |routes: &mut ServiceConfig| {
@@ -90,22 +91,22 @@ impl Bound {
                 async move { super::serve(&app, &request, payload).await }
             }));
         };
-        // A node with one core also holds 10,000 watches.
+        // Double the limit on a single core, so that such a node can also hold 10,000 watches.
         let alone = std::thread::available_parallelism().is_ok_and(|cores| cores.get() == 1);
         let factor = if alone { 2 } else { 1 };
         let limits = Limits { connections_per_worker: factor * LIMITS.connections_per_worker, ..LIMITS };
         let cluster_id = app.admin.storage.follow_cluster_id();
         let cluster = OnceLock::new();
         let add_headers = move |headers: &mut HeaderMap| {
-            headers.insert(answer::NODE, node.clone());
+            headers.insert(response::NODE, node.clone());
             // The cluster id never changes once the node has one.
             if cluster.get().is_none()
                 && let Some(id) = *cluster_id.borrow()
             {
-                cluster.get_or_init(|| answer::id(id));
+                cluster.get_or_init(|| response::id_header_value(id));
             }
             if let Some(id) = cluster.get() {
-                headers.insert(answer::CLUSTER, id.clone());
+                headers.insert(response::CLUSTER, id.clone());
             }
         };
         let grpc = Some(etcd::grpc::handler(Arc::clone(&app)));
@@ -115,13 +116,14 @@ impl Bound {
         Ok(Running { app, handle, task: tokio::spawn(server), released })
     }
 
-    /// Answers for a node that has left its cluster: the process is alive, and everything else fails with `why`.
+    /// Serves a node that has left its cluster: liveness checks pass, and everything else fails with `why`.
     pub(crate) fn serve_left(self, site: Site, why: String) -> io::Result<ServerHandle> {
         let routes = move |routes: &mut ServiceConfig| {
             let why = why.clone();
             routes.default_service(web::to(move |request: HttpRequest| {
-                let answer = super::health::has_left(&request, &why).unwrap_or_else(ApiError::into_response);
-                async move { answer }
+                let reply =
+                    super::routes::health::handle_after_leaving(&request, &why).unwrap_or_else(ApiError::into_response);
+                async move { reply }
             }));
         };
         let server = muster_listener::serve(self.listener, LIMITS, site, routes)?;
@@ -132,24 +134,25 @@ impl Bound {
 }
 
 impl Running {
-    /// Closes the socket and idle connections, and gives requests in flight two seconds to end. When this returns, no
-    /// thread of the server keeps the data dir open.
+    /// Closes the socket and idle connections, and gives in-flight requests two seconds to finish. When this returns,
+    /// no server thread keeps the data directory open.
     ///
-    /// Call [`Keyspace::stop_waiting`](crate::service::kv::Keyspace::stop_waiting) before, so that none of them waits
-    /// longer.
+    /// Call [`Keyspace::stop_waiting`](crate::service::kv::Keyspace::stop_waiting) first, so that waiting requests end
+    /// in time.
     pub(crate) async fn stop(self) {
         let Self { app, handle, task, mut released } = self;
         app.stopping.store(true, Ordering::Relaxed);
         drop(app);
         handle.stop(true).await;
         let _ = task.await;
-        // The threads end a moment after the server has stopped.
+        // Wait until the worker threads have dropped the state, which happens shortly after the server has stopped.
         let _: Option<Infallible> = released.recv().await;
     }
 }
 
-/// Only reads renew the bound in `Muster-Staleness-Ms`. Without this task, an idle time would look like an outage.
-async fn keep_staleness_low(app: Weak<AppState>) {
+/// Refreshes the staleness bound reported in `Muster-Staleness-Ms` once a second. Otherwise only reads would refresh
+/// it, and the first read after an idle period would report a large staleness.
+async fn refresh_staleness(app: Weak<AppState>) {
     while let Some(app) = app.upgrade() {
         app.keyspace.renew_staleness();
         drop(app);

@@ -1,5 +1,5 @@
-//! The agent: one task per registry registers this node and renews its lease. The rest of the node watches what they
-//! learn.
+//! The registry agent: one task per registry registers this node and renews its lease. The rest of the node watches the
+//! combined result.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,52 +17,56 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use uuid::Uuid;
 
-use super::pace::Pace;
-use super::standing::{Said, Standing, Word, weigh};
+use super::schedule::Schedule;
+use super::status::{ClusterStatus, LastResponse, RegistryResponse, merge_responses, successful_responses};
 use crate::members::route;
 
-/// A new cluster has no registered member for a moment, and so has a cluster whose nodes all restart.
-const DESERTED_AFTER: Duration = Duration::from_secs(15);
+/// The grace period before reporting that a cluster has no registered members. This is briefly normal for a new
+/// cluster, or when all nodes restart.
+const NO_MEMBERS_AFTER: Duration = Duration::from_secs(15);
 
-/// The latest answers of all registries together.
+/// The combined latest responses of all registries.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Picture {
+pub struct DiscoveryState {
     /// Whether there is a cluster of this name.
-    pub standing: Standing,
-    /// Whether a registry that answers says that a person had the cluster forgotten.
+    pub status: ClusterStatus,
+    /// Whether a reachable registry reports that an operator deleted the cluster's bootstrap record.
     pub forgotten: bool,
-    /// Other nodes to start from, members of a cluster first. They are kept when every registry falls silent.
+    /// Seed nodes, with cluster members first. They are kept when all registries become unreachable.
     pub seeds: Vec<Seed>,
-    /// How many registries answered when they were last asked.
-    pub answering: usize,
-    /// The cluster that this node is part of, as it told them.
+    /// The number of registries that responded to the latest request.
+    pub responding: usize,
+    /// The id of the cluster that this node belongs to, as sent to the registries.
     pub own: Option<Uuid>,
-    /// The clusters that it replaced. On a restored node without a cluster, those that it is going to replace.
+    /// The clusters that this node's cluster replaced. For a restored node without a cluster, the clusters that it will
+    /// replace.
     pub replaced: Vec<Uuid>,
-    /// Whether this node has waited for 15 s for a cluster of which no member is registered.
-    pub is_deserted: bool,
-    /// The flags of `muster` that name these registries and this cluster.
+    /// Whether this node has waited 15 s for a cluster that has no registered members.
+    pub has_no_members: bool,
+    /// The `muster` flags that select these registries and this cluster, for use in messages.
     pub command_flags: String,
 }
 
-impl Picture {
-    /// A problem that a person has to solve, for `/readyz`: more than one cluster, or another than this node's own. A
-    /// running cluster needs no registry, so silence is no problem. Nor are leftovers of a cluster that was recovered
-    /// as this one.
-    pub fn trouble(&self) -> Option<String> {
+impl DiscoveryState {
+    /// Returns a problem that needs an operator, for `/readyz`: the registries know several clusters, or a cluster
+    /// other than this node's.
+    ///
+    /// An unreachable registry is not a problem, because a running cluster does not need it. Neither is a leftover
+    /// record of a cluster that this cluster replaced.
+    pub fn problem(&self) -> Option<String> {
         let is_ours = |id: &Uuid| self.own == Some(*id) || self.replaced.contains(id);
-        match (&self.standing, self.own) {
-            (Standing::Conflict(ids), _) if ids.iter().all(is_ours) => None,
-            (Standing::Cluster(id), Some(_)) if is_ours(id) => None,
-            (Standing::Conflict(ids), _) => {
+        match (&self.status, self.own) {
+            (ClusterStatus::Conflict(ids), _) if ids.iter().all(is_ours) => None,
+            (ClusterStatus::Cluster(id), Some(_)) if is_ours(id) => None,
+            (ClusterStatus::Conflict(ids), _) => {
                 let ids = ids.iter().map(Uuid::to_string).collect::<Vec<_>>().join(", ");
                 Some(format!(
-                    "the registries know more than one cluster of this name ({ids}); stop the nodes of all but one, and \
-                     delete the record of a stopped cluster with `muster registry {} --forget ID`",
+                    "the registries know more than one cluster of this name ({ids}); stop the nodes of all but one, \
+                     and delete the record of a stopped cluster with `muster registry {} --forget ID`",
                     self.command_flags
                 ))
             }
-            (Standing::Cluster(theirs), Some(own)) => Some(format!(
+            (ClusterStatus::Cluster(theirs), Some(own)) => Some(format!(
                 "this node is part of cluster {own}, but the registries know {theirs} under this name; the two never \
                  merge. Check --cluster and --registry-address, and delete nothing yet: `muster doctor` compares them"
             )),
@@ -70,35 +74,36 @@ impl Picture {
         }
     }
 
-    /// How things stand, in one line for the log and for `/readyz`. It says what a node without a cluster waits for.
-    pub fn story(&self) -> String {
-        match &self.standing {
-            _ if self.answering == 0 && self.own.is_some() => {
-                "no registry answers; the cluster runs on without them".to_owned()
+    /// Returns a one-line summary for the log and `/readyz`, including what a node without a cluster is waiting for.
+    pub fn summary(&self) -> String {
+        match &self.status {
+            _ if self.responding == 0 && self.own.is_some() => {
+                "no registry is responding; the cluster keeps running without them".to_owned()
             }
-            Standing::Unheard => "no cluster yet; waiting until every registry has been asked for one".to_owned(),
-            Standing::Silent(registry) => format!("no cluster yet; waiting for {registry}"),
-            Standing::Waiting(reason) => format!("no cluster yet; {reason}"),
-            Standing::Offered => "no cluster yet; this node may found it".to_owned(),
-            Standing::Cluster(id) if self.is_deserted => format!(
+            ClusterStatus::Pending => "no cluster yet; waiting until every registry has been asked for one".to_owned(),
+            ClusterStatus::Unreachable(registry) => format!("no cluster yet; waiting for {registry}"),
+            ClusterStatus::Waiting(reason) => format!("no cluster yet; {reason}"),
+            ClusterStatus::Offered => "no cluster yet; this node may bootstrap it".to_owned(),
+            ClusterStatus::Cluster(id) if self.has_no_members => format!(
                 "the registries know cluster {id}, but none of its members. Start the nodes of that cluster. Only if \
-                 their data is lost for good, restore a backup of it, or give it up: run `muster registry {} --forget {id}` \
-                 where this node runs",
+                 their data is permanently lost, restore a backup, or abandon the cluster: run \
+                 `muster registry {} --forget {id}` where this node runs",
                 self.command_flags
             ),
-            Standing::Cluster(id) if self.own.is_none() => {
-                format!("the registries know cluster {id}; this node waits until a member lets it in")
+            ClusterStatus::Cluster(id) if self.own.is_none() => {
+                format!("the registries know cluster {id}; waiting for a member to admit this node")
             }
-            Standing::Cluster(id) => format!("the registries know cluster {id}"),
-            Standing::Conflict(_) => self.trouble().unwrap_or_else(|| {
-                "the registries still know a cluster that was recovered as this one; its disks have no part in this one"
+            ClusterStatus::Cluster(id) => format!("the registries know cluster {id}"),
+            ClusterStatus::Conflict(_) => self.problem().unwrap_or_else(|| {
+                "the registries still know a cluster that this cluster replaced; its disks cannot join this cluster"
                     .to_owned()
             }),
         }
     }
 }
 
-/// The handle. Clones share one agent; it ends when `leave` or `stop` is called, or the last clone is dropped.
+/// A handle to the registry agent. Clones share one agent, which stops when `leave` or `stop` is called or the last
+/// clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Discovery {
     pub(super) shared: Arc<AgentShared>,
@@ -109,7 +114,7 @@ pub(super) struct AgentShared {
     pub(super) id: Uuid,
     pub(super) registries: Vec<Registry>,
     registration: watch::Sender<Registration>,
-    picture: watch::Receiver<Picture>,
+    state: watch::Receiver<DiscoveryState>,
     end: CancellationToken,
     tasks: TaskTracker,
 }
@@ -120,19 +125,19 @@ impl Drop for AgentShared {
     }
 }
 
-/// The tasks share it, and publish the picture from it.
-struct Ears {
-    registries: Vec<Said>,
-    picture: watch::Sender<Picture>,
+/// The latest response of each registry. The agent tasks share it and derive the published state from it.
+struct Responses {
+    registries: Vec<RegistryResponse>,
+    state: watch::Sender<DiscoveryState>,
     without_members_since: Option<Instant>,
 }
 
 impl Discovery {
-    /// Registers node `id` with every registry of `urls` and keeps it registered. Fails only for a malformed URL. A
-    /// registry that does not answer is tried for ever. Must be called in a tokio runtime.
+    /// Registers node `id` with every registry in `urls` and keeps it registered. Fails only for a malformed URL; an
+    /// unreachable registry is retried forever. Must be called from a tokio runtime.
     ///
-    /// The first registry in alphabetical order decides who founds the cluster, so that it does not matter in which
-    /// order each node names them. `registration.cluster_id` is a cluster that this node is a member of.
+    /// The first registry in alphabetical order chooses the bootstrap node, so the order of `urls` does not matter.
+    /// `registration.cluster_id` must only be set if this node is a member of that cluster.
     pub fn start(
         id: Uuid,
         urls: &[String],
@@ -143,48 +148,49 @@ impl Discovery {
             urls.iter().map(|url| Registry::with_credentials(url, credentials)).collect::<Result<Vec<_>, _>>()?;
         registries.sort_by(|a, b| a.endpoint().cmp(b.endpoint()));
         registries.dedup_by(|a, b| a.endpoint() == b.endpoint());
-        let unheard = registries.iter().map(|registry| (registry.endpoint().to_owned(), Word::Untried)).collect();
+        let unheard =
+            registries.iter().map(|registry| (registry.endpoint().to_owned(), LastResponse::Pending)).collect();
         let own = registration.cluster_id;
         let replaced = registration.replaces.clone();
         let addresses: String = registries.iter().map(|registry| format!("-r {} ", registry.endpoint())).collect();
         let command_flags = format!("{addresses}--cluster {:?}", registration.cluster);
-        let picture = watch::Sender::new(Picture { own, replaced, command_flags, ..Picture::default() });
+        let state = watch::Sender::new(DiscoveryState { own, replaced, command_flags, ..DiscoveryState::default() });
         let shared = AgentShared {
             id,
             registries,
             registration: watch::Sender::new(registration),
-            picture: picture.subscribe(),
+            state: state.subscribe(),
             end: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };
-        let ears = Arc::new(Mutex::new(Ears { registries: unheard, picture, without_members_since: None }));
+        let responses = Arc::new(Mutex::new(Responses { registries: unheard, state, without_members_since: None }));
         for (at, registry) in shared.registries.iter().enumerate() {
             let agent = Agent {
                 at,
                 id,
                 registry: registry.clone(),
                 registration: shared.registration.subscribe(),
-                ears: ears.clone(),
-                said_substitute: false,
+                responses: responses.clone(),
+                warned_about_address: false,
             };
             shared.tasks.spawn(shared.end.clone().run_until_cancelled_owned(agent.run()));
         }
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// The answers of the registries, now and after each change.
-    pub fn picture(&self) -> watch::Receiver<Picture> {
-        self.shared.picture.clone()
+    /// Subscribes to the combined responses of the registries.
+    pub fn state(&self) -> watch::Receiver<DiscoveryState> {
+        self.shared.state.clone()
     }
 
-    /// Changes what this node tells the registries about itself, and tells them at once.
+    /// Changes this node's registration, and sends it to the registries immediately.
     pub fn update(&self, change: impl FnOnce(&mut Registration)) {
         self.shared.registration.send_modify(change);
     }
 
-    /// Where the registries are, as `host:port`.
-    pub fn places(&self) -> Vec<String> {
-        self.shared.registries.iter().map(place).collect()
+    /// Returns the addresses of the registries as `host:port`.
+    pub fn addresses(&self) -> Vec<String> {
+        self.shared.registries.iter().map(registry_host_port).collect()
     }
 
     /// The name of the cluster.
@@ -192,21 +198,21 @@ impl Discovery {
         self.shared.registration.borrow().cluster.clone()
     }
 
-    /// Ends the agent and keeps the registrations for a restart. Without one they lapse.
+    /// Stops the agent without deregistering. The registrations expire unless the node restarts in time.
     pub async fn stop(&self) {
         self.shared.end.cancel();
         self.shared.tasks.close();
         self.shared.tasks.wait().await;
     }
 
-    /// Ends the agent and deregisters this node from every registry that answers, within a second or so. The others
-    /// forget it after its lease.
+    /// Stops the agent and deregisters this node, which takes up to about a second. An unreachable registry forgets the
+    /// node when its lease expires.
     pub async fn leave(&self) {
         self.stop().await;
         let goodbyes = self.shared.registries.iter().map(|registry| async move {
             if let Err(error) = registry.forget(self.shared.id).await {
                 debug!(
-                    "registry {} was not told that this node leaves, and will forget it after its lease: {error}",
+                    "failed to deregister from registry {}, so the registration will expire instead: {error}",
                     registry.endpoint()
                 );
             }
@@ -215,40 +221,49 @@ impl Discovery {
     }
 }
 
+/// The task that talks to one registry.
 struct Agent {
+    /// The index of the registry in [`Responses::registries`].
     at: usize,
     id: Uuid,
     registry: Registry,
     registration: watch::Receiver<Registration>,
-    ears: Arc<Mutex<Ears>>,
-    said_substitute: bool,
+    responses: Arc<Mutex<Responses>>,
+    warned_about_address: bool,
 }
 
 impl Agent {
+    /// Registers, and then renews the lease whenever it is due or the registration changes.
     async fn run(mut self) {
-        let mut pace = Pace::default();
+        let mut schedule = Schedule::default();
         let mut substitute: Option<IpAddr> = None;
         loop {
-            let mut saying = self.registration.borrow_and_update().clone();
-            if saying.advertise.is_none() {
-                saying.advertise = substitute.map(|ip| ip.to_string());
+            let mut registration = self.registration.borrow_and_update().clone();
+            if registration.advertise.is_none() {
+                registration.advertise = substitute.map(|ip| ip.to_string());
             }
-            let has_cluster = saying.cluster_id.is_some();
+            let has_cluster = registration.cluster_id.is_some();
             let chance = rand::random();
-            let (word, wait, again) = match self.registry.register(self.id, &saying).await {
-                Ok(answer) => {
-                    let wait = pace.answered(Duration::from_millis(answer.renew_ms), has_cluster, chance);
-                    // The address of a proxy or gateway does not lead to this node.
-                    let foreign = !route::is_own(answer.observed_ip);
-                    let wanted = if foreign { self.own_address().await } else { None };
-                    let again = saying.advertise.is_none() && wanted.is_some() && wanted != substitute;
-                    self.tell_substitute(answer.observed_ip, wanted.filter(|_| again));
+            let (last, wait, again) = match self.registry.register(self.id, &registration).await {
+                Ok(response) => {
+                    let wait =
+                        schedule.delay_after_response(Duration::from_millis(response.renew_ms), has_cluster, chance);
+                    // If the registry sees a proxy or gateway instead of this node, register again immediately with a
+                    // local address.
+                    let foreign = !route::is_local_ip(response.observed_ip);
+                    let wanted = if foreign { self.local_ip_towards_registry().await } else { None };
+                    let again = registration.advertise.is_none() && wanted.is_some() && wanted != substitute;
+                    if again {
+                        self.warn_about_address(response.observed_ip, wanted);
+                    }
                     substitute = wanted;
-                    (Word::Said(answer), wait, again)
+                    (LastResponse::Received(response), wait, again)
                 }
-                Err(error) => (Word::Silent(reason(&error)), pace.failed(chance), false),
+                Err(error) => {
+                    (LastResponse::Failed(describe_error(&error)), schedule.delay_after_failure(chance), false)
+                }
             };
-            self.hear(word, saying.cluster_id, &saying.replaces);
+            self.handle_response(last, registration.cluster_id, &registration.replaces);
             if again {
                 continue;
             }
@@ -259,81 +274,91 @@ impl Agent {
         }
     }
 
-    /// Where this machine would send from to the registry, resolved afresh.
-    async fn own_address(&self) -> Option<IpAddr> {
-        let mut addresses = tokio::net::lookup_host(place(&self.registry)).await.ok()?;
-        addresses.find_map(route::towards)
+    /// Returns the local address that routes to the registry. Resolves the registry's name on every call.
+    async fn local_ip_towards_registry(&self) -> Option<IpAddr> {
+        let mut addresses = tokio::net::lookup_host(registry_host_port(&self.registry)).await.ok()?;
+        addresses.find_map(route::source_ip_towards)
     }
 
-    fn tell_substitute(&mut self, observed: IpAddr, substitute: Option<IpAddr>) {
+    fn warn_about_address(&mut self, observed: IpAddr, substitute: Option<IpAddr>) {
         if let Some(own) = substitute
-            && !self.said_substitute
+            && !self.warned_about_address
         {
-            self.said_substitute = true;
+            self.warned_about_address = true;
             warn!(
                 "registry {} sees this node at {observed}, which is not an address of this machine (is there a proxy \
-                 or gateway in between?); other nodes are told {own} instead. Set --advertise if that is wrong",
+                 or gateway in between?); advertising {own} instead. Set --advertise if that is wrong",
                 self.registry.endpoint()
             );
         }
     }
 
-    fn hear(&self, word: Word, own: Option<Uuid>, replaced: &[Uuid]) {
-        let mut ears = self.ears.lock();
+    /// Records and logs the result of a request, and publishes the new combined state.
+    fn handle_response(&self, last: LastResponse, own: Option<Uuid>, replaced: &[Uuid]) {
+        let mut responses = self.responses.lock();
         let url = self.registry.endpoint();
-        match (&ears.registries[self.at].1, &word) {
-            (Word::Untried | Word::Silent(_), Word::Said(answer)) => {
-                info!("registered with {url}, which sees this node at {}", answer.observed_ip);
+        match (&responses.registries[self.at].1, &last) {
+            (LastResponse::Pending | LastResponse::Failed(_), LastResponse::Received(response)) => {
+                info!("registered with {url}, which sees this node at {}", response.observed_ip);
             }
-            // Waiting does not help here, so this is a warning.
-            (before, Word::Silent(reason)) if *before != word && is_about_credentials(reason) => {
-                warn!("registry {url} and this node do not accept each other's credentials ({reason}); trying again");
+            // Retrying will not fix this, so log a warning.
+            (before, LastResponse::Failed(reason)) if *before != last && is_credentials_error(reason) => {
+                warn!("registry {url} and this node do not accept each other's credentials ({reason}); retrying");
             }
-            (Word::Untried, Word::Silent(reason)) => {
-                info!("registry {url} does not answer yet ({reason}); trying again")
+            (LastResponse::Pending, LastResponse::Failed(reason)) => {
+                info!("registry {url} is not responding yet ({reason}); retrying")
             }
-            (Word::Said(_), Word::Silent(reason)) => info!("registry {url} stopped answering ({reason}); trying again"),
-            (Word::Silent(before), Word::Silent(reason)) if before != reason => debug!("{url}: {reason}"),
-            (Word::Untried | Word::Said(_) | Word::Silent(_), _) => {}
+            (LastResponse::Received(_), LastResponse::Failed(reason)) => {
+                info!("registry {url} stopped responding ({reason}); retrying")
+            }
+            (LastResponse::Failed(before), LastResponse::Failed(reason)) if before != reason => {
+                debug!("{url}: {reason}")
+            }
+            (LastResponse::Pending | LastResponse::Received(_) | LastResponse::Failed(_), _) => {}
         }
-        ears.registries[self.at].1 = word;
-        let mut picture = draw(&ears.registries, own, replaced, &ears.picture.borrow());
-        let has_member = own.is_some() || picture.seeds.iter().any(|seed| seed.cluster_id.is_some());
-        if matches!(picture.standing, Standing::Cluster(_)) && !has_member {
-            picture.is_deserted =
-                ears.without_members_since.get_or_insert_with(Instant::now).elapsed() >= DESERTED_AFTER;
+
+        // Recompute the combined state.
+        responses.registries[self.at].1 = last;
+        let mut state = build_state(&responses.registries, own, replaced, &responses.state.borrow());
+        let has_member = own.is_some() || state.seeds.iter().any(|seed| seed.cluster_id.is_some());
+        if matches!(state.status, ClusterStatus::Cluster(_)) && !has_member {
+            state.has_no_members =
+                responses.without_members_since.get_or_insert_with(Instant::now).elapsed() >= NO_MEMBERS_AFTER;
         } else {
-            ears.without_members_since = None;
+            responses.without_members_since = None;
         }
-        ears.picture.send_if_modified(|current| {
-            if *current == picture {
+
+        // Publish the state, and log it if its summary has changed.
+        responses.state.send_if_modified(|current| {
+            if *current == state {
                 return false;
             }
-            if current.story() != picture.story() && picture.standing != Standing::Unheard {
-                match picture.trouble() {
-                    Some(trouble) => warn!("{trouble}"),
-                    None => info!("{}", picture.story()),
+            if current.summary() != state.summary() && state.status != ClusterStatus::Pending {
+                match state.problem() {
+                    Some(problem) => warn!("{problem}"),
+                    None => info!("{}", state.summary()),
                 }
             }
-            *current = picture;
+            *current = state;
             true
         });
     }
 }
 
-/// HTTP libraries hide the type of a TLS error, so this goes by the text.
-fn is_about_credentials(reason: &str) -> bool {
-    ["certificate", "secret", "token", "TLS"].iter().any(|word| reason.contains(word))
+/// Whether the error message `reason` indicates rejected credentials. The text is matched because the HTTP libraries
+/// hide the type of a TLS error.
+fn is_credentials_error(reason: &str) -> bool {
+    ["certificate", "secret", "token", "TLS"].iter().any(|last| reason.contains(last))
 }
 
-fn place(registry: &Registry) -> String {
+fn registry_host_port(registry: &Registry) -> String {
     let target = registry.endpoint();
     let target = target.split_once("://").map_or(target, |(_, rest)| rest);
     target.split('/').next().unwrap_or(target).to_owned()
 }
 
-/// Without the address, which the texts around it name.
-fn reason(error: &Error) -> String {
+/// Describes an error without the registry's address, which the surrounding messages already include.
+fn describe_error(error: &Error) -> String {
     match error {
         Error::NoAnswer { tried, .. } if !tried.is_empty() => {
             tried.iter().map(|tried| tried.reason.as_str()).collect::<Vec<_>>().join("; ")
@@ -342,18 +367,18 @@ fn reason(error: &Error) -> String {
     }
 }
 
-fn draw(registries: &[Said], own: Option<Uuid>, replaced: &[Uuid], before: &Picture) -> Picture {
-    let said = || {
-        registries.iter().filter_map(|(_, word)| match word {
-            Word::Said(answer) => Some(answer),
-            Word::Untried | Word::Silent(_) => None,
-        })
-    };
-    let answering = said().count();
-    let forgotten = said().any(|answer| answer.forgotten);
+fn build_state(
+    registries: &[RegistryResponse],
+    own: Option<Uuid>,
+    replaced: &[Uuid],
+    before: &DiscoveryState,
+) -> DiscoveryState {
+    let received = successful_responses(registries);
+    let responding = received.len();
+    let forgotten = received.iter().any(|(_, response)| response.forgotten);
     let mut seeds: BTreeMap<Uuid, Seed> = BTreeMap::new();
-    for seed in said().flat_map(|answer| &answer.seeds) {
-        // Two registries may differ for a moment; the word that it has a cluster is the newer one.
+    for seed in received.iter().flat_map(|(_, response)| &response.seeds) {
+        // Registries may briefly disagree about a seed. The entry that has a cluster id is the newer one.
         let known = seeds.entry(seed.id).or_insert_with(|| seed.clone());
         if known.cluster_id.is_none() {
             *known = seed.clone();
@@ -361,17 +386,17 @@ fn draw(registries: &[Said], own: Option<Uuid>, replaced: &[Uuid], before: &Pict
     }
     let mut seeds: Vec<Seed> = seeds.into_values().collect();
     seeds.sort_by_key(|seed| (seed.cluster_id.is_none(), seed.id));
-    if answering == 0 {
+    if responding == 0 {
         seeds.clone_from(&before.seeds);
     }
-    Picture {
-        standing: weigh(registries, if own.is_none() { replaced } else { &[] }),
+    DiscoveryState {
+        status: merge_responses(registries, if own.is_none() { replaced } else { &[] }),
         forgotten,
         seeds,
-        answering,
+        responding,
         own,
         replaced: replaced.to_vec(),
-        is_deserted: false,
+        has_no_members: false,
         command_flags: before.command_flags.clone(),
     }
 }

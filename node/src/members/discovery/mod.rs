@@ -1,26 +1,26 @@
-//! Finds other nodes through registries, and settles which node founds the cluster.
+//! Discovers other nodes through registries, and decides whether this node bootstraps or joins the cluster.
 //!
 //! ```text
-//!  one task per registry: register, renew, back off                         (agent)
-//!        |  the latest word of each registry
+//!  one task per registry: register, renew, back off                     (agent)
+//!        |  the latest response of each registry
 //!        v
-//!  weigh(words) -> Standing: a cluster, an offer, a conflict, nothing yet   (standing, pure)
+//!  merge_responses(): a cluster, an offer, a conflict, or nothing yet   (status, no I/O)
 //!        |
 //!        v
-//!  settle(): have the first registry record the founding, or join           (settle)
+//!  decide(): record the bootstrap in the first registry, or join        (decision)
 //! ```
 //!
-//! A registry gives hints. It never decides who votes or what is committed, and a node that has a cluster runs on
-//! without any registry.
+//! A registry only gives hints. It never decides who votes or what is committed, and a node that belongs to a cluster
+//! keeps running without any registry.
 
 mod agent;
-mod pace;
-mod settle;
-mod standing;
+mod decision;
+mod schedule;
+mod status;
 
-pub use agent::{Discovery, Picture};
-pub use settle::{Claims, Settled};
-pub use standing::Standing;
+pub use agent::{Discovery, DiscoveryState};
+pub use decision::{Claims, Decision};
+pub use status::ClusterStatus;
 
 #[cfg(test)]
 mod tests;

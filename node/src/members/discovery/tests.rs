@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use muster_api::registry::{Founding, Registration};
+use muster_api::registry::{BootstrapRecord, Registration};
 use muster_client::http::{Recorded, Registry};
 use muster_registry::flags::Flags;
 use muster_registry::startup::{Serving, StartError};
@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::{Claims, Discovery, Settled, Standing};
+use super::{Claims, ClusterStatus, Decision, Discovery};
 
 /// Far longer than anything here takes.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -77,7 +77,7 @@ impl Drop for Running {
     }
 }
 
-/// The id of the cluster that a node began to found.
+/// The id of the cluster that a node started to bootstrap.
 #[derive(Default)]
 struct Disk(Mutex<Option<Uuid>>);
 
@@ -129,46 +129,46 @@ fn node(n: u128, registries: &[&Running], expect: u32) -> Discovery {
     Discovery::start(Uuid::from_u128(n), &urls, &Default::default(), registration(expect)).unwrap()
 }
 
-async fn settled(node: &Discovery, disk: &Disk) -> Settled {
-    timeout(DEADLINE, node.settle(disk)).await.expect("settles").unwrap()
+async fn settled(node: &Discovery, disk: &Disk) -> Decision {
+    timeout(DEADLINE, node.decide(disk)).await.expect("settles").unwrap()
 }
 
-fn id_of(settled: &Settled) -> Uuid {
+fn id_of(settled: &Decision) -> Uuid {
     match settled {
-        Settled::Founder { cluster_id } | Settled::Join { cluster_id } => *cluster_id,
+        Decision::Bootstrap { cluster_id } | Decision::Join { cluster_id } => *cluster_id,
     }
 }
 
-async fn until(node: &Discovery, what: impl Fn(&super::Picture) -> bool) {
-    timeout(DEADLINE, node.picture().wait_for(what)).await.expect("comes about").unwrap();
+async fn until(node: &Discovery, what: impl Fn(&super::DiscoveryState) -> bool) {
+    timeout(DEADLINE, node.state().wait_for(what)).await.expect("comes about").unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_three_that_start_one_founds_and_two_join() {
+async fn of_three_that_start_one_bootstraps_and_two_join() {
     let dir = TempDir::new().unwrap();
     let registry = Running::start(dir.path());
     let nodes = [node(1, &[&registry], 3), node(2, &[&registry], 3), node(3, &[&registry], 3)];
     let disks = [Disk::default(), Disk::default(), Disk::default()];
     let (a, b, c) =
         tokio::join!(settled(&nodes[0], &disks[0]), settled(&nodes[1], &disks[1]), settled(&nodes[2], &disks[2]));
-    assert!(matches!(a, Settled::Founder { .. }), "{a:?}");
-    assert!(matches!(b, Settled::Join { .. }) && matches!(c, Settled::Join { .. }), "{b:?} {c:?}");
+    assert!(matches!(a, Decision::Bootstrap { .. }), "{a:?}");
+    assert!(matches!(b, Decision::Join { .. }) && matches!(c, Decision::Join { .. }), "{b:?} {c:?}");
     assert!(id_of(&a) == id_of(&b) && id_of(&b) == id_of(&c));
     assert_eq!(disks[0].unconfirmed().await, Some(id_of(&a)), "until the cluster stands");
     nodes[0].update(|said| said.cluster_id = Some(id_of(&a)));
-    until(&nodes[1], |picture| picture.seeds.first().is_some_and(|seed| seed.cluster_id == Some(id_of(&a)))).await;
+    until(&nodes[1], |state| state.seeds.first().is_some_and(|seed| seed.cluster_id == Some(id_of(&a)))).await;
     nodes[2].leave().await;
     assert!(registry.client().nodes("muster").await.unwrap().iter().all(|node| node.id != Uuid::from_u128(3)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_founder_that_comes_back_goes_on_or_joins() {
+async fn a_bootstrap_node_that_comes_back_goes_on_or_joins() {
     let dir = TempDir::new().unwrap();
     let registry = Running::start(dir.path());
     let first = node(1, &[&registry], 1);
     let claim = Uuid::from_u128(100);
     let disk = Disk::claiming(claim);
-    assert_eq!(settled(&first, &disk).await, Settled::Founder { cluster_id: claim });
+    assert_eq!(settled(&first, &disk).await, Decision::Bootstrap { cluster_id: claim });
 
     let second = node(2, &[&registry], 1);
     let disk = Disk::claiming(Uuid::from_u128(200));
@@ -196,27 +196,27 @@ async fn one_registry_is_enough_if_it_is_the_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_founded_without_the_first_registry() {
+async fn nothing_is_bootstrapped_without_the_first_registry() {
     let dirs = [TempDir::new().unwrap(), TempDir::new().unwrap()];
     let [first, second] = two_registries(&dirs);
     let node = node(1, &[&first, &second], 1);
     let url = first.url.clone();
     drop(first);
     let disk = Disk::claiming(Uuid::from_u128(100));
-    assert!(timeout(Duration::from_secs(3), node.settle(&disk)).await.is_err());
-    let story = node.picture().borrow().story();
-    assert!(story.contains(&format!("waiting for registry {url}")), "{story}");
-    assert!(second.client().clusters().await.unwrap().clusters.iter().all(|cluster| cluster.founding.is_none()));
+    assert!(timeout(Duration::from_secs(3), node.decide(&disk)).await.is_err());
+    let summary = node.state().borrow().summary();
+    assert!(summary.contains(&format!("waiting for registry {url}")), "{summary}");
+    assert!(second.client().clusters().await.unwrap().clusters.iter().all(|cluster| cluster.record.is_none()));
     // It comes back with its port.
     let _first = dirs.each_ref().map(|dir| dir.path().join("http-port")).iter().find_map(|port| {
         let is_first = url.ends_with(std::fs::read_to_string(port).unwrap().trim());
         is_first.then(|| Running::start(port.parent().unwrap()))
     });
-    assert_eq!(settled(&node, &disk).await, Settled::Founder { cluster_id: Uuid::from_u128(100) });
+    assert_eq!(settled(&node, &disk).await, Decision::Bootstrap { cluster_id: Uuid::from_u128(100) });
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn founders_with_different_names_for_a_registry_agree() {
+async fn recorders_with_different_names_for_a_registry_agree() {
     let dirs = [TempDir::new().unwrap(), TempDir::new().unwrap()];
     let [one, two] = dirs.each_ref().map(|dir| Running::start(dir.path()));
     let by_name = |registry: &Running| registry.url.replace("127.0.0.1", "localhost");
@@ -229,19 +229,19 @@ async fn founders_with_different_names_for_a_registry_agree() {
         tokio::spawn(async move {
             let disk = Disk::claiming(Uuid::from_u128(100 * (n as u128 + 1)));
             let settled = settled(&node, &disk).await;
-            if let Settled::Founder { cluster_id } = settled {
+            if let Decision::Bootstrap { cluster_id } = settled {
                 node.update(|said| said.cluster_id = Some(cluster_id));
             }
             (node, settled)
         })
     });
-    let mut founders = 0;
+    let mut initial_nodes = 0;
     for task in settling {
         let (node, settled) = task.await.unwrap();
-        founders += usize::from(matches!(settled, Settled::Founder { .. }));
-        until(&node, |picture| picture.standing == Standing::Cluster(id_of(&settled))).await;
+        initial_nodes += usize::from(matches!(settled, Decision::Bootstrap { .. }));
+        until(&node, |state| state.status == ClusterStatus::Cluster(id_of(&settled))).await;
     }
-    assert_eq!(founders, 1);
+    assert_eq!(initial_nodes, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -252,64 +252,67 @@ async fn a_wiped_registry_learns_from_a_member_and_offers_nothing() {
     let member = node(1, &[&registry], 1);
     member.update(|said| said.cluster_id = Some(cluster));
     let newcomer = node(2, &[&registry], 1);
-    until(&newcomer, |picture| picture.standing == Standing::Cluster(cluster)).await;
+    until(&newcomer, |state| state.status == ClusterStatus::Cluster(cluster)).await;
     drop(registry);
-    until(&member, |picture| picture.answering == 0).await;
-    assert_eq!(member.picture().borrow().trouble(), None, "silence is no trouble");
+    until(&member, |state| state.responding == 0).await;
+    assert_eq!(member.state().borrow().problem(), None, "silence is no trouble");
     for file in ["foundings", "nodes"] {
         // The first is written when it has listened for two seconds.
         let _: Result<_, _> = std::fs::remove_file(dir.path().join(file));
     }
     let registry = Running::start(dir.path());
     let joined = settled(&newcomer, &Disk::default()).await;
-    assert!(matches!(&joined, Settled::Join { cluster_id } if *cluster_id == cluster), "{joined:?}");
+    assert!(matches!(&joined, Decision::Join { cluster_id } if *cluster_id == cluster), "{joined:?}");
     let known = registry.client().clusters().await.unwrap().clusters;
-    assert!(known[0].founding.as_ref().is_none_or(|founding| founding.cluster_id == cluster), "{known:?}");
+    assert!(known[0].record.as_ref().is_none_or(|record| record.cluster_id == cluster), "{known:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_founds_once_a_person_has_the_old_record_deleted() {
+async fn a_node_bootstraps_once_a_person_has_the_old_record_deleted() {
     let dir = TempDir::new().unwrap();
     let registry = Running::start(dir.path());
-    let lost = Founding { cluster_id: Uuid::from_u128(100), founder: Uuid::from_u128(9) };
+    let lost = BootstrapRecord { cluster_id: Uuid::from_u128(100), bootstrap_node: Uuid::from_u128(9) };
     while registry.client().record("muster", &lost).await != Ok(Recorded::Yes) {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let node = node(1, &[&registry], 1);
     let disk = Disk::default();
-    assert!(matches!(settled(&node, &disk).await, Settled::Join { cluster_id } if cluster_id == lost.cluster_id));
+    assert!(matches!(settled(&node, &disk).await, Decision::Join { cluster_id } if cluster_id == lost.cluster_id));
     drop(registry);
-    until(&node, |picture| picture.answering == 0).await;
-    assert_eq!(node.gone(lost.cluster_id).now_or_never(), None, "silence says nothing");
+    until(&node, |state| state.responding == 0).await;
+    assert_eq!(node.wait_until_gone(lost.cluster_id).now_or_never(), None, "silence says nothing");
     let registry = Running::start(dir.path());
-    until(&node, |picture| picture.answering == 1).await;
-    assert_eq!(node.gone(lost.cluster_id).now_or_never(), None, "it is there still");
+    until(&node, |state| state.responding == 1).await;
+    assert_eq!(node.wait_until_gone(lost.cluster_id).now_or_never(), None, "it is there still");
     assert!(registry.client().forget_cluster("muster").await.unwrap());
-    timeout(DEADLINE, node.gone(lost.cluster_id)).await.expect("it is gone");
-    let founded = settled(&node, &disk).await;
-    assert!(matches!(founded, Settled::Founder { cluster_id } if cluster_id != lost.cluster_id), "{founded:?}");
+    timeout(DEADLINE, node.wait_until_gone(lost.cluster_id)).await.expect("it is gone");
+    let bootstrapped = settled(&node, &disk).await;
+    assert!(
+        matches!(bootstrapped, Decision::Bootstrap { cluster_id } if cluster_id != lost.cluster_id),
+        "{bootstrapped:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_goes_on_waiting_when_the_registry_loses_its_data() {
     let dir = TempDir::new().unwrap();
     let registry = Running::start(dir.path());
-    let down = Founding { cluster_id: Uuid::from_u128(100), founder: Uuid::from_u128(9) };
+    let down = BootstrapRecord { cluster_id: Uuid::from_u128(100), bootstrap_node: Uuid::from_u128(9) };
     while registry.client().record("muster", &down).await != Ok(Recorded::Yes) {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let node = node(1, &[&registry], 1);
-    assert!(matches!(settled(&node, &Disk::default()).await, Settled::Join { .. }));
+    assert!(matches!(settled(&node, &Disk::default()).await, Decision::Join { .. }));
     drop(registry);
     for lost in ["foundings", "nodes"] {
         std::fs::remove_file(dir.path().join(lost)).unwrap();
     }
     let registry = Running::start(dir.path());
-    until(&node, |picture| picture.standing == Standing::Offered).await;
-    let mut gone = Box::pin(node.gone(down.cluster_id));
-    assert!(timeout(Duration::from_secs(3), &mut gone).await.is_err(), "its members may only be down");
+    until(&node, |state| state.status == ClusterStatus::Offered).await;
+    let mut wait_until_gone = Box::pin(node.wait_until_gone(down.cluster_id));
+    assert!(timeout(Duration::from_secs(3), &mut wait_until_gone).await.is_err(), "its members may only be down");
     assert!(!registry.client().forget_cluster("muster").await.unwrap(), "there is no record any more");
-    timeout(DEADLINE, gone).await.expect("a person gave it up");
+    timeout(DEADLINE, wait_until_gone).await.expect("a person gave it up");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -321,10 +324,10 @@ async fn of_two_clusters_of_one_name_none_is_joined() {
         member.update(|said| said.cluster_id = Some(Uuid::from_u128(cluster)));
     }
     let newcomer = node(3, &[&registry], 1);
-    until(&newcomer, |picture| matches!(picture.standing, Standing::Conflict(_))).await;
-    let trouble = newcomer.picture().borrow().trouble().unwrap();
-    assert!(trouble.contains(&Uuid::from_u128(100).to_string()), "{trouble}");
-    until(&members[0], |picture| picture.trouble().is_some()).await;
+    until(&newcomer, |state| matches!(state.status, ClusterStatus::Conflict(_))).await;
+    let problem = newcomer.state().borrow().problem().unwrap();
+    assert!(problem.contains(&Uuid::from_u128(100).to_string()), "{problem}");
+    until(&members[0], |state| state.problem().is_some()).await;
     // Once the nodes of one have gone, the other is joined.
     members[1].leave().await;
     assert_eq!(id_of(&settled(&newcomer, &Disk::default()).await), Uuid::from_u128(100));

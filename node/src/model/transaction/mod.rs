@@ -1,4 +1,4 @@
-//! The rules of transactions, which are those of etcd.
+//! Transactions, which follow etcd's rules.
 //!
 //! ```text
 //! if   [stock is at revision 41]        path: [true]
@@ -6,7 +6,7 @@
 //! else [read stock]
 //! ```
 //!
-//! - All compares, also those of nested transactions, see the keys as they are before the first step.
+//! - All conditions, including those of nested transactions, see the keys as they were before the first step.
 //! - Steps run in order, and a read sees the writes before it.
 //! - A transaction changes each key at most once, and takes one revision for all changes.
 
@@ -20,7 +20,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{Keys, Page, PageQuery, Put, Versioned};
 
-/// 128 levels of nested transactions fit on the stack. Replicas decode no more than that.
+/// The maximum nesting depth of a transaction. Replicas refuse to decode more, to avoid a stack overflow.
 const MAX_DEPTH: usize = 128;
 
 /// A transaction.
@@ -34,7 +34,7 @@ pub struct Txn {
     pub otherwise: Vec<Step>,
 }
 
-/// A condition on each of some keys. Without any such key, it is checked for an absent one.
+/// A condition that must hold for every key in `keys`. If none of them exists, it is evaluated for an absent key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compare {
     /// The keys.
@@ -45,7 +45,7 @@ pub struct Compare {
     pub field: Field,
 }
 
-/// A field of a key. The numbers of an absent key are 0.
+/// A field of a key, with the value to compare it to. All numeric fields of an absent key are 0.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Field {
     /// The create revision.
@@ -69,23 +69,23 @@ pub enum Step {
     Delete(Keys),
     /// Reads keys.
     Read(PageQuery),
-    /// Chooses between further steps.
-    Txn(#[serde(deserialize_with = "nested")] Txn),
+    /// Runs a nested transaction.
+    Txn(#[serde(deserialize_with = "deserialize_nested_txn")] Txn),
 }
 
 /// The effects of a transaction. The results of its reads follow from them and from the history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnOutcome {
-    /// The revision that it took, or else the one at which it read.
+    /// The revision that the transaction created, or the revision that it read if it changed nothing.
     pub revision: u64,
-    /// The branches that it took, see [`Txn::choose`].
+    /// The branches that were taken; see [`Txn::choose`].
     pub path: Vec<bool>,
-    /// For each of [`Txn::steps`], the number of keys that it replaced or deleted.
+    /// The number of keys that each executed step replaced or deleted, in the order of [`Txn::steps`].
     pub existed: Vec<u64>,
 }
 
 impl TxnOutcome {
-    /// Whether one of these first steps has changed a key.
+    /// Returns whether any of `steps`, a prefix of the transaction's steps, changed a key.
     pub fn changes(&self, steps: &[&Step]) -> bool {
         steps.iter().zip(&self.existed).any(|(step, existed)| matches!(step, Step::Put(_)) || *existed > 0)
     }
@@ -94,9 +94,9 @@ impl TxnOutcome {
 /// The result of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnResult {
-    /// The revision that it took, or else the one at which it read.
+    /// The revision that the transaction created, or the revision that it read if it changed nothing.
     pub revision: u64,
-    /// The branches that it took, see [`Txn::choose`].
+    /// The branches that were taken; see [`Txn::choose`].
     pub path: Vec<bool>,
     /// One result for each of [`Txn::steps`].
     pub results: Vec<StepResult>,
@@ -107,14 +107,14 @@ pub struct TxnResult {
 pub enum StepResult {
     /// A put or a delete replaced or deleted this many keys.
     Existed(u64),
-    /// The keys of a read.
+    /// The keys and values that a read returned.
     Read(Page),
 }
 
 /// Why a transaction is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TxnError {
-    /// It has more conditions or steps than this limit.
+    /// The transaction has more conditions or steps than this limit.
     #[error(
         "a transaction has at most {0} conditions, and as many operations in each branch; --max-txn-ops sets the limit"
     )]
@@ -125,27 +125,28 @@ pub enum TxnError {
 }
 
 impl Compare {
-    /// Whether [`Self::holds`] looks at the value.
+    /// Returns whether [`Self::holds`] looks at the value.
     pub fn needs_value(&self) -> bool {
         matches!(self.field, Field::Value(_))
     }
 
-    /// Whether it compares values with `<` or `>`. It then has to read a value of any length.
-    pub fn orders_values(&self) -> bool {
+    /// Returns whether the condition compares values with `<` or `>`, which requires reading the value however long it
+    /// is.
+    pub fn compares_value_order(&self) -> bool {
         self.needs_value() && matches!(self.relation, Relation::Less | Relation::Greater)
     }
 
-    /// Whether it holds for a key with a value of this length; `None`: the length does not decide it.
-    pub fn holds_by_length(&self, length: usize) -> Option<bool> {
+    /// Evaluates the condition from the length of the value alone. Returns `None` if the length does not decide it.
+    pub fn evaluate_by_length(&self, length: usize) -> Option<bool> {
         match &self.field {
-            Field::Value(given) if given.len() != length && !self.orders_values() => {
+            Field::Value(given) if given.len() != length && !self.compares_value_order() => {
                 Some(self.relation == Relation::NotEqual)
             }
             _ => None,
         }
     }
 
-    /// Whether it holds for one key; `None`: for an absent key.
+    /// Evaluates the condition for one key. `found` is `None` for an absent key.
     pub fn holds(&self, found: Option<&Versioned>) -> bool {
         let number = |of: fn(&Versioned) -> u64, given: &u64| found.map_or(0, of).cmp(given);
         let order = match (&self.field, found) {
@@ -166,7 +167,7 @@ impl Compare {
 }
 
 impl Step {
-    /// Whether this step, which is not a nested transaction, puts or deletes the key.
+    /// Returns whether this step puts or deletes `key`. Nested transactions are not searched.
     pub fn writes(&self, key: &[u8]) -> bool {
         match self {
             Self::Put(put) => put.key == key,
@@ -177,7 +178,7 @@ impl Step {
 }
 
 impl Txn {
-    /// The oldest revision that a read in any branch asks for.
+    /// Returns the oldest revision that a read in any branch asks for.
     pub fn oldest_read(&self) -> Option<u64> {
         let oldest = |step: &Step| match step {
             Step::Read(query) => query.revision,
@@ -187,7 +188,7 @@ impl Txn {
         self.then.iter().chain(&self.otherwise).filter_map(oldest).min()
     }
 
-    /// The keys of its first step, or else of its first condition.
+    /// Returns the keys of the first step or, if there are no steps, of the first condition.
     pub fn first_keys(&self) -> Option<Keys> {
         match self.then.first().or(self.otherwise.first()) {
             Some(Step::Put(put)) => Some(Keys::One(put.key.clone())),
@@ -197,44 +198,48 @@ impl Txn {
         }
     }
 
-    /// Checks the size of all branches, and that none changes a key twice.
+    /// Checks that no branch exceeds `max_operations`, and that no branch changes a key twice.
     pub fn check(&self, max_operations: usize) -> Result<(), TxnError> {
-        if !self.fits(max_operations, MAX_DEPTH) {
+        if !self.is_within_limits(max_operations, MAX_DEPTH) {
             return Err(TxnError::TooMany(max_operations));
         }
         self.distinct_steps().map(drop)
     }
 
-    /// Each level of nesting has the room that the levels above have left.
-    fn fits(&self, room: usize, levels: usize) -> bool {
+    /// Returns whether the transaction has at most `room` operations per branch, and at most `levels` levels of
+    /// nesting. The operations of a parent count against the limit of its nested transactions.
+    fn is_within_limits(&self, room: usize, levels: usize) -> bool {
         let largest = self.compares.len().max(self.then.len()).max(self.otherwise.len());
         let Some(room) = room.checked_sub(largest) else { return false };
         self.then.iter().chain(&self.otherwise).all(|step| match step {
-            Step::Txn(nested) => levels > 0 && nested.fits(room, levels - 1),
+            Step::Txn(nested) => levels > 0 && nested.is_within_limits(room, levels - 1),
             Step::Put(_) | Step::Delete(_) | Step::Read(_) => true,
         })
     }
 
-    /// The steps of all branches, unless a branch changes a key twice.
+    /// Returns the steps of all branches, or an error if a branch changes a key twice.
     fn distinct_steps(&self) -> Result<Vec<&Step>, TxnError> {
         let mut all = Vec::new();
         for branch in [&self.then, &self.otherwise] {
-            let mut placed = Vec::new();
-            for (place, step) in branch.iter().enumerate() {
+            let mut positioned = Vec::new();
+            for (position, step) in branch.iter().enumerate() {
                 match step {
-                    Step::Txn(nested) => placed.extend(nested.distinct_steps()?.into_iter().map(|step| (place, step))),
-                    step => placed.push((place, step)),
+                    Step::Txn(nested) => {
+                        positioned.extend(nested.distinct_steps()?.into_iter().map(|step| (position, step)))
+                    }
+                    step => positioned.push((position, step)),
                 }
             }
-            if let Some(key) = changed_twice(&placed) {
+            if let Some(key) = find_key_changed_twice(&positioned) {
                 return Err(TxnError::Duplicate(key.clone()));
             }
-            all.extend(placed.into_iter().map(|(_, step)| step));
+            all.extend(positioned.into_iter().map(|(_, step)| step));
         }
         Ok(all)
     }
 
-    /// Returns the path: whether the conditions hold, for this transaction and then for each nested one that is reached.
+    /// Evaluates the conditions with `holds`, and returns the *path*: one flag for this transaction and one for each
+    /// nested transaction that is reached. A flag is true if the `then` branch is taken.
     pub fn choose<E>(&self, holds: &mut impl FnMut(&Compare) -> Result<bool, E>) -> Result<Vec<bool>, E> {
         let mut succeeded = true;
         for compare in &self.compares {
@@ -249,36 +254,36 @@ impl Txn {
         Ok(path)
     }
 
-    /// The puts, deletes and reads along a path, in order.
+    /// Returns the puts, deletes and reads that run, in order, given the `path` from [`Self::choose`].
     pub fn steps(&self, path: &[bool]) -> Vec<&Step> {
         let mut steps = Vec::new();
-        self.collect(&mut path.iter(), &mut steps);
+        self.collect_steps(&mut path.iter(), &mut steps);
         steps
     }
 
-    fn collect<'a>(&'a self, path: &mut std::slice::Iter<'_, bool>, into: &mut Vec<&'a Step>) {
+    fn collect_steps<'a>(&'a self, path: &mut std::slice::Iter<'_, bool>, into: &mut Vec<&'a Step>) {
         for step in if path.next() == Some(&true) { &self.then } else { &self.otherwise } {
             match step {
-                Step::Txn(nested) => nested.collect(path, into),
+                Step::Txn(nested) => nested.collect_steps(path, into),
                 step => into.push(step),
             }
         }
     }
 
-    /// Whether `test` holds for a step of any branch.
+    /// Returns whether `test` holds for a step of any branch.
     pub fn any(&self, test: &impl Fn(&Step) -> bool) -> bool {
         let mut steps = self.then.iter().chain(&self.otherwise);
         steps.any(|step| test(step) || matches!(step, Step::Txn(nested) if nested.any(test)))
     }
 
-    /// Whether no branch writes.
+    /// Returns whether no branch writes.
     pub fn only_reads(&self) -> bool {
         !self.any(&|step| matches!(step, Step::Put(_) | Step::Delete(_)))
     }
 
-    /// About the bytes that it takes in the log.
+    /// Returns the approximate size of the transaction in the log.
     pub fn size(&self) -> usize {
-        /// The numbers and lengths of a compare or a step.
+        /// The estimated overhead of a condition or a step, in bytes.
         const FIXED: usize = 32;
         let compares = self.compares.iter().map(|compare| match &compare.field {
             Field::Value(value) => compare.keys.size() + value.len(),
@@ -294,26 +299,26 @@ impl Txn {
     }
 }
 
-/// A key that one place of a branch puts, and that another place puts or deletes. The steps of a nested transaction
-/// share a place.
-fn changed_twice<'a>(steps: &[(usize, &'a Step)]) -> Option<&'a Bytes> {
+/// Finds a key that one step of a branch puts, and another step puts or deletes. Each step comes with its position in
+/// the branch. The steps of a nested transaction share one position, so they never conflict with each other here.
+fn find_key_changed_twice<'a>(steps: &[(usize, &'a Step)]) -> Option<&'a Bytes> {
     let mut puts = BTreeMap::new();
-    for (place, step) in steps {
+    for (position, step) in steps {
         if let Step::Put(put) = step
-            && puts.insert(&put.key, place).is_some_and(|other| other != place)
+            && puts.insert(&put.key, position).is_some_and(|other| other != position)
         {
             return Some(&put.key);
         }
     }
-    steps.iter().find_map(|(place, step)| {
+    steps.iter().find_map(|(position, step)| {
         let Step::Delete(keys) = step else { return None };
         let mut covered = puts.range::<&Bytes, _>(keys.start()..).take_while(|(key, _)| keys.contains(key));
-        covered.find(|(_, other)| **other != place).map(|(key, _)| *key)
+        covered.find(|(_, other)| **other != position).map(|(key, _)| *key)
     })
 }
 
-/// Decodes a nested transaction. It refuses more levels than a valid one has, because they could overflow the stack.
-fn nested<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Txn, D::Error> {
+/// Decodes a nested transaction. Refuses more than [`MAX_DEPTH`] levels, which could overflow the stack.
+fn deserialize_nested_txn<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Txn, D::Error> {
     thread_local!(static DEPTH: Cell<usize> = const { Cell::new(0) });
     let depth = DEPTH.get();
     if depth >= MAX_DEPTH {

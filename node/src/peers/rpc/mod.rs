@@ -1,13 +1,12 @@
-//! Requests and responses between two nodes, over a connection that stays open.
+//! RPCs between two nodes over a persistent connection.
 //!
-//! Each node opens its own connection to a peer, and a number ties a response to its request: a slow response delays no
-//! other. A long request would delay those behind it, so long requests have a connection of their own.
+//! Each node opens its own connection to a peer. Requests are multiplexed by number, so a slow response doesn't delay
+//! other responses. Large requests use a separate connection to avoid head-of-line blocking.
 //!
-//! A connection whose other end was cut off looks like one whose responses are slow: TCP sends lost packets again at
-//! ever longer intervals, and a host that returns answers only the next of them. So when a response is late, the client
-//! sends a ping. When that is late as well, it dials a new connection *beside* the old one, and uses the one that
-//! speaks first. It thus keeps a slow connection, and a dead one delays its requests by a few heartbeats, not by
-//! seconds.
+//! A connection to a partitioned peer looks just like a slow one: TCP retransmits at ever longer intervals, and a host
+//! that returns only responds to the next retransmission. So when a response is late, the client sends a ping. If the
+//! ping is late too, the client dials a new connection *in addition to* the old one, and uses whichever responds first.
+//! A slow connection is thus kept, and a dead connection delays requests by a few heartbeats rather than by seconds.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -37,94 +36,96 @@ use super::{ConnectError, PeerStream, Peers};
 #[cfg(test)]
 mod tests;
 
-/// Requests that wait to be sent to one peer, and as many again that its connection has taken over. Further ones are refused
-/// at once.
+/// How many requests may be queued for one peer. The connection's task buffers up to the same number again. Additional
+/// requests are refused immediately.
 const QUEUE: usize = 1024;
-/// Requests of one peer that are served at once. The next one is read when one of them is done.
-const SERVED: usize = 1024;
-/// A connection is given up when no response has come for so long, or when the peer has taken no byte of a request for
-/// so long. TCP itself would take many minutes to notice.
-const SILENCE: Duration = Duration::from_secs(4);
-/// Dials at once. TCP repeats a lost first packet only after a second; a second dial sends one sooner.
-const DIALS: usize = 4;
-/// Heartbeats between two dials: several round trips of a LAN, and short enough to reach a returning peer within an
-/// election.
-const DIAL_AGAIN: u32 = 4;
-/// 8 KiB: frames are sent together until they have this length. Under load, sending costs more than the request itself.
-const TOGETHER: usize = 8 * 1024;
-/// The number of the client's own pings, whose responses are ignored.
+/// How many requests of one peer are served concurrently. At this limit, the server stops reading until one of them is
+/// done.
+const MAX_CONCURRENT: usize = 1024;
+/// A connection is closed when no response has arrived, or a write has made no progress, for this long. TCP itself
+/// would take many minutes to notice.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The most concurrent connection attempts to one peer. Overlapping attempts help because TCP waits a second before it
+/// retransmits a lost SYN, whereas a new attempt sends one immediately.
+const MAX_DIALS: usize = 4;
+/// The interval between two dials, in heartbeats. It covers several LAN round trips, and is short enough to reach a
+/// returning peer within an election.
+const REDIAL_HEARTBEATS: u32 = 4;
+/// Frames are coalesced into one write up to this size. Under load, the system call costs more than the request itself.
+const COALESCE_BYTES: usize = 8 * 1024;
+/// The frame number that is reserved for the client's keepalive pings. Responses with this number are ignored.
 const PING: u64 = u64::MAX;
-/// Requests above this size have a connection of their own. 16 KiB take 16 ms at 8 Mbit/s; a value of 1 MiB would delay
-/// votes and reads by a second.
-const SHORT: usize = 16 * 1024;
+/// Requests above this size use a separate connection, so that they don't delay votes and reads. At 8 Mbit/s, 16 KiB
+/// take 16 ms to send, whereas a value of 1 MiB takes a second.
+const MAX_SHORT_REQUEST: usize = 16 * 1024;
 /// How long a ping waits for its response after a peer has connected.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request of one protocol between nodes.
 pub(crate) trait Request: Clone + Debug + Serialize + DeserializeOwned + Send + Sync + 'static {
-    /// The response to it.
+    /// The type of the response to this request.
     type Response: Debug + Serialize + DeserializeOwned + Send + 'static;
 
-    /// A request that a live peer answers at once.
+    /// Returns a request to which a live peer responds immediately.
     fn ping() -> Self;
 
-    /// Whether the client may send it twice: the second one changes nothing and costs little.
+    /// Whether the client may send the request twice, because it is idempotent and cheap.
     fn is_repeatable(&self) -> bool;
 
-    /// Its approximate length in bytes, if it may be long.
+    /// Returns the approximate size in bytes, if the request may be large.
     fn size_hint(&self) -> usize {
         0
     }
 }
 
-/// Sends the requests of one protocol to any peer. Dials when there is something to send, and again after a loss. Cheap
-/// to clone.
+/// Sends the requests of one protocol to any peer. It connects on demand, and reconnects after a failure. Cheap to
+/// clone.
 #[derive(Debug, Clone)]
 pub(crate) struct RpcClient<Q: Request> {
     peers: Peers,
     kind: u8,
     heartbeat: Duration,
     queues: Arc<Mutex<Queues<Q>>>,
-    /// Runs the connections, whichever thread sends the first request.
+    /// The runtime on which the connection tasks are spawned, regardless of which thread sends the first request.
     runtime: Handle,
 }
 
-/// By peer, and whether it is for long requests.
+/// The request queues, by peer and by whether they are for large requests.
 type Queues<Q> = BTreeMap<(Uuid, bool), mpsc::Sender<Job<Q>>>;
 
 #[derive(Debug)]
 struct Job<Q: Request> {
     request: Q,
-    answer: AnswerTo<Q>,
-    /// Set by the connection when it begins to send, or by a caller that gives up before that. The other one then
-    /// leaves it.
+    responder: Responder<Q>,
+    /// Set by the connection when it starts to send the request, or by a caller that gives up before then. Whoever sets
+    /// it first decides whether the request is sent.
     claimed: Arc<AtomicBool>,
 }
 
 impl<Q: Request> Job<Q> {
-    fn new(request: Q, answer: AnswerTo<Q>) -> Self {
-        Self { request, answer, claimed: Arc::default() }
+    fn new(request: Q, responder: Responder<Q>) -> Self {
+        Self { request, responder, claimed: Arc::default() }
     }
 }
 
-type AnswerTo<Q> = oneshot::Sender<Result<<Q as Request>::Response, RpcError>>;
+type Responder<Q> = oneshot::Sender<Result<<Q as Request>::Response, RpcError>>;
 
 /// Why a request has no response.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum RpcError {
-    /// It was never sent, so the peer did nothing.
+    /// The request was never sent, so the peer did nothing.
     #[error("not sent: {0}")]
     Unsent(ConnectError),
-    /// Too many requests wait already. It was never sent.
-    #[error("not sent: {QUEUE} requests wait for this peer already")]
+    /// The request was never sent, because too many requests are queued.
+    #[error("not sent: {QUEUE} requests are already queued for this peer")]
     Overloaded,
-    /// It was sent, but no response came. The peer may have done it.
+    /// The request was sent, but no response arrived. The peer may have executed the request.
     #[error("no answer: {0}")]
     Lost(String),
 }
 
 impl<Q: Request> RpcClient<Q> {
-    /// Opens connections of this kind. A response is late when it takes longer than `heartbeat`.
+    /// Creates a client that opens connections of this kind. A response is late when it takes longer than `heartbeat`.
     pub(crate) fn new(peers: Peers, kind: u8, heartbeat: Duration) -> Self {
         Self { peers, kind, heartbeat, queues: Arc::default(), runtime: Handle::current() }
     }
@@ -134,58 +135,57 @@ impl<Q: Request> RpcClient<Q> {
         self.send(peer, request).within(timeout).await
     }
 
-    /// Sends a request. The response may take as long as the peer answers pings.
+    /// Sends a request without a timeout. The response may take any time, as long as the peer responds to pings.
     pub(crate) fn send(&self, peer: Uuid, request: Q) -> Pending<Q> {
         let start = || {
             let (jobs, queue) = mpsc::channel(QUEUE);
-            self.runtime.spawn(run(self.peers.clone(), peer, self.kind, self.heartbeat, queue));
+            self.runtime.spawn(maintain_connection(self.peers.clone(), peer, self.kind, self.heartbeat, queue));
             jobs
         };
-        let queue = self.queues.lock().entry((peer, request.size_hint() > SHORT)).or_insert_with(start).clone();
+        let queue =
+            self.queues.lock().entry((peer, request.size_hint() > MAX_SHORT_REQUEST)).or_insert_with(start).clone();
         Pending::new(&queue, request)
     }
 
-    /// Pings a peer that has just connected to this node. It may have restarted, and a connection to its former process
-    /// looks open until a request fails.
-    pub(crate) fn check(&self, peer: Uuid) {
+    /// Pings `peer` on each open connection, to detect connections that are dead. Called when the peer has connected to
+    /// this node: it may have restarted, and a connection to its former process looks open until a request fails.
+    pub(crate) fn ping_open_connections(&self, peer: Uuid) {
         for (_, queue) in self.queues.lock().range((peer, false)..=(peer, true)) {
             tokio::spawn(Pending::new(queue, Q::ping()).within(PING_TIMEOUT));
         }
     }
 }
 
-/// A request without a response yet. If this is dropped before the request was sent, it is never sent.
+/// A future for the response to a request. If the future is dropped while the request is still queued, the request is
+/// never sent.
 pub(crate) struct Pending<Q: Request> {
-    answered: oneshot::Receiver<Result<Q::Response, RpcError>>,
+    receiver: oneshot::Receiver<Result<Q::Response, RpcError>>,
     claimed: Arc<AtomicBool>,
 }
 
 impl<Q: Request> Pending<Q> {
     fn new(queue: &mpsc::Sender<Job<Q>>, request: Q) -> Self {
-        let (answer, answered) = oneshot::channel();
-        let job = Job::new(request, answer);
+        let (responder, receiver) = oneshot::channel();
+        let job = Job::new(request, responder);
         let claimed = job.claimed.clone();
         if let Err(refused) = queue.try_send(job) {
-            let _: Result<_, _> = refused.into_inner().answer.send(Err(RpcError::Overloaded));
+            let _: Result<_, _> = refused.into_inner().responder.send(Err(RpcError::Overloaded));
         }
-        Self { answered, claimed }
+        Self { receiver, claimed }
     }
 
     async fn within(mut self, timeout: Duration) -> Result<Q::Response, RpcError> {
-        let answer = tokio::time::timeout(timeout, &mut self).await;
-        answer.unwrap_or_else(|_| Err(self.give_up(format!("the peer did not answer within {timeout:?}"))))
+        let result = tokio::time::timeout(timeout, &mut self).await;
+        result.unwrap_or_else(|_| Err(self.give_up(format!("the peer did not respond within {timeout:?}"))))
     }
 
-    /// Keeps the request from being sent. Returns false if it is too late for that.
+    /// Prevents the request from being sent. Returns false if it is too late for that.
     pub(crate) fn withdraw(&self) -> bool {
         !self.claimed.swap(true, Ordering::AcqRel)
     }
 
     fn give_up(&self, why: String) -> RpcError {
-        match self.withdraw() {
-            false => RpcError::Lost(why),
-            true => RpcError::Unsent(ConnectError::Unreachable(why)),
-        }
+        if self.withdraw() { RpcError::Unsent(ConnectError::Unreachable(why)) } else { RpcError::Lost(why) }
     }
 }
 
@@ -193,126 +193,133 @@ impl<Q: Request> Future for Pending<Q> {
     type Output = Result<Q::Response, RpcError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let answer = self.answered.poll_unpin(context);
-        answer.map(|answer| answer.unwrap_or_else(|_| Err(self.give_up("the stream was given up".to_owned()))))
+        let poll = self.receiver.poll_unpin(context);
+        poll.map(|result| result.unwrap_or_else(|_| Err(self.give_up("the stream was closed".to_owned()))))
     }
 }
 
-/// Keeps the connection to one peer, until the client is dropped.
-async fn run<Q: Request>(peers: Peers, peer: Uuid, kind: u8, heartbeat: Duration, mut queue: mpsc::Receiver<Job<Q>>) {
-    let dial = || dial(&peers, peer, kind, heartbeat * DIAL_AGAIN);
+/// Maintains the connection to one peer until the client is dropped.
+async fn maintain_connection<Q: Request>(
+    peers: Peers,
+    peer: Uuid,
+    kind: u8,
+    heartbeat: Duration,
+    mut queue: mpsc::Receiver<Job<Q>>,
+) {
+    let dial = || dial(&peers, peer, kind, heartbeat * REDIAL_HEARTBEATS);
     while let Some(first) = queue.recv().await {
         let mut next = match dial().await {
             Ok(stream) => Some((stream, vec![first])),
             Err(error) => {
-                // The requests that arrived during the dial fail with it. The next one dials again.
+                // Fail all requests that were queued while the dial was in progress. The next request dials again.
                 let mut unsent = Some(first);
                 while let Some(job) = unsent {
-                    let _: Result<_, _> = job.answer.send(Err(RpcError::Unsent(error.clone())));
+                    let _: Result<_, _> = job.responder.send(Err(RpcError::Unsent(error.clone())));
                     unsent = queue.try_recv().ok();
                 }
                 None
             }
         };
+        // Use the connection until it fails. If it is replaced, resend the idempotent requests on the new one.
         while let Some((stream, requests)) = next.take() {
             let (reader, writer) = stream.into_split();
-            let mut ends = Ends { reader: FrameReader::new(reader), writer };
-            let mut unanswered = Unanswered::new();
+            let mut halves = Halves { reader: FrameReader::new(reader), writer };
+            let mut in_flight = InFlight::new();
             let redial = || -> BoxFuture<'_, _> { Box::pin(dial()) };
-            match exchange(&mut ends, requests, &mut queue, &mut unanswered, heartbeat, redial).await {
+            match exchange(&mut halves, requests, &mut queue, &mut in_flight, heartbeat, redial).await {
                 Ok(None) => return,
                 Ok(Some(fresh)) => {
                     log::debug!("a stream to {peer} fell silent and was replaced");
-                    let again = take_repeatable(&mut unanswered);
-                    tokio::spawn(wait_for_the_rest(ends, unanswered));
+                    let again = take_repeatable(&mut in_flight);
+                    tokio::spawn(drain_responses(halves, in_flight));
                     next = Some((fresh, again));
                 }
                 Err(error) => {
-                    peers.lost(peer, &error);
-                    give_up(unanswered, &error);
+                    peers.record_broken_connection(peer, &error);
+                    fail_in_flight_requests(in_flight, &error);
                 }
             }
         }
     }
 }
 
-/// Opens a connection. While the first dial has no result, it starts others beside it; the first result counts.
+/// Opens a connection. Starts additional dials while the first is pending, and returns the first result.
 async fn dial(peers: &Peers, peer: Uuid, kind: u8, again: Duration) -> Result<PeerStream, ConnectError> {
     let mut dials = FuturesUnordered::new();
     loop {
         dials.push(peers.connect(peer, kind));
         tokio::select! {
             Some(connected) = dials.next() => return connected,
-            () = sleep(again), if dials.len() < DIALS => {}
+            () = sleep(again), if dials.len() < MAX_DIALS => {}
         }
     }
 }
 
-struct Ends<R, W> {
+struct Halves<R, W> {
     reader: FrameReader<R>,
     writer: W,
 }
 
 /// A request that was sent.
 struct Sent<Q: Request> {
-    answer: AnswerTo<Q>,
+    responder: Responder<Q>,
     /// The request itself, if it may be sent a second time.
     again: Option<Q>,
     at: Instant,
 }
 
-type Unanswered<Q> = BTreeMap<u64, Sent<Q>>;
+type InFlight<Q> = BTreeMap<u64, Sent<Q>>;
 
-fn take_repeatable<Q: Request>(unanswered: &mut Unanswered<Q>) -> Vec<Job<Q>> {
-    let repeatable = unanswered.extract_if(.., |_, sent| sent.again.is_some());
-    repeatable.filter_map(|(_, sent)| Some(Job::new(sent.again?, sent.answer))).collect()
+fn take_repeatable<Q: Request>(in_flight: &mut InFlight<Q>) -> Vec<Job<Q>> {
+    let repeatable = in_flight.extract_if(.., |_, sent| sent.again.is_some());
+    repeatable.filter_map(|(_, sent)| Some(Job::new(sent.again?, sent.responder))).collect()
 }
 
-fn give_up<Q: Request>(unanswered: Unanswered<Q>, error: &io::Error) {
-    for sent in unanswered.into_values() {
-        let _: Result<_, _> = sent.answer.send(Err(RpcError::Lost(error.to_string())));
+fn fail_in_flight_requests<Q: Request>(in_flight: InFlight<Q>, error: &io::Error) {
+    for sent in in_flight.into_values() {
+        let _: Result<_, _> = sent.responder.send(Err(RpcError::Lost(error.to_string())));
     }
 }
 
-fn silent() -> io::Error {
-    io::Error::new(io::ErrorKind::TimedOut, format!("the peer sent nothing for {SILENCE:?}"))
+fn silence_timeout_error() -> io::Error {
+    io::Error::new(io::ErrorKind::TimedOut, format!("the peer sent nothing for {SILENCE_TIMEOUT:?}"))
 }
 
-fn closed() -> io::Error {
+fn peer_closed_error() -> io::Error {
     io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed the stream")
 }
 
-/// Passes on the responses that a replaced connection may still bring.
-async fn wait_for_the_rest<Q: Request, R: AsyncRead + Unpin, W>(mut ends: Ends<R, W>, mut unanswered: Unanswered<Q>) {
-    let deadline = Instant::now() + SILENCE;
-    unanswered.retain(|_, sent| !sent.answer.is_closed());
+/// Delivers the responses that may still arrive on a replaced connection.
+async fn drain_responses<Q: Request, R: AsyncRead + Unpin, W>(mut halves: Halves<R, W>, mut in_flight: InFlight<Q>) {
+    let deadline = Instant::now() + SILENCE_TIMEOUT;
+    in_flight.retain(|_, sent| !sent.responder.is_closed());
     let error = loop {
-        if unanswered.is_empty() {
+        if in_flight.is_empty() {
             return;
         }
-        match timeout_at(deadline, ends.reader.next::<Q::Response>()).await {
-            Ok(Ok(Some((number, response)))) => pass_on(&mut unanswered, number, response),
-            Ok(Ok(None)) => break closed(),
+        match timeout_at(deadline, halves.reader.next::<Q::Response>()).await {
+            Ok(Ok(Some((number, response)))) => deliver_response(&mut in_flight, number, response),
+            Ok(Ok(None)) => break peer_closed_error(),
             Ok(Err(error)) => break error,
-            Err(_) => break silent(),
+            Err(_) => break silence_timeout_error(),
         }
     };
-    give_up(unanswered, &error);
+    fail_in_flight_requests(in_flight, &error);
 }
 
-fn pass_on<Q: Request>(unanswered: &mut Unanswered<Q>, number: u64, response: Q::Response) {
-    if let Some(sent) = unanswered.remove(&number) {
-        let _: Result<_, _> = sent.answer.send(Ok(response));
+fn deliver_response<Q: Request>(in_flight: &mut InFlight<Q>, number: u64, response: Q::Response) {
+    if let Some(sent) = in_flight.remove(&number) {
+        let _: Result<_, _> = sent.responder.send(Ok(response));
     }
 }
 
-/// Sends requests and passes on their responses. Returns a connection that replaces this one, or `None` when the client
-/// was dropped.
+/// Sends requests on one connection and delivers their responses. Returns a new connection that replaces this one, or
+/// `None` when the client has been dropped.
 async fn exchange<'d, Q, R, W, S>(
-    Ends { reader, writer }: &mut Ends<R, W>,
+    Halves { reader, writer }: &mut Halves<R, W>,
     requests: Vec<Job<Q>>,
     queue: &mut mpsc::Receiver<Job<Q>>,
-    unanswered: &mut Unanswered<Q>,
+    in_flight: &mut InFlight<Q>,
     heartbeat: Duration,
     redial: impl Fn() -> BoxFuture<'d, Result<S, ConnectError>>,
 ) -> io::Result<Option<S>>
@@ -327,15 +334,15 @@ where
     let mut next = VecDeque::from(requests);
     let mut arrived = Vec::new();
     let mut fastest_response: Option<Duration> = None;
-    // The frames that are being sent, when that began, and when the peer last took some of them.
+    // The frames that are being sent, when sending started, and when it last made progress.
     let mut out = BytesMut::new();
     let mut began = Instant::now();
     let mut taken = Instant::now();
     loop {
-        // Some callers may have given up meanwhile.
-        next.retain(|job| !job.answer.is_closed());
-        while out.len() < TOGETHER
-            && let Some(Job { request, answer, claimed }) = next.pop_front()
+        // Encode the queued requests into the output buffer, skipping those whose callers have given up.
+        next.retain(|job| !job.responder.is_closed());
+        while out.len() < COALESCE_BYTES
+            && let Some(Job { request, responder, claimed }) = next.pop_front()
         {
             if claimed.swap(true, Ordering::AcqRel) {
                 continue;
@@ -345,34 +352,36 @@ where
                 taken = Instant::now();
             }
             frame::put(&mut out, number, &request)?;
-            if unanswered.is_empty() {
+            if in_flight.is_empty() {
                 lateness = Lateness::since(began);
             }
-            unanswered.insert(number, Sent { answer, again: request.is_repeatable().then_some(request), at: began });
+            in_flight.insert(number, Sent { responder, again: request.is_repeatable().then_some(request), at: began });
             number += 1;
         }
         let sending = !out.is_empty();
-        // While a request is being sent, no response is late: the peer shows by what it takes that it is there.
-        let owes = !unanswered.is_empty() && !sending;
-        // A distant peer is not late before a round trip has passed.
+        // While a request is being sent, no response counts as late, because the peer proves that it is up by accepting
+        // data.
+        let awaits_response = !in_flight.is_empty() && !sending;
+        // Allow at least 1.5 round trips, so that the responses of a distant peer don't always count as late.
         let late_after = heartbeat.max((fastest_response.unwrap_or_default() * 3 / 2).min(PING_TIMEOUT / 2));
         tokio::select! {
-            // Responses come first. After a pause of this process, they may be there although their time is over.
+            // Check for responses first. After this process was paused, they may have arrived although their timeout
+            // has expired.
             biased;
             response = reader.next::<Q::Response>() => match response? {
                 Some((number, response)) => {
                     lateness = Lateness::since(Instant::now());
                     dialling = None;
-                    let took = unanswered.get(&number).map(|sent| sent.at.elapsed());
+                    let took = in_flight.get(&number).map(|sent| sent.at.elapsed());
                     fastest_response = fastest_response.into_iter().chain(took).min();
-                    pass_on(unanswered, number, response);
+                    deliver_response(in_flight, number, response);
                     while let Some((number, response)) = reader.take()? {
-                        pass_on(unanswered, number, response);
+                        deliver_response(in_flight, number, response);
                     }
                 }
-                None => return Err(closed()),
+                None => return Err(peer_closed_error()),
             },
-            written = writer.write(frame::bite(&out)), if sending => {
+            written = writer.write(frame::next_chunk(&out)), if sending => {
                 match written? {
                     0 => return Err(io::ErrorKind::WriteZero.into()),
                     written => out.advance(written),
@@ -380,28 +389,34 @@ where
                 taken = Instant::now();
                 if out.is_empty() {
                     frame::clear(&mut out);
-                    // A long request has kept the peer from answering.
+                    // The peer could not respond while it was receiving a large request, so restart the timer.
                     if began.elapsed() > heartbeat {
                         lateness = Lateness::since(taken);
                     }
                 }
             }
-            () = sleep_until(taken + SILENCE), if sending => return Err(frame::stalled(SILENCE)),
-            () = sleep_until(lateness.silent_since + SILENCE), if owes => return Err(silent()),
-            () = sleep_until(lateness.silent_since + late_after), if owes && !lateness.pinged => {
+            // Give up on a connection that makes no progress in either direction.
+            () = sleep_until(taken + SILENCE_TIMEOUT), if sending => return Err(frame::stalled(SILENCE_TIMEOUT)),
+            () = sleep_until(lateness.silent_since + SILENCE_TIMEOUT), if awaits_response => {
+                return Err(silence_timeout_error());
+            }
+            // A response is late: send a ping.
+            () = sleep_until(lateness.silent_since + late_after), if awaits_response && !lateness.pinged => {
                 lateness.pinged = true;
                 frame::put(&mut out, PING, &Q::ping())?;
                 began = Instant::now();
                 taken = Instant::now();
             }
+            // The ping is late too: dial a second connection.
             () = sleep_until(lateness.dialled.unwrap_or(lateness.silent_since) + late_after * 2),
-                if owes && lateness.pinged && dialling.is_none() =>
+                if awaits_response && lateness.pinged && dialling.is_none() =>
             {
                 lateness.dialled = Some(Instant::now());
                 dialling = Some(redial());
             }
-            // Not while sending: the old connection could not answer half a request.
-            connected = dialled(&mut dialling), if dialling.is_some() && !sending => {
+            // Don't switch to the new connection in the middle of a write, because the peer could never respond to a
+            // partly sent request.
+            connected = wait_for_dial(&mut dialling), if dialling.is_some() && !sending => {
                 dialling = None;
                 match connected {
                     Ok(fresh) => return Ok(Some(fresh)),
@@ -420,18 +435,18 @@ where
     }
 }
 
-async fn dialled<T>(dialling: &mut Option<BoxFuture<'_, T>>) -> T {
+async fn wait_for_dial<T>(dialling: &mut Option<BoxFuture<'_, T>>) -> T {
     match dialling {
         Some(dialling) => dialling.await,
         None => std::future::pending().await,
     }
 }
 
-/// How long a connection has owed a response, and what the client has done about it.
+/// How long a connection has been waiting for a response, and what the client has done about it.
 struct Lateness {
     silent_since: Instant,
     pinged: bool,
-    /// When the peer was last dialled anew.
+    /// When the peer was last redialed.
     dialled: Option<Instant>,
 }
 
@@ -441,7 +456,7 @@ impl Lateness {
     }
 }
 
-/// Answers the requests of one peer until it closes the connection.
+/// Serves the requests of one peer until it closes the connection.
 pub(crate) async fn serve<Q, Fut>(
     (reader, mut writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
     handle: impl Fn(Q) -> Fut,
@@ -455,25 +470,25 @@ where
     let mut working = FuturesUnordered::new();
     loop {
         tokio::select! {
-            request = reader.next::<Q>(), if working.len() < SERVED => {
+            request = reader.next::<Q>(), if working.len() < MAX_CONCURRENT => {
                 let Some(first) = request? else { return Ok(()) };
                 let mut next = Some(first);
-                // Requests that came together are answered together.
+                // Start all buffered requests, so that their responses can share one write.
                 while let Some((number, request)) = next {
                     working.push(handle(request).map(move |response| (number, response)));
-                    next = if working.len() < SERVED { reader.take()? } else { None };
+                    next = if working.len() < MAX_CONCURRENT { reader.take()? } else { None };
                 }
             }
             Some((number, response)) = working.next() => {
                 buffer.clear();
                 frame::put(&mut buffer, number, &response)?;
-                while buffer.len() < TOGETHER
+                while buffer.len() < COALESCE_BYTES
                     && let Some(Some((number, response))) = working.next().now_or_never()
                 {
                     frame::put(&mut buffer, number, &response)?;
                 }
                 // The other requests make no progress until the response is written.
-                frame::write(&mut writer, &buffer, SILENCE).await?;
+                frame::write(&mut writer, &buffer, SILENCE_TIMEOUT).await?;
             }
         }
     }

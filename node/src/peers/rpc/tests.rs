@@ -28,7 +28,7 @@ impl Request for Ask {
     }
 }
 
-type Near = Ends<ReadHalf<DuplexStream>, WriteHalf<DuplexStream>>;
+type Near = Halves<ReadHalf<DuplexStream>, WriteHalf<DuplexStream>>;
 type Far = (FrameReader<ReadHalf<DuplexStream>>, WriteHalf<DuplexStream>);
 type Dialling = BoxFuture<'static, Result<&'static str, ConnectError>>;
 
@@ -36,7 +36,7 @@ fn connection() -> (Near, Far) {
     let (near, far) = duplex(1024);
     let (reader, writer) = split(near);
     let (far_reader, far_writer) = split(far);
-    (Ends { reader: FrameReader::new(reader), writer }, (FrameReader::new(far_reader), far_writer))
+    (Halves { reader: FrameReader::new(reader), writer }, (FrameReader::new(far_reader), far_writer))
 }
 
 fn job(request: Ask) -> (Job<Ask>, oneshot::Receiver<Result<u64, RpcError>>) {
@@ -69,12 +69,12 @@ async fn answer(writer: &mut (impl AsyncWrite + Unpin), number: u64, response: u
 
 /// Sends the requests over a connection until it ends. Returns the result, and the requests without a response.
 async fn run_until_end<'d, S>(
-    near: &mut Ends<impl AsyncRead + Unpin, impl AsyncWrite + Unpin>,
+    near: &mut Halves<impl AsyncRead + Unpin, impl AsyncWrite + Unpin>,
     requests: Vec<Job<Ask>>,
     redial: impl Fn() -> BoxFuture<'d, Result<S, ConnectError>>,
-) -> (io::Result<Option<S>>, Unanswered<Ask>) {
+) -> (io::Result<Option<S>>, InFlight<Ask>) {
     let (_jobs, mut queue) = mpsc::channel(1);
-    let mut unanswered = Unanswered::new();
+    let mut unanswered = InFlight::new();
     let ended = exchange(near, requests, &mut queue, &mut unanswered, HEARTBEAT, redial).await;
     (ended, unanswered)
 }
@@ -91,7 +91,7 @@ async fn a_silent_peer_is_pinged_dialled_and_given_up() {
     };
     let (ended, unanswered) = run_until_end(&mut near, vec![asked], redial).await;
     assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::TimedOut);
-    assert_eq!((began.elapsed(), unanswered.len()), (SILENCE, 1));
+    assert_eq!((began.elapsed(), unanswered.len()), (SILENCE_TIMEOUT, 1));
     assert_eq!(dials.borrow()[..2], [HEARTBEAT * 2, HEARTBEAT * 4], "again and again, with pauses");
     drop(near);
     assert_eq!(far.0.next::<Ask>().await.unwrap(), Some((0, read())));
@@ -122,7 +122,7 @@ async fn a_slow_response_is_awaited_while_pings_are_answered() {
 async fn responses_are_heard_while_a_long_request_is_sent() {
     let (near, (_, mut writer)) = connection();
     let (slow_writer, mut slow) = duplex(1024);
-    let mut near = Ends { reader: near.reader, writer: slow_writer };
+    let mut near = Halves { reader: near.reader, writer: slow_writer };
     let (short, answered) = job(read());
     let (long, _answered) = job(long());
     let peer = async {
@@ -143,7 +143,7 @@ async fn a_peer_that_takes_nothing_of_a_request_is_given_up() {
     let (asked, _answered) = job(long());
     let began = Instant::now();
     let (ended, _) = run_until_end(&mut near, vec![asked], unreachable).await;
-    assert_eq!((ended.unwrap_err().kind(), began.elapsed()), (io::ErrorKind::TimedOut, SILENCE));
+    assert_eq!((ended.unwrap_err().kind(), began.elapsed()), (io::ErrorKind::TimedOut, SILENCE_TIMEOUT));
 }
 
 #[tokio::test(start_paused = true)]
@@ -154,7 +154,7 @@ async fn a_peer_that_takes_no_response_is_given_up() {
     let began = Instant::now();
     let serving = serve(split(near), |_: Ask| std::future::ready(7));
     let (served, _) = tokio::join!(serving, far.write_all(&requests));
-    assert_eq!((served.unwrap_err().kind(), began.elapsed()), (io::ErrorKind::TimedOut, SILENCE));
+    assert_eq!((served.unwrap_err().kind(), began.elapsed()), (io::ErrorKind::TimedOut, SILENCE_TIMEOUT));
 }
 
 #[tokio::test(start_paused = true)]
@@ -162,7 +162,7 @@ async fn a_peer_has_time_to_answer_after_a_long_request() {
     let (near, far) = duplex(1024);
     let (reader, writer) = split(near);
     let (mut far_reader, mut far_writer) = split(far);
-    let mut near = Ends { reader: FrameReader::new(reader), writer };
+    let mut near = Halves { reader: FrameReader::new(reader), writer };
     let mut frame = BytesMut::new();
     let mut part = [0; 1024];
     frame::put(&mut frame, 0, &long()).unwrap();
@@ -194,7 +194,7 @@ async fn a_fresh_connection_takes_over_repeatable_requests() {
     assert_eq!((ended.unwrap(), began.elapsed()), (Some("fresh"), HEARTBEAT * 2));
     let again = take_repeatable(&mut unanswered);
     assert!(matches!(&again[..], [Job { request: Ask::Read(_), .. }]), "{again:?}");
-    let rest = tokio::spawn(wait_for_the_rest(near, unanswered));
+    let rest = tokio::spawn(drain_responses(near, unanswered));
     answer(&mut far.1, 0, 6).await;
     answer(&mut far.1, 1, 7).await;
     assert_eq!(written.await.unwrap().unwrap(), 7, "the old connection still answers the others");
@@ -207,20 +207,20 @@ async fn what_a_replaced_connection_never_answers_is_lost() {
     let (near, _far) = connection();
     let (write, written) = job(Ask::Write);
     let began = Instant::now();
-    let unanswered = Unanswered::<Ask>::from([(0, Sent { at: Instant::now(), answer: write.answer, again: None })]);
-    wait_for_the_rest(near, unanswered).await;
+    let unanswered = InFlight::<Ask>::from([(0, Sent { at: Instant::now(), responder: write.responder, again: None })]);
+    drain_responses(near, unanswered).await;
     assert!(matches!(written.await.unwrap(), Err(RpcError::Lost(_))));
-    assert_eq!(began.elapsed(), SILENCE);
+    assert_eq!(began.elapsed(), SILENCE_TIMEOUT);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_request_that_times_out_before_it_is_sent_is_never_sent() {
     let (jobs, mut queue) = mpsc::channel(1);
-    let answer = Pending::new(&jobs, Ask::Write).within(SILENCE).await;
+    let answer = Pending::new(&jobs, Ask::Write).within(SILENCE_TIMEOUT).await;
     drop(jobs);
     assert!(matches!(answer, Err(RpcError::Unsent(_))), "{answer:?}");
     let (mut near, mut far) = connection();
-    let ended = exchange(&mut near, Vec::new(), &mut queue, &mut Unanswered::new(), HEARTBEAT, alive).await;
+    let ended = exchange(&mut near, Vec::new(), &mut queue, &mut InFlight::new(), HEARTBEAT, alive).await;
     assert_eq!(ended.unwrap(), None);
     drop(near);
     assert_eq!(far.0.next::<Ask>().await.unwrap(), None);

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use uuid::Uuid;
 
-use crate::raft::membership::rules::MIN_VOTERS;
+use super::MIN_VOTERS;
 
 /// A reason why the cluster cannot afford to lose a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,9 +13,10 @@ pub(crate) enum Blocker {
     Votes(BTreeSet<Uuid>),
     /// These nodes are leaving. They vote until they have handed off all their data, which a full disk can prevent.
     Departures(BTreeSet<Uuid>),
-    /// The voters are changing, or will.
+    /// The voters are changing, or are about to change.
     VotersChange,
-    /// These nodes are down or departing, and hold this many slots that can move.
+    /// The given nodes are down or leaving, and still store the given number of slots, which can be moved to other
+    /// nodes.
     Slots(BTreeSet<Uuid>, usize),
     /// This many slots do not have a third owner yet.
     Copies(usize),
@@ -25,11 +26,12 @@ pub(crate) enum Blocker {
     FewVoters(usize),
     /// These nodes are down, and this many slots have no quorum without them.
     LostSlots(BTreeSet<Uuid>, usize),
-    /// A quorum would depend on these nodes. Each text completes a sentence that begins with the node's name.
+    /// A quorum would depend on these unhealthy nodes. Each string describes the fault, and completes a sentence that
+    /// begins with the node's name.
     Unhealthy(BTreeMap<Uuid, String>),
-    /// These nodes would receive data, but are down.
+    /// These nodes would receive the ring data of the leaving node, but are down.
     DownReceivers(BTreeSet<Uuid>),
-    /// These voters are down, and the others are no majority before or after a removal.
+    /// These voters are down, and the others do not form a quorum before or after a removal.
     NoMajority(BTreeSet<Uuid>),
 }
 

@@ -5,8 +5,8 @@
 //! offset   a 0          b 0          c +2 h
 //! ```
 //!
-//! The offset is the distance within which a majority of the voters' clocks lie. So one wrong clock affects only its
-//! own node, and if no majority agrees, every node is far from it.
+//! A node's offset is the smallest difference from its own clock that covers the clocks of a majority of the voters. So
+//! one wrong clock affects only its own node, and if no majority agrees, every node has a large offset.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -63,7 +63,7 @@ impl VoterClocks {
         None
     }
 
-    /// The offsets from the known clocks of the voters, the nearest first.
+    /// Returns the offsets from all known voter clocks, smallest first.
     fn offsets_ms(&self, me: Uuid, voters: &BTreeSet<Uuid>, wall_clock: Duration, now: Uptime) -> Vec<i64> {
         let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
         let mut offsets = Vec::new();

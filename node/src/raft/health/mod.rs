@@ -8,20 +8,21 @@
 //!
 //! - Every signal is derived from a [`ClusterHealth`], so they all follow the same rules.
 //! - Signals that are polled use the latest probes, which are about a second old.
-//! - A decision that could cost a quorum uses new probes, because gossip and heartbeats notice a death only later.
+//! - A decision that could cost a quorum uses fresh probes, because gossip and heartbeats take a while to notice a
+//!   failure.
 
 mod blocker;
 mod clocks;
-mod lag;
 mod model;
 mod monitor;
-mod report;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use blocker::Blocker;
-pub(super) use lag::CommitTimeline;
 pub(crate) use model::ClusterHealth;
 pub(crate) use monitor::HealthMonitor;
-pub(crate) use report::NodeReport;
-pub(super) use report::{Presence, ProbeResponse};
+
+pub(crate) use crate::raft::wire::node_report::NodeReport;
+
+/// The minimum number of voters, and of zones, that tolerates a failure.
+pub(crate) const MIN_VOTERS: usize = 3;

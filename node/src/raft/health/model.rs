@@ -18,9 +18,9 @@ use std::sync::Arc;
 use muster_ring_core::{Layout, NodeNumber, Slot};
 use uuid::Uuid;
 
+use super::MIN_VOTERS;
 use super::blocker::Blocker;
-use super::report::{NodeReport, Severity};
-use crate::raft::membership::rules::MIN_VOTERS;
+use crate::raft::wire::node_report::{NodeReport, Severity};
 
 /// The roles of the nodes, and their state.
 #[derive(Debug, Clone, Default)]
@@ -28,9 +28,9 @@ pub(crate) struct ClusterHealth {
     /// The sets of voters that each need a quorum: one, or several while the voters change.
     pub(super) electorates: Vec<BTreeSet<Uuid>>,
     pub(super) learners: BTreeSet<Uuid>,
-    /// The leader, if this node hears it.
+    /// The leader, or `None` if this node has not heard from a leader recently.
     pub(super) leader: Option<Uuid>,
-    /// Whether a change of the membership is under way.
+    /// Whether a membership change is in progress.
     pub(super) is_changing: bool,
     pub(super) wanted_voters: usize,
     pub(super) min_voters: usize,
@@ -39,7 +39,7 @@ pub(crate) struct ClusterHealth {
     pub(super) alive: BTreeSet<Uuid>,
     /// The nodes that were removed, or are about to leave.
     pub(super) departing: BTreeSet<Uuid>,
-    /// The nodes that are up.
+    /// The health report of each node that is up. A node without an entry is down.
     pub(super) reports: BTreeMap<Uuid, NodeReport>,
 }
 
@@ -49,15 +49,15 @@ impl ClusterHealth {
         self.reports.get(&id)
     }
 
-    /// Whether a node has answered its probe.
+    /// Whether a node has responded to its probe.
     pub(crate) fn is_up(&self, id: Uuid) -> bool {
         self.reports.contains_key(&id)
     }
 
-    /// The replicas, and the holders of slots.
+    /// Returns all voters and learners, and all nodes that store slots of the ring.
     pub(crate) fn members(&self) -> BTreeSet<Uuid> {
         let holders: BTreeSet<NodeNumber> = self.layout.slots.iter().flat_map(Slot::holders).collect();
-        &(&self.voters() | &self.learners) | &self.ids(holders.into_iter())
+        &(&self.voters() | &self.learners) | &self.node_ids(holders.into_iter())
     }
 
     /// Whether a node passes `/readyz`.
@@ -65,24 +65,25 @@ impl ClusterHealth {
         self.report(id).is_some_and(|report| report.can_serve) && !self.has_healthier_node_than(id)
     }
 
-    /// Whether clients are better off at another node, so that the faults of node `id` make it unready.
+    /// Whether another node can serve clients better than node `id`. Only then do the faults of `id` make it unready.
     pub(crate) fn has_healthier_node_than(&self, id: Uuid) -> bool {
         let own = self.report(id).map(NodeReport::severity).unwrap_or_default();
-        // A slow link may let the leader's heartbeats through, but no probe. A working leader is ready.
+        // On a slow link, the leader's heartbeats may arrive while probes to the leader time out. So a leader that
+        // works counts as ready even without a report.
         let is_leader_silent = self.leader.is_some_and(|leader| !self.is_up(leader));
         own > Severity::default()
             && (is_leader_silent || self.reports.values().any(|other| other.can_serve && other.severity() < own))
     }
 
-    /// Whether a node has joined recently, and no other node has left the cluster since. It replaces the next node
-    /// that goes down.
+    /// Whether a node has joined recently, and no other node has left the cluster since. Such a new node is treated as
+    /// the replacement for the next node that goes down.
     pub(crate) fn has_replacement(&self) -> bool {
         let replicas = self.voters().len() + self.learners.len();
         let mut healthy = self.reports.values().filter(|report| report.is_healthy());
         healthy.any(|report| report.joined_cluster_of.is_some_and(|before| replicas > before))
     }
 
-    /// Whether a node has dropped its state, so that only a snapshot can restore it.
+    /// Whether any node has deleted its `/kv` data to free disk space, and now needs a snapshot.
     pub(crate) fn has_dropped_replica(&self) -> bool {
         self.reports.values().any(|report| report.has_dropped_state)
     }
@@ -99,7 +100,7 @@ impl ClusterHealth {
 
     /// The number of slots whose requests fail, because too few of their owners are up.
     pub(crate) fn unavailable_slots(&self) -> usize {
-        self.layout.slots.iter().filter(|slot| self.is_unavailable(slot)).count()
+        self.layout.slots.iter().filter(|slot| self.is_slot_unavailable(slot)).count()
     }
 
     /// Whether every slot keeps a healthy quorum without the nodes of a zone.
@@ -122,19 +123,21 @@ impl ClusterHealth {
             && self.electorates.iter().all(|voters| self.spare_voters(voters, Some(id)).is_some())
     }
 
-    /// Lists the reasons why not every node may stop. Empty: the cluster survives the loss of any node with its disk.
+    /// Lists the reasons why it is not safe to stop an arbitrary node. If the list is empty, the cluster survives the
+    /// loss of any one node and its disk.
     pub(crate) fn blockers(&self) -> Vec<Blocker> {
         let mut blockers = Vec::new();
-        let nodes = self.staying_nodes();
+        let nodes = self.staying_node_count();
         if nodes < MIN_VOTERS {
             blockers.push(Blocker::FewNodes(nodes));
         } else {
             blockers.extend(self.vote_blocker());
             blockers.extend(self.slot_blocker());
         }
-        blockers.extend(self.lost_slots(|slot| self.is_lost(slot)));
+        blockers.extend(self.lost_slots_blocker(|slot| self.is_slot_lost(slot)));
 
-        // The nodes that are down have been named above. Add the unhealthy ones that leave a quorum without a spare.
+        // The blockers above cover the nodes that are down. Now add each unhealthy node whose fault leaves a quorum
+        // unable to tolerate another failure.
         let mut unhealthy = BTreeSet::new();
         if self.kv_failures_tolerated() == 0 {
             unhealthy.extend(self.voters().into_iter().filter(|id| !self.counts_for_kv(*id)));
@@ -144,11 +147,11 @@ impl ClusterHealth {
                 unhealthy.extend(self.unfit_holders(slot));
             }
         }
-        if self.exposed_slots().next().is_some() && self.are_moves_stuck() {
-            unhealthy.extend(self.members().into_iter().filter(|id| self.cannot_receive(*id)));
+        if self.slots_without_spare_owner().next().is_some() && self.are_moves_stuck() {
+            unhealthy.extend(self.members().into_iter().filter(|id| self.cannot_receive_slots(*id)));
         }
         unhealthy.retain(|id| self.is_up(*id));
-        blockers.extend(self.unhealthy(unhealthy));
+        blockers.extend(self.unhealthy_nodes_blocker(unhealthy));
         blockers
     }
 
@@ -157,7 +160,7 @@ impl ClusterHealth {
         if self.is_changing {
             return Some(Blocker::VotersChange);
         }
-        // The check of `/kv` also holds back a learner, which may have the last intact copy.
+        // Check the `/kv` quorum even if `id` is a learner, because a learner may have the last intact copy.
         let breaks_kv = !self.has_kv_quorum_without(id);
         let broken_slots = self.slots_that_need(id);
         if !breaks_kv && broken_slots.is_empty() {
@@ -171,12 +174,12 @@ impl ClusterHealth {
         }
         unfit.remove(&id);
         if !unfit.is_empty() {
-            return self.unhealthy(unfit);
+            return self.unhealthy_nodes_blocker(unfit);
         }
 
-        // All other nodes are healthy, so there are too few copies.
-        Some(if self.staying_nodes() < MIN_VOTERS {
-            Blocker::FewNodes(self.staying_nodes())
+        // All other nodes are healthy, so the node can only be needed because the data has too few copies.
+        Some(if self.staying_node_count() < MIN_VOTERS {
+            Blocker::FewNodes(self.staying_node_count())
         } else if !breaks_kv {
             Blocker::Copies(broken_slots.len())
         } else if self.wanted_voters < MIN_VOTERS {
@@ -186,9 +189,11 @@ impl ClusterHealth {
         })
     }
 
-    /// Returns the reason why a member cannot be removed. A live member hands its data over first, and a dead one cannot.
+    /// Returns the reason why a member cannot be removed. A live member hands off its data first, which a dead member
+    /// cannot do.
     pub(crate) fn why_must_not_leave(&self, id: Uuid) -> Option<Blocker> {
         let voters = self.voters();
+        // A voter may only leave if `/kv` has a quorum both before and after the change.
         if voters.contains(&id) {
             let mut remaining = &voters - &self.departing;
             remaining.remove(&id);
@@ -200,30 +205,34 @@ impl ClusterHealth {
             }
             if self.counts_for_kv(id) && self.spare_voters(&remaining, None).is_none() {
                 remaining.retain(|voter| !self.counts_for_kv(*voter));
-                return self.unhealthy(remaining);
+                return self.unhealthy_nodes_blocker(remaining);
             }
         }
+
+        // The remaining checks only concern members that may have ring data.
         let number = self.layout.number(id)?;
         if !self.layout.may_have_data(id) {
             return None;
         }
         // A live member may also have records of slots that it no longer holds, and must hand those over too.
-        let lost = self.lost_slots(|slot| (slot.is_held_by(number) || self.is_up(id)) && self.is_lost(slot));
+        let lost =
+            self.lost_slots_blocker(|slot| (slot.is_held_by(number) || self.is_up(id)) && self.is_slot_lost(slot));
         if lost.is_some() || !self.is_up(id) {
             return lost;
         }
-        // The member gives its records to all their next owners.
-        let mut receivers = &self.ids(self.layout.candidates().iter().map(|member| member.node)) - &self.departing;
+        // The member hands off its records to all their next owners, so those must be up and healthy.
+        let mut receivers = &self.node_ids(self.layout.candidates().iter().map(|member| member.node)) - &self.departing;
         receivers.remove(&id);
         let down = self.down_among(&receivers);
         if !down.is_empty() {
             return Some(Blocker::DownReceivers(down));
         }
-        receivers.retain(|receiver| self.cannot_receive(*receiver));
-        self.unhealthy(receivers)
+        receivers.retain(|receiver| self.cannot_receive_slots(*receiver));
+        self.unhealthy_nodes_blocker(receivers)
     }
 
-    /// Lists the reasons why the new node `id` is not ready yet. An orchestrator stops the next node as soon as it is.
+    /// Lists the reasons why the new node `id` must not report ready yet. This matters because an orchestrator stops
+    /// the next node as soon as the new node is ready.
     ///
     /// The fault of another node counts only if it leaves a slot without a healthy quorum, because the new node may be
     /// that node's replacement. A cluster that is too small to tolerate a failure is no reason to wait either.
@@ -234,9 +243,10 @@ impl ClusterHealth {
                 Blocker::Votes(_) | Blocker::VotersChange | Blocker::Slots(..) | Blocker::Copies(_) => {
                     blockers.push(blocker);
                 }
-                // The cluster only looks small if a node has missed its probe.
+                // A cluster that is really too small is no reason to wait. But it may only look small because a node
+                // has missed its probe.
                 Blocker::FewNodes(_) => {
-                    blockers.extend(self.unhealthy(self.down_among(&(&self.voters() | &self.alive))))
+                    blockers.extend(self.unhealthy_nodes_blocker(self.down_among(&(&self.voters() | &self.alive))))
                 }
                 Blocker::LostSlots(..)
                 | Blocker::Departures(_)
@@ -246,17 +256,17 @@ impl ClusterHealth {
                 | Blocker::NoMajority(_) => {}
             }
         }
-        blockers.extend(self.lost_slots(|slot| self.is_unavailable(slot)));
+        blockers.extend(self.lost_slots_blocker(|slot| self.is_slot_unavailable(slot)));
         let mut unhealthy = BTreeSet::new();
         for slot in &self.layout.slots {
-            if !self.is_unavailable(slot) && self.spare_owners(slot, None).is_none() {
+            if !self.is_slot_unavailable(slot) && self.spare_owners(slot, None).is_none() {
                 unhealthy.extend(self.unfit_holders(slot).filter(|holder| self.is_up(*holder)));
             }
         }
         if !self.report(id).is_some_and(NodeReport::is_healthy) {
             unhealthy.insert(id);
         }
-        blockers.extend(self.unhealthy(unhealthy));
+        blockers.extend(self.unhealthy_nodes_blocker(unhealthy));
         blockers
     }
 
@@ -265,8 +275,9 @@ impl ClusterHealth {
         let down = self.down_among(&voters);
         let leaving = &voters & &self.departing;
         let are_few = voters.len() < MIN_VOTERS;
-        // With `min_voters`, a voter that is down may keep its vote for good. It then only uses up a spare.
-        let votes_will_move = self.staying_nodes() >= self.min_voters;
+        // If fewer than `min_voters` nodes remain, a voter that is down keeps its vote permanently. That voter then
+        // only reduces the number of tolerated failures, and there is no change to wait for.
+        let votes_will_move = self.staying_node_count() >= self.min_voters;
         if !down.is_empty() && (votes_will_move || self.kv_failures_tolerated() == 0) {
             Some(Blocker::Votes(down))
         } else if are_few && self.wanted_voters < MIN_VOTERS {
@@ -280,49 +291,51 @@ impl ClusterHealth {
         }
     }
 
-    /// Reports the slots that tolerate no failure now, but will after their moves.
+    /// Returns a blocker for the slots that tolerate no failure now, but will once they have moved to their new owners.
     fn slot_blocker(&self) -> Option<Blocker> {
-        let exposed: Vec<&Slot> = self.exposed_slots().collect();
+        let exposed: Vec<&Slot> = self.slots_without_spare_owner().collect();
         if exposed.is_empty() || self.are_moves_stuck() {
             return None;
         }
-        let mut gone = self.ids(exposed.iter().flat_map(|slot| slot.holders()));
-        gone.retain(|id| !self.stays(*id));
+        let mut gone = self.node_ids(exposed.iter().flat_map(|slot| slot.holders()));
+        gone.retain(|id| !self.is_up_and_staying(*id));
         Some(if gone.is_empty() { Blocker::Copies(exposed.len()) } else { Blocker::Slots(gone, exposed.len()) })
     }
 
-    /// The slots that a node holds, and that have no healthy quorum without it.
+    /// Returns the slots that node `id` stores, and that have no healthy quorum without `id`.
     fn slots_that_need(&self, id: Uuid) -> Vec<&Slot> {
         let Some(number) = self.layout.number(id) else { return Vec::new() };
         let held = self.layout.slots.iter().filter(|slot| slot.is_held_by(number));
         held.filter(|slot| self.spare_owners(slot, Some(id)).is_none()).collect()
     }
 
-    /// The slots that can move, and that have no spare among the nodes that stay.
-    fn exposed_slots(&self) -> impl Iterator<Item = &Slot> {
-        let stays = |node| self.layout.id(node).is_some_and(|id| self.stays(id));
-        self.layout.slots.iter().filter(move |slot| !self.is_lost(slot) && slot.spare(stays).unwrap_or(0) == 0)
+    /// Returns the slots that can be moved, and that would tolerate no further failure without the nodes that are down
+    /// or leaving.
+    fn slots_without_spare_owner(&self) -> impl Iterator<Item = &Slot> {
+        let stays = |node| self.layout.id(node).is_some_and(|id| self.is_up_and_staying(id));
+        self.layout.slots.iter().filter(move |slot| !self.is_slot_lost(slot) && slot.spare(stays).unwrap_or(0) == 0)
     }
 
-    /// Whether every move waits for a node with a full disk. The planner begins only a few moves for each
-    /// node, so the slots that have not begun to move are then stuck too.
+    /// Whether every slot move in progress waits for a node with a full disk. The planner starts only a few moves per
+    /// node at a time, so the moves that have not started are then stuck too.
     fn are_moves_stuck(&self) -> bool {
-        let mut moving = self.layout.slots.iter().filter(|slot| slot.next.is_some() && !self.is_lost(slot)).peekable();
+        let mut moving =
+            self.layout.slots.iter().filter(|slot| slot.next.is_some() && !self.is_slot_lost(slot)).peekable();
         let is_full = |id| self.report(id).is_some_and(|report| report.is_full);
-        moving.peek().is_some() && moving.all(|slot| self.ids(slot.newcomers()).into_iter().any(is_full))
+        moving.peek().is_some() && moving.all(|slot| self.node_ids(slot.newcomers()).into_iter().any(is_full))
     }
 
-    fn lost_slots(&self, is_lost: impl Fn(&Slot) -> bool) -> Option<Blocker> {
+    fn lost_slots_blocker(&self, is_lost: impl Fn(&Slot) -> bool) -> Option<Blocker> {
         let lost: Vec<&Slot> = self.layout.slots.iter().filter(|slot| is_lost(slot)).collect();
         if lost.is_empty() {
             return None;
         }
-        let holders = self.ids(lost.iter().flat_map(|slot| slot.holders()));
+        let holders = self.node_ids(lost.iter().flat_map(|slot| slot.holders()));
         Some(Blocker::LostSlots(self.down_among(&holders), lost.len()))
     }
 
-    /// Names the first fault of each of these nodes.
-    fn unhealthy(&self, ids: BTreeSet<Uuid>) -> Option<Blocker> {
+    /// Returns a blocker that names the first fault of each of these nodes.
+    fn unhealthy_nodes_blocker(&self, ids: BTreeSet<Uuid>) -> Option<Blocker> {
         let mut nodes = BTreeMap::new();
         for id in ids {
             let fault = match self.report(id).map(|report| report.faults().into_iter().next()) {
@@ -335,7 +348,8 @@ impl ClusterHealth {
         if nodes.is_empty() { None } else { Some(Blocker::Unhealthy(nodes)) }
     }
 
-    /// The number of healthy voters beyond a quorum, not counting the `lost` one. `None`: they are no quorum.
+    /// Returns the number of healthy voters beyond a quorum, not counting `lost`. Returns `None` if they don't form a
+    /// quorum.
     fn spare_voters(&self, voters: &BTreeSet<Uuid>, lost: Option<Uuid>) -> Option<usize> {
         let healthy = voters.iter().filter(|id| Some(**id) != lost && self.counts_for_kv(**id)).count();
         healthy.checked_sub(voters.len() / 2 + 1)
@@ -347,7 +361,7 @@ impl ClusterHealth {
     }
 
     fn unfit_holders(&self, slot: &Slot) -> impl Iterator<Item = Uuid> {
-        self.ids(slot.holders().into_iter()).into_iter().filter(|id| !self.counts_for_ring(*id))
+        self.node_ids(slot.holders().into_iter()).into_iter().filter(|id| !self.counts_for_ring(*id))
     }
 
     fn counts_for_kv(&self, id: Uuid) -> bool {
@@ -358,17 +372,17 @@ impl ClusterHealth {
         self.report(id).is_some_and(NodeReport::counts_for_ring)
     }
 
-    /// Whether a node cannot take slots: it has no room for them, or does not get the layouts.
-    fn cannot_receive(&self, id: Uuid) -> bool {
+    /// Whether a node cannot take slots, because its disk is full or it lags too far to learn about new layouts.
+    fn cannot_receive_slots(&self, id: Uuid) -> bool {
         self.report(id).is_some_and(|report| report.is_full || report.lag.is_far())
     }
 
-    fn is_unavailable(&self, slot: &Slot) -> bool {
+    fn is_slot_unavailable(&self, slot: &Slot) -> bool {
         slot.spare(|node| self.is_owner_up(node)).is_none()
     }
 
-    /// Whether too few of a slot's owners are up to move it.
-    fn is_lost(&self, slot: &Slot) -> bool {
+    /// Whether too few of the slot's owners are up to move the slot to other nodes.
+    fn is_slot_lost(&self, slot: &Slot) -> bool {
         !slot.can_move(|node| self.is_owner_up(node))
     }
 
@@ -376,12 +390,12 @@ impl ClusterHealth {
         self.layout.id(node).is_some_and(|id| self.is_up(id))
     }
 
-    fn stays(&self, id: Uuid) -> bool {
+    fn is_up_and_staying(&self, id: Uuid) -> bool {
         self.is_up(id) && !self.departing.contains(&id)
     }
 
-    fn staying_nodes(&self) -> usize {
-        self.reports.keys().filter(|id| self.stays(**id)).count()
+    fn staying_node_count(&self) -> usize {
+        self.reports.keys().filter(|id| self.is_up_and_staying(**id)).count()
     }
 
     fn voters(&self) -> BTreeSet<Uuid> {
@@ -392,7 +406,7 @@ impl ClusterHealth {
         ids.iter().copied().filter(|id| !self.is_up(*id)).collect()
     }
 
-    fn ids(&self, nodes: impl Iterator<Item = NodeNumber>) -> BTreeSet<Uuid> {
+    fn node_ids(&self, nodes: impl Iterator<Item = NodeNumber>) -> BTreeSet<Uuid> {
         nodes.filter_map(|node| self.layout.id(node)).collect()
     }
 }

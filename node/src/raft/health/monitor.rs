@@ -1,4 +1,4 @@
-//! Probes the other nodes, answers their probes, and feeds the results into the [health model](super::model).
+//! Probes the other nodes, responds to their probes, and feeds the results into the [health model](super::model).
 //!
 //! The leader probes all members. The other nodes probe the voters, and the members that the leader suspects, so the
 //! traffic grows only linearly with the size of the cluster. They assume that the remaining live members are healthy.
@@ -16,27 +16,27 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 use uuid::Uuid;
 
+use super::MIN_VOTERS;
 use super::clocks::VoterClocks;
-use super::lag::Lag;
 use super::model::ClusterHealth;
-use super::report::{NodeReport, Presence, ProbeResponse};
 use crate::members::member_list::Phase;
 use crate::model::{ClusterVersion, settings};
-use crate::raft::membership::rules::MIN_VOTERS;
-use crate::raft::read_index::ReadIndex;
+use crate::raft::keyspace::read_index::ReadIndex;
 use crate::raft::view::ClusterView;
-use crate::raft::wire::{Answer, Call, Calls};
+use crate::raft::wire::lag::Lag;
+use crate::raft::wire::node_report::{NodeReport, Presence, ProbeResponse};
+use crate::raft::wire::{Call, Calls, Response};
 use crate::storage::Storage;
 use crate::uptime::Uptime;
 
 /// The time between two rounds of probes. It starts at the minimum after each change of the cluster, and doubles.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
-/// A node that does not answer within this time is down. It allows for a new connection to a distant node.
+/// A node that does not respond within this time is down. The timeout allows for a new connection to a distant node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a probed node may take to apply the entry that the probe asks for.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// A disk with slower fsyncs is the likely cause of a lag.
+/// If a lagging node's fsyncs take at least this long, its disk is reported as the cause of the lag.
 const SLOW_SYNC: Duration = Duration::from_millis(100);
 
 type Responses = BTreeMap<Uuid, ProbeResponse>;
@@ -49,10 +49,11 @@ pub(crate) struct HealthMonitor {
     storage: Arc<Storage>,
     reads: ReadIndex,
     stopping: Arc<AtomicBool>,
-    /// The latest response of each node that is probed regularly. A node that did not answer has an empty one.
+    /// The latest response of each node that is probed regularly. A node that did not respond has a default response
+    /// without a report.
     responses: Mutex<Responses>,
     clocks: Mutex<VoterClocks>,
-    /// See [`NodeReport::joined_cluster_of`]. The time is when this node was last seen joining.
+    /// The value of [`NodeReport::joined_cluster_of`], and the last time at which this node was still joining.
     joined: Mutex<Option<(usize, Instant)>>,
 }
 
@@ -71,7 +72,7 @@ impl HealthMonitor {
     /// Returns the health according to the latest probes. Does not wait for any other node.
     pub(crate) fn current(&self) -> ClusterHealth {
         let mut responses = self.responses.lock().clone();
-        responses.insert(self.view.me(), self.own_response(None));
+        responses.insert(self.view.me(), self.local_probe_response(None));
         let voters = self.view.voters();
         if !self.view.leads() {
             for id in self.live_members().difference(&voters) {
@@ -79,36 +80,37 @@ impl HealthMonitor {
                 responses.entry(*id).or_insert(ProbeResponse { report, ..ProbeResponse::default() });
             }
         }
-        // Heartbeats and gossip may know of a death before the next probe does.
+        // Ignore the responses of nodes that heartbeats or gossip show to be down, because those may notice a failure
+        // before the next probe does.
         responses.retain(|id, _| if voters.contains(id) { self.view.seen_alive(*id) } else { self.is_alive(*id) });
-        self.assess(responses)
+        self.build_cluster_health(responses)
     }
 
     /// Probes all members now, and returns the health. A node counts toward the quorum of `/kv` only if it has every
     /// write that this node has applied. A silent node delays the result by about two seconds.
     pub(crate) async fn probe_all(&self) -> ClusterHealth {
         let applied = self.applied_index();
-        let responses = self.probe_each(&self.members(), applied, self.view.lately + APPLY_TIMEOUT).await;
-        self.assess(responses)
+        let responses = self.probe_each(&self.members(), applied, self.view.liveness_window + APPLY_TIMEOUT).await;
+        self.build_cluster_health(responses)
     }
 
     /// Probes these nodes now, and returns those that are up. Waits for about a second, and no longer than `limit`.
     pub(crate) async fn find_up(&self, ids: &BTreeSet<Uuid>, limit: Duration) -> BTreeSet<Uuid> {
-        let responses = self.probe_each(ids, None, limit.min(self.view.lately)).await;
+        let responses = self.probe_each(ids, None, limit.min(self.view.liveness_window)).await;
         responses.into_iter().filter(|(_, response)| response.report.is_some()).map(|(id, _)| id).collect()
     }
 
-    /// How far a replica is behind; `None` unless this node leads and has heard from that replica.
+    /// Returns how far a replica is behind, or `None` unless this node is the leader and has heard from that replica.
     pub(crate) fn lag_of(&self, id: Uuid) -> Option<Lag> {
         self.view.matched().get(&id).copied().flatten().map(|index| self.lag_at(index))
     }
 
-    /// Answers a probe, after waiting a moment for the entry at index `wanted` to be applied.
+    /// Handles a probe, after waiting briefly for the entry at index `wanted` to be applied.
     pub(in crate::raft) async fn handle_probe(&self, wanted: Option<u64>) -> ProbeResponse {
         let mut progress = self.storage.state().progress();
         let reached = progress.wait_for(|now| now.applied.map(|applied| applied.index) >= wanted);
         let _: Result<_, _> = timeout(APPLY_TIMEOUT, reached).await.map(drop);
-        let mut response = self.own_response(wanted);
+        let mut response = self.local_probe_response(wanted);
         if self.view.leads() {
             let is_fine =
                 |report: &NodeReport| report.can_serve && report.is_healthy() && report.joined_cluster_of.is_none();
@@ -119,9 +121,9 @@ impl HealthMonitor {
         response
     }
 
-    /// Answers a probe of release 3.8. That release knows only one fault, so every fault is reported as a full disk.
+    /// Handles a probe from release 3.8. That release knows only one fault, so every fault is reported as a full disk.
     pub(in crate::raft) fn handle_presence(&self) -> Option<Presence> {
-        let report = self.own_response(None).report?;
+        let report = self.local_probe_response(None).report?;
         Some(Presence { is_full: !report.is_healthy(), is_departing: report.is_departing })
     }
 
@@ -145,9 +147,9 @@ impl HealthMonitor {
                 () = sleep_until(last_round + interval) => {
                     last_round = Instant::now();
                     interval = MAX_INTERVAL.min(interval * 2);
-                    for id in self.begin_round() {
+                    for id in self.select_probe_targets() {
                         if in_flight.insert(id) {
-                            probes.push(self.refresh(id));
+                            probes.push(self.probe_and_record(id));
                         }
                     }
                 }
@@ -155,10 +157,10 @@ impl HealthMonitor {
         }
     }
 
-    /// Records that this new node is still joining, and the size of the cluster that it has found.
+    /// Records that this new node is still joining, and the size of the cluster that it joins.
     pub(crate) fn note_joining(&self) {
         let state = self.storage.state();
-        // The nodes of a cluster that is just being assembled replace nobody.
+        // In a cluster that is still being set up, a new node doesn't replace any other node.
         if state.progress().borrow().revision <= 1 && state.layout().borrow().version == 0 {
             return;
         }
@@ -172,13 +174,14 @@ impl HealthMonitor {
     }
 
     /// Returns the nodes to probe in this round, and forgets the responses of all others.
-    fn begin_round(&self) -> BTreeSet<Uuid> {
+    fn select_probe_targets(&self) -> BTreeSet<Uuid> {
         let voters = self.view.voters();
         self.clocks.lock().retain(&voters);
         let agreed = self.clocks.lock().agreed_offset_ms(self.view.me(), &voters, world::wall_clock(), Uptime::now());
         self.view.clock.observe(agreed);
         self.view.clock.set_disputed(agreed.is_none() && self.clock_offset_ms().is_some());
-        // A leader of release 3.8 names no suspects.
+        // Followers normally probe only the voters and the members that the leader suspects. A leader of release 3.8
+        // reports no suspects, so followers then probe all members.
         let probes_all = self.view.leads() || self.view.version() < ClusterVersion::V4_0;
         let mut targets = if probes_all { self.members() } else { voters };
         let mut responses = self.responses.lock();
@@ -189,9 +192,9 @@ impl HealthMonitor {
     }
 
     /// Probes a node, stores the result, and returns the node's id.
-    async fn refresh(&self, id: Uuid) -> Uuid {
+    async fn probe_and_record(&self, id: Uuid) -> Uuid {
         let sent = Uptime::now();
-        let response = self.probe(id, None, PROBE_TIMEOUT.max(self.view.lately)).await;
+        let response = self.probe(id, None, PROBE_TIMEOUT.max(self.view.liveness_window)).await;
         if let Some(wall_clock) = response.wall_clock {
             let halfway = Uptime::new(sent.since_start() + sent.elapsed() / 2);
             self.clocks.lock().record(id, wall_clock, halfway);
@@ -204,10 +207,10 @@ impl HealthMonitor {
         join_all(ids.iter().map(async |id| (*id, self.probe(*id, wanted, limit).await))).await.into_iter().collect()
     }
 
-    /// Probes any node, including this one. Returns an empty response if the node does not answer in time.
+    /// Probes any node, including this one. Returns an empty response if the node does not respond in time.
     async fn probe(&self, id: Uuid, wanted: Option<u64>, limit: Duration) -> ProbeResponse {
         if id == self.view.me() {
-            return self.own_response(wanted);
+            return self.local_probe_response(wanted);
         }
         let Some(version) = self.view.member_list().members.get(&id).map(|entry| entry.metadata.version) else {
             return ProbeResponse::default();
@@ -220,9 +223,9 @@ impl HealthMonitor {
             Call::Ping
         };
         let Presence { is_full, is_departing } = match self.calls.call(id, call, limit).await {
-            Ok(Answer::Probe(response)) => return *response,
-            Ok(Answer::Presence(Some(presence))) => presence,
-            Ok(Answer::Pong) => Presence::default(),
+            Ok(Response::Probe(response)) => return *response,
+            Ok(Response::Presence(Some(presence))) => presence,
+            Ok(Response::Pong) => Presence::default(),
             Ok(_) | Err(_) => return ProbeResponse::default(),
         };
         let can_serve = self.phase(id) != Phase::Joining;
@@ -231,9 +234,10 @@ impl HealthMonitor {
     }
 
     /// Combines the responses with the roles of the nodes.
-    fn assess(&self, responses: Responses) -> ClusterHealth {
+    fn build_cluster_health(&self, responses: Responses) -> ClusterHealth {
         let view = &self.view;
-        // The leader knows the bytes that a replica lacks, and sees through a replica that has just woken up.
+        // Also use the leader's measurements. It knows how many bytes a replica lacks, and it notices the lag of a
+        // replica that has just resumed from a pause.
         let leader = view.leadership.borrow().leader;
         let lags = leader.and_then(|leader| responses.get(&leader)).map(|response| response.lags.clone());
         let lags = lags.unwrap_or_default();
@@ -265,14 +269,15 @@ impl HealthMonitor {
         }
     }
 
-    fn own_response(&self, wanted: Option<u64>) -> ProbeResponse {
+    fn local_probe_response(&self, wanted: Option<u64>) -> ProbeResponse {
         let mut response = ProbeResponse { wall_clock: Some(world::wall_clock()), ..ProbeResponse::default() };
         let is_stalled = self.view.disk.borrow().stalled().is_some();
         if self.view.may_vote() && !is_stalled && !self.stopping.load(Ordering::Relaxed) {
             response.report = Some(self.own_report(wanted));
         }
         for (id, matched) in self.view.matched() {
-            // A replica that needs a snapshot matches no entry of a new leader's log.
+            // A replica that needs a snapshot has no matching entry to measure from, so use the time since this leader
+            // was elected as its lag.
             let unmatched = Lag { time: self.view.leadership.borrow().since.elapsed(), bytes: 0 };
             let lag = matched.map_or(unmatched, |index| self.lag_at(index));
             if !lag.is_caught_up() && id != self.view.me() {
@@ -282,13 +287,13 @@ impl HealthMonitor {
         response
     }
 
-    /// The state of this node. It is catching up unless it has applied the entry at index `wanted`.
+    /// Returns this node's report. The node counts as catching up unless it has applied the entry at index `wanted`.
     pub(crate) fn own_report(&self, wanted: Option<u64>) -> NodeReport {
         let view = &self.view;
         let applied = self.applied_index();
         let has_leader = view.leader().is_some();
         let is_in_sync = has_leader && self.reads.has_caught_up() && !view.has_dropped_state();
-        // Without a leader, there is nothing to be behind.
+        // Lag is measured against the leader, so it is zero while there is no leader.
         let lag = if has_leader { self.lag_at(applied.unwrap_or(0)) } else { Lag::default() };
         let corrupt_files = self.storage.corrupt_files();
         let corruption = |in_ring: bool| {
@@ -313,7 +318,7 @@ impl HealthMonitor {
         }
     }
 
-    /// Names the slowest step on the way from the leader's log to this node's state.
+    /// Describes the most likely reason why this node lags behind the leader.
     fn lag_cause(&self) -> String {
         let view = &self.view;
         let has_the_entries = self.lag_at(view.raft_metrics().last_log_index).is_caught_up();
@@ -334,7 +339,7 @@ impl HealthMonitor {
         }
     }
 
-    /// The lag of a replica that has the entries up to `index`.
+    /// Returns the lag of a replica that has the entries up to `index`.
     fn lag_at(&self, index: u64) -> Lag {
         Lag { time: self.view.contact.staleness(index), bytes: self.storage.log().bytes_after(index) }
     }
@@ -348,7 +353,7 @@ impl HealthMonitor {
         self.clocks.lock().offset_ms(self.view.me(), &voters, world::wall_clock(), Uptime::now())
     }
 
-    /// The replicas, and the members of this cluster that may be alive.
+    /// Returns the replicas, and the members of this cluster that may be alive.
     fn members(&self) -> BTreeSet<Uuid> {
         &(&self.view.voters() | &self.view.learners()) | &self.live_members()
     }

@@ -8,8 +8,8 @@ use muster_ring_core::{Layout, Member, Move, NodeNumber, Slot, Step};
 use proptest::prelude::*;
 use uuid::Uuid;
 
-use super::lag::Lag;
 use super::{Blocker, ClusterHealth, NodeReport};
+use crate::raft::wire::lag::Lag;
 
 const ALL: &[u32] = &[1, 2, 3];
 const FIVE: &[u32] = &[1, 2, 3, 4, 5];

@@ -1,4 +1,5 @@
-//! The membership controller: while this node leads, it carries the [rules](super::rules) out, one change at a time.
+//! The membership controller, which applies the [rules](super::rules) one change at a time while this node is the
+//! leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,19 +12,20 @@ use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use super::probation::Probations;
-use super::rules::{self, Life, MembershipChange, View};
+use super::rules::{self, Liveness, MembershipChange, View};
 use crate::members::member_list::MemberList;
 use crate::model::settings;
+use crate::raft::election::transfer::Transfer;
 use crate::raft::health::{HealthMonitor, NodeReport};
-use crate::raft::read_index::ReadIndex;
-use crate::raft::transfer::Transfer;
+use crate::raft::keyspace::read_index::ReadIndex;
 use crate::raft::types::{Node, NodeId};
 use crate::raft::view::ClusterView;
 use crate::raft::wire::{AdminCall, Call, Calls};
 
-/// How often the leader looks again if nothing has changed, because replicas catch up and time-outs expire in between.
+/// How often the leader re-evaluates the membership rules. Polling is needed because no event signals that a replica
+/// has caught up or that a timeout has expired.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a change may take. The next look shows what became of it.
+/// How long to wait for a change to be committed. The next evaluation shows whether it succeeded later.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Watches the members, and changes their roles while this node leads.
@@ -33,25 +35,27 @@ pub(in crate::raft) struct Controller {
     calls: Calls,
     transfer: Transfer,
     reads: ReadIndex,
-    /// Since when each node has been absent, as this leader saw it. A new leader starts over, which only delays changes.
+    /// How long each node has been down, as observed by this leader. A new leader starts counting from zero, which only
+    /// delays changes.
     absent: Streaks,
-    /// Since when each replica has kept up with the log, in the same way.
+    /// How long each replica has kept up with the log.
     caught_up: Streaks,
-    /// Since when each node has had a fault, in the same way.
+    /// How long each node has had a fault.
     faulty: Streaks,
     probations: Probations,
     last_voters: BTreeSet<Uuid>,
     last_leader: Option<Uuid>,
-    /// The last refusal that was logged. A refused change is tried again at each look.
+    /// The last failure that was logged. A failed change is retried at each evaluation, but only logged once.
     refused: String,
 }
 
-/// For each node, since when a condition has held.
+/// Tracks, for each node, how long a condition has been continuously true.
 #[derive(Default)]
 struct Streaks(BTreeMap<Uuid, Instant>);
 
 impl Streaks {
-    /// Notes whether the condition holds now, and returns for how long it has held.
+    /// Records whether the condition is true for node `id` now. Returns how long it has been true, or `None` if it is
+    /// false.
     fn note(&mut self, id: Uuid, holds: bool) -> Option<Duration> {
         if !holds {
             self.0.remove(&id);
@@ -79,7 +83,7 @@ impl Controller {
         }
     }
 
-    /// Runs until the node stops.
+    /// Applies membership changes whenever this node is the leader. Runs until the node stops.
     pub(in crate::raft) async fn run(mut self) {
         let cluster = self.cluster.clone();
         let mut leadership = cluster.leadership();
@@ -97,35 +101,37 @@ impl Controller {
             if !goes_on {
                 return;
             }
-            self.note_losses();
-            // A node that must not campaign changes nothing, even if the engine believes that it still leads.
+            self.record_lost_roles();
+            // A node that may not campaign must not change the membership, even if Raft still considers it the leader.
             if leadership.borrow().leader != Some(cluster.me()) || !cluster.eligibility.borrow().may_campaign {
                 self.absent = Streaks::default();
                 self.caught_up = Streaks::default();
                 self.faulty = Streaks::default();
                 continue;
             }
-            let view = self.look();
+            let view = self.build_rules_view();
             if let Some(change) = rules::next_change(&view) {
-                let result = self.make(&view, &change).await;
-                self.log(&change, result);
+                let result = self.apply_change(&view, &change).await;
+                self.log_change_result(&change, result);
             }
-            remind_removed(&cluster, &self.calls);
+            notify_removed_nodes(&cluster, &self.calls);
         }
     }
 
-    /// Notes the nodes that have lost their votes, or the leadership that their priority gave them.
-    fn note_losses(&mut self) {
+    /// Records, for flap damping, which nodes were demoted from voter, and which leader was replaced by a node of lower
+    /// priority.
+    fn record_lost_roles(&mut self) {
         let member_list = self.cluster.member_list();
         let priority = |id: Option<Uuid>| Some(member_list.members.get(&id?)?.metadata.priority);
         let voters = self.cluster.voters();
         let leader = self.cluster.leadership.borrow().leader.or(self.last_leader);
-        let deposed = self.last_leader.filter(|_| priority(self.last_leader) > priority(leader));
-        // A healthy node can lose its vote, too, for example to balance the zones.
+        let deposed = if priority(self.last_leader) > priority(leader) { self.last_leader } else { None };
+        // Only count the demotions of nodes that are down or faulty. A healthy node can be demoted too, for example to
+        // balance the zones.
         let is_alive = |id: &Uuid| member_list.members.get(id).is_some_and(|entry| entry.state == MemberState::Alive);
         let is_unwell = |id: &&Uuid| !is_alive(id) || self.absent.0.contains_key(id) || self.faulty.0.contains_key(id);
         let demoted = self.last_voters.difference(&voters).filter(is_unwell);
-        // A node that catches up sees the changes of the past.
+        // A node that is catching up replays old membership changes, which must not count.
         if self.reads.has_caught_up() {
             for id in demoted.chain(&deposed) {
                 self.probations.note_loss(*id, Instant::now());
@@ -135,7 +141,8 @@ impl Controller {
         self.last_leader = leader;
     }
 
-    fn look(&mut self) -> View {
+    /// Collects the input of the rules from Raft, gossip, the health monitor and the configuration.
+    fn build_rules_view(&mut self) -> View {
         let cluster = &self.cluster;
         let now = Instant::now();
         let metrics = cluster.raft.metrics().borrow_watched().clone();
@@ -143,7 +150,7 @@ impl Controller {
         let voters: BTreeSet<Uuid> = membership.voter_ids().map(Uuid::from).collect();
         let learners: BTreeSet<Uuid> = membership.non_write_voter_ids().map(Uuid::from).collect();
         let health = self.health.current();
-        let last_answer = |id: Uuid| *metrics.heartbeat.as_ref()?.get(&NodeId(id))?;
+        let last_response = |id: Uuid| *metrics.heartbeat.as_ref()?.get(&NodeId(id))?;
 
         let member_list = cluster.member_list();
         let known: BTreeSet<Uuid> = member_list.members.keys().chain(&voters).chain(&learners).copied().collect();
@@ -154,33 +161,40 @@ impl Controller {
             let entry = member_list.members.get(&id);
             let state = entry.map_or(MemberState::Failed, |entry| entry.state);
             let metadata = entry.map(|entry| entry.metadata.clone()).unwrap_or_default();
-            let silent_for = last_answer(id).map_or(Duration::MAX, |at| at.elapsed());
+
+            // Is the node alive?
+            let silent_for = last_response(id).map_or(Duration::MAX, |at| at.elapsed());
             let has_stopped = state == MemberState::Left;
-            let answers = silent_for < if has_stopped { cluster.lately / 2 } else { cluster.lately };
-            // For a voter, only its acknowledgements count: a node whose disk hangs still answers gossip.
-            let is_alive = id == cluster.me() || answers || !voters.contains(&id) && state == MemberState::Alive;
-            let life = match self.absent.note(id, !is_alive) {
-                None => Life::Alive,
-                Some(time) if has_stopped => Life::Stopped(time),
-                Some(time) => Life::Silent(time),
+            let responds = silent_for < if has_stopped { cluster.liveness_window / 2 } else { cluster.liveness_window };
+            // For a voter, only Raft acknowledgements count, because a node with a stalled disk still responds to
+            // gossip.
+            let is_alive = id == cluster.me() || responds || !voters.contains(&id) && state == MemberState::Alive;
+            let liveness = match self.absent.note(id, !is_alive) {
+                None => Liveness::Alive,
+                Some(time) if has_stopped => Liveness::Stopped(time),
+                Some(time) => Liveness::Silent(time),
             };
             if !is_alive {
                 self.probations.note_absence(id, now);
             }
-            // A departing node only hands off its data. An older release stops once it applies the cluster version.
+
+            // Decide whether the node is fit to vote. A leaving node is not, and neither is a node with an older
+            // release, which stops as soon as it applies the cluster version.
             let stays = !cluster.is_departing(id) && metadata.version >= cluster.version();
-            let keeps_up = answers && self.health.lag_of(id).is_some_and(|lag| lag.is_caught_up()) && stays;
-            // A removed node that is slow, but not dead, stays a member until other nodes have its data of the ring.
+            let keeps_up = responds && self.health.lag_of(id).is_some_and(|lag| lag.is_caught_up()) && stays;
+
+            // Decide whether the node may be a replica at all. A removed node that is still alive stays a member until
+            // it has handed off its ring data.
             let removed =
-                if id == cluster.me() || state.is_live() { cluster.may_go(id) } else { cluster.is_removed(id) };
-            // If two nodes run under one identity, neither is added as long as both run. A member is not removed for
-            // that, and nothing that gossip says costs a voter its vote.
+                if id == cluster.me() || state.is_live() { cluster.may_leave(id) } else { cluster.is_removed(id) };
+            // If two nodes run with the same id, neither is added while both are running. These checks only apply to
+            // new members, so gossip alone never removes a learner or demotes a voter for that.
             let may_join = entry.is_none_or(|entry| !entry.duplicate && !metadata.is_outdated())
                 && (metadata.pending_restore().is_none()
                     || cluster.cluster_id().is_some_and(|own| cluster.member_list().may_join(id, own)));
-            let may_learn = !metadata.is_of_another(cluster.cluster_id()) && (learners.contains(&id) || may_join);
+            let may_learn = !metadata.is_in_other_cluster(cluster.cluster_id()) && (learners.contains(&id) || may_join);
             let node = rules::Node {
-                life,
+                liveness,
                 eligible: !removed && (voters.contains(&id) || may_learn),
                 caught_up_for: self.caught_up.note(id, keeps_up),
                 probation: self.probations.of(id, now),
@@ -204,8 +218,8 @@ impl Controller {
         }
     }
 
-    /// The error says why the change is not done yet.
-    async fn make(&mut self, view: &View, change: &MembershipChange) -> Result<(), String> {
+    /// Applies one change. The error is a message for the log that says why the change has not succeeded yet.
+    async fn apply_change(&mut self, view: &View, change: &MembershipChange) -> Result<(), String> {
         let member_list = self.cluster.member_list();
         let node = |id: &Uuid| (NodeId(*id), Node { name: member_list.name(*id) });
         let ids = |set: &BTreeSet<Uuid>| set.iter().map(|id| NodeId(*id)).collect::<BTreeSet<NodeId>>();
@@ -214,7 +228,8 @@ impl Controller {
             MembershipChange::AddLearners(new) => ChangeMembers::AddNodes(new.iter().map(node).collect()),
             MembershipChange::Forget(lost) => ChangeMembers::RemoveNodes(ids(lost)),
             MembershipChange::SetVoters(voters) => {
-                // A node that has just died still seems alive. With its vote, the cluster could lose its majority.
+                // A node that has just died still appears alive, and making it a voter could cost the quorum. Probe the
+                // new voters first.
                 let expected = view.alive(voters);
                 let up = self.health.find_up(&expected, Duration::MAX).await;
                 if let Some(silent) = expected.difference(&up).next() {
@@ -233,17 +248,17 @@ impl Controller {
     async fn hand_over(&mut self, to: Uuid) -> Result<(), String> {
         let result = self.transfer.hand_over(Some(to), Instant::now() + CHANGE_TIMEOUT).await;
         if result.is_err() {
-            // Each attempt pauses the writes.
+            // Each attempt pauses writes, so back off before trying this node again.
             self.caught_up.note(to, false);
             self.probations.note_loss(to, Instant::now());
         }
         result.map_err(|refusal| refusal.to_string())
     }
 
-    fn log(&mut self, change: &MembershipChange, result: Result<(), String>) {
-        let told = describe(change, &self.cluster.member_list());
-        let Err(why) = result else { return log::info!("{told}") };
-        let refused = format!("not yet done: {told}: {why}");
+    fn log_change_result(&mut self, change: &MembershipChange, result: Result<(), String>) {
+        let description = describe_change(change, &self.cluster.member_list());
+        let Err(why) = result else { return log::info!("{description}") };
+        let refused = format!("membership change still pending ({description}): {why}");
         if self.refused != refused {
             log::info!("{refused}");
             self.refused = refused;
@@ -251,7 +266,7 @@ impl Controller {
     }
 }
 
-fn describe(change: &MembershipChange, member_list: &MemberList) -> String {
+fn describe_change(change: &MembershipChange, member_list: &MemberList) -> String {
     let names = |ids: &BTreeSet<Uuid>| ids.iter().map(|id| member_list.name(*id)).collect::<Vec<_>>().join(", ");
     match change {
         MembershipChange::Finish => "finished an interrupted change of the voters".to_owned(),
@@ -262,14 +277,14 @@ fn describe(change: &MembershipChange, member_list: &MemberList) -> String {
     }
 }
 
-/// Tells removed nodes that they have left. Not while they still vote, because the change that removes them may need
-/// their votes.
-fn remind_removed(cluster: &ClusterView, calls: &Calls) {
+/// Tells removed nodes that they have left. It waits until they are out of the committed membership, because the change
+/// that removes them may need their votes.
+fn notify_removed_nodes(cluster: &ClusterView, calls: &Calls) {
     let metrics = cluster.raft.server_metrics();
     let replicates =
         |id: Uuid| metrics.borrow_watched().committed_membership_config.membership().get_node(&NodeId(id)).is_some();
     for (&id, entry) in &cluster.member_list().members {
-        if entry.state == MemberState::Alive && id != cluster.me() && !replicates(id) && cluster.may_go(id) {
+        if entry.state == MemberState::Alive && id != cluster.me() && !replicates(id) && cluster.may_leave(id) {
             let calls = calls.clone();
             tokio::spawn(async move { calls.call(id, Call::Admin(AdminCall::YouHaveLeft), CHANGE_TIMEOUT).await });
         }

@@ -1,13 +1,9 @@
-//! Which nodes replicate and vote: the `rules` decide, and the `controller` carries them out on the leader.
-
-use std::collections::BTreeMap;
-use std::sync::Arc;
+//! Decides which nodes replicate and vote. `rules` computes the next change, `controller` applies it on the leader, and
+//! `requests` handles an operator's requests.
 
 pub(super) mod controller;
 mod probation;
-pub(super) mod rules;
+pub(super) mod requests;
+mod rules;
 #[cfg(test)]
 mod tests;
-
-/// The replicated configuration, by name.
-pub(crate) type Configuration = Arc<BTreeMap<String, String>>;

@@ -1,12 +1,12 @@
-//! Damps the changes that a flapping node causes.
+//! Flap damping: delays giving a role back to a node that keeps losing it.
 //!
 //! ```text
 //! times that it has lost its vote or its leadership   1   2   3     4     5     ...
 //! time that it must keep up before it gets it back    0   0   5 s   10 s  20 s  ...  1 h
 //! ```
 //!
-//! So the changes end once the probation is longer than the node stays up. Every node counts, because the leader may be
-//! the node that flaps.
+//! The changes stop once the probation is longer than the node's uptime. Every node keeps these counts, because the
+//! leader itself may be the node that flaps.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,32 +14,34 @@ use std::time::Duration;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-/// A restart or two are normal.
+/// How often a node may lose a role without any probation, because a restart or two are normal.
 const FREE_LOSSES: u32 = 2;
 const FIRST_PROBATION: Duration = Duration::from_secs(5);
-/// A node's losses are also forgotten after it has kept its roles for this long.
+/// The longest probation. A node's count of lost roles is also reset after it has been stable for this long.
 const MAX_PROBATION: Duration = Duration::from_secs(3_600);
 
-/// For each node, the number of its losses, and when it was last without its role.
+/// For each node, how often it has lost a role, and when it was last without its role.
 #[derive(Debug, Default)]
 pub(super) struct Probations(BTreeMap<Uuid, (u32, Instant)>);
 
 impl Probations {
-    /// Notes that a node has lost its vote or its leadership.
+    /// Records that a node has lost its vote or its leadership.
     pub(super) fn note_loss(&mut self, id: Uuid, now: Instant) {
         self.0.retain(|_, (_, last)| now - *last < MAX_PROBATION);
         let losses = self.0.get(&id).map_or(0, |(losses, _)| *losses);
         self.0.insert(id, (losses.saturating_add(1), now));
     }
 
-    /// Notes that a node is absent, so that its losses are not forgotten while it goes on flapping.
+    /// Records that a node is down, so that its losses are not forgotten while it keeps flapping.
     pub(super) fn note_absence(&mut self, id: Uuid, now: Instant) {
-        if let Some((_, last)) = self.0.get_mut(&id).filter(|(_, last)| now - *last < MAX_PROBATION) {
+        if let Some((_, last)) = self.0.get_mut(&id)
+            && now - *last < MAX_PROBATION
+        {
             *last = now;
         }
     }
 
-    /// How long a node must keep up before it gets a role back.
+    /// Returns how long a node must stay caught up before it gets a role back.
     pub(super) fn of(&self, id: Uuid, now: Instant) -> Duration {
         let recent = self.0.get(&id).filter(|(_, last)| now - *last < MAX_PROBATION);
         match recent.and_then(|(losses, _)| losses.checked_sub(FREE_LOSSES + 1)) {

@@ -9,11 +9,11 @@
 //! a1 a2 a3 b1  c1         a third zone       a1 b1 c1      the loss of any zone leaves a majority
 //! ```
 //!
-//! Gossip and time only propose changes. Every change is a membership that openraft commits, and one is made at a time.
+//! Gossip and timeouts only suggest changes. Each change is a membership entry that openraft commits, one at a time.
 //! 1. An interrupted change is finished first.
 //! 2. A live member that does not replicate yet becomes a learner.
-//! 3. The best live nodes vote, see [`best_voters`]. The live voters are a majority before and after each change.
-//! 4. The leader forgets learners that were removed, were replaced by a new node, or stay dead for `replace_after`.
+//! 3. The best live nodes vote (see [`best_voters`]). The live voters form a quorum before and after each change.
+//! 4. Learners are dropped if they were removed, were replaced by a new node, or stay down for `replace_after`.
 //! 5. A steady voter of higher priority takes over the leadership.
 
 use std::cmp::Reverse;
@@ -22,17 +22,17 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-/// The fewest voters, and the fewest zones, that tolerate a failure.
-pub(crate) const MIN_VOTERS: usize = 3;
+use crate::raft::health::MIN_VOTERS;
+
 /// How long a learner waits for a second one if its vote would make the number of voters even. Two voters tolerate no
 /// more failures than one, so learners are promoted in pairs if possible.
 pub(super) const PAIR_WAIT: Duration = Duration::from_secs(2);
-/// How long an absent or faulty voter keeps its vote: longer than the restart of a process.
+/// How long a voter that is down or faulty keeps its vote. This is longer than a process restart.
 pub(super) const GRACE: Duration = Duration::from_secs(10);
-/// How long a voter keeps up with the log before its priority makes it the leader.
+/// How long a voter with a higher priority must stay caught up with the log before the leadership is transferred to it.
 pub(super) const STEADY: Duration = Duration::from_secs(10);
 
-/// The cluster as the leader sees it. All durations are by its own monotonic clock.
+/// The cluster as the leader sees it. All durations are measured on the leader's monotonic clock.
 #[derive(Debug, Clone)]
 pub(super) struct View {
     /// The leader itself, which always votes.
@@ -40,14 +40,14 @@ pub(super) struct View {
     /// The voters of the effective membership.
     pub(super) voters: BTreeSet<Uuid>,
     pub(super) learners: BTreeSet<Uuid>,
-    /// Whether the membership is a joint one.
+    /// Whether the membership is a joint configuration.
     pub(super) joint: bool,
     /// All voters and learners, and the other nodes that gossip knows.
     pub(super) nodes: BTreeMap<Uuid, Node>,
     pub(super) wanted_voters: usize,
-    /// Absent voters keep their votes if fewer than this many would remain. At most `wanted_voters`.
+    /// Voters that are down are not demoted if fewer than this many voters would remain. At most `wanted_voters`.
     pub(super) min_voters: usize,
-    /// Whether a new node waits to take the place of the next node that goes down.
+    /// Whether a new node is waiting to replace the next node that goes down.
     pub(super) has_replacement: bool,
     /// How long a dead node stays a learner.
     pub(super) replace_after: Duration,
@@ -56,41 +56,43 @@ pub(super) struct View {
 /// A node as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Node {
-    pub(super) life: Life,
-    /// Whether it may replicate here: it was not removed, and does not belong to another cluster.
+    pub(super) liveness: Liveness,
+    /// Whether the node may be a replica: it was not removed, and does not belong to another cluster.
     pub(super) eligible: bool,
-    /// How long it has kept up with the log without a break. `None`: it is behind or silent, or is about to leave.
+    /// How long the node has been continuously caught up with the log. `None` if it is behind, silent, or about to
+    /// leave.
     pub(super) caught_up_for: Option<Duration>,
-    /// How long it must keep up before it gets a role back that it has lost repeatedly.
+    /// How long the node must stay caught up before it may vote or lead again. Nonzero only if it has lost these roles
+    /// repeatedly.
     pub(super) probation: Duration,
-    /// How long it has had a fault, or has not answered probes. `None`: it is healthy.
+    /// How long the node has had a fault or has not responded to probes. `None` if it is healthy.
     pub(super) faulty_for: Option<Duration>,
-    /// Empty: the node is a zone of its own.
+    /// The node's zone. If it is empty, the node counts as a zone of its own.
     pub(super) zone: String,
     pub(super) priority: i32,
 }
 
-/// Whether a node lives.
+/// Whether a node is up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Life {
-    /// It answers.
+pub(super) enum Liveness {
+    /// The node responds.
     Alive,
-    /// It has been silent for so long.
+    /// The node has not responded for the given time.
     Silent(Duration),
-    /// It has said goodbye, and has been silent for so long.
+    /// The node has shut down gracefully, and has not responded for the given time.
     Stopped(Duration),
 }
 
 /// One change of the membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum MembershipChange {
-    /// Finish a joint change.
+    /// Complete a change of voters that was interrupted in its joint configuration.
     Finish,
-    /// Let these replicate, as learners.
+    /// Add these nodes as learners.
     AddLearners(BTreeSet<Uuid>),
-    /// Stop replicating to these.
+    /// Stop replicating to these learners.
     Forget(BTreeSet<Uuid>),
-    /// Let exactly these vote, including the leader. Other voters become learners.
+    /// Make exactly these nodes the voters, including the leader. The other voters become learners.
     SetVoters(BTreeSet<Uuid>),
     /// Transfer the leadership to this voter.
     HandOver(Uuid),
@@ -99,94 +101,114 @@ pub(super) enum MembershipChange {
 type Candidate<'a> = (&'a Uuid, &'a Node);
 
 impl View {
-    /// The live nodes among these.
+    /// Returns the live nodes among `ids`.
     pub(super) fn alive(&self, ids: &BTreeSet<Uuid>) -> BTreeSet<Uuid> {
-        self.among(ids).filter(|(_, node)| node.life == Life::Alive).map(|(id, _)| *id).collect()
+        self.nodes_among(ids).filter(|(_, node)| node.liveness == Liveness::Alive).map(|(id, _)| *id).collect()
     }
 
-    /// Whether a node should lead instead of the leader.
-    fn prefers(&self, node: &Node) -> bool {
-        node.is_steady() && self.nodes.get(&self.leader).is_some_and(|leader| node.priority > leader.priority)
+    /// Whether `node` is fit to lead and has a higher priority than the current leader.
+    fn prefers_as_leader(&self, node: &Node) -> bool {
+        node.is_fit_to_lead() && self.nodes.get(&self.leader).is_some_and(|leader| node.priority > leader.priority)
     }
 
-    fn among<'a>(&'a self, ids: &'a BTreeSet<Uuid>) -> impl Iterator<Item = Candidate<'a>> {
+    fn nodes_among<'a>(&'a self, ids: &'a BTreeSet<Uuid>) -> impl Iterator<Item = Candidate<'a>> {
         ids.iter().filter_map(|id| self.nodes.get_key_value(id))
     }
 }
 
 impl Node {
     fn absent_for(&self) -> Option<Duration> {
-        match self.life {
-            Life::Alive => None,
-            Life::Silent(time) | Life::Stopped(time) => Some(time),
+        match self.liveness {
+            Liveness::Alive => None,
+            Liveness::Silent(time) | Liveness::Stopped(time) => Some(time),
         }
     }
 
-    /// Whether it should get a new role.
+    /// Whether the node may be promoted: it is alive, has no fault, and has been caught up for its whole probation.
     fn is_healthy(&self) -> bool {
-        self.life == Life::Alive && self.faulty_for.is_none() && self.caught_up_for >= Some(self.probation)
+        self.liveness == Liveness::Alive && self.faulty_for.is_none() && self.caught_up_for >= Some(self.probation)
     }
 
-    /// Whether it may lead.
-    fn is_steady(&self) -> bool {
+    /// Whether the node is healthy, and has been caught up for long enough to become the leader.
+    fn is_fit_to_lead(&self) -> bool {
         self.eligible && self.is_healthy() && self.caught_up_for >= Some(STEADY)
     }
 }
 
-/// The next change, if one is due.
+/// Returns the next change, if one is due.
 pub(super) fn next_change(view: &View) -> Option<MembershipChange> {
     if view.joint {
         return Some(MembershipChange::Finish);
     }
-    newcomers(view).or_else(|| voters(view)).or_else(|| lost_learners(view)).or_else(|| better_leader(view))
+    add_new_learners(view)
+        .or_else(|| change_voters(view))
+        .or_else(|| remove_lost_learners(view))
+        .or_else(|| transfer_to_preferred_leader(view))
 }
 
-fn newcomers(view: &View) -> Option<MembershipChange> {
+/// Rule 2: adds the live members that do not replicate yet as learners.
+fn add_new_learners(view: &View) -> Option<MembershipChange> {
     let replicates = |id: &Uuid| view.voters.contains(id) || view.learners.contains(id);
-    let new = view.nodes.iter().filter(|(id, node)| node.eligible && node.life == Life::Alive && !replicates(id));
+    let new =
+        view.nodes.iter().filter(|(id, node)| node.eligible && node.liveness == Liveness::Alive && !replicates(id));
     let new: BTreeSet<Uuid> = new.map(|(id, _)| *id).collect();
-    (!new.is_empty()).then_some(MembershipChange::AddLearners(new))
+    if new.is_empty() { None } else { Some(MembershipChange::AddLearners(new)) }
 }
 
-fn voters(view: &View) -> Option<MembershipChange> {
+/// Rule 3: changes the voters if better ones are available and the change is safe.
+fn change_voters(view: &View) -> Option<MembershipChange> {
     let mut next = best_voters(view);
-    if let Some(learner) = unpaired(view, &next) {
+    if let Some(learner) = find_unpaired_new_voter(view, &next) {
         next.remove(&learner);
     }
-    let has_majority = |voters| view.alive(voters).len() * 2 > voters.len();
-    let is_due = next != view.voters && !is_premature(view, &next) && has_majority(&view.voters) && has_majority(&next);
-    is_due.then_some(MembershipChange::SetVoters(next))
+    let has_quorum = |voters| view.alive(voters).len() * 2 > voters.len();
+    let is_due = next != view.voters
+        && !should_wait_for_absent_voter(view, &next)
+        && has_quorum(&view.voters)
+        && has_quorum(&next);
+    if is_due { Some(MembershipChange::SetVoters(next)) } else { None }
 }
 
-/// The nodes that should vote. The earlier goals outrank the later ones:
+/// Returns the nodes that should vote. Earlier goals take precedence over later goals:
 ///
 /// 1. There are `min_voters` voters, even if that takes unhealthy learners or absent voters.
-/// 2. While three zones are alive, the loss of any zone leaves a majority.
+/// 2. While three zones are up, the loss of any one zone leaves a quorum.
 /// 3. As many healthy nodes vote as are wanted. A faulty voter keeps its vote until a healthy learner can take it.
 fn best_voters(view: &View) -> BTreeSet<Uuid> {
+    // Rank the live candidates, best first. The fit ones are the current voters and the healthy learners.
     let is_fit = |(id, node): &Candidate<'_>| view.voters.contains(id) || node.is_healthy();
-    let caught_up = view.among(&view.learners).filter(|(_, node)| node.caught_up_for.is_some());
-    let mut live: Vec<Candidate<'_>> = view.among(&view.voters).chain(caught_up).collect();
-    // A removed leader hands over first.
-    live.retain(|(id, node)| **id == view.leader || node.eligible && node.life == Life::Alive);
+    let caught_up = view.nodes_among(&view.learners).filter(|(_, node)| node.caught_up_for.is_some());
+    let mut live: Vec<Candidate<'_>> = view.nodes_among(&view.voters).chain(caught_up).collect();
+    // The leader stays a candidate even if it was removed, because it has to transfer the leadership first.
+    live.retain(|(id, node)| **id == view.leader || node.eligible && node.liveness == Liveness::Alive);
     live.sort_by_key(|candidate @ &(id, node)| {
         let is_sound = node.faulty_for < Some(GRACE);
         let is_voter = view.voters.contains(id);
-        Reverse((*id == view.leader, is_fit(candidate), is_sound, view.prefers(node), node.priority, is_voter))
+        Reverse((
+            *id == view.leader,
+            is_fit(candidate),
+            is_sound,
+            view.prefers_as_leader(node),
+            node.priority,
+            is_voter,
+        ))
     });
     let fit: Vec<Candidate<'_>> = live.iter().copied().filter(is_fit).collect();
 
-    let by_zone = live.iter().any(|(_, node)| !node.zone.is_empty()) && choose(&live, MIN_VOTERS, true).is_some();
+    // Choose as many fit nodes as the zones allow. If there are too few, fall back to all live candidates.
+    let by_zone =
+        live.iter().any(|(_, node)| !node.zone.is_empty()) && choose_voters(&live, MIN_VOTERS, true).is_some();
     let fewest = if by_zone { MIN_VOTERS } else { view.wanted_voters.clamp(1, MIN_VOTERS) };
-    // A lone voter needs a second one to hand over.
-    let hands_over = fit.iter().any(|(_, node)| view.prefers(node));
+    // Even if only one voter is wanted, a second one is needed temporarily to transfer the leadership to a preferred
+    // node.
+    let hands_over = fit.iter().any(|(_, node)| view.prefers_as_leader(node));
     let most = view.wanted_voters.max(1 + usize::from(hands_over)).min(fit.len());
-    let healthy = (fewest..=most).rev().find_map(|seats| choose(&fit, seats, by_zone));
-    let mut chosen = healthy.or_else(|| choose(&live, fewest, by_zone)).unwrap_or_default();
+    let healthy = (fewest..=most).rev().find_map(|seats| choose_voters(&fit, seats, by_zone));
+    let mut chosen = healthy.or_else(|| choose_voters(&live, fewest, by_zone)).unwrap_or_default();
 
-    // Fill the seats that are still missing, with live nodes first, and then with the voters that were seen last.
-    let mut absent: Vec<Candidate<'_>> = view.among(&view.voters).collect();
-    absent.retain(|(_, node)| node.eligible && node.life != Life::Alive);
+    // If there are still too few voters, add live nodes first, and then the voters that went down most recently.
+    let mut absent: Vec<Candidate<'_>> = view.nodes_among(&view.voters).collect();
+    absent.retain(|(_, node)| node.eligible && node.liveness != Liveness::Alive);
     absent.sort_by_key(|(_, node)| node.absent_for());
     for (id, _) in live.into_iter().chain(absent) {
         if chosen.len() < fewest.max(view.min_voters) {
@@ -196,8 +218,9 @@ fn best_voters(view: &View) -> BTreeSet<Uuid> {
     chosen
 }
 
-/// Gives the seats to the first candidates. `by_zone`: each zone gets less than half. `None`: seats would stay empty.
-fn choose(candidates: &[Candidate<'_>], seats: usize, by_zone: bool) -> Option<BTreeSet<Uuid>> {
+/// Chooses the first `seats` candidates as voters. With `by_zone`, skips candidates so that each zone has fewer than
+/// half of the voters. Returns `None` if there are not enough candidates.
+fn choose_voters(candidates: &[Candidate<'_>], seats: usize, by_zone: bool) -> Option<BTreeSet<Uuid>> {
     let mut chosen: Vec<Candidate<'_>> = Vec::new();
     for &(id, node) in candidates {
         let in_zone = chosen.iter().filter(|(_, other)| !other.zone.is_empty() && other.zone == node.zone).count();
@@ -209,49 +232,58 @@ fn choose(candidates: &[Candidate<'_>], seats: usize, by_zone: bool) -> Option<B
     (chosen.len() == seats).then(|| chosen.into_iter().map(|(id, _)| *id).collect())
 }
 
-/// A new voter that should wait for another one, see [`PAIR_WAIT`].
-fn unpaired(view: &View, next: &BTreeSet<Uuid>) -> Option<Uuid> {
+/// Returns a learner in `next` whose promotion should wait for a second learner, so that the number of voters stays odd
+/// (see [`PAIR_WAIT`]).
+fn find_unpaired_new_voter(view: &View, next: &BTreeSet<Uuid>) -> Option<Uuid> {
     let needs_pair = next.len().is_multiple_of(2) && view.voters.len() < next.len() && next.len() < view.wanted_voters;
+    if !needs_pair {
+        return None;
+    }
     let is_new = |(id, node): &Candidate<'_>| !view.voters.contains(id) && node.caught_up_for < Some(PAIR_WAIT);
-    view.among(next).find(is_new).map(|(id, _)| *id).filter(|_| needs_pair)
+    view.nodes_among(next).find(is_new).map(|(id, _)| *id)
 }
 
-/// Whether the change should wait for an absent voter, which may be about to return. A removal does not wait.
-fn is_premature(view: &View, next: &BTreeSet<Uuid>) -> bool {
+/// Whether the change to the voters `next` should wait because a voter that is down may be about to return. A change
+/// that removes a member from the cluster never waits.
+fn should_wait_for_absent_voter(view: &View, next: &BTreeSet<Uuid>) -> bool {
     let has_successor = !next.is_subset(&view.voters);
-    let may_return = |node: &Node| match (node.life, has_successor) {
-        (Life::Alive, _) | (Life::Stopped(_), true) => false,
-        // A vote never waits longer than the data does.
-        (Life::Silent(time), true) => time < GRACE.min(view.replace_after),
-        (Life::Silent(time) | Life::Stopped(time), false) => time < GRACE,
+    let may_return = |node: &Node| match (node.liveness, has_successor) {
+        (Liveness::Alive, _) | (Liveness::Stopped(_), true) => false,
+        // Cap the wait at `replace_after`, so that a voter is replaced no later than its ring data is moved.
+        (Liveness::Silent(time), true) => time < GRACE.min(view.replace_after),
+        (Liveness::Silent(time) | Liveness::Stopped(time), false) => time < GRACE,
     };
-    let voters = || view.among(&view.voters).map(|(_, node)| node);
+    let voters = || view.nodes_among(&view.voters).map(|(_, node)| node);
     let is_removal = voters().any(|node| !node.eligible);
     voters().any(may_return) && !is_removal
 }
 
-fn lost_learners(view: &View) -> Option<MembershipChange> {
+/// Rule 4: drops the learners that are not expected to return.
+fn remove_lost_learners(view: &View) -> Option<MembershipChange> {
     let is_lost = |(_, node): &Candidate<'_>| !node.eligible || node.absent_for() >= Some(view.replace_after);
-    let lost: BTreeSet<Uuid> = view.among(&view.learners).filter(is_lost).map(|(id, _)| *id).collect();
+    let lost: BTreeSet<Uuid> = view.nodes_among(&view.learners).filter(is_lost).map(|(id, _)| *id).collect();
     if !lost.is_empty() {
         return Some(MembershipChange::Forget(lost));
     }
     if !view.has_replacement {
         return None;
     }
-    // One at a time, because a new node replaces only one learner.
-    let is_down = |node: &Node| matches!(node.life, Life::Stopped(_)) || node.absent_for() >= Some(GRACE);
-    let (replaced, _) = view.among(&view.learners).find(|(_, node)| is_down(node))?;
+    // Remove only one learner, because a new node replaces only one.
+    let is_down = |node: &Node| matches!(node.liveness, Liveness::Stopped(_)) || node.absent_for() >= Some(GRACE);
+    let (replaced, _) = view.nodes_among(&view.learners).find(|(_, node)| is_down(node))?;
     Some(MembershipChange::Forget([*replaced].into()))
 }
 
-fn better_leader(view: &View) -> Option<MembershipChange> {
-    let steady_voters = || view.among(&view.voters).filter(|(id, node)| node.is_steady() && **id != view.leader);
-    let best = steady_voters().max_by_key(|(_, node)| node.priority).filter(|(_, node)| view.prefers(node));
-    // A better learner may need the leader's own seat, because they share a zone. Only another leader can give it away.
+/// Rule 5: transfers the leadership to a voter with a higher priority.
+fn transfer_to_preferred_leader(view: &View) -> Option<MembershipChange> {
+    let steady_voters =
+        || view.nodes_among(&view.voters).filter(|(id, node)| node.is_fit_to_lead() && **id != view.leader);
+    let best = steady_voters().max_by_key(|(_, node)| node.priority).filter(|(_, node)| view.prefers_as_leader(node));
+    // A learner with a higher priority may only be able to become a voter in place of the leader, because they share a
+    // zone. The leader cannot demote itself, so it first transfers the leadership to another voter.
     let seats_better_learner = |leader: Uuid| {
         let voters = best_voters(&View { leader, ..view.clone() });
-        view.among(&view.learners).any(|(id, node)| view.prefers(node) && voters.contains(id))
+        view.nodes_among(&view.learners).any(|(id, node)| view.prefers_as_leader(node) && voters.contains(id))
     };
     let deputy = || steady_voters().find(|(id, _)| seats_better_learner(**id) && !seats_better_learner(view.leader));
     best.or_else(deputy).map(|(id, _)| MembershipChange::HandOver(*id))

@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use uuid::Uuid;
 
 use super::rules::*;
+use crate::raft::health::MIN_VOTERS;
 
 const LONG: Duration = Duration::from_secs(60);
 const NOW: Duration = Duration::ZERO;
@@ -21,7 +22,7 @@ fn ids(numbers: &[u128]) -> BTreeSet<Uuid> {
 
 fn healthy() -> Node {
     Node {
-        life: Life::Alive,
+        liveness: Liveness::Alive,
         eligible: true,
         caught_up_for: Some(LONG),
         probation: Duration::ZERO,
@@ -52,8 +53,8 @@ impl View {
         self
     }
 
-    fn with_life(self, number: u128, life: Life) -> Self {
-        self.with(number, |node| node.life = life)
+    fn with_life(self, number: u128, liveness: Liveness) -> Self {
+        self.with(number, |node| node.liveness = liveness)
     }
 
     fn in_zones(mut self, zones: &str) -> Self {
@@ -73,7 +74,7 @@ impl View {
                 Some(MembershipChange::Forget(lost)) => self.learners = &self.learners - &lost,
                 Some(MembershipChange::HandOver(to)) => self.leader = to,
                 Some(MembershipChange::SetVoters(next)) => {
-                    assert!(next.contains(&self.leader) && self.has_majority(&next), "{next:?}");
+                    assert!(next.contains(&self.leader) && self.has_quorum(&next), "{next:?}");
                     for new in next.difference(&self.voters) {
                         assert!(self.is_available(new) && self.learners.contains(new), "{new}");
                     }
@@ -85,13 +86,13 @@ impl View {
         panic!("the changes do not end: {self:?}");
     }
 
-    fn has_majority(&self, voters: &BTreeSet<Uuid>) -> bool {
+    fn has_quorum(&self, voters: &BTreeSet<Uuid>) -> bool {
         self.alive(voters).len() * 2 > voters.len()
     }
 
     fn is_available(&self, id: &Uuid) -> bool {
         let node = &self.nodes[id];
-        node.eligible && node.life == Life::Alive && (node.caught_up_for.is_some() || self.voters.contains(id))
+        node.eligible && node.liveness == Liveness::Alive && (node.caught_up_for.is_some() || self.voters.contains(id))
     }
 }
 
@@ -107,7 +108,7 @@ fn an_interrupted_change_is_finished_before_anything_else() {
 
 #[test]
 fn live_members_become_learners_unless_they_belong_elsewhere() {
-    let view = cluster(1, 0).with_life(2, Life::Alive).with_life(3, Life::Silent(NOW));
+    let view = cluster(1, 0).with_life(2, Liveness::Alive).with_life(3, Liveness::Silent(NOW));
     let view = view.with(4, |node| node.eligible = false);
     assert_eq!(next_change(&view), Some(MembershipChange::AddLearners(ids(&[2]))));
 }
@@ -123,22 +124,25 @@ fn learners_that_caught_up_are_promoted_in_pairs() {
 
 #[test]
 fn a_learner_takes_the_vote_of_an_absent_voter() {
-    assert_voters(cluster(3, 1).with_life(3, Life::Stopped(NOW)), &[1, 2, 4]);
-    assert_voters(cluster(3, 1).with_life(3, Life::Silent(GRACE / 2)), &[1, 2, 3]);
-    assert_voters(cluster(3, 1).with_life(3, Life::Silent(GRACE)), &[1, 2, 4]);
+    assert_voters(cluster(3, 1).with_life(3, Liveness::Stopped(NOW)), &[1, 2, 4]);
+    assert_voters(cluster(3, 1).with_life(3, Liveness::Silent(GRACE / 2)), &[1, 2, 3]);
+    assert_voters(cluster(3, 1).with_life(3, Liveness::Silent(GRACE)), &[1, 2, 4]);
 }
 
 #[test]
 fn absent_voters_lose_their_votes_down_to_three() {
-    assert_voters(cluster(5, 0).with_life(5, Life::Stopped(GRACE / 2)), &[1, 2, 3, 4, 5]);
-    assert_voters(cluster(5, 0).with_life(4, Life::Silent(GRACE)).with_life(5, Life::Stopped(GRACE)), &[1, 2, 3]);
-    assert_voters(cluster(3, 0).with_life(3, Life::Silent(LONG)), &[1, 2, 3]);
+    assert_voters(cluster(5, 0).with_life(5, Liveness::Stopped(GRACE / 2)), &[1, 2, 3, 4, 5]);
+    assert_voters(
+        cluster(5, 0).with_life(4, Liveness::Silent(GRACE)).with_life(5, Liveness::Stopped(GRACE)),
+        &[1, 2, 3],
+    );
+    assert_voters(cluster(3, 0).with_life(3, Liveness::Silent(LONG)), &[1, 2, 3]);
 }
 
 #[test]
 fn absent_voters_keep_their_votes_down_to_the_minimum() {
     let two_down =
-        |learners| cluster(5, learners).with_life(4, Life::Silent(LONG)).with_life(5, Life::Silent(2 * LONG));
+        |learners| cluster(5, learners).with_life(4, Liveness::Silent(LONG)).with_life(5, Liveness::Silent(2 * LONG));
     assert_voters(View { min_voters: 5, ..two_down(0) }, &[1, 2, 3, 4, 5]);
     assert_voters(View { min_voters: 5, ..two_down(1) }, &[1, 2, 3, 4, 6]);
     assert_voters(View { min_voters: 5, ..cluster(5, 0).in_zones("aaabc") }, &[1, 2, 3, 4, 5]);
@@ -155,7 +159,7 @@ fn a_healthy_learner_takes_the_vote_of_a_faulty_voter() {
 
 #[test]
 fn a_replaced_learner_is_forgotten_at_once() {
-    let two_down = || cluster(5, 2).with_life(6, Life::Silent(NOW)).with_life(7, Life::Stopped(NOW));
+    let two_down = || cluster(5, 2).with_life(6, Liveness::Silent(NOW)).with_life(7, Liveness::Stopped(NOW));
     assert_eq!(next_change(&two_down()), None);
     assert_eq!(next_change(&View { has_replacement: true, ..two_down() }), Some(MembershipChange::Forget(ids(&[7]))));
 }
@@ -164,21 +168,24 @@ fn a_replaced_learner_is_forgotten_at_once() {
 fn an_unhealthy_learner_votes_only_as_the_third() {
     assert_voters(cluster(4, 1).with(5, |node| node.probation = 2 * LONG), &[1, 2, 3, 4]);
     assert_voters(cluster(4, 1).with(5, |node| node.faulty_for = Some(NOW)), &[1, 2, 3, 4]);
-    assert_voters(cluster(3, 1).with_life(3, Life::Silent(LONG)).with(4, |node| node.probation = 2 * LONG), &[1, 2, 4]);
+    assert_voters(
+        cluster(3, 1).with_life(3, Liveness::Silent(LONG)).with(4, |node| node.probation = 2 * LONG),
+        &[1, 2, 4],
+    );
 }
 
 #[test]
 fn a_removed_voter_loses_its_vote_if_a_majority_stays() {
     let removed = |learners| cluster(3, learners).with(3, |node| node.eligible = false);
     assert_voters(removed(0), &[1, 2]);
-    assert_voters(removed(0).with_life(3, Life::Silent(NOW)), &[1, 2]);
-    assert_voters(removed(0).with_life(2, Life::Silent(NOW)), &[1, 2, 3]);
+    assert_voters(removed(0).with_life(3, Liveness::Silent(NOW)), &[1, 2]);
+    assert_voters(removed(0).with_life(2, Liveness::Silent(NOW)), &[1, 2, 3]);
     assert_eq!(next_change(&removed(1)), Some(MembershipChange::SetVoters(ids(&[1, 2, 4]))));
 }
 
 #[test]
 fn lost_learners_are_forgotten_and_surplus_voters_demoted() {
-    let lost = cluster(5, 3).with_life(6, Life::Silent(5 * LONG)).with_life(7, Life::Silent(LONG));
+    let lost = cluster(5, 3).with_life(6, Liveness::Silent(5 * LONG)).with_life(7, Liveness::Silent(LONG));
     assert_eq!(lost.with(8, |node| node.eligible = false).settled().learners, ids(&[7]));
     assert_voters(View { wanted_voters: 3, leader: id(5), ..cluster(5, 0) }, &[1, 2, 5]);
     assert_voters(View { wanted_voters: 1, ..cluster(5, 0) }, &[1]);
@@ -189,7 +196,7 @@ fn zones_outrank_the_number_of_voters() {
     assert_voters(cluster(5, 4).in_zones("aaabbbccc"), &[1, 2, 4, 5, 7]);
     assert_voters(cluster(5, 0).in_zones("aaabc"), &[1, 4, 5]);
     assert_voters(cluster(5, 0).in_zones("aaabb"), &[1, 2, 3, 4, 5]);
-    assert_voters(cluster(5, 1).in_zones("aabbcb").with_life(2, Life::Stopped(GRACE)), &[1, 3, 5]);
+    assert_voters(cluster(5, 1).in_zones("aabbcb").with_life(2, Liveness::Stopped(GRACE)), &[1, 3, 5]);
     assert_voters(View { wanted_voters: 1, ..cluster(1, 2).in_zones("abc") }, &[1, 2, 3]);
 }
 
@@ -206,14 +213,14 @@ fn a_steady_node_of_higher_priority_leads() {
 prop_compose! {
     /// Each absent node has been away for long. The nodes have zones among these.
     fn any_node(zones: &'static [&'static str])(
-        life in prop_oneof![6 => Just(Life::Alive), 1 => Just(Life::Silent(LONG)), 1 => Just(Life::Stopped(LONG))],
+        liveness in prop_oneof![6 => Just(Liveness::Alive), 1 => Just(Liveness::Silent(LONG)), 1 => Just(Liveness::Stopped(LONG))],
         eligible in prop::bool::weighted(0.95),
         caught_up_for in prop::option::weighted(0.9, Just(LONG)),
         faulty_for in prop::option::weighted(0.1, Just(LONG)),
         zone in prop::sample::select(zones),
         priority in 0..3,
     ) -> Node {
-        Node { life, eligible, caught_up_for, faulty_for, zone: zone.to_owned(), priority, ..healthy() }
+        Node { liveness, eligible, caught_up_for, faulty_for, zone: zone.to_owned(), priority, ..healthy() }
     }
 }
 

@@ -1,4 +1,4 @@
-//! The decisions of the rollback guard, as a function of what it hears. It knows no clock, no network and no disk.
+//! The state machine of the rollback guard. It is a pure function of its inputs, without a clock, network or disk.
 //!
 //! ```text
 //!                      a majority of the voters knows nothing newer
@@ -7,118 +7,50 @@
 //!      |    | the duplicate is gone                                     |
 //!      |    +------------------------ Duplicate <-----------------------+ two nodes run under this identity
 //!      |                                                                |
-//!      +--> RolledBack: for good, a peer knows more than the disk <-----+
-//!      +--> Replaced: until a restart, another cluster took the place --+ only if that happened before this start
+//!      +--> RolledBack: permanent, a peer knows more than the disk <----+
+//!      +--> Replaced: until a restart, by another cluster <-------------+ only if that happened before this start
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::disqualification::Disqualification;
-use super::memory::Mark;
 use super::verdict::{
-    Others, Round, Verdict, barred, check, goes_on_without, knows_later_voters, leaves_no_majority, newer,
+    Others, Round, Verdict, barred, check, cluster_works_without_me, knows_later_voters, leaves_no_majority,
+    rollback_evidence,
 };
+use crate::raft::view::eligibility::CONTINUE;
+use crate::raft::view::{Disqualification, Eligibility};
+use crate::raft::wire::Mark;
 use crate::raft::wire::PeerRecord;
 
-/// How long a duplicate must be silent before it counts as gone. A live one contradicts this node's gossip within a few
-/// seconds. Gossip then reports both for as long as both live, and for a minute more.
-const QUIET: Duration = Duration::from_secs(10);
+/// How long a duplicate must be silent before it counts as gone. A live duplicate contradicts this node's gossip within
+/// a few seconds. Gossip then reports the conflict while both nodes run, and for another minute.
+const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How a cluster continues from copies.
-const CONTINUE: &str = "stop all nodes, delete the file `witness` in each data dir, and start them: the cluster \
-                        continues with the older data";
-
-/// The rights of this node, and the reasons if it has none.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Eligibility {
-    /// Whether it grants votes and acknowledges entries.
-    pub may_vote: bool,
-    /// Whether it campaigns as well.
-    pub may_campaign: bool,
-    /// A reason why it must not vote.
-    pub disqualification: Option<Disqualification>,
-    /// The condition that it waits for before it votes; for people.
-    waits_for: String,
-    /// Other voters that must not vote, by their last answers. This node asks them while there is no leader.
-    pub(in crate::raft) barred: BTreeSet<Uuid>,
-    /// The voters of a later membership than this node knows, by the same answers.
-    pub(in crate::raft) later_voters: Option<BTreeSet<Uuid>>,
-    /// The membership that this node had at those answers.
-    pub(in crate::raft) membership_index: Option<u64>,
-    /// Without this node and those, no majority is left to elect a leader.
-    leaves_no_majority: bool,
-    /// Its disk was rolled back, and the cluster has a leader without it: the data can be set aside.
-    pub replaceable: bool,
-    /// It was removed from the cluster.
-    pub removed: bool,
-}
-
-impl Default for Eligibility {
-    fn default() -> Self {
-        Self {
-            may_vote: false,
-            may_campaign: false,
-            disqualification: None,
-            waits_for: "this node has just started".to_owned(),
-            barred: BTreeSet::new(),
-            later_voters: None,
-            membership_index: None,
-            leaves_no_majority: false,
-            replaceable: false,
-            removed: false,
-        }
-    }
-}
-
-impl Eligibility {
-    /// Why this node does not vote, for people.
-    pub(in crate::raft) fn why_no_vote(&self) -> String {
-        self.why_barred().unwrap_or_else(|| self.waits_for.clone())
-    }
-
-    /// Why this node must not vote, if so, and what to do; for people.
-    pub fn why_barred(&self) -> Option<String> {
-        let disqualification = self.disqualification.as_ref()?;
-        match disqualification {
-            Disqualification::RolledBack(why) if self.leaves_no_majority => Some(format!(
-                "the data dir is an old copy ({why}), and too few other voters may vote to elect a leader. If their \
-                 disks are old copies too, {CONTINUE}"
-            )),
-            Disqualification::RolledBack(_) | Disqualification::Duplicate(_) | Disqualification::Replaced(_) => {
-                Some(disqualification.to_string())
-            }
-        }
-    }
-
-    pub(super) fn has_duplicate(&self) -> bool {
-        matches!(self.disqualification, Some(Disqualification::Duplicate(_)))
-    }
-}
-
-/// An event for the guard.
+/// An event for the rollback guard.
 #[derive(Debug)]
 pub(super) enum Input<'a> {
-    /// This node has just founded its cluster, so no other node can know more of it.
+    /// This node has just bootstrapped its cluster, so no peer can have a record of it.
     Bootstrapped,
-    /// Joining has found out about other members.
+    /// The join procedure has learned whether there are other members.
     Others(Others),
-    /// Peers have answered before this node votes and campaigns.
-    Answers(&'a Round),
-    /// This node votes and campaigns, in the life with this stamp.
-    Voting { stamp: u64 },
-    /// Peers have answered that this node did not reach before it voted.
-    LateAnswers(&'a BTreeMap<Uuid, PeerRecord>),
-    /// Two nodes run under this node's identity.
+    /// Peers have responded to a round of `Recall` requests.
+    Responses(&'a Round),
+    /// This node has started to vote and campaign. `incarnation` is its current gossip incarnation.
+    Voting { incarnation: u64 },
+    /// Responses from peers that this node had not reached before it started to vote.
+    LateResponses(&'a BTreeMap<Uuid, PeerRecord>),
+    /// Two nodes are running with this node's id.
     Duplicate(String),
-    /// Gossip sees only one node of this identity. `held` is what the disk holds now.
-    NoDuplicate { held: Mark },
-    /// Gossip knows a life of this node with the stamp `heard`, and the disk only one with the stamp `held`.
-    LaterLife { heard: u64, held: u64 },
-    /// The cluster `by` says that it replaced this node's own, so long ago.
+    /// Gossip sees only one node with this node's id again. `on_disk` is the incarnation, term and log index now on
+    /// disk.
+    NoDuplicate { on_disk: Mark },
+    /// Gossip knows the incarnation `heard` of this node, but the disk only knows the older incarnation `on_disk`.
+    NewerIncarnation { heard: u64, on_disk: u64 },
+    /// The cluster `by` claims to have replaced this node's cluster `own`. `ago` is the time since then.
     Replaced { own: Uuid, by: Uuid, ago: Duration },
     /// A majority of the voters says that this node was removed.
     Removed,
@@ -128,84 +60,103 @@ pub(super) enum Input<'a> {
 #[derive(Debug)]
 pub(super) struct Core {
     started: Instant,
-    /// The state of the disk when this node began to ask: at the start of the process, or when a duplicate was gone.
-    held: Mark,
+    /// The incarnation, term and log index that were on disk when this node started to query its peers: at process
+    /// start, or after a duplicate was gone.
+    on_disk: Mark,
     others: Option<Others>,
-    /// The stamp of this node's life when its peers confirmed the disk; 0: gossip did not know it yet.
+    /// This node's incarnation when its peers confirmed that its disk was not rolled back, or 0 if gossip did not know
+    /// the incarnation yet. `None` until that confirmation.
     confirmed: Option<u64>,
-    /// When a duplicate was last heard.
+    /// When another node with this node's id was last heard.
     duplicate_heard: Instant,
-    /// It was logged that another cluster claims to have replaced this one.
+    /// Whether another cluster's claim to have replaced this one has already been logged.
     contested: bool,
     eligibility: Eligibility,
 }
 
 impl Core {
-    /// `held` is what the disk held when the process started, before the engine changed any of it.
-    pub(super) fn new(now: Instant, held: Mark) -> Self {
+    /// Creates the state machine. `on_disk` is the incarnation, term and log index on disk at process start, before
+    /// Raft wrote anything.
+    pub(super) fn new(now: Instant, on_disk: Mark) -> Self {
         let eligibility = Eligibility::default();
-        Self { started: now, held, others: None, confirmed: None, duplicate_heard: now, contested: false, eligibility }
+        Self {
+            started: now,
+            on_disk,
+            others: None,
+            confirmed: None,
+            duplicate_heard: now,
+            contested: false,
+            eligibility,
+        }
     }
 
     pub(super) fn eligibility(&self) -> &Eligibility {
         &self.eligibility
     }
 
-    /// Takes one event in.
+    /// Handles one event.
     pub(super) fn handle(&mut self, now: Instant, input: Input<'_>) {
         match input {
-            Input::Bootstrapped => self.allow(true),
+            Input::Bootstrapped => self.allow_voting(true),
             Input::Others(others) => self.others = Some(others),
-            Input::Answers(round) => self.answered(now, round),
-            Input::Voting { stamp } => {
-                // A founder was never confirmed, and gossip may have begun after the verdict.
+            Input::Responses(round) => self.handle_responses(now, round),
+            Input::Voting { incarnation } => {
+                // Record the incarnation if it is still missing. That is the case on a bootstrap node, which needs no
+                // confirmation by peers, and if gossip only started after the confirmation.
                 if self.confirmed.is_none_or(|confirmed| confirmed == 0) {
-                    self.confirmed = Some(stamp);
+                    self.confirmed = Some(incarnation);
                 }
             }
-            Input::LateAnswers(answers) => {
-                // These peers have no report of this life. The acknowledgements of this life are no evidence against
-                // it.
-                let before = |record: &PeerRecord| PeerRecord { acknowledged: 0, ..record.clone() };
-                if let Some(why) = answers.iter().find_map(|(id, record)| newer(self.held, *id, &before(record))) {
-                    self.disqualify(Disqualification::RolledBack(why));
+            Input::LateResponses(responses) => {
+                // Ignore `acknowledged`. This process has not reported to these peers yet, but it may have acknowledged
+                // entries since it started, which is no evidence of a rollback.
+                for (id, record) in responses {
+                    let record = PeerRecord { acknowledged: 0, ..record.clone() };
+                    if let Some(why) = rollback_evidence(self.on_disk, *id, &record) {
+                        self.disqualify(Disqualification::RolledBack(why));
+                        break;
+                    }
                 }
             }
             Input::Duplicate(why) => {
                 self.duplicate_heard = now;
                 self.disqualify(Disqualification::Duplicate(why));
             }
-            Input::NoDuplicate { held } => self.no_duplicate(now, held),
-            Input::LaterLife { heard, held } => self.later_life(now, heard, held),
-            Input::Replaced { own, by, ago } => self.replaced(now, own, by, ago),
+            Input::NoDuplicate { on_disk } => self.handle_no_duplicate(now, on_disk),
+            Input::NewerIncarnation { heard, on_disk } => self.handle_newer_incarnation(now, heard, on_disk),
+            Input::Replaced { own, by, ago } => self.handle_replacement_claim(now, own, by, ago),
             Input::Removed => self.eligibility.removed = true,
         }
     }
 
-    fn answered(&mut self, now: Instant, round: &Round) {
+    fn handle_responses(&mut self, now: Instant, round: &Round) {
         self.eligibility.barred = barred(round);
         self.eligibility.membership_index = round.membership_index;
-        self.eligibility.later_voters = Some(round.latest_voters()).filter(|latest| *latest != round.voters);
+        let latest_voters = round.latest_voters();
+        self.eligibility.later_voters = if latest_voters == round.voters { None } else { Some(latest_voters) };
         self.eligibility.leaves_no_majority = leaves_no_majority(round);
         match self.eligibility.disqualification {
-            Some(Disqualification::RolledBack(_)) => self.eligibility.replaceable |= goes_on_without(round),
+            Some(Disqualification::RolledBack(_)) => self.eligibility.replaceable |= cluster_works_without_me(round),
             Some(Disqualification::Duplicate(_) | Disqualification::Replaced(_)) => {}
-            // This node waits for the membership that others know. A round without answers tells nothing about that.
+            // Don't campaign until this node has the latest membership that its peers know. A round without responses
+            // says nothing about that.
             None if self.confirmed.is_some() => {
-                if self.eligibility.may_vote && !round.answers.is_empty() && !knows_later_voters(round) {
-                    self.allow(true);
+                if self.eligibility.may_vote && !round.responses.is_empty() && !knows_later_voters(round) {
+                    self.allow_voting(true);
                 }
             }
-            None => self.conclude(now, round),
+            None => self.apply_verdict(now, round),
         }
     }
 
-    fn conclude(&mut self, now: Instant, round: &Round) {
-        match check(round, self.held, self.others.as_ref(), now.duration_since(self.started)) {
+    /// Decides from the responses in `round` whether the disk was rolled back, and updates the eligibility. Called
+    /// until the disk is confirmed to be current.
+    fn apply_verdict(&mut self, now: Instant, round: &Round) {
+        match check(round, self.on_disk, self.others.as_ref(), now.duration_since(self.started)) {
             Verdict::RolledBack(why) => self.disqualify(Disqualification::RolledBack(why)),
             Verdict::Wait(why) => {
                 if self.eligibility.waits_for != why {
-                    log::info!("no vote yet: {why}");
+                    log::info!("not voting yet: {why}");
                     self.eligibility.waits_for = why;
                 }
             }
@@ -213,74 +164,80 @@ impl Core {
                 if let Some(warning) = warning {
                     log::warn!("{warning}");
                 }
-                self.confirmed = Some(round.stamp);
-                // A lone voter that hears of a later membership may follow a leader from it, but does not campaign.
+                self.confirmed = Some(round.incarnation);
+                // A single voter that learns of a later membership may follow a leader from it, but must not campaign.
                 let alone = round.voters.len() == 1 && round.voters.contains(&round.me);
-                self.allow(!alone || !knows_later_voters(round));
+                self.allow_voting(!alone || !knows_later_voters(round));
             }
         }
     }
 
-    /// Starts over once a duplicate is gone: peers know what it did meanwhile in this node's name.
-    fn no_duplicate(&mut self, now: Instant, held: Mark) {
-        if !self.eligibility.has_duplicate() || now.duration_since(self.duplicate_heard) < QUIET {
+    /// Restarts the check once a duplicate is gone, because peers may have records of what it did under this node's id.
+    fn handle_no_duplicate(&mut self, now: Instant, on_disk: Mark) {
+        if !self.eligibility.has_duplicate() || now.duration_since(self.duplicate_heard) < DUPLICATE_TIMEOUT {
             return;
         }
-        // The stamps say nothing about whose life is whose, because each node had outranked the other.
-        self.held = Mark { stamp: u64::MAX, ..held };
+        // `u64::MAX` disables the comparison of incarnations. The two nodes kept raising their incarnations above each
+        // other's, so a recorded incarnation could belong to either.
+        self.on_disk = Mark { incarnation: u64::MAX, ..on_disk };
         self.confirmed = None;
         self.eligibility.disqualification = None;
-        "a duplicate of this node was there until now".clone_into(&mut self.eligibility.waits_for);
+        "a duplicate of this node was running until a moment ago".clone_into(&mut self.eligibility.waits_for);
         log::info!("no duplicate of this node is heard any more; this node votes once others have confirmed its disk");
     }
 
-    /// If the disk was confirmed, another process lives the later life, under the same identity. The same holds after a
-    /// duplicate, which may have come back. Otherwise, this node lived it before this start, and the disk has forgotten
-    /// it.
-    fn later_life(&mut self, now: Instant, heard: u64, held: u64) {
-        let had_duplicate = self.held.stamp == u64::MAX;
-        if self.confirmed.map_or(had_duplicate, |own| own != 0 && heard > own) {
-            self.handle(now, Input::Duplicate(format!("its stamp is {heard}")));
+    /// Handles gossip about a newer incarnation of this node. If peers have confirmed that the disk is current, or if a
+    /// duplicate was seen before, the incarnation belongs to another process with the same id. Otherwise it belongs to
+    /// an earlier run of this node, which means that the disk was rolled back.
+    fn handle_newer_incarnation(&mut self, now: Instant, heard: u64, on_disk: u64) {
+        let had_duplicate = self.on_disk.incarnation == u64::MAX;
+        let is_duplicate = match self.confirmed {
+            Some(own) => own != 0 && heard > own,
+            None => had_duplicate,
+        };
+        if is_duplicate {
+            self.handle(now, Input::Duplicate(format!("the other node has incarnation {heard}")));
         } else {
             self.disqualify(Disqualification::RolledBack(format!(
-                "the cluster has seen a later life of this node ({heard}) than its disk knows ({held})"
+                "the cluster has seen incarnation {heard} of this node, but its disk only knows {on_disk}"
             )));
         }
     }
 
-    /// A node gives way if it started after the recovery, or if its disk is not confirmed yet. A cluster that ran all
-    /// the time was not lost: its disk was recovered by mistake.
-    fn replaced(&mut self, now: Instant, own: Uuid, by: Uuid, ago: Duration) {
+    /// Handles the claim of cluster `by` to have replaced this node's cluster. The node stops voting if it started
+    /// after the recovery, or if its peers have not confirmed its disk yet. If the node was running the whole time, its
+    /// cluster was never lost and the recovery was a mistake, so it only logs an error.
+    fn handle_replacement_claim(&mut self, now: Instant, own: Uuid, by: Uuid, ago: Duration) {
         let what = format!("cluster {by} has replaced this node's cluster {own} in a restore or a recovery");
         if self.confirmed.is_none() || now.duration_since(self.started) < ago {
             self.disqualify(Disqualification::Replaced(what));
         } else if !self.contested {
             self.contested = true;
             log::error!(
-                "{what}, while this node was running: both clusters go on separately. Stop the nodes of one of them"
+                "{what}, while this node was running: both clusters are running independently. Stop one of them"
             );
         }
     }
 
-    /// Lets this node vote, and campaign as well, unless something forbids it.
-    fn allow(&mut self, campaign: bool) {
+    /// Allows this node to vote, and optionally to campaign, unless it is disqualified.
+    fn allow_voting(&mut self, campaign: bool) {
         let allowed = self.eligibility.disqualification.is_none();
         self.eligibility.may_vote |= allowed;
         self.eligibility.may_campaign |= allowed && campaign;
     }
 
-    /// Forbids this node to vote. Of two reasons, the graver one stays.
+    /// Disqualifies this node from voting. If `new` is `Duplicate`, it does not replace an existing reason.
     fn disqualify(&mut self, new: Disqualification) {
         use Disqualification::{Duplicate, Replaced, RolledBack};
         self.eligibility.may_vote = false;
         self.eligibility.may_campaign = false;
-        let is_news = match (&self.eligibility.disqualification, &new) {
+        let is_changed = match (&self.eligibility.disqualification, &new) {
             (None, Duplicate(_) | RolledBack(_) | Replaced(_))
             | (Some(Duplicate(_) | Replaced(_)), RolledBack(_))
             | (Some(Duplicate(_) | RolledBack(_)), Replaced(_)) => true,
             (Some(_), Duplicate(_)) | (Some(RolledBack(_)), RolledBack(_)) | (Some(Replaced(_)), Replaced(_)) => false,
         };
-        if !is_news {
+        if !is_changed {
             return;
         }
         log::error!("{new}");
@@ -293,11 +250,13 @@ impl Core {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
 
     const ME: Uuid = Uuid::from_u128(1);
     const OTHER: Uuid = Uuid::from_u128(2);
-    const HELD: Mark = Mark { stamp: 10, term: 3, index: 50 };
+    const HELD: Mark = Mark { incarnation: 10, term: 3, index: 50 };
     const SECOND: Duration = Duration::from_secs(1);
 
     /// Another voter that votes by now and remembers this much of this node.
@@ -306,10 +265,10 @@ mod tests {
         let record = PeerRecord { mark, votes: true, confirmed: true, voters, ..PeerRecord::default() };
         Round {
             me: ME,
-            stamp: 11,
+            incarnation: 11,
             voters: BTreeSet::from([ME, OTHER]),
             membership_index: Some(1),
-            answers: BTreeMap::from([(OTHER, record)]),
+            responses: BTreeMap::from([(OTHER, record)]),
             foreign_nodes: BTreeSet::new(),
         }
     }
@@ -321,7 +280,7 @@ mod tests {
     fn voting(now: Instant) -> Core {
         let mut core = Core::new(now, HELD);
         assert_eq!(rights(&core), (false, false));
-        core.handle(now, Input::Answers(&round(HELD)));
+        core.handle(now, Input::Responses(&round(HELD)));
         assert_eq!(rights(&core), (true, true));
         core
     }
@@ -330,17 +289,17 @@ mod tests {
     fn a_rolled_back_disk_never_votes_again() {
         let now = Instant::now();
         let mut core = Core::new(now, HELD);
-        core.handle(now, Input::Answers(&round(Mark { index: 51, ..HELD })));
-        for input in [Input::Answers(&round(HELD)), Input::Bootstrapped, Input::NoDuplicate { held: HELD }] {
-            core.handle(now + QUIET * 2, input);
+        core.handle(now, Input::Responses(&round(Mark { index: 51, ..HELD })));
+        for input in [Input::Responses(&round(HELD)), Input::Bootstrapped, Input::NoDuplicate { on_disk: HELD }] {
+            core.handle(now + DUPLICATE_TIMEOUT * 2, input);
             assert_eq!(rights(&core), (false, false));
         }
         assert!(matches!(core.eligibility().disqualification, Some(Disqualification::RolledBack(_))));
         assert!(!core.eligibility().replaceable, "no other node leads");
         let mut led = round(HELD);
-        led.answers.get_mut(&OTHER).unwrap().leads = true;
-        led.answers.get_mut(&OTHER).unwrap().voters = vec![OTHER];
-        core.handle(now, Input::Answers(&led));
+        led.responses.get_mut(&OTHER).unwrap().leads = true;
+        led.responses.get_mut(&OTHER).unwrap().voters = vec![OTHER];
+        core.handle(now, Input::Responses(&led));
         assert!(core.eligibility().replaceable);
     }
 
@@ -348,15 +307,15 @@ mod tests {
     fn a_majority_of_old_disks_is_told_the_remedy() {
         let now = Instant::now();
         let mut core = Core::new(now, HELD);
-        let mut newer = round(Mark { index: 51, ..HELD });
-        newer.voters.extend([3, 4, 5].map(Uuid::from_u128));
-        core.handle(now, Input::Answers(&newer));
+        let mut rollback_evidence = round(Mark { index: 51, ..HELD });
+        rollback_evidence.voters.extend([3, 4, 5].map(Uuid::from_u128));
+        core.handle(now, Input::Responses(&rollback_evidence));
         let told = |core: &Core| core.eligibility().why_barred().unwrap().contains("delete the file `witness`");
         assert!(!told(&core), "the others can elect a leader");
         for id in [3, 4].map(Uuid::from_u128) {
-            newer.answers.insert(id, PeerRecord::default());
+            rollback_evidence.responses.insert(id, PeerRecord::default());
         }
-        core.handle(now, Input::Answers(&newer));
+        core.handle(now, Input::Responses(&rollback_evidence));
         assert!(told(&core), "two of five may vote");
     }
 
@@ -367,9 +326,9 @@ mod tests {
         let late = |mark, acknowledged| {
             BTreeMap::from([(Uuid::from_u128(3), PeerRecord { mark, acknowledged, ..PeerRecord::default() })])
         };
-        core.handle(now, Input::LateAnswers(&late(HELD, 99)));
-        assert_eq!(rights(&core), (true, true), "this life has acknowledged that");
-        core.handle(now, Input::LateAnswers(&late(Mark { term: 4, ..HELD }, 0)));
+        core.handle(now, Input::LateResponses(&late(HELD, 99)));
+        assert_eq!(rights(&core), (true, true), "this incarnation has acknowledged that");
+        core.handle(now, Input::LateResponses(&late(Mark { term: 4, ..HELD }, 0)));
         assert_eq!(rights(&core), (false, false));
     }
 
@@ -377,17 +336,17 @@ mod tests {
     fn a_duplicate_stops_the_vote_until_it_is_gone() {
         let now = Instant::now();
         let mut core = voting(now);
-        core.handle(now, Input::LaterLife { heard: 12, held: 11 });
-        assert!(core.eligibility().has_duplicate(), "a later life than the confirmed one is another process");
-        core.handle(now, Input::Answers(&round(HELD)));
-        core.handle(now + QUIET - SECOND, Input::NoDuplicate { held: HELD });
+        core.handle(now, Input::NewerIncarnation { heard: 12, on_disk: 11 });
+        assert!(core.eligibility().has_duplicate(), "a newer incarnation than the confirmed one is another process");
+        core.handle(now, Input::Responses(&round(HELD)));
+        core.handle(now + DUPLICATE_TIMEOUT - SECOND, Input::NoDuplicate { on_disk: HELD });
         assert_eq!(rights(&core), (false, false));
-        core.handle(now + QUIET, Input::NoDuplicate { held: HELD });
+        core.handle(now + DUPLICATE_TIMEOUT, Input::NoDuplicate { on_disk: HELD });
         assert_eq!((rights(&core), &core.eligibility().disqualification), ((false, false), &None));
-        core.handle(now + QUIET, Input::LaterLife { heard: 13, held: 12 });
+        core.handle(now + DUPLICATE_TIMEOUT, Input::NewerIncarnation { heard: 13, on_disk: 12 });
         assert!(core.eligibility().has_duplicate(), "it is back before the disk was confirmed");
-        core.handle(now + QUIET * 2, Input::NoDuplicate { held: HELD });
-        core.handle(now + QUIET, Input::Answers(&round(Mark { stamp: 99, ..HELD })));
+        core.handle(now + DUPLICATE_TIMEOUT * 2, Input::NoDuplicate { on_disk: HELD });
+        core.handle(now + DUPLICATE_TIMEOUT, Input::Responses(&round(Mark { incarnation: 99, ..HELD })));
         assert_eq!(rights(&core), (true, true), "each of the two had a higher stamp in turn");
     }
 
@@ -395,12 +354,12 @@ mod tests {
     fn a_later_life_before_the_disk_was_confirmed_is_a_rollback() {
         let now = Instant::now();
         let mut core = Core::new(now, HELD);
-        core.handle(now, Input::LaterLife { heard: 12, held: 10 });
+        core.handle(now, Input::NewerIncarnation { heard: 12, on_disk: 10 });
         assert!(matches!(core.eligibility().disqualification, Some(Disqualification::RolledBack(_))));
         // Gossip did not know this life yet when the disk was confirmed.
         let mut core = Core::new(now, HELD);
-        core.handle(now, Input::Answers(&Round { stamp: 0, ..round(HELD) }));
-        core.handle(now, Input::LaterLife { heard: 12, held: 10 });
+        core.handle(now, Input::Responses(&Round { incarnation: 0, ..round(HELD) }));
+        core.handle(now, Input::NewerIncarnation { heard: 12, on_disk: 10 });
         assert!(matches!(core.eligibility().disqualification, Some(Disqualification::RolledBack(_))));
     }
 
@@ -422,13 +381,13 @@ mod tests {
     fn a_lone_voter_does_not_stand_against_later_voters() {
         let now = Instant::now();
         let mut later = Round { voters: BTreeSet::from([ME]), ..round(HELD) };
-        later.answers.get_mut(&OTHER).unwrap().membership_index = Some(7);
+        later.responses.get_mut(&OTHER).unwrap().membership_index = Some(7);
         let mut core = Core::new(now, HELD);
-        core.handle(now, Input::Answers(&later));
+        core.handle(now, Input::Responses(&later));
         assert_eq!(rights(&core), (true, false));
-        core.handle(now, Input::Answers(&Round { answers: BTreeMap::new(), ..later }));
+        core.handle(now, Input::Responses(&Round { responses: BTreeMap::new(), ..later }));
         assert_eq!(rights(&core), (true, false), "no answer tells nothing");
-        core.handle(now, Input::Answers(&round(HELD)));
+        core.handle(now, Input::Responses(&round(HELD)));
         assert_eq!(rights(&core), (true, true));
     }
 }

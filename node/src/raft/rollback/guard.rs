@@ -1,4 +1,4 @@
-//! Drives the [core](super::core): asks peers, reports to them, and publishes what the core decides.
+//! Drives the [core](super::core): queries peers, reports to them, and publishes the core's decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,34 +12,37 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use super::core::{Core, Eligibility, Input};
-use super::disqualification::Disqualification;
-use super::memory::{Mark, Memory};
+use super::core::{Core, Input};
 use super::verdict::{Others, Round, is_removed};
+use super::witness::Witness;
 use crate::members::member_list::MemberList;
 use crate::peers::{ConnectError, Peers};
-use crate::raft::transfer::Transfer;
+use crate::raft::election::transfer::Transfer;
 use crate::raft::types::{Vote, position};
 use crate::raft::view::ClusterView;
-use crate::raft::wire::{Answer, CALL_STREAM, Call, Calls, DiskReport, PeerRecord};
+use crate::raft::view::Disqualification;
+use crate::raft::view::Eligibility;
+use crate::raft::wire::Mark;
+use crate::raft::wire::{CALL_STREAM, Call, Calls, DiskReport, PeerRecord, Response};
 use crate::storage::Storage;
 
-/// How often a node asks until it may vote.
+/// How often a node queries its peers until it may vote.
 const ASK_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a peer may take to answer. A live one takes a round trip.
+/// The timeout for a peer's response. A live peer takes one round trip.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
-/// A new connection takes up to four round trips, and the distance of a foreign node is not known.
+/// The timeout for connecting to a node of another cluster. It is generous because a new connection takes up to four
+/// round trips, and the round-trip time to that node is not known.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How often a voter reports how far it has come. If all nodes restart at once, a rollback of less than that may go
-/// unnoticed.
+/// How often a voter reports its progress. If all nodes restart at once, a rollback by less than this may go unnoticed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the memory is written while voters only add entries: each time costs a sync beside those of the log.
+/// How often the witness file is written while only log indexes change. Each write costs an fsync on top of the log's.
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
-/// Members that are asked in one round: all voters, and others up to this number.
+/// The most non-voters that are queried in one round. All voters are always queried.
 const MAX_ASKED: usize = 32;
-/// Replicas that a voter reports to.
+/// The most replicas that a voter reports to.
 const MAX_REPORTED: usize = 16;
-/// Nodes of other clusters that are asked in one round. Each of them knows the answer.
+/// The most nodes of other clusters that are queried in one round. Any one of them can tell whether it replaced this
+/// cluster.
 const MAX_FOREIGN_NODES: usize = 3;
 
 /// The dependencies of the guard.
@@ -51,13 +54,14 @@ pub(in crate::raft) struct Context {
     pub(in crate::raft) transfer: Transfer,
 }
 
-/// Decides whether this node may vote, and remembers how far the others have come.
+/// Decides whether this node may vote, and records the progress of the other nodes.
 pub struct Guard {
     core: Mutex<Core>,
     eligibility: watch::Sender<Eligibility>,
-    memory: Memory,
+    witness: Witness,
     context: Context,
-    /// The leader repeats that a node was removed; one check at a time is enough.
+    /// Locked while this node verifies that it was removed. The leader repeats its removal notice, and one check at a
+    /// time is enough.
     checks_removal: tokio::sync::Mutex<()>,
 }
 
@@ -67,52 +71,54 @@ impl std::fmt::Debug for Guard {
     }
 }
 
-/// How far a disk has come, in a life with this stamp.
-pub(in crate::raft) fn held(storage: &Storage, stamp: u64) -> Mark {
+/// Reads the term and the last log index from disk, and returns them together with `incarnation`.
+pub(in crate::raft) fn read_disk_progress(storage: &Storage, incarnation: u64) -> Mark {
     let last = storage.log().bounds().last.map_or(0, |last| last.index);
     let applied = storage.state().applied().map_or(0, |applied| applied.index);
-    Mark { stamp, term: term(storage), index: last.max(applied) }
+    Mark { incarnation, term: saved_vote_term(storage), index: last.max(applied) }
 }
 
-/// The term of the vote on the disk.
-fn term(storage: &Storage) -> u64 {
+/// Returns the term of the vote on disk.
+fn saved_vote_term(storage: &Storage) -> u64 {
     let vote = storage.log().vote().and_then(|vote| postcard::from_bytes::<Vote>(&vote).ok());
     vote.map_or(0, |vote| vote.leader_id.term)
 }
 
 impl Guard {
-    /// `held` is what the disk held before the engine started. The decisions are published through `eligibility`.
+    /// Creates the guard. `on_disk` is the incarnation, term and log index on disk before Raft started. The decisions
+    /// are published through `eligibility`.
     pub(in crate::raft) fn new(
-        held: Mark,
-        memory: Memory,
+        on_disk: Mark,
+        witness: Witness,
         eligibility: watch::Sender<Eligibility>,
         context: Context,
     ) -> Self {
-        let core = Mutex::new(Core::new(context.view.started, held));
-        Self { core, eligibility, memory, context, checks_removal: tokio::sync::Mutex::default() }
+        let core = Mutex::new(Core::new(context.view.started, on_disk));
+        Self { core, eligibility, witness, context, checks_removal: tokio::sync::Mutex::default() }
     }
 
-    /// Follows what this node may do.
+    /// Subscribes to whether this node may vote and campaign.
     pub fn eligibility(&self) -> watch::Receiver<Eligibility> {
         self.eligibility.subscribe()
     }
 
-    /// Takes in what joining found out about other members. A lone voter does not vote before that.
+    /// Handles what the join procedure has learned about other members. A single voter does not vote before this is
+    /// called.
     pub fn handle_others(&self, others: Others) {
         self.handle(Input::Others(others));
     }
 
-    /// Gossip has seen two nodes under this node's identity.
+    /// Handles gossip's report that two nodes are running with this node's id.
     pub fn handle_duplicate(&self, why: String) {
         self.handle(Input::Duplicate(why));
     }
 
-    /// Gossip knows a later life of this node than its disk does, by their stamps.
-    pub fn handle_later_life(&self, heard: u64, held: u64) {
-        self.handle(Input::LaterLife { heard, held });
+    /// Handles gossip's report of a newer incarnation of this node than its disk knows.
+    pub fn handle_newer_incarnation(&self, heard: u64, on_disk: u64) {
+        self.handle(Input::NewerIncarnation { heard, on_disk });
     }
 
-    /// This node has founded its cluster.
+    /// Lets this node vote without asking peers, because it has just bootstrapped a new cluster.
     pub(in crate::raft) fn handle_bootstrap(&self) {
         self.handle(Input::Bootstrapped);
     }
@@ -120,16 +126,17 @@ impl Guard {
     fn handle(&self, input: Input<'_>) -> Eligibility {
         let mut core = self.core.lock();
         core.handle(Instant::now(), input);
-        // Published under the lock, so that the last decision is the last to be published.
+        // Publish under the lock, so that an older decision cannot overwrite a newer one.
         self.eligibility.send_if_modified(|known| {
-            let is_news = known != core.eligibility();
+            let is_changed = known != core.eligibility();
             known.clone_from(core.eligibility());
-            is_news
+            is_changed
         });
         core.eligibility().clone()
     }
 
-    /// Runs until it is aborted.
+    /// Queries the peers until this node may campaign, and then reports its progress to them regularly. Runs until the
+    /// task is aborted.
     pub(in crate::raft) async fn run(self: Arc<Self>) {
         let view = &self.context.view;
         // Reuse these receivers. A fresh clone of an unread one always reports a change.
@@ -141,19 +148,23 @@ impl Guard {
         let mut disk = self.context.storage.disk();
         loop {
             let was_full = disk.borrow_and_update().is_full();
-            self.check_duplicate();
+
+            // Query the peers until this node may campaign, and report to them from then on.
+            self.check_if_duplicate_gone();
             if view.cluster_id().is_some() {
-                self.ask_foreign_nodes(&mut foreign_nodes).await;
+                self.check_if_cluster_replaced(&mut foreign_nodes).await;
                 if self.eligibility.borrow().may_campaign {
-                    self.watch_over_others(&mut asked).await;
+                    self.run_report_round(&mut asked).await;
                 } else {
-                    self.ask_to_vote(&mut asked).await;
+                    self.run_recall_round(&mut asked).await;
                 }
             }
             if written.elapsed() >= WRITE_INTERVAL {
                 written = Instant::now();
-                self.memory.write().await;
+                self.witness.write().await;
             }
+
+            // Wait for the next round. The wait is shorter while it is still undecided whether this node may campaign.
             let mut eligibility = self.eligibility.subscribe();
             let settled = {
                 let now = eligibility.borrow_and_update();
@@ -161,76 +172,77 @@ impl Guard {
             };
             tokio::select! {
                 () = tokio::time::sleep(REPORT_INTERVAL), if settled => {}
-                () = news_or_time(&mut member_list, &mut cluster_id), if !settled => {}
+                () = wait_for_change_or_retry(&mut member_list, &mut cluster_id), if !settled => {}
                 _ = eligibility.changed() => {}
-                // The others count the voters with a full disk.
+                // Report a full disk immediately, because the other nodes count the voters with a full disk.
                 _ = disk.wait_for(|disk| disk.is_full() != was_full) => {}
             }
         }
     }
 
-    /// Writes the memory before the node stops.
-    pub(in crate::raft) async fn save(&self) {
-        self.memory.write().await;
+    /// Writes the witness file before the node stops.
+    pub(in crate::raft) async fn save_witness_file(&self) {
+        self.witness.write().await;
     }
 
-    fn check_duplicate(&self) {
+    fn check_if_duplicate_gone(&self) {
         let Context { view, storage, .. } = &self.context;
         let seen = || view.member_list.borrow().members.get(&view.me()).is_some_and(|own| own.duplicate);
         if self.eligibility.borrow().has_duplicate() && !seen() {
-            self.handle(Input::NoDuplicate { held: held(storage, 0) });
+            self.handle(Input::NoDuplicate { on_disk: read_disk_progress(storage, 0) });
         }
     }
 
-    /// One round of questions before this node votes and stands.
-    async fn ask_to_vote(&self, asked: &mut BTreeSet<Uuid>) {
-        let round = self.ask_members().await;
-        asked.extend(round.answers.keys());
-        match self.handle(Input::Answers(&round)).disqualification {
-            Some(Disqualification::RolledBack(_)) => self.give_up_the_lead().await,
+    /// Runs one round of `Recall` requests while this node may not campaign yet.
+    async fn run_recall_round(&self, asked: &mut BTreeSet<Uuid>) {
+        let round = self.query_members().await;
+        asked.extend(round.responses.keys());
+        match self.handle(Input::Responses(&round)).disqualification {
+            Some(Disqualification::RolledBack(_)) => self.give_up_leadership().await,
             Some(Disqualification::Duplicate(_)) => {
-                self.give_up_the_lead().await;
-                // Both report how far they have come, so that the one that stays learns what it lacks.
-                self.report(asked).await;
+                self.give_up_leadership().await;
+                // Both duplicates keep reporting their progress, so that the survivor learns what it is missing.
+                self.report_progress_to_replicas(asked).await;
             }
             Some(Disqualification::Replaced(_)) | None => {}
         }
     }
 
-    /// Reports every second how far this voter has come. A replica that was not reached before is asked first, so that
-    /// no answer speaks of this life.
-    async fn watch_over_others(&self, asked: &mut BTreeSet<Uuid>) {
+    /// Reports this voter's progress to the replicas. A replica that is not in `asked` yet is queried first, so that
+    /// its record still describes this node's previous run.
+    async fn run_report_round(&self, asked: &mut BTreeSet<Uuid>) {
         let view = &self.context.view;
-        self.handle(Input::Voting { stamp: self.stamp() });
+        self.handle(Input::Voting { incarnation: self.incarnation() });
         self.count_full_disks();
         if view.voters().contains(&view.me()) {
-            let late = self.replicas().into_iter().filter(|id| !asked.contains(id)).collect();
-            let answers = self.ask(late).await;
-            asked.extend(answers.keys());
-            if self.handle(Input::LateAnswers(&answers)).disqualification.is_none() {
-                self.report(asked).await;
+            let late = self.report_targets().into_iter().filter(|id| !asked.contains(id)).collect();
+            let responses = self.fetch_peer_records(late).await;
+            asked.extend(responses.keys());
+            if self.handle(Input::LateResponses(&responses)).disqualification.is_none() {
+                self.report_progress_to_replicas(asked).await;
             }
         }
         if view.leader().is_none() {
-            // The others may be barred from voting, or know later voters. `/readyz` says so.
-            let round = self.ask_members().await;
-            self.handle(Input::Answers(&round));
+            // Find out whether other voters are disqualified or know a later membership, so that `/readyz` can explain
+            // why there is no leader.
+            let round = self.query_members().await;
+            self.handle(Input::Responses(&round));
         }
     }
 
     fn count_full_disks(&self) {
         let Context { view, storage, .. } = &self.context;
-        view.full_disks.count(view.me(), storage.disk().borrow().is_full(), &view.voters());
+        view.full_disks.recount(view.me(), storage.disk().borrow().is_full(), &view.voters());
     }
 
-    /// Reports how far this node has come, to the replicas that were asked before.
-    async fn report(&self, asked: &BTreeSet<Uuid>) {
+    /// Reports this node's progress to the replicas that it has already queried.
+    async fn report_progress_to_replicas(&self, asked: &BTreeSet<Uuid>) {
         let Context { view, storage, calls, .. } = &self.context;
-        let Some(mark) = self.on_disk().await else { return };
+        let Some(mark) = self.fsynced_progress().await else { return };
         let report = &DiskReport { mark, full: storage.disk().borrow().is_full() };
-        join_all(self.replicas().into_iter().filter(|id| asked.contains(id)).map(|id| async move {
-            if let Ok(Answer::Report { full }) =
-                calls.call(id, Call::Report(report.clone()), CALL_TIMEOUT.max(view.natural_silence())).await
+        join_all(self.report_targets().into_iter().filter(|id| asked.contains(id)).map(|id| async move {
+            if let Ok(Response::Report { full }) =
+                calls.call(id, Call::Report(report.clone()), CALL_TIMEOUT.max(view.expected_delay())).await
             {
                 view.full_disks.note(id, full);
             }
@@ -238,50 +250,51 @@ impl Guard {
         .await;
     }
 
-    /// Takes in the report of another replica. Returns whether this node's disk is full.
+    /// Handles the report of another replica. Returns whether this node's disk is full.
     pub(in crate::raft) async fn handle_report(&self, from: Uuid, report: DiskReport) -> bool {
         let Context { view, storage, .. } = &self.context;
         if view.is_replica(from) {
             view.full_disks.note(from, report.full);
             self.count_full_disks();
-            self.memory.note(from, report.mark).await;
+            self.witness.note(from, report.mark).await;
         }
         storage.disk().borrow().is_full()
     }
 
-    /// Returns this node's memory of another one, and its view of the cluster.
+    /// Returns what this node has recorded about node `id`, together with this node's view of the membership.
     pub(in crate::raft) fn record_of(&self, id: Uuid) -> PeerRecord {
         let view = &self.context.view;
         let voters = view.voters();
         let eligibility = self.eligibility.borrow().clone();
-        // Only up to the commit index: a follower never drops a committed entry that it has acknowledged.
+        // Cap the acknowledged index at the commit index. A follower may legitimately truncate uncommitted entries, but
+        // never committed ones.
         let matched = view.matched().get(&id).copied().flatten().unwrap_or(0);
         PeerRecord {
-            mark: self.memory.get(id),
+            mark: self.witness.get(id),
             acknowledged: matched.min(view.raft_metrics().committed_index),
             votes: voters.contains(&view.me()) && eligibility.disqualification.is_none(),
             confirmed: eligibility.may_vote,
             leads: view.leads(),
             membership_index: view.membership_index(),
             voters: voters.into_iter().collect(),
-            removed: view.may_go(id),
+            removed: view.may_leave(id),
         }
     }
 
-    /// Another node says that this one was removed. Any node can reach the peer port, so this one believes only a
-    /// majority of the voters.
+    /// Verifies another node's claim that this node was removed. Any node can reach the peer port, so only a majority
+    /// of the voters is trusted.
     pub(in crate::raft) async fn check_removal(&self, says: Uuid) {
         let Ok(_alone) = self.checks_removal.try_lock() else { return };
         let view = &self.context.view;
-        if view.is_removed(view.me()) || is_removed(&self.ask_members().await) {
+        if view.is_removed(view.me()) || is_removed(&self.query_members().await) {
             self.handle(Input::Removed);
         } else {
-            log::warn!("{says} says that this node was removed; a majority of the voters does not say so");
+            log::warn!("{says} claims that this node was removed, but no majority of the voters confirms that");
         }
     }
 
-    /// Asks the other voters, and the live nodes that belong to this cluster.
-    async fn ask_members(&self) -> Round {
+    /// Queries the other voters, and the live nodes that belong to this cluster.
+    async fn query_members(&self) -> Round {
         let view = &self.context.view;
         let me = view.me();
         let voters = view.voters();
@@ -294,7 +307,8 @@ impl Guard {
             })
         };
         let others = member_list.members.keys().filter(|id| !voters.contains(id) && ours(id)).take(MAX_ASKED);
-        let answers = self.ask(voters.iter().chain(others).copied().filter(|id| *id != me).collect()).await;
+        let responses =
+            self.fetch_peer_records(voters.iter().chain(others).copied().filter(|id| *id != me).collect()).await;
         let member_list = view.member_list();
         let foreign_nodes = member_list.members.values().filter_map(|entry| {
             let foreign = entry.state == MemberState::Alive && entry.metadata.cluster_id != view.cluster_id();
@@ -302,102 +316,107 @@ impl Guard {
         });
         Round {
             me,
-            stamp: self.stamp(),
+            incarnation: self.incarnation(),
             voters: view.voters(),
             membership_index: view.membership_index(),
-            answers,
+            responses,
             foreign_nodes: foreign_nodes.collect(),
         }
     }
 
-    async fn ask(&self, ids: Vec<Uuid>) -> BTreeMap<Uuid, PeerRecord> {
+    async fn fetch_peer_records(&self, ids: Vec<Uuid>) -> BTreeMap<Uuid, PeerRecord> {
         let ask = |id: Uuid| async move {
             match self.context.calls.call(id, Call::Recall, CALL_TIMEOUT).await {
-                Ok(Answer::Recall(record)) => Some((id, record)),
+                Ok(Response::Recall(record)) => Some((id, record)),
                 Ok(_) | Err(_) => None,
             }
         };
         join_all(ids.into_iter().map(ask)).await.into_iter().flatten().collect()
     }
 
-    /// Asks nodes of other clusters whether their cluster replaced this one. After a [recovery](crate::startup::recovery) from
-    /// one disk, the nodes that were given up may return, and must not go on beside the new cluster. One answer is
-    /// enough: it costs a vote until the next restart, and no data.
-    async fn ask_foreign_nodes(&self, foreign_nodes: &mut ForeignNodes) {
+    /// Asks nodes of other clusters whether their cluster has replaced this one. After a
+    /// [recovery](crate::startup::recovery) from one disk, the abandoned nodes may return, and must not keep running
+    /// next to the new cluster. One response is trusted, because a false one only costs a vote until the next restart,
+    /// and no data.
+    async fn check_if_cluster_replaced(&self, foreign_nodes: &mut ForeignNodes) {
         let Context { view, peers, .. } = &self.context;
         let Some(own) = view.cluster_id() else { return };
         let ids = {
             let member_list = view.member_list();
-            let foreign = member_list
-                .members
-                .iter()
-                .filter(|(_, entry)| entry.state == MemberState::Alive && entry.metadata.is_of_another(Some(own)));
+            let foreign = member_list.members.iter().filter(|(_, entry)| {
+                entry.state == MemberState::Alive && entry.metadata.is_in_other_cluster(Some(own))
+            });
             foreign.map(|(id, _)| *id).take(MAX_FOREIGN_NODES).collect()
         };
         if !foreign_nodes.are_due(&ids) {
             return;
         }
         let ask = |id: Uuid| timeout(CONNECT_TIMEOUT, peers.connect(id, CALL_STREAM));
-        for answer in join_all(ids.into_iter().map(ask)).await {
-            if let Ok(Err(ConnectError::Replaced { by, ago })) = answer {
+        for response in join_all(ids.into_iter().map(ask)).await {
+            if let Ok(Err(ConnectError::Replaced { by, ago })) = response {
                 self.handle(Input::Replaced { own, by, ago: Duration::from_secs(ago) });
             }
         }
     }
 
-    /// A node that must not vote must not lead either. But its own vote is missing in the next election, so it leads on
-    /// until the others are a majority without it.
-    async fn give_up_the_lead(&self) {
+    /// Transfers the leadership, because a node that must not vote must not lead either. Its vote will be missing in
+    /// the next election, so it stays the leader until the other voters form a quorum without it.
+    async fn give_up_leadership(&self) {
         let Context { view, transfer, .. } = &self.context;
         let voters = view.voters();
-        let others = voters.iter().filter(|id| **id != view.me() && view.reached(**id)).count();
+        let others = voters.iter().filter(|id| **id != view.me() && view.acked_recently(**id)).count();
         if view.leads()
             && others * 2 > voters.len()
             && let Err(refusal) = transfer.to_best_successor().await
         {
-            log::warn!("the leadership was not handed over yet: {refusal}");
+            log::warn!("could not transfer the leadership yet: {refusal}");
         }
     }
 
-    /// The replicas that this node reports to.
-    fn replicas(&self) -> Vec<Uuid> {
+    /// Returns the replicas that this node reports to.
+    fn report_targets(&self) -> Vec<Uuid> {
         let view = &self.context.view;
         let member_list = view.member_list();
         let replicas = view.voters().into_iter().chain(view.learners());
         replicas.filter(|id| *id != view.me() && member_list.members.contains_key(id)).take(MAX_REPORTED).collect()
     }
 
-    /// The stamp of this node's present life; 0 before gossip knows it.
-    fn stamp(&self) -> u64 {
+    /// Returns this node's current incarnation, or 0 before gossip knows it.
+    fn incarnation(&self) -> u64 {
         let view = &self.context.view;
         view.member_list.borrow().members.get(&view.me()).map_or(0, |entry| entry.incarnation)
     }
 
-    /// How far this node has come, all of it synced. `None` if the disk does not answer.
-    async fn on_disk(&self) -> Option<Mark> {
+    /// Returns this node's progress once all of it is fsynced, or `None` if the disk does not respond in time.
+    async fn fsynced_progress(&self) -> Option<Mark> {
         let Context { view, storage, .. } = &self.context;
-        let stamp = self.stamp();
+        let incarnation = self.incarnation();
         let log = storage.log();
         let applied = view.raft.metrics().borrow_watched().last_applied.map(position);
         let index = applied.min(log.bounds().last).map_or(0, |position| position.index);
-        let mark = Mark { stamp, term: term(storage), index };
+        let mark = Mark { incarnation, term: saved_vote_term(storage), index };
         let (done, synced) = oneshot::channel();
         log.barrier(Box::new(move |result| {
             let _: Result<_, _> = done.send(result.is_ok());
         }));
-        matches!(timeout(CALL_TIMEOUT.max(view.natural_silence()), synced).await, Ok(Ok(true))).then_some(mark)
+        matches!(timeout(CALL_TIMEOUT.max(view.expected_delay()), synced).await, Ok(Ok(true))).then_some(mark)
     }
 }
 
-/// Nodes of other clusters, and when they were asked.
+/// The nodes of other clusters that were last queried, and when. Used to limit the rate of these queries.
 #[derive(Default)]
 struct ForeignNodes(Option<(Instant, BTreeSet<Uuid>)>);
 
 impl ForeignNodes {
-    /// Whether these are to be asked now: each second, and at once when others appear.
+    /// Returns whether to query these nodes now: once per second, and immediately when the set changes.
     fn are_due(&mut self, ids: &BTreeSet<Uuid>) -> bool {
-        let lately = |(at, asked): &(Instant, BTreeSet<Uuid>)| at.elapsed() < REPORT_INTERVAL && asked == ids;
-        if ids.is_empty() || self.0.as_ref().is_some_and(lately) {
+        if ids.is_empty() {
+            return false;
+        }
+        if let Some((at, asked)) = &self.0
+            && at.elapsed() < REPORT_INTERVAL
+            && asked == ids
+        {
             return false;
         }
         self.0 = Some((Instant::now(), ids.clone()));
@@ -406,7 +425,7 @@ impl ForeignNodes {
 }
 
 /// Returns when the members or the cluster change, or when it is time to ask again.
-async fn news_or_time(
+async fn wait_for_change_or_retry(
     member_list: &mut watch::Receiver<Arc<MemberList>>,
     cluster_id: &mut watch::Receiver<Option<Uuid>>,
 ) {
@@ -427,12 +446,12 @@ mod tests {
         let (joined, mut cluster) = watch::channel(None);
         member_list.send_replace(Arc::default());
         let begin = Instant::now();
-        news_or_time(&mut seen, &mut cluster).await;
+        wait_for_change_or_retry(&mut seen, &mut cluster).await;
         assert_eq!(begin.elapsed(), Duration::ZERO);
-        news_or_time(&mut seen, &mut cluster).await;
+        wait_for_change_or_retry(&mut seen, &mut cluster).await;
         assert!(begin.elapsed() >= ASK_INTERVAL, "the same news again");
         drop((member_list, joined));
-        news_or_time(&mut seen, &mut cluster).await;
+        wait_for_change_or_retry(&mut seen, &mut cluster).await;
         assert!(begin.elapsed() >= ASK_INTERVAL * 2, "there will be no more news");
     }
 }

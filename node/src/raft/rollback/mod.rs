@@ -1,7 +1,7 @@
 //! The rollback guard: a node whose disk went back in time must not vote, acknowledge entries or lead.
 //!
-//! A restored backup or an old image of a disk has forgotten votes and acknowledged entries. Only the other nodes can
-//! tell. So each voter reports how far it has come, and the others keep that on their own disks.
+//! A restored backup or an old disk image has forgotten votes and acknowledged entries, which only the other nodes can
+//! detect. So each voter reports its progress, and the other nodes store the reports on their own disks.
 //!
 //! ```text
 //!   before it votes:  Recall ---> every member that it reaches  "what do you remember of me?"
@@ -9,24 +9,22 @@
 //!   each second:      Report ---> every other replica           "this is on my disk": kept there, in `witness`
 //! ```
 //!
-//! - A report contains only what was synced: the stamp of the life, the term of the vote, the last committed entry. On
-//!   an intact disk, none of these ever goes back.
-//! - A node asks each peer before its first report there. So no answer speaks of the life that asks.
+//! - A report only contains what was fsynced: the gossip incarnation, the term of the vote, and the last committed
+//!   entry. On an intact disk, none of these ever decreases.
+//! - A node queries each peer before it first reports to that peer, so a response never reflects the node's current
+//!   incarnation.
 //!
-//! [`core`] decides, [`verdict`] holds its rules, [`memory`] the file, and [`guard`] connects them to the network.
+//! [`core`] is the state machine, [`verdict`] has its rules, [`witness`] stores the reports, and [`guard`] connects
+//! them to the network.
 
 mod core;
-mod disqualification;
 mod guard;
-mod memory;
 mod verdict;
+mod witness;
 
-pub use disqualification::Disqualification;
 pub use guard::Guard;
-pub(super) use guard::{Context, held};
-pub(super) use memory::{Mark, Memory};
-#[cfg(any(test, feature = "fuzzing"))]
-pub(super) use memory::{a_file, take_any};
+pub(super) use guard::{Context, read_disk_progress};
 pub use verdict::{Others, Registries};
-
-pub use self::core::Eligibility;
+pub(super) use witness::Witness;
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) use witness::{fuzz_decode, sample_file};

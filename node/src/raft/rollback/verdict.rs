@@ -1,13 +1,14 @@
-//! Whether a starting node may vote: a function of what its disk holds, what other members remember of it, and which
-//! other members there may be.
+//! Decides whether a starting node may vote, based on its own disk, the records that other members have of it, and
+//! which other members may exist.
 //!
-//! 1. A member remembers more of this node than its disk holds: the disk was rolled back. The node never votes again.
-//! 2. A majority of the voters (this node counts) has answered, or one that votes by now, and none remembers more: the
-//!    node votes. One voter that has just started itself is not enough, because its own disk may be an old copy that
-//!    remembers too little.
-//! 3. This node is the only voter that its disk knows:
-//!    - If there is no sign of other members, it votes at once.
-//!    - If a member of its cluster answers and knows no later membership, it votes.
+//! 1. If a member has recorded more progress for this node than its disk has, the disk was rolled back. The node never
+//!    votes again.
+//! 2. If a quorum of the voters (including this node) or one confirmed voter has responded, and none has recorded more
+//!    progress, the node votes. A single unconfirmed voter is not enough, because its own disk may be an old copy with
+//!    outdated records.
+//! 3. If this node is the only voter according to its disk:
+//!    - If there is no sign of other members, it votes immediately.
+//!    - If a member of its cluster responds and knows no later membership, it votes.
 //!    - If it remembers others and reaches none, it votes after [`LONE_WAIT`].
 //!    - If a registry lists a live member, or a member knows of other voters, it waits for these without a time limit.
 //! 4. Otherwise it waits.
@@ -17,54 +18,54 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::memory::Mark;
+use crate::raft::wire::Mark;
 use crate::raft::wire::PeerRecord;
 
-/// How long a lone voter looks for the members that it remembers before it goes on alone. Well beyond the lease of a
-/// registration, so that the registry has answered before, and beyond a restart of the others.
+/// How long a single voter looks for the members that it remembers before it continues alone. This is much longer than
+/// a registration's lease, so the registry has responded by then, and longer than a restart of the other nodes.
 pub(crate) const LONE_WAIT: Duration = Duration::from_secs(20);
 
-/// Other members that joining found out about, apart from gossip.
+/// What the join procedure knows about other members, apart from gossip.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Others {
-    /// Peer ports of the last life and of `--join`.
+    /// The peer addresses from the previous run and from `--join`.
     pub remembered: Vec<String>,
-    /// The answer of the registries.
+    /// Whether the registries list other members of this node's cluster.
     pub registries: Registries,
 }
 
-/// The answer of the registries to the question whether this node's cluster has other members.
+/// What the registries report about other members of this node's cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Registries {
     /// No registry is configured.
     Unnamed,
-    /// None has answered since the start.
+    /// No registry has responded since this node started.
     Silent,
-    /// They list no other live member.
+    /// The registries list no other live member.
     Nobody,
-    /// They list another live member.
+    /// A registry lists another live member.
     Listed,
 }
 
-/// This node's knowledge after one round of questions to the other members.
+/// What this node knows after one round of `Recall` requests to the other members.
 #[derive(Debug)]
 pub(super) struct Round {
     pub(super) me: Uuid,
-    /// The stamp of this node's present life; 0 before gossip knows it.
-    pub(super) stamp: u64,
-    /// The voters by this node's own log, and the index of the entry that says so.
+    /// This node's current incarnation, or 0 before gossip knows it.
+    pub(super) incarnation: u64,
+    /// The voters according to this node's log. `membership_index` is the index of that membership entry.
     pub(super) voters: BTreeSet<Uuid>,
     pub(super) membership_index: Option<u64>,
-    /// The members that answered.
-    pub(super) answers: BTreeMap<Uuid, PeerRecord>,
-    /// Peer ports of live nodes that belong to other clusters.
+    /// The responses, by member.
+    pub(super) responses: BTreeMap<Uuid, PeerRecord>,
+    /// The peer addresses of live nodes that belong to other clusters.
     pub(super) foreign_nodes: BTreeSet<String>,
 }
 
 impl Round {
-    /// The voters by the latest membership that is known: from this node's own log, or from an answer.
+    /// Returns the voters of the latest known membership, from this node's log or from a response.
     pub(super) fn latest_voters(&self) -> BTreeSet<Uuid> {
-        let later = self.answers.values().filter(|record| record.membership_index > self.membership_index);
+        let later = self.responses.values().filter(|record| record.membership_index > self.membership_index);
         let latest = later.max_by_key(|record| record.membership_index);
         latest.map_or_else(|| self.voters.clone(), |latest| latest.voters.iter().copied().collect())
     }
@@ -75,56 +76,65 @@ impl Round {
 pub(super) enum Verdict {
     /// The node may not vote yet. The text gives the reason.
     Wait(String),
-    /// The node may vote. There is a warning if only a time limit allows it.
+    /// The node may vote. Contains a warning if that is only because a timeout has expired.
     Vote(Option<String>),
-    /// The disk was rolled back; for people.
+    /// The disk was rolled back. The text gives the evidence.
     RolledBack(String),
 }
 
-/// `held` is what the disk held when this node began to ask, and `waited` the time since.
-pub(super) fn check(round: &Round, held: Mark, others: Option<&Others>, waited: Duration) -> Verdict {
-    if let Some(why) = round.answers.iter().find_map(|(id, record)| newer(held, *id, record)) {
+/// Decides whether this node may vote, using the rules in the module documentation. `on_disk` is what the disk
+/// contained when this node started to query its peers, and `waited` is the time since then.
+pub(super) fn check(round: &Round, on_disk: Mark, others: Option<&Others>, waited: Duration) -> Verdict {
+    // Rule 1: one member that has recorded more progress than the disk contains is enough to detect a rollback.
+    if let Some(why) = round.responses.iter().find_map(|(id, record)| rollback_evidence(on_disk, *id, record)) {
         return Verdict::RolledBack(why);
     }
+
+    // Rule 2: the disk is current if a quorum has responded, or one voter whose own disk is confirmed to be current.
     let latest = round.latest_voters();
-    let heard = round.answers.keys().filter(|id| **id != round.me && latest.contains(id)).count();
+    let heard = round.responses.keys().filter(|id| **id != round.me && latest.contains(id)).count();
     let majority = heard > 0 && (heard + usize::from(latest.contains(&round.me))) * 2 > latest.len();
     let votes = |(id, record): (&Uuid, &PeerRecord)| *id != round.me && record.confirmed && record.votes;
-    if majority || round.answers.iter().any(votes) {
+    if majority || round.responses.iter().any(votes) {
         return Verdict::Vote(None);
     }
+
+    // Rules 3 and 4: only a single voter may continue without other voters.
     if round.voters.len() != 1 || !round.voters.contains(&round.me) {
         let text = "this node has just started and has not heard from enough of the other voters of its cluster yet";
         return Verdict::Wait(text.to_owned());
     }
-    check_lone(round, others, waited)
+    check_single_voter(round, others, waited)
 }
 
-/// Says why the disk was rolled back, if a member remembers more of this node than the disk holds.
-pub(super) fn newer(held: Mark, id: Uuid, record: &PeerRecord) -> Option<String> {
+/// Returns the evidence of a rollback if a member has recorded more progress for this node than its disk has.
+pub(super) fn rollback_evidence(on_disk: Mark, id: Uuid, record: &PeerRecord) -> Option<String> {
     let theirs = record.mark;
     let index = theirs.index.max(record.acknowledged);
-    let what = if theirs.stamp > held.stamp {
-        format!("a later life of this node (stamp {}) than its disk knows ({})", theirs.stamp, held.stamp)
-    } else if theirs.term > held.term {
-        format!("a later vote of this node (term {}) than its disk holds ({})", theirs.term, held.term)
-    } else if index > held.index {
-        format!("that this node had committed entry {index} on its disk, which ends at {}", held.index)
+    let what = if theirs.incarnation > on_disk.incarnation {
+        format!(
+            "a later incarnation of this node ({}) than its disk knows ({})",
+            theirs.incarnation, on_disk.incarnation
+        )
+    } else if theirs.term > on_disk.term {
+        format!("a later vote of this node (term {}) than its disk holds ({})", theirs.term, on_disk.term)
+    } else if index > on_disk.index {
+        format!("that this node had committed entry {index} on its disk, which ends at {}", on_disk.index)
     } else {
         return None;
     };
     Some(format!("{id} remembers {what}"))
 }
 
-fn check_lone(round: &Round, others: Option<&Others>, waited: Duration) -> Verdict {
-    let wait = |why: &str| Verdict::Wait(format!("by its disk this node is the only voter of its cluster, but {why}"));
+fn check_single_voter(round: &Round, others: Option<&Others>, waited: Duration) -> Verdict {
+    let wait = |why: &str| Verdict::Wait(format!("this node is the only voter according to its disk, but {why}"));
     let Some(others) = others else {
         return wait("it does not know yet whether there are others");
     };
     if knows_later_voters(round) {
         return wait("a member knows of other voters since; it waits for one of those");
     }
-    if !round.answers.is_empty() {
+    if !round.responses.is_empty() {
         return Verdict::Vote(None);
     }
     let remembers_members = others.remembered.iter().any(|address| !round.foreign_nodes.contains(address));
@@ -136,11 +146,11 @@ fn check_lone(round: &Round, others: Option<&Others>, waited: Duration) -> Verdi
         Registries::Unnamed | Registries::Silent | Registries::Nobody => {}
     }
     if waited < LONE_WAIT {
-        return wait("there may be others, and it looks for them first; it goes on alone if it reaches none");
+        return wait("there may be others, so it looks for them first; it continues alone if it reaches none");
     }
     Verdict::Vote(Some(format!(
-        "by its disk this node is the only voter of its cluster, and none of the other members was reached within \
-         {LONE_WAIT:?}: it goes on alone"
+        "this node is the only voter according to its disk, and it reached none of the other members within \
+         {LONE_WAIT:?}: it continues alone"
     )))
 }
 
@@ -149,30 +159,30 @@ pub(super) fn knows_later_voters(round: &Round) -> bool {
     let later = |record: &PeerRecord| {
         record.membership_index > round.membership_index && record.voters.iter().any(|id| *id != round.me)
     };
-    round.answers.values().any(later)
+    round.responses.values().any(later)
 }
 
-/// Whether the cluster can do without this node and its data: another node leads, and a majority of its voters has
-/// answered, this node not counted. Otherwise the others could not even replace it.
-pub(super) fn goes_on_without(round: &Round) -> bool {
-    let there = |id: &Uuid| *id != round.me && round.answers.get(id).is_some_and(|record| record.votes);
+/// Whether the cluster works without this node and its data: another node is the leader, and a quorum of its voters has
+/// responded, not counting this node. Otherwise the other nodes could not even replace it.
+pub(super) fn cluster_works_without_me(round: &Round) -> bool {
+    let there = |id: &Uuid| *id != round.me && round.responses.get(id).is_some_and(|record| record.votes);
     let enough = |leader: &PeerRecord| leader.voters.iter().filter(|id| there(id)).count() * 2 > leader.voters.len();
-    round.answers.iter().any(|(id, record)| *id != round.me && record.leads && enough(record))
+    round.responses.iter().any(|(id, record)| *id != round.me && record.leads && enough(record))
 }
 
-/// The voters that must not vote, by their own answers.
+/// Returns the voters that report themselves as disqualified.
 pub(super) fn barred(round: &Round) -> BTreeSet<Uuid> {
     let voters = round.latest_voters();
-    let barred = round.answers.iter().filter(|(id, record)| !record.votes && voters.contains(id));
+    let barred = round.responses.iter().filter(|(id, record)| !record.votes && voters.contains(id));
     barred.map(|(id, _)| *id).collect()
 }
 
-/// Whether too few voters are left to elect a leader without this node and those that are barred.
+/// Whether too few voters are left to elect a leader without this node and the disqualified voters.
 pub(super) fn leaves_no_majority(round: &Round) -> bool {
     let voters = round.latest_voters();
     let barred = barred(round);
     let able = voters.iter().filter(|id| **id != round.me && !barred.contains(id)).count();
-    !round.answers.is_empty() && able * 2 <= voters.len()
+    !round.responses.is_empty() && able * 2 <= voters.len()
 }
 
 /// Whether a majority of the latest voters, this node not counted, says that this node was removed.
@@ -180,7 +190,7 @@ pub(super) fn is_removed(round: &Round) -> bool {
     let voters = round.latest_voters();
     let others = voters.iter().filter(|id| **id != round.me).count();
     let agrees = |(id, record): &(&Uuid, &PeerRecord)| record.removed && **id != round.me && voters.contains(id);
-    round.answers.iter().filter(agrees).count() * 2 > others
+    round.responses.iter().filter(agrees).count() * 2 > others
 }
 
 #[cfg(test)]
@@ -189,26 +199,26 @@ mod tests {
 
     const ME: Uuid = Uuid::from_u128(1);
     const OTHER: Uuid = Uuid::from_u128(2);
-    const HELD: Mark = Mark { stamp: 10, term: 3, index: 50 };
+    const HELD: Mark = Mark { incarnation: 10, term: 3, index: 50 };
 
     fn says(mark: Mark) -> PeerRecord {
         PeerRecord { mark, ..PeerRecord::default() }
     }
 
-    fn round(voters: &[Uuid], answers: &[(Uuid, PeerRecord)]) -> Round {
+    fn round(voters: &[Uuid], responses: &[(Uuid, PeerRecord)]) -> Round {
         Round {
             me: ME,
-            stamp: 0,
+            incarnation: 0,
             voters: voters.iter().copied().collect(),
             membership_index: Some(1),
-            answers: answers.iter().cloned().collect(),
+            responses: responses.iter().cloned().collect(),
             foreign_nodes: BTreeSet::new(),
         }
     }
 
     fn ask(
         voters: &[Uuid],
-        answers: &[(Uuid, PeerRecord)],
+        responses: &[(Uuid, PeerRecord)],
         others: Option<(Registries, bool)>,
         waited: Duration,
     ) -> Verdict {
@@ -216,7 +226,7 @@ mod tests {
             remembered: if somebody { vec!["10.0.0.2:1".to_owned()] } else { Vec::new() },
             registries,
         });
-        check(&round(voters, answers), HELD, others.as_ref(), waited)
+        check(&round(voters, responses), HELD, others.as_ref(), waited)
     }
 
     fn waits(verdict: &Verdict) -> bool {
@@ -225,7 +235,7 @@ mod tests {
 
     #[test]
     fn a_member_that_remembers_more_reveals_a_rollback() {
-        for more in [Mark { stamp: 11, ..HELD }, Mark { term: 4, ..HELD }, Mark { index: 51, ..HELD }] {
+        for more in [Mark { incarnation: 11, ..HELD }, Mark { term: 4, ..HELD }, Mark { index: 51, ..HELD }] {
             for voters in [&[ME][..], &[ME, OTHER], &[]] {
                 let verdict = ask(voters, &[(OTHER, says(more))], None, Duration::ZERO);
                 assert!(matches!(verdict, Verdict::RolledBack(_)), "{more:?}: {verdict:?}");
@@ -233,7 +243,7 @@ mod tests {
         }
         let leader = PeerRecord { acknowledged: 51, ..says(HELD) };
         assert!(matches!(ask(&[ME, OTHER], &[(OTHER, leader)], None, Duration::ZERO), Verdict::RolledBack(_)));
-        for no_more in [HELD, Mark::default(), Mark { stamp: 9, term: 2, index: 49 }] {
+        for no_more in [HELD, Mark::default(), Mark { incarnation: 9, term: 2, index: 49 }] {
             let verdict = ask(&[ME, OTHER], &[(OTHER, says(no_more))], None, Duration::ZERO);
             assert_eq!(verdict, Verdict::Vote(None));
         }
@@ -280,10 +290,10 @@ mod tests {
     }
 
     #[test]
-    fn data_that_the_others_need_is_not_set_aside() {
+    fn data_that_the_others_need_is_not_quarantined() {
         let [a, b, c] = [2, 3, 4].map(Uuid::from_u128);
         let voter = |leads, votes, voters: &[Uuid]| PeerRecord { leads, votes, voters: voters.to_vec(), ..says(HELD) };
-        let without = |answers: &[(Uuid, PeerRecord)]| goes_on_without(&round(&[ME], answers));
+        let without = |responses: &[(Uuid, PeerRecord)]| cluster_works_without_me(&round(&[ME], responses));
         let two = [ME, a];
         assert!(!without(&[(a, voter(true, true, &two))]), "the other one of two leads with this node's vote");
         let three = [ME, a, b];
@@ -299,8 +309,8 @@ mod tests {
     fn old_copies_can_leave_no_majority() {
         let [a, b] = [2, 3].map(Uuid::from_u128);
         let says = |votes| PeerRecord { votes, ..says(HELD) };
-        let of = |answers: &[(Uuid, PeerRecord)]| {
-            let round = round(&[ME, a, b], answers);
+        let of = |responses: &[(Uuid, PeerRecord)]| {
+            let round = round(&[ME, a, b], responses);
             (barred(&round).len(), leaves_no_majority(&round))
         };
         assert_eq!(of(&[]), (0, false), "the others may be down");
@@ -314,7 +324,7 @@ mod tests {
         let [a, b, non_member] = [2, 3, 9].map(Uuid::from_u128);
         let voters = [ME, a, b];
         let says = |removed| PeerRecord { removed, membership_index: Some(1), voters: vec![ME, a, b], ..says(HELD) };
-        let removed = |answers: &[(Uuid, PeerRecord)]| is_removed(&round(&voters, answers));
+        let removed = |responses: &[(Uuid, PeerRecord)]| is_removed(&round(&voters, responses));
         assert!(!removed(&[]), "no answer");
         assert!(!removed(&[(a, says(true))]), "one of two others");
         assert!(!removed(&[(a, says(true)), (b, says(false))]));

@@ -1,4 +1,4 @@
-//! Leases. The log has their grants, and the leader keeps their time.
+//! Lease operations. Grants go through the Raft log, but only the leader tracks the remaining time.
 
 use std::time::Duration;
 
@@ -26,17 +26,17 @@ impl Keyspace {
         }
     }
 
-    /// Starts the time of a lease again, and returns its time to live. After an error, it may have been renewed.
+    /// Renews a lease and returns its TTL. The lease may have been renewed even if this fails.
     pub async fn renew(&self, id: LeaseId, timeout: Duration) -> Result<Duration, ReadError> {
-        Ok(self.ask_lessor(LeaseCall { id, renew: true }, Instant::now() + timeout).await?.ttl)
+        Ok(self.send_lease_call_to_leader(LeaseCall { id, renew: true }, Instant::now() + timeout).await?.ttl)
     }
 
-    /// The time of a lease.
+    /// Returns a lease's TTL and remaining time.
     pub async fn lease_time(&self, id: LeaseId, timeout: Duration) -> Result<LeaseTime, ReadError> {
-        self.ask_lessor(LeaseCall { id, renew: false }, Instant::now() + timeout).await
+        self.send_lease_call_to_leader(LeaseCall { id, renew: false }, Instant::now() + timeout).await
     }
 
-    /// The time of a lease, and up to `limit` of its keys.
+    /// Returns a lease's TTL and remaining time, and up to `limit` of its keys.
     pub async fn lease(
         &self,
         id: LeaseId,
@@ -51,19 +51,22 @@ impl Keyspace {
         Ok((time, self.disk.run(deadline, keys).await?.ok_or(Rejection::NoLease(id))?))
     }
 
-    /// All leases. The read is linearizable.
+    /// Lists all leases with a linearizable read.
     pub async fn leases(&self, timeout: Duration) -> Result<Vec<LeaseId>, ReadError> {
         self.linearize(Instant::now() + timeout).await?;
         Ok(self.local_leases())
     }
 
-    /// The leases in this node's copy.
+    /// Returns the leases in this node's copy.
     pub(crate) fn local_leases(&self) -> Vec<LeaseId> {
         self.state.lessor().ids()
     }
 
-    async fn ask_lessor(&self, call: LeaseCall, deadline: Instant) -> Result<LeaseTime, ReadError> {
+    async fn send_lease_call_to_leader(&self, call: LeaseCall, deadline: Instant) -> Result<LeaseTime, ReadError> {
         self.wait_for_history(deadline).await?;
-        Ok(self.ask_leader(deadline, || self.leases.ask(call)).await?.ok_or(Rejection::NoLease(call.id))?)
+        Ok(self
+            .call_leader_with_retries(deadline, || self.leases.ask(call))
+            .await?
+            .ok_or(Rejection::NoLease(call.id))?)
     }
 }

@@ -1,5 +1,5 @@
-//! The log keyspace, as every protocol uses it. This file has the parts that writes, reads and leases share: the state
-//! of this node, and the retries while there is no leader.
+//! The Raft-replicated keyspace (`/kv`), shared by all client protocols. This file holds what writes, reads and leases
+//! have in common: checks of this node's state, and retries while there is no leader.
 
 mod arrivals;
 mod leases;
@@ -30,24 +30,24 @@ use crate::storage::disk_reads::DiskReads;
 use crate::storage::state::{History, Progress, State};
 use crate::trace::{self, Phase};
 
-/// The pause before a request tries again whose leader refused it or was not reached.
+/// The delay before retrying a request that the leader refused or never received.
 const RETRY: Duration = Duration::from_millis(20);
-/// The pause grows by [`RETRY`] for every 256 requests that wait, up to [`RETRY_CROWDED`]. Thousands of requests that
-/// tried every 20 ms would slow down the election that they wait for.
-const CROWD: u32 = 256;
-const RETRY_CROWDED: Duration = Duration::from_secs(1);
-/// A node that stops gives its cleanups 2 s, as it does its requests.
+/// The delay grows by [`RETRY`] for every 256 waiting requests, up to [`MAX_RETRY`]. Otherwise, thousands of requests
+/// retrying every 20 ms would slow down the election that they are waiting for.
+const WAITERS_PER_STEP: u32 = 256;
+const MAX_RETRY: Duration = Duration::from_secs(1);
+/// The shutdown grace period for cleanup tasks, which is the same as for requests.
 const CLEANUP_GRACE: Duration = Duration::from_secs(2);
 
 /// How often the leader checks whether it may raise the cluster version.
 const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The time for one attempt to raise it.
+/// The timeout for one attempt to raise the cluster version.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The reason why a node that stops refuses a request.
+/// The error message for requests that are refused during shutdown.
 pub(crate) const STOPPING: &str = "this node is stopping; use another one";
 
-/// The log keyspace of this node.
+/// This node's interface to the Raft-replicated keyspace (`/kv`).
 #[derive(Debug)]
 pub struct Keyspace {
     view: Arc<ClusterView>,
@@ -60,27 +60,29 @@ pub struct Keyspace {
     progress: watch::Receiver<Progress>,
     /// Whether this node had data when it started.
     had_data: bool,
-    /// True once the node stops. Waiting requests then end.
+    /// Set when shutdown begins, which ends all waiting requests.
     stopping: watch::Sender<bool>,
-    /// The tasks that clean up after calls. They run on `runtime`, which outlives the threads of the client port.
+    /// The tasks that undo the effects of cancelled lock requests. They run on `runtime`, which outlives the threads of
+    /// the client port.
     cleanups: TaskTracker,
     runtime: Handle,
-    /// This node's own session, for writes that came without a session or a key.
+    /// This node's retry session. It deduplicates the writes of clients that sent neither a session nor an idempotency
+    /// key.
     session: Arc<Session>,
     arrivals: Arrivals,
-    /// The number of requests that pause before they try again.
+    /// The number of requests that are waiting to retry.
     retrying: AtomicU32,
     _tasks: [AbortOnDropHandle<()>; 3],
 }
 
 impl Keyspace {
-    /// The keyspace that this engine replicates. Must be called within a tokio runtime.
+    /// Creates the keyspace and starts its background tasks. Must be called within a tokio runtime.
     pub fn new(replication: &Replication, storage: &Storage) -> Self {
         let state = storage.state().clone();
         let watches = Arc::new(Watches::new(state.clone()));
         let retention =
             retention::run(replication.view.clone(), replication.proposer.clone(), state.clone(), storage.disk());
-        let upgrade = raise_version(replication.view.clone(), replication.proposer.clone());
+        let upgrade = raise_cluster_version_when_ready(replication.view.clone(), replication.proposer.clone());
         let tasks = [tokio::spawn(watches.clone().dispatch()), tokio::spawn(retention), tokio::spawn(upgrade)];
         let progress = state.progress();
         let arrivals = Arrivals::follow(progress.clone());
@@ -105,43 +107,44 @@ impl Keyspace {
         }
     }
 
-    /// The last revision that this node has applied.
+    /// Returns the last revision that this node has applied.
     pub fn revision(&self) -> u64 {
         self.progress.borrow().revision
     }
 
-    /// The extent of the history on this node; `None` before it has begun.
+    /// Returns the range of revisions that this node's history covers, or `None` if the history has not started yet.
     pub fn history(&self) -> Option<History> {
         self.progress.borrow().history
     }
 
-    /// The leader, if this node has heard it lately.
+    /// Returns the leader, if this node has heard from it recently.
     pub fn leader(&self) -> Option<Uuid> {
         self.view.leader()
     }
 
-    /// The cluster's wall-clock time.
+    /// Returns the cluster's wall-clock time.
     pub(crate) fn clock(&self) -> &Arc<ClusterClock> {
         &self.view.clock
     }
 
-    /// Follows the users and roles.
+    /// Subscribes to changes of the users and roles.
     pub fn users(&self) -> watch::Receiver<Arc<Users>> {
         self.state.users()
     }
 
-    /// The number of open watches.
+    /// Returns the number of open watches.
     pub fn watches(&self) -> usize {
         self.watches.count()
     }
 
-    /// The number of open watches on [arbitrary ranges](crate::model::Keys::is_arbitrary_range).
+    /// Returns the number of open watches on [arbitrary ranges](crate::model::Keys::is_arbitrary_range).
     pub fn arbitrary_range_watches(&self) -> usize {
         self.watches.arbitrary_ranges()
     }
 
-    /// Refuses a read before this node has received the data once, since every key would seem to be absent. Later the
-    /// node answers by itself, however long it was down, unless it has dropped its state for a snapshot.
+    /// Fails until this node has received the data for the first time, because every key would appear to be missing.
+    /// After that, the node serves local reads no matter how long it was down, unless it has dropped its state to make
+    /// room for a snapshot.
     pub fn has_data(&self) -> Result<(), ReadError> {
         self.state.check_not_dropped()?;
         if self.had_data || self.reads.has_caught_up() || self.view.leads() {
@@ -150,10 +153,11 @@ impl Keyspace {
         Err(ReadError::NotReady("this node has not received the data yet; use another one".to_owned()))
     }
 
-    /// False if this node may have missed changes of the users: it was down or cut off, or its disk is completely full.
+    /// Returns false if this node may have missed changes to the users, because it was down or partitioned, or its disk
+    /// is completely full.
     ///
-    /// Full disks can keep a node from catching up. Without authentication it does not try then, so that its clients can
-    /// delete keys, or learn why their writes fail.
+    /// Full disks can prevent a node from catching up. If authentication is disabled, this returns true in that case,
+    /// so that clients can still delete keys or find out why their writes fail.
     pub fn is_in_touch(&self) -> bool {
         if self.state.is_dropped() {
             return false;
@@ -162,23 +166,24 @@ impl Keyspace {
         if !is_stuck && self.reads.is_in_touch(&self.view) {
             return true;
         }
-        let is_full = is_stuck || self.view.leader().is_some_and(|leader| self.view.refuses_values(leader));
+        let is_full = is_stuck || self.view.leader().is_some_and(|leader| self.view.leader_refuses_values(leader));
         is_full && !self.users().borrow().enabled
     }
 
-    /// Catches up unless this node [is in touch](Self::is_in_touch).
+    /// Catches up with the leader, unless [`Self::is_in_touch`] shows that this node's list of users is already
+    /// current.
     pub async fn await_leader_contact(&self, timeout: Duration) -> Result<(), WriteError> {
         if self.is_in_touch() {
             return Ok(());
         }
         Box::pin(self.linearize(Instant::now() + timeout)).await.map_err(|error| match error {
-            ReadError::NoLeader(_) => WriteError::NoLeader(self.view.why_unanswered()),
+            ReadError::NoLeader(_) => WriteError::NoLeader(self.view.why_leader_unavailable()),
             ReadError::TooStale(why) | ReadError::NotReady(why) => WriteError::NotReady(why),
             error => error.into(),
         })
     }
 
-    /// Waits until the history has begun. The first leader of a new or restored cluster begins it.
+    /// Waits until the history has been started, which the first leader of a new or restored cluster does.
     pub async fn wait_for_history(&self, deadline: Instant) -> Result<(), ReadError> {
         if self.history().is_some() {
             return Ok(());
@@ -192,26 +197,26 @@ impl Keyspace {
             () = sleep_until(deadline) => {}
             stopping = self.stopped() => return Err(stopping),
         }
-        Err(ReadError::NotReady(format!("the history has not begun yet: {}", self.view.why_unanswered())))
+        Err(ReadError::NotReady(format!("the history has not begun yet: {}", self.view.why_leader_unavailable())))
     }
 
-    /// Ends waiting requests, and refuses later ones that would have to wait.
+    /// Signals shutdown: fails all waiting requests, and any later request that would have to wait.
     pub fn stop_waiting(&self) {
         self.stopping.send_replace(true);
     }
 
-    /// Whether [`Self::stop_waiting`] was called.
+    /// Returns whether [`Self::stop_waiting`] was called.
     pub(super) fn is_stopping(&self) -> bool {
         *self.stopping.borrow()
     }
 
-    /// Waits until the calls that [`Self::stop_waiting`] has ended have left the queues of their locks.
+    /// Waits until the calls cancelled by [`Self::stop_waiting`] have removed their keys from lock queues.
     pub async fn finish_cleanups(&self) {
         self.cleanups.close();
         self.cleanups.wait().await;
     }
 
-    /// Runs a task that outlives its call, until shortly after the node begins to stop.
+    /// Spawns a cleanup task that outlives its call. The task is cancelled shortly after shutdown begins.
     pub(super) fn spawn_cleanup(self: &Arc<Self>, cleanup: impl Future<Output = ()> + Send + 'static) {
         let keyspace = self.clone();
         let too_late = async move {
@@ -227,7 +232,7 @@ impl Keyspace {
         self.cleanups.spawn_on(task, &self.runtime);
     }
 
-    /// Waits until the node stops, and returns the error for requests that wait.
+    /// Waits until shutdown begins, and returns the error to give to waiting requests.
     pub async fn stopped(&self) -> ReadError {
         let mut stopping = self.stopping.subscribe();
         if stopping.wait_for(|stopping| *stopping).await.is_err() {
@@ -236,8 +241,8 @@ impl Keyspace {
         ReadError::NotReady(STOPPING.to_owned())
     }
 
-    /// Asks until a leader answers whom a majority confirms.
-    async fn ask_leader<T, F: Future<Output = Result<T, Refusal>>>(
+    /// Retries `ask` until it gets a response from a leader that a quorum has confirmed.
+    async fn call_leader_with_retries<T, F: Future<Output = Result<T, Refusal>>>(
         &self,
         deadline: Instant,
         ask: impl Fn() -> F,
@@ -246,75 +251,83 @@ impl Keyspace {
         let mut leadership = self.view.leadership();
         loop {
             if Instant::now() >= deadline {
-                return Err(ReadError::NoLeader(self.view.why_unanswered()));
+                return Err(ReadError::NoLeader(self.view.why_leader_unavailable()));
             }
             let leader = leadership.borrow_and_update().leader;
-            let answer = tokio::select! {
-                answer = timeout_at(deadline, ask()) => answer,
+            let response = tokio::select! {
+                response = timeout_at(deadline, ask()) => response,
                 stopping = self.stopped() => return Err(stopping),
             };
-            match answer {
+            match response {
                 Err(_) => return Err(ReadError::NoLeader("no majority confirmed the leader in time".to_owned())),
-                Ok(Ok(answer)) => return Ok(answer),
+                Ok(Ok(response)) => return Ok(response),
                 Ok(Err(Refusal::Overloaded)) => return Err(ReadError::Overloaded),
                 Ok(Err(_)) => {}
             }
-            if !self.may_retry(&mut leadership, leader, deadline).await {
+            if !self.wait_before_retry(&mut leadership, leader, deadline).await {
                 return Err(ReadError::NotReady(STOPPING.to_owned()));
             }
         }
     }
 
-    /// Waits before a request tries again that `leader` refused. False: the request has to end.
-    async fn may_retry<T>(&self, leadership: &mut watch::Receiver<T>, leader: Option<Uuid>, deadline: Instant) -> bool {
+    /// Waits before retrying a request that `leader` refused. Returns false if the request must fail instead.
+    async fn wait_before_retry<T>(
+        &self,
+        leadership: &mut watch::Receiver<T>,
+        leader: Option<Uuid>,
+        deadline: Instant,
+    ) -> bool {
         let _phase = trace::enter(Phase::Leaderless);
         tokio::select! {
-            // The channel closes when the engine has stopped, for example after a disk failure. Trying again would never
-            // pause.
+            // The channel closes when Raft has stopped, for example after a disk failure. Retrying would then spin.
             changed = leadership.changed() => changed.is_ok(),
-            () = self.pause(leader, deadline) => true,
+            () = self.sleep_retry_delay(leader, deadline) => true,
             _ = self.stopped() => false,
         }
     }
 
-    /// Without a leader, only a change of leadership helps, for which the caller waits too.
-    async fn pause(&self, leader: Option<Uuid>, deadline: Instant) {
+    /// Sleeps for the retry delay. Without a leader it sleeps until the deadline, because only a leadership change can
+    /// help, and the caller waits for that too.
+    async fn sleep_retry_delay(&self, leader: Option<Uuid>, deadline: Instant) {
         if leader.is_none() {
             return sleep_until(deadline).await;
         }
         let others = self.retrying.fetch_add(1, Ordering::Relaxed);
-        let _done = Retried(&self.retrying);
-        let pause = (RETRY * (1 + others / CROWD)).min(RETRY_CROWDED);
+        let _done = RetryGuard(&self.retrying);
+        let pause = (RETRY * (1 + others / WAITERS_PER_STEP)).min(MAX_RETRY);
         sleep_until((Instant::now() + pause).min(deadline)).await;
     }
 }
 
-/// Raises the cluster version once this node leads and all nodes know the newest one, as far as `--hold-version` allows.
-async fn raise_version(view: Arc<ClusterView>, proposer: Proposer) {
+/// Raises the cluster version when this node is the leader and all nodes support the newest version, as far as
+/// `--hold-version` allows.
+async fn raise_cluster_version_when_ready(view: Arc<ClusterView>, proposer: Proposer) {
     let mut leadership = view.leadership();
     while leadership.wait_for(|now| now.leader == Some(view.me())).await.is_ok() {
         if view.version() >= ClusterVersion::NEWEST {
             return;
         }
-        // A node that upgrades changes its version and its flag together, so check the flag after the versions.
-        let all_know_newest = view.all_know(ClusterVersion::NEWEST);
+        // An upgraded node announces its new version and `--hold-version` together. Read the versions first, so that
+        // `target_version` sees the flag of every node that counts as upgraded.
+        let all_know_newest = view.all_support(ClusterVersion::NEWEST);
         let target = view.target_version();
         if all_know_newest && view.version() < target {
             let raise = ClusterOperation::RaiseVersion(target);
-            // Without this time, the first write of an idle cluster could not be reverted by time.
+            // Also record the current time. Otherwise the first write after an idle period would have no earlier
+            // timestamp, and could not be reverted by time.
             let time = ClusterOperation::NoteTime(view.clock.now().as_secs());
-            // The next turn retries if this fails.
+            // The next iteration retries if this fails.
             let _: Result<_, _> =
-                proposer.propose_here(vec![raise.into(), time.into()], Instant::now() + VERSION_TIMEOUT).await;
+                proposer.propose_as_leader(vec![raise.into(), time.into()], Instant::now() + VERSION_TIMEOUT).await;
         }
         sleep(VERSION_POLL_INTERVAL).await;
     }
 }
 
-/// Ends a pause.
-struct Retried<'a>(&'a AtomicU32);
+/// Decrements the count of retrying requests when dropped.
+struct RetryGuard<'a>(&'a AtomicU32);
 
-impl Drop for Retried<'_> {
+impl Drop for RetryGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }

@@ -1,4 +1,4 @@
-//! Reads and watches. This node answers them, once its data is as fresh as the client wants.
+//! Reads and watches. This node serves them locally, once its data is as fresh as the client requires.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use crate::trace::{self, Phase};
 use crate::uptime::Uptime;
 
 impl Keyspace {
-    /// Reads a key, as it is or as it was at a revision. Waits up to `timeout` for the wanted freshness.
+    /// Reads a key's current value, or its value at `revision`. Waits up to `timeout` for the requested freshness.
     pub async fn get(
         &self,
         key: &[u8],
@@ -29,18 +29,19 @@ impl Keyspace {
             let key = key.to_vec();
             return Box::pin(self.read(revision, freshness, timeout, move |reader| reader.get(&key, revision))).await;
         }
-        // Most reads wait for nothing. The boxes keep their future small.
+        // Most reads never wait. Box the slow paths to keep this future small.
         let deadline = Instant::now() + timeout;
-        match freshness == Freshness::default() {
-            true => self.has_data()?,
-            false => Box::pin(self.refresh(freshness, deadline)).await?,
+        if freshness == Freshness::default() {
+            self.has_data()?;
+        } else {
+            Box::pin(self.wait_for_freshness(freshness, deadline)).await?;
         }
         let fresh_at = self.reads.fresh_at();
         let (data, revision) = match self.state.cached(key)? {
             Some((found, revision)) => (Some(found), revision),
             None => Box::pin(self.disk.get(key, deadline)).await?,
         };
-        Ok(self.reading(data, revision, fresh_at))
+        Ok(self.with_read_metadata(data, revision, fresh_at))
     }
 
     /// Lists a page of keys, waiting like [`Self::get`].
@@ -71,7 +72,8 @@ impl Keyspace {
         self.read(revision, freshness, timeout, read).await
     }
 
-    /// The last revision before a time. The read is linearizable, because a node that is behind may lack that revision.
+    /// Returns the last revision before a time. The read is linearizable, because a node that is behind may lack that
+    /// revision.
     pub async fn revision_at(&self, time: Time, timeout: Duration) -> Result<u64, ReadError> {
         let now = self.view.clock.now();
         let second = time.second(now);
@@ -81,7 +83,7 @@ impl Keyspace {
         Ok(self.read(None, Freshness::LINEARIZABLE, timeout, move |reader| reader.revision_at(second)).await?.data)
     }
 
-    /// Watches keys from a revision on, or else from now on. Waits like [`Self::get`].
+    /// Watches keys starting at revision `from`, or at the next revision by default. Waits like [`Self::get`].
     pub async fn watch(
         &self,
         keys: Keys,
@@ -91,7 +93,7 @@ impl Keyspace {
     ) -> Result<Watcher, ReadError> {
         let deadline = Instant::now() + timeout;
         self.wait_for_history(deadline).await?;
-        self.refresh(freshness, deadline).await?;
+        self.wait_for_freshness(freshness, deadline).await?;
         let Progress { revision, history, .. } = *self.progress.borrow();
         let oldest = history.unwrap_or_default().oldest_event();
         match from.unwrap_or(revision + 1) {
@@ -100,7 +102,8 @@ impl Keyspace {
         }
     }
 
-    /// Reads from one snapshot, which is fresh enough and has come to `revision` if the cluster has.
+    /// Runs `read` on a snapshot that satisfies `freshness`, and that includes `revision` if the cluster has reached
+    /// it.
     pub async fn read<T: Send + 'static>(
         &self,
         revision: Option<u64>,
@@ -113,7 +116,8 @@ impl Keyspace {
         in_time(deadline, self.scan(read)).await
     }
 
-    /// The first half of [`Self::read`]: it waits for the revision and the freshness.
+    /// Waits until this node's data satisfies `freshness`, and includes `revision` if the cluster has reached it. This
+    /// is the first half of [`Self::read`].
     pub async fn prepare_read(
         &self,
         revision: Option<u64>,
@@ -124,27 +128,28 @@ impl Keyspace {
             self.wait_for_history(deadline).await?;
             self.catch_up(revision, deadline).await?;
         }
-        self.refresh(freshness, deadline).await
+        self.wait_for_freshness(freshness, deadline).await
     }
 
-    /// The second half, without a time limit. The scan ends when this future is dropped.
+    /// Runs `read` on a snapshot of the local state, without a timeout. This is the second half of [`Self::read`].
+    /// Dropping the future cancels the scan.
     pub async fn scan<T: Send + 'static>(
         &self,
         read: impl Fn(&Reader) -> Result<T, ReadError> + Send + Sync + 'static,
     ) -> Result<Reading<T>, ReadError> {
         let fresh_at = self.reads.fresh_at();
         let (data, latest) = self.disk.scan(move |reader| Ok((read(reader)?, reader.revision()))).await?;
-        Ok(self.reading(data, latest, fresh_at))
+        Ok(self.with_read_metadata(data, latest, fresh_at))
     }
 
-    /// Keeps the present revision readable, and an older `revision` too. Take it before the first step of a read that
-    /// has several.
+    /// Protects the current revision, and an older `revision` if given, from compaction until the returned guard is
+    /// dropped. A multi-step read must call this before its first step.
     pub fn hold_history(&self, revision: Option<u64>) -> Hold {
         self.state.hold_history(revision.unwrap_or(u64::MAX).min(self.revision()))
     }
 
-    /// Waits for a change of a key after a revision, or until a compaction hides whether there was one. False: `until`
-    /// came first.
+    /// Waits until a key changes after a revision, or until compaction makes it impossible to tell. Returns false if
+    /// `until` passes first.
     pub async fn changed(&self, key: Bytes, after: u64, until: Instant, timeout: Duration) -> Result<bool, ReadError> {
         let watcher = self.watch(Keys::One(key), Some(after + 1), Freshness::default(), timeout);
         let change = async { timeout_at(until, watcher.await?.next()).await.ok().transpose() };
@@ -159,44 +164,47 @@ impl Keyspace {
         }
     }
 
-    /// Waits until this node has applied `revision`, or knows that no node has.
+    /// Waits until this node has applied `revision`, or has caught up with the leader and so knows that `revision` does
+    /// not exist yet.
     pub async fn catch_up(&self, revision: u64, deadline: Instant) -> Result<(), ReadError> {
         if self.revision() < revision { self.linearize(deadline).await } else { Ok(()) }
     }
 
-    /// Has a majority confirm the commit index, and waits until this node has applied it. Each retry asks for a new
-    /// index.
+    /// Obtains a read index that a quorum has confirmed, and waits until this node has applied it. Each retry requests
+    /// a new index.
     pub async fn linearize(&self, deadline: Instant) -> Result<(), ReadError> {
         self.state.check_not_dropped()?;
-        let point = self.ask_leader(deadline, || self.reads.confirm()).await?;
+        let point = self.call_leader_with_retries(deadline, || self.reads.confirm()).await?;
         tokio::select! {
-            // Usually, the entry is applied already.
+            // Poll `wait_for_read_index` first, because the entry is usually applied already.
             biased;
-            applied = self.wait_applied(point, deadline) => applied,
+            applied = self.wait_for_read_index(point, deadline) => applied,
             stopping = self.stopped() => Err(stopping),
         }
     }
 
-    /// Requests a new bound on the staleness, as a read does.
+    /// Asks for this node's data to be confirmed as fresh in the background, as every read does, so that the reported
+    /// staleness stays low.
     pub(crate) fn renew_staleness(&self) {
         self.reads.fresh_at();
     }
 
-    fn reading<T>(&self, data: T, revision: u64, fresh_at: Option<Uptime>) -> Reading<T> {
+    fn with_read_metadata<T>(&self, data: T, revision: u64, fresh_at: Option<Uptime>) -> Reading<T> {
         let staleness = fresh_at.map(Uptime::elapsed);
         Reading { data, revision, staleness, leader: self.view.leader() }
     }
 
-    /// Waits until this node's state is as fresh as wanted.
-    async fn refresh(&self, freshness: Freshness, deadline: Instant) -> Result<(), ReadError> {
+    /// Waits until this node's state satisfies `freshness`.
+    async fn wait_for_freshness(&self, freshness: Freshness, deadline: Instant) -> Result<(), ReadError> {
         if let Some(revision) = freshness.min_revision {
-            self.wait_revision(revision, deadline).await?;
+            self.wait_for_revision(revision, deadline).await?;
         }
         let too_stale = |limit: Duration| self.reads.staleness().is_none_or(|staleness| staleness > limit);
         if freshness.linearizable {
             self.linearize(deadline).await?;
         } else if let Some(limit) = freshness.max_staleness.filter(|limit| too_stale(*limit)) {
-            // A linearizable read meets every limit, because it is confirmed after the request has arrived.
+            // Fall back to a linearizable read, which satisfies any staleness limit because the leader is confirmed
+            // after the request arrived.
             self.linearize(deadline).await.map_err(|error| match error {
                 ReadError::NoLeader(reason) | ReadError::TooStale(reason) => ReadError::TooStale(format!(
                     "this node could not prove within the timeout that its data is at most {} ms old: {reason}; use \
@@ -209,13 +217,13 @@ impl Keyspace {
         self.has_data()
     }
 
-    async fn wait_revision(&self, revision: u64, deadline: Instant) -> Result<(), ReadError> {
+    async fn wait_for_revision(&self, revision: u64, deadline: Instant) -> Result<(), ReadError> {
         if self.revision() >= revision {
             return Ok(());
         }
         let _phase = trace::enter(Phase::CatchUp);
         let reached = tokio::select! {
-            reached = timeout_at(deadline, self.arrivals.reached(revision)) => reached.is_ok(),
+            reached = timeout_at(deadline, self.arrivals.wait_until_applied(revision)) => reached.is_ok(),
             stopping = self.stopped() => return Err(stopping),
         };
         if reached {
@@ -227,7 +235,7 @@ impl Keyspace {
         )))
     }
 
-    async fn wait_applied(&self, point: Point, deadline: Instant) -> Result<(), ReadError> {
+    async fn wait_for_read_index(&self, point: Point, deadline: Instant) -> Result<(), ReadError> {
         let _phase = trace::enter(Phase::CatchUp);
         let mut progress = self.progress.clone();
         let reached = |progress: &Progress| progress.applied.is_some_and(|applied| applied.index >= point.index);

@@ -1,7 +1,7 @@
-//! Keeps the history within its age and its size.
+//! Enforces the age and size limits of the history.
 //!
-//! For the age, the leader proposes compactions. Each node limits the size by itself, because disks differ and a full
-//! one may take no more log entries.
+//! The leader enforces the age limit by proposing compactions. Each node enforces the size limit locally, because disks
+//! differ, and a full disk may not accept any more log entries.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,22 +17,22 @@ use crate::storage::state::State;
 use crate::storage::{DiskSpace, DiskState};
 
 const TICK: Duration = Duration::from_secs(1);
-/// Files are deleted two ticks after their compaction. Until then, watches can catch up.
+/// The number of ticks between a compaction and the deletion of its history files. The delay lets watches catch up.
 const GRACE: usize = 2;
-/// A compaction by age drops at least a hundredth of `history_keep`, so that few entries are needed.
+/// Age-based compaction advances in steps of `history_keep / STEPS`, so that it needs few Raft log entries.
 const STEPS: u32 = 100;
 
-/// During a revert, the history may have four times its size. A revert writes about as much as the changes that it
-/// undoes, and any user who may write can begin one.
+/// The factor by which the history may exceed its size limit while retention is paused for a revert. A revert writes
+/// about as much as the changes that it undoes. The factor is bounded because any user with write access can start one.
 const PAUSED_SIZE: u64 = 4;
 
-/// When this node had which revision. After a start it knows nothing earlier, which only keeps the history longer.
+/// Samples of when this node reached each revision. They are lost on restart, which only delays compaction.
 #[derive(Debug, Default)]
 struct Ages(VecDeque<(Instant, u64)>);
 
 impl Ages {
-    /// Notes the present revision, and returns one that was the latest `keep` ago or earlier.
-    fn floor(&mut self, now: Instant, revision: u64, keep: Duration) -> Option<u64> {
+    /// Records the current revision, and returns a revision that was current at least `keep` ago.
+    fn compaction_floor(&mut self, now: Instant, revision: u64, keep: Duration) -> Option<u64> {
         if self.0.back().is_none_or(|(at, last)| *last != revision && now - *at >= keep / STEPS) {
             self.0.push_back((now, revision));
         }
@@ -44,13 +44,14 @@ impl Ages {
     }
 }
 
-/// The size limit of a history that has `bytes` now. It gets at most half of the space that is free or that it takes.
-fn limit(wanted: u64, bytes: u64, disk: &DiskState) -> u64 {
+/// Returns the effective size limit of the history, given the configured limit `wanted` and the current size `bytes`.
+/// The history may use at most half of the space available to it, which is its current size plus the spare disk space.
+fn history_size_limit(wanted: u64, bytes: u64, disk: &DiskState) -> u64 {
     let half = bytes.saturating_add(disk.free_bytes).saturating_sub(disk.needed_bytes) / 2;
     wanted.min(half.max(settings::MIN_HISTORY))
 }
 
-/// Runs until it is dropped.
+/// Enforces the history's age and size limits once per tick, until the future is dropped.
 pub(super) async fn run(
     view: Arc<ClusterView>,
     proposer: Proposer,
@@ -69,8 +70,8 @@ pub(super) async fn run(
         let configuration = view.configuration().borrow().clone();
         let is_paused = settings::is_retention_paused(&configuration, now.log_time_ms);
         let size = settings::history_size(&configuration).saturating_mul(if is_paused { PAUSED_SIZE } else { 1 });
-        state.limit_history(limit(size, state.history_bytes(), &disk));
-        let by_age = ages.floor(Instant::now(), now.revision, settings::history_keep(&configuration));
+        state.limit_history(history_size_limit(size, state.history_bytes(), &disk));
+        let by_age = ages.compaction_floor(Instant::now(), now.revision, settings::history_keep(&configuration));
         let write: Option<Write> = match now.history {
             _ if !view.leads() => None,
             None => view.why_writes_are_blocked().is_none().then(|| ClusterOperation::BeginHistory.into()),
@@ -81,11 +82,11 @@ pub(super) async fn run(
         };
         if let Some(write) = write {
             // The next tick retries if this fails.
-            let _: Result<_, _> = proposer.propose_here(vec![write], Instant::now() + TICK).await;
+            let _: Result<_, _> = proposer.propose_as_leader(vec![write], Instant::now() + TICK).await;
         }
         earlier.push_back(*progress.borrow());
         let due = if earlier.len() > GRACE { earlier.pop_front() } else { None };
-        // A table needs space, and the state is flushed first.
+        // Deleting history first flushes the state to a new table, which needs free space.
         if let Some(due) = due.filter(|due| state.has_old_history(due) && disk.space != DiskSpace::Critical) {
             let state = state.clone();
             if let Ok(Err(error)) = world::spawn_blocking(move || state.delete_history(&due)).await {
@@ -106,18 +107,18 @@ mod tests {
         let mut ages = Ages::default();
         for second in 0..10_000 {
             // One write a second, for 5,000 s.
-            let floor = ages.floor(start + Duration::from_secs(second), second.min(5_000), hour);
+            let floor = ages.compaction_floor(start + Duration::from_secs(second), second.min(5_000), hour);
             let an_hour_ago = second.checked_sub(3_600).map(|then| then.min(5_000));
             assert!(floor <= an_hour_ago && floor.map(|floor| floor + 36) >= an_hour_ago, "{floor:?} at {second}");
             assert!(ages.0.len() <= 102);
         }
-        assert_eq!(ages.floor(start + 9 * hour, 5_000, hour), Some(5_000));
+        assert_eq!(ages.compaction_floor(start + 9 * hour, 5_000, hour), Some(5_000));
     }
 
     #[test]
     fn a_small_disk_has_a_short_history() {
         let disk = |free: u64| DiskState { free_bytes: free << 20, needed_bytes: 100 << 20, ..DiskState::default() };
-        let mib = |bytes: u64, free| limit(1 << 30, bytes << 20, &disk(free)) >> 20;
+        let mib = |bytes: u64, free| history_size_limit(1 << 30, bytes << 20, &disk(free)) >> 20;
         assert_eq!([mib(0, 10_000), mib(0, 240), mib(60, 180), mib(10, 50)], [1_024, 70, 70, 1]);
     }
 }

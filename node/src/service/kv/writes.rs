@@ -1,4 +1,5 @@
-//! Writes. Each goes to the leader, and is retried where that is safe. This node applies a write before it answers.
+//! Writes. Each write is sent to the leader, and retried when that is safe. This node applies a write before it
+//! responds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,13 +19,13 @@ use crate::storage::state::Reader;
 use crate::trace::{self, Phase};
 
 impl Keyspace {
-    /// Puts, deletes or revokes, waiting up to `timeout` for a leader and its answer.
+    /// Executes a put, delete or revoke, waiting up to `timeout` for a leader and its response.
     pub async fn write(&self, operation: Operation, origin: Origin, timeout: Duration) -> Result<Written, WriteError> {
         match self.change(operation, origin, Instant::now() + timeout).await? {
             Outcome::Put { revision, created } => Ok(Written { revision, existed: u64::from(!created) }),
             Outcome::Deleted { revision, existed } => Ok(Written { revision, existed: u64::from(existed) }),
             Outcome::PrefixDeleted { revision, deleted } => Ok(Written { revision, existed: deleted }),
-            // The outcome of another kind of write, which had the same number in its session.
+            // The outcome belongs to a different kind of write that used the same session sequence number.
             _ => Err(WriteError::IdempotencyMismatch),
         }
     }
@@ -45,7 +46,7 @@ impl Keyspace {
         self.read_results(outcome.revision, deadline, move |reader| reader.results(&txn, outcome.clone())).await
     }
 
-    /// The first half of [`Self::txn`] for a transaction that writes: it has the transaction applied.
+    /// The first half of [`Self::txn`] for a transaction that writes: proposes it and waits until it is applied.
     pub async fn apply_txn(&self, txn: Arc<Txn>, origin: Origin, deadline: Instant) -> Result<TxnOutcome, WriteError> {
         match self.change(Operation::Txn(txn), origin, deadline).await? {
             Outcome::Txn { revision, path, existed } => Ok(TxnOutcome { revision, path, existed }),
@@ -53,7 +54,7 @@ impl Keyspace {
         }
     }
 
-    /// The second half: it reads the results of the transaction that got this revision.
+    /// The second half of [`Self::txn`]: reads the results of the transaction that was applied at `revision`.
     pub async fn read_results<T: Send + 'static>(
         &self,
         revision: u64,
@@ -69,19 +70,20 @@ impl Keyspace {
         self.change(Operation::Compact(revision), author.into(), Instant::now() + timeout).await.map(drop)
     }
 
-    /// Refuses a write that nodes of earlier releases could not apply.
-    pub(crate) fn require_3_8(&self) -> Result<(), WriteError> {
+    /// Fails unless all nodes run release 3.8 or later. Call this before a write that older nodes could not apply.
+    pub(crate) fn require_release_3_8(&self) -> Result<(), WriteError> {
         if self.view.version() < ClusterVersion::V3_8 {
             return Err(WriteError::NotReady("not all nodes run release 3.8 or later".to_owned()));
         }
         Ok(())
     }
 
-    /// Lets the history grow for this long, up to four times its size. Waits like [`Self::write`].
+    /// Pauses age-based compaction for `time`, and lets the history grow to four times its size limit meanwhile. Waits
+    /// like [`Self::write`].
     pub async fn pause_retention(&self, time: Duration, timeout: Duration) -> Result<(), WriteError> {
-        self.require_3_8()?;
+        self.require_release_3_8()?;
         let pause = ClusterOperation::PauseRetention(time.as_millis() as u64);
-        self.administer(pause, &Author::Node, Instant::now() + timeout).await
+        self.submit_cluster_operation(pause, &Author::Node, Instant::now() + timeout).await
     }
 
     /// Sets a value of the replicated configuration, waiting like [`Self::write`].
@@ -93,15 +95,20 @@ impl Keyspace {
         timeout: Duration,
     ) -> Result<(), WriteError> {
         let configure = ClusterOperation::Configure { name: name.to_owned(), value: value.to_owned() };
-        self.administer(configure, author, Instant::now() + timeout).await
+        self.submit_cluster_operation(configure, author, Instant::now() + timeout).await
     }
 
-    /// Raises the cluster version to the newest one, which all nodes must know. Waits like [`Self::write`].
+    /// Raises the cluster version to the newest one, which all nodes must support. Waits like [`Self::write`].
     pub(crate) async fn finalize_upgrade(&self, author: &Author, timeout: Duration) -> Result<(), WriteError> {
-        self.administer(ClusterOperation::RaiseVersion(ClusterVersion::NEWEST), author, Instant::now() + timeout).await
+        self.submit_cluster_operation(
+            ClusterOperation::RaiseVersion(ClusterVersion::NEWEST),
+            author,
+            Instant::now() + timeout,
+        )
+        .await
     }
 
-    /// Makes all of these changes or none, waiting like [`Self::write`].
+    /// Applies changes to users and roles atomically, waiting like [`Self::write`].
     pub async fn change_users(
         &self,
         changes: Vec<UserChange>,
@@ -109,41 +116,40 @@ impl Keyspace {
         timeout: Duration,
     ) -> Result<(), WriteError> {
         let deadline = Instant::now() + timeout;
-        self.administer(ClusterOperation::ChangeUsers(changes), author, deadline).await
+        self.submit_cluster_operation(ClusterOperation::ChangeUsers(changes), author, deadline).await
     }
 
     /// Raises the revision to at least `revision`, which drops the history. Waits like [`Self::write`].
     pub async fn skip_to(&self, revision: u64, author: &Author, timeout: Duration) -> Result<u64, WriteError> {
         let deadline = Instant::now() + timeout;
-        self.administer(ClusterOperation::SkipTo(revision), author, deadline).await?;
+        self.submit_cluster_operation(ClusterOperation::SkipTo(revision), author, deadline).await?;
         Ok(revision.max(self.revision()))
     }
 
-    /// Changes the layout of the ring, waiting like [`Self::write`]. Another change may have come first, and then this one
-    /// has no effect.
+    /// Changes the ring's layout, waiting like [`Self::write`]. Has no effect if a concurrent change is applied first.
     pub(crate) async fn change_layout(
         &self,
         change: LayoutChange,
         author: &Author,
         timeout: Duration,
     ) -> Result<(), WriteError> {
-        self.administer(ClusterOperation::ChangeLayout { change }, author, Instant::now() + timeout).await
+        self.submit_cluster_operation(ClusterOperation::ChangeLayout { change }, author, Instant::now() + timeout).await
     }
 
-    /// Has a change to the cluster applied.
-    async fn administer(
+    /// Submits a cluster operation and waits until it is applied.
+    async fn submit_cluster_operation(
         &self,
         operation: ClusterOperation,
         author: &Author,
         deadline: Instant,
     ) -> Result<(), WriteError> {
-        match self.submit(Command::Cluster(operation), author.into(), deadline).await? {
+        match self.propose_with_retries(Command::Cluster(operation), author.into(), deadline).await? {
             Outcome::Rejected(rejection) => Err(WriteError::Rejected(rejection)),
             _ => Ok(()),
         }
     }
 
-    /// Has a user's write applied. Outcomes that changed nothing become errors.
+    /// Submits a client's write and waits until it is applied. Converts rejections and failed conditions into errors.
     pub(crate) async fn change(
         &self,
         operation: Operation,
@@ -154,7 +160,7 @@ impl Keyspace {
         if self.view.cannot_apply() {
             return Err(WriteError::DiskFull(self.view.why_disk_full()));
         }
-        match self.submit(Command::Kv(operation), origin, deadline).await? {
+        match self.propose_with_retries(Command::Kv(operation), origin, deadline).await? {
             Outcome::ConditionFailed { current } => Err(WriteError::ConditionFailed { current }),
             Outcome::UnknownSession => Err(WriteError::UnknownSession),
             Outcome::IdempotencyMismatch => Err(WriteError::IdempotencyMismatch),
@@ -163,34 +169,44 @@ impl Keyspace {
         }
     }
 
-    /// Has the leader apply a write, and retries where that is safe.
+    /// Proposes a write to the leader, and retries when that is safe.
     ///
-    /// A write without a session or a key gets a number in this node's own session. If the leader changes meanwhile,
-    /// this node can send the write to the next one, and a plain HTTP client still gets a clear answer.
-    async fn submit(&self, command: Command, mut origin: Origin, deadline: Instant) -> Result<Outcome, WriteError> {
+    /// A write without a session or an idempotency key gets a sequence number in this node's own session. This node can
+    /// then resend the write after a leader change, so even a plain HTTP client gets a definite result.
+    async fn propose_with_retries(
+        &self,
+        command: Command,
+        mut origin: Origin,
+        deadline: Instant,
+    ) -> Result<Outcome, WriteError> {
         let _phase = trace::enter(Phase::Commit);
         let mut leadership = self.view.leadership();
+        // Set once an attempt may have been applied. From then on, a failure must be reported as an unknown outcome.
         let mut uncertain = false;
-        // Once the ticket is dropped, replicas may refuse to apply the write.
+        // The ticket reserves a sequence number in this node's session. Keep it until the write ends, because replicas
+        // may reject the number once the ticket is dropped.
         let ticket = origin.mark.is_none().then(|| self.session.begin());
         if let Some(ticket) = &ticket {
             origin.mark = Some(RetryMark::NodeSession(ticket.id()));
         }
         loop {
-            // Checked before the write is proposed, because its outcome is known only until then.
+            // Check the deadline before proposing: after that, a timeout would leave the outcome unknown.
             if Instant::now() >= deadline {
-                return Err(match uncertain {
-                    true => WriteError::Unknown,
-                    false => WriteError::NoLeader(self.view.why_unanswered()),
-                });
+                if uncertain {
+                    return Err(WriteError::Unknown);
+                }
+                return Err(WriteError::NoLeader(self.view.why_leader_unavailable()));
             }
             if let Some(why) = self.view.why_writes_are_blocked() {
                 return Err(if uncertain { WriteError::Unknown } else { WriteError::NotReady(why) });
             }
+
+            // Propose the write to the current leader.
             let leader = leadership.borrow_and_update().leader;
             let write = Write { command: command.clone(), envelope: Envelope::Authored(origin.clone()) };
             let refusal = match self.proposer.propose(vec![write], deadline).await {
-                // Replicas may not remember these refusals, so an earlier attempt may still be applied.
+                // These rejections are not recorded for deduplication, so they do not prove that an earlier attempt was
+                // not applied.
                 Ok(outcomes)
                     if uncertain
                         && matches!(
@@ -203,8 +219,11 @@ impl Keyspace {
                 Ok(mut outcomes) => return outcomes.pop().ok_or(WriteError::Unknown),
                 Err(refusal) => refusal,
             };
+
+            // Fail fast on backpressure, unless an earlier attempt is in doubt. Retry after all other refusals.
             match refusal {
-                // Without a leader, the queue is full because writes wait for one.
+                // Without a leader, a full queue only means that writes are waiting for an election, so retry in that
+                // case.
                 Refusal::Overloaded if !uncertain && self.view.leader().is_some() => {
                     return Err(WriteError::Overloaded);
                 }
@@ -214,11 +233,8 @@ impl Keyspace {
                 Refusal::Unknown => uncertain = true,
                 Refusal::NotLeader(_) | Refusal::NoMajority | Refusal::Overloaded | Refusal::DiskFull => {}
             }
-            if !self.may_retry(&mut leadership, leader, deadline).await {
-                return Err(match uncertain {
-                    true => WriteError::Unknown,
-                    false => WriteError::NotReady(STOPPING.to_owned()),
-                });
+            if !self.wait_before_retry(&mut leadership, leader, deadline).await {
+                return Err(if uncertain { WriteError::Unknown } else { WriteError::NotReady(STOPPING.to_owned()) });
             }
         }
     }

@@ -1,8 +1,8 @@
-//! Keys of which another owner has missed a write, for example because it was down. This node sends their records once
-//! the owner answers again.
+//! Hinted handoff: remembers the keys for which another owner missed a write, for example because it was down. This
+//! node sends their records once the owner is back.
 //!
-//! The comparison of all records (`repairer`) finds the same keys, but later, and it has to read whole ranges. So nothing
-//! depends on hints: they are in memory only, and there is a limit. A hint contains no value, so no old value returns.
+//! Anti-entropy (`repairer`) finds the same keys, but later, and only by reading whole ranges. Hints are therefore just
+//! an optimization, and are kept in bounded memory. A hint holds no value, so it cannot resurrect old data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,18 +10,18 @@ use bytes::Bytes;
 use muster_ring_core::{Layout, NodeNumber};
 use parking_lot::Mutex;
 
-/// The most keys for one owner. The comparison finds the others.
+/// The maximum number of hints per owner. Anti-entropy repairs any further keys.
 const MAX_KEYS: usize = 100_000;
-/// Records that are sent at once. Only a thousand requests may wait for a peer, those of clients included.
+/// The number of records sent concurrently. A peer's queue holds only about 1,000 requests, including client requests.
 const AT_ONCE: usize = 128;
 
-/// By owner, the keys of which it has missed a write.
+/// The keys with missed writes, by owner.
 #[derive(Debug, Default)]
 pub(super) struct Hints(Mutex<BTreeMap<NodeNumber, BTreeSet<Vec<u8>>>>);
 
 impl Hints {
-    /// Notes that an owner has not taken a write of a key.
-    pub(super) fn note(&self, owner: NodeNumber, key: &[u8]) {
+    /// Records that an owner missed a write to a key.
+    pub(super) fn add(&self, owner: NodeNumber, key: &[u8]) {
         let mut hints = self.0.lock();
         let keys = hints.entry(owner).or_default();
         if keys.len() < MAX_KEYS {
@@ -29,13 +29,13 @@ impl Hints {
         }
     }
 
-    /// The number of hints for all owners.
+    /// Returns the number of hints for all owners.
     pub(super) fn count(&self) -> u64 {
         self.0.lock().values().map(|keys| keys.len() as u64).sum()
     }
 
     /// Removes and returns as many keys as can be sent to the owner at once.
-    pub(super) fn take_some(&self, owner: NodeNumber) -> Vec<Bytes> {
+    pub(super) fn take_batch(&self, owner: NodeNumber) -> Vec<Bytes> {
         let mut hints = self.0.lock();
         let Some(keys) = hints.get_mut(&owner) else { return Vec::new() };
         std::iter::from_fn(|| keys.pop_first()).take(AT_ONCE).map(Bytes::from).collect()
@@ -58,11 +58,11 @@ mod tests {
     fn hints_have_a_limit() {
         let hints = Hints::default();
         let owner = NodeNumber(1);
-        (0..=MAX_KEYS).for_each(|key| hints.note(owner, &key.to_be_bytes()));
+        (0..=MAX_KEYS).for_each(|key| hints.add(owner, &key.to_be_bytes()));
         let mut taken = 0;
-        while let some @ 1.. = hints.take_some(owner).len() {
+        while let some @ 1.. = hints.take_batch(owner).len() {
             taken += some;
         }
-        assert_eq!((taken, hints.take_some(NodeNumber(2)).len()), (MAX_KEYS, 0));
+        assert_eq!((taken, hints.take_batch(NodeNumber(2)).len()), (MAX_KEYS, 0));
     }
 }

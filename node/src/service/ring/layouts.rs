@@ -1,4 +1,4 @@
-//! The layouts that this node uses, one after the other.
+//! Tracks the ring layout that this node is using.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,17 +15,18 @@ use crate::storage::Storage;
 use crate::storage::ring::RingKey;
 use crate::storage::state::StateError;
 
-/// The present layout of this node, and the versions before it.
+/// This node's current layout, and the versions that preceded it.
 #[derive(Debug)]
 pub(super) struct Layouts {
-    /// Its version is 0 until the ring exists.
+    /// The layout in use. Its version is 0 until the ring is created.
     current: watch::Receiver<Arc<Layout>>,
-    /// The versions of the last minute, and when this node began to use each.
+    /// The layout versions used during the last minute, each with the time at which this node switched to it.
     recent: Mutex<VecDeque<(u64, Instant)>>,
 }
 
 impl Layouts {
-    /// Pass the sender of `current` to [`Self::follow`].
+    /// Creates a tracker that reads the layout from `current`. The caller must pass that channel's sender to
+    /// [`Self::follow`].
     pub(super) fn new(current: watch::Receiver<Arc<Layout>>) -> Self {
         Self { current, recent: Mutex::default() }
     }
@@ -34,7 +35,7 @@ impl Layouts {
         self.current.borrow().clone()
     }
 
-    /// The present layout. The node cannot switch to another layout until the guard is dropped.
+    /// Borrows the current layout. The node cannot switch layouts until the guard is dropped.
     pub(super) fn borrow(&self) -> watch::Ref<'_, Arc<Layout>> {
         self.current.borrow()
     }
@@ -43,14 +44,14 @@ impl Layouts {
         self.current.clone()
     }
 
-    /// Waits until this node knows the layout of a request.
+    /// Waits until this node's layout version is at least `epoch`.
     pub(super) async fn catch_up(&self, epoch: u64) -> Result<(), StateError> {
         if self.current.borrow().version >= epoch {
             return Ok(());
         }
         let mut layout = self.current.clone();
         let known = timeout(CALL_TIMEOUT / 2, layout.wait_for(|layout| layout.version >= epoch)).await;
-        let behind = |_| StateError("it does not know the present layout of the ring".to_owned());
+        let behind = |_| StateError::StaleLayout;
         known.map(drop).map_err(behind)
     }
 
@@ -58,37 +59,39 @@ impl Layouts {
         RingKey::new(self.current.borrow().hash(key), key)
     }
 
-    /// The epoch of the key's slot, if a node holds it. A slot may move while it is compared.
+    /// Returns the epoch of the key's slot if `node` holds that slot. Slots can move during a repair round.
     pub(super) fn epoch_of(&self, key: &[u8], node: NodeNumber) -> Option<u64> {
         let layout = self.current();
         layout.slot(layout.hash(key)).filter(|slot| slot.is_held_by(node)).map(|slot| slot.epoch)
     }
 
-    /// The version that this node used `age` ago. It is at least 1, because no owner had a write before the first layout.
-    pub(super) fn used_before(&self, age: Duration) -> u64 {
+    /// Returns the layout version that this node used `age` ago. The result is at least 1, because no write can predate
+    /// the first layout.
+    pub(super) fn version_in_use_at_age(&self, age: Duration) -> u64 {
         let recent = self.recent.lock();
         let used = recent.iter().rfind(|(_, since)| since.elapsed() >= age);
         used.map_or(0, |(version, _)| *version).max(1)
     }
 
-    /// How long this node has used the present layout.
+    /// Returns how long this node has been using the current layout.
     pub(super) fn unchanged_for(&self) -> Duration {
         self.recent.lock().back().map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 
-    /// Switches to each committed layout once its commit is on the disk. Other nodes rely on that: a node
-    /// never answers at an earlier step of a move again, or with an earlier horizon.
+    /// Publishes each committed layout to `used`, after fsyncing the Raft commit index that covers it. Other nodes rely
+    /// on this: even after a crash, a node never returns to an earlier step of a slot move or to an earlier tombstone
+    /// horizon.
     pub(super) async fn follow(self: Arc<Self>, storage: Arc<Storage>, used: watch::Sender<Arc<Layout>>) {
         let mut committed = storage.state().layout();
         loop {
             let layout = committed.borrow_and_update().clone();
             let (done, kept) = oneshot::channel();
-            storage.log().keep_committed(Box::new(move |result| drop(done.send(result))));
+            storage.log().sync_committed(Box::new(move |result| drop(done.send(result))));
             let Ok(Ok(())) = kept.await else {
-                log::debug!("the node stops: its log has failed or is closed");
+                log::debug!("no longer following ring layouts: the log has failed or is closed");
                 return;
             };
-            self.note(layout.version);
+            self.record_layout_switch(layout.version);
             used.send_replace(layout);
             if committed.changed().await.is_err() {
                 return;
@@ -96,7 +99,7 @@ impl Layouts {
         }
     }
 
-    fn note(&self, version: u64) {
+    fn record_layout_switch(&self, version: u64) {
         let mut used = self.recent.lock();
         while used.get(1).is_some_and(|(_, since)| since.elapsed() > MAX_REQUEST) {
             used.pop_front();

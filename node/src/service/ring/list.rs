@@ -1,11 +1,11 @@
-//! Lists keys. A majority of each slot's owners names its next keys, and the lists are merged:
+//! Lists keys. For each slot, a quorum of owners returns its next keys, and the lists are merged:
 //!
 //! ```text
 //! n1: a b d f, and more ─┬─> a and d, which both have
 //! n2: a c d, and more   ─┘   b and c, if a read finds them; f is left for the next page
 //! ```
 //!
-//! Each acknowledged write is at one of the asked owners. So if they agree on a key, they are right.
+//! Every acknowledged write is on at least one of the queried owners, so a key that they agree on needs no read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,38 +21,38 @@ use uuid::Uuid;
 use super::CALL_TIMEOUT;
 use super::coordinator::Coordinator;
 use super::shared::RingShared;
-use super::wire::{KeysQuery, RingAnswer, RingCall, RingRequest};
+use super::wire::{KeysQuery, RingCall, RingRequest, RingResponse};
 use crate::storage::state::StateError;
 
-/// How often the owners of a slot are asked. Each silent owner and each step of a move can cost a round.
+/// The maximum number of query rounds. Each unresponsive owner and each step of a move can cost one round.
 const ROUNDS: usize = 8;
-/// Keys that are read at once because their owners disagree.
+/// The number of concurrent reads for keys on which the owners disagree.
 const READS: usize = 16;
-/// If these reads take longer, the page ends early.
+/// The time limit for the quorum reads of one page. When it is exceeded, a shorter page is returned.
 const READ_TIME: Duration = Duration::from_secs(1);
 
 /// A page of keys.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Keys {
     pub(crate) keys: Vec<Bytes>,
-    /// The next page begins after this key, which need not have a value. `None`: this is the last page.
+    /// The key after which the next page starts, or `None` on the last page. The key itself may have been deleted.
     pub(crate) next: Option<Bytes>,
-    /// Slots without an answer from a majority. Their keys may be missing or deleted.
+    /// The slots without a quorum of responses. The page may omit their keys, or include deleted ones.
     pub(crate) missing: BTreeSet<usize>,
 }
 
-/// The answers of the owners.
+/// The keys that the owners have listed so far.
 #[derive(Debug, Default)]
-struct Survey {
-    /// For each slot, the owners that have answered in its present epoch.
+struct KeyListings {
+    /// For each slot, the owners that have responded in its current epoch.
     answered: Vec<BTreeSet<NodeNumber>>,
-    /// For each key, the owners that have named it.
+    /// For each key, the owners that listed it.
     named: BTreeMap<Bytes, BTreeSet<NodeNumber>>,
-    /// Some owner has not named its keys after this one.
+    /// The last key up to which every owner's list is complete.
     end: Option<Bytes>,
 }
 
-/// The next keys with a value that begin with `prefix`.
+/// Lists the next keys that start with `prefix` and have a value.
 pub(super) async fn list(
     shared: &RingShared,
     coordinator: &Coordinator,
@@ -61,15 +61,18 @@ pub(super) async fn list(
     limit: usize,
 ) -> Keys {
     let query = KeysQuery { version: 0, slot_count: 0, slots: Vec::new(), prefix, after, limit };
-    let (mut survey, layout) = survey(shared, query).await;
-    survey.truncate(limit);
-    let missing: BTreeSet<usize> = (0..layout.slots.len()).filter(|at| survey.lacks(&layout, *at) > 0).collect();
-    let mut page = Keys { keys: Vec::new(), next: survey.end, missing: missing.clone() };
-    let checks = survey.named.into_iter().map(|(key, owners)| {
+    let (mut listings, layout) = query_owners(shared, query).await;
+    listings.truncate(limit);
+    let missing: BTreeSet<usize> =
+        (0..layout.slots.len()).filter(|at| listings.missing_responses(&layout, *at) > 0).collect();
+    let mut page = Keys { keys: Vec::new(), next: listings.end, missing: missing.clone() };
+
+    // A key that only some owners listed may be new or deleted. A quorum read decides.
+    let checks = listings.named.into_iter().map(|(key, owners)| {
         let at = layout.slot_of(layout.hash(&key));
-        let needs_read = !missing.contains(&at) && owners != survey.answered[at];
+        let needs_read = !missing.contains(&at) && owners != listings.answered[at];
         async move {
-            let is_present = if needs_read { read(coordinator, key.clone()).await } else { Some(true) };
+            let is_present = if needs_read { key_has_value(coordinator, key.clone()).await } else { Some(true) };
             (key, at, is_present)
         }
     });
@@ -90,61 +93,68 @@ pub(super) async fn list(
     page
 }
 
-/// Whether a key has a value. `None`: no majority has answered.
-async fn read(coordinator: &Coordinator, key: Bytes) -> Option<bool> {
+/// Returns whether a key has a value, or `None` if no quorum responded.
+async fn key_has_value(coordinator: &Coordinator, key: Bytes) -> Option<bool> {
     let request = RingRequest { key, change: None, consistency: Consistency::Quorum, timeout: CALL_TIMEOUT };
     coordinator.request(request).await.ok().map(|found| found.record.is_present())
 }
 
-/// Asks owners until each slot has a majority, or no owner is left. Also returns the layout of the last round.
-async fn survey(shared: &RingShared, query: KeysQuery) -> (Survey, Layout) {
+/// Queries owners until every slot has a quorum or no owners are left. Also returns the layout of the last round.
+async fn query_owners(shared: &RingShared, query: KeysQuery) -> (KeyListings, Layout) {
     let mut layout = Layout::default();
-    let mut survey = Survey::default();
+    let mut listings = KeyListings::default();
     let mut silent = BTreeSet::new();
     for _ in 0..ROUNDS {
-        survey.follow(&mut layout, &shared.layout());
+        listings.update_layout(&mut layout, &shared.layout());
+
+        // For each slot that lacks a quorum, pick as many new owners as it still needs, live ones first.
         let mut asked: BTreeMap<NodeNumber, Vec<usize>> = BTreeMap::new();
         for (at, slot) in layout.slots.iter().enumerate() {
             let mut owners = slot.readers().to_vec();
-            owners.retain(|owner| !silent.contains(owner) && !survey.answered[at].contains(owner));
+            owners.retain(|owner| !silent.contains(owner) && !listings.answered[at].contains(owner));
             owners.sort_by_key(|owner| shared.live_id(&layout, *owner).is_none());
-            for owner in owners.into_iter().take(survey.lacks(&layout, at)) {
+            for owner in owners.into_iter().take(listings.missing_responses(&layout, at)) {
                 asked.entry(owner).or_default().push(at);
             }
         }
         if asked.is_empty() {
             break;
         }
+
+        // Send each chosen owner one query for all of its slots.
         let query = KeysQuery { version: layout.version, slot_count: layout.slots.len(), ..query.clone() };
-        let answers = asked.iter().map(async |(owner, slots)| {
-            ask(shared, layout.id(*owner)?, KeysQuery { slots: slots.clone(), ..query.clone() }).await
+        let responses = asked.iter().map(async |(owner, slots)| {
+            query_keys_on_node(shared, layout.id(*owner)?, KeysQuery { slots: slots.clone(), ..query.clone() }).await
         });
-        let answers = join_all(answers).await;
+        let responses = join_all(responses).await;
         let mut is_behind = false;
-        for ((owner, mut slots), answer) in asked.into_iter().zip(answers) {
-            let Some(RingAnswer::Keys { keys, more, moved }) = answer else {
+        for ((owner, mut slots), response) in asked.into_iter().zip(responses) {
+            let Some(RingResponse::Keys { keys, more, moved }) = response else {
                 silent.insert(owner);
                 continue;
             };
             is_behind |= !moved.is_empty();
             slots.retain(|at| !moved.contains(at));
-            survey.note(owner, &slots, keys, more);
+            listings.add_response(owner, &slots, keys, more);
         }
+
+        // An owner knows a newer layout. Wait for it before the next round.
         if is_behind && shared.layouts.catch_up(layout.version + 1).await.is_err() {
             break;
         }
     }
-    (survey, layout)
+    (listings, layout)
 }
 
-impl Survey {
-    /// How many more owners of a slot have to answer.
-    fn lacks(&self, layout: &Layout, at: usize) -> usize {
+impl KeyListings {
+    /// Returns how many more responses a slot needs for a quorum.
+    fn missing_responses(&self, layout: &Layout, at: usize) -> usize {
         majority(layout.slots[at].readers().len()).saturating_sub(self.answered[at].len())
     }
 
-    /// Brings the slots without a majority up to the latest layout. Answers of different epochs make no majority.
-    fn follow(&mut self, layout: &mut Layout, latest: &Layout) {
+    /// Switches the slots that still lack a quorum to the `latest` layout. If a slot's epoch has changed, its responses
+    /// are discarded, because a quorum must come from a single epoch.
+    fn update_layout(&mut self, layout: &mut Layout, latest: &Layout) {
         let mut next = latest.clone();
         if next.slots.len() != layout.slots.len() {
             *self = Self { answered: vec![BTreeSet::new(); next.slots.len()], ..Self::default() };
@@ -152,7 +162,7 @@ impl Survey {
             return;
         }
         for (at, slot) in layout.slots.iter().enumerate() {
-            if self.lacks(layout, at) == 0 {
+            if self.missing_responses(layout, at) == 0 {
                 next.slots[at] = slot.clone();
             } else if next.slots[at].epoch != slot.epoch {
                 self.answered[at].clear();
@@ -161,7 +171,7 @@ impl Survey {
         *layout = next;
     }
 
-    fn note(&mut self, owner: NodeNumber, slots: &[usize], keys: Vec<Bytes>, more: bool) {
+    fn add_response(&mut self, owner: NodeNumber, slots: &[usize], keys: Vec<Bytes>, more: bool) {
         for at in slots {
             self.answered[*at].insert(owner);
         }
@@ -173,7 +183,8 @@ impl Survey {
         }
     }
 
-    /// Keeps the keys of one page.
+    /// Drops all keys beyond the first `limit`, and those after `end`, so that the remaining keys form one complete
+    /// page.
     fn truncate(&mut self, limit: usize) {
         if self.named.len() > limit {
             self.end = self.end.iter().chain(self.named.keys().take(limit).next_back()).min().cloned();
@@ -182,16 +193,16 @@ impl Survey {
     }
 }
 
-/// Asks any node, including this node. `None`: it did not answer.
-async fn ask(shared: &RingShared, id: Uuid, query: KeysQuery) -> Option<RingAnswer> {
+/// Sends `query` to node `id`, which may be this node. Returns `None` if the node does not respond.
+async fn query_keys_on_node(shared: &RingShared, id: Uuid, query: KeysQuery) -> Option<RingResponse> {
     if id == shared.me {
-        return keys(shared, query).await.ok();
+        return handle_keys(shared, query).await.ok();
     }
     shared.calls.call(id, RingCall::Keys(query), CALL_TIMEOUT).await.ok()
 }
 
-/// Answers [`RingCall::Keys`].
-pub(super) async fn keys(shared: &RingShared, query: KeysQuery) -> Result<RingAnswer, StateError> {
+/// Handles [`RingCall::Keys`].
+pub(super) async fn handle_keys(shared: &RingShared, query: KeysQuery) -> Result<RingResponse, StateError> {
     let KeysQuery { version, slot_count, slots, prefix, after, limit } = query;
     shared.layouts.catch_up(version).await?;
     let slots = slots.iter().copied().collect::<BTreeSet<_>>();
@@ -199,12 +210,12 @@ pub(super) async fn keys(shared: &RingShared, query: KeysQuery) -> Result<RingAn
     let owns = move |hash| wanted.contains(&HashRange::of(hash, slot_count).number);
     let (keys, more) =
         shared.replica.store().await?.keys(&prefix, after.as_deref(), limit, shared.expiry_cutoff(), owns).await?;
-    // The node may have removed records meanwhile. After a split, the numbers name other slots.
+    // Report the slots that changed during the scan, whose records may have been removed. A split renumbers all slots.
     let now = shared.layout();
     let is_unchanged =
         |at: &usize| now.slots.len() == slot_count && now.slots.get(*at).is_some_and(|slot| slot.epoch <= version);
     let moved = slots.iter().copied().filter(|at| !is_unchanged(at)).collect();
-    Ok(RingAnswer::Keys { keys, more, moved })
+    Ok(RingResponse::Keys { keys, more, moved })
 }
 
 #[cfg(test)]
@@ -213,17 +224,17 @@ mod tests {
 
     #[test]
     fn no_key_is_left_out_between_two_pages() {
-        let page = |answers: &[(&'static str, bool)], limit| {
-            let mut survey = Survey::default();
-            for (keys, more) in answers {
-                survey.note(NodeNumber(0), &[], keys.split(' ').map(Bytes::from).collect(), *more);
+        let page = |responses: &[(&'static str, bool)], limit| {
+            let mut listings = KeyListings::default();
+            for (keys, more) in responses {
+                listings.add_response(NodeNumber(0), &[], keys.split(' ').map(Bytes::from).collect(), *more);
             }
-            survey.truncate(limit);
-            (Bytes::from_iter(survey.named.into_keys().flatten()), survey.end)
+            listings.truncate(limit);
+            (Bytes::from_iter(listings.named.into_keys().flatten()), listings.end)
         };
-        let answers = [("a c f", true), ("b d", false), ("e g h", true)];
-        assert_eq!(page(&answers, 9), ("abcdef".into(), Some("f".into())));
-        assert_eq!(page(&answers, 3), ("abc".into(), Some("c".into())));
+        let responses = [("a c f", true), ("b d", false), ("e g h", true)];
+        assert_eq!(page(&responses, 9), ("abcdef".into(), Some("f".into())));
+        assert_eq!(page(&responses, 3), ("abc".into(), Some("c".into())));
         assert_eq!(page(&[("a", false), ("b", false)], 2), ("ab".into(), None));
     }
 }

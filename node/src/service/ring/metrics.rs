@@ -20,7 +20,7 @@ pub(super) struct RingMetrics {
 
 impl RingMetrics {
     /// Counts a client's request that has ended.
-    pub(super) fn answered(&self, result: &Result<Found, RingError>) {
+    pub(super) fn count_request(&self, result: &Result<Found, RingError>) {
         let outcome = match result {
             Ok(_) => 0,
             Err(RingError::TooFew(_) | RingError::NotOwner | RingError::Moved(_)) => 1,
@@ -36,17 +36,17 @@ impl RingMetrics {
         }
     }
 
-    /// Counts an attempt to have another node carry out a client's request.
-    pub(super) fn forwarded(&self) {
+    /// Counts an attempt to forward a client's request to another node.
+    pub(super) fn count_forwarded(&self) {
         self.forwarded.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a record that differed between this node and another owner, and is the same now.
-    pub(super) fn exchanged(&self) {
+    /// Counts a record that was repaired between this node and another owner.
+    pub(super) fn count_repaired(&self) {
         self.exchanged.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The number of records that were exchanged.
+    /// Returns the number of records that were exchanged.
     pub(super) fn repaired(&self) -> u64 {
         self.exchanged.load(Ordering::Relaxed)
     }

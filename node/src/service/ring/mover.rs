@@ -1,4 +1,4 @@
-//! Moves data: a node copies the slots that it will own, and hands off those that it does not own any more.
+//! Rebalances data: copies the slots that this node is about to own, and hands off the slots that it no longer owns.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,23 +16,24 @@ use uuid::Uuid;
 
 use super::CALL_TIMEOUT;
 use super::shared::RingShared;
-use super::throttle::{MIN_COST, cost};
-use super::wire::{RingAnswer, RingCall};
+use super::throttle::{MIN_COST, record_cost};
+use super::wire::{RingCall, RingResponse};
 use crate::storage::ring::{RingStore, Versions, range_digest};
 use crate::storage::state::StateError;
 
-/// The pause after a failure, for example while an owner is away.
+/// The delay before retrying after a failure, for example while an owner is down.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long a page may take. The sender's throttle may queue it behind the pages for all other new owners.
+/// The timeout for fetching one page of records. It is long because the sender's throttle may queue the page behind
+/// those for all other new owners.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Slots that are moved at once.
+/// The number of slots moved concurrently.
 const SLOTS: usize = 16;
-/// Records of a slot that are sent to an owner at once. Only a thousand requests may wait for a peer.
+/// The number of records per slot sent to an owner concurrently. A peer's queue holds only about 1,000 requests.
 const AT_ONCE: usize = 8;
-/// 32 KiB: requests wait while a page is merged.
+/// The size of one page of records. It is small because client requests wait while a page is being merged.
 const PAGE_BYTES: usize = 32 << 10;
 
-/// Carries out this node's part of each move.
+/// Transfers ring records to and from this node when the layout assigns slots to new owners.
 pub(super) struct Mover {
     shared: Arc<RingShared>,
     filled: Mutex<BTreeSet<(usize, u64)>>,
@@ -44,17 +45,17 @@ impl Mover {
         Self { shared, filled: Mutex::default(), handed_off: AtomicU64::new(0) }
     }
 
-    /// The slots that this node has copied, each with the epoch in which the copy began.
-    pub(super) fn filled(&self) -> BTreeSet<(usize, u64)> {
+    /// Returns the slots that this node has copied, each with the epoch in which the copy began.
+    pub(super) fn copied_slots(&self) -> BTreeSet<(usize, u64)> {
         self.filled.lock().clone()
     }
 
-    /// The last version of the layout for which this node has handed off all records that it does not own.
-    pub(super) fn handed_off(&self) -> u64 {
+    /// Returns the last version of the layout for which this node has handed off all records that it does not own.
+    pub(super) fn handed_off_version(&self) -> u64 {
         self.handed_off.load(Ordering::Relaxed)
     }
 
-    /// Runs until the node stops.
+    /// Copies and hands off slots after each layout change, until the node stops.
     pub(super) async fn run(self: Arc<Self>) {
         let mut layout = self.shared.layouts.subscribe();
         loop {
@@ -65,37 +66,44 @@ impl Mover {
                 }
                 continue;
             };
-            // The files should be open before the first request needs them.
+            // Open the store now, so that the first client request does not have to wait for it.
             if now.slots.iter().any(|slot| slot.is_held_by(me))
                 && let Err(error) = self.shared.replica.store().await
             {
                 log::warn!("the records of the ring cannot be opened: {error}");
             }
             self.filled.lock().retain(|(at, epoch)| now.slots.get(*at).is_some_and(|slot| slot.epoch == *epoch));
-            // Others may have deleted what a forgotten member still has.
+            // A member whose data the cluster has written off (`muster ring forget`) must not hand off its records,
+            // because that could resurrect deleted keys.
             let hands_off = now.members.get(&me).is_some_and(Member::may_have_data) && self.shared.replica.has_store();
+
+            // Find the slots to copy from their owners, and the slots to hand off.
             let mut fills = Vec::new();
             let mut hand_offs = Vec::new();
             for (at, slot) in now.slots.iter().enumerate() {
                 if matches!(slot.next, Some(Move { step: Step::Fill, .. })) && slot.newcomers().any(|node| node == me) {
-                    fills.push(self.fill(&now, at, slot));
+                    fills.push(self.copy_slot_from_quorum(&now, at, slot));
                 } else if hands_off && !slot.is_held_by(me) {
-                    hand_offs.push(self.hand_off(&now, at, slot));
+                    hand_offs.push(self.hand_off_slot(&now, at, slot));
                 }
             }
-            // The fills come first, because a move waits for them.
-            let mut complete = move_all(fills).await;
-            complete &= move_all(hand_offs).await;
-            // While slots move, more removals follow.
+            // Copy the incoming slots before handing off others, because a move cannot advance until the copy is
+            // complete.
+            let mut complete = run_slot_moves(fills).await;
+            complete &= run_slot_moves(hand_offs).await;
+            // The handoff is not complete while one of this node's slots is still moving.
             complete &= now.slots.iter().all(|slot| slot.next.is_none() || !slot.is_held_by(me));
-            // A crash must not bring back what others may delete from now on.
-            if complete && let Err(error) = self.shared.replica.keep_removals().await {
-                log::warn!("the records that were handed off cannot be removed for good: {error}");
+            // Make the removals durable first. Otherwise a crash could resurrect records that other owners go on to
+            // delete.
+            if complete && let Err(error) = self.shared.replica.persist_removals().await {
+                log::warn!("cannot persist the removal of handed-off ring records: {error}");
                 complete = false;
             }
             if complete {
                 self.handed_off.store(now.version, Ordering::Relaxed);
             }
+
+            // Retry soon after a failure. Otherwise there is nothing to do until the layout changes.
             let wait = if complete { Duration::from_secs(3600) } else { RETRY_DELAY };
             if matches!(timeout(wait, layout.changed()).await, Ok(Err(_))) {
                 return;
@@ -103,8 +111,8 @@ impl Mover {
         }
     }
 
-    /// Copies a slot from a majority of its owners. Returns false if too few of them have answered in this epoch.
-    async fn fill(&self, layout: &Layout, at: usize, slot: &Slot) -> Result<bool, StateError> {
+    /// Copies a slot from a quorum of its owners. Returns false if too few of them responded in this epoch.
+    async fn copy_slot_from_quorum(&self, layout: &Layout, at: usize, slot: &Slot) -> Result<bool, StateError> {
         if self.filled.lock().contains(&(at, slot.epoch)) {
             return Ok(true);
         }
@@ -115,13 +123,13 @@ impl Mover {
         owners.sort_by_key(|owner| !self.shared.is_alive(*owner));
         let mut copied = 0;
         for owner in owners {
-            if owner == self.shared.me || self.copy_from(layout, owner, at, slot.epoch).await? {
+            if owner == self.shared.me || self.copy_slot_from_owner(layout, owner, at, slot.epoch).await? {
                 copied += 1;
             }
             #[cfg(simulated)]
             let copied = super::BrokenRule::FillsFromOne.replace(copied, copied * slot.owners.len());
             if copied >= majority(slot.owners.len()) {
-                self.shared.replica.store().await?.settle().await?;
+                self.shared.replica.store().await?.wait_for_merges().await?;
                 self.filled.lock().insert((at, slot.epoch));
                 return Ok(true);
             }
@@ -129,19 +137,33 @@ impl Mover {
         Ok(false)
     }
 
-    async fn copy_from(&self, layout: &Layout, owner: Uuid, slot: usize, epoch: u64) -> Result<bool, StateError> {
+    async fn copy_slot_from_owner(
+        &self,
+        layout: &Layout,
+        owner: Uuid,
+        slot: usize,
+        epoch: u64,
+    ) -> Result<bool, StateError> {
         let store = self.shared.replica.store().await?;
         let mut after = None;
         loop {
+            // Fetch the next page. The owner sends nothing if the digests show that the slot is already in sync.
             let call = RingCall::Page { epoch, slot, after, digest: slot_digest(&store, layout, slot).await? };
-            let Ok(RingAnswer::Page { records, more }) = self.shared.calls.call(owner, call, PAGE_TIMEOUT).await else {
+            let Ok(RingResponse::Page { records, more }) = self.shared.calls.call(owner, call, PAGE_TIMEOUT).await
+            else {
                 return Ok(false);
             };
-            self.shared.throttle.spend(records.iter().map(|(key, record)| cost(key, record)).sum()).await;
+            self.shared
+                .throttle
+                .wait_and_charge(records.iter().map(|(key, record)| record_cost(key, record)).sum())
+                .await;
+
+            // Load the local records first, so that merging does not wait for the disk.
             let keys: Vec<_> = records.iter().map(|(key, _)| self.shared.layouts.ring_key(key)).collect();
             try_join_all(keys.iter().map(|key| store.load(key))).await?;
             let merge = || {
-                // The move may have been called off meanwhile. A full disk must leave room for requests.
+                // Stop if the move was cancelled in the meantime, or if the disk is full and must keep its reserve for
+                // clients.
                 if !self.shared.layout().is_in_epoch(layout.hashes(slot).0, epoch)
                     || !records.is_empty() && self.shared.replica.is_full()
                 {
@@ -151,6 +173,7 @@ impl Mover {
                 merges.collect::<Result<Vec<_>, _>>().map(Some)
             };
             let Some(mut merges) = self.shared.throttle.run(merge).await? else { return Ok(false) };
+            // Merges complete in order, so it is enough to wait for the last one.
             if let Some(last) = merges.pop() {
                 last.await?;
             }
@@ -161,60 +184,60 @@ impl Mover {
         }
     }
 
-    /// Answers [`RingCall::Page`].
-    pub(super) async fn page(
+    /// Handles [`RingCall::Page`].
+    pub(super) async fn handle_page(
         &self,
         epoch: u64,
         slot: usize,
         after: Option<Bytes>,
         digest: u64,
-    ) -> Result<RingAnswer, StateError> {
+    ) -> Result<RingResponse, StateError> {
         self.shared.layouts.catch_up(epoch).await?;
         let store = self.shared.replica.store().await?;
         let layout = self.shared.layout();
         if layout.slots.get(slot).is_none_or(|known| known.epoch != epoch) {
-            return Ok(RingAnswer::Later);
+            return Ok(RingResponse::Later);
         }
         if slot_digest(&store, &layout, slot).await? == digest {
-            return Ok(RingAnswer::Page { records: Vec::new(), more: false });
+            return Ok(RingResponse::Page { records: Vec::new(), more: false });
         }
         if after.is_none() {
-            // Writes of the epochs before.
-            timeout(CALL_TIMEOUT, store.settle())
-                .await
-                .map_err(|_| StateError("its disk does not answer".to_owned()))??;
+            // The copy must include all writes that were accepted in earlier epochs.
+            timeout(CALL_TIMEOUT, store.wait_for_merges()).await.map_err(|_| StateError::DiskTimeout)??;
         }
         let after = after.map(|key| self.shared.layouts.ring_key(&key));
         let (records, more) = store.page(layout.hashes(slot), after.as_ref(), PAGE_BYTES).await?;
         let records: Vec<_> = records.into_iter().map(|(key, record)| (key.name(), record)).collect();
-        self.shared.throttle.spend(records.iter().map(|(key, record)| cost(key, record)).sum()).await;
-        Ok(RingAnswer::Page { records, more })
+        self.shared.throttle.wait_and_charge(records.iter().map(|(key, record)| record_cost(key, record)).sum()).await;
+        Ok(RingResponse::Page { records, more })
     }
 
-    /// Removes the records of a slot once every owner has them. Returns false if an owner lacks some, and does not take
-    /// them.
-    async fn hand_off(&self, layout: &Layout, at: usize, slot: &Slot) -> Result<bool, StateError> {
+    /// Removes a slot's records once every owner has them. Returns false if the handoff has to be retried.
+    async fn hand_off_slot(&self, layout: &Layout, at: usize, slot: &Slot) -> Result<bool, StateError> {
         let store = self.shared.replica.store().await?;
         for range in layout.ranges(at) {
-            // 0: there are no records.
+            // A digest of 0 means that the range is empty.
             while store.digest(range).await? != 0 {
-                // The next owners would get the records twice.
+                // Wait for the move to finish, or the new owners would receive the records twice.
                 if slot.next.is_some() {
                     return Ok(false);
                 }
-                store.settle().await?;
+                store.wait_for_merges().await?;
                 let records = store.versions(range).await?;
-                self.shared.throttle.spend(records.len() * MIN_COST).await;
-                let given = slot.owners.iter().map(|owner| self.give(layout, range, &records, *owner));
+                self.shared.throttle.wait_and_charge(records.len() * MIN_COST).await;
+                // Make sure that every owner has the records before removing them here.
+                let given = slot.owners.iter().map(|owner| self.send_missing_records(layout, range, &records, *owner));
                 if join_all(given).await.contains(&false) {
                     return Ok(false);
                 }
                 let remove = || {
-                    // An owner that has since lost the slot may be handing off its own copy to this node.
+                    // Remove nothing if the slot's epoch has changed: an owner that has since lost the slot may be
+                    // handing its own copy to this node, and both copies could be removed.
                     if !self.shared.layout().is_in_epoch(range.bounds().0, slot.epoch) {
                         return Ok(false);
                     }
-                    // The records include this node's own writes, so it must continue as a new actor.
+                    // The removed records may include this node's own writes. A version-vector actor must know all of
+                    // its writes, so switch to a new actor id.
                     self.shared.replica.actors.replace(range.bounds().0);
                     store.remove(range, range_digest(&records), records).map(|()| true)
                 };
@@ -226,14 +249,20 @@ impl Mover {
         Ok(true)
     }
 
-    /// Sends an owner those records of a range that it lacks. Usually it has copied all of them. Returns whether it has
-    /// them now.
-    async fn give(&self, layout: &Layout, range: HashRange, records: &Versions, owner: NodeNumber) -> bool {
+    /// Sends an owner the records of a range that it is missing, which is usually none. Returns whether it now has all
+    /// of them.
+    async fn send_missing_records(
+        &self,
+        layout: &Layout,
+        range: HashRange,
+        records: &Versions,
+        owner: NodeNumber,
+    ) -> bool {
         let Some(id) = self.shared.live_id(layout, owner) else { return false };
         let versions = RingCall::Versions { range: range.number, digest: range_digest(records) };
         let theirs: BTreeSet<(Bytes, u64)> = match self.shared.calls.call(id, versions, CALL_TIMEOUT).await {
-            Ok(RingAnswer::Versions(Some(theirs))) => theirs.into_iter().collect(),
-            Ok(RingAnswer::Versions(None)) => return true,
+            Ok(RingResponse::Versions(Some(theirs))) => theirs.into_iter().collect(),
+            Ok(RingResponse::Versions(None)) => return true,
             _ => return false,
         };
         let lacking = records.iter().filter(|(key, digest)| !theirs.contains(&(key.name(), **digest)));
@@ -246,8 +275,8 @@ impl Mover {
     }
 }
 
-/// Moves a few slots at a time. Returns whether all have moved.
-async fn move_all(moves: Vec<impl Future<Output = Result<bool, StateError>>>) -> bool {
+/// Runs the slot transfers in `moves`, [`SLOTS`] at a time. Returns whether all of them completed.
+async fn run_slot_moves(moves: Vec<impl Future<Output = Result<bool, StateError>>>) -> bool {
     let mut moved = stream::iter(moves).buffer_unordered(SLOTS);
     let mut complete = true;
     while let Some(done) = moved.next().await {
@@ -259,7 +288,7 @@ async fn move_all(moves: Vec<impl Future<Output = Result<bool, StateError>>>) ->
     complete
 }
 
-/// The digest of all records of a slot; 0: there are none.
+/// Returns the digest of all records in a slot, which is 0 if the slot is empty.
 async fn slot_digest(store: &RingStore, layout: &Layout, slot: usize) -> Result<u64, StateError> {
     let digests = store.digests(layout.ranges(slot).collect()).await?;
     Ok(digests.into_iter().fold(0, |all, digest| all ^ digest))

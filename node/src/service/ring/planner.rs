@@ -1,4 +1,4 @@
-//! Proposes layouts, as [`plan`] decides.
+//! Proposes changes to the ring's layout. The [`plan`] module decides what to change.
 //!
 //! Any node can propose the first layout. After that, the leader of the log keyspace collects a report from each
 //! member, and proposes the next change.
@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use muster_cluster::world;
 use muster_ring_core::layout::NO_DATA;
-use muster_ring_core::plan::{self, Outlook, Report, Wanted};
+use muster_ring_core::plan::{self, PlannerInput, Report, Wanted};
 use muster_ring_core::{Layout, Member, NodeNumber};
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
@@ -18,7 +18,7 @@ use uuid::Uuid;
 use super::mover::Mover;
 use super::repairer::Repairer;
 use super::shared::RingShared;
-use super::wire::{RingAnswer, RingCall, RingError};
+use super::wire::{RingCall, RingError, RingResponse};
 use super::{CALL_TIMEOUT, COPIES};
 use crate::members::member_list::Phase;
 use crate::model::{Author, settings};
@@ -34,14 +34,15 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the leader asks for reports if nothing moves.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a node may take to report. The moves of others go on without it.
+/// How long a node may take to report. Moves between other nodes proceed without its report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long a change may take to be committed. The next poll shows what became of it.
+/// The timeout for committing a change. The next poll shows whether it took effect.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// After this time, a silent node counts as absent although it answers gossip. Its disk may hang.
+/// A node that is unresponsive for this long counts as absent even if gossip sees it alive, because its disk may be
+/// hung.
 const MAX_SILENCE: Duration = Duration::from_secs(10);
 
-/// Since when each node has been silent.
+/// The time at which each unresponsive node stopped responding.
 type Silences = BTreeMap<Uuid, Instant>;
 
 /// Proposes layouts, and reports this node's progress to the leader.
@@ -66,8 +67,8 @@ impl Planner {
         Self { shared, keyspace, storage, mover, repairer, health }
     }
 
-    /// Creates the ring, unless there is one. After that, changes of the layout need the leader, but no request does.
-    pub(super) async fn create(&self, deadline: Instant) -> Result<(), RingError> {
+    /// Creates the ring if it does not exist yet. After that, only layout changes need a leader, and requests do not.
+    pub(super) async fn create_ring_if_missing(&self, deadline: Instant) -> Result<(), RingError> {
         if self.shared.layouts.borrow().version > 0 {
             return Ok(());
         }
@@ -80,8 +81,8 @@ impl Planner {
         }
     }
 
-    /// Makes sure that this node knows the ring, if there is one. A node that is behind must not take it for empty.
-    pub(super) async fn find_ring(&self) -> Result<(), RingError> {
+    /// Ensures that this node has the layout if the ring exists, so that a lagging node does not report it as empty.
+    pub(super) async fn fetch_layout_if_unknown(&self) -> Result<(), RingError> {
         if self.shared.layouts.borrow().version > 0 {
             return Ok(());
         }
@@ -89,81 +90,93 @@ impl Planner {
             |why: String| RingError::NotReady(format!("this node cannot tell whether the ring exists: {why}"));
         self.keyspace.linearize(Instant::now() + CALL_TIMEOUT).await.map_err(|error| unknown(error.to_string()))?;
         let version = self.storage.state().layout().borrow().version;
-        self.shared.layouts.catch_up(version).await.map_err(|error| unknown(error.0))
+        self.shared.layouts.catch_up(version).await.map_err(|error| unknown(error.to_string()))
     }
 
     async fn propose_first_layout(&self, deadline: Instant) -> Result<(), RingError> {
-        // A node that has just returned would give slots to the voters of the past.
-        self.keyspace.linearize(deadline).await.map_err(|_| self.why_not_created())?;
+        // Catch up first, or a node that has just restarted would assign slots based on an outdated membership.
+        self.keyspace.linearize(deadline).await.map_err(|_| self.ring_not_created_error())?;
         let view = &self.shared.view;
         let mut alive = &view.voters() | &view.learners();
         alive.retain(|id| self.shared.is_alive(*id));
         let left = || deadline.saturating_duration_since(Instant::now());
         let up = self.health.find_up(&alive, left() / 2).await;
-        let wanted = self.wanted(|id| up.contains(&id), view.voters());
+        let wanted = self.wanted_owners(|id| up.contains(&id), view.voters());
         let first = Layout { ring: world::uuid(), ..Layout::default() };
-        let Some(change) = plan::next_change(&first, &self.outlook(wanted)) else {
+        let Some(change) = plan::next_change(&first, &self.planner_input(wanted)) else {
             return Err(RingError::NotReady("this node is not part of a cluster yet".to_owned()));
         };
-        self.keyspace.change_layout(change, &Author::Node, left()).await.map_err(|_| self.why_not_created())
+        self.keyspace.change_layout(change, &Author::Node, left()).await.map_err(|_| self.ring_not_created_error())
     }
 
-    /// Replaces an error of the log keyspace, which a client would take for the outcome of its own request.
-    fn why_not_created(&self) -> RingError {
+    /// Returns the error for a failure to create the ring. The underlying Raft error is not passed on, because a client
+    /// would mistake it for the outcome of its own request.
+    fn ring_not_created_error(&self) -> RingError {
         let view = &self.shared.view;
-        let why = if self.shared.replica.is_full() { view.why_disk_full() } else { view.why_unanswered() };
+        let why = if self.shared.replica.is_full() { view.why_disk_full() } else { view.why_leader_unavailable() };
         RingError::NotReady(format!("the ring does not exist yet, and only a leader can create it: {why}"))
     }
 
-    /// Runs until the node stops.
+    /// While this node is the leader, collects progress reports and proposes the next layout change. Runs until the
+    /// node stops.
     pub(super) async fn run(self: Arc<Self>) {
         let mut layout = self.shared.layouts.subscribe();
         let mut last_version = 0;
         let mut last_wanted = Wanted::new();
         let mut last_absent = BTreeSet::new();
         let mut asked = Instant::now();
-        // Whether a node has tombstones. Only then does the leader ask for `settled`, because that costs each node a sync.
+        // Whether any node has tombstones. Only then does the leader ask how far anti-entropy has progressed
+        // (`settled`), because reporting that costs each node an fsync.
         let mut has_tombstones = false;
         let mut silent = BTreeMap::new();
         loop {
+            // Wait for a change, or poll. Poll faster while slots are moving.
             let moves = layout.borrow_and_update().slots.iter().any(|slot| slot.next.is_some());
             tokio::select! {
                 changed = layout.changed() => if changed.is_err() { return },
                 () = self.shared.view.replicas_changed() => {}
                 () = sleep(if moves { MOVE_POLL_INTERVAL } else { POLL_INTERVAL }) => {}
             }
+
+            // Only the leader plans, and only once the ring exists.
             let now = layout.borrow().clone();
             if now.version == 0 || !self.shared.view.leads() {
                 silent.clear();
                 continue;
             }
-            self.note_silence(&now, &mut silent);
-            let absent = self.absent(&silent);
-            let dead = self.dead(&now, &silent, &absent);
+
+            // Decide which nodes should own slots.
+            self.track_unresponsive_nodes(&now, &mut silent);
+            let absent = self.absent_nodes(&silent);
+            let dead = self.dead_nodes(&now, &silent, &absent);
             let members = now.members.values().rev().filter(|member| member.left.is_none());
-            let wanted = self.wanted(|id| !dead.contains(&id), members.map(|member| member.id));
+            let wanted = self.wanted_owners(|id| !dead.contains(&id), members.map(|member| member.id));
+
+            // Reports cost a call to every member, so collect them only occasionally while nothing changes.
             let is_unchanged = now.version == last_version && wanted == last_wanted && absent == last_absent;
             let leaves =
                 |member: &Member| member.left.is_some() && member.may_have_data() && self.shared.is_alive(member.id);
             if !moves && is_unchanged && asked.elapsed() < REPORT_INTERVAL && !now.members.values().any(leaves) {
                 continue;
             }
-            let outlook = Outlook {
-                reports: self.reports(&now, has_tombstones).await,
+            let planner_input = PlannerInput {
+                reports: self.collect_reports(&now, has_tombstones).await,
                 absent: absent.clone(),
                 survivor: if self.shared.view.cluster_id() == Some(now.cluster) {
                     None
                 } else {
-                    self.shared.replica.last_number()
+                    self.shared.replica.last_node_number()
                 },
-                ..self.outlook(wanted.clone())
+                ..self.planner_input(wanted.clone())
             };
             last_version = now.version;
             last_wanted = wanted;
             last_absent = absent;
             asked = Instant::now();
-            has_tombstones = outlook.reports.values().any(|report| report.oldest_tombstone.is_some());
-            if let Some(change) = plan::next_change(&now, &outlook)
+            has_tombstones = planner_input.reports.values().any(|report| report.oldest_tombstone.is_some());
+
+            // Propose the next step, if there is one.
+            if let Some(change) = plan::next_change(&now, &planner_input)
                 && let Err(error) = self.keyspace.change_layout(change, &Author::Node, CHANGE_TIMEOUT).await
             {
                 log::info!("the layout of the ring was not changed: {error}");
@@ -171,34 +184,35 @@ impl Planner {
         }
     }
 
-    /// Records since when each member and replica has not answered this leader. A new leader starts over, which only
-    /// delays the moves.
-    fn note_silence(&self, layout: &Layout, silent: &mut Silences) {
+    /// Records when each member and replica stopped responding to this leader. A new leader starts from scratch, which
+    /// only delays moves.
+    fn track_unresponsive_nodes(&self, layout: &Layout, silent: &mut Silences) {
         let view = &self.shared.view;
         let ids = layout.members.values().map(|member| member.id).chain(view.voters()).chain(view.learners());
-        let ids = ids.filter(|id| *id != self.shared.me && !view.reached(*id));
+        let ids = ids.filter(|id| *id != self.shared.me && !view.acked_recently(*id));
         *silent = ids.map(|id| (id, silent.get(&id).copied().unwrap_or_else(Instant::now))).collect();
     }
 
-    /// The silent nodes that are probably down.
-    fn absent(&self, silent: &Silences) -> BTreeSet<Uuid> {
+    /// Returns the unresponsive nodes that are probably down.
+    fn absent_nodes(&self, silent: &Silences) -> BTreeSet<Uuid> {
         let absent = silent.iter().filter(|(id, since)| !self.shared.is_alive(**id) || since.elapsed() >= MAX_SILENCE);
         absent.map(|(id, _)| *id).collect()
     }
 
-    /// The silent nodes that should own no slots. An absent node keeps its slots for `replace-after`, unless a new node
-    /// takes its place: one that is joining, or that joined shortly before. A node without slots gets no such time,
-    /// because the moves to it would wait as long.
-    fn dead(&self, layout: &Layout, silent: &Silences, absent: &BTreeSet<Uuid>) -> BTreeSet<Uuid> {
+    /// Returns the unresponsive nodes that should not own slots. An absent node keeps its slots for `replace-after`,
+    /// unless it is being replaced by a node that is joining or has just joined. A node without slots gets no grace
+    /// period, because moves to it would stall for just as long.
+    fn dead_nodes(&self, layout: &Layout, silent: &Silences, absent: &BTreeSet<Uuid>) -> BTreeSet<Uuid> {
         let replace_after = settings::replace_after(&self.shared.view.configuration().borrow());
         let member_list = self.shared.members.borrow().clone();
         let view = &self.shared.view;
         let health = self.health.current();
-        // A new node with a fault may stay in that phase for long, and replaces nobody.
+        // An unhealthy new node may be stuck joining for a long time, so it does not count as a replacement.
         let can_take_over = |id: &Uuid| health.report(*id).is_some_and(NodeReport::is_healthy);
         let mut joining = member_list.members.iter().filter(|(_, entry)| entry.metadata.phase == Phase::Joining);
         let has_successor = joining.any(|(id, _)| can_take_over(id)) || health.has_replacement();
-        // The controller may already have forgotten the node that was replaced.
+        // A replaced node may already have been removed from the Raft membership, so also check whether each node is
+        // still a replica.
         let replicas = &view.voters() | &view.learners();
         let holds_slots = |id| layout.number(id).is_some_and(|at| layout.slots.iter().any(|slot| slot.is_held_by(at)));
         let is_dead = |id: Uuid, since: &Instant| match layout.member(id) {
@@ -208,31 +222,31 @@ impl Planner {
         silent.iter().filter(|(id, since)| is_dead(**id, since)).map(|(id, _)| *id).collect()
     }
 
-    /// Asks all members that may have data.
-    async fn reports(&self, layout: &Layout, settled: bool) -> BTreeMap<NodeNumber, Report> {
-        let ask = async |number: NodeNumber, id| Some((number, self.report_of(id, settled).await?));
+    /// Collects reports from all live members that may hold data.
+    async fn collect_reports(&self, layout: &Layout, settled: bool) -> BTreeMap<NodeNumber, Report> {
+        let ask = async |number: NodeNumber, id| Some((number, self.fetch_report(id, settled).await?));
         let members = layout.members.iter().filter(|(number, member)| {
             member.is_present() && layout.number(member.id) == Some(**number) && self.shared.is_alive(member.id)
         });
         join_all(members.map(|(number, member)| ask(*number, member.id))).await.into_iter().flatten().collect()
     }
 
-    /// Asks any node, including this node. `None`: it has failed, or did not answer in time.
-    async fn report_of(&self, id: Uuid, settled: bool) -> Option<Report> {
+    /// Requests a report from any node, including this one. Returns `None` on failure or timeout.
+    async fn fetch_report(&self, id: Uuid, settled: bool) -> Option<Report> {
         if id == self.shared.me {
             return self.report(settled).await.ok();
         }
         match self.shared.calls.call(id, RingCall::Report { settled }, REPORT_TIMEOUT).await {
-            Ok(RingAnswer::Report(report)) => Some(report),
+            Ok(RingResponse::Report(report)) => Some(report),
             _ => None,
         }
     }
 
-    /// Tells the leader how far this node has come.
+    /// Builds this node's progress report for the leader.
     pub(super) async fn report(&self, settled: bool) -> Result<Report, StateError> {
         let layout = self.shared.layout();
         let version = layout.version;
-        let filled = self.mover.filled();
+        let filled = self.mover.copied_slots();
         let mut report = Report { version, filled, now: self.shared.now(), ..Report::default() };
         let Some(me) = layout.number(self.shared.me) else { return Ok(report) };
         let owns = layout.slots.iter().any(|slot| slot.is_held_by(me));
@@ -247,10 +261,10 @@ impl Planner {
             report.settled = NO_DATA;
             return Ok(report);
         }
-        let compared = self.repairer.settled();
+        let compared = self.repairer.last_complete_round_start();
         if settled && compared > store.member().promised {
-            // After a restart, the clock may be behind.
-            in_place(|| store.note(|member| member.promised = compared))?;
+            // Persist a lower bound for future timestamps, because the clock may be behind after a restart.
+            in_place(|| store.update_member(|member| member.promised = compared))?;
         }
         if settled && compared > 0 {
             report.settled = compared;
@@ -259,15 +273,16 @@ impl Planner {
         Ok(report)
     }
 
-    /// The nodes that should own slots: the live ones that replicate the log, because it brings them every layout. A
-    /// departing node gives its slots to others first. Dead nodes of the `reserve` count while a third copy needs them.
-    fn wanted(&self, is_live: impl Fn(Uuid) -> bool, reserve: impl IntoIterator<Item = Uuid>) -> Wanted {
+    /// Returns the nodes that should own slots. These are the live Raft replicas, because layouts are distributed
+    /// through the log. Departing nodes are excluded, so that they hand off their slots. Nodes in `reserve` are added,
+    /// even if dead, as long as they are needed to reach the replication factor.
+    fn wanted_owners(&self, is_live: impl Fn(Uuid) -> bool, reserve: impl IntoIterator<Item = Uuid>) -> Wanted {
         let view = &self.shared.view;
         let layout = self.shared.layout();
         let member_list = self.shared.members.borrow().clone();
         let zone = |id: Uuid| match member_list.members.get(&id).filter(|entry| !entry.metadata.is_outdated()) {
             Some(entry) => entry.metadata.zone.clone(),
-            // Gossip may not know a node that is away. Its slots stay where they are.
+            // Gossip may have forgotten a node that is down. Use its last known zone, so that its slots do not move.
             None => layout.member(id).map(|member| member.zone.clone()).unwrap_or_default(),
         };
         let mut wanted = &view.voters() | &view.learners();
@@ -280,16 +295,16 @@ impl Planner {
         wanted.into_iter().map(|id| (id, zone(id))).collect()
     }
 
-    /// The cluster as this node sees it, without reports.
-    fn outlook(&self, wanted: Wanted) -> Outlook {
-        Outlook {
+    /// Builds the planner's input from this node's view of the cluster. The members' reports are left empty.
+    fn planner_input(&self, wanted: Wanted) -> PlannerInput {
+        PlannerInput {
             cluster: self.shared.view.cluster_id().unwrap_or_default(),
             leader: self.shared.me,
             copies: COPIES,
             names: wanted.keys().map(|id| (*id, self.shared.view.name(*id))).collect(),
             wanted,
             now: self.shared.now(),
-            ..Outlook::default()
+            ..PlannerInput::default()
         }
     }
 }

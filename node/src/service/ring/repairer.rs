@@ -1,4 +1,4 @@
-//! Compares this node's records with those of the other owners, and exchanges what differs.
+//! Anti-entropy: compares this node's records with the other owners' records, and exchanges the differences.
 //!
 //! ```text
 //! every 10 s, with each node that owns something together with this one:
@@ -6,8 +6,8 @@
 //!                                  └─> the digest of each range ──> keys and digests of a range that differs ──> records
 //! ```
 //!
-//! After a complete round, everything that this node had at its beginning is at all owners. The leader learns that, and
-//! once it holds for all nodes, they can remove old tombstones.
+//! After a complete round, all owners have everything that this node had when the round began. Each node reports this
+//! to the leader, and once all nodes have done so, they can remove older tombstones.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -28,25 +28,26 @@ use super::hints::Hints;
 use super::metrics::RingMetrics;
 use super::mover::Mover;
 use super::shared::RingShared;
-use super::throttle::{MIN_COST, cost};
-use super::wire::{RingAnswer, RingCall};
+use super::throttle::{MIN_COST, record_cost};
+use super::wire::{RingCall, RingResponse};
 use crate::storage::ring::{RingKey, RingStore};
 use crate::storage::state::StateError;
 
-/// The pause between two rounds, and a random part, so that the nodes do not all compare at once.
+/// The interval between rounds, plus jitter so that the nodes do not all compare at the same time.
 const ROUND_MS: u64 = 7_500;
 const JITTER_MS: u64 = 5_000;
-/// Records that are exchanged at once. Only a thousand requests may wait for a peer, those of clients included.
+/// The number of records exchanged concurrently. A peer's queue holds only about 1,000 requests, including client
+/// requests.
 const RECORDS: usize = 128;
-/// Writes that are under way when a round begins have this long to arrive.
+/// How long a round waits for in-flight writes to arrive.
 const ARRIVAL_DELAY: Duration = Duration::from_secs(1);
 /// How often this node checks whether an owner that has missed writes is back.
 const HINT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Keeps this node's records and those of the other owners the same.
+/// Keeps this node's records in sync with the other owners.
 pub(super) struct Repairer {
     shared: Arc<RingShared>,
-    /// A round is complete only if the mover has no records left to hand off.
+    /// Consulted because a repair round only counts as complete if no records are left to hand off.
     mover: Arc<Mover>,
     hints: Arc<Hints>,
     settled: AtomicU64,
@@ -58,27 +59,28 @@ impl Repairer {
         Self { shared, mover, hints: Arc::default(), settled: AtomicU64::new(0), metrics }
     }
 
-    /// The coordinator notes missed writes here.
+    /// Returns the hints, where the coordinator records missed writes.
     pub(super) fn hints(&self) -> Arc<Hints> {
         self.hints.clone()
     }
 
-    /// When the last complete round of comparisons began, as a timestamp; 0: no round was complete yet.
-    pub(super) fn settled(&self) -> u64 {
+    /// Returns the timestamp at which the last complete round began, or 0 if no round has completed yet.
+    pub(super) fn last_complete_round_start(&self) -> u64 {
         self.settled.load(Ordering::Relaxed)
     }
 
-    /// Compares the records in rounds, until the node stops.
+    /// Runs an anti-entropy round about every 10 s, until the node stops.
     pub(super) async fn run(self: Arc<Self>) {
         loop {
             sleep(Duration::from_millis(ROUND_MS + world::random() % JITTER_MS)).await;
-            if let Err(error) = self.round().await {
+            if let Err(error) = self.run_repair_round().await {
                 log::warn!("the ring's records cannot be compared: {error}");
             }
         }
     }
 
-    async fn round(&self) -> Result<(), StateError> {
+    /// Runs one round of anti-entropy with every node that shares a slot with this node.
+    async fn run_repair_round(&self) -> Result<(), StateError> {
         let layout = self.shared.layout();
         let Some(me) = layout.number(self.shared.me) else { return Ok(()) };
         let shares_a_slot = |peer: &NodeNumber| {
@@ -89,22 +91,28 @@ impl Repairer {
             return Ok(());
         }
         let store = self.shared.replica.store().await?;
+
+        // Drop expired values and old tombstones first, so that they are not exchanged.
         if store.next_expiry().await?.is_some_and(|expiry| expiry < self.shared.now())
-            && let Some(now) = self.agreed_time(&Vec::from_iter(peers.iter().map(|(_, member)| member.id))).await
+            && let Some(now) = self.majority_time(&Vec::from_iter(peers.iter().map(|(_, member)| member.id))).await
         {
             store.expire(now).await?;
         }
         store.forget_deletes(layout.horizon).await?;
         #[cfg(simulated)]
         store.forget_deletes(super::BrokenRule::NoHorizon.replace(layout.horizon, u64::MAX)).await?;
-        // After a start, this counts the records.
+        // Compute all digests, which also counts the records after a restart.
         store.digests((0..layout.range(0).count).map(|number| layout.range(number)).collect()).await?;
-        let began = self.shared.replica.actors.timestamp(&layout, self.shared.now());
+
+        // The round covers every write with a timestamp below `began`, so wait for those writes to arrive.
+        let began = self.shared.replica.actors.next_timestamp(&layout, self.shared.now());
         self.shared.replica.actors.finish_writes().await;
         sleep(ARRIVAL_DELAY).await;
-        let mut is_complete = self.mover.handed_off() == layout.version;
+
+        // Compare with each peer in turn. Deliver its hints first, because they are cheaper than a comparison.
+        let mut is_complete = self.mover.handed_off_version() == layout.version;
         for (peer, member) in peers {
-            self.send_missed(*peer).await;
+            self.deliver_hints_to(*peer).await;
             let compared = Comparison {
                 shared: &self.shared,
                 metrics: &self.metrics,
@@ -117,32 +125,35 @@ impl Repairer {
             };
             is_complete &= self.shared.is_alive(member.id) && compared.run().await?;
         }
+
+        // Record a complete round. The leader needs one from every node before it advances the tombstone horizon.
         if is_complete && self.shared.layout().version == layout.version {
             self.settled.store(began, Ordering::Relaxed);
             let previous = store.member().succeeds.and_then(|previous| layout.members.get(&previous));
             if previous.is_some_and(|member| !member.may_have_data()) {
-                store.note(|member| member.succeeds = None)?;
+                store.update_member(|member| member.succeeds = None)?;
             }
         }
         Ok(())
     }
 
-    /// The latest time that this node and a majority of all these nodes have reached. So a wrong clock neither destroys a
-    /// value nor keeps the other nodes from freeing it. `None`: no majority has answered.
+    /// Returns the latest time that this node's clock and a majority of the clocks (counting this node and `peers`)
+    /// have reached, or `None` if no majority responded. Using this time for expiry means that one wrong clock can
+    /// neither delete a value early nor keep it forever.
     ///
-    /// This asks the peers, because the health monitor may not know the offset, for example beside nodes of release 3.8.
-    async fn agreed_time(&self, peers: &[Uuid]) -> Option<u64> {
+    /// This asks the peers directly, because the health monitor may not know the offsets, for example of 3.8 nodes.
+    async fn majority_time(&self, peers: &[Uuid]) -> Option<u64> {
         let reports =
             peers.iter().map(|id| self.shared.calls.call(*id, RingCall::Report { settled: false }, CALL_TIMEOUT));
         let mut clocks = Vec::new();
         for response in join_all(reports).await {
-            if let Ok(RingAnswer::Report(report)) = response {
+            if let Ok(RingResponse::Report(report)) = response {
                 clocks.push(report.now);
             }
         }
         let own = self.shared.now();
         clocks.push(own);
-        reached_by_majority(clocks, peers.len() + 1).map(|agreed| agreed.min(own))
+        time_reached_by_majority(clocks, peers.len() + 1).map(|agreed| agreed.min(own))
     }
 
     /// Sends missed writes to the owners that are back, until the node stops.
@@ -150,66 +161,76 @@ impl Repairer {
         loop {
             sleep(HINT_INTERVAL).await;
             let owners = self.hints.prune(&self.shared.layout());
-            join_all(owners.into_iter().map(|owner| self.send_missed(owner))).await;
+            join_all(owners.into_iter().map(|owner| self.deliver_hints_to(owner))).await;
         }
     }
 
-    /// Sends an owner the present records of the keys of which it has missed a write, if it answers.
-    async fn send_missed(&self, owner: NodeNumber) {
+    /// Delivers an owner's hints, until none are left or a delivery fails.
+    async fn deliver_hints_to(&self, owner: NodeNumber) {
         loop {
             if self.shared.live_id(&self.shared.layout(), owner).is_none() {
                 return;
             }
-            let send = async |key: Bytes| {
-                // The owner may have given up the key meanwhile.
-                if self.shared.layouts.epoch_of(&key, owner).is_none() {
-                    return true;
-                }
-                let is_done = self.shared.send_record(owner, &self.shared.layouts.ring_key(&key)).await;
-                if is_done {
-                    self.metrics.exchanged()
-                } else {
-                    self.hints.note(owner, &key)
-                }
-                is_done
-            };
-            let sent = join_all(self.hints.take_some(owner).into_iter().map(send)).await;
+            let keys = self.hints.take_batch(owner);
+            let sent = join_all(keys.into_iter().map(|key| self.deliver_hint(owner, key))).await;
             if sent.is_empty() || sent.contains(&false) {
                 return;
             }
         }
     }
 
-    /// Answers [`RingCall::Compare`].
-    pub(super) async fn compare(&self, version: u64, node: NodeNumber, digest: u64) -> Result<RingAnswer, StateError> {
-        let layout = self.shared.layout();
-        let Some(me) = layout.number(self.shared.me).filter(|_| layout.version == version) else {
-            return Ok(RingAnswer::Later);
-        };
-        let store = self.shared.replica.store().await?;
-        let own = store.digests(common(&layout, me, node)).await?;
-        Ok(RingAnswer::Digests((digest_of(&own) != digest).then_some(own)))
+    /// Sends an owner the current record of one key. On failure, puts the hint back and returns false.
+    async fn deliver_hint(&self, owner: NodeNumber, key: Bytes) -> bool {
+        // The key may have moved to other owners since the hint was added.
+        if self.shared.layouts.epoch_of(&key, owner).is_none() {
+            return true;
+        }
+        let is_delivered = self.shared.send_record(owner, &self.shared.layouts.ring_key(&key)).await;
+        if is_delivered {
+            self.metrics.count_repaired();
+        } else {
+            self.hints.add(owner, &key);
+        }
+        is_delivered
     }
 
-    /// Answers [`RingCall::Versions`].
-    pub(super) async fn versions(&self, range: usize, digest: u64) -> Result<RingAnswer, StateError> {
-        // If the caller has another number of ranges, the two nodes compare different keys and send a few needless records.
+    /// Handles [`RingCall::Compare`].
+    pub(super) async fn handle_compare(
+        &self,
+        version: u64,
+        node: NodeNumber,
+        digest: u64,
+    ) -> Result<RingResponse, StateError> {
+        let layout = self.shared.layout();
+        if layout.version != version {
+            return Ok(RingResponse::Later);
+        }
+        let Some(me) = layout.number(self.shared.me) else { return Ok(RingResponse::Later) };
+        let store = self.shared.replica.store().await?;
+        let own = store.digests(common_ranges(&layout, me, node)).await?;
+        Ok(RingResponse::Digests((combine_digests(&own) != digest).then_some(own)))
+    }
+
+    /// Handles [`RingCall::Versions`].
+    pub(super) async fn handle_versions(&self, range: usize, digest: u64) -> Result<RingResponse, StateError> {
+        // If the caller has a different number of ranges, the nodes compare different keys, which only causes a few
+        // unnecessary transfers.
         let store = self.shared.replica.store().await?;
         let range = self.shared.layout().range(range);
-        let named = |(key, digest): (RingKey, u64)| (key.name(), digest);
-        let versions = match store.digest(range).await? == digest {
-            true => None,
-            false => Some(store.versions(range).await?.into_iter().map(named).collect()),
+        let versions = if store.digest(range).await? == digest {
+            None
+        } else {
+            Some(store.versions(range).await?.into_iter().map(|(key, digest)| (key.name(), digest)).collect())
         };
-        // The other node may remove its own copies. So these have to be on the disk.
-        store.settle().await?;
-        Ok(RingAnswer::Versions(versions))
+        // The caller may remove its own copies based on this response, so ours must be durable first.
+        store.wait_for_merges().await?;
+        Ok(RingResponse::Versions(versions))
     }
 
-    /// Answers [`RingCall::RepairStatus`].
-    pub(super) fn status(&self) -> RingAnswer {
-        let compared = self.settled();
-        RingAnswer::RepairStatus {
+    /// Handles [`RingCall::RepairStatus`].
+    pub(super) fn status(&self) -> RingResponse {
+        let compared = self.last_complete_round_start();
+        RingResponse::RepairStatus {
             keys: self.shared.replica.records(),
             repaired: self.metrics.repaired(),
             hints: self.hints.count(),
@@ -218,7 +239,7 @@ impl Repairer {
     }
 }
 
-/// A comparison with one other owner.
+/// One anti-entropy exchange between this node and another owner.
 struct Comparison<'a> {
     shared: &'a RingShared,
     metrics: &'a RingMetrics,
@@ -227,45 +248,49 @@ struct Comparison<'a> {
     me: NodeNumber,
     peer: NodeNumber,
     id: Uuid,
-    /// When the round began.
+    /// The timestamp at which the current anti-entropy round began.
     began: u64,
 }
 
 /// The result of exchanging the copies of one key.
 #[derive(Default)]
 struct Exchanged {
-    /// The key needs no further round.
+    /// Whether both owners now have the merged record, and the key needs no further repair round.
     is_done: bool,
-    /// This node's copy has changed.
-    is_news: bool,
+    /// Whether the merge changed this node's copy of the record.
+    has_changed: bool,
 }
 
 impl Comparison<'_> {
     /// Returns whether both nodes now have everything that either of them had when the round began.
     async fn run(&self) -> Result<bool, StateError> {
-        let ranges = common(self.layout, self.me, self.peer);
+        // Compare one digest of all shared ranges. Usually it matches, and there is nothing more to do.
+        let ranges = common_ranges(self.layout, self.me, self.peer);
         let own = self.store.digests(ranges.clone()).await?;
-        let compare = RingCall::Compare { version: self.layout.version, node: self.me, digest: digest_of(&own) };
+        let compare = RingCall::Compare { version: self.layout.version, node: self.me, digest: combine_digests(&own) };
         let theirs = match self.shared.calls.call(self.id, compare, CALL_TIMEOUT).await {
-            Ok(RingAnswer::Digests(Some(theirs))) => theirs,
-            Ok(RingAnswer::Digests(None)) => return Ok(true),
+            Ok(RingResponse::Digests(Some(theirs))) => theirs,
+            Ok(RingResponse::Digests(None)) => return Ok(true),
             _ => return Ok(false),
         };
         let mut is_complete = true;
         let mut received = 0;
+        // For each range that differs, fetch the digests of the peer's records.
         let differing = ranges.iter().zip(own.iter().zip(theirs)).filter(|(_, (own, their))| **own != *their);
         for (range, _) in differing {
             let versions = RingCall::Versions { range: range.number, digest: self.store.digest(*range).await? };
             let theirs = match self.shared.calls.call(self.id, versions, CALL_TIMEOUT).await.ok() {
-                Some(RingAnswer::Versions(Some(theirs))) => theirs,
-                Some(RingAnswer::Versions(None)) => continue,
+                Some(RingResponse::Versions(Some(theirs))) => theirs,
+                Some(RingResponse::Versions(None)) => continue,
                 _ => {
                     is_complete = false;
                     break;
                 }
             };
+
+            // Collect the keys whose records differ, or that only one side has.
             let mut own = self.store.versions(*range).await?;
-            self.shared.throttle.spend(own.len() * MIN_COST).await;
+            self.shared.throttle.wait_and_charge(own.len() * MIN_COST).await;
             let mut keys = Vec::new();
             for (key, digest) in theirs {
                 let key = self.shared.layouts.ring_key(&key);
@@ -274,11 +299,13 @@ impl Comparison<'_> {
                 }
             }
             keys.extend(own.into_keys());
+
+            // Merge both copies of those keys.
             for some in keys.chunks(RECORDS) {
-                for exchanged in join_all(some.iter().map(|key| self.exchange(key))).await {
-                    let Exchanged { is_done, is_news } = exchanged?;
+                for exchanged in join_all(some.iter().map(|key| self.exchange_record(key))).await {
+                    let Exchanged { is_done, has_changed } = exchanged?;
                     is_complete &= is_done;
-                    received += usize::from(is_news);
+                    received += usize::from(has_changed);
                 }
             }
         }
@@ -289,18 +316,19 @@ impl Comparison<'_> {
     }
 
     /// Merges both copies of a key, on both nodes.
-    async fn exchange(&self, key: &RingKey) -> Result<Exchanged, StateError> {
+    async fn exchange_record(&self, key: &RingKey) -> Result<Exchanged, StateError> {
         if self.shared.replica.is_full() {
             return Ok(Exchanged::default());
         }
         let name = key.name();
         let Some(epoch) = self.shared.layouts.epoch_of(&name, self.me) else { return Ok(Exchanged::default()) };
         let read = RingCall::Read { epoch, key: name.clone(), attempt: None, votes: false, digest: None };
-        let Ok(RingAnswer::Copy(mut theirs, _)) = self.shared.calls.call(self.id, read, CALL_TIMEOUT).await else {
+        let Ok(RingResponse::Copy(mut theirs, _)) = self.shared.calls.call(self.id, read, CALL_TIMEOUT).await else {
             return Ok(Exchanged::default());
         };
-        self.shared.throttle.spend(cost(&name, &theirs)).await;
-        // This node may have forgotten the record already.
+        self.shared.throttle.wait_and_charge(record_cost(&name, &theirs)).await;
+        // Drop the values that expired before the tombstone horizon. This node may already have removed their record,
+        // and merging would bring it back.
         theirs.expire(self.layout.horizon.min(self.shared.now()));
         self.store.load(key).await?;
         let before = self.store.latest(key)?;
@@ -313,32 +341,32 @@ impl Comparison<'_> {
         };
         merging.await?;
         let merged = self.store.latest(key)?;
-        // An old version that comes only now may be missing at other owners, too.
+        // A version older than this round may be missing on other owners too, so another round is needed.
         let is_old = |record: &Record| {
             let new = record.versions().iter().filter(|version| !before.vector().covers(version.dot));
             new.map(|version| version.dot.timestamp).any(|timestamp| timestamp < self.began)
         };
         let is_done = theirs == merged || self.shared.send_record(self.peer, key).await;
         if is_done {
-            self.metrics.exchanged();
+            self.metrics.count_repaired();
         }
-        Ok(Exchanged { is_done: is_done && !is_old(&merged), is_news: merged != before })
+        Ok(Exchanged { is_done: is_done && !is_old(&merged), has_changed: merged != before })
     }
 }
 
-/// The ranges of hashes that two nodes own, and that do not move.
-fn common(layout: &Layout, one: NodeNumber, other: NodeNumber) -> Vec<HashRange> {
+/// Returns the hash ranges that both nodes own and that are not moving.
+fn common_ranges(layout: &Layout, one: NodeNumber, other: NodeNumber) -> Vec<HashRange> {
     let is_common = |slot: &Slot| slot.next.is_none() && [one, other].iter().all(|node| slot.owners.contains(node));
     let common = layout.slots.iter().enumerate().filter(|(_, slot)| is_common(slot));
     common.flat_map(|(at, _)| layout.ranges(at)).collect()
 }
 
-fn digest_of(digests: &[u64]) -> u64 {
+fn combine_digests(digests: &[u64]) -> u64 {
     xxh3_64(&digests.iter().flat_map(|digest| digest.to_le_bytes()).collect::<Vec<u8>>())
 }
 
-/// The latest time that a majority of so many `nodes` has reached, by the `clocks` of those that answered.
-fn reached_by_majority(mut clocks: Vec<u64>, nodes: usize) -> Option<u64> {
+/// Returns the latest time that a majority of `nodes` has reached, given the `clocks` of the nodes that responded.
+fn time_reached_by_majority(mut clocks: Vec<u64>, nodes: usize) -> Option<u64> {
     clocks.sort_unstable();
     clocks.into_iter().nth_back(majority(nodes) - 1)
 }
@@ -349,10 +377,10 @@ mod tests {
 
     #[test]
     fn a_minority_of_clocks_neither_advances_nor_delays_expiry() {
-        assert_eq!(reached_by_majority(vec![50, 900, 51], 3), Some(51));
-        assert_eq!(reached_by_majority(vec![50, 1, 51], 3), Some(50));
-        assert_eq!(reached_by_majority(vec![900, 50], 3), Some(50));
-        assert_eq!(reached_by_majority(vec![900, 900], 5), None);
-        assert_eq!(reached_by_majority(vec![50], 1), Some(50));
+        assert_eq!(time_reached_by_majority(vec![50, 900, 51], 3), Some(51));
+        assert_eq!(time_reached_by_majority(vec![50, 1, 51], 3), Some(50));
+        assert_eq!(time_reached_by_majority(vec![900, 50], 3), Some(50));
+        assert_eq!(time_reached_by_majority(vec![900, 900], 5), None);
+        assert_eq!(time_reached_by_majority(vec![50], 1), Some(50));
     }
 }

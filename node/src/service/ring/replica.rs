@@ -1,7 +1,7 @@
-//! This node's copies of the records: it opens their store, and reads and writes single keys for a coordinator.
+//! This node's replica of the ring. Opens the store, and reads and writes single keys on behalf of coordinators.
 //!
-//! A node answers only requests that name its own epoch of the slot. While a request is checked and takes effect in
-//! memory, the node's layout cannot change. So a node that copies the slot in a later epoch finds all earlier writes.
+//! A node serves only requests whose slot epoch matches its own. Its layout cannot change between checking a request
+//! and applying it in memory, so a node that copies the slot in a later epoch sees all earlier writes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,16 +15,16 @@ use uuid::Uuid;
 
 use super::actors::Actors;
 use super::layouts::Layouts;
-use super::wire::RingAnswer;
+use super::wire::RingResponse;
 use crate::members::context::Context;
 use crate::storage::Storage;
 use crate::storage::ring::{Failure, Offer, RingKey, RingMember, RingStore};
 use crate::storage::state::StateError;
 
-/// How often the node checks whether the previous store is still in use.
+/// How often to check whether all users have released the previous store, which must be closed before it is reopened.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The records on this node.
+/// This node's copy of the ring's records.
 pub(super) struct Replica {
     me: Uuid,
     layouts: Arc<Layouts>,
@@ -33,9 +33,10 @@ pub(super) struct Replica {
     runtime: Handle,
     storage: Arc<Storage>,
     context: Context,
-    /// Opened when it is first used.
+    /// The record store, which is opened on first use.
     store: RwLock<Option<Arc<RingStore>>>,
-    /// Locked while the store is opened. It has the time since which no earlier store can have voted for a write.
+    /// Serializes attempts to open the store. The value is the time at which the previous store was closed, or the
+    /// process started: votes for writes that were cast before then are no longer remembered.
     opening: Arc<Mutex<Instant>>,
     /// Set when the files of the records cannot be opened, or a write to them has failed.
     failure: Arc<SetOnce<Failure>>,
@@ -61,38 +62,38 @@ impl Replica {
         self.failure.wait().await
     }
 
-    /// The records on this node's disk. This node must be a member of the ring.
+    /// Returns the store, opening it if necessary. This node must be a member of the ring.
     pub(super) async fn store(self: &Arc<Self>) -> Result<Arc<RingStore>, StateError> {
-        match self.opened() {
+        match self.store_if_open() {
             Some(store) => Ok(store),
             // The box keeps the future of each request small.
-            None => Box::pin(self.open()).await,
+            None => Box::pin(self.open_store_in_task()).await,
         }
     }
 
-    /// The store, if it is open. A task that holds the store must use this, because [`Self::store`] could deadlock.
-    pub(super) fn opened(&self) -> Option<Arc<RingStore>> {
+    /// Returns the store if it is open. A task that already has a reference to the store must use this method, because
+    /// [`Self::store`] may wait for all references to be dropped and so deadlock.
+    pub(super) fn store_if_open(&self) -> Option<Arc<RingStore>> {
         let me = self.layouts.borrow().number(self.me)?;
         self.store.read().clone().filter(|store| store.number == me)
     }
 
-    /// Opens the store in a task. Otherwise a request that times out would close the files again, and the next one would
-    /// start over.
-    async fn open(self: &Arc<Self>) -> Result<Arc<RingStore>, StateError> {
+    /// Opens the store in a separate task. Otherwise a request that timed out would close the files again, and the next
+    /// request would have to start over.
+    async fn open_store_in_task(self: &Arc<Self>) -> Result<Arc<RingStore>, StateError> {
         let mut closed_since = self.opening.clone().lock_owned().await;
-        if let Some(store) = self.opened() {
+        if let Some(store) = self.store_if_open() {
             return Ok(store);
         }
         let replica = self.clone();
         let opening = self.runtime.spawn(async move { replica.replace_store(&mut closed_since).await });
-        opening.await.map_err(|error| StateError(error.to_string()))?
+        opening.await.map_err(|error| StateError::TaskFailed(error.to_string()))?
     }
 
     async fn replace_store(&self, closed_since: &mut Instant) -> Result<Arc<RingStore>, StateError> {
-        // With an older layout, a later member would seem to be forgotten.
+        // Use the current layout: in an older one, a member that joined later would appear to be forgotten.
         let layout = self.layouts.current();
-        let me =
-            layout.number(self.me).ok_or_else(|| StateError("the node is not a member of the ring yet".to_owned()))?;
+        let me = layout.number(self.me).ok_or(StateError::NotInRing)?;
         let mut previous = self.store.write().take();
         while let Some(store) = previous.take() {
             match Arc::try_unwrap(store) {
@@ -124,60 +125,62 @@ impl Replica {
         me: NodeNumber,
         closed_since: Instant,
     ) -> Result<RingStore, StateError> {
-        let member = self.member(layout, me).await?;
+        let member = self.resolve_stored_member(layout, me).await?;
         let store = self.storage.open_ring(member, closed_since, self.failure.clone()).await?;
         if let Err(error) = self.set_has_ring(true).await {
-            log::warn!("{error}; this node would not notice the loss of its folder `ring`");
+            log::warn!("{error}; this node would not notice the loss of its `ring` directory");
         }
         Ok(store)
     }
 
     async fn set_has_ring(&self, has_ring: bool) -> Result<(), StateError> {
         let noted = self.context.with_identity(move |identity| identity.set_has_ring(has_ring)).await;
-        noted.map_err(|error| StateError(error.to_string()))
+        noted.map_err(StateError::io)
     }
 
-    /// The notes that this node keeps beside its records. Records of a forgotten member are set aside, because others may
-    /// have deleted them and removed the tombstones.
-    async fn member(&self, layout: &Layout, me: NodeNumber) -> Result<RingMember, StateError> {
+    /// Returns the member metadata to store with the records. The records of a forgotten member are quarantined,
+    /// because other nodes may have deleted those keys and already removed the tombstones.
+    async fn resolve_stored_member(&self, layout: &Layout, me: NodeNumber) -> Result<RingMember, StateError> {
         let new = RingMember { ring: layout.ring, number: me, succeeds: None, promised: 0 };
         let Some(before) = self.storage.ring_member()? else { return Ok(new) };
-        let member = layout.members.get(&before.number).filter(|_| before.ring == layout.ring);
-        match member.is_some_and(Member::may_have_data) {
-            true if before.number == me => Ok(before),
-            true => Ok(RingMember { succeeds: Some(before.number), promised: before.promised, ..new }),
-            false => {
-                self.set_has_ring(false).await?;
-                let aside = self.storage.quarantine_ring()?;
-                log::warn!(
-                    "the cluster has forgotten this node's data of the ring, so the node moved it to {}",
-                    aside.display()
-                );
-                Ok(new)
-            }
+        let is_remembered =
+            before.ring == layout.ring && layout.members.get(&before.number).is_some_and(Member::may_have_data);
+        if !is_remembered {
+            self.set_has_ring(false).await?;
+            let quarantined = self.storage.quarantine_ring()?;
+            log::warn!(
+                "the cluster has forgotten this node's ring data, so the data was quarantined in {}",
+                quarantined.display()
+            );
+            return Ok(new);
         }
+        if before.number == me {
+            return Ok(before);
+        }
+        // This node has rejoined under a new number, and takes over the records of its previous membership.
+        Ok(RingMember { succeeds: Some(before.number), promised: before.promised, ..new })
     }
 
-    /// The number that this node had when it last opened its records.
-    pub(super) fn last_number(&self) -> Option<NodeNumber> {
+    /// Returns the node number in the ring's layout that this node had when it last opened its store.
+    pub(super) fn last_node_number(&self) -> Option<NodeNumber> {
         self.storage.ring_member().ok().flatten().map(|member| member.number)
     }
 
-    /// Whether this node may have records.
+    /// Returns whether this node may have records.
     pub(super) fn has_store(&self) -> bool {
         self.store.read().is_some() || self.storage.ring_member().is_ok_and(|member| member.is_some())
     }
 
-    /// The number of records on this node; `None`: it has not counted them since its start.
+    /// Returns the number of records on this node, or `None` if they have not been counted since startup.
     pub(super) fn records(&self) -> Option<u64> {
         if self.has_store() { self.store.read().as_ref()?.records() } else { Some(0) }
     }
 
-    /// Makes sure that no crash brings back the records that this node has handed off.
-    pub(super) async fn keep_removals(&self) -> Result<(), StateError> {
+    /// Makes the removal of handed-off records durable.
+    pub(super) async fn persist_removals(&self) -> Result<(), StateError> {
         let store = self.store.read().clone();
         match store {
-            Some(store) => store.keep_removals().await,
+            Some(store) => store.persist_removals().await,
             None => Ok(()),
         }
     }
@@ -186,7 +189,7 @@ impl Replica {
         self.storage.disk().borrow().is_full()
     }
 
-    /// Answers a read of another owner. If the copy has the same `digest` as the caller's, the answer leaves it out.
+    /// Handles a read from another owner. The response omits the record if it matches the caller's `digest`.
     pub(super) async fn read_copy(
         self: &Arc<Self>,
         epoch: u64,
@@ -194,20 +197,20 @@ impl Replica {
         attempt: Option<Attempt>,
         votes: bool,
         digest: Option<u64>,
-    ) -> Result<RingAnswer, StateError> {
+    ) -> Result<RingResponse, StateError> {
         self.layouts.catch_up(epoch).await?;
         let store = self.store().await?;
         let key = self.layouts.ring_key(key);
         store.load(&key).await?;
         Ok(match self.own_copy(&store, epoch, &key, attempt, votes) {
-            RingAnswer::Copy(copy, Recall::New) if digest.is_some_and(|digest| digest == key.digest(&copy)) => {
-                RingAnswer::Same
+            RingResponse::Copy(copy, Recall::New) if digest.is_some_and(|digest| digest == key.digest(&copy)) => {
+                RingResponse::Same
             }
-            answer => answer,
+            response => response,
         })
     }
 
-    /// This node's copy of a key. A read gets what is on the disk, and a write also what is on its way there.
+    /// Returns this node's copy of a key. A read sees only durable data, while a write also sees pending merges.
     pub(super) fn own_copy(
         &self,
         store: &RingStore,
@@ -215,19 +218,23 @@ impl Replica {
         key: &RingKey,
         attempt: Option<Attempt>,
         votes: bool,
-    ) -> RingAnswer {
+    ) -> RingResponse {
         let layout = self.layouts.borrow();
         if !layout.is_in_epoch(key.hash(), epoch) {
-            return RingAnswer::Later;
+            return RingResponse::Later;
         }
         let copy = match attempt {
             Some(attempt) => store.recall(key, attempt, votes),
             None => store.get(key).map(|record| (record, Recall::New)),
         };
-        copy.map_or_else(|error| RingAnswer::Failed(error.0), |(record, recall)| RingAnswer::Copy(record, recall))
+        copy.map_or_else(
+            |error| RingResponse::Failed(error.to_string()),
+            |(record, recall)| RingResponse::Copy(record, recall),
+        )
     }
 
-    /// Stores a copy. The node refuses an offer that lacks one of its versions, and answers with its own copy.
+    /// Merges another owner's `record` into the local copy. If `offered` is set, the record carries a new write. It is
+    /// then refused unless it covers all local versions, and the response contains the local copy.
     pub(super) async fn store_copy(
         self: &Arc<Self>,
         horizon: u64,
@@ -235,7 +242,7 @@ impl Replica {
         key: &[u8],
         record: &Record,
         offered: Option<Attempt>,
-    ) -> Result<RingAnswer, StateError> {
+    ) -> Result<RingResponse, StateError> {
         self.layouts.catch_up(epoch).await?;
         let store = self.store().await?;
         let key = self.layouts.ring_key(key);
@@ -243,13 +250,14 @@ impl Replica {
         let offer = {
             let layout = self.layouts.borrow();
             if !layout.is_in_epoch(key.hash(), epoch) {
-                return Ok(RingAnswer::Later);
+                return Ok(RingResponse::Later);
             }
             #[cfg(simulated)]
             let horizon = super::BrokenRule::TakesLateCopies.replace(horizon, layout.horizon);
-            // The request may be late, or from a member that is forgotten by now.
+            // Reject a record from before the tombstone horizon, which could resurrect a deleted key. Such a request
+            // was delayed, or comes from a member that has since been forgotten.
             if record.may_be_deleted(horizon, layout.horizon) {
-                return Err(StateError("the record may have been deleted since it was sent".to_owned()));
+                return Err(StateError::StaleRecord);
             }
             match offered {
                 Some(attempt) => store.offer(key, record, attempt)?,
@@ -257,8 +265,8 @@ impl Replica {
             }
         };
         Ok(match offer {
-            Offer::Taken(merging) => merging.await.map_or(RingAnswer::MaybeStored, |()| RingAnswer::Stored),
-            Offer::Refused(own, recall) => RingAnswer::Copy(own, recall),
+            Offer::Taken(merging) => merging.await.map_or(RingResponse::MaybeStored, |()| RingResponse::Stored),
+            Offer::Refused(own, recall) => RingResponse::Copy(own, recall),
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Carries out a client's request as an owner of the key, see [`muster_ring_core::operation`].
+//! Executes a client's request on an owner of the key, see [`muster_ring_core::operation`].
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -15,16 +15,18 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::CALL_TIMEOUT;
 use super::hints::Hints;
 use super::shared::RingShared;
-use super::wire::{Found, RingAnswer, RingCall, RingError};
+use super::wire::{Found, RingCall, RingError, RingResponse};
 use crate::peers::rpc::{Pending, RpcError};
 use crate::storage::ring::{Merging, RingKey, RingStore};
 
-/// 30 ms: if an owner takes longer to answer, the others are asked as well. It may have just failed.
+/// If an owner takes longer than this to respond, it may have just failed, so the other owners are asked too.
 const HEDGE_DELAY: Duration = Duration::from_millis(30);
-/// Far longer than a sync. Other writes of the key may wait this long for a silent owner.
+/// How long a write waits for the owners to respond to its offers (requests to store the new version). This is much
+/// longer than an fsync. Other writes to the key may be blocked for this long by an unresponsive owner.
 const OFFER_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// An operation that can begin: this node owns the key, and has loaded it. [`Running`] describes the fields.
+/// The inputs of an operation that is ready to run: this node owns the key and has loaded its record. The fields are
+/// documented on [`Running`].
 pub(super) struct Prepared {
     pub(super) store: Arc<RingStore>,
     pub(super) layout: Arc<Layout>,
@@ -35,53 +37,53 @@ pub(super) struct Prepared {
     pub(super) writing: Option<OwnedMutexGuard<()>>,
 }
 
-/// An operation that this node carries out. It also ends early, when the connection of the client or of the node that has
-/// forwarded it is lost.
+/// An operation in progress on this node. It is dropped early if the client or the forwarding node disconnects.
 pub(super) struct Running {
     shared: Arc<RingShared>,
     hints: Arc<Hints>,
     runtime: Handle,
     store: Arc<RingStore>,
     layout: Arc<Layout>,
-    /// The horizon when the operation began, before it read any copy.
+    /// The layout's tombstone horizon at the start of the operation, before any copy was read.
     horizon: u64,
     me: NodeNumber,
     key: RingKey,
-    /// The write's attempt, with its age as of `began`; `None` for a read.
+    /// Identifies this attempt of the write, and gives the write's age at `began`. `None` for a read.
     attempt: Option<Attempt>,
     began: Instant,
     operation: Operation,
-    /// In a read, this node's copy. Other owners send theirs only if it differs.
+    /// This node's copy of the record, kept during a read. Other owners send their copy only if it differs.
     own: Option<Record>,
-    /// Requests to other owners that are under way.
+    /// The in-flight requests to other owners.
     asked: Vec<Asked>,
-    /// This node's own copy on its way to the disk: the round, and the reply afterwards.
+    /// The pending write of this node's own copy, with its round and the reply to deliver when it completes.
     storing: Option<(Merging, u32, Reply)>,
     /// The reasons that owners gave for a failure.
     reasons: Vec<(NodeNumber, String)>,
-    /// Until then, the operation waits for the replies to its offers, even without a client.
+    /// The operation waits for replies to its offers until this time, even if the client is gone.
     offers_expire: Instant,
-    /// Keeps other writes of the key waiting.
+    /// The lock guard that blocks other writes to the key while this operation exists.
     _writing: Option<OwnedMutexGuard<()>>,
 }
 
-/// An operation whose client may give up. A write that ends in doubt costs an actor, which makes the key's record longer
-/// for good. So dropping this lets such a write go on in the background.
-struct Attended(Option<Running>);
+/// A guard that finishes a write with an unknown outcome in the background if the client gives up. Abandoning the write
+/// would require a new version-vector actor id, which permanently enlarges the key's record.
+struct DetachOnDrop(Option<Running>);
 
-impl Drop for Attended {
+impl Drop for DetachOnDrop {
     fn drop(&mut self) {
-        if let Some(mut running) = self.0.take().filter(Running::awaits_offers) {
+        if let Some(mut running) = self.0.take().filter(Running::has_pending_offers) {
             running.runtime.clone().spawn(async move { running.run(running.offers_expire).await });
         }
     }
 }
 
+/// An in-flight request to another owner.
 struct Asked {
     owner: NodeNumber,
     round: u32,
     has_copy: bool,
-    answer: Pending<RingCall>,
+    response: Pending<RingCall>,
 }
 
 impl Running {
@@ -108,17 +110,19 @@ impl Running {
         }
     }
 
-    /// Carries the operation out for a client that waits until the deadline.
-    pub(super) async fn answer(self, deadline: Instant) -> Result<Found, RingError> {
-        let mut attended = Attended(None);
-        attended.0.insert(self).run(deadline).await
+    /// Runs the operation for a client that waits until `deadline`.
+    pub(super) async fn run_for_client(self, deadline: Instant) -> Result<Found, RingError> {
+        let mut guard = DetachOnDrop(None);
+        guard.0.insert(self).run(deadline).await
     }
 
-    fn awaits_offers(&self) -> bool {
+    fn has_pending_offers(&self) -> bool {
         self.operation.is_in_doubt() && !self.operation.has_ended() && Instant::now() < self.offers_expire
     }
 
+    /// Drives the operation: performs each of its outputs, and feeds the replies back until it ends.
     async fn run(&mut self, deadline: Instant) -> Result<Found, RingError> {
+        // The operation contacts only as many owners as it needs. At `until`, it hedges by asking the others too.
         let mut until = deadline.min(self.began + HEDGE_DELAY);
         loop {
             match self.operation.poll() {
@@ -128,32 +132,41 @@ impl Running {
                 {
                     return Ok(Found { record: Arc::unwrap_or_clone(record), copies: 1, owners: 1 });
                 }
-                Some(Output::Read(owner)) => self.read(owner, false),
-                Some(Output::Vote(owner)) => self.read(owner, true),
-                Some(Output::Offer(owner, record)) => self.send_copy(owner, &record, self.attempt()),
-                Some(Output::Store(owner, record)) if owner == self.me => self.store_own(&record),
+                // The operation has a request for an owner. None of these arms waits.
+                Some(Output::Read(owner)) => self.request_copy(owner, false),
+                Some(Output::Vote(owner)) => self.request_copy(owner, true),
+                Some(Output::Offer(owner, record)) => self.send_copy(owner, &record, self.current_attempt()),
+                Some(Output::Store(owner, record)) if owner == self.me => self.store_local_copy(&record),
                 Some(Output::Store(owner, record)) => self.send_copy(owner, &record, None),
-                Some(Output::End(Ok(answer))) => {
+                // The operation has ended. If its slot has moved, it may restart in the new epoch.
+                Some(Output::End(Ok(response))) => {
                     let owners = self.layout.slot(self.key.hash()).map_or(0, |slot| slot.readers().len());
-                    let copies = answer.copies.min(owners);
-                    return Ok(Found { record: Arc::unwrap_or_clone(answer.record), copies, owners });
+                    let copies = response.copies.min(owners);
+                    return Ok(Found { record: Arc::unwrap_or_clone(response.record), copies, owners });
                 }
                 Some(Output::End(Err(failure))) => {
-                    if failure != Failure::Moved || !self.follow_the_move(deadline).await {
-                        return Err(self.explain(failure));
+                    if failure != Failure::Moved || !self.restart_in_next_epoch(deadline).await {
+                        return Err(self.failure_to_error(failure));
                     }
                 }
+                // The operation is blocked by a store request that is still waiting for a connection. Cancel that
+                // request.
                 None if self.operation.is_held_up() && self.withdraw_offer() => {}
-                None if Instant::now() >= deadline && self.awaits_offers() => {
-                    return Err(self.explain(Failure::TooFew(self.asked.iter().map(|asked| asked.owner).collect())));
+                // The client has run out of time. `DetachOnDrop` finishes the outstanding offers in the background.
+                None if Instant::now() >= deadline && self.has_pending_offers() => {
+                    return Err(
+                        self.failure_to_error(Failure::TooFew(self.asked.iter().map(|asked| asked.owner).collect()))
+                    );
                 }
+                // There is nothing to send, so wait for the next reply.
                 None => match timeout_at(until, poll_fn(|context| self.poll_reply(context))).await {
-                    // This node may have been paused. Another owner may carry the request out by now.
-                    _ if Instant::now() >= deadline && !self.awaits_offers() => self.operation.give_up(),
+                    // This process may have been suspended past the deadline, and another owner may be executing the
+                    // request by now.
+                    _ if Instant::now() >= deadline && !self.has_pending_offers() => self.operation.give_up(),
                     Ok((owner, round, reply)) => {
                         let round_before = self.operation.round();
                         self.operation.handle(owner, round, reply);
-                        // Each round waits anew before it asks further owners.
+                        // Each round gets a fresh hedge delay.
                         if self.operation.round() != round_before {
                             until = deadline.min(Instant::now() + HEDGE_DELAY);
                         }
@@ -167,31 +180,35 @@ impl Running {
         }
     }
 
-    /// A write grows older while it waits here.
-    fn attempt(&self) -> Option<Attempt> {
+    /// Returns the write's attempt, with the time spent on this node added to its age.
+    fn current_attempt(&self) -> Option<Attempt> {
         self.attempt.map(|attempt| Attempt { age: attempt.age.saturating_add(self.began.elapsed()), ..attempt })
     }
 
-    fn read(&mut self, owner: NodeNumber, votes: bool) {
+    fn request_copy(&mut self, owner: NodeNumber, votes: bool) {
         let epoch = self.operation.epoch();
-        let attempt = self.attempt();
+        let attempt = self.current_attempt();
         if owner != self.me {
             let digest = self.own.as_ref().map(|own| self.key.digest(own));
-            return self.send(owner, RingCall::Read { epoch, key: self.key.name(), attempt, votes, digest });
+            return self.send_to_owner(owner, RingCall::Read { epoch, key: self.key.name(), attempt, votes, digest });
         }
-        // An earlier attempt may have the votes of owners that this one does not ask.
-        let spans_a_move =
-            |attempt: Attempt| attempt.number != 0 && self.shared.layouts.used_before(attempt.age) < epoch;
-        let answer = match votes && attempt.is_some_and(spans_a_move) {
-            true => RingAnswer::Copy(Record::default(), Recall::Unsure),
-            false => self.shared.replica.own_copy(&self.store, epoch, &self.key, attempt, votes),
+        // If the slot has moved since the write was first sent, former owners may have voted for an earlier attempt, so
+        // this node cannot tell whether the write was applied.
+        let is_unsure = votes
+            && attempt.is_some_and(|attempt| {
+                attempt.number != 0 && self.shared.layouts.version_in_use_at_age(attempt.age) < epoch
+            });
+        let response = if is_unsure {
+            RingResponse::Copy(Record::default(), Recall::Unsure)
+        } else {
+            self.shared.replica.own_copy(&self.store, epoch, &self.key, attempt, votes)
         };
-        if let RingAnswer::Copy(own, _) = &answer
+        if let RingResponse::Copy(own, _) = &response
             && attempt.is_none()
         {
             self.own = Some(own.clone());
         }
-        let reply = self.reply(owner, Ok(answer));
+        let reply = self.response_to_reply(owner, Ok(response));
         self.operation.handle(owner, self.operation.round(), reply);
     }
 
@@ -199,34 +216,37 @@ impl Running {
         let horizon = self.horizon;
         let epoch = self.operation.epoch();
         let key = self.key.name();
-        self.send(owner, RingCall::Store { horizon, epoch, key, record: record.clone(), offered });
+        self.send_to_owner(owner, RingCall::Store { horizon, epoch, key, record: record.clone(), offered });
     }
 
-    fn send(&mut self, owner: NodeNumber, call: RingCall) {
+    fn send_to_owner(&mut self, owner: NodeNumber, call: RingCall) {
         let id = self.layout.id(owner).unwrap_or_default();
         let round = self.operation.round();
         let has_copy = matches!(call, RingCall::Store { .. });
-        self.asked.push(Asked { owner, round, has_copy, answer: self.shared.calls.send(id, call) });
+        self.asked.push(Asked { owner, round, has_copy, response: self.shared.calls.send(id, call) });
     }
 
-    /// Merges a copy into this node's own, in any epoch in which it holds the slot: the next write has to know it.
-    fn store_own(&mut self, record: &Record) {
+    /// Merges `record` into the local copy. This is done even if the slot's epoch has changed, as long as this node
+    /// still stores the slot, because this node's next write to the key must know about this write.
+    fn store_local_copy(&mut self, record: &Record) {
         let layout = self.shared.layouts.borrow();
         let round = self.operation.round();
         let slot = layout.slot(self.key.hash()).filter(|slot| slot.is_held_by(self.me));
         let is_in_epoch = layout.is_in_epoch(self.key.hash(), self.operation.epoch());
         let may_store = slot.is_some() && !record.may_be_deleted(self.horizon, layout.horizon);
-        // A read finds its majority without this copy while all owners are up.
+        // Decide whether the merge may use the reserved space of a full disk. Writes may. A read may only if an owner
+        // is down, because otherwise it reaches its quorum without the local copy.
         let lacks_an_owner =
             |slot: &Slot| slot.readers().iter().any(|node| self.shared.live_id(&layout, *node).is_none());
         let is_needed = self.attempt.is_some() || slot.is_some_and(lacks_an_owner);
-        let merge = if is_needed { RingStore::merge_needed } else { RingStore::merge };
+        let merge = if is_needed { RingStore::merge_using_reserve } else { RingStore::merge };
         match may_store.then(|| merge(&self.store, self.key.clone(), record)) {
             Some(Ok(merging)) => {
                 self.storing = Some((merging, round, if is_in_epoch { Reply::Stored } else { Reply::Later }));
             }
             Some(Err(_)) | None => {
-                // Another owner may have this write, and this node does not know it.
+                // Another owner may store this write while this node has no record of it, so the actor must be
+                // replaced.
                 if self.attempt.is_some() {
                     self.shared.replica.actors.replace(self.key.hash());
                 }
@@ -235,25 +255,26 @@ impl Running {
         }
     }
 
-    /// Withdraws an offer that still waits for a connection. Returns whether there was one.
+    /// Cancels one store request that is still waiting for a connection, and adds a hint for its owner. Returns whether
+    /// there was such a request.
     fn withdraw_offer(&mut self) -> bool {
-        let Some(at) = self.asked.iter().position(|asked| asked.has_copy && asked.answer.withdraw()) else {
+        let Some(at) = self.asked.iter().position(|asked| asked.has_copy && asked.response.withdraw()) else {
             return false;
         };
         let Asked { owner, round, .. } = self.asked.swap_remove(at);
-        self.hints.note(owner, self.key.key());
+        self.hints.add(owner, self.key.key());
         self.operation.handle(owner, round, Reply::Failed);
         true
     }
 
-    /// The next reply, with its owner and its round.
+    /// Returns the next reply, with its owner and its round.
     fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<(NodeNumber, u32, Reply)> {
         for at in 0..self.asked.len() {
-            if let Poll::Ready(answer) = self.asked[at].answer.poll_unpin(context) {
+            if let Poll::Ready(response) = self.asked[at].response.poll_unpin(context) {
                 let Asked { owner, round, has_copy, .. } = self.asked.swap_remove(at);
-                let reply = self.reply(owner, answer);
+                let reply = self.response_to_reply(owner, response);
                 if has_copy && !matches!(reply, Reply::Stored | Reply::Copy(..)) {
-                    self.hints.note(owner, self.key.key());
+                    self.hints.add(owner, self.key.key());
                 }
                 return Poll::Ready((owner, round, reply));
             }
@@ -267,13 +288,13 @@ impl Running {
         Poll::Pending
     }
 
-    fn reply(&mut self, owner: NodeNumber, answer: Result<RingAnswer, RpcError>) -> Reply {
-        match answer {
-            Ok(RingAnswer::Copy(record, recall)) => Reply::Copy(record, recall),
-            Ok(RingAnswer::Same) if let Some(own) = &self.own => Reply::Copy(own.clone(), Recall::New),
-            Ok(RingAnswer::Stored) => Reply::Stored,
-            Ok(RingAnswer::Later) => Reply::Later,
-            Ok(RingAnswer::Failed(why)) => {
+    fn response_to_reply(&mut self, owner: NodeNumber, response: Result<RingResponse, RpcError>) -> Reply {
+        match response {
+            Ok(RingResponse::Copy(record, recall)) => Reply::Copy(record, recall),
+            Ok(RingResponse::Same) if let Some(own) = &self.own => Reply::Copy(own.clone(), Recall::New),
+            Ok(RingResponse::Stored) => Reply::Stored,
+            Ok(RingResponse::Later) => Reply::Later,
+            Ok(RingResponse::Failed(why)) => {
                 self.reasons.push((owner, why));
                 Reply::Failed
             }
@@ -282,8 +303,9 @@ impl Running {
         }
     }
 
-    /// Waits until this node knows a later step of the key's slot. Returns whether the operation continues in it.
-    async fn follow_the_move(&mut self, deadline: Instant) -> bool {
+    /// Waits until this node sees a later epoch of the key's slot. Returns whether the operation restarts in that
+    /// epoch.
+    async fn restart_in_next_epoch(&mut self, deadline: Instant) -> bool {
         let mut layout = self.shared.layouts.subscribe();
         let hash = self.key.hash();
         let epoch = self.operation.epoch();
@@ -293,7 +315,7 @@ impl Running {
         has_moved && self.layout.slot(hash).is_some_and(|slot| self.operation.restart(slot.clone()))
     }
 
-    fn explain(&self, failure: Failure) -> RingError {
+    fn failure_to_error(&self, failure: Failure) -> RingError {
         let name = |node: &NodeNumber| {
             let reason = self.reasons.iter().find(|(owner, _)| owner == node);
             self.layout.name(*node) + &reason.map(|(_, why)| format!(" ({why})")).unwrap_or_default()
@@ -301,7 +323,7 @@ impl Running {
         let error = match failure {
             Failure::TooFew(missing) => {
                 let missing = missing.iter().map(name).collect::<Vec<_>>().join(", ");
-                RingError::TooFew(format!("too few owners of the key have answered; missing: {missing}"))
+                RingError::TooFew(format!("too few owners of the key responded; missing: {missing}"))
             }
             Failure::Unsure => {
                 RingError::TooFew("the owners cannot tell whether an earlier attempt has applied the write".to_owned())
@@ -319,13 +341,13 @@ impl Drop for Running {
             self.shared.replica.actors.replace(self.key.hash());
             return;
         }
-        // Owners that have not answered yet still get their copies. One may refuse the offer that another has taken.
-        for Asked { owner, answer, .. } in self.asked.drain(..).filter(|asked| asked.has_copy) {
+        // Let the outstanding copies reach their owners, and add a hint for each owner that fails or refuses its offer.
+        for Asked { owner, response, .. } in self.asked.drain(..).filter(|asked| asked.has_copy) {
             let hints = self.hints.clone();
             let key = self.key.name();
             self.runtime.spawn(async move {
-                if !matches!(timeout(CALL_TIMEOUT, answer).await, Ok(Ok(RingAnswer::Stored))) {
-                    hints.note(owner, &key);
+                if !matches!(timeout(CALL_TIMEOUT, response).await, Ok(Ok(RingResponse::Stored))) {
+                    hints.add(owner, &key);
                 }
             });
         }

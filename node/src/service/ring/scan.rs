@@ -1,11 +1,12 @@
-//! Reads all records, for a backup. It scans many slots at once, and the owners of a slot send a page each:
+//! Reads all records, for example for a backup. Many slots are scanned concurrently, and each owner of a slot sends a
+//! page:
 //!
 //! ```text
 //! n1: a b d f, and more ─┬─> a b c d, merged; the next pages begin after d
 //! n2: a c d, and more   ─┘
 //! ```
 //!
-//! - Each record comes from a majority in one epoch, so it has every write that a majority acknowledged before the scan.
+//! - Each record is merged from a quorum in one epoch, so it includes every quorum write acknowledged before the scan.
 //! - The scan asks the other live owners too, because a write with `w=one` may be only there.
 //! - Its position is a hash and a key, so it continues after a move or a split.
 
@@ -22,18 +23,19 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::shared::RingShared;
-use super::wire::{RingAnswer, RingCall, RingError};
+use super::wire::{RingCall, RingError, RingResponse};
 use crate::storage::ring::{Hashes, RingKey};
 use crate::storage::state::StateError;
 
-/// 256 KiB.
+/// The size of a page that one owner sends.
 const PAGE_BYTES: usize = 256 << 10;
-/// The pages in flight are expected to hold 1 MiB together, which leaves most of the owners' time to requests.
+/// The target total size of the pages in flight. It is small, so that the owners spend most of their time on client
+/// requests.
 const WINDOW_BYTES: usize = 1 << 20;
-/// With this many pages in flight, 1,024 small slots take about 20 round trips.
+/// The maximum number of pages in flight. At this limit, scanning 1,024 small slots takes about 20 round trips.
 const MAX_IN_FLIGHT: usize = 64;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
-/// A slot may lack its majority for this long, for example while a node restarts.
+/// How long the scan waits for a slot's quorum, for example while a node restarts.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -45,7 +47,7 @@ pub(crate) struct RingScan {
     reader: Arc<PageReader>,
     /// The parts of the ring for which no page has been requested yet.
     cursors: VecDeque<Cursor>,
-    /// Each page is read by a task, so a consumer that pauses lets no call time out.
+    /// Each page is read by its own task, so that calls do not time out while the consumer is paused.
     in_flight: JoinSet<Result<Page, RingError>>,
     /// How many pages may be in flight.
     window: usize,
@@ -53,7 +55,7 @@ pub(crate) struct RingScan {
     missing_slots: u64,
 }
 
-/// The rest of a range of hashes that was one slot when the scan began.
+/// The scan's position within one hash range. Each range was a single slot when the scan began.
 #[derive(Clone)]
 struct Cursor {
     /// A hash in the slot of the next page.
@@ -66,9 +68,9 @@ struct Cursor {
 
 struct Page {
     records: Records,
-    /// `None`: the range is complete.
+    /// The position of the next page, or `None` if the hash range has been read completely.
     rest: Option<Cursor>,
-    /// The number of owners that have answered.
+    /// The number of owners that responded.
     copies: usize,
     has_majority: bool,
 }
@@ -81,7 +83,7 @@ struct PageReader {
 }
 
 impl RingScan {
-    /// With `allow_stale`, the scan takes what it can get of a slot that has no majority.
+    /// Starts a scan. With `allow_stale`, slots without a quorum are read from whichever owners respond.
     pub(super) fn new(shared: Arc<RingShared>, allow_stale: bool) -> Self {
         let layout = shared.layout();
         let ranges = (0..layout.slots.len()).map(|at| layout.hashes(at));
@@ -95,7 +97,8 @@ impl RingScan {
         }
     }
 
-    /// Returns the next records, including deletes, in no particular order. A page may be empty. `None`: there are no more.
+    /// Returns the next records, including tombstones, in no particular order, or `None` at the end. A page may be
+    /// empty.
     pub(crate) async fn next_page(&mut self) -> Result<Option<Records>, RingError> {
         while self.in_flight.len() < self.window
             && let Some(cursor) = self.cursors.pop_front()
@@ -116,12 +119,12 @@ impl RingScan {
         Ok(Some(page.records))
     }
 
-    /// Whether any page so far came from fewer owners than a majority.
+    /// Returns whether any page so far was read without a quorum.
     pub(crate) fn is_stale(&self) -> bool {
         self.is_stale
     }
 
-    /// The number of slots that the scan has skipped so far, because none of their owners answered.
+    /// Returns the number of slots that the scan has skipped so far, because none of their owners responded.
     pub(crate) fn missing_slots(&self) -> u64 {
         self.missing_slots
     }
@@ -133,57 +136,71 @@ impl PageReader {
         loop {
             let layout = self.shared.layout();
             let at = layout.slot_of(cursor.hash);
-            let (pages, is_moving) = self.ask_owners(&layout, at, &cursor).await;
+            let (pages, is_moving) = self.fetch_pages_from_owners(&layout, at, &cursor).await;
             let copies = pages.len();
             let has_majority = copies >= majority(layout.slots[at].readers().len());
             let is_late = Instant::now() >= deadline;
             if has_majority || self.allow_stale && (!is_moving || is_late) {
-                let (records, last) = merge(&layout, pages);
-                // The slot may have been split, so that the range continues in the next one.
+                let (records, last) = merge_owner_pages(&layout, pages);
+                // Compute where the next page starts. If the slot was split during the scan, the hash range continues
+                // in the next slot.
                 let hash = last.as_ref().map(RingKey::hash).or(layout.hashes(at).1);
                 let hash = hash.filter(|hash| cursor.end.is_none_or(|end| *hash < end));
                 let rest = hash.map(|hash| Cursor { hash, after: last.as_ref().map(RingKey::name), end: cursor.end });
                 return Ok(Page { records, rest, copies, has_majority });
             }
             if is_late {
-                return Err(RingError::TooFew(format!("no majority of the owners of slot {at} has answered")));
+                return Err(RingError::TooFew(format!("too few owners of slot {at} responded to form a quorum")));
             }
             self.silent.lock().clear();
             sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Returns the page of each owner that has answered, and whether that owner has more. Also returns whether an owner
+    /// Returns each responding owner's page and whether that owner has more records. Also returns whether any owner
     /// knows a later epoch of the slot.
-    async fn ask_owners(&self, layout: &Layout, at: usize, cursor: &Cursor) -> (Vec<(Records, bool)>, bool) {
+    async fn fetch_pages_from_owners(
+        &self,
+        layout: &Layout,
+        at: usize,
+        cursor: &Cursor,
+    ) -> (Vec<(Records, bool)>, bool) {
         let mut owners = layout.slots[at].readers().to_vec();
         owners.retain(|owner| !self.silent.lock().contains(owner));
-        let answers = join_all(owners.iter().map(|owner| self.ask(layout, at, *owner, cursor.after.clone()))).await;
+        let responses =
+            join_all(owners.iter().map(|owner| self.fetch_page_from_owner(layout, at, *owner, cursor.after.clone())))
+                .await;
         let mut pages = Vec::new();
         let mut is_moving = false;
-        for (owner, answer) in owners.into_iter().zip(answers) {
-            match answer {
-                Some(RingAnswer::Page { records, more }) => pages.push((records, more)),
-                Some(RingAnswer::Later) => is_moving = true,
+        for (owner, response) in owners.into_iter().zip(responses) {
+            match response {
+                Some(RingResponse::Page { records, more }) => pages.push((records, more)),
+                Some(RingResponse::Later) => is_moving = true,
                 _ => self.silent.lock().extend([owner]),
             }
         }
         (pages, is_moving)
     }
 
-    async fn ask(&self, layout: &Layout, at: usize, owner: NodeNumber, after: Option<Bytes>) -> Option<RingAnswer> {
+    async fn fetch_page_from_owner(
+        &self,
+        layout: &Layout,
+        at: usize,
+        owner: NodeNumber,
+        after: Option<Bytes>,
+    ) -> Option<RingResponse> {
         let id = self.shared.live_id(layout, owner)?;
         let epoch = layout.slots[at].epoch;
         let hashes = layout.hashes(at);
         if id == self.shared.me {
-            return timeout(PAGE_TIMEOUT, page(&self.shared, epoch, hashes, after)).await.ok()?.ok();
+            return timeout(PAGE_TIMEOUT, handle_scan(&self.shared, epoch, hashes, after)).await.ok()?.ok();
         }
         self.shared.calls.call(id, RingCall::Scan { epoch, hashes, after }, PAGE_TIMEOUT).await.ok()
     }
 }
 
-/// Merges the pages as far as all of them reach. Also returns that key, unless the slot is complete.
-fn merge(layout: &Layout, pages: Vec<(Records, bool)>) -> (Records, Option<RingKey>) {
+/// Merges the pages up to the last key that all of them cover. Also returns that key, unless the slot is complete.
+fn merge_owner_pages(layout: &Layout, pages: Vec<(Records, bool)>) -> (Records, Option<RingKey>) {
     let position = |key: &Bytes| RingKey::new(layout.hash(key), key);
     let unfinished = pages.iter().filter(|(_, more)| *more);
     let end = unfinished.filter_map(|(records, _)| records.last()).map(|(key, _)| position(key)).min();
@@ -196,13 +213,13 @@ fn merge(layout: &Layout, pages: Vec<(Records, bool)>) -> (Records, Option<RingK
     (merged.into_iter().map(|(key, record)| (key.name(), record)).collect(), end)
 }
 
-/// Answers [`RingCall::Scan`].
-pub(super) async fn page(
+/// Handles [`RingCall::Scan`].
+pub(super) async fn handle_scan(
     shared: &RingShared,
     epoch: u64,
     hashes: Hashes,
     after: Option<Bytes>,
-) -> Result<RingAnswer, StateError> {
+) -> Result<RingResponse, StateError> {
     shared.layouts.catch_up(epoch).await?;
     let after = after.map(|key| shared.layouts.ring_key(&key));
     let (records, more) = shared.replica.store().await?.page(hashes, after.as_ref(), PAGE_BYTES).await?;
@@ -211,9 +228,9 @@ pub(super) async fn page(
     let last_hash = hashes.1.map_or(u64::MAX, |end| end.saturating_sub(1));
     let slots = layout.slots.get(layout.slot_of(hashes.0)..=layout.slot_of(last_hash));
     if !slots.is_some_and(|slots| slots.iter().all(|slot| slot.epoch == epoch)) {
-        return Ok(RingAnswer::Later);
+        return Ok(RingResponse::Later);
     }
-    Ok(RingAnswer::Page { records: records.into_iter().map(|(key, record)| (key.name(), record)).collect(), more })
+    Ok(RingResponse::Page { records: records.into_iter().map(|(key, record)| (key.name(), record)).collect(), more })
 }
 
 #[cfg(test)]
@@ -226,7 +243,8 @@ mod tests {
         let mut keys = ["a", "b", "c", "d"].map(Bytes::from);
         keys.sort_by_key(|key| layout.hash(key));
         let page = |numbers: &[usize]| Vec::from_iter(numbers.iter().map(|at| (keys[*at].clone(), Record::default())));
-        let (records, end) = merge(&layout, vec![(page(&[1, 3]), true), (page(&[2]), true), (page(&[0]), false)]);
+        let (records, end) =
+            merge_owner_pages(&layout, vec![(page(&[1, 3]), true), (page(&[2]), true), (page(&[0]), false)]);
         assert_eq!(records, page(&[0, 1, 2]));
         assert_eq!(end.unwrap().name(), keys[2]);
     }

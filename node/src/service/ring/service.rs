@@ -1,4 +1,4 @@
-//! The ring keyspace of this node: it starts the parts, and passes calls on to them.
+//! The entry point of the ring keyspace: starts its components and routes calls to them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,7 +25,7 @@ use super::replica::Replica;
 use super::scan::{self, RingScan};
 use super::shared::RingShared;
 use super::throttle::Throttle;
-use super::wire::{Found, RING_STREAM, RingAnswer, RingCall, RingError, RingRequest};
+use super::wire::{Found, RING_STREAM, RingCall, RingError, RingRequest, RingResponse};
 use crate::members::context::Context;
 use crate::members::member_list::MemberList;
 use crate::model::ClusterVersion;
@@ -37,7 +37,7 @@ use crate::storage::Storage;
 use crate::storage::ring::Failure;
 use crate::trace::{self, Phase};
 
-/// How long another node may take to send the status of its repair, which it has in memory.
+/// The timeout for fetching another node's repair status, which it serves from memory.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The ring keyspace of this node.
@@ -64,7 +64,7 @@ pub(crate) struct RunningRing {
 }
 
 impl Ring {
-    /// Starts to follow the layout. Must be called within a tokio runtime.
+    /// Creates the ring's components and spawns their background tasks. Must be called within a tokio runtime.
     pub(crate) fn start(
         replication: &Replication,
         keyspace: Arc<Keyspace>,
@@ -116,15 +116,15 @@ impl Ring {
         self.coordinator.request(request).await
     }
 
-    /// The cluster's time, as a timestamp.
+    /// Returns the cluster's time, as a timestamp.
     pub(crate) fn now(&self) -> u64 {
         self.shared.now()
     }
 
-    /// The timestamp at which a value expires that is written now with a TTL in milliseconds.
+    /// Returns the expiry timestamp for a value that is written now with a TTL of `ttl_ms`.
     ///
     /// # Errors
-    /// When this machine's clock is far from the majority's. Another node may take the write.
+    /// Fails if this machine's clock is far from the majority's clock. Another node may accept the write.
     pub(crate) async fn expiry(&self, ttl_ms: u64, timeout: Duration) -> Result<u64, RingError> {
         self.wait_for_clock_check(timeout).await;
         if let Some(skew) = self.shared.view.clock.skew() {
@@ -148,8 +148,8 @@ impl Ring {
         }
     }
 
-    /// The context for a client that knows these versions. Until all nodes run release 3.6, it covers all versions,
-    /// because older nodes understand no other context.
+    /// Returns the causal context (an encoded version vector) that covers the versions for which `knows` returns true.
+    /// Until all nodes run release 3.6, it covers all versions, because older nodes support no other kind of context.
     pub(crate) fn context(&self, found: &Found, key: &[u8], knows: impl Fn(&Version) -> bool) -> String {
         found.record.context(key, |version| knows(version) || self.shared.view.version() < ClusterVersion::V3_6)
     }
@@ -157,15 +157,16 @@ impl Ring {
     /// Lists keys, see [`list::list`].
     pub(crate) async fn list(&self, prefix: Bytes, after: Option<Bytes>, limit: usize) -> Result<Keys, RingError> {
         let _phase = trace::enter(Phase::Owners);
-        self.planner.find_ring().await?;
+        self.planner.fetch_layout_if_unknown().await?;
         Ok(list::list(&self.shared, &self.coordinator, prefix, after, limit).await)
     }
 
-    /// Begins to read all records. Unless `allow_stale` is set, it fails at once if a slot certainly has no majority.
+    /// Starts a scan of all records. Unless `allow_stale` is set, fails immediately if a slot is known to lack a
+    /// quorum.
     pub(crate) async fn scan(&self, allow_stale: bool) -> Result<RingScan, RingError> {
-        // Without a leader, this node cannot learn of a ring that it does not know yet.
+        // Checking whether the ring exists needs a leader, so a stale scan skips the check while there is none.
         if !allow_stale || self.shared.view.leader().is_some() {
-            self.planner.find_ring().await?;
+            self.planner.fetch_layout_if_unknown().await?;
         }
         let layout = self.layout();
         if !layout.slots.is_empty() && self.shared.view.version() < ClusterVersion::V3_8 {
@@ -182,14 +183,14 @@ impl Ring {
 
     /// Serves a connection of a peer, until it ends.
     pub(crate) async fn serve(&self, from: Uuid, stream: PeerStream) -> std::io::Result<()> {
-        self.shared.calls.check(from);
-        rpc::serve(stream.into_split(), |call| self.answer(call)).await
+        self.shared.calls.ping_open_connections(from);
+        rpc::serve(stream.into_split(), |call| self.handle_call(call)).await
     }
 
-    /// Answers a request of another node, or of this one.
-    async fn answer(&self, call: RingCall) -> RingAnswer {
-        let answer = match call {
-            RingCall::Ping => Ok(RingAnswer::Pong),
+    /// Handles a call from any node, including this one.
+    async fn handle_call(&self, call: RingCall) -> RingResponse {
+        let response = match call {
+            RingCall::Ping => Ok(RingResponse::Pong),
             RingCall::Read { epoch, key, attempt, votes, digest } => {
                 self.shared.replica.read_copy(epoch, &key, attempt, votes, digest).await
             }
@@ -197,28 +198,30 @@ impl Ring {
             RingCall::Store { horizon, epoch, key, record, offered } => {
                 self.shared.replica.store_copy(horizon, epoch, &key, &record, offered).await
             }
-            RingCall::Page { epoch, slot, after, digest } => self.mover.page(epoch, slot, after, digest).await,
-            RingCall::Scan { epoch, hashes, after } => scan::page(&self.shared, epoch, hashes, after).await,
-            RingCall::Compare { version, node, digest } => self.repairer.compare(version, node, digest).await,
-            RingCall::Versions { range, digest } => self.repairer.versions(range, digest).await,
-            RingCall::Keys(query) => list::keys(&self.shared, query).await,
-            RingCall::Report { settled } => self.planner.report(settled).await.map(RingAnswer::Report),
-            // A timestamp from the future would raise all later timestamps of this node, so the next owner takes the write.
+            RingCall::Page { epoch, slot, after, digest } => self.mover.handle_page(epoch, slot, after, digest).await,
+            RingCall::Scan { epoch, hashes, after } => scan::handle_scan(&self.shared, epoch, hashes, after).await,
+            RingCall::Compare { version, node, digest } => self.repairer.handle_compare(version, node, digest).await,
+            RingCall::Versions { range, digest } => self.repairer.handle_versions(range, digest).await,
+            RingCall::Keys(query) => list::handle_keys(&self.shared, query).await,
+            RingCall::Report { settled } => self.planner.report(settled).await.map(RingResponse::Report),
+            // A wrong clock could push all later timestamps of this node into the future, so leave the write to the
+            // next owner.
             RingCall::Forward(request, _) if request.change.is_some() && self.shared.is_clock_unchecked() => {
                 let name = self.shared.view.name(self.shared.me);
-                Ok(RingAnswer::Done(Err(RingError::NotReady(format!("node {name} has not yet checked its clock")))))
+                Ok(RingResponse::Done(Err(RingError::NotReady(format!("node {name} has not yet checked its clock")))))
             }
             RingCall::Forward(request, this_try) => {
-                Ok(RingAnswer::Done(Box::pin(self.coordinator.coordinate(request, this_try)).await))
+                Ok(RingResponse::Done(Box::pin(self.coordinator.coordinate(request, this_try)).await))
             }
         };
-        answer.unwrap_or_else(|error| RingAnswer::Failed(error.0))
+        response.unwrap_or_else(|error| RingResponse::Failed(error.to_string()))
     }
 
-    /// Asks any node, including this one. `None`: it did not answer in time.
-    async fn ask(&self, id: Uuid, call: RingCall, within: Duration) -> Option<RingAnswer> {
+    /// Sends `call` to node `id`, which may be this node. Returns `None` if the call fails or takes longer than
+    /// `within`.
+    async fn call_node(&self, id: Uuid, call: RingCall, within: Duration) -> Option<RingResponse> {
         if id == self.shared.me {
-            Some(self.answer(call).await)
+            Some(self.handle_call(call).await)
         } else {
             self.shared.calls.call(id, call, within).await.ok()
         }
@@ -229,53 +232,53 @@ impl Ring {
         self.shared.replica.failed().await
     }
 
-    /// The layout as this node knows it.
+    /// Returns the layout as this node knows it.
     pub(crate) fn layout(&self) -> Arc<Layout> {
         self.shared.layout()
     }
 
-    /// Whether gossip sees a node alive.
+    /// Returns whether gossip sees a node alive.
     pub(crate) fn is_alive(&self, id: Uuid) -> bool {
         self.shared.is_alive(id)
     }
 
-    /// The id of a member, if gossip sees it alive.
+    /// Returns the id of a member, if gossip sees it alive.
     pub(crate) fn live_id(&self, layout: &Layout, node: NodeNumber) -> Option<Uuid> {
         self.shared.live_id(layout, node)
     }
 
-    /// The copy of a key at each node that should have one; `None`: the node does not answer.
+    /// Fetches a key's record from every node that should hold it. The record is `None` if the node does not respond.
     pub(crate) async fn copies(&self, layout: &Layout, key: &[u8]) -> Vec<(NodeNumber, Option<Record>)> {
         let Some(slot) = layout.slot(layout.hash(key)) else { return Vec::new() };
         let ask = async |node: NodeNumber| {
             let id = self.live_id(layout, node)?;
             let key = Bytes::copy_from_slice(key);
             let call = RingCall::Read { epoch: slot.epoch, key, attempt: None, votes: false, digest: None };
-            let RingAnswer::Copy(mut copy, _) = self.ask(id, call, CALL_TIMEOUT).await? else { return None };
+            let RingResponse::Copy(mut copy, _) = self.call_node(id, call, CALL_TIMEOUT).await? else { return None };
             copy.forget_deletes(layout.horizon);
             Some(copy)
         };
         join_all(slot.holders().into_iter().map(async |node| (node, ask(node).await))).await
     }
 
-    /// How long this node has seen no new layout.
+    /// Returns how long the layout has been unchanged on this node.
     pub(crate) fn unchanged_for(&self) -> Duration {
         self.shared.layouts.unchanged_for()
     }
 
-    /// The age of the oldest delete that this node keeps.
+    /// Returns the age of the oldest tombstone on this node.
     pub(crate) async fn oldest_delete(&self) -> Result<Option<Duration>, RingError> {
-        let Some(store) = self.shared.replica.opened() else { return Ok(None) };
-        let oldest = store.oldest_tombstone().await.map_err(|error| RingError::NotReady(error.0))?;
+        let Some(store) = self.shared.replica.store_if_open() else { return Ok(None) };
+        let oldest = store.oldest_tombstone().await.map_err(|error| RingError::NotReady(error.to_string()))?;
         Ok(oldest.map(|timestamp| {
             self.shared.view.clock.now().saturating_sub(Duration::from_millis(milliseconds(timestamp)))
         }))
     }
 
-    /// Asks a node for the state of its repair. `None`: it does not answer.
-    pub(crate) async fn repair_of(&self, id: Uuid) -> Option<Repair> {
-        let answer = self.ask(id, RingCall::RepairStatus, STATUS_TIMEOUT).await?;
-        let RingAnswer::RepairStatus { keys, repaired, hints, compared_ms } = answer else { return None };
+    /// Fetches a node's repair status. Returns `None` if the node does not respond.
+    pub(crate) async fn fetch_repair_status(&self, id: Uuid) -> Option<Repair> {
+        let response = self.call_node(id, RingCall::RepairStatus, STATUS_TIMEOUT).await?;
+        let RingResponse::RepairStatus { keys, repaired, hints, compared_ms } = response else { return None };
         Some(Repair { keys, repaired, hints, compared_ms })
     }
 

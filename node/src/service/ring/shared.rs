@@ -11,14 +11,14 @@ use uuid::Uuid;
 use super::CALL_TIMEOUT;
 use super::layouts::Layouts;
 use super::replica::Replica;
-use super::throttle::{Throttle, cost};
-use super::wire::{RingAnswer, RingCall, RingCalls};
+use super::throttle::{Throttle, record_cost};
+use super::wire::{RingCall, RingCalls, RingResponse};
 use crate::members::member_list::MemberList;
 use crate::model::ClusterVersion;
 use crate::raft::ClusterView;
 use crate::storage::ring::RingKey;
 
-/// The other nodes, the layout and this node's records. It knows none of the parts that use it.
+/// The peers, the layout and this node's records. This type does not depend on the components that use it.
 pub(super) struct RingShared {
     pub(super) me: Uuid,
     pub(super) view: Arc<ClusterView>,
@@ -30,53 +30,54 @@ pub(super) struct RingShared {
 }
 
 impl RingShared {
-    /// The layout as this node knows it.
+    /// Returns the layout as this node knows it.
     pub(super) fn layout(&self) -> Arc<Layout> {
         self.layouts.current()
     }
 
-    /// The cluster's time, as a timestamp.
+    /// Returns the cluster's time, as a timestamp.
     pub(super) fn now(&self) -> u64 {
         timestamp(self.view.clock.now().as_millis() as u64)
     }
 
-    /// The timestamp up to which reads hide expired values. While the clocks disagree, reads hide nothing.
+    /// Returns the timestamp up to which reads hide expired values. While the clocks disagree, reads hide nothing.
     pub(super) fn expiry_cutoff(&self) -> u64 {
         if self.view.clock.is_disputed() { 0 } else { self.now() }
     }
 
-    /// Whether this node has just started, and will soon learn whether its clock is right. Nodes of release 3.8 do not
-    /// report their clocks to the health monitor.
+    /// Returns whether this node has just started, and will soon learn whether its clock is right. Nodes of release 3.8
+    /// do not report their clocks to the health monitor.
     pub(super) fn is_clock_unchecked(&self) -> bool {
         self.view.clock.awaits_first_measurement() && self.view.version() >= ClusterVersion::V4_0
     }
 
-    /// Whether gossip sees a node alive. This only decides which node is asked first, or at all for now.
+    /// Returns whether gossip considers a node alive. This only affects which nodes are tried, and in what order.
     pub(super) fn is_alive(&self, id: Uuid) -> bool {
         id == self.me || self.members.borrow().members.get(&id).is_some_and(|entry| entry.state == MemberState::Alive)
     }
 
-    /// The id of a member, if gossip sees it alive.
+    /// Returns the id of a member, if gossip sees it alive.
     pub(super) fn live_id(&self, layout: &Layout, node: NodeNumber) -> Option<Uuid> {
         layout.id(node).filter(|id| self.is_alive(*id))
     }
 
-    /// Sends this node's record of a key to an owner, at the rate of background work. Returns whether the owner has it now.
+    /// Sends this node's record for a key to an owner, subject to the throttle. Returns whether the owner stored it.
     pub(super) async fn send_record(&self, owner: NodeNumber, key: &RingKey) -> bool {
-        let Some(store) = self.replica.opened() else { return false };
+        let Some(store) = self.replica.store_if_open() else { return false };
         if store.load(key).await.is_err() {
             return false;
         }
         let layout = self.layout();
-        // Others may have deleted what a forgotten member still has.
+        // A member whose data the cluster has written off (`muster ring forget`) must not send its records, because
+        // that could resurrect deleted keys.
         if !layout.members.get(&store.number).is_some_and(Member::may_have_data) {
             return false;
         }
         let Some(member) = layout.members.get(&owner) else { return false };
         let Ok(record) = store.latest(key) else { return false };
-        self.throttle.spend(cost(key.key(), &record)).await;
+        self.throttle.wait_and_charge(record_cost(key.key(), &record)).await;
         let Some(epoch) = self.layouts.epoch_of(key.key(), owner) else { return false };
         let call = RingCall::Store { horizon: layout.horizon, epoch, key: key.name(), record, offered: None };
-        matches!(self.calls.call(member.id, call, CALL_TIMEOUT).await, Ok(RingAnswer::Stored))
+        matches!(self.calls.call(member.id, call, CALL_TIMEOUT).await, Ok(RingResponse::Stored))
     }
 }

@@ -1,5 +1,4 @@
-//! For a simulated world: the ring keyspace without HTTP, and rules that a test breaks on purpose, to prove that it would
-//! notice.
+//! Simulation support: the ring keyspace without HTTP, and deliberate bugs that prove that the tests can detect them.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -22,18 +21,18 @@ thread_local! {
 /// A defect that a test must notice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BrokenRule {
-    /// A read does not store what it returns.
+    /// A read does not write the record that it returns back to the owners that lack it.
     NoWriteBack,
     /// A new owner copies a slot from one owner instead of a majority.
     FillsFromOne,
     /// An owner removes all tombstones, without waiting for the horizon.
     NoHorizon,
-    /// An owner stores a copy that was sent before the horizon passed it.
+    /// An owner accepts a delayed copy of a record that is older than the tombstone horizon.
     TakesLateCopies,
 }
 
 impl BrokenRule {
-    /// Plays a scene in which all nodes of this thread have the defect.
+    /// Runs a scenario in which every node on this thread has the defect.
     pub fn during<T>(self, scene: impl FnOnce() -> T) -> T {
         BROKEN.set(Some(self));
         let result = scene();
@@ -56,10 +55,10 @@ impl BrokenRule {
 pub struct SimulatedRing(pub(crate) Arc<Ring>);
 
 impl SimulatedRing {
-    /// Reads a key or writes it: the context and the new value.
+    /// Reads `key`, or writes it if `write` provides a causal context and a new value.
     ///
     /// # Errors
-    /// The reason, and whether a write may take effect nevertheless.
+    /// Returns the error message, and whether the write may still take effect.
     pub async fn request(
         &self,
         key: &str,
@@ -91,9 +90,9 @@ impl SimulatedRing {
         if !self.0.shared.replica.has_store() {
             return Ok(Vec::new());
         }
-        let store = self.0.shared.replica.store().await.map_err(|error| error.0)?;
-        store.settle().await.map_err(|error| error.0)?;
-        let (records, _) = store.page((0, None), None, usize::MAX).await.map_err(|error| error.0)?;
+        let store = self.0.shared.replica.store().await.map_err(|error| error.to_string())?;
+        store.wait_for_merges().await.map_err(|error| error.to_string())?;
+        let (records, _) = store.page((0, None), None, usize::MAX).await.map_err(|error| error.to_string())?;
         let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
         Ok(records.into_iter().map(|(key, record)| (text(key.key()), record)).collect())
     }
@@ -103,14 +102,14 @@ impl SimulatedRing {
     /// # Errors
     /// When the disk fails.
     pub async fn lose(&self, key: &str) -> Result<(), String> {
-        let store = self.0.shared.replica.store().await.map_err(|error| error.0)?;
+        let store = self.0.shared.replica.store().await.map_err(|error| error.to_string())?;
         let key = self.0.shared.layouts.ring_key(key.as_bytes());
         let layout = self.layout();
         let range = HashRange::of(layout.hash(key.key()), layout.range(0).count);
-        store.digest(range).await.map_err(|error| error.0)?;
+        store.digest(range).await.map_err(|error| error.to_string())?;
         let lose =
             |mut all: Versions| store.remove(range, range_digest(&all), all.remove_entry(&key).into_iter().collect());
-        store.versions(range).await.and_then(lose).map_err(|error| error.0)
+        store.versions(range).await.and_then(lose).map_err(|error| error.to_string())
     }
 
     /// Follows the layout that this node uses.
@@ -118,7 +117,7 @@ impl SimulatedRing {
         self.0.shared.layouts.subscribe()
     }
 
-    /// The layout as this node knows it.
+    /// Returns the layout as this node knows it.
     pub fn layout(&self) -> Arc<Layout> {
         self.0.layout()
     }

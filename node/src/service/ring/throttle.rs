@@ -1,4 +1,4 @@
-//! Limits the rate of moves and repairs, so that requests keep most of the network, the disk and the processor.
+//! Rate-limits moves and repairs, so that client requests get most of the network, disk and CPU.
 
 use std::time::Duration;
 
@@ -6,64 +6,68 @@ use muster_ring_core::Record;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-/// The minimum cost of a record, in bytes. A short record takes as much processor time as one of this size.
+/// The minimum number of bytes charged per record, because a smaller record takes just as much CPU time.
 pub(super) const MIN_COST: usize = 128;
-/// Work may be this far ahead of the rate, because timers have steps of a millisecond.
+/// How far work may run ahead of the rate limit without sleeping. Shorter sleeps are not possible, because timers have
+/// a resolution of one millisecond.
 const BURST: Duration = Duration::from_millis(2);
-/// The longest pause. Work that takes more than a second was suspended, or waited for a disk that hangs.
-const MAX_REST: Duration = Duration::from_secs(1);
+/// The maximum pause after a batch of work. A batch that took longer was suspended or waiting for a hung disk, not
+/// using the CPU.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
-/// One budget for all background work of a node.
+/// A rate limiter shared by all of the node's slot moves and repairs.
 #[derive(Debug)]
 pub(super) struct Throttle {
     bytes_per_second: f64,
-    /// When all work so far is paid for.
+    /// The time at which the rate limit will have covered all bytes charged so far.
     paid: Mutex<Instant>,
-    /// When the pause after the last work ends.
-    rested: Mutex<Instant>,
+    /// The end of the pause that [`Self::run`] imposes after each batch of work.
+    paused_until: Mutex<Instant>,
 }
 
 impl Throttle {
     pub(super) fn new(bytes_per_second: u64) -> Self {
         let now = || Mutex::new(Instant::now());
-        Self { bytes_per_second: bytes_per_second.max(1) as f64, paid: now(), rested: now() }
+        Self { bytes_per_second: bytes_per_second.max(1) as f64, paid: now(), paused_until: now() }
     }
 
-    /// Waits until the work before is paid for, and charges these bytes.
-    pub(super) async fn spend(&self, bytes: usize) {
+    /// Waits until the rate allows more work, and charges `bytes` to the budget.
+    pub(super) async fn wait_and_charge(&self, bytes: usize) {
         let now = Instant::now();
-        let turn = {
+        let start = {
             let mut paid = self.paid.lock();
-            let turn = now.max(*paid);
-            *paid = turn + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second);
-            turn
+            let start = now.max(*paid);
+            *paid = start + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second);
+            start
         };
-        if bytes > 0 && turn > now + BURST {
-            sleep_until(turn).await;
+        if bytes > 0 && start > now + BURST {
+            sleep_until(start).await;
         }
     }
 
-    /// Runs work that changes many records. It gets at most half of the time, because the thread also answers requests.
+    /// Runs `work`, a batch that changes many records, and delays the next batch by as long as this one took. Batches
+    /// thus use at most half of the thread's time, which leaves the rest for client requests.
     pub(super) async fn run<T>(&self, work: impl FnOnce() -> T) -> T {
-        // Tasks do not queue. The first in a queue could block all others, for example while its peer does not read.
-        while let Some(rested) = self.rests_until() {
-            sleep_until(rested).await;
+        // Poll instead of queuing fairly. A stalled task at the head of a queue, such as one whose peer is not reading,
+        // would block all others.
+        while let Some(paused_until) = self.active_pause_end() {
+            sleep_until(paused_until).await;
         }
         let began = Instant::now();
         let result = work();
         let took = began.elapsed();
-        let mut rested = self.rested.lock();
-        *rested = began.max(*rested) + took + took.min(MAX_REST);
+        let mut paused_until = self.paused_until.lock();
+        *paused_until = began.max(*paused_until) + took + took.min(MAX_PAUSE);
         result
     }
 
-    fn rests_until(&self) -> Option<Instant> {
-        Some(*self.rested.lock()).filter(|rested| *rested > Instant::now() + BURST / 2)
+    fn active_pause_end(&self) -> Option<Instant> {
+        Some(*self.paused_until.lock()).filter(|paused_until| *paused_until > Instant::now() + BURST / 2)
     }
 }
 
-/// The bytes that a record counts for.
-pub(super) fn cost(key: &[u8], record: &Record) -> usize {
+/// Returns the number of bytes to charge to the throttle for transferring `record`.
+pub(super) fn record_cost(key: &[u8], record: &Record) -> usize {
     MIN_COST.max(key.len() + record.size())
 }
 
@@ -79,7 +83,7 @@ mod tests {
         let throttle = Throttle::new(1000);
         tokio::time::sleep(Duration::from_secs(60)).await;
         let began = Instant::now();
-        join_all((0..11).map(|_| throttle.spend(500))).await;
+        join_all((0..11).map(|_| throttle.wait_and_charge(500))).await;
         assert_eq!(began.elapsed(), Duration::from_secs(5));
     }
 

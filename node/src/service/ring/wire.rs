@@ -11,43 +11,43 @@ use serde::{Deserialize, Serialize};
 use crate::peers::rpc::{Request, RpcClient};
 use crate::storage::ring::Hashes;
 
-/// The kind of the connections.
+/// The stream type of ring connections.
 pub(crate) const RING_STREAM: u8 = 19;
 
 /// Sends [`RingCall`]s to other nodes.
 pub(super) type RingCalls = RpcClient<RingCall>;
 
-/// A request to another node. `epoch` is the version of the layout in which the slot's present step began.
+/// A request to another node. `epoch` is the layout version in which the slot's current step began.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum RingCall {
-    /// Asks for a sign of life.
+    /// Checks that the connection is alive.
     Ping,
-    /// Asks an owner for its copy of a key. With `attempt`, the owner also says whether it recalls that write.
-    /// With `votes`, it is also asked to vote for the attempt.
+    /// Asks an owner for its copy of a key. If `attempt` is set, the owner also reports whether it has seen that write
+    /// before. If `votes` is set, the owner is also asked to vote for this attempt as the one that may apply the write.
     Read {
         epoch: u64,
         key: Bytes,
         attempt: Option<Attempt>,
         votes: bool,
-        /// The digest of the caller's copy. An owner whose copy has the same digest answers [`RingAnswer::Same`].
+        /// The digest of the caller's copy. An owner with the same digest responds with [`RingResponse::Same`].
         digest: Option<u64>,
     },
-    /// Asks an owner to merge this copy into its own. `horizon` is that of the sender's layout when it read the record.
+    /// Asks an owner to merge this copy into its own. `horizon` is the sender's horizon at the time it read the record.
     ///
-    /// `offered`: the copy has a new write. The owner stores it only if it covers everything that the owner has, and if the
-    /// write is new there. Otherwise it answers as it does to [`Self::Read`].
+    /// `offered` is set if the copy contains a new write. The owner then stores it only if it supersedes all of the
+    /// owner's versions, and the owner has not seen the write before. Otherwise it responds as for [`Self::Read`].
     Store { horizon: u64, epoch: u64, key: Bytes, record: Record, offered: Option<Attempt> },
-    /// Asks an owner for the records of a slot, after a key. It sends none if all of them together have this digest.
+    /// Asks an owner for a slot's records after a key. The owner sends none if its digest of the slot equals `digest`.
     Page { epoch: u64, slot: usize, after: Option<Bytes>, digest: u64 },
-    /// Asks whether the records that both nodes own are the same. `digest` covers those of the caller.
+    /// Compares the records that both nodes own. `digest` is the caller's digest of them.
     Compare { version: u64, node: NodeNumber, digest: u64 },
-    /// Asks for the keys in a range, and for the digests of their records, unless they have this digest together.
+    /// Asks for the keys in a range and their record digests, unless the range's digest equals `digest`.
     Versions { range: usize, digest: u64 },
     /// Asks an owner for the next keys with a value.
     Keys(KeysQuery),
-    /// Asks how far a node has come with its moves. `settled`: also with its comparisons.
+    /// Asks for a node's progress with its moves and, if `settled` is set, with anti-entropy.
     Report { settled: bool },
-    /// A client's request, for an owner to carry out.
+    /// Forwards a client's request to an owner.
     Forward(RingRequest, Try),
     /// Asks for the status of the node's repair, which `muster ring` shows.
     RepairStatus,
@@ -56,7 +56,7 @@ pub(crate) enum RingCall {
     Scan { epoch: u64, hashes: Hashes, after: Option<Bytes> },
 }
 
-/// The part of a listing that one owner answers.
+/// The part of a key listing that one owner serves.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct KeysQuery {
     /// The version of the caller's layout.
@@ -75,47 +75,47 @@ pub(crate) struct KeysQuery {
 pub(crate) struct RingRequest {
     /// The key.
     pub(crate) key: Bytes,
-    /// `None`: a read.
+    /// The write to perform, or `None` for a read.
     pub(crate) change: Option<RingChange>,
-    /// How many owners have to answer.
+    /// How many owners must respond.
     pub(crate) consistency: Consistency,
     /// How long the client waits.
     pub(crate) timeout: Duration,
 }
 
-/// The node that received a client's request sends this along each time it asks an owner.
+/// Accompanies each attempt to execute a client's request on an owner.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Try {
     /// The [`Attempt::number`].
     pub(super) attempt: u32,
-    /// The latest version of the layout that the node has heard of.
+    /// The newest layout version known to the node that received the client's request.
     pub(super) version: u64,
 }
 
 /// A change of a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RingChange {
-    /// Chosen at random, and the same when the change is sent again.
+    /// A random id that identifies the write. Retries reuse it, so that owners can detect duplicates.
     pub(crate) id: u64,
-    /// How long ago it was first sent; `None`: it is new.
+    /// How long ago the write was first sent, or `None` if this is the first attempt.
     pub(crate) sent_before: Option<Duration>,
     /// The versions that the client has read and now replaces.
     pub(crate) seen: Seen,
-    /// `None` deletes the key.
+    /// The new value, or `None` to delete the key.
     pub(crate) value: Option<Bytes>,
     /// The content type and the expiry of the value.
     pub(crate) metadata: Metadata,
 }
 
-/// The answer to a [`RingCall`].
+/// The response to a [`RingCall`].
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum RingAnswer {
+pub(crate) enum RingResponse {
     Pong,
     Copy(Record, Recall),
     Stored,
-    /// The slot has moved on. Nothing was done.
+    /// The slot is in a later epoch. Nothing was changed.
     Later,
-    /// The node could not do it, and has done nothing.
+    /// The call failed without changing anything.
     Failed(String),
     /// The disk failed while it stored the copy.
     MaybeStored,
@@ -123,11 +123,11 @@ pub(crate) enum RingAnswer {
         records: Vec<(Bytes, Record)>,
         more: bool,
     },
-    /// The digest of each range that both nodes own; `None`: all are the same.
+    /// The digest of each hash range that both nodes own, or `None` if all digests match the caller's.
     Digests(Option<Vec<u64>>),
-    /// `None`: all are the same.
+    /// The keys in the requested range with their record digests, or `None` if the range's digest matches the caller's.
     Versions(Option<Vec<(Bytes, u64)>>),
-    /// `moved`: slots that have taken a step since the caller's layout. Some of their keys may be missing.
+    /// `moved` lists the slots that have changed since the caller's layout. Some of their keys may be missing.
     Keys {
         keys: Vec<Bytes>,
         more: bool,
@@ -145,12 +145,12 @@ pub(crate) enum RingAnswer {
     Same,
 }
 
-/// A key after a request.
+/// The state of a key after a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Found {
-    /// Its versions.
+    /// The key's record, with all of its concurrent versions.
     pub(crate) record: Record,
-    /// How many owners certainly have them.
+    /// How many owners are known to store `record`.
     pub(crate) copies: usize,
     /// How many owners the key has.
     pub(crate) owners: usize,
@@ -159,39 +159,40 @@ pub(crate) struct Found {
 /// Why a request failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub(crate) enum RingError {
-    /// Too few owners have answered.
+    /// Too few owners responded.
     #[error("{0}")]
     TooFew(String),
-    /// Too few owners have answered a write, but some owners may have stored it.
+    /// Too few owners acknowledged a write, but some may have stored it.
     #[error("{0}; the write may take effect later")]
     Unknown(String),
-    /// The key has too many concurrent values. Release 3.5 expects a `context`. It stays empty, because the client has
-    /// not seen these values.
+    /// The key has too many concurrent values. The `context` field exists because release 3.5 expects it. It is always
+    /// empty, so that a client cannot overwrite values that it has not read.
     #[error(
-        "the key has {} concurrent values or {} MiB of them; read them with `siblings=all`, and write with the context of that answer",
+        "the key has {} concurrent values or {} MiB of them; read them with `siblings=all`, and \
+         write with the context from that response",
         muster_ring_core::record::MAX_SIBLINGS,
         muster_ring_core::record::MAX_SIBLING_BYTES >> 20
     )]
     TooManySiblings { context: String },
-    /// The ring is not laid out yet, or this node does not know the layout.
+    /// The ring does not exist yet, or this node does not know its layout.
     #[error("{0}")]
     NotReady(String),
     /// The node does not own the key.
     #[error("this node does not own the key")]
     NotOwner,
-    /// The key's slot has moved on, as this version of the layout shows.
+    /// The key's slot has changed. Holds the layout version of the node that noticed.
     #[error("the key is moving to other owners")]
     Moved(u64),
     /// The disk failed.
     #[error("{0}")]
     Storage(String),
-    /// An owner takes no new values. Since release 3.6.
+    /// An owner's disk is too full for new values. Since release 3.6.
     #[error("{0}; reads and deletes still work")]
     DiskFull(String),
 }
 
 impl Request for RingCall {
-    type Response = RingAnswer;
+    type Response = RingResponse;
 
     fn ping() -> Self {
         Self::Ping

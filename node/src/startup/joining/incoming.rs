@@ -1,4 +1,4 @@
-//! Accepts the connections that peers open.
+//! Accepts incoming peer connections.
 
 use std::io;
 use std::sync::Arc;
@@ -25,18 +25,18 @@ pub(super) struct PeerServices {
     pub(super) ring: Arc<Ring>,
     pub(super) inspector: Arc<Inspector>,
     pub(super) members: watch::Receiver<Arc<MemberList>>,
-    /// Whether this node has started with restored data that waits for a bootstrap.
+    /// Whether this node started with data from `muster restore` and without a cluster.
     pub(super) is_restored: bool,
 }
 
-/// Serves each connection on a task of its own, until gossip has ended.
+/// Serves each connection in its own task, until gossip stops.
 pub(super) async fn accept(services: PeerServices, mut incoming: mpsc::Receiver<IncomingStream>) {
     let mut limits = ConnectionLimits::default();
     while let Some(IncomingStream { kind, from, stream, .. }) = incoming.recv().await {
         let address = stream.address().ip();
         let services = services.clone();
         let serving = tokio::spawn(async move {
-            if let Err(error) = serve(services, from, kind, stream).await {
+            if let Err(error) = serve_peer_connection(services, from, kind, stream).await {
                 debug!("a stream of kind {kind} from {from} ended: {error}");
             }
         });
@@ -44,30 +44,30 @@ pub(super) async fn accept(services: PeerServices, mut incoming: mpsc::Receiver<
     }
 }
 
-async fn serve(services: PeerServices, from: Uuid, kind: u8, mut stream: PeerStream) -> io::Result<()> {
+async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut stream: PeerStream) -> io::Result<()> {
     let PeerServices { storage, replication, ring, inspector, mut members, is_restored } = services;
     let Some(hello) = greeting::hello(&mut stream).await? else { return Ok(()) };
     let why_refused =
         |member_list: &MemberList| replication.view.why_too_old(from, &member_list.members.get(&from)?.metadata);
     let refusal = why_refused(&members.borrow());
     if let Some(why) = refusal {
-        return greeting::answer(&mut stream, &Welcome::NotReady(why)).await;
+        return greeting::respond(&mut stream, &Welcome::NotReady(why)).await;
     }
     // The leader of a cluster admits a new node by connecting to it.
     let joined = match (storage.cluster_id(), hello.cluster_id) {
         (None, Some(theirs)) if is_restored && !members.borrow().may_join(replication.view.me(), theirs) => {
             let why = "it was restored from a backup, and joins only the cluster of the same restore";
-            return greeting::answer(&mut stream, &Welcome::NotReady(why.to_owned())).await;
+            return greeting::respond(&mut stream, &Welcome::NotReady(why.to_owned())).await;
         }
         (None, Some(theirs)) => storage.set_cluster_id(theirs),
         _ => Ok(()),
     };
     let welcome = match joined {
-        // A node that must not vote still answers calls and questions.
+        // Treat inspection streams like RPC streams, which a node accepts even while it is not allowed to vote.
         Ok(()) => replication.welcome(if kind == INSPECT_STREAM { CALL_STREAM } else { kind }, &hello),
         Err(error) => Welcome::NotReady(error.to_string()),
     };
-    greeting::answer(&mut stream, &welcome).await?;
+    greeting::respond(&mut stream, &welcome).await?;
     let serving = async {
         match welcome {
             Welcome::Granted if kind == RING_STREAM => ring.serve(from, stream).await,
@@ -76,7 +76,7 @@ async fn serve(services: PeerServices, from: Uuid, kind: u8, mut stream: PeerStr
             _ => Ok(()),
         }
     };
-    // A peer may connect before gossip has brought its card.
+    // A peer may connect before its metadata has arrived, so close the stream if the peer turns out to be too old.
     let is_refused = async { members.wait_for(|member_list| why_refused(member_list).is_some()).await.is_ok() };
     tokio::select! {
         biased;

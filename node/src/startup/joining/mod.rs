@@ -1,19 +1,21 @@
-//! Brings a started node into its cluster, and informs the other nodes.
+//! Bootstraps or joins a cluster after the node has started, and keeps the other nodes informed.
 //!
-//! 1. The data dir names its cluster.
-//! 2. Or the node founds a cluster: the registries choose a founder, or the nodes do (`founder`), or it is alone.
-//!    A restored node wins over empty ones, and `obstacles` lists what holds any node back.
-//! 3. Or the leader of a cluster admits the node by connecting to it (`incoming`).
+//! A node gets its cluster in one of three ways:
 //!
-//! Before it has heard from other members, a node cannot know whether its disk is an old copy. So it also tells the
-//! [rollback guard](crate::raft) which other members there may be.
+//! 1. The data directory already belongs to a cluster.
+//! 2. The node bootstraps a cluster, because a registry chose it, the other nodes elected it (`election`), or it is
+//!    alone. A restored node takes precedence over empty nodes, and `obstacles` lists what prevents a bootstrap.
+//! 3. The leader of an existing cluster admits the node by connecting to it (`incoming`).
+//!
+//! Until it hears from other members, a node cannot know whether its disk was rolled back. This module therefore also
+//! tells the [rollback guard](crate::raft) which other members may exist.
 
+mod bootstrap;
+mod election;
 mod events;
-mod founder;
-mod founding;
 mod incoming;
+mod known_peers;
 mod obstacles;
-mod others;
 
 use std::sync::Arc;
 
@@ -30,7 +32,7 @@ use crate::service::ring::Ring;
 use crate::startup::StartError;
 use crate::storage::Storage;
 
-/// Brings a node into its cluster, and keeps the others informed about it.
+/// Bootstraps or joins the cluster, and publishes this node's state to gossip and the registries.
 #[derive(Debug)]
 pub struct Joining {
     pub(crate) context: Context,
@@ -39,12 +41,12 @@ pub struct Joining {
     pub(crate) replication: Arc<Replication>,
     pub(crate) keyspace: Arc<Keyspace>,
     pub(crate) ring: Arc<Ring>,
-    /// Why there is no cluster yet that clients can use, for people.
+    /// A human-readable reason why there is no usable cluster yet.
     pub(crate) waits_for: watch::Sender<Option<String>>,
 }
 
 impl Joining {
-    /// Serves the connections that peers open, from now on.
+    /// Spawns the task that serves incoming peer connections.
     pub(crate) fn accept(&self, inspector: Arc<Inspector>, incoming: mpsc::Receiver<IncomingStream>) {
         let services = incoming::PeerServices {
             storage: self.storage.clone(),
@@ -57,36 +59,37 @@ impl Joining {
         tokio::spawn(incoming::accept(services, incoming));
     }
 
-    /// Founds or joins the cluster if there is none on the disk. Returns `Ok` only if the node has to restart with its
-    /// restored data.
+    /// Bootstraps or joins a cluster unless the data directory already belongs to one. Returns `Ok` only if the node
+    /// must restart to open its restored data.
     ///
     /// # Errors
-    /// When the disk fails, the flags can never lead to a cluster, or gossip has ended.
+    /// Fails on a disk error, if the flags can never lead to a cluster, or if gossip has stopped.
     pub async fn run(&self) -> Result<(), StartError> {
         let cluster = &self.gossip.cluster;
         let informing = async {
             tokio::join!(
-                self.hear_events(cluster.events()),
-                self.follow_seeds(),
+                self.handle_events(cluster.events()),
+                self.forward_seeds_to_gossip(),
                 self.remember_peers(),
-                self.inform_guard(),
-                self.tell_replaced_clusters(),
-                self.tell_cluster_id(),
+                self.inform_rollback_guard(),
+                self.announce_replaced_clusters(),
+                self.announce_cluster_id(),
                 self.announce_restore(),
                 self.gossip.publish(),
                 self.gossip.follow_address(&self.context),
             )
         };
         tokio::select! {
-            settled = self.settle() => settled,
-            // A defect has ended it. The others believe that this node has failed, and it must not go on without
-            // knowing.
+            result = self.bootstrap_or_join() => result,
+            // Gossip only stops on its own because of a bug. The other nodes now consider this node failed, so it must
+            // not keep running.
             () = cluster.stopped() => Err(StartError::GossipEnded),
             _ = informing => std::future::pending().await,
         }
     }
 
-    /// Announces the restore that the cluster began with, so that nodes with the same data join it.
+    /// Announces the restore that the cluster was bootstrapped from, so that nodes restored from the same backup join
+    /// it.
     async fn announce_restore(&self) {
         let mut configuration = self.replication.view.configuration();
         let restored = configuration.wait_for(|now| settings::restored_from(now).is_some());
@@ -94,12 +97,12 @@ impl Joining {
         self.gossip.own.send_modify(|own| own.restore = restore);
     }
 
-    /// Tells the others and the registries once this node belongs to a cluster.
-    async fn tell_cluster_id(&self) {
+    /// Waits until this node belongs to a cluster, then announces the cluster id to gossip and the registries.
+    async fn announce_cluster_id(&self) {
         let mut cluster_id = self.storage.follow_cluster_id();
         let Ok(id) = cluster_id.wait_for(Option::is_some).await.map(|id| *id) else { return };
         self.gossip.own.send_if_modified(|own| {
-            own.founder_vote = None;
+            own.bootstrap_vote = None;
             std::mem::replace(&mut own.cluster_id, id) != id
         });
         if let Some(discovery) = &self.context.discovery {

@@ -5,7 +5,7 @@
 //! | any | a member of a cluster | that cluster admits it |
 //! | empty | a restored node | that node has bootstrapped the cluster |
 //! | restored | its predecessor, or the cluster of an earlier restore | it is restarted, because that cluster may be down only for a moment |
-//! | restored | a cluster or a node with other data | that one is gone |
+//! | restored | a cluster or a node with other data | that cluster or node is gone |
 //!
 //! Gossip may not have met every seed yet, so the node asks each of them directly.
 
@@ -26,12 +26,12 @@ use crate::members::restored::Restored;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A node that has just answered.
+/// A node that has just responded to a direct request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Contact {
     address: SocketAddr,
     pub(super) id: Uuid,
-    /// An error if the node has not said in time whether it has a cluster.
+    /// `Err` if the node did not report in time whether it has a cluster.
     cluster_id: Result<Option<Uuid>, ()>,
 }
 
@@ -40,8 +40,8 @@ pub(super) struct Contact {
 pub(super) enum Conflict {
     #[error(
         "this node was restored from a backup, but has found cluster {cluster} still running at {address}. To replace \
-         that cluster, stop all its nodes and then restart this node. To join it instead, start this node with an empty \
-         data directory. To inspect the backup, restore it with --isolated"
+         that cluster, stop all its nodes and then restart this node. To join it instead, start this node with an \
+         empty data directory. To inspect the backup, restore it with --isolated"
     )]
     Predecessor { cluster: Uuid, address: SocketAddr },
     #[error(
@@ -65,7 +65,7 @@ impl Joining {
             .context
             .restored
             .as_ref()
-            .and_then(|own| conflict(self.gossip.cluster.id(), own, &member_list, &contacts))
+            .and_then(|own| detect_restore_conflict(self.gossip.cluster.id(), own, &member_list, &contacts))
         {
             return Some(conflict.to_string());
         }
@@ -88,7 +88,8 @@ impl Joining {
         None
     }
 
-    /// Explains why this empty node leaves the bootstrap to a restored node.
+    /// If this node is empty and a live peer has restored data, returns the message that says this node is waiting for
+    /// that peer to bootstrap.
     pub(super) fn find_restored_peer(&self) -> Option<String> {
         if self.context.restored.is_some() {
             return None;
@@ -97,7 +98,8 @@ impl Joining {
         let mut live = member_list.members.values().filter(|member| member.state.is_live());
         let restored = live.find(|member| member.metadata.pending_restore().is_some())?;
         Some(format!(
-            "waiting for {}, which was restored from a backup, to bootstrap the cluster. If this node has no --join, restore the backup here too",
+            "waiting for {}, which was restored from a backup, to bootstrap the cluster. If this node has no \
+             --join, restore the backup here too",
             restored.metadata.name
         ))
     }
@@ -116,7 +118,7 @@ impl Joining {
     }
 
     /// Waits until a conflict has ended or changed.
-    pub(super) async fn wait_out(&self, conflict: Conflict) {
+    pub(super) async fn wait_until_conflict_changes(&self, conflict: Conflict) {
         if let Conflict::Predecessor { .. } = conflict {
             return std::future::pending().await;
         }
@@ -128,7 +130,7 @@ impl Joining {
     pub(super) async fn find_conflict(&self) -> Option<Conflict> {
         let own = self.context.restored.as_ref()?;
         let contacts = self.contact_seeds().await;
-        conflict(self.gossip.cluster.id(), own, &self.gossip.members.borrow(), &contacts)
+        detect_restore_conflict(self.gossip.cluster.id(), own, &self.gossip.members.borrow(), &contacts)
     }
 
     /// Contacts every seed, and every member of a cluster that gossip considers alive.
@@ -139,11 +141,11 @@ impl Joining {
                 names.insert(member.peer.to_string());
             }
         }
-        join_all(names.iter().map(|name| self.contact(name))).await.concat()
+        join_all(names.iter().map(|name| self.contact_nodes_at(name))).await.concat()
     }
 
-    /// Returns the nodes that answer at any address of a name.
-    pub(super) async fn contact(&self, name: &str) -> Vec<Contact> {
+    /// Returns the nodes that respond at any of the addresses that `name` resolves to.
+    pub(super) async fn contact_nodes_at(&self, name: &str) -> Vec<Contact> {
         let Ok(Ok(addresses)) = timeout(LOOKUP_TIMEOUT, lookup_host(name)).await else { return Vec::new() };
         let contacts = addresses.map(async |address| {
             let (id, cluster_id) = self.replication.peers.identify(address).await?;
@@ -153,9 +155,10 @@ impl Joining {
     }
 }
 
-fn conflict(me: Uuid, own: &Restored, list: &MemberList, contacts: &[Contact]) -> Option<Conflict> {
+fn detect_restore_conflict(me: Uuid, own: &Restored, list: &MemberList, contacts: &[Contact]) -> Option<Conflict> {
     let own_entry = list.members.get(&me);
-    // This conflict is permanent, so it needs a direct response. Gossip takes a dead node for alive for some seconds.
+    // Look for the cluster that this node replaces. That conflict lasts until a restart, so trust only direct
+    // responses: gossip still reports a dead node as alive for a few seconds.
     for contact in contacts {
         let Ok(Some(cluster)) = contact.cluster_id else { continue };
         let has_same_data = list.restore_of(cluster).is_some_and(|theirs| theirs.has_same_data(own.id));
@@ -165,7 +168,7 @@ fn conflict(me: Uuid, own: &Restored, list: &MemberList, contacts: &[Contact]) -
         }
     }
 
-    // Another entry with this node's address belongs to the node that it has replaced.
+    // Ignore members with this node's address. They are this node itself, or the node that ran here before the restore.
     let own_address = own_entry?.peer;
     let others = list.members.values().filter(|member| member.state.is_live() && member.peer != own_address);
     let others: Vec<_> = others.map(|member| &member.metadata).collect();

@@ -1,16 +1,16 @@
-//! The fuzz entry point for the note of a recovery; see `crate::fuzz`.
+//! The fuzz entry point for the plan of a recovery; see `crate::fuzz`.
 
 use std::path::Path;
 
-use super::note;
+use super::plan;
 
-/// The file `recovering` of a data dir.
-pub(crate) fn note(dir: &Path, bytes: &[u8]) {
-    note::take_any(dir, bytes);
+/// The file `recovering` of a data directory.
+pub(crate) fn plan(dir: &Path, bytes: &[u8]) {
+    plan::take_any(dir, bytes);
 }
 
-pub(crate) fn note_samples() -> Vec<Vec<u8>> {
-    let written = note::a_file();
+pub(crate) fn plan_samples() -> Vec<Vec<u8>> {
+    let written = plan::a_file();
     let text = String::from_utf8(written.clone()).unwrap();
     // Without a checksum, as releases before 2.4 wrote it, and of a later release.
     let unsummed: String = text.lines().filter(|line| !line.contains("\"sum\"")).collect::<Vec<_>>().join("\n");

@@ -1,20 +1,20 @@
-//! `muster-node recover`: continues from one disk when the disks of a majority of the voters are gone for good.
+//! `muster-node recover`: forms a new cluster from one surviving disk after a quorum of voters is permanently lost.
 //!
 //! ```text
-//! look    what does this disk hold? does another member answer?       changes nothing
-//! note    DIR/recovering: the old cluster, the new one, the node      from here on, the next start completes the rest
-//! log     one voter, skipped revisions, the id of the old cluster     (raft::offline)
-//! rest    a new identity without known peers, the id of the new cluster
+//! inspect   read the disk, and check whether other members respond      changes nothing
+//! plan      write DIR/recovering: old cluster, new cluster, new node    after a crash, the next start resumes
+//! log       one voter, skipped revisions, the id of the old cluster     (raft::offline)
+//! finish    a new identity without known peers, the new cluster id
 //! ```
 //!
-//! Only a person can know that the other disks are gone, so a node never recovers by itself.
+//! Only an operator can know that the other disks are gone, so a node never recovers automatically.
 //!
 //! The survivor continues with **a new cluster id and a new node id**. Nodes of different clusters never exchange an
 //! entry or a vote. So no old disk can take part in the new cluster, not even a copy of the survivor's own.
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
-mod note;
+mod plan;
 mod report;
 #[cfg(test)]
 mod tests;
@@ -26,7 +26,7 @@ use std::{fs, io};
 
 use muster_cluster::world;
 use muster_listener::IoCause;
-use note::Note;
+use plan::Plan;
 use uuid::Uuid;
 
 use crate::flags::Recover;
@@ -35,43 +35,44 @@ use crate::members::quarantine;
 use crate::raft::offline::{self, DiskContents};
 use crate::storage::{OpenError, Storage, StorageOptions};
 
-/// How long a connection to another member may take. A running machine accepts it at once.
-const CONNECT: Duration = Duration::from_secs(1);
+/// The timeout for connecting to another member. A running machine accepts immediately.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why nothing was recovered. Unless a variant says otherwise, the data is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
-    /// The data dir was never used by a node.
-    #[error("{0} holds no data of a node; name the data dir of the node that survived with --data-dir")]
+    /// The data directory was never used by a node.
+    #[error("{0} holds no node data; pass the surviving node's data directory to --data-dir")]
     NoData(PathBuf),
-    /// The data is in use or damaged.
+    /// The data is in use or corrupt.
     #[error(transparent)]
     Data(#[from] OpenError),
-    /// The identity cannot be read or written. In the second case, the same command continues the recovery.
+    /// The identity file cannot be read or written. After a failed write, running the same command again resumes the
+    /// recovery.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The data is an old copy that is being moved.
+    /// The data was rolled back, and is being quarantined.
     #[error(
-        "{0} holds an old copy of the data, which is being set aside; start the node once, or name the folder \
-         set-aside-... in it with --data-dir"
+        "{0} holds an old copy of the data, which is being quarantined; start the node once, or pass its \
+         set-aside-... subdirectory to --data-dir"
     )]
-    BeingSetAside(PathBuf),
-    /// The node has dropped its state, and has not received the snapshot for which it made room.
+    BeingQuarantined(PathBuf),
+    /// The node dropped its state to make room for a snapshot, and has not received that snapshot.
     #[error(
-        "the node in {0} has dropped its outdated /kv data to make room for a snapshot; recover from another node's data \
-         directory, or restore a backup"
+        "the node in {0} has dropped its outdated /kv data to make room for a snapshot; recover from another node's \
+         data directory, or restore a backup"
     )]
     Dropped(PathBuf),
     /// The node never received an entry.
     #[error(
-        "the node in {0} holds no data of a cluster; name the data dir of a node that does, or start this node: it \
-         joins"
+        "the node in {0} holds no cluster data; recover from the data directory of a node that does, or start this \
+         node to let it join"
     )]
     Empty(PathBuf),
     /// The data belongs to another cluster than the given one.
-    #[error("--confirm names cluster {given}, but the data in {dir} is of cluster {found}; nothing was changed")]
+    #[error("--confirm names cluster {given}, but the data in {dir} belongs to cluster {found}; nothing was changed")]
     OtherCluster {
-        /// The data dir.
+        /// The data directory.
         dir: PathBuf,
         /// The id that was given.
         given: Uuid,
@@ -83,16 +84,16 @@ pub enum RecoveryError {
     NotNeeded,
     /// Another member may be alive.
     #[error(
-        "a program answers at {}, where members of this cluster were last seen; nothing was changed. Stop the nodes \
-         that are left, and compare their disks with this one. If another program uses that address now, add \
+        "a process is listening at {}, where members of this cluster were last seen; nothing was changed. Stop the \
+         nodes that are left, and compare their disks with this one. If another program uses that address now, add \
          --even-if-reached",
         .0.join(", ")
     )]
     Reached(Vec<String>),
-    /// The system refused to read or write.
+    /// An I/O error.
     #[error("{path}: {cause}; {}, then run the same command again: it continues where it stopped", IoCause::of(.cause))]
     Io {
-        /// The file or folder.
+        /// The file or directory.
         path: PathBuf,
         /// The system's error.
         cause: io::Error,
@@ -106,13 +107,14 @@ struct Survivor {
     cluster_id: Uuid,
     name: String,
     found: DiskContents,
-    /// The last known addresses of other members at which a program answers.
+    /// The last known addresses of other members that still accept connections.
     reached: Vec<String>,
     /// The time since the last write to the log.
     written: Option<Duration>,
 }
 
-/// Shows what the disk holds, or recovers. Returns the text for the operator.
+/// Describes the disk's contents, and performs the recovery if `--confirm` was given. Returns the text to show to the
+/// operator.
 ///
 /// # Errors
 /// When a recovery is impossible or refused.
@@ -123,43 +125,43 @@ pub fn run(dir: &Path, recover: &Recover) -> Result<String, RecoveryError> {
         Err(cause) => return Err(RecoveryError::Io { path: dir.to_owned(), cause }),
     }
     if quarantine::is_unfinished(dir) {
-        return Err(RecoveryError::BeingSetAside(dir.to_owned()));
+        return Err(RecoveryError::BeingQuarantined(dir.to_owned()));
     }
     if is_unfinished(dir) {
-        let note = finish(dir)?;
-        return Ok(format!("A recovery was interrupted here, and is complete now. {}", report::tell(&note)));
+        let plan = resume_recovery(dir)?;
+        return Ok(format!("A recovery was interrupted here, and is complete now. {}", report::describe_result(&plan)));
     }
-    let written = last_written(&dir.join("log"));
-    let storage = open(dir)?;
-    let survivor = look(dir, &storage, written)?;
+    let written = time_since_last_write(&dir.join("log"));
+    let storage = open_storage(dir)?;
+    let survivor = inspect_survivor(dir, &storage, written)?;
     let Some(given) = recover.confirm else {
-        return Ok(format!("{}\n{}", report::describe(dir, &survivor), report::advise(dir, &survivor)));
+        return Ok(format!("{}\n{}", report::describe_disk(dir, &survivor), report::recovery_advice(dir, &survivor)));
     };
     if survivor.found.replaced.contains(&given) {
         return Ok(format!(
-            "This was done before: the data in {} is of cluster {}, which replaces {given}. Nothing was changed; \
-             start the node.\n",
+            "This recovery was already done: the data in {} belongs to cluster {}, which replaces {given}. Nothing was \
+             changed; start the node.\n",
             dir.display(),
             survivor.cluster_id
         ));
     }
-    let note = decide(dir, &survivor, given, recover.even_if_reached)?;
-    note.write(dir).map_err(|cause| RecoveryError::Io { path: dir.to_owned(), cause })?;
-    carry_out(dir, &storage, &note)?;
-    Ok(format!("{}\n{}", report::describe(dir, &survivor), report::tell(&note)))
+    let plan = make_plan(dir, &survivor, given, recover.even_if_reached)?;
+    plan.write(dir).map_err(|cause| RecoveryError::Io { path: dir.to_owned(), cause })?;
+    execute_plan(dir, &storage, &plan)?;
+    Ok(format!("{}\n{}", report::describe_disk(dir, &survivor), report::describe_result(&plan)))
 }
 
 /// Whether a crash has interrupted a recovery.
 pub fn is_unfinished(dir: &Path) -> bool {
-    Note::exists(dir)
+    Plan::exists(dir)
 }
 
 /// Completes an interrupted recovery.
-fn finish(dir: &Path) -> Result<Note, RecoveryError> {
-    let storage = open(dir)?;
-    let note = Note::read(dir).map_err(|cause| RecoveryError::Io { path: dir.join("recovering"), cause })?;
-    carry_out(dir, &storage, &note)?;
-    Ok(note)
+fn resume_recovery(dir: &Path) -> Result<Plan, RecoveryError> {
+    let storage = open_storage(dir)?;
+    let plan = Plan::read(dir).map_err(|cause| RecoveryError::Io { path: dir.join("recovering"), cause })?;
+    execute_plan(dir, &storage, &plan)?;
+    Ok(plan)
 }
 
 /// Completes an interrupted recovery before a node starts.
@@ -167,13 +169,13 @@ fn finish(dir: &Path) -> Result<Note, RecoveryError> {
 /// # Errors
 /// When that fails. The next start tries again.
 pub fn finish_before_start(dir: &Path) -> Result<(), RecoveryError> {
-    let note = finish(dir)?;
-    log::warn!("a recovery was interrupted here, and is complete now: cluster {} replaces {}", note.to, note.from);
+    let plan = resume_recovery(dir)?;
+    log::warn!("a recovery was interrupted here, and is complete now: cluster {} replaces {}", plan.to, plan.from);
     Ok(())
 }
 
-fn open(dir: &Path) -> Result<Storage, RecoveryError> {
-    // Tests create hundreds of logs.
+fn open_storage(dir: &Path) -> Result<Storage, RecoveryError> {
+    // Use small log segments in tests, which create hundreds of logs.
     #[cfg(test)]
     let options = StorageOptions { segment_bytes: 64 << 10, reserve_bytes: 0, ..StorageOptions::default() };
     #[cfg(not(test))]
@@ -181,28 +183,29 @@ fn open(dir: &Path) -> Result<Storage, RecoveryError> {
     Ok(Storage::open(dir, &options)?)
 }
 
-fn look(dir: &Path, storage: &Storage, written: Option<Duration>) -> Result<Survivor, RecoveryError> {
+fn inspect_survivor(dir: &Path, storage: &Storage, written: Option<Duration>) -> Result<Survivor, RecoveryError> {
     let failed = |cause| RecoveryError::Io { path: dir.to_owned(), cause };
     let identity = Identity::open(dir, true)?;
     if storage.state().is_dropped() {
         return Err(RecoveryError::Dropped(dir.to_owned()));
     }
-    let found = offline::look(storage).map_err(failed)?;
+    let found = offline::inspect(storage).map_err(failed)?;
     let has_joined = found.last.is_some() && !found.voters.is_empty();
-    let Some(cluster_id) = storage.cluster_id().filter(|_| has_joined) else {
-        return Err(RecoveryError::Empty(dir.to_owned()));
+    let cluster_id = match storage.cluster_id() {
+        Some(id) if has_joined => id,
+        _ => return Err(RecoveryError::Empty(dir.to_owned())),
     };
     Ok(Survivor {
         node: identity.id(),
         cluster_id,
         name: identity.cluster().unwrap_or_default().to_owned(),
         found,
-        reached: answering(identity.peers()).map_err(failed)?,
+        reached: reachable_addresses(identity.peers()).map_err(failed)?,
         written,
     })
 }
 
-fn decide(dir: &Path, survivor: &Survivor, given: Uuid, even_if_reached: bool) -> Result<Note, RecoveryError> {
+fn make_plan(dir: &Path, survivor: &Survivor, given: Uuid, even_if_reached: bool) -> Result<Plan, RecoveryError> {
     let Survivor { found, cluster_id, node, reached, .. } = survivor;
     if given != *cluster_id {
         return Err(RecoveryError::OtherCluster { dir: dir.to_owned(), given, found: *cluster_id });
@@ -215,13 +218,13 @@ fn decide(dir: &Path, survivor: &Survivor, given: Uuid, even_if_reached: bool) -
     }
     let last = found.last.unwrap_or_default();
     let name = found.voters.get(node).or_else(|| found.learners.get(node)).cloned().unwrap_or_default();
-    Ok(Note {
-        version: note::VERSION,
+    Ok(Plan {
+        version: plan::VERSION,
         from: *cluster_id,
         to: world::uuid(),
         node: world::uuid(),
         name,
-        // Higher than every term on this disk, so no node has voted in it.
+        // Use a term above every term on this disk, so that no node has voted in it.
         term: found.term.max(last.term).saturating_add(1),
         index: last.index + 1,
         revision: found.revision,
@@ -236,48 +239,46 @@ impl Survivor {
     }
 }
 
-/// Carries the note out. Steps that a crash has left complete can be repeated without effect. The id of the cluster is
-/// changed last.
-fn carry_out(dir: &Path, storage: &Storage, note: &Note) -> Result<(), RecoveryError> {
+/// Executes the plan. Every step is idempotent, so this can be repeated after a crash. The cluster id is changed last.
+fn execute_plan(dir: &Path, storage: &Storage, plan: &Plan) -> Result<(), RecoveryError> {
     let failed = |path: PathBuf| move |cause| RecoveryError::Io { path, cause };
-    if storage.cluster_id() != Some(note.to) {
-        offline::continue_alone(storage, &note.continuation()).map_err(failed(dir.join("log")))?;
-        Identity::open(dir, true)?.begin_anew(note.node)?;
-        // The rollback guard's memory of the old cluster's nodes.
+    if storage.cluster_id() != Some(plan.to) {
+        offline::continue_alone(storage, &plan.continuation()).map_err(failed(dir.join("log")))?;
+        Identity::open(dir, true)?.reset_for_recovery(plan.node)?;
+        // Delete what the rollback guard remembers about the old cluster's nodes.
         match fs::remove_file(dir.join("witness")) {
             Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(failed(dir.join("witness"))(cause)),
             Ok(()) | Err(_) => {}
         }
-        storage.replace_cluster_id(note.from, note.to)?;
+        storage.replace_cluster_id(plan.from, plan.to)?;
     }
-    Note::remove(dir).map_err(failed(dir.to_owned()))
+    Plan::remove(dir).map_err(failed(dir.to_owned()))
 }
 
-/// The addresses at which a program accepts a connection.
+/// Returns the addresses that accept a TCP connection.
 ///
 /// # Errors
-/// When this machine cannot connect to any address now, for example with too many open files. Then nothing is known of
-/// the others.
-fn answering(addresses: &[String]) -> io::Result<Vec<String>> {
-    let answers = |address: &str| match address.parse().map(|at| TcpStream::connect_timeout(&at, CONNECT)) {
+/// Fails on a local error, such as too many open files, which says nothing about whether the other members are up.
+fn reachable_addresses(addresses: &[String]) -> io::Result<Vec<String>> {
+    let accepts = |address: &str| match address.parse().map(|at| TcpStream::connect_timeout(&at, CONNECT_TIMEOUT)) {
         Ok(Ok(_)) => Ok(true),
         Ok(Err(cause)) if IoCause::of(&cause).is_temporary() => Err(cause),
         Ok(Err(_)) | Err(_) => Ok(false),
     };
     std::thread::scope(|scope| {
-        let asked: Vec<_> = addresses.iter().map(|address| (address, scope.spawn(move || answers(address)))).collect();
-        let mut answering = Vec::new();
+        let asked: Vec<_> = addresses.iter().map(|address| (address, scope.spawn(move || accepts(address)))).collect();
+        let mut reachable = Vec::new();
         for (address, asked) in asked {
             if asked.join().unwrap_or(Ok(true))? {
-                answering.push(address.clone());
+                reachable.push(address.clone());
             }
         }
-        Ok(answering)
+        Ok(reachable)
     })
 }
 
 /// The time since the last write to a segment of the log.
-fn last_written(log: &Path) -> Option<Duration> {
+fn time_since_last_write(log: &Path) -> Option<Duration> {
     let files = fs::read_dir(log).ok()?.filter_map(Result::ok);
     let dates = files.filter_map(|file| file.metadata().ok()?.modified().ok());
     dates.max()?.elapsed().ok()

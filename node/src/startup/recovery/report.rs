@@ -9,12 +9,12 @@ use muster_api::quantity::Span;
 use uuid::Uuid;
 
 use super::Survivor;
-use super::note::Note;
+use super::plan::Plan;
 use crate::raft::offline::SKIPPED_REVISIONS;
 use crate::storage::Position;
 
-/// The contents of the disk. The operator compares them with those of other disks.
-pub(super) fn describe(dir: &Path, survivor: &Survivor) -> String {
+/// Formats a summary of the surviving node's data, which the operator can compare with that of other disks.
+pub(super) fn describe_disk(dir: &Path, survivor: &Survivor) -> String {
     let Survivor { found, cluster_id, name, node, written, .. } = survivor;
     let mut text = format!("The data in {}, of a node that is stopped:\n\n", dir.display());
     let mut line = |label: &str, value: String| {
@@ -22,11 +22,14 @@ pub(super) fn describe(dir: &Path, survivor: &Survivor) -> String {
     };
     line("cluster", format!("{cluster_id} (named {name})"));
     line("node", node.to_string());
-    line("voters", names(&found.voters, *node));
-    line("learners", names(&found.learners, *node));
-    let known =
-        format!("known to be committed up to {}, applied up to {}", index(found.committed), index(found.applied));
-    line("log", format!("ends with {}; {known}", position(found.last)));
+    line("voters", format_nodes(&found.voters, *node));
+    line("learners", format_nodes(&found.learners, *node));
+    let known = format!(
+        "known to be committed up to {}, applied up to {}",
+        format_index(found.committed),
+        format_index(found.applied)
+    );
+    line("log", format!("ends with {}; {known}", format_position(found.last)));
     let waiting = match found.waiting {
         0 => "and no further write is in the log".to_owned(),
         1 => "and 1 further write is in the log".to_owned(),
@@ -34,13 +37,13 @@ pub(super) fn describe(dir: &Path, survivor: &Survivor) -> String {
     };
     line("revision", format!("{} is applied, {waiting}", found.revision));
     if let Some(ago) = written {
-        line("written", format!("{} ago, by the dates of its log", Span(roughly(*ago))));
+        line("written", format!("{} ago, according to the log's file times", Span(round_down_duration(*ago))));
     }
     text
 }
 
-/// The consequences of a recovery, and the command for it.
-pub(super) fn advise(dir: &Path, survivor: &Survivor) -> String {
+/// Formats the consequences of a recovery, and the command that performs it.
+pub(super) fn recovery_advice(dir: &Path, survivor: &Survivor) -> String {
     let Survivor { found, cluster_id, node, reached, .. } = survivor;
     if survivor.is_alone() {
         return "This node is the only voter of its cluster, so it needs no recovery. Nothing was changed; start the \
@@ -49,7 +52,7 @@ pub(super) fn advise(dir: &Path, survivor: &Survivor) -> String {
     }
     let mut text = format!(
         "Nothing was changed. If you can still bring back {} of the {} voters with their disks, do that: then nothing \
-         is lost.\nIf they are gone for good, this node can continue alone:\n\n  muster-node recover --data-dir {} \
+         is lost.\nIf they are permanently lost, this node can continue alone:\n\n  muster-node recover --data-dir {} \
          --confirm {cluster_id}\n\n",
         found.voters.len() / 2 + 1,
         found.voters.len(),
@@ -66,18 +69,18 @@ pub(super) fn advise(dir: &Path, survivor: &Survivor) -> String {
     }
     if !reached.is_empty() {
         point(&format!(
-            "A PROGRAM ANSWERS at {}, where members of this cluster were last seen. If it is one of them, its disk is \
-             not lost.",
+            "A PROCESS IS LISTENING at {}, where members of this cluster were last seen. If it is one of them, its \
+             disk is not lost.",
             reached.join(", ")
         ));
     }
     point(&format!(
         "If several disks are left, run this command for each, and choose the one whose log ends last: the highest \
          term counts, then the highest entry. This log ends with {}.",
-        position(found.last)
+        format_position(found.last)
     ));
     point(
-        "LOST FOR GOOD are all writes that the other nodes acknowledged and that are not in this log. This disk \
+        "Writes that the other nodes acknowledged but that are not in this log are PERMANENTLY LOST. This disk \
          cannot tell how many there are.",
     );
     point("Everything in this log is kept, including writes that were never acknowledged.");
@@ -89,23 +92,23 @@ pub(super) fn advise(dir: &Path, survivor: &Survivor) -> String {
         "The cluster gets a new id, and old disks cannot take part in it. Start the other machines with empty data \
          dirs, and do not start an old disk while the new cluster is down.",
     );
-    point("Copy this data dir first: the copy is the only way back.");
+    point("Copy this data directory first: the copy is the only way back.");
     text
 }
 
-/// The result of a recovery.
-pub(super) fn tell(note: &Note) -> String {
+/// Formats the message that tells the operator that the recovery is complete, and what to do next.
+pub(super) fn describe_result(plan: &Plan) -> String {
     format!(
-        "Done. Node {} is the only voter of cluster {}, which replaces {}. It has everything that was in this log. \
-         New revisions are {SKIPPED_REVISIONS} higher.\nStart the node as before, and the other machines with empty \
-         data dirs: they join by themselves. Old disks cannot take part any more. Keep them until you are sure that \
+        "Done. Node {} is the only voter of cluster {}, which replaces {}. It has everything that was in this log. New \
+         revisions are {SKIPPED_REVISIONS} higher.\nStart the node as before, and the other machines with empty data \
+         directories: they join by themselves. Old disks cannot take part any more. Keep them until you are sure that \
          you need nothing from them.\n",
-        note.node, note.to, note.from
+        plan.node, plan.to, plan.from
     )
 }
 
-/// Rounds to seconds, minutes or hours.
-fn roughly(ago: Duration) -> Duration {
+/// Rounds `ago` down to whole seconds, minutes or hours, depending on its size.
+fn round_down_duration(ago: Duration) -> Duration {
     let unit = match ago.as_secs() {
         0..300 => 1,
         300..36_000 => 60,
@@ -114,7 +117,7 @@ fn roughly(ago: Duration) -> Duration {
     Duration::from_secs(ago.as_secs() / unit * unit)
 }
 
-fn names(nodes: &BTreeMap<Uuid, String>, me: Uuid) -> String {
+fn format_nodes(nodes: &BTreeMap<Uuid, String>, me: Uuid) -> String {
     if nodes.is_empty() {
         return "none".to_owned();
     }
@@ -127,10 +130,10 @@ fn names(nodes: &BTreeMap<Uuid, String>, me: Uuid) -> String {
     nodes.iter().map(one).collect::<Vec<_>>().join(", ")
 }
 
-fn position(position: Option<Position>) -> String {
+fn format_position(position: Option<Position>) -> String {
     position.map_or_else(|| "nothing".to_owned(), |at| format!("entry {} of term {}", at.index, at.term))
 }
 
-fn index(position: Option<Position>) -> String {
+fn format_index(position: Option<Position>) -> String {
     position.map_or_else(|| "nothing".to_owned(), |at| format!("entry {}", at.index))
 }

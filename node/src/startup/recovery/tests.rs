@@ -35,9 +35,9 @@ fn payload(index: u64, me: Uuid) -> Payload {
 /// A data dir of one of three voters, and its id.
 fn filled() -> (tempfile::TempDir, Uuid) {
     let dir = tempfile::tempdir().unwrap();
-    let storage = open(dir.path()).unwrap();
+    let storage = open_storage(dir.path()).unwrap();
     let mut identity = Identity::open(dir.path(), false).unwrap();
-    identity.keep_cluster("muster").unwrap();
+    identity.set_cluster("muster").unwrap();
     let me = identity.id();
     storage.set_cluster_id(OLD).unwrap();
     let mut records = Vec::new();
@@ -70,7 +70,7 @@ fn recover(confirm: Option<Uuid>) -> Recover {
 
 /// All of the log that a node would go on with.
 fn log_of(dir: &Path) -> Vec<(Position, Payload)> {
-    let storage = open(dir).unwrap();
+    let storage = open_storage(dir).unwrap();
     let records = storage.log().read(0, u64::MAX, u64::MAX).unwrap();
     records.into_iter().map(|record| (record.position, postcard::from_bytes(&record.payload).unwrap())).collect()
 }
@@ -81,9 +81,9 @@ fn check(dir: &Path, me: Uuid) {
     let identity = Identity::open(dir, true).unwrap();
     assert_ne!(identity.id(), me);
     {
-        let storage = open(dir).unwrap();
+        let storage = open_storage(dir).unwrap();
         assert!(storage.cluster_id().is_some_and(|id| id != OLD));
-        let found = offline::look(&storage).unwrap();
+        let found = offline::inspect(&storage).unwrap();
         assert_eq!(found.voters.keys().copied().collect::<Vec<_>>(), [identity.id()]);
         assert_eq!((found.replaced, found.term, found.waiting), (BTreeSet::from([OLD]), 4, 4));
     }
@@ -110,26 +110,26 @@ fn a_look_shows_what_survived_and_changes_nothing() {
         "applied up to entry 8".to_owned(),
         "7 is applied, and 4 further writes".to_owned(),
         format!("--confirm {OLD}"),
-        "LOST FOR GOOD".to_owned(),
+        "PERMANENTLY LOST".to_owned(),
         "2 of the 3 voters".to_owned(),
     ] {
         assert!(text.contains(&part), "`{part}` is not in\n{text}");
     }
     assert_eq!(log_of(dir.path()), before);
     assert_eq!(Identity::open(dir.path(), true).unwrap().id(), me);
-    assert_eq!(open(dir.path()).unwrap().cluster_id(), Some(OLD));
+    assert_eq!(open_storage(dir.path()).unwrap().cluster_id(), Some(OLD));
 }
 
 #[test]
 fn the_survivor_becomes_the_only_voter_of_another_cluster_and_keeps_all_that_it_has() {
     let (dir, me) = filled();
     let told = run(dir.path(), &recover(Some(OLD))).unwrap();
-    assert!(told.contains("Done.") && told.contains("empty data dirs"), "{told}");
+    assert!(told.contains("Done.") && told.contains("empty data directories"), "{told}");
     check(dir.path(), me);
     // Once more: nothing to do, whether it is asked for the old cluster or for the new one.
     let again = run(dir.path(), &recover(Some(OLD))).unwrap();
-    assert!(again.contains("done before"), "{again}");
-    let now = open(dir.path()).unwrap().cluster_id();
+    assert!(again.contains("already done"), "{again}");
+    let now = open_storage(dir.path()).unwrap().cluster_id();
     assert!(matches!(run(dir.path(), &recover(now)), Err(RecoveryError::NotNeeded)));
     assert!(run(dir.path(), &recover(None)).unwrap().contains("needs no recovery"));
     check(dir.path(), me);
@@ -139,39 +139,39 @@ fn the_survivor_becomes_the_only_voter_of_another_cluster_and_keeps_all_that_it_
 fn wherever_a_crash_stops_it_the_next_start_does_the_rest() {
     for steps in 0..=5 {
         let (dir, me) = filled();
-        let note = {
-            let storage = open(dir.path()).unwrap();
-            let survivor = look(dir.path(), &storage, None).unwrap();
-            let note = decide(dir.path(), &survivor, OLD, false).unwrap();
-            note.write(dir.path()).unwrap();
-            let how = note.continuation();
+        let plan = {
+            let storage = open_storage(dir.path()).unwrap();
+            let survivor = inspect_survivor(dir.path(), &storage, None).unwrap();
+            let plan = make_plan(dir.path(), &survivor, OLD, false).unwrap();
+            plan.write(dir.path()).unwrap();
+            let how = plan.continuation();
             match steps {
                 0 => {}
                 1 => {
-                    let vote = postcard::to_stdvec(&Vote::new(note.term, NodeId(note.node))).unwrap();
+                    let vote = postcard::to_stdvec(&Vote::new(plan.term, NodeId(plan.node))).unwrap();
                     done(|done| storage.log().save_vote(vote.into(), done));
                 }
                 2 => {
                     // The first entry of the two.
-                    let half = postcard::to_stdvec(&payload(0, note.node)).unwrap().into();
+                    let half = postcard::to_stdvec(&payload(0, plan.node)).unwrap().into();
                     done(|done| storage.log().append(vec![Record { position: how.at, payload: half }], done).unwrap());
                 }
                 _ => offline::continue_alone(&storage, &how).unwrap(),
             }
             if steps >= 4 {
-                Identity::open(dir.path(), true).unwrap().begin_anew(note.node).unwrap();
+                Identity::open(dir.path(), true).unwrap().reset_for_recovery(plan.node).unwrap();
             }
             if steps >= 5 {
                 fs::remove_file(dir.path().join("witness")).unwrap();
-                storage.replace_cluster_id(note.from, note.to).unwrap();
+                storage.replace_cluster_id(plan.from, plan.to).unwrap();
             }
-            note
+            plan
         };
         assert!(is_unfinished(dir.path()));
         finish_before_start(dir.path()).unwrap();
         check(dir.path(), me);
-        assert_eq!(Identity::open(dir.path(), true).unwrap().id(), note.node);
-        assert_eq!(open(dir.path()).unwrap().cluster_id(), Some(note.to));
+        assert_eq!(Identity::open(dir.path(), true).unwrap().id(), plan.node);
+        assert_eq!(open_storage(dir.path()).unwrap().cluster_id(), Some(plan.to));
     }
 }
 
@@ -179,9 +179,9 @@ fn wherever_a_crash_stops_it_the_next_start_does_the_rest() {
 fn the_command_finishes_what_was_interrupted_as_well() {
     let (dir, me) = filled();
     {
-        let storage = open(dir.path()).unwrap();
-        let survivor = look(dir.path(), &storage, None).unwrap();
-        decide(dir.path(), &survivor, OLD, false).unwrap().write(dir.path()).unwrap();
+        let storage = open_storage(dir.path()).unwrap();
+        let survivor = inspect_survivor(dir.path(), &storage, None).unwrap();
+        make_plan(dir.path(), &survivor, OLD, false).unwrap().write(dir.path()).unwrap();
     }
     let told = run(dir.path(), &recover(None)).unwrap();
     assert!(told.contains("interrupted") && told.contains("Done."), "{told}");
@@ -195,13 +195,13 @@ fn what_is_no_survivor_or_may_not_be_alone_is_refused_and_left_as_it_is() {
     assert_eq!(fs::read_dir(empty.path()).unwrap().count(), 0);
 
     let fresh = tempfile::tempdir().unwrap();
-    drop(open(fresh.path()).unwrap());
+    drop(open_storage(fresh.path()).unwrap());
     Identity::open(fresh.path(), false).unwrap();
     assert!(matches!(run(fresh.path(), &recover(None)), Err(RecoveryError::Empty(_))));
 
     let (dir, me) = filled();
     let before = log_of(dir.path());
-    let running = open(dir.path()).unwrap();
+    let running = open_storage(dir.path()).unwrap();
     let locked = run(dir.path(), &recover(Some(OLD))).unwrap_err().to_string();
     assert!(locked.contains("another process uses this data dir"), "{locked}");
     drop(running);
@@ -210,8 +210,8 @@ fn what_is_no_survivor_or_may_not_be_alone_is_refused_and_left_as_it_is() {
 
     let member = TcpListener::bind("127.0.0.1:0").unwrap();
     let at = member.local_addr().unwrap().to_string();
-    Identity::open(dir.path(), true).unwrap().keep_peers(vec![at.clone()]).unwrap();
-    assert!(run(dir.path(), &recover(None)).unwrap().contains(&format!("A PROGRAM ANSWERS at {at}")));
+    Identity::open(dir.path(), true).unwrap().set_peers(vec![at.clone()]).unwrap();
+    assert!(run(dir.path(), &recover(None)).unwrap().contains(&format!("A PROCESS IS LISTENING at {at}")));
     let reached = run(dir.path(), &recover(Some(OLD))).unwrap_err().to_string();
     assert!(reached.contains(&at) && reached.contains("nothing was changed"), "{reached}");
     assert_eq!(log_of(dir.path()), before);

@@ -1,8 +1,8 @@
-//! Turns a snapshot file of etcd into the items of a backup.
+//! Converts an etcd snapshot into backup items.
 //!
 //! | bucket | key | value |
 //! |---|---|---|
-//! | `key` | u64 revision, `_`, u64 place in it, and `t` for a delete (big-endian) | the key with its value and numbers |
+//! | `key` | u64 revision, `_`, u64 sub-revision, and `t` for a delete (big-endian) | the key, its value and metadata |
 //! | `lease` | the id | the id and the TTL |
 //! | `authUsers`, `authRoles` | the name | the user, the role |
 //! | `auth` | `authEnabled` | 1 or 0 |
@@ -17,47 +17,47 @@ use muster_etcd_wire::messages::{KeyValue, StoredLease, StoredRole, StoredUser};
 use muster_etcd_wire::{Message, grpc};
 
 use super::bolt::Bolt;
-use crate::api::etcd::{permission, versioned};
+use crate::api::etcd::{parse_permission, versioned};
 use crate::model::LeaseId;
 use crate::model::backup::Item;
 use crate::model::users::{Secrets, User, Users};
 use crate::service::backup::BackupHeader;
 
-/// Finds the revision. The last one may be a delete that a compaction has removed.
-pub(super) fn head(file: &mut Bolt<impl Read + Seek>) -> io::Result<BackupHeader> {
+/// Finds the snapshot's revision. Also checks the compacted revision, because the last change may be a delete that was
+/// compacted away.
+pub(super) fn read_header(file: &mut Bolt<impl Read + Seek>) -> io::Result<BackupHeader> {
     let mut revision = 1;
     let mut note = |bytes: &[u8]| {
         revision = bytes.first_chunk().map_or(0, |first| u64::from_be_bytes(*first)).max(revision);
         Ok(())
     };
-    file.each("key", |key, _| note(&key))?;
-    file.each("meta", |key, value| if key == "finishedCompactRev" { note(&value) } else { Ok(()) })?;
+    file.for_each_in_bucket("key", |key, _| note(&key))?;
+    file.for_each_in_bucket("meta", |key, value| if key == "finishedCompactRev" { note(&value) } else { Ok(()) })?;
     Ok(BackupHeader { cluster: None, revision, made: 0 })
 }
 
 /// Visits the users, the leases, and each change of a key in the order of the history.
-pub(super) fn items(
+pub(super) fn for_each_item(
     file: &mut Bolt<impl Read + Seek>,
     visit: &mut impl FnMut(Item) -> io::Result<()>,
 ) -> io::Result<()> {
-    let users = users(file)?;
+    let users = read_users_and_roles(file)?;
     if users.users.len() + users.roles.len() > 0 {
         visit(Item::Users(users))?;
     }
     let mut leases = HashSet::new();
-    file.each("lease", |_, value| {
-        let StoredLease { id, ttl } = decode(value)?;
+    file.for_each_in_bucket("lease", |_, value| {
+        let StoredLease { id, ttl } = decode_protobuf(value)?;
         let id = NonZeroU64::new(id as u64).map(LeaseId).filter(|id| leases.insert(*id));
-        id.map_or(Ok(()), |id| {
-            visit(Item::Lease { id, ttl_ms: (ttl.max(1) as u64).saturating_mul(1_000), is_of_a_key: false })
-        })
+        let Some(id) = id else { return Ok(()) };
+        visit(Item::Lease { id, ttl_ms: (ttl.max(1) as u64).saturating_mul(1_000), is_key_ttl: false })
     })?;
     let mut too_long = HashSet::new();
-    file.each("key", |place, value| {
-        let kv: KeyValue = decode(value)?;
+    file.for_each_in_bucket("key", |revision_key, value| {
+        let kv: KeyValue = decode_protobuf(value)?;
         let key = kv.key.clone();
-        let is_delete = place.len() > 17;
-        // An old version may have a lease that has ended. A later change replaces that version.
+        let is_delete = revision_key.len() > 17;
+        // An old version may refer to an expired lease. Skip its value, since a later change replaces it anyway.
         let found =
             Some(versioned(kv)).filter(|found| !is_delete && found.lease.is_none_or(|lease| leases.contains(&lease)));
         match (key.len() > MAX_STORED_KEY, is_delete) {
@@ -67,32 +67,34 @@ pub(super) fn items(
         };
         Ok(())
     })?;
-    let refusal =
-        |key: &Bytes| format!("its key {}... is longer than {MAX_STORED_KEY} bytes", key[..60].escape_ascii());
-    too_long.iter().next().map_or(Ok(()), |key| Err(io::Error::other(refusal(key))))
+    if let Some(key) = too_long.iter().next() {
+        let prefix = key[..60].escape_ascii();
+        return Err(io::Error::other(format!("its key {prefix}... is longer than {MAX_STORED_KEY} bytes")));
+    }
+    Ok(())
 }
 
-fn users(file: &mut Bolt<impl Read + Seek>) -> io::Result<Users> {
+fn read_users_and_roles(file: &mut Bolt<impl Read + Seek>) -> io::Result<Users> {
     let mut users = Users { changes: 1, ..Users::default() };
-    file.each("auth", |key, value| {
+    file.for_each_in_bucket("auth", |key, value| {
         users.enabled |= key == "authEnabled" && value[..] == [1];
         Ok(())
     })?;
-    file.each("authUsers", |_, value| {
-        let StoredUser { name, password, roles } = decode(value)?;
+    file.for_each_in_bucket("authUsers", |_, value| {
+        let StoredUser { name, password, roles } = decode_protobuf(value)?;
         let secrets = Secrets::new(Some(password).filter(|hash| !hash.is_empty()));
         users.users.insert(name, User { secrets, roles: roles.into_iter().collect() });
         Ok(())
     })?;
-    file.each("authRoles", |_, value| {
-        let StoredRole { name, permissions } = decode(value)?;
+    file.for_each_in_bucket("authRoles", |_, value| {
+        let StoredRole { name, permissions } = decode_protobuf(value)?;
         // An invalid permission allows nothing in etcd either.
-        users.roles.insert(name, permissions.iter().filter_map(|given| permission(given).ok()).collect());
+        users.roles.insert(name, permissions.iter().filter_map(|given| parse_permission(given).ok()).collect());
         Ok(())
     })?;
     Ok(users)
 }
 
-fn decode<M: Message>(value: Bytes) -> io::Result<M> {
+fn decode_protobuf<M: Message>(value: Bytes) -> io::Result<M> {
     grpc::decode(value).map_err(|status| io::Error::other(format!("a value in it cannot be read ({})", status.message)))
 }

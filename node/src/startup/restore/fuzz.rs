@@ -37,8 +37,8 @@ pub(crate) fn etcd_snapshot(bytes: &[u8]) {
 fn keys_of(bytes: &[u8]) -> usize {
     let mut keys = 0;
     if let Ok(Some(mut file)) = Bolt::open(Cursor::new(bytes)) {
-        let _ = etcd::head(&mut file);
-        let _ = etcd::items(&mut file, &mut |_| {
+        let _ = etcd::read_header(&mut file);
+        let _ = etcd::for_each_item(&mut file, &mut |_| {
             keys += 1;
             Ok(())
         });

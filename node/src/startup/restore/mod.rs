@@ -1,11 +1,11 @@
 //! `muster-node restore`: fills a data directory from a backup.
 //!
 //! ```text
-//! verify the checksum ──> create DIR/restoring ──> load /kv and the ring ──> make this node the only voter ──> describe the data
+//! verify the checksum ──> create DIR/restoring ──> load the data ──> make this node the only voter ──> fill the marker
 //! ```
 //!
-//! The data then [waits for the bootstrap](crate::members::restored). A node does not start while the marker is empty, and
-//! the next restore begins anew. So a stream can be verified while it is loaded.
+//! The data then [waits for the bootstrap](crate::members::restored). While the marker is empty, a node refuses to
+//! start and another restore starts from scratch. This makes it safe to verify a stream while loading it.
 
 mod bolt;
 mod etcd;
@@ -34,16 +34,16 @@ use crate::service::backup::{self, BackupHeader};
 use crate::storage::state::StateError;
 use crate::storage::{self, Position, Storage, StorageOptions};
 
-/// How the data in a data dir of etcd gets into Muster. Only etcd can replay its log, so it has to run once more.
-pub(crate) const ETCD_ADVICE: &str = "Start etcd on its data dir, because the last writes may be only in its log. Then \
-    run `etcdctl snapshot save FILE` and `muster restore FILE --data-dir EMPTY_DIR`. If etcd has lost its majority, see \
-    \"From a data dir\" in docs/operations/from-etcd.md";
+/// Explains how to migrate an etcd data directory. Only etcd can replay its write-ahead log, so it must run once more.
+pub(crate) const ETCD_ADVICE: &str = "Start etcd on its data directory, because the last writes may be only in its \
+    log. Then run `etcdctl snapshot save FILE` and `muster restore FILE --data-dir EMPTY_DIR`. If etcd has lost \
+    quorum, see \"From a data directory\" in docs/operations/from-etcd.md";
 
 /// The start of 2026, in seconds since 1970.
 const EPOCH: u64 = 1_767_225_600;
-/// More revisions than a cluster assigns in a second, on average.
+/// An upper bound on the average number of revisions that a cluster assigns per second.
 const REVISIONS_PER_SECOND: u64 = 100_000;
-/// The position in the log that is recorded for the loaded items.
+/// The Raft log position at which the items loaded from the backup count as applied.
 const LOADED: Position = Position { term: 1, index: 1 };
 
 /// Why nothing was restored.
@@ -56,33 +56,34 @@ enum Source {
     Etcd(Bolt<File>, Verified),
 }
 
-/// What a file turned out to contain.
+/// A summary of a backup file, available once the file has been read and verified.
 struct Content {
-    /// For people.
+    /// A human-readable description.
     description: String,
     checksum: u64,
-    /// Whether its cluster had a secret or keys.
+    /// Whether the cluster that made the backup used `--secret` or peer keys.
     is_secured: bool,
 }
 
-/// Whether etcd has used a folder as its data dir. The content of `member` may be readable only by etcd's user.
+/// Whether `dir` is an etcd data directory. Doesn't look inside `member`, which may only be readable by etcd's user.
 pub(crate) fn is_etcd_data_dir(dir: &Path) -> bool {
     dir.join("member").is_dir()
 }
 
-/// Restores a file into the data dir of `flags`. Returns the text for the operator.
+/// Restores a file into the data directory of `flags`. Returns the text for the operator.
 ///
 /// # Errors
-/// When the file is damaged, the data dir is not empty, or the disk fails.
+/// When the file is corrupt, the data directory is not empty, or the disk fails.
 pub fn run(how: &Restore, flags: &Flags) -> Result<String, RestoreError> {
     let dir = &flags.data_dir;
     let path = if how.file == Path::new("-") { Path::new("standard input") } else { &how.file }.display();
-    let (head, source) =
-        open(&how.file).map_err(|error| RestoreError(format!("cannot use {path}: {error}; nothing was changed")))?;
-    let lock = prepare(dir).map_err(|error| RestoreError(format!("cannot use {}: {error}", dir.display())))?;
+    let (head, source) = open_source(&how.file)
+        .map_err(|error| RestoreError(format!("cannot use {path}: {error}; nothing was changed")))?;
+    let lock =
+        lock_and_clear_data_dir(dir).map_err(|error| RestoreError(format!("cannot use {}: {error}", dir.display())))?;
     let revision = first_revision(&head, world::wall_clock().as_secs());
     let failed = |error| RestoreError(format!("{path} was not restored: {error}"));
-    let content = load(&head, source, revision, how, flags).map_err(failed)?;
+    let content = load_into_staging_dir(&head, source, revision, how, flags).map_err(failed)?;
     drop(lock);
     let next = match how.isolated {
         true => format!("Start a node with --data-dir {} and free ports. It contacts no other node.", dir.display()),
@@ -90,23 +91,23 @@ pub fn run(how: &Restore, flags: &Flags) -> Result<String, RestoreError> {
                   restored, or an empty data directory."
             .to_owned(),
     };
-    Ok(format!("Restored {path}: {content}.\nThe store goes on at revision {revision}.\n{next}\n"))
+    Ok(format!("Restored {path}: {content}.\nThe store continues at revision {revision}.\n{next}\n"))
 }
 
-/// The revision of the restored store. It grows with the time of day, faster than writes raise it. So it is above all that
-/// clients may have seen, also after earlier restores.
+/// Returns the first revision of the restored store. It grows with wall-clock time faster than writes can raise it, so
+/// it is above every revision that clients may have seen, even after earlier restores.
 fn first_revision(head: &BackupHeader, now: u64) -> u64 {
     let skipped = match head.made {
-        // With a minute to spare, for clocks that differ.
+        // Add a minute to allow for clock skew.
         made @ 1.. if made <= now => (now - made + 60) * REVISIONS_PER_SECOND,
         _ => SKIPPED_REVISIONS,
     };
     (head.revision + skipped).max(now.saturating_sub(EPOCH) * REVISIONS_PER_SECOND)
 }
 
-fn open(path: &Path) -> io::Result<(BackupHeader, Source)> {
+fn open_source(path: &Path) -> io::Result<(BackupHeader, Source)> {
     if is_etcd_data_dir(path) {
-        return Err(io::Error::other(format!("it is a data dir of etcd. {ETCD_ADVICE}")));
+        return Err(io::Error::other(format!("it is an etcd data directory. {ETCD_ADVICE}")));
     }
     let (head, source) = if path == "-" { open_backup(io::stdin(), None)? } else { open_file(File::open(path)?)? };
     if head.revision >= 1 << 62 {
@@ -127,24 +128,25 @@ fn open_file(mut file: File) -> io::Result<(BackupHeader, Source)> {
     if is_backup {
         return verified.and_then(|_| open_backup(file, size));
     }
-    let neither = || io::Error::other("it is neither a backup of Muster nor a snapshot of etcd");
+    let neither = || io::Error::other("it is neither a Muster backup nor an etcd snapshot");
     let mut file = Bolt::open(file)?.ok_or_else(neither)?;
-    let verified = verified
-        .map_err(|error| io::Error::other(format!("{error}, or it comes from a data dir of etcd. {ETCD_ADVICE}")))?;
-    Ok((etcd::head(&mut file)?, Source::Etcd(file, verified)))
+    let verified = verified.map_err(|error| {
+        io::Error::other(format!("{error}, or it comes from an etcd data directory. {ETCD_ADVICE}"))
+    })?;
+    Ok((etcd::read_header(&mut file)?, Source::Etcd(file, verified)))
 }
 
 fn open_backup(stream: impl Read + 'static, size: Option<u64>) -> io::Result<(BackupHeader, Source)> {
     let stream: Box<dyn Read> = Box::new(Progress::of_bytes("restoring", size, stream));
     let mut file = Box::new(BufReader::new(Verifier::new(stream)));
-    let other = || io::Error::other("it is not a backup of Muster, and a snapshot of etcd must be a regular file");
+    let other = || io::Error::other("it is not a Muster backup, and an etcd snapshot must be a regular file");
     let has_ring = read_format(&mut file)?.ok_or_else(other)? == FORMAT;
     Ok((backup::read(&mut file)?, Source::Backup { file, has_ring }))
 }
 
-/// Locks the data directory, and leaves it with only an empty marker. An earlier restore is replaced unless the node has
-/// since bootstrapped or joined a cluster.
-fn prepare(dir: &Path) -> io::Result<File> {
+/// Locks the data directory, and clears it except for an empty `restoring` marker file. Fails if the directory holds
+/// anything but an earlier restore whose node has not yet bootstrapped or joined a cluster.
+fn lock_and_clear_data_dir(dir: &Path) -> io::Result<File> {
     storage::log::create_dir(dir)?;
     let mut contents = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -165,8 +167,8 @@ fn prepare(dir: &Path) -> io::Result<File> {
     Ok(lock)
 }
 
-/// Returns what it has restored, for people.
-fn load(
+/// Loads the backup into the staging directory, and returns a human-readable description of it.
+fn load_into_staging_dir(
     head: &BackupHeader,
     mut source: Source,
     revision: u64,
@@ -182,11 +184,11 @@ fn load(
 
     // Load both keyspaces, and verify the checksum.
     storage.state().load(LOADED, head.revision, now.as_millis() as u64, |add| {
-        let loaded = source.items(&mut |item| match item {
-            Item::Setting(name, _) if !settings::outlives_members(&name) => Ok(()),
-            item => add(checked(item, head)?).map_err(io::Error::other),
+        let loaded = source.for_each_item(&mut |item| match item {
+            Item::Setting(name, _) if !settings::is_kept_by_restore(&name) => Ok(()),
+            item => add(validate_item(item, head)?).map_err(io::Error::other),
         });
-        loaded.map_err(|error| StateError(error.to_string()))
+        loaded.map_err(StateError::io)
     })?;
     let mut has_ring = false;
     if !how.without_ring
@@ -195,7 +197,7 @@ fn load(
         let mut records = std::iter::from_fn(|| backup::read(file).transpose()).peekable();
         has_ring = records.peek().is_some();
         if has_ring {
-            // The earlier time, because a timestamp from the future would outlast a correction of the clock.
+            // Use the earlier of the two times, because a timestamp in the future would outlast a clock correction.
             ring::load(&storage, node, &flags.name, head.made.min(now.as_secs()), records)?;
         }
     }
@@ -206,7 +208,9 @@ fn load(
     let loaded = storage.state().applied().unwrap_or(LOADED);
     let at = Position { term: loaded.term + 1, index: loaded.index + 1 };
     let mut notes = vec![(settings::RESTORED_FROM.to_owned(), serde_json::to_string(&id)?)];
-    if let Some(predecessor) = head.cluster.filter(|_| !how.isolated) {
+    if !how.isolated
+        && let Some(predecessor) = head.cluster
+    {
         notes.push((settings::replaced(predecessor), format!("{} {} {}", now.as_secs(), head.revision, at.index)));
     }
     let skipped = revision - head.revision;
@@ -214,7 +218,7 @@ fn load(
 
     // An isolated copy needs no bootstrap, so it gets its cluster id now.
     let mut predecessors = Vec::from_iter(head.cluster);
-    predecessors.extend(settings::all_replaced(&storage.state().configuration().borrow()));
+    predecessors.extend(settings::replaced_clusters(&storage.state().configuration().borrow()));
     if how.isolated {
         identity.set_isolated()?;
     }
@@ -225,12 +229,12 @@ fn load(
     Ok(description)
 }
 
-/// Refuses an item that no request could have written.
-fn checked(item: Item, head: &BackupHeader) -> io::Result<Item> {
+/// Returns `item`, or an error if it violates a limit that every write to a running cluster must satisfy.
+fn validate_item(item: Item, head: &BackupHeader) -> io::Result<Item> {
     let is_unusable = |user: &users::User| user.secrets.hash.as_deref().is_some_and(users::is_too_costly);
     let why = match &item {
         Item::Key(key, _) if !(1..=MAX_STORED_KEY).contains(&key.len()) => {
-            format!("it has a key of {} bytes; Muster takes 1 to {MAX_STORED_KEY}", key.len())
+            format!("it has a key of {} bytes; Muster allows 1 to {MAX_STORED_KEY}", key.len())
         }
         Item::Key(_, Some(found)) if found.modify_revision.max(found.create_revision) > head.revision => {
             format!("it has a key that is newer than its revision {}", head.revision)
@@ -245,9 +249,9 @@ fn checked(item: Item, head: &BackupHeader) -> io::Result<Item> {
 
 impl Source {
     /// Visits the items of `/kv`.
-    fn items(&mut self, visit: &mut impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
+    fn for_each_item(&mut self, visit: &mut impl FnMut(Item) -> io::Result<()>) -> io::Result<()> {
         match self {
-            Self::Etcd(file, _) => etcd::items(file, visit),
+            Self::Etcd(file, _) => etcd::for_each_item(file, visit),
             Self::Backup { file, .. } => loop {
                 match backup::read(file)? {
                     Item::End => return Ok(()),
@@ -257,7 +261,7 @@ impl Source {
         }
     }
 
-    /// Verifies the bytes that were loaded.
+    /// Verifies the checksum of the file that was loaded, and returns a summary of its content.
     fn finish(self, head: &BackupHeader, without_ring: bool) -> io::Result<Content> {
         let (description, is_secured, verified) = match self {
             Self::Etcd(_, verified) => (format!("revision {} of etcd", head.revision), false, verified),
@@ -287,7 +291,7 @@ mod tests {
 
     #[test]
     fn future_keys_and_costly_hashes_are_refused() {
-        let is_taken = |item| checked(item, &BackupHeader { cluster: None, revision: 7, made: 0 }).is_ok();
+        let is_taken = |item| validate_item(item, &BackupHeader { cluster: None, revision: 7, made: 0 }).is_ok();
         let key = |mod_revision| {
             Item::Key("a".into(), Some(crate::api::etcd::versioned(KeyValue { mod_revision, ..KeyValue::default() })))
         };

@@ -1,4 +1,4 @@
-//! Restores the keys of the ring: it creates a new ring, whose only member writes each value anew.
+//! Restores the ring keyspace by creating a new single-member ring and rewriting every value into it.
 
 use std::error::Error;
 use std::io;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use muster_api::backup::{RingRecord, RingSibling};
 use muster_cluster::world;
-use muster_ring_core::plan::{self, Outlook};
+use muster_ring_core::plan::{self, PlannerInput};
 use muster_ring_core::record::timestamp;
 use muster_ring_core::{Actor, Layout, Metadata, Record, Seen, Write};
 use tokio::time::Instant;
@@ -19,11 +19,13 @@ use crate::storage::ring::{RingKey, RingMember};
 use crate::storage::state::{StateChange, StateEntry};
 use crate::storage::{Position, Storage};
 
-/// The restore waits for the disk after 1 MiB of records, or 1,024 short ones.
+/// How many bytes of records the restore writes before it waits for the disk. Each record counts as at least
+/// [`MIN_RECORD_BYTES`].
 const BATCH_BYTES: usize = 1 << 20;
 const MIN_RECORD_BYTES: usize = 1 << 10;
 
-/// Adds the ring to a storage that has the items of `/kv`. Its values count as written at the second `made`.
+/// Adds the ring to a storage that already holds the `/kv` items. The values are timestamped `made`, in seconds since
+/// 1970.
 pub(super) fn load(
     storage: &Storage,
     node: Uuid,
@@ -31,16 +33,16 @@ pub(super) fn load(
     made: u64,
     records: impl Iterator<Item = io::Result<RingRecord>>,
 ) -> Result<(), Box<dyn Error>> {
-    let outlook = Outlook {
+    let planner_input = PlannerInput {
         // The cluster has no id yet. Its first leader adopts the ring, as it does after a recovery.
         cluster: Uuid::nil(),
         leader: node,
         copies: COPIES,
         wanted: [(node, String::new())].into(),
         names: [(node, name.to_owned())].into(),
-        ..Outlook::default()
+        ..PlannerInput::default()
     };
-    let layout = create_layout(storage, &outlook)?;
+    let layout = create_layout(storage, &planner_input)?;
     let number = layout.number(node).ok_or("the new ring lacks this node")?;
     let member = RingMember { ring: layout.ring, number, succeeds: None, promised: 0 };
     tokio::runtime::Runtime::new()?.block_on(async {
@@ -49,7 +51,7 @@ pub(super) fn load(
         let mut bytes = 0;
         for record in records {
             let RingRecord { key, siblings } = record?;
-            let record = rewritten(siblings, timestamp(made.saturating_mul(1_000)));
+            let record = record_from_siblings(siblings, timestamp(made.saturating_mul(1_000)));
             bytes += MIN_RECORD_BYTES.max(record.size());
             merges.push(store.merge(RingKey::new(layout.hash(&key), &key), &record)?);
             if bytes >= BATCH_BYTES {
@@ -63,9 +65,9 @@ pub(super) fn load(
     })
 }
 
-fn create_layout(storage: &Storage, outlook: &Outlook) -> Result<Arc<Layout>, Box<dyn Error>> {
+fn create_layout(storage: &Storage, planner_input: &PlannerInput) -> Result<Arc<Layout>, Box<dyn Error>> {
     let empty = Layout { ring: world::uuid(), ..Layout::default() };
-    let change = plan::next_change(&empty, outlook).ok_or("the new ring has no layout")?;
+    let change = plan::next_change(&empty, planner_input).ok_or("the new ring has no layout")?;
     let writes = [ClusterOperation::ChangeLayout { change }.into()].into();
     let position = Position { index: LOADED.index + 1, ..LOADED };
     storage.state().apply(&[StateEntry { position, change: StateChange::Writes { log_time_ms: 0, writes } }])?;
@@ -73,12 +75,13 @@ fn create_layout(storage: &Storage, outlook: &Outlook) -> Result<Arc<Layout>, Bo
     Ok(storage.state().layout().borrow().clone())
 }
 
-/// Each sibling gets an actor that no node has. A merge has no limit for siblings, and neither had the backup.
-fn rewritten(siblings: Vec<RingSibling>, now: u64) -> Record {
+/// Builds a record from the concurrent values in a backup. Each value gets a version-vector actor id that no node uses.
+/// The values are combined by merging, because a merge, unlike a write, does not limit their number.
+fn record_from_siblings(siblings: Vec<RingSibling>, now: u64) -> Record {
     let mut all = Record::default();
     for (index, RingSibling { value, content_type, expires_ms }) in (0..).zip(siblings) {
         let mut one = Record::default();
-        // An empty record has room.
+        // A write to an empty record cannot exceed the sibling limit.
         let _: Result<_, _> = one.write(Write {
             id: world::uuid().as_u64_pair().1,
             is_repeated: false,

@@ -1,4 +1,5 @@
-//! The file `control`. It holds the vote, and marks that say what the log must contain.
+//! The log's `control` file. It stores the Raft vote and the *marks*: the committed, purged and fsynced positions of
+//! the log, which recovery uses to detect lost records.
 //!
 //! It has four slots of 4,096 bytes: two for the vote, two for the marks. The content of a slot fits into one sector of
 //! 512 bytes.
@@ -13,15 +14,15 @@
 //! 28       content
 //! ```
 //!
-//! **The vote** is written and synced to one slot, then to the other, and then acknowledged. So each slot holds every
-//! acknowledged vote, and the newer of two good slots counts.
+//! **The vote** is written and fsynced to one slot, then to the other, and only then acknowledged. Either slot alone
+//! therefore holds the last acknowledged vote. If both slots are valid, the newer one wins.
 //!
-//! **The marks** go to their slots in turn. They are written after the records that they name were synced, so they
-//! never promise more than is on disk. A purge syncs them to both slots, like the vote. So does a new layout of the
-//! ring, because the next start applies the entries up to the committed one. Other new marks are not synced.
+//! **The marks** alternate between their two slots. They are written only after the records that they refer to have
+//! been fsynced, so they never claim more than is on disk. Usually the marks themselves are not fsynced. A purge fsyncs
+//! both slots, as for the vote. So does a new ring layout, so that a restart applies the entry that contains it.
 //!
-//! **Each start** writes and syncs both slots again before it uses them. The slots that it reads may be in the system's
-//! memory only.
+//! **On startup**, both slots are rewritten and fsynced before they are used, because what was read from them may exist
+//! only in the page cache.
 
 use std::io;
 use std::path::Path;
@@ -38,33 +39,33 @@ const VERSION: u16 = 1;
 const SLOT: u64 = 4096;
 pub(super) const HEADER: usize = 28;
 
-/// Header and content fit into one sector. Disks write a sector completely or not at all.
+/// The maximum content size of a slot. It keeps header and content within one sector, which a disk writes atomically.
 pub(super) const CONTENT: usize = 512 - HEADER;
 
-/// Marks that let a start find missing records.
+/// The positions that let recovery detect missing records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Marks {
     /// The last entry known as committed.
     pub(super) committed: Option<Position>,
     /// The last entry purged.
     pub(super) purged: Option<Position>,
-    /// The generation of the oldest segment in use.
-    pub(super) first_generation: u64,
-    /// Generation and offset up to which the log was synced.
+    /// The reuse count of the oldest segment in use.
+    pub(super) first_reuse_count: u64,
+    /// How far the log has been fsynced, as the reuse count of a segment and a byte offset in that segment.
     pub(super) flushed: (u64, u64),
 }
 
-/// The open file.
+/// The open `control` file.
 #[derive(Debug)]
 pub(super) struct Control {
     pub(super) file: LogFile,
     vote_sequence: u64,
     marks_sequence: u64,
-    /// The vote and the marks as read at the start, until [`Self::settle`].
+    /// The newest vote slot and marks slot that were read at startup. [`Self::rewrite_slots`] consumes them.
     found: Vec<NewestSlot>,
 }
 
-/// The newer good slot of two.
+/// The newer valid slot of a pair.
 #[derive(Debug)]
 struct NewestSlot {
     slot: u64,
@@ -80,54 +81,58 @@ pub(super) struct Contents {
 }
 
 impl Control {
-    /// Creates the file, with no vote and with these marks.
+    /// Creates the `control` file with the given log positions and no vote.
     pub(super) fn create(path: &Path, marks: Marks) -> Result<Self, OpenError> {
-        // A crash leaves no file or a complete one.
-        let aside = path.with_extension("new");
-        let made = || -> io::Result<Self> {
-            if aside.exists() {
-                std::fs::remove_file(&aside)?;
-            }
-            let file = LogFile::create(&aside)?;
-            file.zero(0, 4 * SLOT)?;
-            let mut control = Self { file, vote_sequence: 0, marks_sequence: 0, found: Vec::new() };
-            control.write_vote(&[], &Err)?;
-            control.write_marks_synced(marks, &Err)?;
-            std::fs::rename(&aside, path)?;
-            sync_dir(path.parent().unwrap_or(Path::new(".")))?;
-            control.file.path = path.to_owned();
-            Ok(control)
-        };
-        made().map_err(|error| OpenError::io("create", path, error))
+        Self::create_atomically(path, marks).map_err(|error| OpenError::io("create", path, error))
     }
 
-    /// Opens the file and reads what is in it.
+    /// Writes a temporary file and renames it, so that a crash leaves either no file or a complete one.
+    fn create_atomically(path: &Path, marks: Marks) -> io::Result<Self> {
+        let temporary = path.with_extension("new");
+        if temporary.exists() {
+            std::fs::remove_file(&temporary)?;
+        }
+        let file = LogFile::create(&temporary)?;
+        file.zero(0, 4 * SLOT)?;
+        let mut control = Self { file, vote_sequence: 0, marks_sequence: 0, found: Vec::new() };
+        control.write_vote(&[], &Err)?;
+        control.write_marks_synced(marks, &Err)?;
+        std::fs::rename(&temporary, path)?;
+        sync_dir(path.parent().unwrap_or(Path::new(".")))?;
+        control.file.path = path.to_owned();
+        Ok(control)
+    }
+
+    /// Opens the `control` file, and reads the vote and the log positions.
     pub(super) fn open(path: &Path) -> Result<(Self, Contents), OpenError> {
         let file = LogFile::open(path).map_err(|error| OpenError::io("open", path, error))?;
         let bytes = file.read_at(0, 4 * SLOT as usize).map_err(|error| OpenError::io("read", path, error))?;
-        let vote = newer(path, &bytes, [0, 1], "the vote")?;
-        let marks = newer(path, &bytes, [2, 3], "the marks")?;
+        let vote = newest_valid_slot(path, &bytes, [0, 1], "the vote")?;
+        let marks = newest_valid_slot(path, &bytes, [2, 3], "the marks")?;
         let contents = Contents {
             vote: Some(vote.content.clone()).filter(|vote| !vote.is_empty()),
-            marks: postcard::from_bytes(&marks.content).map_err(|_| corrupt(path, "the marks", 2 * SLOT))?,
+            marks: postcard::from_bytes(&marks.content)
+                .map_err(|_| both_slots_corrupt_error(path, "the marks", 2 * SLOT))?,
         };
         let vote_sequence = vote.sequence;
         let marks_sequence = marks.sequence;
         Ok((Self { file, vote_sequence, marks_sequence, found: vec![vote, marks] }, contents))
     }
 
-    /// Writes the vote and the marks to both of their slots again. A killed process may have left them in one slot, and
-    /// only in the system's memory. Must run before anything relies on them.
-    pub(super) fn settle(&mut self) -> Result<(), OpenError> {
+    /// Rewrites the vote and the marks to both of their slots. A killed process may have left them in only one slot,
+    /// and only in the page cache. Must run before anything relies on them.
+    pub(super) fn rewrite_slots(&mut self) -> Result<(), OpenError> {
         let found = std::mem::take(&mut self.found);
-        // The other slot first, so that one of them is good at every moment.
+        // Write the other slot first, so that one slot is valid at all times.
         let written = [1, 0].into_iter().try_for_each(|other| {
-            found.iter().try_for_each(|found| self.write(found.slot ^ other, found.sequence, &found.content, &Err))?;
+            found
+                .iter()
+                .try_for_each(|found| self.write_slot(found.slot ^ other, found.sequence, &found.content, &Err))?;
             self.file.sync()
         });
         match written {
-            // Only file systems that copy on write can run out of space here. The node then starts and reports a full
-            // disk.
+            // Only copy-on-write file systems can run out of space on an overwrite. The node starts anyway and reports
+            // a full disk.
             Err(error) if is_no_space(&error) => {
                 log::warn!(
                     "{}: there is no space to write both copies of its content: {error}",
@@ -139,18 +144,18 @@ impl Control {
         }
     }
 
-    /// Writes and syncs a vote to one slot, then to the other. Empty: no vote. An error if it does not fit into a
-    /// sector.
+    /// Writes and fsyncs a vote to one slot, then to the other. An empty slice means no vote. Fails if the vote does
+    /// not fit into a sector.
     pub(super) fn write_vote(&mut self, vote: &[u8], no_space: NoSpace<'_>) -> io::Result<()> {
         self.vote_sequence += 1;
         for slot in [0, 1] {
-            self.write(slot, self.vote_sequence, vote, no_space)?;
+            self.write_slot(slot, self.vote_sequence, vote, no_space)?;
             self.file.sync()?;
         }
         Ok(())
     }
 
-    /// Writes and syncs marks to one slot, then to the other.
+    /// Writes the log positions to both of their slots, with an fsync after each write.
     pub(super) fn write_marks_synced(&mut self, marks: Marks, no_space: NoSpace<'_>) -> io::Result<()> {
         for _ in 0..2 {
             self.write_marks(marks, no_space)?;
@@ -159,17 +164,18 @@ impl Control {
         Ok(())
     }
 
-    /// Writes marks to the next slot, without a sync.
+    /// Writes the log positions to the older of their two slots, without an fsync.
     pub(super) fn write_marks(&mut self, marks: Marks, no_space: NoSpace<'_>) -> io::Result<()> {
         let sequence = self.marks_sequence + 1;
         let content = postcard::to_stdvec(&marks).map_err(io::Error::other)?;
-        self.write(2 + sequence % 2, sequence, &content, no_space)?;
-        // Set after the write: if it failed, its slot may be torn, and the next write must not go to the other one.
+        self.write_slot(2 + sequence % 2, sequence, &content, no_space)?;
+        // Advance the sequence only after a successful write. A failed write may have torn its slot, so the retry must
+        // use the same slot and leave the intact one alone.
         self.marks_sequence = sequence;
         Ok(())
     }
 
-    fn write(&self, slot: u64, sequence: u64, content: &[u8], no_space: NoSpace<'_>) -> io::Result<()> {
+    fn write_slot(&self, slot: u64, sequence: u64, content: &[u8], no_space: NoSpace<'_>) -> io::Result<()> {
         if content.len() > CONTENT {
             return Err(io::Error::other(format!("{} bytes do not fit in a slot", content.len())));
         }
@@ -177,7 +183,7 @@ impl Control {
     }
 }
 
-/// A slot, as bytes.
+/// Encodes a slot.
 pub(super) fn encode(slot: u64, sequence: u64, content: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER + content.len());
     bytes.extend_from_slice(MAGIC);
@@ -192,7 +198,7 @@ pub(super) fn encode(slot: u64, sequence: u64, content: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn newer(path: &Path, bytes: &[u8], slots: [u64; 2], what: &str) -> Result<NewestSlot, OpenError> {
+fn newest_valid_slot(path: &Path, bytes: &[u8], slots: [u64; 2], what: &str) -> Result<NewestSlot, OpenError> {
     let mut best: Option<NewestSlot> = None;
     for slot in slots {
         match parse(bytes.get((slot * SLOT) as usize..).unwrap_or_default(), slot) {
@@ -204,18 +210,18 @@ fn newer(path: &Path, bytes: &[u8], slots: [u64; 2], what: &str) -> Result<Newes
             Slot::Newer(version) => return Err(OpenError::newer(path, version)),
             Slot::Bad => {
                 log::warn!(
-                    "{}: one of two copies of {what}, at byte {}, is damaged; using the other",
+                    "{}: one of two copies of {what}, at byte {}, is corrupt; using the other",
                     path.display(),
                     slot * SLOT
                 );
             }
         }
     }
-    best.ok_or_else(|| corrupt(path, what, slots[0] * SLOT))
+    best.ok_or_else(|| both_slots_corrupt_error(path, what, slots[0] * SLOT))
 }
 
-fn corrupt(path: &Path, what: &str, offset: u64) -> OpenError {
-    OpenError::corrupt(path, offset, &format!("both copies of {what} are damaged"))
+fn both_slots_corrupt_error(path: &Path, what: &str, offset: u64) -> OpenError {
+    OpenError::corrupt(path, offset, &format!("both copies of {what} are corrupt"))
 }
 
 pub(super) enum Slot {
@@ -225,15 +231,15 @@ pub(super) enum Slot {
 }
 
 pub(super) fn parse(bytes: &[u8], slot: u64) -> Slot {
-    let good = || {
-        let length = u32_at(bytes.get(..HEADER)?, 24) as usize;
-        let used = bytes.get(..HEADER + length.min(CONTENT))?;
-        (&used[..8] == MAGIC
-            && checksum(used) == u32_at(used, 12)
-            && u16::from_le_bytes([used[10], used[11]]) == slot as u16)
-            .then_some(used)
-    };
-    let Some(used) = good() else { return Slot::Bad };
+    let Some(header) = bytes.get(..HEADER) else { return Slot::Bad };
+    let length = u32_at(header, 24) as usize;
+    let Some(used) = bytes.get(..HEADER + length.min(CONTENT)) else { return Slot::Bad };
+    if &used[..8] != MAGIC
+        || checksum(used) != u32_at(used, 12)
+        || u16::from_le_bytes([used[10], used[11]]) != slot as u16
+    {
+        return Slot::Bad;
+    }
     match u16::from_le_bytes([used[8], used[9]]) {
         VERSION => Slot::Good(u64_at(used, 16), used[HEADER..].to_vec()),
         other => Slot::Newer(other),
@@ -294,7 +300,7 @@ mod tests {
         }
     }
 
-    /// The content of each slot; `None`: damaged.
+    /// Returns the content of each slot, or `None` if it is corrupt.
     fn slots(path: &Path) -> [Option<(u64, Vec<u8>)>; 4] {
         let bytes = std::fs::read(path).unwrap();
         [0, 1, 2, 3].map(|slot| match parse(&bytes[(slot * SLOT) as usize..], slot) {
@@ -315,7 +321,7 @@ mod tests {
             std::fs::write(&path, bytes).unwrap();
             assert_eq!(slots(&path)[slot], None);
             let (mut control, found) = Control::open(&path).unwrap();
-            control.settle().unwrap();
+            control.rewrite_slots().unwrap();
             let [vote, other_vote, marks, other_marks] = slots(&path);
             assert!(vote.is_some() && vote == other_vote, "slot {slot}");
             assert!(marks.is_some() && marks == other_marks, "slot {slot}");
@@ -331,9 +337,9 @@ mod tests {
     fn a_start_completes_a_vote_in_one_slot() {
         let (_dir, path, mut control) = fresh();
         control.write_vote(b"old", &Err).unwrap();
-        control.write(0, 3, b"new", &Err).unwrap();
+        control.write_slot(0, 3, b"new", &Err).unwrap();
         drop(control);
-        Control::open(&path).unwrap().0.settle().unwrap();
+        Control::open(&path).unwrap().0.rewrite_slots().unwrap();
         assert_eq!(slots(&path)[..2], [Some((3, b"new".to_vec())), Some((3, b"new".to_vec()))]);
     }
 
@@ -342,9 +348,9 @@ mod tests {
         let (_dir, path, _) = fresh();
         let (mut full, _) = Control::open(&path).unwrap();
         full.file.faults.overwrites.store(1, Ordering::SeqCst);
-        full.settle().unwrap();
+        full.rewrite_slots().unwrap();
         let (mut failing, _) = Control::open(&path).unwrap();
         failing.file.faults.sync.store(true, Ordering::SeqCst);
-        assert!(matches!(failing.settle(), Err(OpenError::Io(line)) if line.contains("control")));
+        assert!(matches!(failing.rewrite_slots(), Err(OpenError::Io(line)) if line.contains("control")));
     }
 }

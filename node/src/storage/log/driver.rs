@@ -1,4 +1,4 @@
-//! The log's two threads. A simulated world has `simulated` instead.
+//! The log's two threads. The simulation replaces this module with `simulated`.
 
 use std::io;
 use std::path::Path;
@@ -12,31 +12,32 @@ use super::spares::Spares;
 use super::writer::Writer;
 use super::{LogShared, State};
 
-/// How long a new commit mark waits for the next group, to be written with it.
+/// How long the writer delays saving a new committed position, in the hope of saving it along with the next appends.
 const MARK_DELAY: Duration = Duration::from_millis(100);
 
 /// Wakes the writer.
-pub(super) type Bell = parking_lot::Condvar;
+pub(super) type WriterSignal = parking_lot::Condvar;
 
-/// Starts the writer, and the thread that creates segments ahead.
+/// Starts the writer thread, and the thread that preallocates segments.
 pub(super) fn start(shared: &Arc<LogShared>, writer: Writer) -> io::Result<Vec<JoinHandle<()>>> {
     let shared = shared.clone();
     let spares = move || shared.spares.run();
-    Ok(vec![spawn("log-writer", move || run(writer))?, spawn("log-spares", spares)?])
+    Ok(vec![spawn_named_thread("log-writer", move || run_writer(writer))?, spawn_named_thread("log-spares", spares)?])
 }
 
-fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
+fn spawn_named_thread(name: &str, run: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
     std::thread::Builder::new().name(name.to_owned()).spawn(run)
 }
 
 /// Writes until the log is closed or fails.
-fn run(mut writer: Writer) {
+fn run_writer(mut writer: Writer) {
     let shared = writer.shared.clone();
-    while writer.turn(wait(&shared)) {}
+    while writer.run_batch(wait_for_work(&shared)) {}
 }
 
-/// Waits for a job. A new commit mark alone is written after a delay.
-fn wait(shared: &LogShared) -> MutexGuard<'_, State> {
+/// Waits until a job is queued or the log is closed. If only the committed position has changed, returns after at most
+/// [`MARK_DELAY`].
+fn wait_for_work(shared: &LogShared) -> MutexGuard<'_, State> {
     let idle = |state: &mut State| state.queue.is_empty() && !state.closed;
     let mut state = shared.state.lock();
     if shared.work.wait_while_for(&mut state, idle, MARK_DELAY).timed_out() {
@@ -47,32 +48,37 @@ fn wait(shared: &LogShared) -> MutexGuard<'_, State> {
     state
 }
 
-/// Whether segments can be created. A thread of its own does it here.
-pub(super) fn prepares(_: &Spares) -> bool {
+/// Returns whether segments can be created, which is always true here because a dedicated thread creates them.
+pub(super) fn can_create_segments(_: &Spares) -> bool {
     true
 }
 
-/// Bytes that this process may still write on the file system of `dir`; `None` if the system does not say.
+/// Returns the bytes available to this process on the file system of `dir`, or `None` if the OS does not report them.
 pub(in crate::storage) fn free_bytes(dir: &Path) -> Option<u64> {
     let stat = rustix::fs::statvfs(dir).ok()?;
     Some(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
-/// Unsynced writes of a file. Only a simulated world tracks them.
+/// A file's unsynced writes. Only the simulation tracks them.
 #[derive(Debug, Default)]
 pub(super) struct Unsynced;
 
 impl Unsynced {
-    /// Called before each write.
-    pub(super) fn writes(&self, _: u64, _: usize, _: impl FnMut(u64, usize) -> io::Result<Vec<u8>>) -> io::Result<()> {
+    /// Does nothing. The simulation uses this hook to record each write before it happens.
+    pub(super) fn before_write(
+        &self,
+        _: u64,
+        _: usize,
+        _: impl FnMut(u64, usize) -> io::Result<Vec<u8>>,
+    ) -> io::Result<()> {
         Ok(())
     }
 
-    /// Runs the sync.
+    /// Calls `sync`. The simulation replaces this with a simulated fsync.
     pub(super) fn sync(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         sync()
     }
 
-    /// Called when the file is closed.
-    pub(super) fn dropped(&self, _: impl FnMut(u64, &[u8])) {}
+    /// Does nothing. The simulation uses this hook to roll back unsynced writes when the file is closed.
+    pub(super) fn on_close(&self, _: impl FnMut(u64, &[u8])) {}
 }

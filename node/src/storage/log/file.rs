@@ -17,9 +17,11 @@ use muster_listener::IoCause;
 
 use super::driver::Unsynced;
 
-/// A segment is filled 16 KiB at a time. Linux caches a longer write as one folio, and each later sync scans all of it.
+/// The buffer for zeroing segments. It is only 16 KiB, because Linux caches a larger write as one large page (folio),
+/// and every later fsync would scan that whole page.
 const ZEROS: &[u8] = &[0; 16 << 10];
-/// 1 MiB of zeros are synced at a time, because syncs of the log wait for them.
+/// While a segment is zeroed, it is fsynced after this many bytes. Small steps keep the log's own fsyncs from waiting
+/// behind a large write.
 const ZEROS_PER_SYNC: usize = 1 << 20;
 
 /// Injected faults.
@@ -28,21 +30,22 @@ const ZEROS_PER_SYNC: usize = 1 << 20;
 pub(super) struct Faults {
     /// Every sync fails.
     pub(super) sync: AtomicBool,
-    /// New segments find no space.
+    /// Creating a segment runs out of space.
     pub(super) space: AtomicBool,
-    /// The next overwrites, this many, find no space, as on file systems that copy on write.
+    /// The number of upcoming overwrites that run out of space, as they can on copy-on-write file systems.
     pub(super) overwrites: AtomicU32,
 }
 
 #[cfg(test)]
 impl Faults {
-    /// Whether the next overwrite finds no space.
-    fn leave_no_space(&self) -> bool {
+    /// Consumes one injected out-of-space fault. Returns false if none is left.
+    fn take_no_space_fault(&self) -> bool {
         self.overwrites.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| left.checked_sub(1)).is_ok()
     }
 }
 
-/// Called when a write finds no space. After `Ok` the write is repeated, an error ends it. `&Err` ends it at once.
+/// Called when a write runs out of space. Returning `Ok` retries the write, and an error aborts it. Pass `&Err` to
+/// never retry.
 pub(super) type NoSpace<'a> = &'a dyn Fn(io::Error) -> io::Result<()>;
 
 pub(super) fn is_no_space(error: &io::Error) -> bool {
@@ -61,14 +64,14 @@ pub(super) struct LogFile {
 
 impl LogFile {
     pub(super) fn open(path: &Path) -> io::Result<Self> {
-        Self::with(path, OpenOptions::new().read(true).write(true))
+        Self::open_with_options(path, OpenOptions::new().read(true).write(true))
     }
 
     pub(super) fn create(path: &Path) -> io::Result<Self> {
-        Self::with(path, OpenOptions::new().read(true).write(true).create_new(true))
+        Self::open_with_options(path, OpenOptions::new().read(true).write(true).create_new(true))
     }
 
-    fn with(path: &Path, options: &OpenOptions) -> io::Result<Self> {
+    fn open_with_options(path: &Path, options: &OpenOptions) -> io::Result<Self> {
         Ok(Self {
             path: path.to_owned(),
             file: options.open(path)?,
@@ -82,12 +85,12 @@ impl LogFile {
         Ok(self.file.metadata()?.len())
     }
 
-    /// Overwrites bytes. Only file systems that copy on write can run out of space here. The write was not synced then,
-    /// so it can be repeated.
+    /// Overwrites existing bytes. Only copy-on-write file systems can run out of space here, and retrying is safe
+    /// because the write has not been fsynced yet.
     pub(super) fn overwrite(&self, bytes: &[u8], offset: u64, no_space: NoSpace<'_>) -> io::Result<()> {
         loop {
             #[cfg(test)]
-            if self.faults.leave_no_space() {
+            if self.faults.take_no_space_fault() {
                 no_space(ErrorKind::StorageFull.into())?;
                 continue;
             }
@@ -99,7 +102,7 @@ impl LogFile {
     }
 
     pub(super) fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.unsynced.writes(offset, bytes.len(), |offset, length| self.read_at(offset, length))?;
+        self.unsynced.before_write(offset, bytes.len(), |offset, length| self.read_at(offset, length))?;
         self.file.write_all_at(bytes, offset)
     }
 
@@ -119,7 +122,7 @@ impl LogFile {
         Ok(bytes)
     }
 
-    /// `fdatasync`.
+    /// Makes the file's data durable with `fdatasync`.
     pub(super) fn sync(&self) -> io::Result<()> {
         #[cfg(test)]
         if self.faults.sync.load(Ordering::SeqCst) {
@@ -147,13 +150,13 @@ impl LogFile {
 
 impl Drop for LogFile {
     fn drop(&mut self) {
-        // The file of a purged segment may be deleted already.
-        self.unsynced.dropped(|offset, bytes| drop(self.file.write_all_at(bytes, offset)));
+        // Ignore write errors, because the file of a purged segment may already have been deleted.
+        self.unsynced.on_close(|offset, bytes| drop(self.file.write_all_at(bytes, offset)));
     }
 }
 
-/// Creates a directory with its parents, and syncs their names. Without that, a power failure could lose the directory
-/// with all synced files in it.
+/// Creates a directory and its parents, and fsyncs their directory entries. Otherwise a power failure could lose the
+/// directory along with all fsynced files in it.
 pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
@@ -166,7 +169,7 @@ pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
     }
 }
 
-/// Syncs the names in a directory.
+/// Fsyncs a directory, which makes its entries durable.
 pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
     #[cfg(simulated)]
     muster_cluster::world::disk::reached()?;

@@ -2,7 +2,7 @@
 
 use super::super::Position;
 use super::control::{CONTENT, HEADER, Marks, Slot, encode, parse};
-use super::record::{self, Brand, Kind, RecordHeader};
+use super::record::{self, Kind, RecordHeader, SegmentTag};
 use super::segment::{Header, SegmentStart, checksum};
 use super::{u32_at, u64_at};
 use crate::fuzz::same_again;
@@ -12,24 +12,24 @@ use crate::raft::types::Payload;
 pub(crate) fn record(bytes: &[u8]) {
     let mut bytes = bytes.to_vec();
     if bytes.len() < record::HEADER {
-        assert!(record::parse(&bytes, Brand { generation: 0, salt: 0 }).is_none());
+        assert!(record::parse(&bytes, SegmentTag { reuse_count: 0, salt: 0 }).is_none());
         return;
     }
-    let generation = u64_at(&bytes, 8);
-    assert!(record::resembles(&bytes, generation));
+    let reuse_count = u64_at(&bytes, 8);
+    assert!(record::starts_like_record(&bytes, reuse_count));
     // The bytes themselves tell whether the segment has a salt.
-    let brand = Brand { generation, salt: u64_at(&bytes, 40) >> 8 };
+    let tag = SegmentTag { reuse_count, salt: u64_at(&bytes, 40) >> 8 };
     // As it is, then with the right checksum.
-    let _ = record::parse(&bytes, brand);
+    let _ = record::parse(&bytes, tag);
     let end = record::HEADER.saturating_add(u32_at(&bytes, 4) as usize).min(bytes.len());
     let checksum = crc32fast::hash(&bytes[4..end]);
     bytes[..4].copy_from_slice(&checksum.to_le_bytes());
-    if let Some(parsed) = record::parse(&bytes, brand) {
-        assert!(record::parse(&bytes, Brand { salt: brand.salt ^ 1, ..brand }).is_none());
+    if let Some(parsed) = record::parse(&bytes, tag) {
+        assert!(record::parse(&bytes, SegmentTag { salt: tag.salt ^ 1, ..tag }).is_none());
         let mut again = Vec::new();
         record::encode(&parsed.head, parsed.payload, &mut again);
         assert_eq!(again.len(), parsed.size());
-        assert_eq!(record::parse(&again, brand).map(|again| again.head), Some(parsed.head));
+        assert_eq!(record::parse(&again, tag).map(|again| again.head), Some(parsed.head));
         same_again::<Payload>(parsed.payload);
     }
 }
@@ -40,16 +40,16 @@ pub(crate) fn record_samples() -> Vec<Vec<u8>> {
     for (index, payload) in (1_u64..).zip(&payloads) {
         let kind = if payload.is_empty() { Kind::Truncate } else { Kind::Entry };
         for salt in [0, 0xab_cdef] {
-            let brand = Brand { generation: 3, salt };
+            let tag = SegmentTag { reuse_count: 3, salt };
             let mut sample = Vec::new();
-            record::encode(&RecordHeader { kind, brand, index, term: 2, previous: 9, synced: 8 }, payload, &mut sample);
+            record::encode(&RecordHeader { kind, tag, index, term: 2, previous: 9, synced: 8 }, payload, &mut sample);
             samples.push(sample);
         }
     }
     samples
 }
 
-/// The head of a segment.
+/// Fuzzes the header of a segment.
 pub(crate) fn segment_head(bytes: &[u8]) {
     let _ = Header::parse(bytes);
     let mut bytes = bytes.to_vec();
@@ -63,12 +63,12 @@ pub(crate) fn segment_head(bytes: &[u8]) {
 }
 
 pub(crate) fn segment_head_samples() -> Vec<Vec<u8>> {
-    let header = |brand| Header { brand, size: 1 << 20, previous_end: 5_000, previous_checksum: 77 };
-    let brands = (0..3).flat_map(|generation| [0, 5 << 40].map(|salt| Brand { generation, salt }));
-    brands.map(|brand| header(brand).encode().0.to_vec()).collect()
+    let header = |tag| Header { tag, size: 1 << 20, previous_end: 5_000, previous_checksum: 77 };
+    let tags = (0..3).flat_map(|reuse_count| [0, 5 << 40].map(|salt| SegmentTag { reuse_count, salt }));
+    tags.map(|tag| header(tag).encode().0.to_vec()).collect()
 }
 
-/// The slots of `control`.
+/// Fuzzes the slots of `control`.
 pub(crate) fn control(bytes: &[u8]) {
     slot(bytes);
     same_again::<Marks>(bytes);
@@ -76,7 +76,7 @@ pub(crate) fn control(bytes: &[u8]) {
 
 pub(crate) fn control_samples() -> Vec<Vec<u8>> {
     let position = |index| Some(Position { term: 3, index });
-    let marks = Marks { committed: position(300), purged: position(2), first_generation: 4, flushed: (5, 70_000) };
+    let marks = Marks { committed: position(300), purged: position(2), first_reuse_count: 4, flushed: (5, 70_000) };
     let encoded = postcard::to_stdvec(&marks).unwrap();
     vec![encoded.clone(), encode(0, 9, &[1; 30]), encode(2, 10, &encoded)]
 }

@@ -1,32 +1,32 @@
-//! The segment and offset of each entry, in memory: four bytes an entry.
+//! The in-memory index of the log, which maps each entry to its segment and offset using four bytes per entry.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::super::Position;
 use super::file::LogFile;
-use super::record::{ALIGN, Brand};
+use super::record::{ALIGN, SegmentTag};
 
 /// A segment in use.
 #[derive(Debug)]
 pub(super) struct Segment {
     pub(super) file: Arc<LogFile>,
-    pub(super) brand: Brand,
+    pub(super) tag: SegmentTag,
     /// Size of the file.
     pub(super) size: u64,
-    /// End of its records.
+    /// The file offset after the segment's last record.
     pub(super) end: u64,
     /// Index of the first entry in `offsets`.
     first: u64,
-    /// Offsets of its entries, in units of [`ALIGN`].
+    /// The file offsets of the segment's entries, in units of [`ALIGN`] bytes.
     offsets: VecDeque<u32>,
 }
 
-/// A range of bytes with entries. Truncated records may lie between them.
+/// A byte range of a segment file that contains consecutive entries. Records of truncated entries may lie between them.
 #[derive(Debug, Clone)]
 pub(super) struct Extent {
     pub(super) file: Arc<LogFile>,
-    pub(super) brand: Brand,
+    pub(super) tag: SegmentTag,
     /// Offsets of the entries, in order.
     pub(super) offsets: Vec<u64>,
     /// End of the last entry, or a later offset.
@@ -35,18 +35,18 @@ pub(super) struct Extent {
     pub(super) first: u64,
 }
 
-/// The entries of the log.
+/// Maps the index of each log entry to its term and its location on disk.
 #[derive(Debug, Default)]
 pub(super) struct Index {
     segments: VecDeque<Segment>,
-    /// Index from which each term runs, oldest first.
+    /// One `(index of the first entry, term)` pair for each term in the log, oldest first.
     terms: VecDeque<(u64, u64)>,
     purged: Option<Position>,
     last: Option<Position>,
 }
 
 impl Index {
-    /// An empty log that was purged up to here.
+    /// Creates the index of an empty log that has been purged up to `purged`.
     pub(super) fn new(purged: Option<Position>) -> Self {
         Self { purged, last: purged, ..Self::default() }
     }
@@ -55,7 +55,7 @@ impl Index {
         self.purged
     }
 
-    /// The last entry, or the last purged one.
+    /// Returns the last entry, or the last purged one.
     pub(super) fn last(&self) -> Option<Position> {
         self.last
     }
@@ -69,14 +69,14 @@ impl Index {
         self.segments.iter().find(|segment| !segment.offsets.is_empty()).map(|segment| segment.first)
     }
 
-    /// The newest segment.
+    /// Returns the newest segment.
     pub(super) fn current(&self) -> Option<&Segment> {
         self.segments.back()
     }
 
-    /// The oldest segment's generation.
-    pub(super) fn first_generation(&self) -> Option<u64> {
-        self.segments.front().map(|segment| segment.brand.generation)
+    /// Returns the reuse count of the oldest segment.
+    pub(super) fn first_reuse_count(&self) -> Option<u64> {
+        self.segments.front().map(|segment| segment.tag.reuse_count)
     }
 
     /// All segments, oldest first.
@@ -85,8 +85,8 @@ impl Index {
     }
 
     /// Adds a segment without entries.
-    pub(super) fn add_segment(&mut self, file: Arc<LogFile>, brand: Brand, size: u64, end: u64) {
-        self.segments.push_back(Segment { file, brand, size, end, first: 0, offsets: VecDeque::new() });
+    pub(super) fn add_segment(&mut self, file: Arc<LogFile>, tag: SegmentTag, size: u64, end: u64) {
+        self.segments.push_back(Segment { file, tag, size, end, first: 0, offsets: VecDeque::new() });
     }
 
     /// Sets the end of the records in the newest segment.
@@ -96,7 +96,7 @@ impl Index {
         }
     }
 
-    /// Whether an entry may be appended: the next one, or any later one to an empty log.
+    /// Returns whether `index` may be appended. It must be the next index, or any later index if the log is empty.
     pub(super) fn may_follow(last: Option<Position>, is_empty: bool, index: u64) -> bool {
         match last {
             Some(last) if is_empty => index > last.index,
@@ -140,7 +140,8 @@ impl Index {
         };
     }
 
-    /// Removes every entry up to `purged`. Returns the segments that are empty then, except the newest.
+    /// Removes every entry up to and including `purged`. Removes and returns the segments that are then empty, but
+    /// always keeps the newest segment.
     pub(super) fn purge(&mut self, purged: Position) -> Vec<Segment> {
         for segment in &mut self.segments {
             while !segment.offsets.is_empty() && segment.first <= purged.index {
@@ -163,14 +164,14 @@ impl Index {
         free
     }
 
-    /// The term of an entry.
+    /// Returns the term of an entry.
     pub(super) fn term(&self, index: u64) -> Option<u64> {
         let behind = self.terms.partition_point(|(from, _)| *from <= index);
         behind.checked_sub(1).map(|at| self.terms[at].1)
     }
 
-    /// The places of the entries in `from..to`, as far as there are any. At most `limit` bytes in all, but at least one
-    /// entry.
+    /// Returns where the entries with indices in `from..to` are on disk. Stops at a total of `limit` bytes, but
+    /// includes at least one entry if any exists.
     pub(super) fn locate(&self, from: u64, to: u64, limit: u64) -> Vec<Extent> {
         let mut extents = Vec::new();
         let mut left = limit;
@@ -186,7 +187,7 @@ impl Index {
                 None => segment.end,
             };
             let mut extent =
-                Extent { file: segment.file.clone(), brand: segment.brand, offsets: Vec::new(), end: 0, first: start };
+                Extent { file: segment.file.clone(), tag: segment.tag, offsets: Vec::new(), end: 0, first: start };
             for index in start..stop {
                 let offset = u64::from(segment.offsets[(index - segment.first) as usize]) * ALIGN as u64;
                 let size = end_of(index) - offset;
@@ -208,7 +209,7 @@ impl Index {
         extents
     }
 
-    /// Bytes of the records after the entry at `index`, truncated ones included.
+    /// Returns the size in bytes of all records after the entry at `index`, including records of truncated entries.
     pub(super) fn bytes_after(&self, index: u64) -> u64 {
         let mut bytes = 0;
         for segment in &self.segments {
@@ -220,13 +221,13 @@ impl Index {
         bytes
     }
 
-    /// Bytes of records, truncated ones included.
+    /// Returns the used bytes of all segments, including records of truncated entries.
     pub(super) fn bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.end).sum()
     }
 
-    /// The last index that can be purged so that the remaining segments hold `keep` bytes.
-    pub(super) fn keeping(&self, keep: u64) -> Option<u64> {
+    /// Returns the highest index up to which the log can be purged while still retaining at least `keep` bytes.
+    pub(super) fn last_purgeable_index(&self, keep: u64) -> Option<u64> {
         let mut held = 0;
         let mut segments = self.segments.iter().rev();
         for segment in segments.by_ref() {

@@ -1,11 +1,11 @@
-//! The durations of the last syncs.
+//! Tracks the latency of recent fsyncs.
 
 use std::time::Duration;
 
-/// The number of sync times that are kept. Ten of them lie above the 99th percentile.
+/// The number of latency samples to keep. With 1,024 samples, ten lie above the 99th percentile.
 const KEPT: usize = 1024;
 
-/// The last syncs, in microseconds.
+/// The most recent fsync durations, in microseconds.
 #[derive(Debug, Default)]
 pub(super) struct Latency {
     last: Vec<u32>,

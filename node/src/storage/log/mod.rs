@@ -1,23 +1,22 @@
-//! The segmented log. It keeps records in order and answers for them once they are on disk. It does not know what they
-//! mean.
+//! The segmented write-ahead log. It stores opaque records in order, and acknowledges them once they are durable.
 //!
 //! Entries 5 and 6 are appended, entry 6 is replaced by the next leader, and entries up to 5 are purged:
 //!
 //! ```text
-//! append(5, 6)        segment 1: [4][5][6]                  answered after one write and one fdatasync for both
+//! append(5, 6)        segment 1: [4][5][6]                  acknowledged after one write and one fdatasync
 //! truncate_after(5)   segment 1: [4][5][6][truncate to 5]   nothing is overwritten
 //! append(6')          segment 1: ...  segment 2: [6']       the first segment was full
 //! purge(5)            segment 2: [6']                       segment 1 is recycled
 //!
-//! append ──> queue ──> writer thread: one write and one fdatasync for all that waits ──> callbacks, in order
+//! append ──> queue ──> writer thread: one write and one fdatasync for all queued jobs ──> callbacks, in order
 //!   └── readable at once
 //! ```
 //!
 //! - Indices have no gaps. An entry on disk is never overwritten, only truncated or purged.
-//! - A callback runs after the record was synced, in the order of the calls.
+//! - Callbacks run after their records have been fsynced, in the order of the calls.
 //! - The marks in `control` never promise more than is on disk.
-//! - A failed sync is never repeated: the system may have dropped the data. The log is *poisoned* and refuses
-//!   everything until the next start.
+//! - A failed fsync is never retried, because the kernel may have dropped the data. The log is then *poisoned*, and
+//!   refuses all writes until the next start.
 //! - A full disk is not an error. Jobs wait for space, and [`Log::appendable_bytes`] tells how much can be appended
 //!   without waiting.
 //!
@@ -39,7 +38,7 @@ use super::disk::{DiskMonitor, DiskSpace, DiskState, DiskUser};
 use super::{OpenError, Position, exists};
 
 mod control;
-// Threads and files, or their stand-ins in a simulated world.
+// The driver provides the log's threads and file hooks. The simulation substitutes its own driver.
 #[cfg(not(simulated))]
 mod driver;
 #[cfg(simulated)]
@@ -62,7 +61,7 @@ pub(super) mod fuzz;
 mod tests;
 
 use control::{Control, Marks};
-use driver::Bell;
+use driver::WriterSignal;
 pub(super) use driver::free_bytes;
 pub(crate) use file::{create_dir, sync_dir};
 use index::Index;
@@ -70,15 +69,15 @@ use latency::Latency;
 use spares::Spares;
 use writer::{Job, ReadFailure, Writer};
 
-/// Called on the writer's thread once the job is on disk, or has failed. It must not block.
+/// Called on the writer thread once a job is on disk or has failed. The callback must not block.
 pub type Callback = Box<dyn FnOnce(Result<(), LogError>) + Send>;
 
 /// An entry of the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Record {
-    /// Its place in the log.
+    /// The entry's term and index.
     pub position: Position,
-    /// Its content, which the log does not interpret.
+    /// The entry's content, which the log does not interpret.
     pub payload: Bytes,
 }
 
@@ -94,18 +93,18 @@ pub struct Bounds {
 /// How to open a log.
 #[derive(Debug, Clone)]
 pub struct LogOptions {
-    /// Size of a segment; a longer record gets a longer one.
+    /// The size of a segment. A record that does not fit gets a larger segment of its own.
     pub segment_bytes: u64,
-    /// With less than this free on the file system the disk counts as full.
+    /// The disk counts as full when the file system has less free space than this.
     pub reserve_bytes: u64,
 }
 
-/// Why the log refused or failed.
+/// Why a log operation was refused or failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LogError {
-    /// The disk failed. The log refuses everything until the next start. Entries without an answer may or may not be on
-    /// disk.
-    #[error("the log failed and takes nothing any more: {0}; check the disk and restart the node")]
+    /// The disk failed, and the log refuses all writes until the next start. Unacknowledged entries may or may not be
+    /// on disk.
+    #[error("the log failed and accepts no more writes: {0}; check the disk and restart the node")]
     Poisoned(String),
     /// A record on disk cannot be read.
     #[error("{0}")]
@@ -129,7 +128,7 @@ pub struct Log {
 #[derive(Debug)]
 struct LogShared {
     state: Mutex<State>,
-    work: Bell,
+    work: WriterSignal,
     spares: Spares,
 }
 
@@ -143,7 +142,7 @@ struct State {
     vote: Option<Bytes>,
     committed: Option<Position>,
     committed_changed: bool,
-    /// The writer is busy or will wake soon, so the marks alone need not wake it.
+    /// Whether the writer is busy or about to wake up anyway. If so, a new committed position needs no wakeup.
     wakes_soon: bool,
     latency: Latency,
     failure: Option<String>,
@@ -156,7 +155,7 @@ impl Log {
         Self::open_on(dir, options.segment_bytes, Arc::new(DiskMonitor::new(options.reserve_bytes)), DiskUser::Kv)
     }
 
-    /// Like [`Self::open`], on a disk that has a monitor already.
+    /// Like [`Self::open`], but reports disk usage to the existing monitor `disk`.
     pub(super) fn open_on(
         dir: &Path,
         segment_bytes: u64,
@@ -168,7 +167,7 @@ impl Log {
         let (mut control, contents) = if exists(&path)? {
             Control::open(&path)?
         } else {
-            let marks = Marks { first_generation: 1, ..Marks::default() };
+            let marks = Marks { first_reuse_count: 1, ..Marks::default() };
             let found = recovery::recover(dir, &marks, segment_bytes)?;
             if found.index.current().is_some() {
                 return Err(OpenError::corrupt(&path, 0, "the file is missing, but there are segments of a log"));
@@ -177,9 +176,9 @@ impl Log {
         };
         let marks = contents.marks;
         let recovered = recovery::recover(dir, &marks, segment_bytes)?;
-        // Damaged files were refused above and left unchanged. Files change only from here on.
-        control.settle()?;
-        for path in &recovered.misfits {
+        // This is the first write to existing files. All checks come before it, so a corrupt log is never modified.
+        control.rewrite_slots()?;
+        for path in &recovered.wrong_size_spares {
             std::fs::remove_file(path).map_err(|error| OpenError::io("remove", path, error))?;
         }
         let spares = Spares::new(dir.to_owned(), segment_bytes, disk, user, recovered.spares, recovered.highest_file);
@@ -200,7 +199,7 @@ impl Log {
             failure: None,
             closed: false,
         };
-        let shared = Arc::new(LogShared { state: Mutex::new(state), work: Bell::default(), spares });
+        let shared = Arc::new(LogShared { state: Mutex::new(state), work: WriterSignal::default(), spares });
         let writer = Writer::new(shared.clone(), control, marks, recovered.checksum);
         let threads =
             driver::start(&shared, writer).map_err(|error| OpenError::io("start a thread for", dir, error))?;
@@ -210,7 +209,7 @@ impl Log {
     /// Appends entries. They can be read when this returns, and are on disk when `done` is called.
     pub fn append(&self, records: Vec<Record>, done: Callback) -> Result<(), LogError> {
         let mut state = self.shared.state.lock();
-        state.check()?;
+        state.check_accepts_writes()?;
         let mut last = state.last();
         let mut is_empty = state.index.is_empty() && state.unwritten.is_empty();
         for record in &records {
@@ -220,7 +219,7 @@ impl Log {
             }
             if record.payload.len() as u64 > MAX_PAYLOAD {
                 return Err(LogError::Refused(format!(
-                    "entry {index} has {} bytes; {MAX_PAYLOAD} is the most",
+                    "entry {index} has {} bytes; the limit is {MAX_PAYLOAD}",
                     record.payload.len()
                 )));
             }
@@ -235,13 +234,14 @@ impl Log {
         Ok(())
     }
 
-    /// Removes every entry after `last`; `None`: all. Readers see them until `done` is called.
+    /// Removes every entry after the index `last`, or all entries if `last` is `None`. Readers still see the entries
+    /// until `done` is called.
     pub fn truncate_after(&self, last: Option<u64>, done: Callback) {
         self.enqueue(Job::Truncate(last, done));
     }
 
-    /// Removes every entry up to and including `last`, and recycles segments that are empty then. The caller must have
-    /// the state on disk up to `last`. If the log is shorter, it continues after `last`.
+    /// Removes every entry up to and including `last`, and recycles the segments that become empty. The state must be
+    /// durable up to `last`. If the log ends before `last`, the next entry follows `last`.
     pub fn purge(&self, last: Position, done: Callback) {
         self.enqueue(Job::Purge(last, done));
     }
@@ -256,8 +256,8 @@ impl Log {
         self.enqueue(Job::Append(Vec::new(), done));
     }
 
-    /// Marks entries up to here as committed. The mark is written soon after them. A power failure may lose it, unless
-    /// [`Self::keep_committed`] has succeeded.
+    /// Records `committed` as the last committed entry. The position is written to disk shortly afterwards, but a power
+    /// failure may lose it unless [`Self::sync_committed`] has succeeded.
     pub fn save_committed(&self, committed: Option<Position>) {
         let mut state = self.shared.state.lock();
         state.committed = committed;
@@ -269,29 +269,29 @@ impl Log {
         }
     }
 
-    /// Calls `done` when the last mark of [`Self::save_committed`] is on disk.
-    pub fn keep_committed(&self, done: Callback) {
+    /// Calls `done` once the position last passed to [`Self::save_committed`] is durable.
+    pub fn sync_committed(&self, done: Callback) {
         self.enqueue(Job::Marks(done));
     }
 
-    /// The last saved vote.
+    /// Returns the last saved vote.
     pub fn vote(&self) -> Option<Bytes> {
         self.shared.state.lock().vote.clone()
     }
 
-    /// The last entry that was marked as committed.
+    /// Returns the last entry that was marked as committed.
     pub fn committed(&self) -> Option<Position> {
         self.shared.state.lock().committed
     }
 
-    /// Where the log begins and ends.
+    /// Returns where the log begins and ends.
     pub fn bounds(&self) -> Bounds {
         let state = self.shared.state.lock();
         Bounds { purged: state.index.purged(), last: state.last() }
     }
 
-    /// The entries in `from..to`, as far as the log has them. At most `limit` bytes of payload, but at least one entry.
-    /// Reads written entries from disk, and blocks for that.
+    /// Reads the entries with indices in `from..to`, skipping any that the log lacks. Stops at `limit` bytes of
+    /// payload, but returns at least one entry if any exists. Blocks on disk reads.
     pub fn read(&self, from: u64, to: u64, limit: u64) -> Result<Vec<Record>, LogError> {
         loop {
             let state = self.shared.state.lock();
@@ -300,14 +300,14 @@ impl Log {
             let in_range = |record: &&Record| (from..to).contains(&record.position.index);
             let waiting: Vec<Record> = state.unwritten.iter().filter(in_range).cloned().collect();
             drop(state);
-            match read_all(&extents, waiting, limit) {
-                // The segment was recycled during the read.
+            match read_written_and_unwritten(&extents, waiting, limit) {
+                // A purge ran during the read and may have recycled the segment, so retry.
                 Err(_) if self.shared.state.lock().index.purged() != purged => {}
                 Err(ReadFailure::Io(message)) => return Err(LogError::Corrupt(message)),
-                Err(ReadFailure::Corrupt { path, generation, offset }) => {
+                Err(ReadFailure::Corrupt { path, reuse_count, offset }) => {
                     let reason = format!("the record at byte {offset} is truncated or does not match its checksum");
-                    let error = self.corruption.report(Subject::LogRecord { generation, offset }, &path, &reason);
-                    return Err(LogError::Corrupt(error.0));
+                    let error = self.corruption.report(Subject::LogRecord { reuse_count, offset }, &path, &reason);
+                    return Err(LogError::Corrupt(error.to_string()));
                 }
                 Ok(records) => return Ok(records),
             }
@@ -318,27 +318,28 @@ impl Log {
         &self.corruption
     }
 
-    /// Clears the marks of records that verify, and of segments that were recycled. A purged record still counts while
-    /// its segment is in use, because a start would refuse that segment. Blocks.
+    /// Rereads the records that were found corrupt, and clears the corruption marks of those that are now intact or
+    /// whose segment was recycled. A purged record stays marked while its segment is in use, because recovery would
+    /// reject that segment. Blocks.
     pub(super) fn recheck_marks(&self) {
         self.corruption.recheck(|subject| {
-            let Subject::LogRecord { generation, offset } = subject else { return Verdict::Clear };
+            let Subject::LogRecord { reuse_count, offset } = subject else { return Verdict::Clear };
             let state = self.shared.state.lock();
-            let Some(segment) = state.index.segments().find(|segment| segment.brand.generation == generation) else {
+            let Some(segment) = state.index.segments().find(|segment| segment.tag.reuse_count == reuse_count) else {
                 return Verdict::Clear;
             };
-            let (file, brand, length) = (segment.file.clone(), segment.brand, segment.end.saturating_sub(offset));
+            let (file, tag, length) = (segment.file.clone(), segment.tag, segment.end.saturating_sub(offset));
             drop(state);
             match file.read_at(offset, length as usize) {
-                Ok(bytes) if record::parse(&bytes, brand).is_some() => Verdict::Clear,
+                Ok(bytes) if record::parse(&bytes, tag).is_some() => Verdict::Clear,
                 Ok(_) | Err(_) => Verdict::Keep,
             }
         });
     }
 
-    /// Bytes that can be appended now so that votes, truncations and purges do not wait behind them for free space.
-    /// While the disk is full, that is half of what is ready, or of a segment. Otherwise half a segment may wait: it
-    /// would find no space if the disk became full now.
+    /// Returns how many bytes can be appended without making votes, truncations and purges wait behind them for disk
+    /// space. On a full disk, that is half of the preallocated space, capped at half a segment. Otherwise it is half a
+    /// segment, because the disk could fill up at any moment.
     pub fn appendable_bytes(&self) -> u64 {
         let spares = &self.shared.spares;
         let is_full = spares.disk.state().space != DiskSpace::Ok;
@@ -353,12 +354,12 @@ impl Log {
         (ready / 2).saturating_sub(state.unwritten_bytes)
     }
 
-    /// Ends the waiting for free space, so that the node can stop. Jobs that wait fail with [`LogError::Closed`].
+    /// Stops waiting for disk space, so that the node can shut down. Waiting jobs fail with [`LogError::Closed`].
     pub fn stop_waiting(&self) {
         self.shared.spares.close();
     }
 
-    /// Follows the disk that the log is on.
+    /// Subscribes to the state of the log's disk.
     pub fn disk(&self) -> watch::Receiver<DiskState> {
         self.monitor().subscribe()
     }
@@ -373,7 +374,7 @@ impl Log {
         &self.shared.spares.disk
     }
 
-    /// Why the log failed, if it did.
+    /// Returns why the log failed, if it did.
     pub fn failure(&self) -> Option<String> {
         self.shared.state.lock().failure.clone()
     }
@@ -383,42 +384,42 @@ impl Log {
         self.shared.state.lock().unwritten_bytes
     }
 
-    /// Bytes of records in segments in use. A purge frees them at most.
+    /// Returns the bytes of records in the segments in use, which is the most that a purge can free.
     pub fn live_bytes(&self) -> u64 {
         self.shared.state.lock().index.bytes()
     }
 
-    /// Bytes of the records after the entry at `index`, as far as the log still has them.
+    /// Returns the size in bytes of the records after the entry at `index`, excluding records that were purged.
     pub fn bytes_after(&self, index: u64) -> u64 {
         self.shared.state.lock().index.bytes_after(index)
     }
 
-    /// The highest index that can be purged while at least `keep` bytes stay. Counts whole segments.
+    /// Returns the highest index that can be purged while at least `keep` bytes stay. Counts whole segments.
     pub fn index_keeping(&self, keep: u64) -> Option<u64> {
-        self.shared.state.lock().index.keeping(keep)
+        self.shared.state.lock().index.last_purgeable_index(keep)
     }
 
-    /// Bytes that the files take.
+    /// Returns the total size of the log's files.
     pub fn bytes(&self) -> u64 {
         let used: u64 = self.shared.state.lock().index.segments().map(|segment| segment.size).sum();
         used + self.shared.spares.count() * self.shared.spares.size
     }
 
-    /// Bytes written since the start.
+    /// Returns the bytes that the log has written since it was opened.
     pub fn written(&self) -> u64 {
         self.shared.spares.written.load(Ordering::Relaxed)
     }
 
-    /// Median and 99th percentile of the last syncs.
+    /// Returns the median and the 99th percentile of the recent fsync latency.
     pub fn sync_times(&self) -> (Duration, Duration) {
         self.shared.state.lock().latency.percentiles()
     }
 
     fn enqueue(&self, job: Job) {
         let mut state = self.shared.state.lock();
-        if let Err(error) = state.check() {
+        if let Err(error) = state.check_accepts_writes() {
             drop(state);
-            return job.answer(Err(error));
+            return job.complete(Err(error));
         }
         state.queue.push(job);
         drop(state);
@@ -426,11 +427,11 @@ impl Log {
     }
 }
 
-/// 1 GiB: far above the longest value, and within the reach of 32-bit offsets.
+/// The maximum payload of a record. 1 GiB is far above the largest value, and small enough for 32-bit file offsets.
 const MAX_PAYLOAD: u64 = 1 << 30;
 
 impl State {
-    fn check(&self) -> Result<(), LogError> {
+    fn check_accepts_writes(&self) -> Result<(), LogError> {
         match &self.failure {
             Some(reason) => Err(LogError::Poisoned(reason.clone())),
             None if self.closed => Err(LogError::Closed),
@@ -438,7 +439,7 @@ impl State {
         }
     }
 
-    /// The last entry, written or not.
+    /// Returns the last entry, written or not.
     fn last(&self) -> Option<Position> {
         self.unwritten.back().map(|record| record.position).or(self.index.last())
     }
@@ -450,7 +451,8 @@ impl Drop for Log {
         self.shared.state.lock().closed = true;
         self.shared.spares.close();
         self.shared.work.notify_one();
-        // The writer ends first, since it may need another segment.
+        // Join the writer (the first thread) before stopping the preallocation thread, because the writer may still
+        // need a new segment.
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {
                 log::error!("a thread of the log panicked");
@@ -460,8 +462,12 @@ impl Drop for Log {
     }
 }
 
-/// Written entries, then waiting ones, up to the limit or the first gap.
-fn read_all(extents: &[index::Extent], waiting: Vec<Record>, limit: u64) -> Result<Vec<Record>, ReadFailure> {
+/// Reads the written entries followed by the unwritten ones, up to the limit or the first gap.
+fn read_written_and_unwritten(
+    extents: &[index::Extent],
+    waiting: Vec<Record>,
+    limit: u64,
+) -> Result<Vec<Record>, ReadFailure> {
     let mut records = Vec::new();
     for extent in extents {
         records.extend(writer::read_extent(extent)?);

@@ -1,9 +1,8 @@
-//! A window of the newest items by index, in bounded memory, so that followers and the state machine are fed without
-//! the disk.
+//! A bounded in-memory cache of the newest log items, so that followers and the state machine rarely need disk reads.
 
 use std::collections::VecDeque;
 
-/// The window. Indices are consecutive.
+/// A cache of items with consecutive indices.
 #[derive(Debug)]
 pub struct Recent<T> {
     first: u64,
@@ -13,12 +12,13 @@ pub struct Recent<T> {
 }
 
 impl<T: Clone> Recent<T> {
-    /// Holds at most `limit` bytes of items. Beyond that, it drops the oldest.
+    /// Creates a cache that holds at most `limit` bytes, and evicts the oldest items first.
     pub fn new(limit: u64) -> Self {
         Self { first: 0, items: VecDeque::new(), bytes: 0, limit }
     }
 
-    /// Adds the item at `index`, which takes `bytes`. Drops all others if it is not the next one.
+    /// Adds `item`, whose size is `bytes`, at `index`. Clears the cache first if `index` does not directly follow the
+    /// last item.
     pub fn push(&mut self, index: u64, item: T, bytes: u64) {
         if index != self.first + self.items.len() as u64 {
             self.clear();
@@ -31,7 +31,7 @@ impl<T: Clone> Recent<T> {
         }
     }
 
-    /// The items from `from` up to `to` (excluded), if all of them are here.
+    /// Returns the items with indices in `from..to`, or `None` unless all of them are cached.
     pub fn range(&self, from: u64, to: u64) -> Option<Vec<T>> {
         let start = from.checked_sub(self.first)? as usize;
         let stop = to.checked_sub(self.first)? as usize;
@@ -39,13 +39,13 @@ impl<T: Clone> Recent<T> {
             .then(|| self.items.range(start..stop).map(|(item, _)| item.clone()).collect())
     }
 
-    /// The sizes of the items from `from` on.
+    /// Returns the sizes of the items from `from` on.
     pub fn sizes(&self, from: u64) -> impl Iterator<Item = u64> {
         let start = from.checked_sub(self.first).map_or(self.items.len(), |start| start as usize);
         self.items.range(start.min(self.items.len())..).map(|(_, bytes)| *bytes)
     }
 
-    /// Drops the items after `last`; `None`: all.
+    /// Drops the items after the index `last`, or all items if `last` is `None`.
     pub fn truncate_after(&mut self, last: Option<u64>) {
         let keep = last.map_or(0, |last| last + 1);
         while !self.items.is_empty() && self.first + self.items.len() as u64 > keep {
@@ -62,7 +62,7 @@ impl<T: Clone> Recent<T> {
         }
     }
 
-    /// Bytes held.
+    /// Returns the total size of the cached items in bytes.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }

@@ -1,9 +1,9 @@
-//! One record of a segment, as bytes.
+//! The on-disk format of a log record.
 //!
 //! ```text
 //!  0  u32  checksum (CRC-32) of all that follows, payload included
 //!  4  u32  length of the payload
-//!  8  u64  generation of the segment: records of earlier uses have a lower one
+//!  8  u64  reuse count of the segment; records left from earlier uses have a lower one
 //! 16  u64  index      of a truncation: the last index that stays
 //! 24  u64  term       of a truncation: 1 if an index stays, 0 if none
 //! 32  u32  checksum of the record before (of the segment's header for the first): a chain
@@ -13,13 +13,14 @@
 //! 48       payload, then zeros up to a multiple of 8
 //! ```
 //!
-//! Old payloads stay in a recycled file, and clients choose them. One may contain a valid record. It cannot contain the
-//! salt: that is drawn when the next use of the file begins, and is not published.
+//! A recycled file still contains old payloads, and clients control those, so a payload could contain a forged record.
+//! It cannot contain the right salt, which is chosen at random when the file is reused and is never revealed.
 
-/// Bytes before the payload.
+/// The size of a record's header in bytes.
 pub(super) const HEADER: usize = 48;
 
-/// Records start at multiples of this, which shortens the search for stray ones.
+/// Records start at offsets that are multiples of this, so recovery has fewer offsets to try when it searches for
+/// records after a corrupt one.
 pub(super) const ALIGN: usize = 8;
 
 /// The kind of a record.
@@ -31,27 +32,29 @@ pub(super) enum Kind {
     Truncate,
 }
 
-/// Marks the records of one use of a segment.
+/// Identifies one use of a segment file. Every record that is written during that use carries the tag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Brand {
-    pub(super) generation: u64,
-    /// Below 2^56, see [`SALT_BITS`]. 0: version 1, which has no salt.
+pub(super) struct SegmentTag {
+    pub(super) reuse_count: u64,
+    /// A random number of [`SALT_BITS`] bits that keeps clients from forging records. It is 0 in segments of format
+    /// version 1, which have no salt.
     pub(super) salt: u64,
 }
 
-/// The salt fills the spare bits of a record's header. A client cannot hit it, even with a whole segment of guesses.
+/// The size of a segment's salt, which uses the spare bits of a record's header. 56 bits are too many to guess, even
+/// for a client that fills a whole segment with attempts.
 pub(super) const SALT_BITS: u32 = 56;
 
 /// A record without its payload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RecordHeader {
     pub(super) kind: Kind,
-    pub(super) brand: Brand,
+    pub(super) tag: SegmentTag,
     pub(super) index: u64,
     pub(super) term: u64,
     /// Checksum of the record before.
     pub(super) previous: u32,
-    /// Offset up to which the segment was synced when this was written.
+    /// The offset up to which the segment had been fsynced when this record was written.
     pub(super) synced: u32,
 }
 
@@ -80,7 +83,7 @@ pub(super) fn encode(head: &RecordHeader, payload: &[u8], out: &mut Vec<u8>) -> 
     let start = out.len();
     out.extend_from_slice(&[0; 4]);
     out.extend_from_slice(&(payload.len() as u32).to_le_bytes());
-    out.extend_from_slice(&head.brand.generation.to_le_bytes());
+    out.extend_from_slice(&head.tag.reuse_count.to_le_bytes());
     out.extend_from_slice(&head.index.to_le_bytes());
     out.extend_from_slice(&head.term.to_le_bytes());
     out.extend_from_slice(&head.previous.to_le_bytes());
@@ -89,7 +92,7 @@ pub(super) fn encode(head: &RecordHeader, payload: &[u8], out: &mut Vec<u8>) -> 
         Kind::Entry => 1,
         Kind::Truncate => 2,
     };
-    out.extend_from_slice(&(kind | head.brand.salt << 8).to_le_bytes());
+    out.extend_from_slice(&(kind | head.tag.salt << 8).to_le_bytes());
     out.extend_from_slice(payload);
     let checksum = crc32fast::hash(&out[start + 4..]);
     out[start..start + 4].copy_from_slice(&checksum.to_le_bytes());
@@ -97,12 +100,12 @@ pub(super) fn encode(head: &RecordHeader, payload: &[u8], out: &mut Vec<u8>) -> 
     checksum
 }
 
-/// The header at the start of `bytes` and the length of the payload, if a record of this brand fits there. Cheap, since
-/// it does not compute the checksum.
-pub(super) fn claim(bytes: &[u8], brand: Brand) -> Option<(RecordHeader, usize)> {
+/// Returns the header at the start of `bytes` and the payload length, if a record with this tag fits there. This is
+/// cheap, because it skips the checksum.
+pub(super) fn parse_header_unverified(bytes: &[u8], tag: SegmentTag) -> Option<(RecordHeader, usize)> {
     let header = bytes.get(..HEADER)?;
     let last_word = u64_at(header, 40);
-    if u64_at(header, 8) != brand.generation || last_word >> 8 != brand.salt {
+    if u64_at(header, 8) != tag.reuse_count || last_word >> 8 != tag.salt {
         return None;
     }
     let kind = match last_word as u8 {
@@ -114,7 +117,7 @@ pub(super) fn claim(bytes: &[u8], brand: Brand) -> Option<(RecordHeader, usize)>
     bytes.get(HEADER..HEADER.checked_add(length)?)?;
     let head = RecordHeader {
         kind,
-        brand,
+        tag,
         index: u64_at(header, 16),
         term: u64_at(header, 24),
         previous: u32_at(header, 32),
@@ -123,9 +126,9 @@ pub(super) fn claim(bytes: &[u8], brand: Brand) -> Option<(RecordHeader, usize)>
     Some((head, length))
 }
 
-/// The record at the start of `bytes`, if it is complete and of this brand.
-pub(super) fn parse(bytes: &[u8], brand: Brand) -> Option<Parsed<'_>> {
-    let (head, length) = claim(bytes, brand)?;
+/// Parses the record at the start of `bytes`, if it is intact and has this tag.
+pub(super) fn parse(bytes: &[u8], tag: SegmentTag) -> Option<Parsed<'_>> {
+    let (head, length) = parse_header_unverified(bytes, tag)?;
     let checksum = u32_at(bytes, 0);
     (crc32fast::hash(&bytes[4..HEADER + length]) == checksum).then_some(Parsed {
         head,
@@ -134,9 +137,9 @@ pub(super) fn parse(bytes: &[u8], brand: Brand) -> Option<Parsed<'_>> {
     })
 }
 
-/// Whether the bytes begin like a record of this generation.
-pub(super) fn resembles(bytes: &[u8], generation: u64) -> bool {
-    bytes.get(..HEADER).is_some_and(|header| u64_at(header, 8) == generation)
+/// Returns whether the bytes start like a record with this reuse count.
+pub(super) fn starts_like_record(bytes: &[u8], reuse_count: u64) -> bool {
+    bytes.get(..HEADER).is_some_and(|header| u64_at(header, 8) == reuse_count)
 }
 
 /// Reads a little-endian number. The caller has checked the length.
@@ -157,22 +160,22 @@ pub(in crate::storage) fn u64_at(bytes: &[u8], at: usize) -> u64 {
 mod tests {
     use super::*;
 
-    const BRAND: Brand = Brand { generation: 7, salt: (1 << SALT_BITS) - 3 };
+    const BRAND: SegmentTag = SegmentTag { reuse_count: 7, salt: (1 << SALT_BITS) - 3 };
     const HEAD: RecordHeader =
-        RecordHeader { kind: Kind::Entry, brand: BRAND, index: 3, term: 2, previous: 99, synced: 4096 };
+        RecordHeader { kind: Kind::Entry, tag: BRAND, index: 3, term: 2, previous: 99, synced: 4096 };
 
     #[test]
     fn a_record_is_read_as_written() {
         for (length, salt) in [0, 1, 7, 8, 9, 300].into_iter().flat_map(|length| [(length, 0), (length, BRAND.salt)]) {
             let payload = vec![0xa5; length];
-            let head = RecordHeader { brand: Brand { salt, ..BRAND }, ..HEAD };
+            let head = RecordHeader { tag: SegmentTag { salt, ..BRAND }, ..HEAD };
             let mut bytes = Vec::new();
             let checksum = encode(&head, &payload, &mut bytes);
             assert_eq!(bytes.len(), size(length));
-            let parsed = parse(&bytes, head.brand).unwrap();
+            let parsed = parse(&bytes, head.tag).unwrap();
             assert_eq!((parsed.head, parsed.checksum, parsed.payload), (head, checksum, &payload[..]));
-            assert_eq!(parse(&bytes, Brand { generation: 8, ..head.brand }), None, "another generation");
-            assert_eq!(parse(&bytes, Brand { salt: salt ^ 1, ..head.brand }), None, "another salt");
+            assert_eq!(parse(&bytes, SegmentTag { reuse_count: 8, ..head.tag }), None, "another reuse count");
+            assert_eq!(parse(&bytes, SegmentTag { salt: salt ^ 1, ..head.tag }), None, "another salt");
         }
     }
 
@@ -194,7 +197,7 @@ mod tests {
     #[test]
     fn the_format_of_version_1_has_not_changed() {
         let mut bytes = Vec::new();
-        encode(&RecordHeader { brand: Brand { salt: 0, ..BRAND }, ..HEAD }, b"ab", &mut bytes);
+        encode(&RecordHeader { tag: SegmentTag { salt: 0, ..BRAND }, ..HEAD }, b"ab", &mut bytes);
         let mut by_hand = [&2_u32.to_le_bytes()[..], &[7, 0, 0, 0, 0, 0, 0, 0], &[3, 0, 0, 0, 0, 0, 0, 0]].concat();
         by_hand.extend([2, 0, 0, 0, 0, 0, 0, 0, 99, 0, 0, 0, 0, 16, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, b'a', b'b']);
         let sum = crc32fast::hash(&by_hand);

@@ -1,16 +1,16 @@
-//! Opens a log: reads the entries, truncates a torn tail, and refuses damage.
+//! Log recovery: reads the entries, truncates a torn tail, and rejects a corrupt log.
 //!
-//! A crash can only harm records that were written since the last sync: the end of the newest segment. A bad record
-//! there is a torn tail, unless one of these proves that it had been synced:
+//! A crash can affect only the records written since the last fsync, which are at the end of the newest segment. An
+//! invalid record there is a torn tail, unless one of these proves that it had been fsynced:
 //!
-//! - a good record after it that was written after that sync,
-//! - the mark of the last sync,
+//! - a later valid record that was written after that fsync,
+//! - the mark of the last fsync,
 //! - the mark of the last committed entry.
 //!
-//! Anywhere else, a bad record is damage.
+//! Anywhere else, an invalid record means corruption.
 //!
-//! After a failed sync, the system may keep pages in memory that never reach the disk. So a start writes records again
-//! unless they were certainly synced.
+//! After a failed fsync, the page cache may hold pages that will never reach the disk. Recovery therefore rewrites all
+//! records that are not known to be durable.
 
 use std::io;
 use std::ops::Range;
@@ -21,17 +21,17 @@ use super::super::{OpenError, Position};
 use super::control::Marks;
 use super::file::{LogFile, is_no_space};
 use super::index::Index;
-use super::record::{self, ALIGN, Brand, Kind};
+use super::record::{self, ALIGN, Kind, SegmentTag};
 use super::segment::{self, Header, START, SegmentStart};
 
-/// The content of the directory.
+/// The result of log recovery: the index of all entries, and the unused segment files.
 #[derive(Debug)]
 pub(super) struct Recovered {
     pub(super) index: Index,
     /// Segments without entries.
     pub(super) spares: Vec<Arc<LogFile>>,
-    /// Segments without entries, and of another size than new ones.
-    pub(super) misfits: Vec<PathBuf>,
+    /// Empty segments whose size differs from the configured segment size.
+    pub(super) wrong_size_spares: Vec<PathBuf>,
     /// Checksum of the last record of the newest segment.
     pub(super) checksum: u32,
     /// The highest number in a file name.
@@ -47,33 +47,37 @@ struct Candidate {
 /// Reads the segments in `dir`. `size` is the size of new segments.
 pub(super) fn recover(dir: &Path, marks: &Marks, size: u64) -> Result<Recovered, OpenError> {
     let mut spares = Vec::new();
-    let mut misfits = Vec::new();
+    let mut wrong_size_spares = Vec::new();
     let mut live = Vec::new();
     let mut highest_file = 0;
+    // Classify the files by their headers: segments in use, and spares.
     for (number, path) in segment_files(dir)? {
         highest_file = highest_file.max(number);
         let opened =
             LogFile::open(&path).and_then(|file| Ok((file.length()?, file.read_at(0, segment::HEADER)?, file)));
         let (length, head, file) = opened.map_err(|error| OpenError::io("read", &path, error))?;
         match Header::parse(&head) {
-            SegmentStart::Header(header, checksum) if header.brand.generation >= marks.first_generation => {
+            SegmentStart::Header(header, checksum) if header.tag.reuse_count >= marks.first_reuse_count => {
                 live.push(Candidate { file: Arc::new(file), header, checksum });
             }
             SegmentStart::Header(..) | SegmentStart::Blank if length == size => spares.push(Arc::new(file)),
-            SegmentStart::Header(..) | SegmentStart::Blank => misfits.push(path),
+            SegmentStart::Header(..) | SegmentStart::Blank => wrong_size_spares.push(path),
             SegmentStart::Newer(version) => return Err(OpenError::newer(&path, version)),
-            SegmentStart::Corrupt => return Err(OpenError::corrupt(&path, 0, "the segment's header is damaged")),
+            SegmentStart::Corrupt => return Err(OpenError::corrupt(&path, 0, "the segment's header is corrupt")),
         }
     }
-    live.sort_by_key(|candidate| candidate.header.brand.generation);
-    check_generations(dir, &live, marks)?;
+    live.sort_by_key(|candidate| candidate.header.tag.reuse_count);
+    check_reuse_counts(dir, &live, marks)?;
 
+    // Replay the segments in order. Each header says where the previous segment must end.
     let mut index = Index::new(marks.purged);
     let mut checksum = 0;
     for (at, candidate) in live.iter().enumerate() {
         let next = live.get(at + 1).map(|next| (next.header.previous_end, next.header.previous_checksum));
-        checksum = scan(candidate, next, marks, &mut index)?;
+        checksum = replay_segment(candidate, next, marks, &mut index)?;
     }
+
+    // The log must reach the last entry that is known to be committed.
     if let Some(committed) = marks.committed
         && index.last().map(|last| last.index) < Some(committed.index)
     {
@@ -83,10 +87,10 @@ pub(super) fn recover(dir: &Path, marks: &Marks, size: u64) -> Result<Recovered,
         let what = format!("entry {} was committed, but the log ends {found}", committed.index);
         return Err(OpenError::corrupt(path, end, &what));
     }
-    Ok(Recovered { index, spares, misfits, checksum, highest_file })
+    Ok(Recovered { index, spares, wrong_size_spares, checksum, highest_file })
 }
 
-/// The segment files and their numbers.
+/// Returns the segment files and their numbers.
 fn segment_files(dir: &Path) -> Result<Vec<(u64, PathBuf)>, OpenError> {
     let listed = std::fs::read_dir(dir).and_then(Iterator::collect::<io::Result<Vec<_>>>);
     let mut files = Vec::new();
@@ -102,34 +106,40 @@ fn segment_files(dir: &Path) -> Result<Vec<(u64, PathBuf)>, OpenError> {
     Ok(files)
 }
 
-/// The generations in use have no gap, and begin and end where the marks say.
-fn check_generations(dir: &Path, live: &[Candidate], marks: &Marks) -> Result<(), OpenError> {
-    let mut expected = marks.first_generation;
+/// Checks that the reuse counts of the segments in use are consecutive, and cover the range that the marks require.
+fn check_reuse_counts(dir: &Path, live: &[Candidate], marks: &Marks) -> Result<(), OpenError> {
+    let mut expected = marks.first_reuse_count;
     for candidate in live {
-        if candidate.header.brand.generation != expected {
-            return Err(missing(dir, expected));
+        if candidate.header.tag.reuse_count != expected {
+            return Err(missing_segment_error(dir, expected));
         }
         expected += 1;
     }
     let flushed = marks.flushed.0;
-    if flushed >= expected { Err(missing(dir, expected)) } else { Ok(()) }
+    if flushed >= expected { Err(missing_segment_error(dir, expected)) } else { Ok(()) }
 }
 
-fn missing(dir: &Path, generation: u64) -> OpenError {
-    OpenError::corrupt(dir, 0, &format!("the log's segment of generation {generation} is missing"))
+fn missing_segment_error(dir: &Path, reuse_count: u64) -> OpenError {
+    OpenError::corrupt(dir, 0, &format!("the log segment with reuse count {reuse_count} is missing"))
 }
 
-/// Reads one segment into the index. Returns the checksum of its last record.
-fn scan(candidate: &Candidate, next: Option<(u64, u32)>, marks: &Marks, index: &mut Index) -> Result<u32, OpenError> {
+/// Adds the entries of one segment to `index`, and returns the checksum of the segment's last record. `next` is the end
+/// offset and checksum that the following segment expects, or `None` for the newest segment.
+fn replay_segment(
+    candidate: &Candidate,
+    next: Option<(u64, u32)>,
+    marks: &Marks,
+    index: &mut Index,
+) -> Result<u32, OpenError> {
     let Candidate { file, header, checksum } = candidate;
     let path = &file.path;
     // One segment at a time is in memory, 16 MiB by default.
     let bytes = file.read_at(0, header.size as usize).map_err(|error| OpenError::io("read", path, error))?;
-    index.add_segment(file.clone(), header.brand, header.size, START);
+    index.add_segment(file.clone(), header.tag, header.size, START);
     let mut at = START as usize;
     let mut chain = *checksum;
     let mut synced = START as usize;
-    while let Some(parsed) = bytes.get(at..).and_then(|rest| record::parse(rest, header.brand)) {
+    while let Some(parsed) = bytes.get(at..).and_then(|rest| record::parse(rest, header.tag)) {
         if parsed.head.previous != chain {
             break;
         }
@@ -152,18 +162,18 @@ fn scan(candidate: &Candidate, next: Option<(u64, u32)>, marks: &Marks, index: &
     index.set_end(at as u64);
     match next {
         Some(expected) if expected == (at as u64, chain) => Ok(chain),
-        Some(_) => Err(OpenError::corrupt(path, at as u64, "a record is damaged, and the next segment has newer ones")),
+        Some(_) => Err(OpenError::corrupt(path, at as u64, "a record is corrupt, and a newer segment follows")),
         None => {
-            let last = index.last().filter(|_| !index.is_empty()).map(|last| last.index);
-            check_tail(candidate, &bytes, synced.clamp(START as usize, at)..at, last, marks)?;
+            let last = if index.is_empty() { None } else { index.last().map(|last| last.index) };
+            check_and_repair_tail(candidate, &bytes, synced.clamp(START as usize, at)..at, last, marks)?;
             Ok(chain)
         }
     }
 }
 
-/// Decides whether the end of the newest segment is complete, torn or damaged. `unproven`: the last records, which may
-/// not be synced. `last`: the last entry.
-fn check_tail(
+/// Decides whether the end of the newest segment is intact, torn or corrupt, and repairs it if it is torn. `unproven`
+/// covers the final records, which may not have been fsynced. `last` is the index of the last entry.
+fn check_and_repair_tail(
     candidate: &Candidate,
     bytes: &[u8],
     unproven: Range<usize>,
@@ -173,88 +183,97 @@ fn check_tail(
     let Candidate { file, header, .. } = candidate;
     let at = unproven.end;
     let path = &file.path;
-    if marks.flushed.0 == header.brand.generation && marks.flushed.1 > at as u64 {
+
+    // The invalid record is corruption, not a torn write, if the control file or a later record shows that it had been
+    // fsynced.
+    if marks.flushed.0 == header.tag.reuse_count && marks.flushed.1 > at as u64 {
         let what = format!(
-            "a record is damaged or gone that had been synced (the log was synced up to byte {})",
+            "a record that had been synced is corrupt or missing (the log was synced up to byte {})",
             marks.flushed.1
         );
         return Err(OpenError::corrupt(path, at as u64, &what));
     }
-    let behind = behind(bytes, at, header.brand, last);
-    if behind == Behind::Later {
-        return Err(OpenError::corrupt(path, at as u64, "a record is damaged, and good newer ones follow it"));
+    let strays = find_stray_records(bytes, at, header.tag, last);
+    if strays == StrayRecords::Later {
+        return Err(OpenError::corrupt(path, at as u64, "a record is corrupt, and valid newer records follow it"));
     }
-    let mut torn =
-        behind == Behind::SameGroup || record::resembles(bytes.get(at..).unwrap_or_default(), header.brand.generation);
-    // A partly written record may have no generation yet. In a segment that is used for the first time, any other byte
-    // than zero belongs to such a record.
-    torn |= header.brand.generation == 1 && bytes.get(at..).is_some_and(|rest| rest.iter().any(|&byte| byte != 0));
-    let length = bytes.len() as u64;
-    let repaired = (|| {
-        match write_again(file, bytes, unproven) {
-            // Only file systems that copy on write can run out of space here. The node starts all the same.
-            Err(error) if is_no_space(&error) => {
-                log::warn!("{}: there is no space to write the last records again: {error}", path.display());
-            }
-            written => written?,
-        }
-        if torn || length < header.size {
-            if torn {
-                log::warn!(
-                    "{}: the last write was torn by a crash at byte {at}; it had not been acknowledged and is removed",
-                    path.display()
-                );
-            }
-            file.zero(at as u64, header.size)?;
-        }
-        // Records of a killed process may not be on disk yet.
-        file.sync()
-    })();
-    repaired.map_err(|error| OpenError::io("repair", path, error))
+
+    // Otherwise, any trace of a record after the end of the log is a torn write.
+    let mut torn = strays == StrayRecords::SameGroup
+        || record::starts_like_record(bytes.get(at..).unwrap_or_default(), header.tag.reuse_count);
+    // A partly written record may lack its reuse count, and so escape the checks above. The log's very first segment
+    // started out zeroed, so there any nonzero byte after the end is a torn write.
+    torn |= header.tag.reuse_count == 1 && bytes.get(at..).is_some_and(|rest| rest.iter().any(|&byte| byte != 0));
+    repair_tail(candidate, bytes, unproven, torn).map_err(|error| OpenError::io("repair", path, error))
 }
 
-/// Good records after the end of the log.
+/// Makes the records in the byte range `unproven` durable. If `torn` is set, also erases the partial write after them.
+fn repair_tail(candidate: &Candidate, bytes: &[u8], unproven: Range<usize>, torn: bool) -> io::Result<()> {
+    let Candidate { file, header, .. } = candidate;
+    let at = unproven.end;
+    let path = file.path.display();
+    match rewrite_header_and_records(file, bytes, unproven) {
+        // Only copy-on-write file systems can run out of space on an overwrite. The node starts anyway.
+        Err(error) if is_no_space(&error) => log::warn!("{path}: no space to rewrite the last records: {error}"),
+        written => written?,
+    }
+    if torn {
+        log::warn!(
+            "{path}: the last write was torn by a crash at byte {at}; it had not been acknowledged and is removed"
+        );
+    }
+    if torn || (bytes.len() as u64) < header.size {
+        file.zero(at as u64, header.size)?;
+    }
+    // The records of a killed process may still be only in the page cache.
+    file.sync()
+}
+
+/// The valid records, if any, that lie beyond the end of the log.
 #[derive(Debug, PartialEq, Eq)]
-enum Behind {
+enum StrayRecords {
     Nothing,
-    /// They were written together with the bad record, or in its place.
+    /// There are valid records, but they were written before the invalid record was fsynced, so they may be part of a
+    /// torn write.
     SameGroup,
-    /// A good record was written after the bad record had been synced.
+    /// A valid record was written after the invalid record had been fsynced.
     Later,
 }
 
-/// Looks for good records after `at`. In a segment without a salt, a client's old value may look like many records. So
-/// records that no writer would have written are skipped, and the number of bytes that are summed is bounded.
-fn behind(bytes: &[u8], at: usize, brand: Brand, last: Option<u64>) -> Behind {
-    /// Records do not overlap, so together they are no longer than the segment. The rest is for damaged ones with a
-    /// wrong length.
+/// Searches for valid records after `at`. In an unsalted segment, an old client value may look like many records, so
+/// this skips implausible headers and limits how many bytes it checksums.
+fn find_stray_records(bytes: &[u8], at: usize, tag: SegmentTag, last: Option<u64>) -> StrayRecords {
+    /// How many times the segment's size the search may checksum. Real records do not overlap, so they need a factor of
+    /// 1. The rest is a margin for corrupt length fields.
     const OVERLAP: usize = 4;
     let mut left = OVERLAP * bytes.len();
-    let mut found = Behind::Nothing;
+    let mut found = StrayRecords::Nothing;
     for stray in (at + ALIGN..bytes.len()).step_by(ALIGN) {
-        let Some((head, length)) = record::claim(&bytes[stray..], brand) else { continue };
+        let Some((head, length)) = record::parse_header_unverified(&bytes[stray..], tag) else { continue };
         let synced = head.synced as usize;
-        // Each record adds one entry at most. There is no lower bound, since a damaged truncation may lie between.
+        // Compute the highest plausible index at this offset: each record in between adds at most one entry. There is
+        // no lower bound, because the invalid record may be a truncation.
         let highest = last.map_or(u64::MAX, |last| last.saturating_add(1 + ((stray - at) / record::HEADER) as u64));
         if !(START as usize..=stray).contains(&synced) || head.index > highest {
             continue;
         }
-        // These bytes are not records. The marks still say what the log must contain.
+        // Stop when the checksum budget is used up, which real records cannot cause. The positions in the control file
+        // still detect lost entries.
         let Some(rest) = left.checked_sub(record::HEADER + length) else { break };
         left = rest;
-        if record::parse(&bytes[stray..], brand).is_some() {
+        if record::parse(&bytes[stray..], tag).is_some() {
             if synced > at {
-                return Behind::Later;
+                return StrayRecords::Later;
             }
-            found = Behind::SameGroup;
+            found = StrayRecords::SameGroup;
         }
     }
     found
 }
 
-/// Writes the header and these records again, so that the next sync includes them.
-fn write_again(file: &LogFile, bytes: &[u8], records: Range<usize>) -> io::Result<()> {
-    /// 1 MiB at a time, since a record may have a thousand times that.
+/// Rewrites the segment header and the byte range `records`, so that the next fsync is certain to write them to disk.
+fn rewrite_header_and_records(file: &LogFile, bytes: &[u8], records: Range<usize>) -> io::Result<()> {
+    /// Write in pieces, because a record can be up to 1 GiB.
     const PIECE: usize = 1 << 20;
     file.write_at(bytes.get(..segment::HEADER).unwrap_or_default(), 0)?;
     let start = records.start;
@@ -278,7 +297,7 @@ mod tests {
         for (number, records) in [start..start, 5_000..5_008, 5_000..long].into_iter().enumerate() {
             let file = LogFile::create(&dir.path().join(number.to_string())).unwrap();
             file.zero(0, bytes.len() as u64).unwrap();
-            write_again(&file, &bytes, records.clone()).unwrap();
+            rewrite_header_and_records(&file, &bytes, records.clone()).unwrap();
             let mut expected = vec![0; bytes.len()];
             for written in [0..segment::HEADER, records] {
                 expected[written.clone()].copy_from_slice(&bytes[written]);
@@ -288,11 +307,11 @@ mod tests {
     }
 
     /// Bytes after an end: lures that look like long records, then a good record of a later group.
-    fn baited(lures: usize, brand: Brand) -> Vec<u8> {
-        let head = RecordHeader { kind: Kind::Entry, brand, index: 1, term: 1, previous: 0, synced: START as u32 + 8 };
+    fn baited(lures: usize, tag: SegmentTag) -> Vec<u8> {
+        let head = RecordHeader { kind: Kind::Entry, tag, index: 1, term: 1, previous: 0, synced: START as u32 + 8 };
         let mut bytes = vec![0; START as usize + 8];
         for _ in 0..lures {
-            record::encode(&RecordHeader { brand: Brand { salt: 0, ..brand }, ..head }, &[], &mut bytes);
+            record::encode(&RecordHeader { tag: SegmentTag { salt: 0, ..tag }, ..head }, &[], &mut bytes);
         }
         record::encode(&head, b"good", &mut bytes);
         let end = bytes.len();
@@ -306,26 +325,29 @@ mod tests {
     #[test]
     fn forged_long_records_cost_little_time() {
         let look = |lures, salt| {
-            let brand = Brand { generation: 5, salt };
-            behind(&baited(lures, brand), START as usize, brand, Some(0))
+            let tag = SegmentTag { reuse_count: 5, salt };
+            find_stray_records(&baited(lures, tag), START as usize, tag, Some(0))
         };
-        assert_eq!((look(0, 0), look(0, 9)), (Behind::Later, Behind::Later));
-        assert_eq!((look(5, 0), look(5, 9)), (Behind::Later, Behind::Later));
+        assert_eq!((look(0, 0), look(0, 9)), (StrayRecords::Later, StrayRecords::Later));
+        assert_eq!((look(5, 0), look(5, 9)), (StrayRecords::Later, StrayRecords::Later));
         // All of them would be 20,000 times half a megabyte.
-        assert_eq!((look(20_000, 0), look(20_000, 9)), (Behind::Nothing, Behind::Later));
+        assert_eq!((look(20_000, 0), look(20_000, 9)), (StrayRecords::Nothing, StrayRecords::Later));
     }
 
     #[test]
     fn records_with_impossible_indices_are_skipped() {
-        let brand = Brand { generation: 5, salt: 0 };
+        let tag = SegmentTag { reuse_count: 5, salt: 0 };
         let with = |index, last| {
             let mut bytes = vec![0; START as usize + 2 * record::HEADER];
-            let head = RecordHeader { kind: Kind::Entry, brand, index, term: 1, previous: 0, synced: START as u32 + 8 };
+            let head = RecordHeader { kind: Kind::Entry, tag, index, term: 1, previous: 0, synced: START as u32 + 8 };
             record::encode(&head, b"good", &mut bytes);
-            behind(&bytes, START as usize, brand, last)
+            find_stray_records(&bytes, START as usize, tag, last)
         };
         // Two records may lie between, with the entries 11 and 12, or a truncation.
-        assert_eq!([13, 10, 1].map(|index| with(index, Some(10))), [Behind::Later, Behind::Later, Behind::Later]);
-        assert_eq!((with(14, Some(10)), with(14, None)), (Behind::Nothing, Behind::Later));
+        assert_eq!(
+            [13, 10, 1].map(|index| with(index, Some(10))),
+            [StrayRecords::Later, StrayRecords::Later, StrayRecords::Later]
+        );
+        assert_eq!((with(14, Some(10)), with(14, None)), (StrayRecords::Nothing, StrayRecords::Later));
     }
 }

@@ -1,32 +1,34 @@
-//! The header of a segment, as bytes.
+//! The on-disk format of a segment header.
 //!
 //! ```text
 //!  0  8    "MUSTRLOG"
 //!  8  u16  format version: 2, or 1 without a salt
 //! 10  u16  zero
 //! 12  u32  checksum (CRC-32) of the header without these four bytes
-//! 16  u64  generation: 1 for the first segment in use, one more for each next use; 0: never used
+//! 16  u64  reuse count: 1 for the first segment of the log, and one more for each later one; 0: never used
 //! 24  u64  size of the file
-//! 32  u64  end of the records of the generation before; 0 if there is none
+//! 32  u64  end of the records of the previous segment; 0 if there is none
 //! 40  u32  checksum of its last record (of its header if it has none)
 //! 44  u64  salt: random for each use, not 0, below 2^56; every record of this use has it (version 1: zero)
 //! 52  12   zero
 //! ```
 //!
-//! Magic, version and checksum keep their places in every later version.
+//! The magic, the version and the checksum keep their offsets in all future versions.
 
-use super::record::{Brand, SALT_BITS, u32_at, u64_at};
+use super::record::{SALT_BITS, SegmentTag, u32_at, u64_at};
 
 /// Bytes of the header.
 pub(super) const HEADER: usize = 64;
 
-/// Records begin here. The header has a block of its own, so that no sync of records rewrites it.
+/// The file offset of the first record. The header has its own disk block, so writing records never rewrites the
+/// header.
 pub(super) const START: u64 = 4096;
 
 /// The format that this release writes.
 const VERSION: u16 = 2;
 
-/// Written by releases up to 2.3. Their newest segment is continued in this format.
+/// The format version without a salt, written by releases up to 2.3. If the newest segment has this version, appends to
+/// that segment keep using it.
 const UNSALTED: u16 = 1;
 
 const MAGIC: &[u8; 8] = b"MUSTRLOG";
@@ -34,13 +36,13 @@ const MAGIC: &[u8; 8] = b"MUSTRLOG";
 /// A parsed header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Header {
-    pub(super) brand: Brand,
+    pub(super) tag: SegmentTag,
     pub(super) size: u64,
     pub(super) previous_end: u64,
     pub(super) previous_checksum: u32,
 }
 
-/// The start of a segment file.
+/// What the first bytes of a segment file turned out to contain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SegmentStart {
     /// A header and its checksum.
@@ -54,17 +56,17 @@ pub(super) enum SegmentStart {
 }
 
 impl Header {
-    /// The header and its checksum. Without a salt it is of version 1.
+    /// Encodes the header, as version 1 if it has no salt. Also returns its checksum.
     pub(super) fn encode(&self) -> ([u8; HEADER], u32) {
         let mut bytes = [0; HEADER];
         bytes[..8].copy_from_slice(MAGIC);
-        let version = if self.brand.salt == 0 { UNSALTED } else { VERSION };
+        let version = if self.tag.salt == 0 { UNSALTED } else { VERSION };
         bytes[8..10].copy_from_slice(&version.to_le_bytes());
-        bytes[16..24].copy_from_slice(&self.brand.generation.to_le_bytes());
+        bytes[16..24].copy_from_slice(&self.tag.reuse_count.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.size.to_le_bytes());
         bytes[32..40].copy_from_slice(&self.previous_end.to_le_bytes());
         bytes[40..44].copy_from_slice(&self.previous_checksum.to_le_bytes());
-        bytes[44..52].copy_from_slice(&self.brand.salt.to_le_bytes());
+        bytes[44..52].copy_from_slice(&self.tag.salt.to_le_bytes());
         let checksum = checksum(&bytes);
         bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
         (bytes, checksum)
@@ -89,7 +91,7 @@ impl Header {
             newer => return SegmentStart::Newer(newer),
         };
         let header = Self {
-            brand: Brand { generation: u64_at(bytes, 16), salt },
+            tag: SegmentTag { reuse_count: u64_at(bytes, 16), salt },
             size: u64_at(bytes, 24),
             previous_end: u64_at(bytes, 32),
             previous_checksum: u32_at(bytes, 40),
@@ -98,7 +100,7 @@ impl Header {
     }
 }
 
-/// The checksum of a header that stores it at byte 12.
+/// Returns the checksum of a header that stores it at byte 12.
 pub(super) fn checksum(bytes: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&bytes[..12]);
@@ -111,13 +113,13 @@ mod tests {
     use super::*;
 
     const HEADER_OF_NOTHING: Header =
-        Header { brand: Brand { generation: 1, salt: 9 }, size: 0, previous_end: 0, previous_checksum: 0 };
+        Header { tag: SegmentTag { reuse_count: 1, salt: 9 }, size: 0, previous_end: 0, previous_checksum: 0 };
 
     #[test]
     fn a_flipped_bit_in_a_header_is_found() {
         for (salt, version) in [(0, 1), (1, 2), (u64::MAX >> 8, 2)] {
-            let brand = Brand { generation: 5, salt };
-            let header = Header { brand, size: 1 << 20, previous_end: 8192, previous_checksum: 17 };
+            let tag = SegmentTag { reuse_count: 5, salt };
+            let header = Header { tag, size: 1 << 20, previous_end: 8192, previous_checksum: 17 };
             let (bytes, checksum) = header.encode();
             assert_eq!(bytes[8], version);
             assert_eq!(Header::parse(&bytes), SegmentStart::Header(header, checksum));

@@ -1,4 +1,4 @@
-//! The log in a simulated world. The writer is a task, since threads would bring their own chance. A power failure
+//! The log driver for the simulation. The writer is a task, because threads would be nondeterministic. A power failure
 //! loses unsynced writes. Segments are created on demand, and the disk is never full.
 
 use std::io;
@@ -14,38 +14,37 @@ use super::LogShared;
 use super::spares::Spares;
 use super::writer::{Job, Writer};
 
-/// The longest write and sync, in milliseconds: a slow disk, so that much can happen meanwhile.
+/// The maximum duration of a write and its fsync, in milliseconds. The disk is slow, to widen race windows.
 const SLOWEST_SYNC: u64 = 8;
 
 /// Wakes the writer.
 #[derive(Default)]
-pub(super) struct Bell {
+pub(super) struct WriterSignal {
     task: tokio::sync::Notify,
-    /// The writer, where there are no tasks, as in a command for a stopped node. It then runs in the thread that wakes
-    /// it.
+    /// Holds the writer when there is no runtime, as in an offline command. It then runs on the thread that wakes it.
     at_once: Mutex<Option<Writer>>,
 }
 
-impl std::fmt::Debug for Bell {
+impl std::fmt::Debug for WriterSignal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Bell")
+        f.write_str("WriterSignal")
     }
 }
 
-impl Bell {
+impl WriterSignal {
     fn at_once(&self) -> MutexGuard<'_, Option<Writer>> {
         self.at_once.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Wakes it.
+    /// Wakes the writer.
     pub(super) fn notify_one(&self) {
         let mut at_once = self.at_once();
         let Some(writer) = at_once.as_mut() else { return self.task.notify_one() };
         let shared = writer.shared.clone();
         let state = shared.state.lock();
         let closed = state.closed;
-        writer.turn(state);
-        // The writer owns the bell, so it is dropped after the lock.
+        writer.run_batch(state);
+        // The writer owns this signal, so release the lock before dropping the writer.
         let ended = if closed { at_once.take() } else { None };
         drop(at_once);
         drop(ended);
@@ -71,7 +70,7 @@ async fn run(mut writer: Writer) {
         wait_for_slow_disk(&shared).await;
         let state = shared.state.lock();
         let idle = state.queue.is_empty() && !state.committed_changed && !state.closed;
-        if !idle && !writer.turn(state) {
+        if !idle && !writer.run_batch(state) {
             return;
         }
     }
@@ -85,38 +84,38 @@ async fn wait_for_slow_disk(shared: &LogShared) {
         tokio::time::sleep(delay).await;
         syncs += 1;
     }
-    // On a real machine, the canary measures this.
+    // Report the fsync latency. Outside the simulation, the canary thread measures it.
     shared.spares.disk.update(|measured| measured.sync_time = delay);
 }
 
-/// The syncs that these jobs need: one for all records, and two for each change of the control file.
+/// Returns the syncs that these jobs need: one for all records, and two for each change of the control file.
 fn count_syncs(jobs: &[Job]) -> u32 {
     let is_record = |job: &Job| matches!(job, Job::Append(..) | Job::Truncate(..));
     let controls = jobs.iter().filter(|job| !is_record(job)).count() as u32;
     u32::from(jobs.iter().any(is_record)) + 2 * controls
 }
 
-/// A power failure can strike during a write: waiting records are written in part, and not synced.
+/// Simulates a power failure during a write: the queued records are partly written, and not fsynced.
 impl Drop for Writer {
     fn drop(&mut self) {
         if disk::is_lost() {
             let shared = self.shared.clone();
             let state = shared.state.lock();
-            self.turn(state);
+            self.run_batch(state);
         }
     }
 }
 
-/// Creates a segment if none is ready. False: the power failed.
-pub(super) fn prepares(spares: &Spares) -> bool {
+/// Creates a spare segment if none is ready. Returns false if the simulated power has failed.
+pub(super) fn can_create_segments(spares: &Spares) -> bool {
     if !disk::is_lost() {
-        spares.refill();
-        while spares.sweep() {}
+        spares.preallocate_if_empty();
+        while spares.delete_one_surplus_segment() {}
     }
     !disk::is_lost()
 }
 
-/// The free space of a simulated disk. That of the real one would change with what other programs store.
+/// Returns a constant, because the free space of the real disk would make runs nondeterministic.
 pub(in crate::storage) fn free_bytes(_: &Path) -> Option<u64> {
     Some(disk::FREE_BYTES)
 }
@@ -131,7 +130,7 @@ impl Unsynced {
     }
 
     /// Called before each write.
-    pub(super) fn writes(
+    pub(super) fn before_write(
         &self,
         offset: u64,
         length: usize,
@@ -145,8 +144,8 @@ impl Unsynced {
         self.journal().synced()
     }
 
-    /// Called when the file is closed. After a power failure, it takes back unsynced writes.
-    pub(super) fn dropped(&self, write: impl FnMut(u64, &[u8])) {
+    /// Called when the file is closed. Rolls back unsynced writes after a power failure.
+    pub(super) fn on_close(&self, write: impl FnMut(u64, &[u8])) {
         if disk::is_lost() {
             self.journal().fails(write);
         }

@@ -1,7 +1,7 @@
-//! Segments that are ready for use: new ones, filled with zeros by a thread of their own, and recycled ones.
+//! The pool of spare segments: recycled ones, and new ones that a background thread fills with zeros.
 //!
-//! One segment is always created ahead. So the writer never waits for the zeros, and a full disk is noticed while votes
-//! and changes of the membership still have a segment to go to.
+//! One segment is always preallocated. The writer therefore never waits for zeroing, and a full disk is detected while
+//! there is still a segment for votes and membership changes.
 
 use std::io::ErrorKind;
 use std::path::PathBuf;
@@ -15,14 +15,14 @@ use super::driver::{self, free_bytes};
 use super::file::{LogFile, sync_dir};
 use crate::storage::disk::{DiskMonitor, DiskSpace, DiskUser};
 
-/// Recycled segments that are kept: as many as a usual purge frees, and one more, so that a steady load needs no new
-/// ones. The rest is deleted, so that a log that was long gives its space back.
+/// The number of recycled segments to keep: one more than a typical purge frees, so that a steady load needs no new
+/// segments. The rest are deleted to return their space.
 const KEPT: usize = 5;
 
 /// Time between two measurements of the free space, and between two attempts to create a segment.
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// The pool.
+/// The spare segments of one log.
 #[derive(Debug)]
 pub(super) struct Spares {
     dir: PathBuf,
@@ -40,7 +40,7 @@ pub(super) struct Spares {
 #[derive(Debug, Default)]
 struct Pool {
     ready: Vec<Arc<LogFile>>,
-    /// Segments to delete. The next start deletes those that this process leaves.
+    /// Segments that are waiting to be deleted. Any that remain at exit are deleted after the next start.
     surplus: Vec<Arc<LogFile>>,
     /// The number of the newest file.
     highest_file: u64,
@@ -77,9 +77,9 @@ impl Spares {
         this
     }
 
-    /// Takes a segment, and waits for one while the disk is full. `None`: the log closes, and there is still no space.
+    /// Takes a segment, waiting while the disk is full. Returns `None` if the log is closed before there is space.
     pub(super) fn take(&self) -> Option<Arc<LogFile>> {
-        if !driver::prepares(self) {
+        if !driver::can_create_segments(self) {
             return None;
         }
         let mut pool = self.pool.lock();
@@ -96,12 +96,12 @@ impl Spares {
     }
 
     /// Creates a segment for a record that is longer than a usual segment. Waits like [`Self::take`].
-    pub(super) fn take_large(&self, size: u64) -> Option<Arc<LogFile>> {
-        if !driver::prepares(self) {
+    pub(super) fn create_oversized_segment(&self, size: u64) -> Option<Arc<LogFile>> {
+        if !driver::can_create_segments(self) {
             return None;
         }
         loop {
-            match self.create(size) {
+            match self.create_segment_file(size) {
                 Ok(file) => return Some(Arc::new(file)),
                 Err(error) => {
                     log::error!("{}: cannot create a segment of {size} bytes: {error}", self.dir.display());
@@ -116,10 +116,11 @@ impl Spares {
         }
     }
 
-    /// Takes back a segment whose entries were all purged.
-    pub(super) fn give_back(&self, file: Arc<LogFile>, size: u64) {
+    /// Returns a fully purged segment to the pool, or queues it for deletion if the pool is full or its size is
+    /// unusual.
+    pub(super) fn recycle(&self, file: Arc<LogFile>, size: u64) {
         let mut pool = self.pool.lock();
-        let is_kept = size == self.size && pool.ready.len() < self.kept();
+        let is_kept = size == self.size && pool.ready.len() < self.max_spare_count();
         if is_kept {
             pool.ready.push(file);
         } else {
@@ -129,18 +130,18 @@ impl Spares {
         self.changed.notify_all();
     }
 
-    /// Deletes one surplus segment, if there is one. The writer does not do this itself: each takes some 10 ms, and
-    /// votes would wait for hundreds of them. The lock is not held meanwhile, so a disk that hangs does not block
-    /// [`Self::count`].
-    pub(super) fn sweep(&self) -> bool {
+    /// Deletes one surplus segment, if there is any. The writer leaves this to the background thread, because a
+    /// deletion takes about 10 ms, and a vote could have to wait for hundreds of them. The lock is released during the
+    /// deletion, so that a hung disk does not block [`Self::count`].
+    pub(super) fn delete_one_surplus_segment(&self) -> bool {
         let (file, is_last) = {
             let mut pool = self.pool.lock();
             (pool.surplus.pop(), pool.surplus.is_empty())
         };
         let Some(file) = file else { return false };
-        remove(&file);
+        delete_segment_file(&file);
         drop(file);
-        // Some file systems free the space only with this.
+        // Some file systems free the space only after an fsync of the directory.
         if is_last && let Err(error) = sync_dir(&self.dir) {
             log::warn!("{}: cannot sync: {error}", self.dir.display());
         }
@@ -152,7 +153,7 @@ impl Spares {
         self.pool.lock().ready.len() as u64
     }
 
-    /// From now on the writer gives up where it would wait for free space.
+    /// Makes the writer fail instead of waiting for disk space.
     pub(super) fn close(&self) {
         self.pool.lock().closing = true;
         self.changed.notify_all();
@@ -168,12 +169,12 @@ impl Spares {
         self.changed.notify_all();
     }
 
-    /// Creates segments ahead and measures the free space, until stopped.
+    /// Preallocates segments and measures the free space until [`Self::stop`] is called.
     #[cfg_attr(simulated, expect(dead_code, reason = "there are no threads"))]
     pub(super) fn run(&self) {
         loop {
-            self.refill();
-            let swept = self.sweep();
+            self.preallocate_if_empty();
+            let swept = self.delete_one_surplus_segment();
             let mut pool = self.pool.lock();
             if pool.stopped {
                 return;
@@ -186,15 +187,17 @@ impl Spares {
     }
 
     /// Creates a segment if none is ready, and measures the free space.
-    pub(super) fn refill(&self) {
+    pub(super) fn preallocate_if_empty(&self) {
         let is_needed = self.pool.lock().ready.is_empty();
-        // The reserve belongs to the state engine. Once that finds no space for what it holds in memory, it has to be
-        // opened again.
+        // Create a segment only if the disk reserve stays free. The state engine needs that space, because it must be
+        // reopened if a memtable flush runs out of space.
         let has_space = free_bytes(&self.dir).is_none_or(|free| free >= self.disk.reserve().saturating_add(self.size));
-        let created = match is_needed {
-            true if has_space => self.create(self.size).map(Some),
-            true => Err(ErrorKind::StorageFull.into()),
-            false => Ok(None),
+        let created = if !is_needed {
+            Ok(None)
+        } else if has_space {
+            self.create_segment_file(self.size).map(Some)
+        } else {
+            Err(ErrorKind::StorageFull.into())
         };
         let mut pool = self.pool.lock();
         let was_blocked = std::mem::replace(&mut pool.blocked, created.is_err());
@@ -205,7 +208,7 @@ impl Spares {
             }
             Err(_) => {}
         }
-        let kept = self.kept().min(pool.ready.len());
+        let kept = self.max_spare_count().min(pool.ready.len());
         let surplus = pool.ready.split_off(kept);
         pool.surplus.extend(surplus);
         drop(pool);
@@ -213,7 +216,7 @@ impl Spares {
         self.changed.notify_all();
     }
 
-    /// Publishes what is free and what the log needs.
+    /// Publishes the free space and the space that the log needs.
     pub(super) fn measure(&self) {
         let free = free_bytes(&self.dir);
         let pool = self.pool.lock();
@@ -227,17 +230,17 @@ impl Spares {
         });
     }
 
-    /// The disk counts as full until the next measurement.
+    /// Marks the disk as full until the next measurement.
     pub(super) fn note_failed_write(&self) {
         self.disk.update(|measured| measured.needs(self.user).write_failed = true);
     }
 
-    /// A full disk needs the space of all spare segments but one.
-    fn kept(&self) -> usize {
+    /// Returns how many spare segments to keep. A full disk keeps only one.
+    fn max_spare_count(&self) -> usize {
         if self.disk.state().space == DiskSpace::Ok { KEPT } else { 1 }
     }
 
-    fn create(&self, size: u64) -> std::io::Result<LogFile> {
+    fn create_segment_file(&self, size: u64) -> std::io::Result<LogFile> {
         let number = {
             let mut pool = self.pool.lock();
             pool.highest_file += 1;
@@ -251,12 +254,12 @@ impl Spares {
             file.faults = self.faults.clone();
         }
         self.written.fetch_add(size, Ordering::Relaxed);
-        file.zero(0, size).and_then(|()| sync_dir(&self.dir)).inspect_err(|_| remove(&file))?;
+        file.zero(0, size).and_then(|()| sync_dir(&self.dir)).inspect_err(|_| delete_segment_file(&file))?;
         Ok(file)
     }
 }
 
-fn remove(file: &LogFile) {
+fn delete_segment_file(file: &LogFile) {
     if let Err(error) = std::fs::remove_file(&file.path) {
         log::warn!("{}: cannot delete: {error}", file.path.display());
     }
@@ -272,10 +275,10 @@ mod tests {
         let ready = Arc::new(LogFile::create(&dir.path().join("0000000001.seg")).unwrap());
         // No disk has space for another one of that size.
         let spares = Spares::new(dir.path().to_owned(), 1 << 60, Arc::default(), DiskUser::Kv, vec![ready], 1);
-        spares.refill();
+        spares.preallocate_if_empty();
         assert_eq!(spares.disk.state().space, DiskSpace::Ok, "one is ready");
         spares.take().unwrap();
-        spares.refill();
+        spares.preallocate_if_empty();
         assert_eq!(spares.disk.state().space, DiskSpace::Low);
     }
 
@@ -285,10 +288,10 @@ mod tests {
         let spares = Spares::new(dir.path().to_owned(), 1 << 20, Arc::default(), DiskUser::Kv, Vec::new(), 0);
         let paths: Vec<_> = (1..=9).map(|number| dir.path().join(format!("{number:010}.seg"))).collect();
         for path in &paths {
-            spares.give_back(Arc::new(LogFile::create(path).unwrap()), 1 << 20);
+            spares.recycle(Arc::new(LogFile::create(path).unwrap()), 1 << 20);
         }
         assert!(paths.iter().all(|path| path.exists()), "the writer waits for no disk here");
-        while spares.sweep() {}
+        while spares.delete_one_surplus_segment() {}
         assert_eq!(paths.iter().filter(|path| path.exists()).count(), KEPT);
     }
 }

@@ -1,5 +1,5 @@
-//! Brings merged records to the disk: first into the log, then into the engine. Records that arrive during a sync form the
-//! next batch.
+//! Persists merged records: first to the write-ahead log, then to the engine. Records that arrive during an fsync form
+//! the next batch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,18 +10,19 @@ use muster_cluster::world::spawn_blocking;
 use muster_ring_core::Record;
 use tokio::sync::{mpsc, oneshot};
 
-use super::rows::{list_rows, listed};
-use super::{Failure, RingKey, StoreShared, closed, failed};
+use super::rows::{index_rows, live_key_row_name};
+use super::{Failure, RingKey, StoreShared, ring_closed_error, to_io_error};
 use crate::storage::log::Record as LogEntry;
 use crate::storage::state::{APPLIED, Applied, Engine, StateError, applied};
 use crate::storage::{Position, in_place};
 
-/// 1 MiB: at a start, the log is applied in parts of this size.
-const REPLAYED: u64 = 1 << 20;
-/// 32 MiB: a longer log is shortened.
-const LONG: u64 = 32 << 20;
+/// On startup, the log is replayed in chunks of this size.
+const REPLAY_BYTES: u64 = 1 << 20;
+/// The log is purged once it exceeds this size.
+const MAX_LOG_BYTES: u64 = 32 << 20;
 
-/// 1 MiB: after a larger batch, the free space is measured at once, because the next writes are admitted by it.
+/// After a batch of this size, the free space is measured immediately, because it decides whether the next writes are
+/// admitted.
 const MEASURED_BYTES: usize = 1 << 20;
 
 /// Records that are synced together.
@@ -43,14 +44,15 @@ impl Batch {
 pub(super) struct Merged {
     entry: LogEntry,
     key: RingKey,
-    /// `None`: the key is forgotten.
+    /// The encoded record to store in the engine, or `None` to remove the record.
     row: Option<Bytes>,
-    /// The changed rows of the lists, in order; `None`: removed.
+    /// The changes to the index rows, in order. `None` removes a row.
     lists: Vec<(Vec<u8>, Option<Bytes>)>,
 }
 
 impl Merged {
-    /// `before` has the [`list_rows`] of the previous record.
+    /// Encodes `record` as the log entry number `index` and as engine rows. `before` holds the [`index_rows`] of the
+    /// key's previous record, so that outdated ones can be removed.
     pub(super) fn encode(
         index: u64,
         key: RingKey,
@@ -58,12 +60,12 @@ impl Merged {
         before: Vec<(Vec<u8>, Bytes)>,
     ) -> Result<Self, StateError> {
         let mut payload = Vec::with_capacity(key.0.len() + record.size() + 16);
-        postcard::to_io(&key.0, &mut payload).map_err(failed)?;
+        postcard::to_io(&key.0, &mut payload).map_err(to_io_error)?;
         let start = payload.len();
-        postcard::to_io(record, &mut payload).map_err(failed)?;
+        postcard::to_io(record, &mut payload).map_err(to_io_error)?;
         let entry = LogEntry { position: Position { term: 0, index }, payload: payload.into() };
         let is_kept = *record != Record::default();
-        let after = list_rows(&key, record);
+        let after = index_rows(&key, record);
         let mut lists = Vec::new();
         if after != before {
             lists.extend(before.into_iter().map(|(row, _)| (row, None)));
@@ -83,33 +85,35 @@ pub(super) async fn run(shared: Arc<StoreShared>, mut woken: mpsc::Receiver<()>)
             std::mem::take(&mut waiting.batch)
         };
         if result.is_ok() && !batch.records.is_empty() {
-            result = shared.write(&batch.records).await;
+            result = shared.log_and_commit(&batch.records).await;
         }
         if batch.bytes >= MEASURED_BYTES {
             in_place(|| shared.log.measure_disk());
         }
         shared.waiting.lock().writing_bytes = 0;
         if let Err(error) = &result {
-            let is_full = shared.generation.engine().is_ok_and(Engine::ran_out);
+            let is_full = shared.generation.engine().is_ok_and(Engine::ran_out_of_space);
             let _: Result<_, _> = shared.failure.set(Failure { error: error.clone(), is_full });
         }
         for waiter in batch.waiters {
             let _: Result<_, _> = waiter.send(result.clone());
         }
-        shared.shorten();
+        shared.purge_log_if_long();
     }
 }
 
 impl StoreShared {
-    async fn write(&self, records: &[Merged]) -> Result<(), StateError> {
+    async fn log_and_commit(&self, records: &[Merged]) -> Result<(), StateError> {
         let (done, synced) = oneshot::channel();
         let entries = records.iter().map(|merged| merged.entry.clone()).collect();
-        self.log.append(entries, Box::new(move |result| drop(done.send(result)))).map_err(failed)?;
-        synced.await.map_err(|_| closed())?.map_err(failed)?;
+        self.log.append(entries, Box::new(move |result| drop(done.send(result)))).map_err(to_io_error)?;
+        synced.await.map_err(|_| ring_closed_error())?.map_err(to_io_error)?;
         let engine = self.generation.engine()?;
-        let has_large_row = records.iter().flat_map(|merged| &merged.row).any(|row| engine.values().takes(row.len()));
-        // `in_place` moves other tasks to another thread, which costs more than a commit that does not block.
-        if engine.is_calm() && !has_large_row && !self.committing.is_locked() {
+        let has_large_row =
+            records.iter().flat_map(|merged| &merged.row).any(|row| engine.values().should_store(row.len()));
+        // Commit directly if that cannot block, because `in_place` moves other tasks to another thread, which costs
+        // more than such a commit.
+        if engine.will_not_block() && !has_large_row && !self.committing.is_locked() {
             self.commit(records)?;
         } else {
             in_place(|| self.commit(records))?;
@@ -123,20 +127,21 @@ impl StoreShared {
         Ok(())
     }
 
-    /// Applies the entries that the engine lacks after a crash, and notes the writes of all entries as recent.
+    /// Replays the log at startup: applies the entries that the engine lost in a crash, and adds the writes of all
+    /// entries to the table of recent writes that detects retries.
     pub(super) fn replay(&self) -> Result<(), StateError> {
         let after = |position: Option<Position>| position.map_or(0, |position| position.index + 1);
         let applied = applied(&self.generation)?.position;
         let bounds = self.log.bounds();
-        let corrupt = |what| StateError(format!("{}: {what}", self.dir.join("log").display()));
+        let corrupt = |reason: &str| StateError::InvalidData { path: self.dir.join("log"), reason: reason.to_owned() };
         if !(after(bounds.purged)..=after(bounds.last)).contains(&after(applied)) {
             return Err(corrupt("the log does not continue the state"));
         }
-        self.generation.engine()?.begin_at(applied);
+        self.generation.engine()?.set_initial_position(applied);
         let mut waiting = self.waiting.lock();
         waiting.next = after(bounds.purged);
         while waiting.next < after(bounds.last) {
-            let entries = self.log.read(waiting.next, after(bounds.last), REPLAYED).map_err(failed)?;
+            let entries = self.log.read(waiting.next, after(bounds.last), REPLAY_BYTES).map_err(to_io_error)?;
             waiting.next = entries.last().ok_or_else(|| corrupt("an entry is missing"))?.position.index + 1;
             let mut records = Vec::new();
             for LogEntry { position, payload } in entries {
@@ -145,8 +150,9 @@ impl StoreShared {
                 waiting.recent.note(&record, self.recalls_since.elapsed());
                 if position.index >= after(applied) {
                     let key = RingKey(key);
-                    // The previous record may have been listed. A sweep removes its other rows.
-                    let before = vec![(listed(key.key()), Bytes::new())];
+                    // The previous record is unknown, so assume that it had a live-key index row. A later sweep removes
+                    // any tombstone or expiry index rows that it had.
+                    let before = vec![(live_key_row_name(key.key()), Bytes::new())];
                     records.push(Merged::encode(position.index, key, &record, before)?);
                 }
             }
@@ -155,7 +161,7 @@ impl StoreShared {
         Ok(())
     }
 
-    /// The last record of a key contains all earlier ones.
+    /// Writes a batch to the engine. The last record of a key wins, because it includes all earlier ones.
     fn commit(&self, records: &[Merged]) -> Result<(), StateError> {
         let Some(position) = records.last().map(|last| last.entry.position) else { return Ok(()) };
         let engine = self.generation.engine()?;
@@ -164,14 +170,14 @@ impl StoreShared {
         for Merged { key, row, lists, .. } in records {
             rows.extend(lists.iter().cloned());
             let stored = match row {
-                Some(row) if engine.values().takes(row.len()) => {
-                    Some(engine.separate(row, &self.summarize(&key.0, row)?, &mut rows)?)
+                Some(row) if engine.values().should_store(row.len()) => {
+                    Some(engine.move_to_value_log(row, &self.stub_summary(&key.0, row)?, &mut rows)?)
                 }
                 _ => row.clone(),
             };
             rows.insert(key.0.to_vec(), stored);
         }
-        rows.insert(APPLIED.to_vec(), Some(postcard::to_stdvec(&Applied::at(position)).map_err(failed)?.into()));
+        rows.insert(APPLIED.to_vec(), Some(postcard::to_stdvec(&Applied::at(position)).map_err(to_io_error)?.into()));
         engine.commit(&rows, Some(position))?;
         for merged in records {
             self.cache.change(&merged.key.0, merged.row.clone());
@@ -179,9 +185,9 @@ impl StoreShared {
         Ok(())
     }
 
-    /// Brings the engine to the disk and purges the log up to there, if it is long.
-    fn shorten(self: &Arc<Self>) {
-        if self.log.live_bytes() < LONG || self.is_shortening.swap(true, Ordering::Relaxed) {
+    /// Flushes the engine and purges the log in the background, if the log has grown too long.
+    fn purge_log_if_long(self: &Arc<Self>) {
+        if self.log.live_bytes() < MAX_LOG_BYTES || self.is_purging.swap(true, Ordering::Relaxed) {
             return;
         }
         let shared = self.clone();
@@ -189,8 +195,8 @@ impl StoreShared {
             if let Err(error) = shared.purge_log() {
                 log::warn!("the log of the ring cannot be shortened: {error}");
             }
-            shared.reserve_merge();
-            shared.is_shortening.store(false, Ordering::Relaxed);
+            shared.publish_merge_space_needed();
+            shared.is_purging.store(false, Ordering::Relaxed);
         });
     }
 }

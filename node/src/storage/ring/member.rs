@@ -15,18 +15,18 @@ const MEMBER: &str = "member.json";
 /// The member of the ring that the records belong to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingMember {
-    /// The ring, which seeds the hashes of the keys.
+    /// The id of the ring, which is also the seed for hashing keys.
     pub ring: Uuid,
-    /// Its number.
+    /// The member's number in the ring.
     pub number: NodeNumber,
-    /// The member that had the records before. They may not have reached all their owners yet.
+    /// The member that previously held these records, some of which may not have reached all their owners yet.
     pub succeeds: Option<NodeNumber>,
-    /// All later timestamps of this member are above this one.
+    /// A lower bound on timestamps: every timestamp that this member issues from now on is greater.
     pub promised: u64,
 }
 
 impl RingMember {
-    /// Replaces the file. It is on the disk when this returns.
+    /// Replaces the file. It is on disk when this returns.
     pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
         json_file::replace(&dir.join(MEMBER), self)
     }
@@ -40,9 +40,9 @@ impl RingMember {
         let text = match std::fs::read(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(StateError(format!("{}: {error}", path.display()))),
+            Err(error) => return Err(StateError::Io(format!("{}: {error}", path.display()))),
         };
         let member = json_file::parse(&text).and_then(|(object, _)| serde_json::from_value(object));
-        member.map(Some).map_err(|error| StateError(format!("{}: {error}", path.display())))
+        member.map(Some).map_err(|error| StateError::Io(format!("{}: {error}", path.display())))
     }
 }

@@ -1,13 +1,13 @@
-//! The ring keyspace on this node's disk: the record of each key, in an engine with a log of its own.
+//! The local storage of the ring keyspace: one record per key, in an engine with its own write-ahead log.
 //!
 //! ```text
-//! merge(key, record) ──> batch ──> log: one write and one sync ──> engine ──> answered, and readable
+//! merge(key, record) ──> batch ──> log: one write and one fsync ──> engine ──> acknowledged and readable
 //! ```
 //!
-//! - A record is only ever merged with another one, so the order of two merges does not matter.
-//! - Readers see what is on the disk. A crash loses nothing that was answered or read.
-//! - Rows are sorted by the hash of their keys, so the keys of a slot are neighbours. Further lists have the keys with a
-//!   value in alphabetical order, and the tombstones and expiring values by their timestamps.
+//! - Records are only ever merged, so the order of two merges does not matter.
+//! - Readers see only durable data, so a crash loses nothing that was acknowledged or read.
+//! - Rows are sorted by key hash, so the keys of a slot are adjacent. Secondary indexes (*lists*) hold the live keys in
+//!   lexicographic order, and the tombstones and expiring values in timestamp order.
 
 mod journal;
 mod member;
@@ -44,26 +44,27 @@ pub use self::member::RingMember;
 use self::ranges::RangeSum;
 pub use self::ranges::{Versions, range_digest};
 pub use self::rows::RingKey;
-use self::rows::{KEY, list_rows, listed};
+use self::rows::{KEY, index_rows, live_key_row_name};
 use self::scanner::Scanner;
 pub(super) use self::space::RingSpace;
 use super::disk::{DiskMonitor, DiskUser};
 use super::log::Log;
-use super::state::{Cache, Engine, Generation, StateError, Untidy};
+use super::state::{Backlog, Cache, Engine, Generation, StateError};
 use super::{OpenError, StorageOptions, in_place};
 use crate::memory;
 use crate::model::ReadError;
 use crate::storage::disk_reads::{DiskReads, OnDisk};
 
-/// 64 MiB: if more than this waits for the disk, further merges are refused.
+/// Backpressure: merges are refused while more than this many bytes are waiting to be written.
 const MAX_WAITING: usize = 64 << 20;
-/// A read of the tables fails after 2 s, so that `/metrics` and lists answer while the disk hangs.
+/// The timeout for table reads, so that `/metrics` and key listings still respond while the disk is hung.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The records. Share it in an [`Arc`].
+/// This node's ring records. Share the store in an [`Arc`].
 pub struct RingStore {
     shared: Arc<StoreShared>,
-    /// The number of the member. Unlike `member`, it never waits for the disk.
+    /// This node's member number in the ring. It is a copy of the number in `member`, whose lock is held during disk
+    /// writes.
     pub number: NodeNumber,
     member: Mutex<RingMember>,
     /// Wakes the task that writes the batches. The task ends when this is dropped.
@@ -78,23 +79,24 @@ struct StoreShared {
     log: Log,
     generation: Generation,
     cache: Cache,
-    /// The zero of the clock of [`Recent`].
+    /// The epoch of the clock that [`Recent`] uses.
     recalls_since: Instant,
     waiting: Mutex<Waiting>,
     /// Held while the rows of records change in the engine.
     committing: Mutex<()>,
-    /// Older deletes are dropped.
+    /// Tombstones with a timestamp before this value are removed whenever their record changes.
     horizon: AtomicU64,
-    is_shortening: AtomicBool,
-    /// Whether a crash would bring back records that were removed.
+    is_purging: AtomicBool,
+    /// Whether records were removed since the last flush. Removals are not logged, so a crash would undo them.
     has_removed: AtomicBool,
-    /// After a failed write, nothing is stored any more.
+    /// Set by the first failed write. The store accepts no writes afterwards.
     failure: Arc<SetOnce<Failure>>,
-    /// Released after the files are closed.
+    /// Keeps another store from opening the same directory. Declared last, so that it is released after the files are
+    /// closed.
     _in_use: OwnedMutexGuard<()>,
 }
 
-/// Why no record can be stored any more.
+/// The reason why the store no longer accepts writes.
 #[derive(Debug)]
 pub struct Failure {
     /// The first error.
@@ -103,24 +105,24 @@ pub struct Failure {
     pub is_full: bool,
 }
 
-/// A range of hashes: the first one, and the first one after it; `None`: it has no end.
+/// A half-open range of hashes. An end of `None` means unbounded.
 pub(crate) type Hashes = (u64, Option<u64>);
 
-/// Merges that are not applied yet, and everything that changes together with them.
+/// The record merges that have not reached the engine yet, and the bookkeeping that must change under the same lock.
 struct Waiting {
     /// The index of the next entry in the log.
     next: u64,
     batch: Batch,
     /// The bytes of the previous batch, while it is being written.
     writing_bytes: usize,
-    /// By key, the last record and its index.
+    /// For each key with pending merges, the log index of the latest merge and the resulting record.
     records: HashMap<RingKey, (u64, Record)>,
-    /// One sum for each [`HashRange`].
+    /// The digest and record count of each [`HashRange`], for anti-entropy.
     digests: Vec<RangeSum>,
-    /// How often the digests were discarded.
+    /// How many times `digests` has been reset. A scan uses this to detect that its result is outdated.
     discards: u64,
     recent: Recent,
-    untidy: Untidy,
+    backlog: Backlog,
 }
 
 impl Waiting {
@@ -132,7 +134,7 @@ impl Waiting {
     }
 }
 
-/// Ends when a record is on the disk and readable. The record gets there also if this is dropped.
+/// A future that resolves when a record is durable and readable. Dropping it does not cancel the write.
 #[derive(Debug)]
 pub struct Merging(Option<oneshot::Receiver<Result<(), StateError>>>);
 
@@ -141,24 +143,26 @@ impl Future for Merging {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(done) = &mut self.0 else { return Poll::Ready(Ok(())) };
-        Pin::new(done).poll(context).map(|result| result.unwrap_or_else(|_| Err(closed())))
+        Pin::new(done).poll(context).map(|result| result.unwrap_or_else(|_| Err(ring_closed_error())))
     }
 }
 
-/// This node's decision on an offer.
+/// The result of [`RingStore::offer`].
 #[derive(Debug)]
 pub enum Offer {
-    /// The copy is being stored.
+    /// The offered record was accepted. The future resolves once it is durable.
     Taken(Merging),
-    /// The offered copy does not cover this node's record, or the write is not new here.
+    /// The offered record lacks versions that this node has, or its write may have been seen before. Holds this node's
+    /// record, and what the node knows about the write.
     Refused(Record, Recall),
 }
 
 impl RingStore {
-    /// Opens the records in `dir` for a member, or creates the folder. `in_use` stays locked until they are closed. A
-    /// failed write sets `failure`. Must be called within a tokio runtime. Blocks.
+    /// Opens or creates the store in `dir` for a member. `in_use` stays locked until the store is closed, and a failed
+    /// write sets `failure`. Must be called within a tokio runtime. Blocks.
     ///
-    /// The node has seen no write after `closed_since`. So it may vote for a repeated write that was first sent later.
+    /// No previous store has seen a write after `closed_since`, so this store may vote on retries of writes that were
+    /// first sent after that time.
     ///
     /// # Errors
     /// When the files cannot be used.
@@ -172,7 +176,8 @@ impl RingStore {
         failure: Arc<SetOnce<Failure>>,
     ) -> Result<Self, OpenError> {
         super::log::create_dir(dir).map_err(|error| OpenError::io("create", dir, error))?;
-        // A full disk must not keep the records from being read.
+        // Write the member file only if it has changed, so that the store can still be opened for reading on a full
+        // disk.
         if RingMember::read(dir) != Ok(Some(member)) {
             member.write(dir).map_err(|error| OpenError::io("write", dir, error))?;
         }
@@ -192,17 +197,17 @@ impl RingStore {
                 records: HashMap::new(),
                 digests: vec![RangeSum { is_complete: is_new, ..RangeSum::default() }; MIN_RANGES],
                 discards: 0,
-                untidy: Untidy::default(),
+                backlog: Backlog::default(),
                 recent: Recent::with_limit(Duration::ZERO, memory::fit(MAX_WRITES)),
             }),
             committing: Mutex::default(),
             horizon: AtomicU64::new(0),
-            is_shortening: AtomicBool::new(false),
+            is_purging: AtomicBool::new(false),
             has_removed: AtomicBool::new(false),
             failure,
             _in_use: in_use,
         };
-        shared.replay().map_err(|error| OpenError::Corrupt(error.0))?;
+        shared.replay().map_err(|error| OpenError::Corrupt(error.to_string()))?;
         let scanner = Scanner::start().map_err(|error| OpenError::io("start a thread for", dir, error))?;
         let shared = Arc::new(shared);
         let (wake, woken) = mpsc::channel(1);
@@ -217,30 +222,30 @@ impl RingStore {
         let _: Result<_, _> = self.writing.await;
     }
 
-    /// The member that the records belong to.
+    /// Returns the member that the records belong to.
     pub fn member(&self) -> RingMember {
         *self.member.lock()
     }
 
-    /// Changes the notes about the member. They are on the disk when this returns. Blocks.
+    /// Updates the member metadata. The change is durable when this returns. Blocks.
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn note(&self, change: impl FnOnce(&mut RingMember)) -> Result<(), StateError> {
+    pub fn update_member(&self, change: impl FnOnce(&mut RingMember)) -> Result<(), StateError> {
         let mut member = self.member.lock();
         let mut changed = *member;
         change(&mut changed);
         if changed != *member {
             let dir = &self.shared.dir;
-            changed.write(dir).map_err(|error| StateError(format!("{}: {error}", dir.display())))?;
+            changed.write(dir).map_err(|error| StateError::Io(format!("{}: {error}", dir.display())))?;
             *member = changed;
         }
         Ok(())
     }
 
-    /// Has a thread read the record of a key into the caches. Call this before the methods that read or merge the key.
-    /// Otherwise they wait for the disk on the caller's thread, and under a lock that all requests need.
-    /// Returns the bytes that it has read; 0: the record was in memory.
+    /// Loads a key's record into the caches on a blocking thread. Call this before reading or merging the key, or those
+    /// methods will wait for the disk on the caller's thread while holding a lock that all requests need. Returns the
+    /// number of bytes read, which is 0 if the record was already in memory.
     ///
     /// # Errors
     /// When the disk fails or hangs.
@@ -249,18 +254,18 @@ impl RingStore {
             return Ok(0);
         }
         // The box keeps the future of each request small.
-        Box::pin(self.reads.get(&key.0, Instant::now() + READ_TIMEOUT)).await.map_err(failed)
+        Box::pin(self.reads.get(&key.0, Instant::now() + READ_TIMEOUT)).await.map_err(to_io_error)
     }
 
     /// Reads the tables on a thread.
-    async fn read<T: Send + 'static>(
+    async fn read_on_blocking_thread<T: Send + 'static>(
         &self,
         read: impl FnOnce(&StoreShared) -> Result<T, StateError> + Send + 'static,
     ) -> Result<T, StateError> {
-        self.reads.run(Instant::now() + READ_TIMEOUT, |shared| Ok(read(shared)?)).await.map_err(failed)
+        self.reads.run(Instant::now() + READ_TIMEOUT, |shared| Ok(read(shared)?)).await.map_err(to_io_error)
     }
 
-    /// The record of a key, as far as it is on the disk. An unknown key has the default record.
+    /// Returns the durable record of a key. An unknown key has the default record.
     ///
     /// # Errors
     /// When the disk fails.
@@ -268,7 +273,7 @@ impl RingStore {
         self.shared.get(key)
     }
 
-    /// The record of a key, including merges that are not on the disk yet.
+    /// Returns the record of a key, including merges that are not on disk yet.
     ///
     /// # Errors
     /// When the disk fails.
@@ -276,7 +281,8 @@ impl RingStore {
         self.shared.latest(&self.shared.waiting.lock(), key)
     }
 
-    /// Returns the latest record and what this node knows about a write. With `votes`, it also [votes](Recent::vote).
+    /// Returns the latest record of `key`, and whether this node has seen the write `attempt` before. If `votes` is
+    /// set, also records this node's [vote](Recent::vote) on the write.
     ///
     /// # Errors
     /// When the disk fails.
@@ -287,7 +293,7 @@ impl RingStore {
         Ok((record, if votes { waiting.recent.vote(attempt, now) } else { waiting.recent.recall(attempt, now) }))
     }
 
-    /// Merges a record into that of a key. [`Self::latest`] knows it when this returns.
+    /// Merges a record into a key's stored record. The result is visible to [`Self::latest`] when this returns.
     ///
     /// # Errors
     /// When the disk fails, is full, or is too slow. Nothing has changed then.
@@ -295,23 +301,25 @@ impl RingStore {
         let mut waiting = self.shared.waiting.lock();
         let own = self.shared.latest(&waiting, &key)?;
         self.shared.check_space(&waiting, &own, record)?;
-        self.add(&mut waiting, key, own, record)
+        self.merge_into_batch(&mut waiting, key, own, record)
     }
 
-    /// Like [`Self::merge`], for a request that would fail otherwise. It may use a part of a full disk's reserve.
+    /// Like [`Self::merge`], but may use part of the reserve on a full disk. Use it for merges without which a client
+    /// request would fail.
     ///
     /// # Errors
     /// The errors of [`Self::merge`].
-    pub fn merge_needed(&self, key: RingKey, record: &Record) -> Result<Merging, StateError> {
-        if !self.shared.has_reserve(record) {
+    pub fn merge_using_reserve(&self, key: RingKey, record: &Record) -> Result<Merging, StateError> {
+        if !self.shared.fits_in_disk_reserve(record) {
             return self.merge(key, record);
         }
         let mut waiting = self.shared.waiting.lock();
         let own = self.shared.latest(&waiting, &key)?;
-        self.add(&mut waiting, key, own, record)
+        self.merge_into_batch(&mut waiting, key, own, record)
     }
 
-    /// Like [`Self::merge`], but only if the record covers everything that this node has, and if its write is new here.
+    /// Like [`Self::merge`], but only if `record` includes every version that this node has for the key, and this node
+    /// has not seen the write `attempt` before.
     ///
     /// # Errors
     /// The errors of [`Self::merge`].
@@ -323,18 +331,25 @@ impl RingStore {
             return Ok(Offer::Refused(own, recall));
         }
         self.shared.check_space(&waiting, &own, record)?;
-        self.add(&mut waiting, key, own, record).map(Offer::Taken)
+        self.merge_into_batch(&mut waiting, key, own, record).map(Offer::Taken)
     }
 
-    /// Merges a record into the latest one, and adds the result to the batch.
-    fn add(&self, waiting: &mut Waiting, key: RingKey, own: Record, record: &Record) -> Result<Merging, StateError> {
-        let merging = self.change(waiting, key, own, |own| own.merge(record))?;
+    /// Merges `record` into `own`, the key's latest record, and adds the result to the pending batch.
+    fn merge_into_batch(
+        &self,
+        waiting: &mut Waiting,
+        key: RingKey,
+        own: Record,
+        record: &Record,
+    ) -> Result<Merging, StateError> {
+        let merging = self.update_record_in_batch(waiting, key, own, |own| own.merge(record))?;
         waiting.recent.note(record, self.shared.recalls_since.elapsed());
         Ok(merging)
     }
 
-    /// Changes the latest record, drops its old deletes, and adds the result to the batch.
-    fn change(
+    /// Applies `change` to `own`, the key's latest record, removes its expired tombstones, and adds the result to the
+    /// pending batch.
+    fn update_record_in_batch(
         &self,
         waiting: &mut Waiting,
         key: RingKey,
@@ -345,12 +360,12 @@ impl RingStore {
             return Err(failure.error.clone());
         }
         if waiting.batch.bytes > memory::fit(MAX_WAITING) {
-            return Err(StateError(format!("{} MiB of the ring wait for the disk", waiting.batch.bytes >> 20)));
+            return Err(StateError::Overloaded { queued_bytes: waiting.batch.bytes });
         }
         let before = key.digest(&own);
         let size = own.size();
         let expiry = own.next_expiry();
-        let lists = list_rows(&key, &own);
+        let lists = index_rows(&key, &own);
         change(&mut own);
         own.forget_deletes(self.shared.horizon.load(Ordering::Relaxed));
         let after = key.digest(&own);
@@ -360,23 +375,24 @@ impl RingStore {
             let index = waiting.next;
             waiting.batch.push(Merged::encode(index, key.clone(), &own, lists)?);
             waiting.next += 1;
-            waiting.untidy.written += own.size();
-            // A flush frees a large record, and a merge frees a small one.
-            if self.shared.generation.engine()?.values().takes(size) {
-                waiting.untidy.written += size;
+            waiting.backlog.written += own.size();
+            // Count the replaced record toward the maintenance work that frees it: a flush for a record in the value
+            // log, and a table merge for any other.
+            if self.shared.generation.engine()?.values().should_store(size) {
+                waiting.backlog.written += size;
             } else {
-                waiting.untidy.replaced += size as u64;
+                waiting.backlog.replaced += size as u64;
             }
             waiting.replace(&key, before, after);
             waiting.records.insert(key, (index, own));
         }
-        Ok(if is_waiting { self.after_batch(waiting) } else { Merging(None) })
+        Ok(if is_waiting { self.current_batch_completion(waiting) } else { Merging(None) })
     }
 
-    /// Ends when the present batch is applied.
-    fn after_batch(&self, waiting: &mut Waiting) -> Merging {
+    /// Returns a future that resolves when the current batch has been applied.
+    fn current_batch_completion(&self, waiting: &mut Waiting) -> Merging {
         if waiting.batch.waiters.is_empty() {
-            // If the channel is full, the task wakes anyway.
+            // If the channel is full, a wakeup is already pending.
             let _: Result<_, _> = self.wake.try_send(());
         }
         let (done, merging) = oneshot::channel();
@@ -384,7 +400,7 @@ impl RingStore {
         Merging(Some(merging))
     }
 
-    /// Whether there are no records.
+    /// Returns whether there are no records.
     ///
     /// # Errors
     /// When the disk fails.
@@ -397,17 +413,17 @@ impl RingStore {
     ///
     /// # Errors
     /// When the disk fails.
-    pub async fn settle(&self) -> Result<(), StateError> {
+    pub async fn wait_for_merges(&self) -> Result<(), StateError> {
         let merging = {
             let mut waiting = self.shared.waiting.lock();
-            if waiting.records.is_empty() { Merging(None) } else { self.after_batch(&mut waiting) }
+            if waiting.records.is_empty() { Merging(None) } else { self.current_batch_completion(&mut waiting) }
         };
         merging.await
     }
 
-    /// Removes records that were handed off, except those with pending merges. Does nothing unless [`Self::digest`]
-    /// has read their range, and it still has this digest. A crash may bring them back until
-    /// [`Self::keep_removals`] has returned.
+    /// Removes records that were handed off, except those with pending merges. Does nothing unless [`Self::digest`] has
+    /// read their range and the range still has this digest. A crash can resurrect the records until
+    /// [`Self::persist_removals`] returns.
     ///
     /// # Errors
     /// When the disk fails.
@@ -419,8 +435,8 @@ impl RingStore {
             return Ok(());
         }
         records.retain(|key, _| !waiting.records.contains_key(key));
-        let rows = records.keys().flat_map(|key| [(listed(key.key()), None), (key.0.to_vec(), None)]);
-        engine.amend(&rows.collect())?;
+        let rows = records.keys().flat_map(|key| [(live_key_row_name(key.key()), None), (key.0.to_vec(), None)]);
+        engine.commit_without_log_entry(&rows.collect())?;
         for (key, digest) in records {
             waiting.replace(&key, digest, 0);
             self.shared.cache.change(&key.0, None);
@@ -429,15 +445,15 @@ impl RingStore {
         Ok(())
     }
 
-    /// Brings the removals to the disk. The log alone would restore the records.
+    /// Flushes the engine to make removals durable, because they are not written to the log.
     ///
     /// # Errors
     /// When the disk fails.
-    pub async fn keep_removals(&self) -> Result<(), StateError> {
+    pub async fn persist_removals(&self) -> Result<(), StateError> {
         if self.shared.has_removed.load(Ordering::Relaxed) {
             let shared = self.shared.clone();
             let flush = move || shared.generation.engine().and_then(|engine| engine.flush());
-            spawn_blocking(flush).await.map_err(|error| StateError(error.to_string()))??;
+            spawn_blocking(flush).await.map_err(|error| StateError::TaskFailed(error.to_string()))??;
             self.shared.has_removed.store(false, Ordering::Relaxed);
         }
         Ok(())
@@ -453,7 +469,8 @@ impl OnDisk for StoreShared {
 }
 
 impl StoreShared {
-    /// The row of a key. The cache has an empty row for an absent key, so that a loaded key needs no second search.
+    /// Returns the stored row of a key. An absent key is cached as an empty row, so that looking it up again needs no
+    /// disk read.
     fn row(&self, key: &[u8]) -> Result<Option<Bytes>, StateError> {
         let read = || self.generation.engine()?.get(key).map(|row| Some(row.unwrap_or_default()));
         Ok(self.cache.get_or_read(key, read)?.filter(|row| !row.is_empty()))
@@ -468,24 +485,27 @@ impl StoreShared {
         waiting.records.get(key).map_or_else(|| self.get(key), |(_, record)| Ok(record.clone()))
     }
 
-    /// The summary for the stub of a large record is its digest. So comparisons of replicas read no large value.
-    fn summarize(&self, name: &[u8], row: &Bytes) -> Result<Bytes, StateError> {
+    /// Returns a large record's digest as the summary for its stub, so that anti-entropy does not read large values.
+    fn stub_summary(&self, name: &[u8], row: &Bytes) -> Result<Bytes, StateError> {
         let record = self.parse::<Record<&[u8]>>(row)?.share(row);
         Ok(RingKey(Bytes::copy_from_slice(name)).digest(&record).to_le_bytes().to_vec().into())
     }
 
     fn parse<'a, R: Deserialize<'a>>(&self, value: &'a [u8]) -> Result<R, StateError> {
-        let unreadable = |_| StateError(format!("{}: a record cannot be read", self.generation.dir.display()));
+        let unreadable = |_| StateError::InvalidData {
+            path: self.generation.dir.clone(),
+            reason: "a record cannot be read".to_owned(),
+        };
         postcard::from_bytes(value).map_err(unreadable)
     }
 }
 
-fn failed(error: impl ToString) -> StateError {
-    StateError(error.to_string())
+fn to_io_error(error: impl ToString) -> StateError {
+    StateError::Io(error.to_string())
 }
 
-fn closed() -> StateError {
-    StateError("the ring's data is closed".to_owned())
+fn ring_closed_error() -> StateError {
+    StateError::RingClosed
 }
 
 impl fmt::Debug for RingStore {

@@ -1,4 +1,4 @@
-//! Reads many records: pages for moves, keys for lists, and digests for comparisons.
+//! Bulk reads: pages for moves, keys for listings, and digests for anti-entropy.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -6,14 +6,14 @@ use std::ops::Bound;
 use bytes::Bytes;
 use muster_ring_core::{HashRange, Record};
 
-use super::rows::{LISTED, Listing, key_rows, listed};
+use super::rows::{LISTED, Listing, live_key_row_name, row_range_for_hashes};
 use super::{Hashes, RingKey, RingStore, StoreShared, Waiting};
 use crate::storage::state::{Snapshot, StateError, Stub};
 
 /// The keys of a range, each with the digest of its record.
 pub type Versions = BTreeMap<RingKey, u64>;
 
-/// The digest of a range with these records.
+/// Returns the digest of a range with these records.
 pub fn range_digest(versions: &Versions) -> u64 {
     versions.values().fold(0, |all, digest| all ^ digest)
 }
@@ -23,12 +23,14 @@ pub fn range_digest(versions: &Versions) -> u64 {
 pub(super) struct RangeSum {
     pub(super) digest: u64,
     pub(super) records: i64,
-    /// False until the range was read. The fields then have only the changes since the start.
+    /// Whether `digest` and `records` cover the whole range. Until the range has been scanned, they reflect only the
+    /// changes since startup.
     pub(super) is_complete: bool,
 }
 
 impl RangeSum {
-    /// Replaces the digest of one record; 0: no record.
+    /// Updates the sum for a record whose digest changed from `before` to `after`. A digest of 0 means that there is no
+    /// record.
     pub(super) fn replace(&mut self, before: u64, after: u64) {
         self.digest ^= before ^ after;
         self.records += i64::from(after != 0) - i64::from(before != 0);
@@ -38,8 +40,9 @@ impl RangeSum {
         self.is_complete.then_some(self.digest)
     }
 
-    /// Adds the records that the range had when its sum was `earlier`. Later changes stay.
-    fn complete(&mut self, earlier: Self, versions: &Versions) {
+    /// Completes the sum with `versions`, the result of a scan that began when the sum was `earlier`. Changes made
+    /// since the scan began are preserved.
+    fn complete_from_scan(&mut self, earlier: Self, versions: &Versions) {
         if !self.is_complete {
             self.is_complete = true;
             self.digest ^= earlier.digest;
@@ -52,7 +55,7 @@ impl RangeSum {
 }
 
 impl Waiting {
-    /// The sum of a range. Another number of ranges discards all sums.
+    /// Returns the sum of a range. All sums are discarded if the number of ranges has changed.
     pub(super) fn sum(&mut self, range: HashRange) -> RangeSum {
         if self.digests.len() != range.count {
             self.digests = vec![RangeSum::default(); range.count];
@@ -62,7 +65,7 @@ impl Waiting {
     }
 }
 
-/// A range as it was at one moment.
+/// A point-in-time view of the records in a hash range.
 struct FrozenRange {
     range: HashRange,
     snapshot: Snapshot,
@@ -71,7 +74,7 @@ struct FrozenRange {
 }
 
 impl RingStore {
-    /// Records in the order of their hashes, from the first one or after a key. The page ends with the first record
+    /// Reads records in hash order, from the start of the range or after a key. The page ends with the first record
     /// that takes it beyond `limit` bytes. Also returns whether there are more.
     ///
     /// # Errors
@@ -82,7 +85,7 @@ impl RingStore {
         after: Option<&RingKey>,
         limit: usize,
     ) -> Result<(Vec<(RingKey, Record)>, bool), StateError> {
-        let (start, end) = key_rows(hashes);
+        let (start, end) = row_range_for_hashes(hashes);
         let start = after.map_or(Bound::Included(start), |key| Bound::Excluded(key.0.to_vec()));
         let shared = self.shared.clone();
         let snapshot = self.shared.generation.engine()?.snapshot();
@@ -103,8 +106,8 @@ impl RingStore {
         self.scanner.run(scan).await
     }
 
-    /// Keys that begin with `prefix` and have a value at the timestamp `now`, in order, after `after`. `owns` chooses
-    /// them by their hashes. At most `limit`. Also returns whether there are more.
+    /// Lists up to `limit` keys after `after`, in order, that start with `prefix`, have a value at the timestamp `now`,
+    /// and have a hash that `owns` accepts. Also returns whether there are more.
     ///
     /// # Errors
     /// When the disk fails.
@@ -116,8 +119,8 @@ impl RingStore {
         now: u64,
         owns: impl Fn(u64) -> bool + Send + 'static,
     ) -> Result<(Vec<Bytes>, bool), StateError> {
-        let first = listed(prefix);
-        let start = match after.filter(|after| *after >= prefix).map(listed) {
+        let first = live_key_row_name(prefix);
+        let start = match after.filter(|after| *after >= prefix).map(live_key_row_name) {
             Some(after) => Bound::Excluded(after),
             None => Bound::Included(first.clone()),
         };
@@ -139,10 +142,10 @@ impl RingStore {
             }
             Ok((keys, false))
         };
-        self.read(scan).await
+        self.read_on_blocking_thread(scan).await
     }
 
-    /// The digest of the records in a range. Two nodes with the same records have the same digest.
+    /// Returns the digest of the records in a range. Two nodes with the same records have the same digest.
     ///
     /// # Errors
     /// When the disk fails.
@@ -153,7 +156,7 @@ impl RingStore {
             if let Some(digest) = earlier.known_digest() {
                 return Ok(digest);
             }
-            (earlier, waiting.discards, self.shared.freeze(&waiting, range)?)
+            (earlier, waiting.discards, self.shared.freeze_range(&waiting, range)?)
         };
         let shared = self.shared.clone();
         let versions = self.scanner.run(move || shared.versions(frozen)).await?;
@@ -161,12 +164,12 @@ impl RingStore {
         if waiting.discards == discards
             && let Some(sum) = waiting.digests.get_mut(range.number)
         {
-            sum.complete(earlier, &versions);
+            sum.complete_from_scan(earlier, &versions);
         }
         Ok(range_digest(&versions))
     }
 
-    /// The digest of each range. After a start, this reads all their records, which can take seconds.
+    /// Returns the digest of each range. After a start, this reads all their records, which can take seconds.
     ///
     /// # Errors
     /// When the disk fails.
@@ -178,31 +181,31 @@ impl RingStore {
         Ok(digests)
     }
 
-    /// The number of records; `None` until the digests of all ranges are known.
+    /// Returns the number of records, or `None` until the digests of all ranges are known.
     pub fn records(&self) -> Option<u64> {
         self.shared.waiting.lock().digests.iter().map(|sum| sum.is_complete.then_some(sum.records as u64)).sum()
     }
 
-    /// The keys in a range, each with the digest of its record.
+    /// Returns the keys in a range, each with the digest of its record.
     ///
     /// # Errors
     /// When the disk fails.
     pub async fn versions(&self, range: HashRange) -> Result<Versions, StateError> {
         let shared = self.shared.clone();
-        let frozen = self.shared.freeze(&self.shared.waiting.lock(), range)?;
+        let frozen = self.shared.freeze_range(&self.shared.waiting.lock(), range)?;
         self.scanner.run(move || shared.versions(frozen)).await
     }
 }
 
 impl StoreShared {
-    fn freeze(&self, waiting: &Waiting, range: HashRange) -> Result<FrozenRange, StateError> {
+    fn freeze_range(&self, waiting: &Waiting, range: HashRange) -> Result<FrozenRange, StateError> {
         let in_range = waiting.records.iter().filter(|(key, _)| HashRange::of(key.hash(), range.count) == range);
         let pending = in_range.map(|(key, (_, record))| (key.clone(), key.digest(record))).collect();
         Ok(FrozenRange { range, snapshot: self.generation.engine()?.snapshot(), pending })
     }
 
     fn versions(&self, FrozenRange { range, snapshot, pending }: FrozenRange) -> Result<Versions, StateError> {
-        let (first, end) = key_rows(range.bounds());
+        let (first, end) = row_range_for_hashes(range.bounds());
         let mut versions = BTreeMap::new();
         for row in snapshot.range(&first[..]..&end[..]) {
             let (key, value) = row?;
@@ -231,7 +234,7 @@ mod tests {
         sum.replace(2, 4);
         sum.replace(0, 16);
         for _ in 0..2 {
-            sum.complete(earlier, &scanned);
+            sum.complete_from_scan(earlier, &scanned);
             assert_eq!((sum.known_digest(), sum.records), (Some(1 ^ 4 ^ 16), 3));
         }
     }

@@ -1,4 +1,4 @@
-//! The rows of the engine: a key's record, and the further rows by which keys, tombstones and expiries are listed.
+//! The engine's row formats: one row per record, plus index rows for live keys, tombstones and expiring values.
 
 use bytes::Bytes;
 use muster_ring_core::Record;
@@ -6,13 +6,13 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::Hashes;
 
-/// The first byte of each key's row. The hash and the key follow.
+/// The prefix of a record's row. The hash and the key follow.
 pub(super) const KEY: u8 = b'd';
-/// The first byte of the second row of a key with a value. The key follows, and the row's value is a [`Listing`].
+/// The prefix of a live key's index row. The key follows, and the row's value is a [`Listing`].
 pub(super) const LISTED: u8 = b'k';
-/// The first byte of a tombstone's second row. The timestamp and the key's row follow.
+/// The prefix of a tombstone's index row. The timestamp and the record's row key follow.
 pub(super) const TOMBSTONE: u8 = b't';
-/// The first byte of a further row of a key whose value expires. The timestamp and the key's row follow.
+/// The prefix of an expiring value's index row. The timestamp and the record's row key follow.
 pub(super) const EXPIRING: u8 = b'x';
 
 /// A key with its hash, as it is stored.
@@ -20,17 +20,17 @@ pub(super) const EXPIRING: u8 = b'x';
 pub struct RingKey(pub(super) Bytes);
 
 impl RingKey {
-    /// The hash must be that of the key.
+    /// Creates a stored key. `hash` must be the hash of `key`.
     pub fn new(hash: u64, key: &[u8]) -> Self {
         Self([&[KEY], &hash.to_be_bytes()[..], key].concat().into())
     }
 
-    /// The hash.
+    /// Returns the hash.
     pub fn hash(&self) -> u64 {
         self.0.get(1..).and_then(<[u8]>::first_chunk).map_or(0, |hash| u64::from_be_bytes(*hash))
     }
 
-    /// Identifies the versions of a record, with its key. An unknown key has 0.
+    /// Returns a digest of this key and the versions of its record. The digest of an unknown key is 0.
     pub fn digest(&self, record: &Record) -> u64 {
         let dots = record.versions().iter().map(|version| (version.dot.actor, version.dot.timestamp));
         record.vector().iter().chain(dots).fold(0, |digest, (actor, timestamp)| {
@@ -38,30 +38,30 @@ impl RingKey {
         })
     }
 
-    /// The key itself, without a copy.
+    /// Returns the key without its hash, sharing the underlying buffer.
     pub fn name(&self) -> Bytes {
         self.0.slice_ref(self.key())
     }
 
-    /// The key itself.
+    /// Returns the key without its hash.
     pub fn key(&self) -> &[u8] {
         self.0.get(9..).unwrap_or_default()
     }
 }
 
-/// The first row of the keys with these hashes, and the first row after them.
-pub(super) fn key_rows((first, end): Hashes) -> (Vec<u8>, Vec<u8>) {
+/// Returns the half-open range of row names that holds the records whose key hashes are in the given range.
+pub(super) fn row_range_for_hashes((first, end): Hashes) -> (Vec<u8>, Vec<u8>) {
     let row = |hash| RingKey::new(hash, b"").0.to_vec();
     (row(first), end.map_or_else(|| vec![KEY + 1], row))
 }
 
-/// The second row of a key with a value.
-pub(super) fn listed(key: &[u8]) -> Vec<u8> {
+/// Returns the name of the index row that lists `key` as live.
+pub(super) fn live_key_row_name(key: &[u8]) -> Vec<u8> {
     [&[LISTED], key].concat()
 }
 
-/// A row of the list [`TOMBSTONE`] or [`EXPIRING`].
-pub(super) fn timed(list: u8, timestamp: u64, key: &[u8]) -> Vec<u8> {
+/// Returns the name of a row in a timestamp index. `list` selects the index: [`TOMBSTONE`] or [`EXPIRING`].
+pub(super) fn timestamp_index_row_name(list: u8, timestamp: u64, key: &[u8]) -> Vec<u8> {
     [&[list], &timestamp.to_be_bytes()[..], key].concat()
 }
 
@@ -74,9 +74,12 @@ pub(super) struct Listing {
 }
 
 impl Listing {
-    /// `None`: the key has no value.
+    /// Returns the index entry for `key`, or `None` if `record` has no live value.
     pub(super) fn of(key: &RingKey, record: &Record) -> Option<Self> {
-        let latest = record.versions().first().filter(|_| record.is_present())?;
+        let latest = record.versions().first()?;
+        if !record.is_present() {
+            return None;
+        }
         Some(Self { hash: key.hash(), expires: latest.metadata.expires })
     }
 
@@ -90,12 +93,13 @@ impl Listing {
     }
 }
 
-/// The rows of all lists that name a record, with their values.
-pub(super) fn list_rows(key: &RingKey, record: &Record) -> Vec<(Vec<u8>, Bytes)> {
-    let in_list = |list, timestamp: Option<u64>| Some((timed(list, timestamp?, &key.0), Bytes::new()));
+/// Returns all index rows of a record, with their values.
+pub(super) fn index_rows(key: &RingKey, record: &Record) -> Vec<(Vec<u8>, Bytes)> {
+    let in_list =
+        |list, timestamp: Option<u64>| Some((timestamp_index_row_name(list, timestamp?, &key.0), Bytes::new()));
     let rows = [
-        Listing::of(key, record).map(|listing| (listed(key.key()), listing.encode())),
-        in_list(TOMBSTONE, record.deleted_at().filter(|_| *record != Record::default())),
+        Listing::of(key, record).map(|listing| (live_key_row_name(key.key()), listing.encode())),
+        in_list(TOMBSTONE, if *record == Record::default() { None } else { record.deleted_at() }),
         in_list(EXPIRING, record.next_expiry()),
     ];
     rows.into_iter().flatten().collect()

@@ -1,4 +1,4 @@
-//! The thread for long reads. It has a low priority, so it uses mostly idle processor time.
+//! The thread for long scans. It runs at low priority, so it mostly uses idle CPU time.
 //!
 //! A scan reads a snapshot. It must not take the store's locks, because requests would then wait for this thread.
 
@@ -9,7 +9,7 @@ use std::thread::JoinHandle;
 use muster_cluster::world;
 use tokio::sync::oneshot;
 
-use crate::storage::low_priority;
+use crate::storage::lower_thread_priority;
 use crate::storage::state::StateError;
 
 type Job = Box<dyn FnOnce() + Send>;
@@ -24,8 +24,8 @@ impl Scanner {
         }
         let (jobs, queue) = channel::<Job>();
         let thread = std::thread::Builder::new().name("ring-scan".to_owned()).spawn(move || {
-            low_priority();
-            // A damaged table can cause a panic. The caller gets an error, and the next scan still runs.
+            lower_thread_priority();
+            // A corrupt table can cause a panic. The caller gets an error, and later scans still run.
             for job in queue {
                 let _: Result<_, _> = std::panic::catch_unwind(std::panic::AssertUnwindSafe(job));
             }
@@ -38,17 +38,19 @@ impl Scanner {
         &self,
         scan: impl FnOnce() -> Result<T, StateError> + Send + 'static,
     ) -> Result<T, StateError> {
-        let (answer, answered) = oneshot::channel();
+        let (reply, result_rx) = oneshot::channel();
         let job = move || {
-            if !answer.is_closed() {
-                drop(answer.send(scan()));
+            if !reply.is_closed() {
+                drop(reply.send(scan()));
             }
         };
         match &self.0 {
             Some((jobs, _)) => drop(jobs.send(Box::new(job))),
             None => drop(world::spawn_blocking(job)),
         }
-        answered.await.unwrap_or_else(|_| Err(StateError("a read of the ring's records has panicked".to_owned())))
+        result_rx
+            .await
+            .unwrap_or_else(|_| Err(StateError::TaskFailed("a read of the ring's records has panicked".to_owned())))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The disk space of the ring: how much it takes and needs, which writes a full disk refuses, and how space is freed.
+//! Manages the ring's disk space: measures it, refuses writes when the disk is full, and reclaims space.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -13,72 +13,74 @@ use crate::storage::disk::DiskUser;
 use crate::storage::state::{Engine, StateError};
 use crate::storage::{DiskSpace, DiskState};
 
-/// 1 MiB: on a full disk, a longer log is shortened.
-const LONG_IF_FULL: u64 = 1 << 20;
+/// On a full disk, the log is purged once it exceeds this size.
+const MAX_LOG_BYTES_IF_FULL: u64 = 1 << 20;
 
-/// The open store, if there is one, for the thread that maintains the storage.
+/// Gives the maintenance threads access to the ring store while one is open.
 #[derive(Default)]
 pub(in crate::storage) struct RingSpace {
     store: Mutex<Weak<StoreShared>>,
-    /// The end of the log at the last call of [`Self::rest`].
-    rested: Mutex<u64>,
+    /// The end of the log at the last call of [`Self::reclaim_space_if_idle`].
+    last_log_end: Mutex<u64>,
 }
 
 impl RingSpace {
-    pub(in crate::storage) fn follow(&self, store: &RingStore) {
+    pub(in crate::storage) fn track_store(&self, store: &RingStore) {
         *self.store.lock() = Arc::downgrade(&store.shared);
     }
 
-    /// Publishes the space that the next merge needs, and returns the bytes of all files.
+    /// Reports the space that the next table merge needs to the disk monitor, and returns the total size of the ring's
+    /// files.
     pub(in crate::storage) fn measure(&self) -> u64 {
         let Some(store) = self.store() else { return 0 };
-        store.reserve_merge();
+        store.publish_merge_space_needed();
         store.log.bytes() + store.generation.engine().map_or(0, Engine::bytes)
     }
 
     /// Frees memory and disk space if nothing was written since the last call, or if the disk is full. Blocks.
-    pub(in crate::storage) fn rest(&self, disk: DiskState) -> Result<(), StateError> {
+    pub(in crate::storage) fn reclaim_space_if_idle(&self, disk: DiskState) -> Result<(), StateError> {
         let Some(store) = self.store().filter(|store| store.failure.get().is_none()) else { return Ok(()) };
         let end = store.waiting.lock().next;
-        let is_idle = std::mem::replace(&mut *self.rested.lock(), end) == end;
+        let is_idle = std::mem::replace(&mut *self.last_log_end.lock(), end) == end;
         if disk.is_full() {
-            store.generation.sync_names()?;
-            if store.log.live_bytes() > LONG_IF_FULL {
+            store.generation.sync_directories()?;
+            if store.log.live_bytes() > MAX_LOG_BYTES_IF_FULL {
                 store.purge_log()?;
             }
         } else if !is_idle {
             return Ok(());
         }
-        let untidy = store.waiting.lock().untidy;
-        let done = store.generation.tidy(untidy, disk)?;
-        let untidy = &mut store.waiting.lock().untidy;
-        untidy.written -= done.written;
-        untidy.replaced -= done.replaced;
+        let backlog = store.waiting.lock().backlog;
+        let done = store.generation.flush_and_collect_garbage(backlog, disk)?;
+        let backlog = &mut store.waiting.lock().backlog;
+        backlog.written -= done.written;
+        backlog.replaced -= done.replaced;
         Ok(())
     }
 
-    /// Lets the engine use the formats of a cluster version.
-    pub(in crate::storage) fn allow_formats_of(&self, version: ClusterVersion) {
+    /// Lets the engine write the storage formats that all nodes can read at cluster version `version`.
+    pub(in crate::storage) fn enable_formats_for_version(&self, version: ClusterVersion) {
         if let Some(store) = self.store()
             && let Ok(engine) = store.generation.engine()
         {
-            engine.values().allow_formats_of(version);
+            engine.values().enable_formats_for_version(version);
         }
     }
 
-    /// Converts some large records of older releases, and frees the space of dead ones. Blocks.
+    /// Frees the space of dead values, and moves some large records written by older releases into the value log.
+    /// Blocks.
     pub(in crate::storage) fn maintain_values(&self, disk: DiskState) -> Result<(), StateError> {
         let Some(store) = self.store().filter(|store| store.failure.get().is_none()) else { return Ok(()) };
-        store.generation.engine()?.collect_values(disk)?;
+        store.generation.engine()?.collect_value_garbage(disk)?;
         store.generation.convert_values(
             disk,
             KEY,
-            |name, row| store.summarize(name, row),
+            |name, row| store.stub_summary(name, row),
             || Ok(store.committing.lock()),
         )
     }
 
-    /// Lists the corrupt files. Only a start reads the ring's log, so they all belong to the engine.
+    /// Lists the ring's corrupt files. Only the engine can have any, because the ring's log is read only at startup.
     pub(in crate::storage) fn corrupt_files(&self) -> Vec<(PathBuf, String)> {
         let Some(store) = self.store() else { return Vec::new() };
         store.generation.engine().map(|engine| engine.marks().files()).unwrap_or_default()
@@ -92,7 +94,7 @@ impl RingSpace {
         }
     }
 
-    /// Ends merges, so that the store can soon be closed.
+    /// Cancels the engine's merges, so that the store can be closed promptly.
     pub(in crate::storage) fn end_merges(&self) {
         if let Some(store) = self.store()
             && let Ok(engine) = store.generation.engine()
@@ -107,10 +109,10 @@ impl RingSpace {
 }
 
 impl StoreShared {
-    /// Refuses new values on a full disk, and all news once the engine's reserve is in danger.
+    /// Refuses new values on a full disk, and all new versions once the engine's reserve is at risk.
     ///
-    /// A short write stores the whole record again, with all its siblings. So the record must fit beside the records that
-    /// are waiting for the disk, each once in the log and once in the engine.
+    /// Even a small write rewrites the whole record with all its siblings. That record and all pending records must fit
+    /// twice: once in the log and once in the engine.
     pub(super) fn check_space(&self, waiting: &Waiting, own: &Record, record: &Record) -> Result<(), StateError> {
         let mut new = record.versions().iter().filter(|version| !own.vector().covers(version.dot));
         let disk = self.log.monitor().state();
@@ -120,11 +122,12 @@ impl StoreShared {
             DiskSpace::Ok | DiskSpace::Low => new.any(|version| version.value.is_some()),
             DiskSpace::Critical => new.next().is_some(),
         };
-        if is_refused { Err(StateError("its disk is full".to_owned())) } else { Ok(()) }
+        if is_refused { Err(StateError::DiskFull) } else { Ok(()) }
     }
 
-    /// Whether three quarters of the reserve stay free after this record. Deletes need half of it.
-    pub(super) fn has_reserve(&self, record: &Record) -> bool {
+    /// Returns whether three quarters of the disk reserve would stay free after writing `record`. That leaves a margin
+    /// above the half that deletes need.
+    pub(super) fn fits_in_disk_reserve(&self, record: &Record) -> bool {
         let pending_bytes = {
             let waiting = self.waiting.lock();
             waiting.writing_bytes + waiting.batch.bytes
@@ -133,12 +136,12 @@ impl StoreShared {
         disk.state().free_bytes >= disk.reserve() / 4 * 3 + (pending_bytes + record.size()) as u64
     }
 
-    pub(super) fn reserve_merge(&self) {
+    pub(super) fn publish_merge_space_needed(&self) {
         let merge = self.generation.engine().map_or(0, Engine::merge_bytes);
         self.log.monitor().update(|measured| measured.needs(DiskUser::Ring).merge = merge);
     }
 
-    /// Brings the engine to the disk, and purges the log up to there. Blocks.
+    /// Flushes the engine, and purges the log up to the flushed position. Blocks.
     pub(super) fn purge_log(&self) -> Result<(), StateError> {
         if let Some(position) = self.generation.engine()?.flush()? {
             self.log.purge(position, Box::new(|_| ()));

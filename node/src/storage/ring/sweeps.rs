@@ -10,22 +10,22 @@ use bytes::Bytes;
 use futures_util::future::try_join_all;
 use muster_ring_core::Record;
 
-use super::rows::{EXPIRING, TOMBSTONE, timed};
+use super::rows::{EXPIRING, TOMBSTONE, timestamp_index_row_name};
 use super::{RingKey, RingStore, StoreShared};
 use crate::storage::state::StateError;
 
-/// Records that are changed together. Each may have megabytes.
-const TOGETHER: usize = 256;
+/// The number of records changed per batch. Each record can be several megabytes.
+const SWEEP_BATCH: usize = 256;
 
 impl RingStore {
-    /// Removes the deletes that are older than `horizon`, now and from now on.
+    /// Removes the tombstones that are older than `horizon`, and makes later merges drop them too.
     ///
     /// # Errors
     /// When the disk fails.
     pub async fn forget_deletes(&self, horizon: u64) -> Result<(), StateError> {
         self.shared.horizon.store(horizon, Ordering::Relaxed);
         self.shared.waiting.lock().recent.expire(self.shared.recalls_since.elapsed());
-        self.sweep(TOMBSTONE, horizon, Record::forget_deletes).await
+        self.sweep_index(TOMBSTONE, horizon, Record::forget_deletes).await
     }
 
     /// Drops the values that have expired before `now`, see [`Record::expire`].
@@ -33,10 +33,10 @@ impl RingStore {
     /// # Errors
     /// When the disk fails.
     pub async fn expire(&self, now: u64) -> Result<(), StateError> {
-        self.sweep(EXPIRING, now, Record::expire).await
+        self.sweep_index(EXPIRING, now, Record::expire).await
     }
 
-    /// The timestamp of the oldest tombstone. Its key may have been written since.
+    /// Returns the timestamp of the oldest tombstone. Its key may have been written since.
     ///
     /// # Errors
     /// When the disk fails.
@@ -44,7 +44,7 @@ impl RingStore {
         self.first_timestamp(TOMBSTONE).await
     }
 
-    /// No value expires before this timestamp. `None`: no value expires.
+    /// Returns a lower bound for the next expiry, or `None` if no value expires.
     ///
     /// # Errors
     /// When the disk fails.
@@ -53,16 +53,22 @@ impl RingStore {
     }
 
     async fn first_timestamp(&self, list: u8) -> Result<Option<u64>, StateError> {
-        let first = self.read(move |shared| shared.generation.engine()?.snapshot().prefix(&[list]).next().transpose());
+        let first = self.read_on_blocking_thread(move |shared| {
+            shared.generation.engine()?.snapshot().prefix(&[list]).next().transpose()
+        });
         Ok(first.await?.and_then(|(row, _)| row.get(1..)?.first_chunk().map(|bytes| u64::from_be_bytes(*bytes))))
     }
 
-    /// Changes each record that a list names before the timestamp `end`, and removes it from the list.
-    async fn sweep(&self, list: u8, end: u64, change: fn(&mut Record, u64)) -> Result<(), StateError> {
+    /// Applies `change` to each record that the timestamp index `list` lists before `end`, and removes those index
+    /// rows.
+    async fn sweep_index(&self, list: u8, end: u64, change: fn(&mut Record, u64)) -> Result<(), StateError> {
         let mut first = vec![list];
         loop {
             let shared = self.shared.clone();
-            let due = self.scanner.run(move || shared.some_rows(&first, &timed(list, end, &[]))).await?;
+            let due = self
+                .scanner
+                .run(move || shared.read_row_name_batch(&first, &timestamp_index_row_name(list, end, &[])))
+                .await?;
             let Some(last) = due.last() else { return Ok(()) };
             first = last.clone();
             let keys = due.iter().map(|row| RingKey(Bytes::copy_from_slice(row.get(9..).unwrap_or_default())));
@@ -71,19 +77,19 @@ impl RingStore {
                 self.load(key).await?;
                 let mut waiting = self.shared.waiting.lock();
                 let own = self.shared.latest(&waiting, key)?;
-                self.change(&mut waiting, key.clone(), own, |own| change(own, end))
+                self.update_record_in_batch(&mut waiting, key.clone(), own, |own| change(own, end))
             };
             try_join_all(keys.iter().map(change_key)).await?;
-            self.settle().await?;
+            self.wait_for_merges().await?;
             let engine = self.shared.generation.engine()?;
-            engine.amend(&due.into_iter().map(|row| (row, None)).collect())?;
+            engine.commit_without_log_entry(&due.into_iter().map(|row| (row, None)).collect())?;
         }
     }
 }
 
 impl StoreShared {
-    fn some_rows(&self, first: &[u8], end: &[u8]) -> Result<Vec<Vec<u8>>, StateError> {
+    fn read_row_name_batch(&self, first: &[u8], end: &[u8]) -> Result<Vec<Vec<u8>>, StateError> {
         let snapshot = self.generation.engine()?.snapshot();
-        snapshot.range(first..end).take(TOGETHER).map(|row| Ok(row?.0.to_vec())).collect()
+        snapshot.range(first..end).take(SWEEP_BATCH).map(|row| Ok(row?.0.to_vec())).collect()
     }
 }

@@ -31,14 +31,14 @@ async fn large_records_are_converted_compared_and_collected() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let space = RingSpace::default();
-    space.follow(&store);
+    space.track_store(&store);
     let disk = crate::storage::DiskState { free_bytes: 1 << 40, ..Default::default() };
     let value_bytes = || store.shared.generation.engine().unwrap().values().bytes();
     let keys: Vec<RingKey> = (0..40).map(|hash| RingKey::new(hash, b"k")).collect();
     let mut large = record(1, &"v".repeat(1_000));
     for key in &keys {
         if key.hash() == 20 {
-            space.allow_formats_of(crate::model::ClusterVersion::NEWEST);
+            space.enable_formats_for_version(crate::model::ClusterVersion::NEWEST);
         }
         store.merge(key.clone(), &large).unwrap().await.unwrap();
     }
@@ -191,7 +191,7 @@ async fn merged_records_survive_a_restart() {
     assert_eq!((digests(&store).await, store.records()), kept, "kept up to date, and computed anew");
     assert_eq!(store.records(), Some(51));
     assert_eq!(store.page((0, None), None, usize::MAX).await.unwrap().0.len(), 51, "one has changed meanwhile");
-    store.keep_removals().await.unwrap();
+    store.persist_removals().await.unwrap();
     store.close().await;
     assert_eq!(open(dir.path()).page((0, None), None, usize::MAX).await.unwrap().0.len(), 51, "the others stay away");
 }

@@ -1,4 +1,4 @@
-//! The frames of a snapshot, as bytes.
+//! The wire format of snapshot frames.
 //!
 //! ```text
 //!  0  u32  length of all that follows the first eight bytes
@@ -17,7 +17,8 @@
 use crate::storage::log::{u32_at, u64_at};
 use crate::storage::state::Start;
 
-/// The format of the frames. At cluster version 0, release 3.4 sends the same frames under a lower number.
+/// The current version of the snapshot format. At cluster version 0, release 3.4 sends identical frames with a lower
+/// version number.
 pub(super) const VERSION: u16 = 5;
 /// The format of a snapshot without a value log, which release 3.6 can read.
 pub(super) const WITHOUT_VALUES: u16 = 4;
@@ -30,7 +31,7 @@ const PREFIX: usize = 17;
 pub(super) enum Frame<'a> {
     /// The first frame, with the version of the format.
     Head(u16),
-    /// Rows, as they stand.
+    /// Raw engine rows.
     Rows(&'a [u8]),
     /// Records of the event log.
     Events(Start, &'a [u8]),
@@ -40,25 +41,25 @@ pub(super) enum Frame<'a> {
     End(u64),
 }
 
-/// Why bytes are not the next frame.
+/// Why received bytes could not be parsed as the next snapshot frame.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FrameError {
     #[error("a frame is cut short or its checksum is wrong")]
     Corrupt,
     #[error("frame {found} came where {expected} was expected")]
     OutOfOrder { expected: u64, found: u64 },
-    #[error("a frame's content makes no sense")]
+    #[error("a frame is malformed")]
     Malformed,
 }
 
 /// Starts a frame of rows.
 pub(super) fn begin(number: u64, capacity: usize) -> Vec<u8> {
-    start(number, 1, capacity)
+    begin_frame(number, 1, capacity)
 }
 
 /// Starts a frame of values.
 pub(super) fn begin_values(number: u64) -> Vec<u8> {
-    start(number, 4, 0)
+    begin_frame(number, 4, 0)
 }
 
 /// Adds a row or a value to a frame.
@@ -78,31 +79,31 @@ pub(super) fn seal(mut frame: Vec<u8>) -> Vec<u8> {
     frame
 }
 
-/// The first frame.
+/// Returns the first frame.
 pub(super) fn head(version: u16) -> Vec<u8> {
-    let mut frame = start(0, 0, 10);
+    let mut frame = begin_frame(0, 0, 10);
     frame.extend_from_slice(MAGIC);
     frame.extend_from_slice(&version.to_le_bytes());
     seal(frame)
 }
 
-/// A frame of events.
+/// Builds a frame of history records that begin at `at`.
 pub(super) fn events(number: u64, at: Start, records: &[u8]) -> Vec<u8> {
-    let mut frame = start(number, 3, 16 + records.len());
+    let mut frame = begin_frame(number, 3, 16 + records.len());
     for part in [&at.address.to_le_bytes(), &at.after.to_le_bytes(), records] {
         frame.extend_from_slice(part);
     }
     seal(frame)
 }
 
-/// The last frame.
+/// Returns the last frame.
 pub(super) fn end(number: u64, rows: u64) -> Vec<u8> {
-    let mut frame = start(number, 2, 8);
+    let mut frame = begin_frame(number, 2, 8);
     frame.extend_from_slice(&rows.to_le_bytes());
     seal(frame)
 }
 
-fn start(number: u64, kind: u8, capacity: usize) -> Vec<u8> {
+fn begin_frame(number: u64, kind: u8, capacity: usize) -> Vec<u8> {
     let mut frame = Vec::with_capacity(PREFIX + capacity);
     frame.extend_from_slice(&[0; 8]);
     frame.extend_from_slice(&number.to_le_bytes());
@@ -137,7 +138,7 @@ pub(super) fn parse(bytes: &[u8], number: u64) -> Result<Frame<'_>, FrameError> 
     }
 }
 
-/// The rows of a frame; an error where one is cut short.
+/// Iterates over the rows of a frame, and yields an error if one is truncated.
 pub(super) fn rows(mut content: &[u8]) -> impl Iterator<Item = Result<(&[u8], &[u8]), FrameError>> {
     std::iter::from_fn(move || {
         if content.is_empty() {

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //! sender:   state ──view──> reader ──frames──> network
-//! receiver: network ──frames──> writer ──> another engine beside the state ──finish──> staged ──install──> the state
+//! receiver: network ──frames──> writer ──> new generation ──finish──> staged ──install──> the state
 //! ```
 //!
-//! The sender copies nothing: it reads the engine while it sends. The receiver installs a snapshot only after it has
-//! checked and synced all of it.
+//! The sender streams directly from the engine, without making a copy. The receiver installs a snapshot only after
+//! verifying and fsyncing all of it.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use super::log::free_bytes;
 use super::state::{
     APPLIED, Applied, Contents, EventLog, Generation, LiveValues, RowIter, Search, SequentialReader, Snapshot, Start,
-    StateError, ValueReceiver, applied, records, whole_len,
+    StateError, ValueReceiver, applied, full_row_len, records,
 };
 use super::{Position, RESERVE};
 use crate::model::ClusterVersion;
@@ -35,32 +35,32 @@ mod tests;
 
 use frame::Frame;
 
-/// 256 KiB of rows in a frame: few system calls, and little memory.
+/// The target frame size, which balances the number of system calls against memory use.
 const FRAME: usize = 256 << 10;
 
-/// 36 MiB, the longest frame: an event with two of the largest values, and other events before it.
+/// The maximum frame size: an event with two maximum-size values, plus the events before it.
 pub const MAX_FRAME: usize = 36 << 20;
 
-/// The receiver syncs the history after 8 MiB, so that the last sync is short.
+/// The receiver fsyncs the history whenever this many bytes are unsynced, to keep the final fsync short.
 const UNSYNCED: u64 = 8 << 20;
 
-/// Frames that wait for the receiver's disk; when full, the network waits.
+/// The number of frames queued for the receiver's disk. A full queue applies backpressure to the network.
 const FRAMES_WAITING: usize = 2;
 
 /// A consistent view of the state, to be sent. It does not change with later writes.
 ///
-/// Until it is dropped, the engine keeps the memtables and tables of that moment and all later ones.
+/// While the view exists, it pins the engine's current memtables and tables, and all later ones.
 pub struct SnapshotView {
     pub(super) generation: Arc<Generation>,
     pub(super) snapshot: Snapshot,
-    /// The oldest revision whose events are sent, and the events.
+    /// The oldest revision whose events are sent, and a view of the event log. `None` if the state has no history.
     pub(super) history: Option<(u64, Contents)>,
     pub(super) applied: Applied,
     pub(super) membership: Option<Bytes>,
     pub(super) version: ClusterVersion,
 }
 
-/// An estimate of the disk space that a snapshot takes at its receiver.
+/// An estimate of the disk space that a snapshot needs on the receiving node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotSize {
     /// Bytes of the snapshot [without its history](SnapshotView::omit_history).
@@ -70,21 +70,21 @@ pub struct SnapshotSize {
 }
 
 impl SnapshotSize {
-    /// Returns the bytes that a receiver leaves free. A dropped state writes no tables, so it only has to stay clear of
-    /// [`DiskSpace::Critical`](super::DiskSpace::Critical).
+    /// Returns how many bytes of disk space a node must leave free while it receives a snapshot. A node that has
+    /// dropped its state writes no tables, so it only has to avoid [`DiskSpace::Critical`](super::DiskSpace::Critical).
     pub fn reserve(is_state_dropped: bool) -> u64 {
         if is_state_dropped { RESERVE / 2 } else { RESERVE }
     }
 }
 
-/// Reads a view as frames.
+/// Encodes a [`SnapshotView`] as a sequence of frames.
 pub struct SnapshotReader {
     /// Keeps the engine's directory from being deleted.
     _generation: Arc<Generation>,
     rows: RowIter,
     /// A row that did not fit into the last frame.
     left: Option<(Slice, Slice)>,
-    /// The events, and the start of those that were not sent yet.
+    /// A view of the event log, and the position of the first event that has not been sent yet.
     history: Option<(Contents, Start)>,
     /// The values that were not sent yet.
     values: Option<(LiveValues, SequentialReader)>,
@@ -102,15 +102,15 @@ enum Stage {
     Done,
 }
 
-/// Receives frames, checks each, and fills another engine beside the state.
+/// Receives and verifies frames, and writes them into a new generation next to the current state.
 pub struct SnapshotWriter {
     dir: PathBuf,
     events: Arc<EventLog>,
     values: ValueReceiver,
-    /// The address after the events so far, if there were any.
+    /// The event log address after the last received event, or `None` if no events have arrived.
     events_end: Option<u64>,
-    /// Bytes that the writer leaves free on the disk.
-    spared: u64,
+    /// Bytes that the writer leaves free on disk.
+    reserve_bytes: u64,
     is_out_of_room: bool,
     frames: u64,
     last_key: Vec<u8>,
@@ -122,7 +122,7 @@ pub struct SnapshotWriter {
     thread: Option<JoinHandle<Result<Generation, StateError>>>,
 }
 
-/// A complete, checked engine beside the state. Dropping it deletes it, unless it was installed.
+/// A complete, verified generation next to the current state. It is deleted on drop unless it has been installed.
 #[derive(Debug)]
 pub struct StagedSnapshot {
     pub(super) generation: Generation,
@@ -130,29 +130,30 @@ pub struct StagedSnapshot {
 }
 
 impl StagedSnapshot {
-    /// The last entry that is in it.
+    /// Returns the last log entry that the snapshot includes.
     pub fn applied(&self) -> Option<Position> {
         self.applied
     }
 }
 
 impl SnapshotView {
-    /// The last entry that is in it.
+    /// Returns the last log entry that the snapshot includes.
     pub fn applied(&self) -> Option<Position> {
         self.applied.position
     }
 
-    /// The cluster version in it.
+    /// Returns the snapshot's cluster version.
     pub fn version(&self) -> ClusterVersion {
         self.version
     }
 
-    /// Estimates its size without the garbage on this node's disk. Reads all rows, but no large values. Blocks.
+    /// Estimates the snapshot's size, excluding garbage on this node's disk. Reads all rows, but no large values.
+    /// Blocks.
     pub fn size(&self) -> Result<SnapshotSize, StateError> {
         let mut state_bytes = 0;
         for row in self.snapshot.range(..) {
             let (name, stored) = row?;
-            state_bytes += (name.len() + whole_len(&stored)) as u64;
+            state_bytes += (name.len() + full_row_len(&stored)) as u64;
         }
         let Some((oldest, events)) = &self.history else { return Ok(SnapshotSize { state_bytes, history_bytes: 0 }) };
         let last_segment = events.bytes_from(u64::MAX);
@@ -168,21 +169,23 @@ impl SnapshotView {
         Ok(())
     }
 
-    /// The membership in it, as replication encodes it.
+    /// Returns the snapshot's membership, as encoded by the Raft layer.
     pub fn membership(&self) -> Option<&Bytes> {
         self.membership.as_ref()
     }
 
-    /// Reads it from the beginning.
+    /// Starts reading the snapshot from the beginning.
     pub fn reader(&self) -> Result<SnapshotReader, StateError> {
-        self.generation.check_not_dropped().map_err(|error| StateError(error.to_string()))?;
+        self.generation.check_not_dropped().map_err(StateError::Read)?;
         let start = |(oldest, events): &(u64, Contents)| Some((events.clone(), events.find(*oldest)?));
         let history =
-            self.history.as_ref().map(|history| start(history).ok_or_else(StateError::corrupt_history)).transpose()?;
+            self.history.as_ref().map(|history| start(history).ok_or(StateError::CorruptHistory)).transpose()?;
         let history_bytes = history.as_ref().map_or(0, |(events, start)| events.end() - start.address);
         let (events, first) = history.clone().unwrap_or_default();
-        let values =
-            (LiveValues::new(self.snapshot.clone(), events, first.address)?, self.snapshot.values.clone().in_order());
+        let values = (
+            LiveValues::new(self.snapshot.clone(), events, first.address)?,
+            self.snapshot.values.clone().into_sequential_reader(),
+        );
         Ok(SnapshotReader {
             values: (self.snapshot.values_end()? > 0).then_some(values),
             history,
@@ -199,7 +202,7 @@ impl SnapshotView {
 }
 
 impl SnapshotReader {
-    /// The next frame, or `None` after the last one. Blocks on the disk.
+    /// Returns the next frame, or `None` after the last one. Blocks on the disk.
     pub fn next_frame(&mut self) -> Result<Option<Bytes>, StateError> {
         let frame = match self.stage {
             Stage::Head => {
@@ -219,7 +222,8 @@ impl SnapshotReader {
         Ok(Some(Bytes::from(frame)))
     }
 
-    /// The percentage that was read. An estimate, because tables are compressed, and rows in memory are not counted.
+    /// Estimates the percentage of the snapshot that has been read. It is inexact, because the expected total counts
+    /// compressed tables and omits rows in memory.
     pub fn percent(&self) -> u8 {
         match self.stage {
             Stage::Done => 100,
@@ -227,12 +231,12 @@ impl SnapshotReader {
         }
     }
 
-    /// Bytes of the tables, the value log and the history, at least 1.
+    /// Returns the estimated size of the snapshot: the bytes of the tables, the value log and the history. Never 0.
     pub fn expected_bytes(&self) -> u64 {
         self.expected_bytes
     }
 
-    /// The next frame of values, or else of events, or else of rows.
+    /// Returns the next data frame. Values are sent first, then events, then rows.
     fn data_frame(&mut self) -> Result<Option<Vec<u8>>, StateError> {
         if let Some(frame) = self.values_frame()? {
             return Ok(Some(frame));
@@ -252,7 +256,8 @@ impl SnapshotReader {
                     frame::add_row(&mut frame, &pointer.address.to_le_bytes(), &reader.read(pointer)?);
                     self.bytes += u64::from(pointer.length);
                 }
-                // During a long search, empty frames tell the receiver that the sender is alive.
+                // Send the frame even if it is empty, so that the receiver knows that the sender is alive during a long
+                // search for live values.
                 Search::Continues => break,
                 Search::Done => {
                     self.values = None;
@@ -268,8 +273,8 @@ impl SnapshotReader {
             return Ok(None);
         };
         let start = *next;
-        let bytes = events.read(next.address, FRAME)?.ok_or_else(StateError::corrupt_history)?;
-        let last = records(&bytes, start.address).last().flatten().ok_or_else(StateError::corrupt_history)?;
+        let bytes = events.read(next.address, FRAME)?.ok_or(StateError::CorruptHistory)?;
+        let last = records(&bytes, start.address).last().flatten().ok_or(StateError::CorruptHistory)?;
         *next = Start { address: start.address + bytes.len() as u64, after: last.at.revision };
         self.bytes += bytes.len() as u64;
         Ok(Some(frame::events(self.frames, start, &bytes)))
@@ -297,7 +302,7 @@ impl SnapshotReader {
 }
 
 impl SnapshotWriter {
-    pub(super) fn new(generation: Generation, spared: u64) -> Result<Self, StateError> {
+    pub(super) fn new(generation: Generation, reserve_bytes: u64) -> Result<Self, StateError> {
         let events = generation.engine()?.events().clone();
         let values = generation.engine()?.values().receive();
         let (sender, frames) = sync_channel(FRAMES_WAITING);
@@ -309,7 +314,7 @@ impl SnapshotWriter {
             events,
             values,
             events_end: None,
-            spared,
+            reserve_bytes,
             is_out_of_room: false,
             frames: 0,
             last_key: Vec::new(),
@@ -322,60 +327,67 @@ impl SnapshotWriter {
         })
     }
 
-    /// Takes the next complete frame. Blocks on the disk. After an error, the snapshot has to be sent again.
+    /// Verifies and stores the next frame. Blocks on disk I/O. After an error, the whole snapshot has to be sent again.
     pub fn write_frame(&mut self, frame: &[u8]) -> Result<(), StateError> {
         if self.failed {
-            return Err(refused("it failed before"));
+            return Err(invalid_snapshot_error("it failed before"));
         }
-        let result = self.take(frame);
+        let result = self.verify_and_store_frame(frame);
         self.failed = result.is_err();
         result
     }
 
-    /// Whether a frame was refused because the disk had no room for it.
+    /// Returns whether a frame was refused because the disk had no room for it.
     pub fn is_out_of_room(&self) -> bool {
         self.is_out_of_room
     }
 
-    /// Ends the snapshot after its last frame. It is on the disk when this returns.
+    /// Completes the snapshot after its last frame. The snapshot is durable when this returns.
     pub fn finish(mut self) -> Result<StagedSnapshot, StateError> {
         if self.failed || !self.ended || !self.has_applied {
-            return Err(refused("it is not complete"));
+            return Err(invalid_snapshot_error("it is not complete"));
         }
         drop(self.sender.take());
-        let generation = self.join()?;
+        let generation = self.join_ingest_thread()?;
         let applied = applied(&generation)?;
-        self.events.sync().map_err(|error| refused(&error.to_string()))?;
-        self.events.open(applied.history.unwrap_or_default()).map_err(|error| refused(&error.to_string()))?;
+        self.events.sync().map_err(|error| invalid_snapshot_error(&error.to_string()))?;
+        self.events
+            .open(applied.history.unwrap_or_default())
+            .map_err(|error| invalid_snapshot_error(&error.to_string()))?;
         let engine = generation.engine()?;
-        self.values.finish(engine.snapshot().values_end()?).map_err(|error| refused(&error.to_string()))?;
-        engine.open_values().map_err(|error| refused(&error.to_string()))?;
+        self.values
+            .finish(engine.snapshot().values_end()?)
+            .map_err(|error| invalid_snapshot_error(&error.to_string()))?;
+        engine.open_values().map_err(|error| invalid_snapshot_error(&error.to_string()))?;
         Ok(StagedSnapshot { generation, applied: applied.position })
     }
 
-    fn take(&mut self, bytes: &[u8]) -> Result<(), StateError> {
+    fn verify_and_store_frame(&mut self, bytes: &[u8]) -> Result<(), StateError> {
         if bytes.len() > MAX_FRAME {
-            return Err(refused(&format!("a frame has {} bytes; {MAX_FRAME} is the most", bytes.len())));
+            return Err(invalid_snapshot_error(&format!(
+                "a frame has {} bytes; the limit is {MAX_FRAME}",
+                bytes.len()
+            )));
         }
         if let Some(free) = free_bytes(&self.dir)
-            && free < self.spared.saturating_add(bytes.len() as u64)
+            && free < self.reserve_bytes.saturating_add(bytes.len() as u64)
         {
             self.is_out_of_room = true;
-            return Err(refused(&format!("there is no room for it: {free} bytes are free on the disk")));
+            return Err(invalid_snapshot_error(&format!("there is no room for it: {free} bytes are free on the disk")));
         }
         let number = self.frames;
         self.frames += 1;
-        match frame::parse(bytes, number).map_err(|error| refused(&error.to_string()))? {
-            _ if self.ended => Err(refused("a frame came after its end")),
+        match frame::parse(bytes, number).map_err(|error| invalid_snapshot_error(&error.to_string()))? {
+            _ if self.ended => Err(invalid_snapshot_error("a frame came after its end")),
             Frame::Head(1..=frame::VERSION) if number == 0 => Ok(()),
-            Frame::Head(version) if number == 0 => {
-                Err(refused(&format!("its format {version} is newer than this release; upgrade this node")))
-            }
+            Frame::Head(version) if number == 0 => Err(invalid_snapshot_error(&format!(
+                "its format {version} is newer than this release; upgrade this node"
+            ))),
             Frame::Rows(content) if number > 0 => {
                 for row in frame::rows(content) {
-                    let (key, _) = row.map_err(|error| refused(&error.to_string()))?;
+                    let (key, _) = row.map_err(|error| invalid_snapshot_error(&error.to_string()))?;
                     if key <= self.last_key.as_slice() {
-                        return Err(refused("its rows are not in order"));
+                        return Err(invalid_snapshot_error("its rows are not in order"));
                     }
                     self.has_applied |= key == APPLIED;
                     self.count += 1;
@@ -383,38 +395,49 @@ impl SnapshotWriter {
                     self.last_key.extend_from_slice(key);
                 }
                 let sent = self.sender.as_ref().map(|sender| sender.send(content.to_vec()));
-                // The thread has ended only if it failed.
-                if let Some(Ok(())) = sent { Ok(()) } else { self.join().and(Err(refused("it failed"))) }
+                // Sending fails only if the ingest thread has exited with an error, so join the thread to get that
+                // error.
+                if let Some(Ok(())) = sent {
+                    Ok(())
+                } else {
+                    self.join_ingest_thread().and(Err(invalid_snapshot_error("it failed")))
+                }
             }
             Frame::Events(start, content) if number > 0 && self.events_end.is_none_or(|end| end == start.address) => {
                 self.events_end = start.address.checked_add(content.len() as u64);
                 if self.events_end.is_none() || records(content, start.address).any(|record| record.is_none()) {
-                    return Err(refused("an event in it is damaged"));
+                    return Err(invalid_snapshot_error("an event in it is corrupt"));
                 }
                 let appended = self.events.append(start, Bytes::copy_from_slice(content));
-                appended.and_then(|()| self.events.sync_beyond(UNSYNCED)).map_err(|error| refused(&error.to_string()))
+                appended
+                    .and_then(|()| self.events.sync_beyond(UNSYNCED))
+                    .map_err(|error| invalid_snapshot_error(&error.to_string()))
             }
             Frame::Values(content) if number > 0 => frame::rows(content).try_for_each(|value| {
-                let (address, value) = value.map_err(|error| refused(&error.to_string()))?;
-                let address = address.try_into().map_err(|_| refused("a value in it has no address"))?;
-                self.values.add(u64::from_le_bytes(address), value).map_err(|error| refused(&error.to_string()))
+                let (address, value) = value.map_err(|error| invalid_snapshot_error(&error.to_string()))?;
+                let address = address.try_into().map_err(|_| invalid_snapshot_error("a value in it has no address"))?;
+                self.values
+                    .add(u64::from_le_bytes(address), value)
+                    .map_err(|error| invalid_snapshot_error(&error.to_string()))
             }),
             Frame::End(rows) if number > 0 && rows == self.count => {
                 self.ended = true;
                 Ok(())
             }
-            Frame::End(rows) if number > 0 => Err(refused(&format!("it has {} rows instead of {rows}", self.count))),
+            Frame::End(rows) if number > 0 => {
+                Err(invalid_snapshot_error(&format!("it has {} rows instead of {rows}", self.count)))
+            }
             Frame::Head(_) | Frame::Rows(_) | Frame::Events(..) | Frame::Values(_) | Frame::End(_) => {
-                Err(refused("a frame came out of place"))
+                Err(invalid_snapshot_error("a frame came out of place"))
             }
         }
     }
 
-    fn join(&mut self) -> Result<Generation, StateError> {
+    fn join_ingest_thread(&mut self) -> Result<Generation, StateError> {
         self.sender = None;
         match self.thread.take().map(JoinHandle::join) {
             Some(Ok(result)) => result,
-            Some(Err(_)) | None => Err(refused("the thread that stores it panicked")),
+            Some(Err(_)) | None => Err(invalid_snapshot_error("the thread that stores it panicked")),
         }
     }
 }
@@ -424,7 +447,7 @@ fn ingest(generation: Generation, frames: &Receiver<Vec<u8>>) -> Result<Generati
     generation.engine()?.ingest(|write| {
         for content in frames {
             for row in frame::rows(&content) {
-                let (key, value) = row.map_err(|error| refused(&error.to_string()))?;
+                let (key, value) = row.map_err(|error| invalid_snapshot_error(&error.to_string()))?;
                 write(key, value)?;
             }
         }
@@ -433,8 +456,8 @@ fn ingest(generation: Generation, frames: &Receiver<Vec<u8>>) -> Result<Generati
     Ok(generation)
 }
 
-fn refused(why: &str) -> StateError {
-    StateError(format!("the snapshot is refused, and the state is unchanged: {why}"))
+fn invalid_snapshot_error(why: &str) -> StateError {
+    StateError::InvalidSnapshot(why.to_owned())
 }
 
 impl Drop for SnapshotWriter {

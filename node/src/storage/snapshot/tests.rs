@@ -191,7 +191,7 @@ fn a_snapshot_leaves_space_for_the_state_in_use() {
     fill(&sender, 7, 10);
     let mut writer = receiver.receive_snapshot().unwrap();
     // No disk has that much.
-    writer.spared = u64::MAX;
+    writer.reserve_bytes = u64::MAX;
     let refusal = writer.write_frame(&frames(&sender)[0]).unwrap_err().to_string();
     assert!(refusal.contains("no room"), "{refusal}");
 }

@@ -1,13 +1,14 @@
 //! A bounded cache of recently read or written rows.
 //!
-//! The engine's own cache holds blocks of tables. After many overwrites, most of them are of deleted tables. This cache
-//! holds live rows only. It saves the search through the tables, for the applier as well.
+//! The engine's own cache holds table blocks, and after many overwrites most of those belong to deleted tables. This
+//! cache holds only live rows. It saves both readers and the applier a search through the tables.
 //!
-//! Each keyspace has its own cache. In the ring, the journal and `RingStore::remove` have the role of the applier.
+//! Each keyspace has its own cache. "The applier" below means the keyspace's writer, which in the ring is the journal
+//! task or `RingStore::remove`.
 //!
-//! Only the applier changes keys, and it updates the cache before it reports them as applied. A reader stores a row
-//! that it read from the engine only if the shard has not changed since it looked. So an old row never replaces a newer
-//! one.
+//! Only the applier changes keys, and it updates the cache before it reports them as applied. After a miss, a reader
+//! inserts the row from the engine only if the shard has not changed in the meantime, so a stale row never replaces a
+//! newer one.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;
@@ -17,22 +18,22 @@ use lsm_tree::Slice;
 use muster_cluster::world::RandomState;
 use parking_lot::Mutex;
 
-/// With 64 shards, two threads rarely need the same one.
+/// The number of cache shards. With 64, two threads rarely contend for the same lock.
 const SHARDS: usize = 64;
 
-/// Bytes of the map, the queue and the counters for each row.
+/// The bookkeeping overhead per row, in bytes.
 const OVERHEAD: u64 = 128;
 
-/// The cache.
+/// A sharded row cache with second-chance eviction.
 #[derive(Debug)]
 pub(in crate::storage) struct Cache {
     shards: Vec<Mutex<Shard>>,
-    /// Random for each process, so that a client cannot choose keys for one shard.
+    /// Seeded per process, so that a client cannot pick keys that all fall into one shard.
     hasher: RandomState,
     shard_limit: u64,
 }
 
-/// Lets a reader that missed a row store it later.
+/// Issued on a cache miss. Lets the reader insert the row later, provided that the shard has not changed.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::storage) struct Ticket {
     shard: usize,
@@ -45,25 +46,25 @@ struct Shard {
     /// Second-chance queue, oldest first. It may contain removed keys.
     queue: VecDeque<Slice>,
     bytes: u64,
-    /// Counts the changes by the applier.
+    /// Incremented on every change by the applier, which invalidates the shard's outstanding [`Ticket`]s.
     version: u64,
 }
 
 #[derive(Debug)]
 struct Slot {
     row: Bytes,
-    /// Read since it was inserted or last spared.
+    /// Whether the row was read since it was inserted or last got a second chance.
     read: bool,
 }
 
 impl Cache {
-    /// Takes at most about `limit` bytes.
+    /// Creates a cache that uses at most about `limit` bytes.
     pub(in crate::storage) fn new(limit: u64) -> Self {
         let shards = (0..SHARDS).map(|_| Mutex::default()).collect();
         Self { shards, hasher: RandomState::default(), shard_limit: limit / SHARDS as u64 }
     }
 
-    /// The row of a key. If the cache does not have it, `read` asks the engine.
+    /// Returns the row of a key, calling `read` on a cache miss.
     pub(in crate::storage) fn get_or_read<E>(
         &self,
         key: &[u8],
@@ -71,11 +72,11 @@ impl Cache {
     ) -> Result<Option<Bytes>, E> {
         match self.get(key) {
             Ok(row) => Ok(Some(row)),
-            Err(ticket) => Ok(read()?.inspect(|row| self.fill(ticket, key, row.clone()))),
+            Err(ticket) => Ok(read()?.inspect(|row| self.insert_if_shard_unchanged(ticket, key, row.clone()))),
         }
     }
 
-    /// The row of a key, or a ticket to store it.
+    /// Returns the row of a key, or on a miss a ticket for inserting it.
     pub(in crate::storage) fn get(&self, key: impl AsRef<[u8]>) -> Result<Bytes, Ticket> {
         let key = key.as_ref();
         let at = self.shard_of(key);
@@ -89,15 +90,15 @@ impl Cache {
         }
     }
 
-    /// Stores a row that was read from the engine after the ticket was issued.
-    fn fill(&self, ticket: Ticket, key: impl AsRef<[u8]>, row: Bytes) {
+    /// Caches a row that was read from the engine after a miss, unless the shard has changed since `ticket` was issued.
+    fn insert_if_shard_unchanged(&self, ticket: Ticket, key: impl AsRef<[u8]>, row: Bytes) {
         let mut shard = self.shards[ticket.shard].lock();
         if shard.version == ticket.version {
             shard.put(key.as_ref(), row, self.shard_limit);
         }
     }
 
-    /// A key was set (`None`: removed) in the engine.
+    /// Records that a key was set in the engine, or removed if `row` is `None`.
     pub(in crate::storage) fn change(&self, key: impl AsRef<[u8]>, row: Option<Bytes>) {
         let key = key.as_ref();
         let mut shard = self.shards[self.shard_of(key)].lock();
@@ -108,7 +109,7 @@ impl Cache {
         }
     }
 
-    /// Drops all rows, and voids all tickets.
+    /// Drops all rows and invalidates all tickets.
     pub(super) fn clear(&self) {
         for shard in &self.shards {
             let mut shard = shard.lock();
@@ -124,33 +125,33 @@ impl Cache {
 
 impl Shard {
     fn put(&mut self, key: &[u8], row: Bytes, limit: u64) {
-        let cost = cost(key, &row);
-        // A row this large would evict most others.
+        let cost = entry_bytes(key, &row);
+        // Do not cache a very large row, because it would evict many others.
         if cost > limit / 4 {
             return self.remove(key);
         }
         self.bytes += cost;
         if let Some(slot) = self.rows.get_mut(key) {
             let old = std::mem::replace(&mut slot.row, row);
-            self.bytes -= self::cost(key, &old);
+            self.bytes -= entry_bytes(key, &old);
         } else {
             let key = Slice::from(key);
             self.queue.push_back(key.clone());
             self.rows.insert(key, Slot { row, read: false });
         }
         while self.bytes > limit || self.queue.len() > 2 * self.rows.len() + 16 {
-            self.turn();
+            self.evict_one();
         }
     }
 
     fn remove(&mut self, key: &[u8]) {
         if let Some(slot) = self.rows.remove(key) {
-            self.bytes -= cost(key, &slot.row);
+            self.bytes -= entry_bytes(key, &slot.row);
         }
     }
 
-    /// Removes the oldest row, or spares it if it was read.
-    fn turn(&mut self) {
+    /// Evicts the oldest row, or gives it a second chance if it was read.
+    fn evict_one(&mut self) {
         let Some(key) = self.queue.pop_front() else { return };
         match self.rows.get_mut(&key) {
             Some(slot) if slot.read => {
@@ -163,7 +164,7 @@ impl Shard {
     }
 }
 
-fn cost(key: &[u8], row: &Bytes) -> u64 {
+fn entry_bytes(key: &[u8], row: &Bytes) -> u64 {
     key.len() as u64 + row.len() as u64 + OVERHEAD
 }
 
@@ -188,7 +189,7 @@ mod tests {
         }
         for shard in &cache.shards {
             let shard = shard.lock();
-            let sum: u64 = shard.rows.iter().map(|(key, slot)| cost(key, &slot.row)).sum();
+            let sum: u64 = shard.rows.iter().map(|(key, slot)| entry_bytes(key, &slot.row)).sum();
             assert_eq!(shard.bytes, sum);
             assert!((5_000..=10_000).contains(&sum), "{sum}");
             assert!(shard.queue.len() <= 2 * shard.rows.len() + 16);
@@ -202,18 +203,18 @@ mod tests {
         let cache = Cache::new(1 << 20);
         let late = cache.get("k").unwrap_err();
         cache.change("k", Some(row(2)));
-        cache.fill(late, "k", row(1));
+        cache.insert_if_shard_unchanged(late, "k", row(1));
         assert_eq!(cache.get("k").unwrap(), row(2));
         let late = cache.get("gone").unwrap_err();
         cache.change("gone", None);
-        cache.fill(late, "gone", row(1));
+        cache.insert_if_shard_unchanged(late, "gone", row(1));
         assert!(cache.get("gone").is_err());
         let late = cache.get("other").unwrap_err();
         cache.clear();
-        cache.fill(late, "other", row(1));
+        cache.insert_if_shard_unchanged(late, "other", row(1));
         assert!(cache.get("other").is_err() && cache.get("k").is_err());
         let ticket = cache.get("k").unwrap_err();
-        cache.fill(ticket, "k", row(3));
+        cache.insert_if_shard_unchanged(ticket, "k", row(3));
         assert_eq!(cache.get("k").unwrap(), row(3));
     }
 }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::generation::Generation;
-use super::intact::{check, check_list};
-use super::record::{Record, records};
+use super::generation::precheck::{check_engine_files, check_table_list};
+use super::history::record::{Record, records};
 use super::rows::{self, Applied, Part, RowHeader};
 use super::{State, StateChange, StateEntry};
 use crate::fuzz::same_again;
@@ -16,7 +16,7 @@ use crate::model::Outcome;
 use crate::model::{Operation, Put};
 use crate::storage::{OpenError, Position};
 
-/// The key or the value of a row of any family.
+/// Parses the input as the name or the value of a row of every family.
 pub(crate) fn row(bytes: &[u8]) {
     let _ = (
         rows::Deletion::parse(bytes),
@@ -29,7 +29,7 @@ pub(crate) fn row(bytes: &[u8]) {
         assert_eq!(rows::parse_applied(&again), Some(applied));
     }
     if let Some(found) = rows::parse_row(&Bytes::copy_from_slice(bytes)) {
-        let (head, _) = rows::parse_head(bytes).expect("a row has a head");
+        let (head, _) = rows::parse_header(bytes).expect("a row has a head");
         assert_eq!(
             rows::parse_row(&rows::encode_value(head, found.content_type.as_deref(), &found.value)),
             Some(found)
@@ -66,7 +66,7 @@ pub(crate) fn row_samples() -> Vec<Vec<u8>> {
     ]
 }
 
-/// The file `current`, beside an engine that cannot be opened. No content may cause a deletion.
+/// Uses the input as the file `current`, next to an engine that cannot be opened. No content may cause a deletion.
 pub(crate) fn current(dir: &Path, bytes: &[u8]) {
     let engine = dir.join("17");
     if !engine.exists() {
@@ -84,8 +84,7 @@ pub(crate) fn current_samples() -> Vec<Vec<u8>> {
     ["1\n", "17\n", "17", "18446744073709551615\n", " 3 ", ""].map(|text| text.as_bytes().to_vec()).to_vec()
 }
 
-/// The engine's files: `current` and the list that it names, one behind the other, and the same as a table. They are
-/// checked as they are, and with the right checksum.
+/// Uses the input as the engine's `current` followed by the table list that it names, and also as a table.
 pub(crate) fn engine(engine: &Path, bytes: &[u8]) {
     let write = |path: &Path, bytes: &[u8]| {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -96,22 +95,22 @@ pub(crate) fn engine(engine: &Path, bytes: &[u8]) {
     write(&engine.join("current"), current);
     write(&engine.join("tables/7"), bytes);
     let named = |error: &OpenError| assert!(error.to_string().contains(&engine.display().to_string()), "{error}");
-    let _ = check(engine).inspect_err(named);
+    let _ = check_engine_files(engine).inspect_err(named);
     let Some(version) = current.first_chunk() else { return };
     let path = engine.join(format!("v{}", u64::from_le_bytes(*version)));
     write(&path, list);
-    let unsummed = check_list(engine).inspect_err(named);
+    let unsummed = check_table_list(engine).inspect_err(named);
     // Either `current` has no checksum of a known kind, or it is right.
     assert!(
         unsummed.is_ok() == (current.len() < 25 || current[24] != 0 || current[8..24] == xxh3_128(list).to_le_bytes())
     );
     if current.len() == 25 {
         write(&engine.join("current"), &[&version[..], &xxh3_128(list).to_le_bytes(), &[0]].concat());
-        check_list(engine).unwrap();
+        check_table_list(engine).unwrap();
     }
 }
 
-/// A table, the list behind its `current`, and one without the other.
+/// Returns seed inputs: a table, `current` followed by its table list, and one without the other.
 pub(crate) fn engine_samples() -> Vec<Vec<u8>> {
     let dir = tempfile::tempdir().unwrap();
     let state = State::open(dir.path(), 1 << 20).unwrap();

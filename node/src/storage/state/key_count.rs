@@ -1,4 +1,4 @@
-//! The number of keys. A node counts them once after its start or a snapshot, and the applier reports each change.
+//! Tracks the number of keys. A node counts them once per generation, and the applier reports each later change.
 
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicI64;
@@ -8,12 +8,12 @@ use super::rows::{self, KEY};
 use super::{State, StateError};
 use crate::model::Keys;
 
-/// The keys of one engine.
+/// The number of keys in one generation.
 #[derive(Debug, Default)]
 pub(super) struct KeyCount {
-    /// The keys that it had when it was opened. `None`: the count has failed.
+    /// The number of keys when the generation was opened, or `None` if counting failed.
     initial: OnceLock<Option<i64>>,
-    /// The keys that were created since, less those that were deleted.
+    /// The number of keys created since then, minus the number deleted.
     added: AtomicI64,
 }
 
@@ -24,19 +24,19 @@ impl KeyCount {
 }
 
 impl State {
-    /// The number of keys; `None` before [`Self::count_keys`] has succeeded.
+    /// Returns the number of keys, or `None` until [`Self::count_keys`] has succeeded.
     pub fn keys(&self) -> Option<u64> {
         let count = &self.generation().key_count;
         let initial = (*count.initial.get()?)?;
         (initial + count.added.load(Relaxed)).try_into().ok()
     }
 
-    /// Counts the keys, unless it has tried that before. Blocks, until it is done or `is_closing`.
+    /// Counts the keys, at most once per generation. Blocks until the count is complete or `is_closing` returns true.
     pub fn count_keys(&self, is_closing: impl Fn() -> bool) -> Result<(), StateError> {
         if self.generation().key_count.initial.get().is_some() {
             return Ok(());
         }
-        // No batch comes between the snapshot and the counter.
+        // Hold the applier's lock, so that the snapshot and the counter match.
         let applier = self.applier()?;
         let generation = self.generation();
         let snapshot = generation.engine()?.snapshot();

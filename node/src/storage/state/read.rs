@@ -1,4 +1,4 @@
-//! Reads the rows that the state keeps in memory as well.
+//! Loads the rows that the state also keeps in memory.
 
 use std::collections::BTreeMap;
 
@@ -13,23 +13,23 @@ use crate::model::LeaseId;
 use crate::model::lessor::Lessor;
 use crate::model::users::Users;
 
-/// One row as it is.
+/// Reads one row without decoding it.
 pub(super) fn row(generation: &Generation, row: &[u8]) -> Result<Option<Bytes>, StateError> {
     generation.engine()?.get(row)
 }
 
-/// How far the log was applied.
+/// Reads how far the log has been applied.
 pub(in crate::storage) fn applied(generation: &Generation) -> Result<Applied, StateError> {
     parse_applied(generation, row(generation, APPLIED)?)
 }
 
 /// Parses the row that says how far the log was applied. An empty state has no such row.
 pub(super) fn parse_applied(generation: &Generation, row: Option<Bytes>) -> Result<Applied, StateError> {
-    row.map_or_else(|| Some(Applied::default()), |row| rows::parse_applied(&row))
-        .ok_or_else(|| generation.unreadable(APPLIED))
+    let Some(row) = row else { return Ok(Applied::default()) };
+    rows::parse_applied(&row).ok_or_else(|| generation.unreadable(APPLIED))
 }
 
-/// The state that the cluster keeps beside the keys.
+/// The replicated data other than keys and leases.
 pub(super) struct ClusterRows {
     pub(super) configuration: BTreeMap<String, String>,
     pub(super) layout: Layout,
@@ -47,8 +47,8 @@ impl ClusterRows {
         }
         Ok(Self {
             configuration,
-            layout: decoded(generation, snapshot, LAYOUT)?,
-            users: decoded(generation, snapshot, USERS)?,
+            layout: decode_row_or_default(generation, snapshot, LAYOUT)?,
+            users: decode_row_or_default(generation, snapshot, USERS)?,
         })
     }
 
@@ -57,16 +57,16 @@ impl ClusterRows {
     }
 }
 
-fn decoded<T: DeserializeOwned + Default>(
+fn decode_row_or_default<T: DeserializeOwned + Default>(
     generation: &Generation,
     snapshot: &Snapshot,
     row: &[u8],
 ) -> Result<T, StateError> {
-    let decode = |value: Bytes| postcard::from_bytes(&value).map_err(|_| generation.unreadable(row));
-    snapshot.get(row)?.map_or_else(|| Ok(T::default()), decode)
+    let Some(value) = snapshot.get(row)? else { return Ok(T::default()) };
+    postcard::from_bytes(&value).map_err(|_| generation.unreadable(row))
 }
 
-/// All leases.
+/// Iterates over all leases.
 pub(super) fn leases(
     generation: &Generation,
     snapshot: &Snapshot,
@@ -77,7 +77,7 @@ pub(super) fn leases(
     })
 }
 
-/// The timers of all leases.
+/// Builds a lessor with a timer for every lease.
 pub(super) fn lessor(generation: &Generation) -> Result<Lessor, StateError> {
     let mut lessor = Lessor::default();
     for lease in leases(generation, &generation.engine()?.snapshot()) {

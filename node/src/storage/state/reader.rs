@@ -1,6 +1,7 @@
 //! Reads keys from one snapshot of the engine, at its revision or at an earlier one.
 //!
-//! The engine has only the latest row of a key. That row names its event, which holds the row before, and so on:
+//! The engine stores only the latest row of a key. That row points to its event, which holds the previous row, and so
+//! on:
 //!
 //! ```text
 //! k row, revision 9 ──> event 9: previous row, revision 8 (created)
@@ -21,28 +22,29 @@ use muster_api::kv::MAX_PAGE_BYTES;
 
 use super::engine::Snapshot;
 use super::generation::Generation;
+use super::history::record::Record;
+use super::history::times;
 use super::read::ClusterRows;
-use super::record::Record;
 use super::rows::{self, APPLIED, Applied, DELETED, Deletion, History, KEY, Lease, Leased, RowHeader};
-use super::values::{separated_len, whole_len};
-use super::{Hold, StateError, read, times};
+use super::values::{full_row_len, len_in_value_log};
+use super::{Hold, StateError, read};
 use crate::model::backup::Item;
 use crate::model::{
     Compare, Keys, LeaseId, Page, PageQuery, ReadError, Rejection, Step, StepResult, Txn, TxnOutcome, TxnResult,
     Versioned,
 };
 
-/// 2 KiB hold most events, and a longer one is read again.
-const ONE_EVENT: usize = 2 << 10;
-/// 32 MiB: the most that the reads of a transaction return together.
+/// The size of the first read for one event. Most events fit into 2 KiB, and a longer event needs a second read.
+const EVENT_READ_BYTES: usize = 2 << 10;
+/// The maximum total size of the results of a transaction's reads.
 const MAX_RESULTS: usize = 32 << 20;
-/// 128 MiB: a transaction begins no further read once it has scanned this much. So a thousand counts of the whole
-/// keyspace occupy a thread for little longer than a single count.
+/// A transaction starts no further read once it has scanned this many bytes. The limit keeps a transaction with many
+/// large scans from occupying a thread much longer than a single scan would.
 const MAX_SCANNED: u64 = 128 << 20;
-/// 64 MiB: the most memory that the keys of a lease take in one response.
+/// The maximum memory for the keys of a lease in one response.
 const MAX_LEASED_BYTES: usize = 64 << 20;
 
-const AMID: &str = "this node is applying a very large delete; retry a little later";
+const MID_WRITE: &str = "this node is applying a very large delete; retry a little later";
 
 /// A snapshot of the keys, with their history. Its methods may block on the disk.
 pub struct Reader {
@@ -53,7 +55,8 @@ pub struct Reader {
     _hold: Hold,
 }
 
-/// The bytes that scans may still read. Beyond that, they fail with [`ReadError::Interrupted`]. Clones share it.
+/// Limits the bytes that scans may read, after which they fail with [`ReadError::Interrupted`]. Clones share the
+/// budget.
 #[derive(Debug, Clone)]
 pub struct ScanBudget {
     total: i64,
@@ -61,22 +64,23 @@ pub struct ScanBudget {
 }
 
 impl ScanBudget {
-    /// A budget of this many bytes.
+    /// Creates a budget of `bytes` bytes.
     pub fn new(bytes: i64) -> Self {
         Self { total: bytes, left: Arc::new(bytes.into()) }
     }
 
-    /// Ends the scans at their next key.
+    /// Interrupts the scans at their next key.
     pub fn cancel(&self) {
         self.left.store(0, Relaxed);
     }
 
-    /// The last read may exceed the budget, so that a single key always fits.
+    /// Deducts `bytes` from the budget. The last read may overdraw it, so that a single key always fits.
     fn spend(&self, bytes: usize) -> Result<(), ReadError> {
         if self.left.fetch_sub(bytes as i64, Relaxed) > 0 { Ok(()) } else { Err(ReadError::Interrupted) }
     }
 
-    /// Call this before each condition and each read of a transaction.
+    /// Fails once more than [`MAX_SCANNED`] bytes have been scanned. Call it before each condition and each read of a
+    /// transaction.
     fn check_txn_limit(&self) -> Result<(), ReadError> {
         if self.total.abs_diff(self.left.load(Relaxed)) > MAX_SCANNED {
             let limit = MAX_SCANNED >> 20;
@@ -86,7 +90,7 @@ impl ScanBudget {
     }
 }
 
-/// A version of a key whose value is not read yet.
+/// A version of a key whose value has not been read yet.
 #[derive(Debug, Clone, Copy)]
 pub struct KeyRow<'a> {
     /// The key.
@@ -97,36 +101,37 @@ pub struct KeyRow<'a> {
 }
 
 impl KeyRow<'_> {
-    /// Its numbers, with an empty value and no content type.
+    /// Returns the key's metadata with an empty value and no content type.
     pub fn without_value(&self) -> Versioned {
         self.head.without_value()
     }
 
-    /// The length of its value in bytes.
+    /// Returns the length of the value in bytes.
     pub fn value_len(&self) -> usize {
         rows::value_len(self.stored).unwrap_or(0)
     }
 
-    /// Its numbers and its value. Blocks.
+    /// Reads the key's metadata and value. Blocks.
     pub fn read(&self) -> Result<Versioned, ReadError> {
-        self.reader.budget.spend(separated_len(self.stored))?;
+        self.reader.budget.spend(len_in_value_log(self.stored))?;
         let row = self.reader.snapshot.values.resolve(Bytes::copy_from_slice(self.stored));
-        let row = row.map_err(|error| StateError(format!("the key {}: {error}", self.key.escape_ascii())))?;
+        let row = row.map_err(|error| StateError::Value { key: self.key.to_vec(), cause: Box::new(error) })?;
         Ok(rows::parse_row(&row).ok_or_else(|| self.reader.generation.unreadable(self.key))?)
     }
 }
 
-/// The keys at a revision, or between two steps of a transaction.
+/// A view of the keys at a revision, or between two steps of a transaction.
 #[derive(Debug, Clone, Copy)]
 pub struct Moment<'a> {
     reader: &'a Reader,
     oldest: u64,
-    /// The keys that the `earlier` steps wrote are read at this revision, and all others at the `oldest`.
+    /// The revision at which to read the keys that the `earlier` steps of the transaction wrote. All other keys are
+    /// read at `oldest`.
     newest: u64,
     earlier: &'a [&'a Step],
 }
 
-/// The revision that changed a key, and the key afterwards; `None`: it was deleted.
+/// The revision that changed a key, and the key's new state, which is `None` for a delete.
 pub type Version = (u64, Option<Versioned>);
 
 impl Reader {
@@ -134,21 +139,20 @@ impl Reader {
         generation.check_not_dropped()?;
         let snapshot = generation.engine()?.snapshot();
         let applied = read::parse_applied(&generation, snapshot.get(APPLIED)?)?;
-        // Only the history can hide the part of a write that is applied.
-        if applied.is_amid_a_write()
-            && applied.history.is_none_or(|history| history.oldest_revision() > applied.revision)
+        // A partially applied write can be hidden only by reading the previous revision from the history.
+        if applied.is_mid_write() && applied.history.is_none_or(|history| history.oldest_revision() > applied.revision)
         {
-            return Err(ReadError::NotReady(AMID.to_owned()));
+            return Err(ReadError::NotReady(MID_WRITE.to_owned()));
         }
         Ok(Self { generation, snapshot, applied, budget: ScanBudget::new(i64::MAX), _hold: hold })
     }
 
-    /// Limits its scans.
+    /// Limits the reader's scans to `budget`.
     pub fn with_budget(self, budget: ScanBudget) -> Self {
         Self { budget, ..self }
     }
 
-    /// The latest revision.
+    /// Returns the latest revision.
     pub fn revision(&self) -> u64 {
         self.applied.revision
     }
@@ -157,23 +161,24 @@ impl Reader {
         self.applied.history.unwrap_or_default()
     }
 
-    /// Checks the requested revision. Without one, returns the latest.
-    fn checked(&self, revision: Option<u64>) -> Result<u64, Rejection> {
+    /// Returns `revision` if it is readable, or the latest revision if `revision` is `None`. Fails for a compacted or
+    /// future revision.
+    fn resolve_revision(&self, revision: Option<u64>) -> Result<u64, Rejection> {
         rows::check_revision(revision.unwrap_or(self.revision()), self.history().oldest_revision(), self.revision())
     }
 
-    /// A key at a revision; `None`: at the latest.
+    /// Reads a key at `revision`, or at the latest revision if that is `None`.
     pub fn get(&self, key: &[u8], revision: Option<u64>) -> Result<Option<Versioned>, ReadError> {
         let latest = self.snapshot.get(&rows::row(KEY, key))?;
-        self.at(key, latest.as_deref(), self.checked(revision)?, |row| row.read())
+        self.visit_key_at_revision(key, latest.as_deref(), self.resolve_revision(revision)?, |row| row.read())
     }
 
-    /// The length of a key's latest value, or 0. Reads no large value.
+    /// Returns the length of a key's latest value, or 0. Reads no large value.
     pub fn value_len(&self, key: &[u8]) -> Result<usize, StateError> {
         Ok(self.snapshot.get(&rows::row(KEY, key))?.and_then(|row| rows::value_len(&row)).unwrap_or(0))
     }
 
-    /// The bytes of the latest rows of some keys. Stops counting at `limit`, and reads no large value.
+    /// Returns the total size of the latest rows of `keys`. Stops counting at `limit`, and reads no large values.
     pub fn stored_bytes(&self, keys: &Keys, limit: usize) -> Result<usize, StateError> {
         let mut bytes = 0;
         for row in self.snapshot.within(&rows::range(&[KEY], keys, None)) {
@@ -181,33 +186,34 @@ impl Reader {
                 break;
             }
             let (name, row) = row?;
-            bytes += name.len() + whole_len(&row);
+            bytes += name.len() + full_row_len(&row);
         }
         Ok(bytes)
     }
 
-    /// When a revision was written, in seconds since 1970. `None`: the history does not know.
+    /// Returns when a revision was written, in seconds since 1970, or `None` if the history does not record that.
     pub fn time_of(&self, revision: u64) -> Result<Option<u64>, StateError> {
         if revision < self.history().floor { Ok(None) } else { times::time_of(&self.snapshot, revision) }
     }
 
-    /// The last revision that was written before a second.
+    /// Returns the last revision that was written before `second`, given in seconds since 1970.
     pub fn revision_at(&self, second: u64) -> Result<u64, ReadError> {
         times::revision_at(&self.snapshot, second, self.history().oldest_revision(), self.revision())
     }
 
-    /// A page of keys.
+    /// Reads a page of keys.
     pub fn page(&self, query: &PageQuery) -> Result<Page, ReadError> {
         self.moment(query.revision)?.page(query)
     }
 
-    /// The keys at a revision; `None`: at the latest.
+    /// Returns a view of the keys at `revision`, or at the latest revision if that is `None`.
     pub fn moment(&self, revision: Option<u64>) -> Result<Moment<'_>, ReadError> {
-        let revision = self.checked(revision)?;
+        let revision = self.resolve_revision(revision)?;
         Ok(Moment { reader: self, oldest: revision, newest: revision, earlier: &[] })
     }
 
-    /// The keys at a revision that may have been compacted since the caller took its [`Hold`].
+    /// Returns a view of the keys at `revision`, even if that revision has been compacted. The caller must have taken a
+    /// [`Hold`] before the compaction.
     pub fn held(&self, revision: u64) -> Result<Moment<'_>, ReadError> {
         let first_event = self.generation.engine()?.events().retired().max(self.history().complete_from);
         if revision.saturating_add(1) < first_event {
@@ -218,13 +224,13 @@ impl Reader {
 
     /// Visits the items of a backup.
     pub fn export(&self, mut visit: impl FnMut(Item) -> ControlFlow<()>) -> Result<(), ReadError> {
-        if self.applied.is_amid_a_write() {
-            return Err(ReadError::NotReady(AMID.to_owned()));
+        if self.applied.is_mid_write() {
+            return Err(ReadError::NotReady(MID_WRITE.to_owned()));
         }
         let ClusterRows { configuration, users, .. } = ClusterRows::read(&self.generation, &self.snapshot)?;
         let settings = configuration.into_iter().map(|(name, value)| Item::Setting(name, value));
         let leases = read::leases(&self.generation, &self.snapshot)
-            .map(|lease| lease.map(|(id, Lease { ttl_ms, is_of_a_key, .. })| Item::Lease { id, ttl_ms, is_of_a_key }));
+            .map(|lease| lease.map(|(id, Lease { ttl_ms, is_key_ttl, .. })| Item::Lease { id, ttl_ms, is_key_ttl }));
         for item in settings.chain((users.changes > 0).then_some(Item::Users(users))).map(Ok).chain(leases) {
             if visit(item?).is_break() {
                 return Ok(());
@@ -234,15 +240,16 @@ impl Reader {
             .scan(&Keys::ALL, None, |row| Ok(visit(Item::Key(Bytes::copy_from_slice(row.key), Some(row.read()?)))))
     }
 
-    /// The changes of a key up to a revision, newest first: about a page of bytes, and at most `limit`. The last one may
-    /// be older than the history. Also returns whether the history has older ones.
+    /// Returns the versions of a key up to `revision`, newest first, and whether the history has older versions. Stops
+    /// after `limit` versions or about [`MAX_PAGE_BYTES`] of values. The oldest returned version may predate the
+    /// history.
     pub fn versions(&self, key: &[u8], revision: Option<u64>, limit: usize) -> Result<(Vec<Version>, bool), ReadError> {
-        let latest = self.checked(revision)?;
+        let latest = self.resolve_revision(revision)?;
         let history = self.history();
         let mut versions = Vec::new();
         let mut bytes = 0;
         let mut more = false;
-        self.walk(key, self.snapshot.get(&rows::row(KEY, key))?.as_deref(), |revision, found| {
+        self.walk_versions_backwards(key, self.snapshot.get(&rows::row(KEY, key))?.as_deref(), |revision, found| {
             if revision <= latest && (found.is_some() || revision >= history.oldest_event()) {
                 more = versions.len() == limit || bytes > MAX_PAGE_BYTES;
                 bytes += found.map_or(0, |row| row.value_len());
@@ -255,7 +262,7 @@ impl Reader {
         Ok((versions, more))
     }
 
-    /// Up to `limit` keys of a lease, in order; `None` if there is no such lease.
+    /// Returns up to `limit` keys of a lease in order, or `None` if the lease does not exist.
     pub fn leased(&self, id: LeaseId, after: Option<&[u8]>, limit: usize) -> Result<Option<Vec<Bytes>>, ReadError> {
         let name = rows::lease_row(id);
         let prefix = rows::leased_prefix(id);
@@ -273,7 +280,8 @@ impl Reader {
                     if bytes > MAX_LEASED_BYTES {
                         let limit = MAX_LEASED_BYTES >> 20;
                         return Err(ReadError::TooLarge(format!(
-                            "the keys of the lease {id} take more than {limit} MiB; read them in pages from /leases/{id}"
+                            "the keys of the lease {id} take more than {limit} MiB; read them in pages from \
+                             /leases/{id}"
                         )));
                     }
                     keys.push(key);
@@ -290,35 +298,39 @@ impl Reader {
 
     /// Chooses the branches of a transaction that only reads, and checks the revisions of its reads.
     pub fn decide(&self, txn: &Txn) -> Result<TxnOutcome, ReadError> {
-        let path = txn.choose(&mut |compare| self.holds(compare))?;
+        let path = txn.choose(&mut |compare| self.evaluate_compare(compare))?;
         let steps = txn.steps(&path);
         for step in &steps {
             if let Step::Read(query) = step {
-                self.checked(query.revision)?;
+                self.resolve_revision(query.revision)?;
             }
         }
         let existed = vec![0; steps.len()];
         Ok(TxnOutcome { revision: self.revision(), path, existed })
     }
 
-    /// The results of a transaction's steps.
+    /// Returns the results of a transaction's steps.
     pub fn results(&self, txn: &Txn, outcome: TxnOutcome) -> Result<TxnResult, ReadError> {
         let steps = txn.steps(&outcome.path);
         let mut bytes = 0;
-        let result = |(at, (step, existed)): (usize, (&&Step, &u64))| {
-            let Step::Read(query) = step else { return Ok(StepResult::Existed(*existed)) };
+        let mut results = Vec::with_capacity(steps.len());
+        for (at, (step, existed)) in steps.iter().zip(&outcome.existed).enumerate() {
+            let Step::Read(query) = step else {
+                results.push(StepResult::Existed(*existed));
+                continue;
+            };
             let page = self.before_step(&outcome, &steps, at)?.page(query)?;
             bytes += page.size();
             if bytes > MAX_RESULTS {
                 return Err(ReadError::TooLarge(format!("its reads return more than {} MiB", MAX_RESULTS >> 20)));
             }
-            Ok(StepResult::Read(page))
-        };
-        let results = steps.iter().zip(&outcome.existed).enumerate().map(result).collect::<Result<_, _>>()?;
+            results.push(StepResult::Read(page));
+        }
         Ok(TxnResult { revision: outcome.revision, path: outcome.path, results })
     }
 
-    /// The keys as the step `at` of a transaction saw them. It needs a [`Hold`] from before the transaction.
+    /// Returns a view of the keys as they were just before step number `at` of a transaction. The caller must have
+    /// taken a [`Hold`] before the transaction ran.
     pub fn before_step<'a>(
         &'a self,
         outcome: &TxnOutcome,
@@ -328,13 +340,14 @@ impl Reader {
         self.budget.check_txn_limit()?;
         let (oldest, newest, earlier) = match steps[at] {
             Step::Read(PageQuery { revision: Some(revision), .. }) => (*revision, *revision, &[][..]),
-            // A transaction changes a key only once. So after that step, the key is as at the end.
+            // A transaction changes each key at most once, so a key that an earlier step wrote already has its final
+            // state.
             _ => (outcome.revision.saturating_sub(outcome.changes(steps).into()), outcome.revision, &steps[..at]),
         };
         Ok(Moment { newest, earlier, ..self.held(oldest)? })
     }
 
-    fn holds(&self, compare: &Compare) -> Result<bool, ReadError> {
+    fn evaluate_compare(&self, compare: &Compare) -> Result<bool, ReadError> {
         self.budget.check_txn_limit()?;
         let mut all = None;
         self.moment(None)?.scan(&compare.keys, None, |row| {
@@ -346,8 +359,8 @@ impl Reader {
         Ok(all.unwrap_or_else(|| compare.holds(None)))
     }
 
-    /// Visits a key as it was at a revision, if it existed. `latest` is its present row.
-    fn at<T>(
+    /// Visits a key as it was at `revision`, if it existed then. `latest` is the key's current row.
+    fn visit_key_at_revision<T>(
         &self,
         key: &[u8],
         latest: Option<&[u8]>,
@@ -357,14 +370,14 @@ impl Reader {
         if latest.is_none() && self.history().last_delete <= revision {
             return Ok(None);
         }
-        let found = self.walk(key, latest, |changed, found| {
+        let found = self.walk_versions_backwards(key, latest, |changed, found| {
             Ok(if changed <= revision { Break(found.map(&mut visit).transpose()?) } else { Continue(()) })
         })?;
         Ok(found.flatten())
     }
 
     /// Visits the [versions](Version) of a key from its latest row backwards, until the visitor has a result.
-    fn walk<T>(
+    fn walk_versions_backwards<T>(
         &self,
         key: &[u8],
         latest: Option<&[u8]>,
@@ -373,12 +386,14 @@ impl Reader {
         let unreadable = || self.generation.unreadable(key);
         let mut older: Bytes;
         let mut row = latest;
-        // The deletion before `row`. The engine has the last one, and each event of a delete has the one before.
+        // The deletion that precedes `row`. The engine stores the last deletion, and each delete event stores the one
+        // before it.
         let mut deletion = None;
         loop {
+            // Follow the puts backwards, down to the put that created the key.
             while let Some(stored) = row {
                 self.budget.spend(key.len() + stored.len())?;
-                let (head, _) = rows::parse_head(stored).ok_or_else(unreadable)?;
+                let (head, _) = rows::parse_header(stored).ok_or_else(unreadable)?;
                 if let Break(result) = visit(head.modify, Some(KeyRow { key, head, stored, reader: self }))? {
                     return Ok(Some(result));
                 }
@@ -388,6 +403,7 @@ impl Reader {
                 (_, older) = self.rows_of_event(head.address.ok_or_else(unreadable)?)?;
                 row = Some(&older);
             }
+            // Before that put, the key had either been deleted or never existed.
             let encoded = match deletion.take() {
                 Some(row) => Some(row),
                 None => self.snapshot.get(&rows::row(DELETED, key))?,
@@ -397,6 +413,7 @@ impl Reader {
             if let Break(result) = visit(last.revision, None)? {
                 return Ok(Some(result));
             }
+            // Continue with the row that this delete removed.
             let (earlier_deletion, deleted_row) = self.rows_of_event(last.address)?;
             deletion = Some(earlier_deletion);
             older = deleted_row;
@@ -404,18 +421,18 @@ impl Reader {
         }
     }
 
-    /// The row and the previous row of an event.
+    /// Reads the row and the previous row of the event at `address`.
     fn rows_of_event(&self, address: u64) -> Result<(Bytes, Bytes), ReadError> {
         let events = self.generation.engine()?.events();
         let bytes =
-            events.read(address, ONE_EVENT)?.ok_or_else(|| Rejection::Compacted { oldest: events.retired() })?;
+            events.read(address, EVENT_READ_BYTES)?.ok_or_else(|| Rejection::Compacted { oldest: events.retired() })?;
         let record = Record::parse(&bytes, address).ok_or_else(|| events.corrupt(address))?;
         Ok((bytes.slice_ref(record.row), bytes.slice_ref(record.previous)))
     }
 }
 
 impl Moment<'_> {
-    /// Its revision, unless it is in the middle of one.
+    /// Returns the revision, or `None` for a view in the middle of a transaction.
     pub fn revision(&self) -> Option<u64> {
         (self.oldest == self.newest).then_some(self.oldest)
     }
@@ -436,11 +453,11 @@ impl Moment<'_> {
         Ok(page)
     }
 
-    /// The number of keys after `after`.
+    /// Returns the number of keys after `after`.
     pub fn count(&self, keys: &Keys, after: Option<&[u8]>) -> Result<u64, ReadError> {
         let reader = self.reader;
         let mut count = 0;
-        if self.oldest == reader.revision() && !reader.applied.is_amid_a_write() {
+        if self.oldest == reader.revision() && !reader.applied.is_mid_write() {
             for row in reader.snapshot.within(&rows::range(&[KEY], keys, after)) {
                 let (name, row) = row?;
                 reader.budget.spend(name.len() + row.len())?;
@@ -464,29 +481,36 @@ impl Moment<'_> {
     ) -> Result<(), ReadError> {
         let Self { reader, oldest, newest, earlier } = *self;
         let revision = |key: &[u8]| if earlier.iter().any(|step| step.writes(key)) { newest } else { oldest };
-        let mut visit =
-            |key: &[u8], row: Option<&[u8]>| Ok(reader.at(key, row, revision(key), &mut visit)? == Some(Break(())));
+        let mut visit = |key: &[u8], row: Option<&[u8]>| {
+            Ok(reader.visit_key_at_revision(key, row, revision(key), &mut visit)? == Some(Break(())))
+        };
         if let Keys::One(key) = keys
             && after.is_none()
         {
             return visit(key, reader.snapshot.get(&rows::row(KEY, key))?.as_deref()).map(drop);
         }
-        let mut present = reader.snapshot.within(&rows::range(&[KEY], keys, after));
+        // Merge two sorted streams: the keys that exist now, and the deleted keys, which may have existed at the
+        // revision being read. The second stream is needed only if a key was deleted after that revision.
+        let mut existing = reader.snapshot.within(&rows::range(&[KEY], keys, after));
         let deleted = (reader.history().last_delete > oldest)
             .then(|| reader.snapshot.within(&rows::range(&[DELETED], keys, after)));
         let mut deleted = deleted.into_iter().flatten();
-        let mut next = present.next().transpose()?;
+        let mut next = existing.next().transpose()?;
         let mut next_deleted = deleted.next().transpose()?;
         loop {
             let is_done = match (&next, &next_deleted) {
+                // The next key in order exists now. If it also has a deletion row, skip that row, because the visit
+                // walks through the key's deletions anyway.
                 (Some((name, row)), _) if next_deleted.as_ref().is_none_or(|(other, _)| name[1..] <= other[1..]) => {
                     if next_deleted.as_ref().is_some_and(|(other, _)| name[1..] == other[1..]) {
                         next_deleted = deleted.next().transpose()?;
                     }
                     let is_done = visit(&name[1..], Some(row))?;
-                    next = present.next().transpose()?;
+                    next = existing.next().transpose()?;
                     is_done
                 }
+                // The next key in order is deleted now. It can have existed at `oldest` only if it was deleted after
+                // that revision.
                 (_, Some((name, row))) => {
                     reader.budget.spend(name.len() + row.len())?;
                     let is_old = Deletion::parse(row).is_some_and(|deletion| deletion.revision <= oldest);

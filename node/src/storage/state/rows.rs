@@ -1,25 +1,25 @@
-//! The rows of the state engine, as bytes. One keyspace holds them all, so the engine flushes or loses them by whole
-//! batches. Keys, remembered outcomes and the applied position always belong together.
+//! The encoding of the state engine's rows. All rows share one LSM tree, which flushes or loses only whole batches, so
+//! keys, recorded outcomes and the applied position are always consistent with each other.
 //!
 //! ```text
 //! c <name>                     a value of the replicated configuration
-//! i <idempotency key>          digest, outcome and stamp of its write (postcard)
+//! i <idempotency key>          digest, outcome and log time of its write (postcard)
 //! k <key>                      the latest version of a key, see `encode_value`; or its stub
 //! l <u64 lease>                a lease (postcard)
 //! m applied                    the applied position (postcard)
 //! m convert                    the progress of `values/conversion.rs`
 //! m layout                     the layout of the ring (postcard)
-//! m membership                 the membership, as replication encodes it
+//! m membership                 the membership, as encoded by the Raft layer
 //! m users                      all users and roles (postcard)
 //! m values                     u64: the end of the value log
 //! o <u64 lease> <key>          empty: the keys of a lease that has had several
-//! s <u128 session> <u64 n>     settled below, stamp, outcomes of the writes 32 n to 32 n + 31 (postcard)
-//! t <u64 stamp> <idem. key>    empty: finds old idempotency keys. The stamp is that of the write
-//! w <u64 !revision>            the time of day of this revision and the next ones (postcard), see `times.rs`
+//! s <u128 session> <u64 n>     settled below, log time, outcomes of the writes 32 n to 32 n + 31 (postcard)
+//! t <u64 log time> <idem. key> empty: an index for finding expired idempotency keys
+//! w <u64 !revision>            the wall-clock time from this revision on (postcard), see `history/times.rs`
 //! x <key>                      u64 revision and u64 address of the last delete of a key
 //! ```
 //!
-//! Numbers in the names of rows are big-endian, so that they sort.
+//! Numbers in row names are big-endian, so that they sort numerically.
 
 use std::num::NonZeroU64;
 use std::ops::Range;
@@ -30,12 +30,12 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::StateError;
-use super::values::{Stub, whole_len};
+use super::values::{Stub, full_row_len};
 use crate::model::lessor::Timer;
 use crate::model::{Keys, LeaseId, Rejection, Versioned};
 use crate::storage::Position;
 
-/// The first byte of each family of rows.
+/// The prefix of configuration rows. Each constant in this group is the first byte of the names in one row family.
 pub(super) const CONFIGURATION: u8 = b'c';
 pub(super) const IDEMPOTENCY: u8 = b'i';
 pub(super) const KEY: u8 = b'k';
@@ -59,34 +59,40 @@ pub(super) const DROPPED: &[u8] = b"mdropped";
 /// The row of the membership.
 pub(super) const MEMBERSHIP: &[u8] = b"mmembership";
 
-/// The bytes of a key's row beside its content type and its value.
+/// The maximum size of a key's row, excluding its content type and value.
 pub(super) const MAX_HEADER: usize = 42;
 
 const NO_TYPE: u16 = u16::MAX;
-/// Set in the create revision of a row that has a version, a lease and an address.
+/// A flag in the stored create revision. It is set if the row's header also has the version, lease and address fields.
 const EXTENDED: u64 = 1 << 63;
 const NO_ADDRESS: u64 = u64::MAX;
 
-/// The applied position, and what belongs to it.
+/// The applied position, and the counters that advance with it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(in crate::storage) struct Applied {
     pub(in crate::storage) position: Option<Position>,
     pub(super) revision: u64,
-    /// The highest stamp of an entry.
+    /// The highest log time of any applied entry.
     pub(super) log_time_ms: u64,
-    /// The applied part of the next entry.
+    /// The progress within the next entry, if that entry is partially applied.
     pub(super) part: Option<Part>,
-    /// `None` until the log begins the history. Earlier entries change the state exactly as they did in release 3.0.
+    /// The extent of the history, or `None` until a `BeginHistory` entry has been applied. Entries before that change
+    /// the state exactly as they did in release 3.0.
     pub(in crate::storage) history: Option<History>,
 }
 
 impl Applied {
-    /// An `Applied` with only a position.
+    /// Creates an `Applied` that has only a position.
     pub(in crate::storage) fn at(position: Position) -> Self {
         Self { position: Some(position), ..Self::default() }
     }
 
-    /// Leaves the revisions up to this one unused. The history starts anew.
+    /// Returns the address after the last event, or 0 before the history has begun.
+    pub(super) fn history_end(&self) -> u64 {
+        self.history.map_or(0, |history| history.end)
+    }
+
+    /// Skips ahead to `revision`, and restarts the history from there.
     pub(super) fn skip_to(&mut self, revision: u64) {
         self.revision = revision;
         if let Some(history) = &mut self.history {
@@ -95,16 +101,17 @@ impl Applied {
         }
     }
 
-    /// Whether some rows are newer than [`Self::revision`], because a write is applied in part.
-    pub(super) fn is_amid_a_write(&self) -> bool {
+    /// Returns whether a write is partially applied, so that some rows are newer than [`Self::revision`].
+    pub(super) fn is_mid_write(&self) -> bool {
         self.part.as_ref().is_some_and(|part| part.events > 0)
     }
 }
 
-/// The extent of the history. Only `complete_from` may differ between replicas, so no write depends on it.
+/// The range of revisions that the history covers. Only `complete_from` may differ between replicas, so the outcome of
+/// a write must never depend on that field.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// The revision of the last compaction. No replica reads an earlier one.
+    /// The revision of the last compaction. No replica serves reads at an earlier revision.
     pub floor: u64,
     /// The first revision from which this node has every event. The node raises it to stay within the size limit.
     pub complete_from: u64,
@@ -115,12 +122,12 @@ pub struct History {
 }
 
 impl History {
-    /// The oldest revision from which a watch may start.
+    /// Returns the oldest revision from which a watch may start.
     pub fn oldest_event(&self) -> u64 {
         self.floor.max(self.complete_from)
     }
 
-    /// The oldest revision that may be read.
+    /// Returns the oldest revision that may be read.
     pub fn oldest_revision(&self) -> u64 {
         self.floor.max(self.complete_from.saturating_sub(1))
     }
@@ -128,38 +135,40 @@ impl History {
 
 /// Checks that a store with the revisions from `oldest` to `latest` may be read at `revision`.
 pub(super) fn check_revision(revision: u64, oldest: u64, latest: u64) -> Result<u64, Rejection> {
-    match revision {
-        _ if revision > latest => Err(Rejection::Future { latest }),
-        _ if revision < oldest => Err(Rejection::Compacted { oldest }),
-        _ => Ok(revision),
+    if revision > latest {
+        Err(Rejection::Future { latest })
+    } else if revision < oldest {
+        Err(Rejection::Compacted { oldest })
+    } else {
+        Ok(revision)
     }
 }
 
-/// How far an entry was applied that is too large for one batch. After a crash, the applier continues there.
+/// The progress within an entry that is too large for one batch. After a crash, the applier resumes from here.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Part {
-    /// Its index.
+    /// The log index of the entry.
     pub(super) index: u64,
-    /// Number of its writes that are complete. The other fields are about the next write.
+    /// The number of completed writes. The remaining fields describe the write in progress.
     pub(super) writes: u64,
-    /// Keys that the present delete has removed.
+    /// The number of keys that the current delete has removed so far.
     pub(super) deleted: u64,
-    /// The path of a transaction, once it is chosen.
+    /// The branches that a transaction's conditions have selected. Empty until the conditions are evaluated.
     pub(super) path: Vec<bool>,
-    /// The results of its steps that are complete.
+    /// For each completed step of the transaction, the number of existing keys that it replaced or deleted.
     pub(super) existed: Vec<u64>,
-    /// Keys that the present revision has changed.
+    /// The number of keys that the current revision has changed so far.
     pub(super) events: u64,
 }
 
 /// Encodes the row with the applied position.
 pub(super) fn encode_applied(applied: &Applied) -> Result<Bytes, StateError> {
-    postcard::to_stdvec(applied).map(Bytes::from).map_err(|error| StateError(error.to_string()))
+    postcard::to_stdvec(applied).map(Bytes::from).map_err(StateError::Encode)
 }
 
 /// Parses the row with the applied position.
 pub(super) fn parse_applied(row: &[u8]) -> Option<Applied> {
-    /// Up to release 3.0. Only a prefix delete was applied in part.
+    /// The format up to release 3.0, in which only a prefix delete could be partially applied.
     type Old = (Option<Position>, u64, u64, Option<(u64, u64, u64)>);
     postcard::from_bytes(row).ok().or_else(|| {
         let (position, revision, log_time_ms, part): Old = postcard::from_bytes(row).ok()?;
@@ -173,28 +182,28 @@ pub(super) fn parse_applied(row: &[u8]) -> Option<Applied> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Lease {
     pub(super) ttl_ms: u64,
-    /// The index of the entry that granted or last renewed it.
+    /// The index of the log entry that granted or last renewed the lease.
     pub(super) index: u64,
-    /// The stamp of that entry.
+    /// The log time of the entry at `index`, in milliseconds.
     pub(super) log_time_ms: u64,
-    /// A put with a TTL created it. It ends when that key is replaced or deleted.
-    pub(super) is_of_a_key: bool,
+    /// Whether a put with a TTL created the lease. Such a lease ends when its key is replaced or deleted.
+    pub(super) is_key_ttl: bool,
     pub(super) keys: Leased,
 }
 
 impl Lease {
-    /// Its timer, started now.
+    /// Returns a timer for the lease that starts now.
     pub(super) fn timer(&self) -> Timer {
-        Timer::new(Duration::from_millis(self.ttl_ms), self.is_of_a_key, self.log_time_ms, Instant::now())
+        Timer::new(Duration::from_millis(self.ttl_ms), self.is_key_ttl, self.log_time_ms, Instant::now())
     }
 }
 
-/// The keys of a lease. Most leases have one, and finding it needs no scan.
+/// The keys attached to a lease. Most leases have a single key, which is stored inline to avoid a scan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Leased {
     None,
     One(Bytes),
-    /// They are in the rows that begin with [`leased_prefix`].
+    /// The keys are in the rows that begin with [`leased_prefix`].
     InRows,
 }
 
@@ -202,7 +211,7 @@ pub(super) enum Leased {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Deletion {
     pub(super) revision: u64,
-    /// Where the event log has its event.
+    /// The address of the delete's event in the event log.
     pub(super) address: u64,
 }
 
@@ -212,54 +221,62 @@ impl Deletion {
     }
 
     pub(super) fn parse(mut bytes: &[u8]) -> Option<Self> {
-        Some(Self { revision: number(&mut bytes)?, address: number(&mut bytes)? })
+        Some(Self { revision: take_u64_le(&mut bytes)?, address: take_u64_le(&mut bytes)? })
     }
 }
 
-/// A row's key: its family and a name.
+/// Builds a row name from a family and a name within that family.
 pub(super) fn row(family: u8, name: impl AsRef<[u8]>) -> Vec<u8> {
     [&[family], name.as_ref()].concat()
 }
 
-/// The row of a lease.
+/// Returns the name of a lease's row.
 pub(super) fn lease_row(id: LeaseId) -> Vec<u8> {
     row(LEASE, id.0.get().to_be_bytes())
 }
 
-/// The lease of such a row.
+/// Parses a name built by [`lease_row`].
 pub(super) fn parse_lease_row(row: &[u8]) -> Option<LeaseId> {
     NonZeroU64::new(u64::from_be_bytes(row.get(1..)?.try_into().ok()?)).map(LeaseId)
 }
 
-/// Precedes each key of a lease.
+/// Returns the prefix of the rows that list a lease's keys.
 pub(super) fn leased_prefix(id: LeaseId) -> Vec<u8> {
     row(LEASED, id.0.get().to_be_bytes())
 }
 
-/// The rows that consist of `prefix` and one of `keys` after `after`. `prefix` begins with a family.
+/// Returns the range of row names that consist of `prefix` followed by one of `keys`, starting after the key `after`.
+/// `prefix` begins with a family.
 pub(super) fn range(prefix: &[u8], keys: &Keys, after: Option<&[u8]>) -> Range<Vec<u8>> {
-    let just_after = |key: &[u8]| [prefix, key, &[0]].concat();
-    let after_all = |key: &[u8]| {
-        let mut row = [prefix, key].concat();
-        while row.pop_if(|last| *last == u8::MAX).is_some() {}
-        if let Some(last) = row.last_mut() {
-            *last += 1;
-        }
-        row
-    };
-    let start = [prefix, keys.start()].concat().max(after.map(just_after).unwrap_or_default());
+    let start = [prefix, keys.start()].concat().max(after.map(|key| row_after(prefix, key)).unwrap_or_default());
     let end = match keys {
-        Keys::One(key) => just_after(key),
-        Keys::Prefix(common) => after_all(common),
+        Keys::One(key) => row_after(prefix, key),
+        Keys::Prefix(common) => row_after_all(prefix, common),
         Keys::Range { end: Some(end), .. } => [prefix, end].concat(),
-        Keys::Range { end: None, .. } => after_all(&[]),
+        Keys::Range { end: None, .. } => row_after_all(prefix, &[]),
     };
     start.clone().min(end.clone())..end
 }
 
-/// The row that sorts an idempotency key by the stamp of its write. The key is forgotten [`REMEMBERED_MS`] later.
+/// Returns the lowest row name that is greater than `prefix` followed by `key`.
+fn row_after(prefix: &[u8], key: &[u8]) -> Vec<u8> {
+    [prefix, key, &[0]].concat()
+}
+
+/// Returns the lowest row name that is greater than all names that begin with `prefix` followed by `key`.
+fn row_after_all(prefix: &[u8], key: &[u8]) -> Vec<u8> {
+    let mut row = [prefix, key].concat();
+    while row.pop_if(|last| *last == u8::MAX).is_some() {}
+    if let Some(last) = row.last_mut() {
+        *last += 1;
+    }
+    row
+}
+
+/// Returns the name of the row that indexes an idempotency key by the log time of its write. The key expires
+/// [`RETRY_WINDOW_MS`] later.
 ///
-/// [`REMEMBERED_MS`]: crate::model::idempotency::REMEMBERED_MS
+/// [`RETRY_WINDOW_MS`]: crate::model::idempotency::RETRY_WINDOW_MS
 pub(super) fn expiry_row(log_time_ms: u64, key: &str) -> Vec<u8> {
     let mut row = Vec::with_capacity(9 + key.len());
     row.push(EXPIRY);
@@ -268,13 +285,13 @@ pub(super) fn expiry_row(log_time_ms: u64, key: &str) -> Vec<u8> {
     row
 }
 
-/// Stamp and idempotency key of such a row.
+/// Parses a name built by [`expiry_row`] into the log time and the idempotency key.
 pub(super) fn parse_expiry_row(row: &[u8]) -> Option<(u64, &str)> {
-    let (stamp, key) = row.get(1..)?.split_first_chunk::<8>()?;
-    Some((u64::from_be_bytes(*stamp), std::str::from_utf8(key).ok()?))
+    let (log_time, key) = row.get(1..)?.split_first_chunk::<8>()?;
+    Some((u64::from_be_bytes(*log_time), std::str::from_utf8(key).ok()?))
 }
 
-/// The row of some outcomes of a session.
+/// Returns the name of a session's row number `at`.
 pub(super) fn session_row(session: u128, at: u64) -> Vec<u8> {
     let mut row = Vec::with_capacity(25);
     row.push(SESSION);
@@ -283,25 +300,25 @@ pub(super) fn session_row(session: u128, at: u64) -> Vec<u8> {
     row
 }
 
-/// Session and place of such a row.
+/// Parses a name built by [`session_row`] into the session and the row number.
 pub(super) fn parse_session_row(row: &[u8]) -> Option<(u128, u64)> {
     let (session, rest) = row.get(1..)?.split_first_chunk::<16>()?;
     Some((u128::from_be_bytes(*session), u64::from_be_bytes(rest.try_into().ok()?)))
 }
 
-/// The numbers at the start of a key's row.
+/// The metadata at the start of a key's row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct RowHeader {
     pub(super) create: u64,
     pub(super) modify: u64,
     pub(super) version: u64,
     pub(super) lease: Option<LeaseId>,
-    /// Where the event log has the event that wrote this row; `None`: it never had one.
+    /// The address of the event that wrote this row, or `None` if it was written without an event.
     pub(super) address: Option<u64>,
 }
 
 impl RowHeader {
-    /// The key with an empty value and no content type.
+    /// Returns the key's metadata with an empty value and no content type.
     pub(super) fn without_value(self) -> Versioned {
         let Self { create, modify, version, lease, .. } = self;
         Versioned {
@@ -315,7 +332,7 @@ impl RowHeader {
     }
 }
 
-/// A key's row. One without version, lease and address is as releases up to 3.0 wrote it.
+/// Encodes a key's row. A row at version 1 without a lease or an address uses the short format of releases up to 3.0.
 ///
 /// ```text
 /// u64 create revision, u64 modify revision
@@ -338,42 +355,45 @@ pub(super) fn encode_value(head: RowHeader, content_type: Option<&[u8]>, value: 
     bytes.into()
 }
 
-/// Reads the numbers of a key's row or stub, and returns the rest.
-pub(super) fn parse_head(stored: &[u8]) -> Option<(RowHeader, &[u8])> {
+/// Parses the header of a key's row or stub, and also returns the remaining bytes.
+pub(super) fn parse_header(stored: &[u8]) -> Option<(RowHeader, &[u8])> {
     let mut row = Stub::parse(stored).map_or(stored, |stub| stub.summary);
-    let first = number(&mut row)?;
-    let modify = number(&mut row)?;
+    let first = take_u64_le(&mut row)?;
+    let modify = take_u64_le(&mut row)?;
     let mut head = RowHeader { create: first & !EXTENDED, modify, version: 1, lease: None, address: None };
     if first & EXTENDED != 0 {
-        head.version = number(&mut row)?;
-        head.lease = NonZeroU64::new(number(&mut row)?).map(LeaseId);
-        head.address = Some(number(&mut row)?).filter(|address| *address != NO_ADDRESS);
+        head.version = take_u64_le(&mut row)?;
+        head.lease = NonZeroU64::new(take_u64_le(&mut row)?).map(LeaseId);
+        head.address = Some(take_u64_le(&mut row)?).filter(|address| *address != NO_ADDRESS);
     }
     Some((head, row))
 }
 
-/// Reads a key's whole row without copying the value. A stub gives `None`.
+/// Parses a key's complete row without copying the value. Returns `None` for a stub.
 pub(super) fn parse_row(row: &Bytes) -> Option<Versioned> {
-    let (head, rest) = parse_head(row).filter(|_| Stub::parse(row).is_none())?;
+    if Stub::parse(row).is_some() {
+        return None;
+    }
+    let (head, rest) = parse_header(row)?;
     let (content_type, value) = split_content(rest)?;
     let content_type = content_type.map(|text| row.slice_ref(text));
     Some(Versioned { value: row.slice_ref(value), content_type, ..head.without_value() })
 }
 
-/// The summary for the stub of a key's row: all but the value.
+/// Returns the summary that the stub of a key's row stores: everything except the value.
 pub(super) fn summary(row: &Bytes) -> Option<Bytes> {
     Some(row.slice(..row.len().checked_sub(value_len(row)?)?))
 }
 
-/// The length of the value, from a key's row or stub.
+/// Returns the length of the value, from a key's row or stub.
 pub(super) fn value_len(stored: &[u8]) -> Option<usize> {
     match Stub::parse(stored) {
-        Some(stub) => whole_len(stored).checked_sub(stub.summary.len()),
-        None => split_content(parse_head(stored)?.1).map(|(_, value)| value.len()),
+        Some(stub) => full_row_len(stored).checked_sub(stub.summary.len()),
+        None => split_content(parse_header(stored)?.1).map(|(_, value)| value.len()),
     }
 }
 
-/// The content type and the value.
+/// Splits the rest of a row into the content type and the value.
 fn split_content(content: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
     let (length, rest) = content.split_first_chunk()?;
     match u16::from_le_bytes(*length) {
@@ -382,7 +402,7 @@ fn split_content(content: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
     }
 }
 
-fn number(bytes: &mut &[u8]) -> Option<u64> {
+fn take_u64_le(bytes: &mut &[u8]) -> Option<u64> {
     let (number, rest) = bytes.split_first_chunk()?;
     *bytes = rest;
     Some(u64::from_le_bytes(*number))
@@ -402,7 +422,7 @@ mod tests {
                 let row = encode_value(head, content_type, b"\0value");
                 let found = parse_row(&row).unwrap();
                 assert_eq!((found.content_type.as_deref(), &found.value[..]), (content_type, &b"\0value"[..]));
-                assert_eq!((parse_head(&row).unwrap().0, found.version), (head, head.version));
+                assert_eq!((parse_header(&row).unwrap().0, found.version), (head, head.version));
                 assert_eq!(parse_row(&row.slice(..17)), None);
             }
         }

@@ -28,7 +28,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
             return Err(format!("{before}, then {after:?}"));
         }
         let registry = &world.cluster.registry.process;
-        if registry.has_logged("remembered ") {
+        if registry.has_logged(" bootstrap records from ") {
             return Err("the registry still had its data".to_owned());
         }
         let evidence = format!("Learned cluster {before}");

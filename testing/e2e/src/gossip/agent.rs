@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Parser;
-use muster_cluster::runtime::{Cluster, KeyFile, Options, RequestError, StampFile};
+use muster_cluster::runtime::{Cluster, KeyFile, Options, RequestError, TimestampFile};
 use muster_cluster::swim::{Config, Event, MAX_BROADCAST, Member, wire};
 use tokio::net::{TcpListener, UdpSocket};
 use uuid::Uuid;
@@ -63,8 +63,12 @@ fn tell(what: &str, member: Option<&Member>) {
 pub async fn run(flags: Flags) -> Result<(), Box<dyn Error>> {
     let settings = if flags.plain { Settings::Plain } else { Settings::Lifeguard };
     let id = Uuid::from_u128(flags.number + 1);
-    let mut options =
-        Options::new(Config::lan("gossip").with(settings.parameters()), id, flags.bind, StampFile::new(flags.stamp));
+    let mut options = Options::new(
+        Config::lan("gossip").with(settings.parameters()),
+        id,
+        flags.bind,
+        TimestampFile::new(flags.stamp),
+    );
     options.seeds = flags.join.iter().map(ToString::to_string).collect();
     if let Some(path) = flags.keys_file {
         options.keys = KeyFile::new(path).read()?;

@@ -123,11 +123,12 @@ impl World {
         let name = format!("n{}", machine + 1);
         let registry = self.cluster.registry.url();
         let expect = expect.to_string();
-        let founding = if self.has_registry { &["-ra", &registry, "--bootstrap-expect", &expect][..] } else { &[] };
+        let bootstrap_flags =
+            if self.has_registry { &["-ra", &registry, "--bootstrap-expect", &expect][..] } else { &[] };
         let args = ["--replace-after", REPLACE_AFTER];
         let keys = self.keys.iter().flat_map(|file| ["--keys-file", file]);
         let least = ["--snapshot-every", MIN_SIZE, "--log-keep", MIN_SIZE, "--cache-size", MIN_SIZE];
-        let args = founding.iter().copied().chain(args).chain(least).chain(keys);
+        let args = bootstrap_flags.iter().copied().chain(args).chain(least).chain(keys);
         let host = IpAddr::V4(self.net.address(machine));
         // The data directory is a subfolder of the disk, so that it can be removed.
         let directory =

@@ -48,7 +48,7 @@ pub fn run_under_faults(seed: u64, signals: Signals) -> Result<String, String> {
 impl Operator {
     fn work_under_faults(&mut self) -> Result<(), String> {
         self.start_and_wait(0)?;
-        self.cluster.set_founded();
+        self.cluster.set_bootstrapped();
         // Most clusters have three nodes, where one fault uses up the only spare.
         for _ in 0..self.pick(&[2, 2, 2, 3, 4]) {
             self.add()?;

@@ -106,16 +106,16 @@ fn run_with(seed: u64, signals: Signals, work: fn(&mut Operator) -> Result<(), S
 impl Operator {
     fn work(&mut self) -> Result<(), String> {
         self.start_and_wait(0)?;
-        self.cluster.set_founded();
+        self.cluster.set_bootstrapped();
         self.write_to_kv(0);
-        let founders = self.cluster.sim.draw(2..5);
+        let initial_nodes = self.cluster.sim.draw(2..5);
         // The ring may be created at any size of the cluster, and after any change.
-        let ring_begins = self.cluster.sim.draw(0..founders + CHANGES / 2);
-        for step in 0..founders + CHANGES {
+        let ring_begins = self.cluster.sim.draw(0..initial_nodes + CHANGES / 2);
+        for step in 0..initial_nodes + CHANGES {
             if step == ring_begins {
                 self.write_to_ring();
             }
-            if step < founders { self.add()? } else { self.change()? }
+            if step < initial_nodes { self.add()? } else { self.change()? }
         }
         self.check()
     }

@@ -63,7 +63,7 @@ impl Drill<'_> {
     fn run(operator: &mut Operator, isolated: bool) -> Result<(), String> {
         let size = operator.pick(&[3, 3, 5]);
         operator.cluster.seeds = size;
-        operator.cluster.set_founded();
+        operator.cluster.set_bootstrapped();
         let restore = Restore { file: operator.cluster.directory().join("backup"), without_ring: false, isolated };
         let mut drill = Drill {
             operator,

@@ -32,7 +32,7 @@ fn start(nodes: usize, voters: usize) -> Cluster {
         let learners = cluster.look(0, |it| it.view.learners().len())?;
         (cluster.voters() == voters && voters + learners == nodes).then_some(())
     });
-    cluster.set_founded();
+    cluster.set_bootstrapped();
     run_for(&mut cluster, 1_000);
     // The first request creates the ring.
     perform(&mut cluster, 0, "key", None);

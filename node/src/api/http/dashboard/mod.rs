@@ -58,7 +58,8 @@ const FILES: &[(&str, &str)] = &[
     ("views/usage.js", include_str!("views/usage.js")),
     ("vendor/diff.js", umd_as_module!("vendor/diff.js")),
     ("vendor/dygraph.js", umd_as_module!("vendor/dygraph.min.js")),
-    // The manual pages that findings link to. `manual/` holds symlinks, so that `cargo package` includes the pages.
+    // The manual pages that the dashboard's health findings link to. `manual/` contains symlinks to them, so that
+    // `cargo package` includes the pages.
     ("docs/internals/storage.md", include_str!("manual/storage")),
     ("docs/operations/recovery.md", include_str!("manual/recovery")),
     ("docs/operations/secret.md", include_str!("manual/secret")),
@@ -79,7 +80,7 @@ const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
     ),
 ))]
 pub(super) async fn get(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
-    Query::none(request)?;
+    Query::require_empty(request)?;
     let nonce = Uuid::new_v4().simple().to_string();
     let policy = format!(
         "default-src 'none'; style-src 'nonce-{nonce}'; script-src 'nonce-{nonce}'; connect-src 'self'; img-src data:; \
@@ -103,7 +104,7 @@ pub(super) async fn get(request: &HttpRequest) -> Result<HttpResponse, ApiError>
     ),
 ))]
 pub(super) async fn file(request: &HttpRequest, path: &str) -> Result<HttpResponse, ApiError> {
-    Query::none(request)?;
+    Query::require_empty(request)?;
     let Some(content) = find_file(path) else {
         return Err(ApiError::no_such_path(request.path()));
     };

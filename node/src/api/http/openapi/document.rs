@@ -16,9 +16,9 @@ use crate::api::http::routes::{Operations, Route};
 
 const INTRODUCTION: &str = "\
     A replicated key/value store. Every node takes writes and forwards them to the leader. \
-    Every node answers reads, and the client chooses how fresh they are. \
+    Every node serves reads, and the client chooses how fresh they are. \
     Unknown and repeated query parameters are refused. A `+` in a query is a space. \
-    Once the cluster has users, a request without a valid one is answered with 401 and `unauthenticated`. \
+    Once the cluster has users, a request without a valid one gets 401 and `unauthenticated`. \
     A user who lacks a permission gets 403 and `forbidden`.";
 
 #[derive(OpenApi)]
@@ -29,7 +29,7 @@ const INTRODUCTION: &str = "\
         (name = "kv", description = "The log keyspace."),
         (name = "leases", description = "Leases and locks."),
         (name = "ring",
-            description = "The ring keyspace. A majority of a key's owners reads and writes it, without a leader."),
+            description = "The ring keyspace. A quorum of a key's owners reads and writes it, without a leader."),
         (name = "cluster", description = "The state of the cluster, and changes to it."),
         (name = "operation", description = "For operators."),
         (name = "users", description = "Users, roles and tokens."),
@@ -67,8 +67,8 @@ fn generate() -> openapi::OpenApi {
     api
 }
 
-/// Gives each variant with data its own schema: `put` of `Operation` becomes `PutOperation`. Generated clients use these
-/// names, and openapi-python-client 0.29 fails on an unnamed variant that contains an object.
+/// Gives each variant with data its own schema: `put` of `Operation` becomes `PutOperation`. Generated clients use
+/// these names, and openapi-python-client 0.29 fails on an unnamed variant that contains an object.
 fn name_variants(components: &mut Components) {
     let mut named = Vec::new();
     for (parent, schema) in &mut components.schemas {

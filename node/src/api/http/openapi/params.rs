@@ -32,7 +32,7 @@ pub(crate) struct Conditions {
         example = "\"5\""
     )]
     if_match: Option<String>,
-    /// `*`: the key is absent. Revisions: the key is at none of these. A read answers 304 if the condition fails. A
+    /// `*`: the key is absent. Revisions: the key is at none of these. A read returns 304 if the condition fails. A
     /// write cannot combine this header with If-Match.
     #[param(
         rename = "If-None-Match",
@@ -144,7 +144,7 @@ pub(crate) struct RingListing {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct RingConsistency {
-    /// How many owners have to answer: `one`, `quorum` (a majority), `all`, or a number. Reads and writes of a key are
+    /// How many owners must respond: `one`, `quorum` (a majority), `all`, or a number. Reads and writes of a key are
     /// linearizable only if both use a majority or more. With `one`, each side of a partition that has an owner takes
     /// writes.
     #[param(pattern = "^(one|quorum|all|[123])$", default = "quorum")]
@@ -154,7 +154,7 @@ pub(crate) struct RingConsistency {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct RingRead {
-    /// Answer with all values: as `multipart/mixed` if `Accept` prefers that, and otherwise as JSON.
+    /// Return all values: as `multipart/mixed` if `Accept` prefers that, and otherwise as JSON.
     #[param(inline)]
     siblings: Option<AllSiblings>,
     /// The same as `consistency`, for a read. Send one of the two.
@@ -165,11 +165,11 @@ pub(crate) struct RingRead {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 pub(crate) struct RingWriteHeaders {
-    /// The context of an earlier answer: the write replaces the values that it names, and newer ones stay beside it.
-    /// `none`: it replaces nothing. Without this header it replaces all present values.
+    /// The context from an earlier response. The write replaces the values that it covers, and newer values are kept as
+    /// siblings. With `none`, it replaces nothing. Without this header, it replaces all current values.
     #[param(rename = "Muster-Context", nullable = false)]
     muster_context: Option<String>,
-    /// Names the write. A retry with the same key applies once. Send `sent_before` with it. Visible ASCII text.
+    /// Identifies the write. A retry with the same key applies once. Send `sent_before` with it. Visible ASCII text.
     #[param(
         rename = "Idempotency-Key",
         nullable = false,
@@ -202,7 +202,7 @@ pub(crate) struct Verbose {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct Exclude {
-    /// Leaves checks out. The answer is text, as in etcd.
+    /// Skips these checks. The response is text, as in etcd.
     exclude: Option<Vec<String>>,
 }
 

@@ -44,11 +44,11 @@ errors! {
     TooLarge(413, [], "The key or the body is too large."),
     UnsupportedEncoding(415, [], "The body has a `Content-Encoding`, which this node does not support."),
     Overloaded(429, ["Retry-After"], "Too many requests are in progress. Retry after `Retry-After` seconds."),
-    Internal(500, [], "A defect or a disk failure of this node. Its log has the details."),
+    Internal(500, [], "A bug or a disk failure on this node. Its log has the details."),
     Unavailable(503, ["Retry-After"],
         "There is no leader (`no_leader`), the node is starting or stopping (`not_ready`), or the wanted \
         freshness was not reached in time (`too_stale`). Retry after `Retry-After` seconds."),
-    Timeout(504, [], "No answer in time. The outcome is unknown."),
+    Timeout(504, [], "The request timed out. The outcome is unknown."),
     DiskFull(507, [], "The disk is full. Nothing was applied."),
 }
 
@@ -58,7 +58,7 @@ fn headers() -> Vec<(&'static str, ObjectBuilder, &'static str)> {
     let uuid = || text().format(Some(SchemaFormat::KnownFormat(KnownFormat::Uuid)));
     let number = || ObjectBuilder::new().schema_type(Type::Integer).minimum(Some(0));
     vec![
-        ("Muster-Node", uuid(), "The node that answered."),
+        ("Muster-Node", uuid(), "The node that responded."),
         ("Muster-Leader", uuid(), "The leader, if this node knows one."),
         (
             "Muster-Revision",

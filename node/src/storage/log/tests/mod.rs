@@ -1,6 +1,6 @@
 //! The log as a whole, compared with a simple model.
 
-mod damage;
+mod corruption;
 mod full_disk;
 mod old_segments;
 
@@ -18,7 +18,7 @@ use super::*;
 /// A few entries fill it.
 const SEGMENT: u64 = 8192;
 
-/// Far above what an answer takes.
+/// Much longer than any callback should take.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 fn options() -> LogOptions {
@@ -40,7 +40,7 @@ fn wait(ask: impl FnOnce(Callback)) -> Result<(), LogError> {
     answer.recv_timeout(DEADLINE).expect("an answer")
 }
 
-/// Appends without waiting for the answer.
+/// Appends without waiting for the callback.
 fn begin(log: &Log, records: Vec<Record>) -> mpsc::Receiver<Result<(), LogError>> {
     let (sender, answer) = mpsc::channel();
     log.append(records, Box::new(move |result| sender.send(result).unwrap())).unwrap();
@@ -73,7 +73,7 @@ fn a_restart_finds_what_was_acknowledged() {
         wait(|done| log.save_vote(Bytes::from_static(b"vote"), done)).unwrap();
         log.save_committed(Some(Position { term: 3, index: 120 }));
         append(&log, records[150..].to_vec()).unwrap();
-        wait(|done| log.keep_committed(done)).unwrap();
+        wait(|done| log.sync_committed(done)).unwrap();
         let marks = Control::open(&dir.path().join("control")).unwrap().1.marks;
         assert_eq!(marks.committed, Some(Position { term: 3, index: 120 }));
         assert_eq!(all(&log), records);
@@ -150,7 +150,7 @@ fn purged_segments_are_recycled() {
 }
 
 #[test]
-fn a_failed_sync_poisons_the_log_for_good() {
+fn a_failed_sync_poisons_the_log_permanently() {
     let dir = tempfile::tempdir().unwrap();
     let log = open(&dir);
     append(&log, vec![record(1, 0)]).unwrap();
@@ -182,14 +182,14 @@ fn a_newer_format_is_refused() {
     );
 }
 
-/// The segment of a generation.
-fn segment_of(dir: &TempDir, generation: u64) -> (PathBuf, Vec<u8>) {
+/// Returns the segment with this reuse count.
+fn segment_of(dir: &TempDir, reuse_count: u64) -> (PathBuf, Vec<u8>) {
     fs::read_dir(dir.path())
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "seg"))
         .map(|path| (path.clone(), fs::read(path).unwrap()))
-        .find(|(_, bytes)| u64_at(bytes, 16) == generation)
+        .find(|(_, bytes)| u64_at(bytes, 16) == reuse_count)
         .unwrap()
 }
 
@@ -211,7 +211,7 @@ fn small_log(dir: &TempDir, groups: u64) -> (PathBuf, Vec<u8>, Vec<usize>) {
 fn forget_unsynced_marks(dir: &TempDir) {
     let path = dir.path().join("control");
     fs::remove_file(&path).unwrap();
-    let mut control = Control::create(&path, Marks { first_generation: 1, ..Marks::default() }).unwrap();
+    let mut control = Control::create(&path, Marks { first_reuse_count: 1, ..Marks::default() }).unwrap();
     control.write_vote(b"vote", &Err).unwrap();
 }
 

@@ -2,12 +2,12 @@
 
 use super::*;
 
-/// Records without a salt, as a caller may put them into a value: whole, of many a generation, one behind another.
+/// Returns consecutive unsalted records with various reuse counts, as a client could forge them in a value.
 fn forged(length: usize, synced: u32) -> Bytes {
     let mut forged = Vec::new();
-    for generation in (1..=12).cycle() {
-        let brand = record::Brand { generation, salt: 0 };
-        let head = record::RecordHeader { kind: record::Kind::Entry, brand, index: 0, term: 1, previous: 0, synced };
+    for reuse_count in (1..=12).cycle() {
+        let tag = record::SegmentTag { reuse_count, salt: 0 };
+        let head = record::RecordHeader { kind: record::Kind::Entry, tag, index: 0, term: 1, previous: 0, synced };
         record::encode(&head, &[], &mut forged);
         if forged.len() > length {
             break;
@@ -23,7 +23,7 @@ fn forged_records_in_a_value_prevent_no_start() {
     let long = |index| Record { position: Position { term: 1, index }, payload: forged(3500, 5000) };
     // Longer than what a long one leaves of its segment.
     let short = Record { position: Position { term: 1, index: 6 }, payload: vec![1; 600].into() };
-    let (at, generation) = {
+    let (at, reuse_count) = {
         let log = open(&dir);
         for index in 0..6 {
             append(&log, vec![long(index)]).unwrap();
@@ -34,12 +34,12 @@ fn forged_records_in_a_value_prevent_no_start() {
         append(&log, vec![short.clone()]).unwrap();
         let state = log.shared.state.lock();
         let current = state.index.current().unwrap();
-        (current.end as usize, current.brand.generation)
+        (current.end as usize, current.tag.reuse_count)
     };
-    let (_, bytes) = segment_of(&dir, generation);
-    let unsalted = record::Brand { generation, salt: 0 };
+    let (_, bytes) = segment_of(&dir, reuse_count);
+    let unsalted = record::SegmentTag { reuse_count, salt: 0 };
     let good = (at..bytes.len()).step_by(8).filter_map(|stray| record::parse(&bytes[stray..], unsalted));
-    assert!(at < 5000 && good.count() > 2, "forged records of the very generation stand behind the end");
+    assert!(at < 5000 && good.count() > 2, "forged records with the same reuse count lie beyond the end");
     for _ in 0..2 {
         assert_eq!(all(&open(&dir)), [long(5), short.clone()]);
     }
@@ -48,7 +48,7 @@ fn forged_records_in_a_value_prevent_no_start() {
 /// A log as releases up to 2.3 wrote it: one segment, with groups of one entry each. Its path, its bytes, and where
 /// each record ends.
 fn old_log(dir: &TempDir, records: &[Record]) -> (PathBuf, Vec<u8>, Vec<usize>) {
-    drop(Control::create(&dir.path().join("control"), Marks { first_generation: 1, ..Marks::default() }).unwrap());
+    drop(Control::create(&dir.path().join("control"), Marks { first_reuse_count: 1, ..Marks::default() }).unwrap());
     let mut bytes = [b"MUSTRLOG".as_slice(), &1_u16.to_le_bytes(), &[0; 6], &1_u64.to_le_bytes()].concat();
     bytes.extend(SEGMENT.to_le_bytes());
     bytes.resize(64, 0);
@@ -92,7 +92,7 @@ fn an_old_segment_is_read_and_continued() {
     append(&log, records[6..].to_vec()).unwrap();
     assert_eq!(all(&log), records);
     drop(log);
-    assert_eq!([1, 2].map(|generation| segment_of(&dir, generation).1[8]), [1, 2], "the next is of this version");
+    assert_eq!([1, 2].map(|reuse_count| segment_of(&dir, reuse_count).1[8]), [1, 2], "the next is of this version");
     assert_eq!(all(&open(&dir)), records);
 }
 
@@ -107,7 +107,7 @@ fn an_old_segment_is_repaired_or_refused_as_before() {
         match Log::open(dir.path(), &options()) {
             Ok(log) => assert!(corrupt == 2 && all(&log) == records[..2], "the last one may have been torn"),
             Err(refusal) => {
-                assert!(corrupt < 2 && refusal.to_string().contains("good newer ones"), "{corrupt}: {refusal}");
+                assert!(corrupt < 2 && refusal.to_string().contains("valid newer records"), "{corrupt}: {refusal}");
             }
         }
     }

@@ -1,7 +1,8 @@
-//! Checks the [permissions](crate::model::access) of a write, against the users and leases at its place in the log.
+//! Checks the [permissions](crate::model::access) of a write against the users and leases at its position in the log.
 //!
-//! After a crash in the middle of a write, the check runs again and has the same result. A write that takes several
-//! batches changes no users, and attaches only keys that its author may write.
+//! If a node crashes in the middle of a write, the check runs again after the restart and reaches the same result,
+//! because a write that spans several batches changes no users, and attaches to leases only keys that its author may
+//! write.
 
 use muster_api::users::{Access, Space};
 
@@ -45,7 +46,8 @@ impl Applier<'_> {
         Ok(None)
     }
 
-    /// Reads at most one key for each permission, because all writes wait for this check.
+    /// Returns whether the user `name` may write every key attached to `lease`. Reads at most one key per permission,
+    /// because all other writes wait for this check.
     fn may_write_keys_of(&self, lease: LeaseId, users: &Users, name: &str) -> Result<bool, StateError> {
         let covering = |key: &[u8]| users.granted(name, Access::Write, Space::Kv).find(|keys| keys.contains(key));
         match self.lease(lease)?.map(|lease| lease.keys) {
@@ -56,7 +58,7 @@ impl Applier<'_> {
         let prefix = rows::leased_prefix(lease);
         let mut unchecked = rows::range(&prefix, &Keys::ALL, None);
         while !unchecked.is_empty()
-            && let Some((row, _)) = self.take_rows(&mut unchecked, 1)?.pop()
+            && let Some((row, _)) = self.read_next_rows(&mut unchecked, 1)?.pop()
         {
             let Some(covered) = covering(&row[prefix.len()..]) else { return Ok(false) };
             unchecked.start = rows::range(&prefix, covered, None).end;

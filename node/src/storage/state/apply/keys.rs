@@ -8,15 +8,15 @@ use crate::model::{
     Versioned,
 };
 use crate::storage::state::StateError;
-use crate::storage::state::event_log::Start;
-use crate::storage::state::record::Record;
+use crate::storage::state::history::event_log::Start;
+use crate::storage::state::history::record::Record;
 use crate::storage::state::rows::{self, DELETED, Deletion, KEY, RowHeader};
-use crate::storage::state::values::{separated_len, whole_len};
+use crate::storage::state::values::{full_row_len, len_in_value_log};
 
-/// Rows that are read at a time.
-pub(super) const AT_ONCE: usize = 1024;
+/// The maximum number of rows to read at a time.
+pub(super) const ROWS_PER_READ: usize = 1024;
 
-/// The row of a key or its stub, and its numbers.
+/// A key's row or stub, and its parsed header.
 type Row = (Bytes, RowHeader);
 
 impl Applier<'_> {
@@ -28,11 +28,11 @@ impl Applier<'_> {
                 if !condition.holds(current) {
                     return Ok(Outcome::ConditionFailed { current });
                 }
-                if let Some(rejection) = self.rejection_of_put(put)? {
+                if let Some(rejection) = self.check_put(put)? {
                     return Ok(Outcome::Rejected(rejection));
                 }
                 self.put(put, previous)?;
-                Outcome::Put { revision: self.end_revision(), created: current.is_none() }
+                Outcome::Put { revision: self.finish_revision(), created: current.is_none() }
             }
             Operation::Delete(key, condition) => {
                 let previous = self.row(key)?;
@@ -43,17 +43,17 @@ impl Applier<'_> {
                 if let Some(previous) = previous {
                     self.delete(key, previous)?;
                 }
-                Outcome::Deleted { revision: self.end_revision(), existed: current.is_some() }
+                Outcome::Deleted { revision: self.finish_revision(), existed: current.is_some() }
             }
             Operation::DeletePrefix(prefix) => {
                 let deleted = self.delete_all(&Keys::Prefix(prefix.clone()))?;
-                Outcome::PrefixDeleted { revision: self.end_revision(), deleted }
+                Outcome::PrefixDeleted { revision: self.finish_revision(), deleted }
             }
-            // A transaction that is continued after a crash has passed this check already.
+            // A transaction that is resumed after a crash has already passed this check.
             Operation::Txn(_) if self.part.path.is_empty() && self.reads_too_many_values(operation)? => {
                 Outcome::Rejected(Rejection::TooManyKeys)
             }
-            Operation::Txn(txn) => self.run(txn)?,
+            Operation::Txn(txn) => self.apply_txn(txn)?,
             Operation::Grant { id: Some(id), .. } if self.lease(*id)?.is_some() => {
                 Outcome::Rejected(Rejection::LeaseExists(*id))
             }
@@ -61,15 +61,15 @@ impl Applier<'_> {
             Operation::Revoke(id) => match self.lease(*id)? {
                 Some(lease) => {
                     let deleted = self.revoke(*id, lease)?;
-                    Outcome::PrefixDeleted { revision: self.end_revision(), deleted }
+                    Outcome::PrefixDeleted { revision: self.finish_revision(), deleted }
                 }
                 None => Outcome::Rejected(Rejection::NoLease(*id)),
             },
             Operation::Compact(revision) => {
-                match (self.rejection_of_revision(*revision), &mut self.progress.applied.history) {
+                match (self.check_revision_readable(*revision), &mut self.progress.applied.history) {
                     (None, Some(history)) if history.floor < *revision => {
                         history.floor = *revision;
-                        self.forget_times_before(*revision)?;
+                        self.delete_times_before(*revision)?;
                         Outcome::Configured
                     }
                     (rejection, _) => {
@@ -80,8 +80,9 @@ impl Applier<'_> {
         })
     }
 
-    /// The leader has checked this limit before it proposed the write, but the values may have grown since then. Release
-    /// 3.8 has no such limit, and all replicas must decide alike.
+    /// Returns whether the operation would read more than [`MAX_STORED_BYTES`] of values. The leader checked this
+    /// before proposing, but the values may have grown since. The limit applies only from cluster version 4.0 on,
+    /// because release 3.8 has no such limit and all replicas must reach the same result.
     fn reads_too_many_values(&self, operation: &Operation) -> Result<bool, StateError> {
         let mut bytes = 0;
         for key in operation.stored_reads().values() {
@@ -90,17 +91,19 @@ impl Applier<'_> {
         Ok(bytes > MAX_STORED_BYTES && self.cluster_version()? >= ClusterVersion::V4_0)
     }
 
-    fn run(&mut self, txn: &Txn) -> Result<Outcome, StateError> {
+    fn apply_txn(&mut self, txn: &Txn) -> Result<Outcome, StateError> {
+        // Evaluate the conditions and validate all chosen steps before changing anything. A transaction that is resumed
+        // after a crash has already stored its choice of branches in `part.path`.
         if self.part.path.is_empty() {
             let mut compared = 0;
-            let path = txn.choose(&mut |compare| self.holds(compare, &mut compared))?;
+            let path = txn.choose(&mut |compare| self.evaluate_compare(compare, &mut compared))?;
             if compared > MAX_STORED_BYTES {
                 return Ok(Outcome::Rejected(Rejection::TooManyKeys));
             }
             for step in txn.steps(&path) {
                 let rejection = match step {
-                    Step::Put(put) => self.rejection_of_put(put)?,
-                    Step::Read(query) => query.revision.and_then(|revision| self.rejection_of_revision(revision)),
+                    Step::Put(put) => self.check_put(put)?,
+                    Step::Read(query) => query.revision.and_then(|revision| self.check_revision_readable(revision)),
                     Step::Delete(_) | Step::Txn(_) => None,
                 };
                 if let Some(rejection) = rejection {
@@ -109,6 +112,7 @@ impl Applier<'_> {
             }
             self.part.path = path;
         }
+        // Run the steps, skipping any that completed before a crash. Reads are served later, from the history.
         for step in txn.steps(&self.part.path).into_iter().skip(self.part.existed.len()) {
             self.commit_part_if_large()?;
             let existed = match step {
@@ -125,28 +129,28 @@ impl Applier<'_> {
         }
         let path = std::mem::take(&mut self.part.path);
         let existed = std::mem::take(&mut self.part.existed);
-        Ok(Outcome::Txn { revision: self.end_revision(), path, existed })
+        Ok(Outcome::Txn { revision: self.finish_revision(), path, existed })
     }
 
-    /// Adds the bytes that it reads of a range to `compared`. Beyond [`MAX_STORED_BYTES`], its result means nothing.
-    fn holds(&self, compare: &Compare, compared: &mut usize) -> Result<bool, StateError> {
-        let holds = |key: &[u8], (stored, head): Row| {
-            if let Some(holds) = rows::value_len(&stored).and_then(|length| compare.holds_by_length(length)) {
-                return Ok(holds);
-            }
-            let found = if compare.needs_value() { self.read_value(key, stored)? } else { head.without_value() };
-            Ok::<_, StateError>(compare.holds(Some(&found)))
-        };
+    /// Evaluates a condition, and adds the bytes that it reads from a range to `compared`. The result is meaningless
+    /// once `compared` exceeds [`MAX_STORED_BYTES`].
+    fn evaluate_compare(&self, compare: &Compare, compared: &mut usize) -> Result<bool, StateError> {
         if let Keys::One(key) = &compare.keys {
-            return self.row(key)?.map_or(Ok(compare.holds(None)), |row| holds(key, row));
+            return match self.row(key)? {
+                Some(row) => self.evaluate_compare_on_row(compare, key, row),
+                None => Ok(compare.holds(None)),
+            };
         }
         let mut range = rows::range(&[KEY], &compare.keys, None);
         let mut any = false;
         while !range.is_empty() {
-            for (name, row) in self.take_rows(&mut range, AT_ONCE)? {
-                // All replicas must count alike, whether they have converted the row or not.
-                *compared += name.len() + whole_len(&row);
-                if *compared > MAX_STORED_BYTES || !holds(&name, self.with_head(&name, row)?)? {
+            for (name, row) in self.read_next_rows(&mut range, ROWS_PER_READ)? {
+                // Count the full row size rather than the stub's, so that all replicas reach the same total whether or
+                // not they have moved the row to the value log.
+                *compared += name.len() + full_row_len(&row);
+                if *compared > MAX_STORED_BYTES
+                    || !self.evaluate_compare_on_row(compare, &name, self.parse_row_header(&name, row)?)?
+                {
                     return Ok(false);
                 }
                 any = true;
@@ -155,19 +159,29 @@ impl Applier<'_> {
         Ok(any || compare.holds(None))
     }
 
-    fn rejection_of_put(&self, put: &Put) -> Result<Option<Rejection>, StateError> {
+    /// Evaluates a condition for an existing key. Reads the value only if its length does not decide the result.
+    fn evaluate_compare_on_row(&self, compare: &Compare, key: &[u8], (stored, head): Row) -> Result<bool, StateError> {
+        if let Some(holds) = rows::value_len(&stored).and_then(|length| compare.evaluate_by_length(length)) {
+            return Ok(holds);
+        }
+        let found = if compare.needs_value() { self.read_value(key, stored)? } else { head.without_value() };
+        Ok(compare.holds(Some(&found)))
+    }
+
+    fn check_put(&self, put: &Put) -> Result<Option<Rejection>, StateError> {
         if (put.value.is_none() || put.lifetime == Lifetime::Unchanged) && self.row(&put.key)?.is_none() {
             return Ok(Some(Rejection::NoKey));
         }
         let Lifetime::Lease(id) = put.lifetime else { return Ok(None) };
         Ok(match self.lease(id)? {
-            Some(lease) => lease.is_of_a_key.then_some(Rejection::LeaseOfAKey(id)),
+            Some(lease) => lease.is_key_ttl.then_some(Rejection::LeaseOfAKey(id)),
             None => Some(Rejection::NoLease(id)),
         })
     }
 
-    /// Only the replicated floor decides, not the files that this node has.
-    fn rejection_of_revision(&self, revision: u64) -> Option<Rejection> {
+    /// Checks a revision against the replicated compaction floor. The local files do not matter, as they differ between
+    /// replicas.
+    fn check_revision_readable(&self, revision: u64) -> Option<Rejection> {
         let applied = &self.progress.applied;
         rows::check_revision(revision, applied.history.unwrap_or_default().floor, applied.revision).err()
     }
@@ -180,15 +194,19 @@ impl Applier<'_> {
             Lifetime::Ttl(ttl_ms) => Some(self.grant(None, ttl_ms, true)?),
             Lifetime::Unchanged => before.and_then(|before| before.lease),
         };
-        self.move_key(&put.key, before.and_then(|before| before.lease), lease)?;
+        self.move_key_between_leases(&put.key, before.and_then(|before| before.lease), lease)?;
         let revision = self.progress.applied.revision + 1;
-        let counts = self.progress.applied.history.is_some();
+        // A key's version number increases only once the history is enabled. Until then, it is always 1.
+        let version = match before {
+            Some(before) if self.progress.applied.history.is_some() => before.version + 1,
+            _ => 1,
+        };
         let head = RowHeader {
             create: before.map_or(revision, |before| before.create),
             modify: revision,
-            version: before.filter(|_| counts).map_or(1, |before| before.version + 1),
+            version,
             lease,
-            address: self.next_address(),
+            address: self.next_event_address(),
         };
         let row = match &put.value {
             Some(value) => rows::encode_value(head, put.content_type.as_deref(), value),
@@ -197,22 +215,23 @@ impl Applier<'_> {
                 rows::encode_value(head, kept.content_type.as_deref(), &kept.value)
             }
         };
-        let stored = self.store(&put.key, row)?;
+        let stored = self.store_key_row(&put.key, row)?;
         self.batch.added_keys += i64::from(before.is_none());
-        self.record(false, &put.key, &stored, previous.as_deref().unwrap_or_default());
+        self.record_event(false, &put.key, &stored, previous.as_deref().unwrap_or_default());
         Ok(())
     }
 
-    /// Sets the row of a key. Returns the row, or its stub if it is large.
-    fn store(&mut self, key: &[u8], row: Bytes) -> Result<Bytes, StateError> {
+    /// Stores the row of a key, moving it to the value log if it is large. Returns what the tree stores: the row or its
+    /// stub.
+    fn store_key_row(&mut self, key: &[u8], row: Bytes) -> Result<Bytes, StateError> {
         let engine = self.generation.engine()?;
         let name = rows::row(KEY, key);
-        if !engine.values().takes(row.len()) {
+        if !engine.values().should_store(row.len()) {
             self.set(name, Some(row.clone()));
             return Ok(row);
         }
         let summary = rows::summary(&row).ok_or_else(|| self.generation.unreadable(key))?;
-        let stub = engine.separate(&row, &summary, &mut self.batch.rows)?;
+        let stub = engine.move_to_value_log(&row, &summary, &mut self.batch.rows)?;
         self.set(name.clone(), Some(stub.clone()));
         self.batch.bytes += row.len();
         self.batch.separated.insert(name, row);
@@ -224,23 +243,23 @@ impl Applier<'_> {
         rows::parse_row(&row).ok_or_else(|| self.generation.unreadable(key))
     }
 
-    /// Sets a key with all its numbers, or removes it.
+    /// Restores a key with its metadata from a backup, or removes the key if `found` is `None`.
     pub(super) fn load_key(&mut self, key: &[u8], found: Option<Versioned>) -> Result<(), StateError> {
         let before = self.row(key)?.and_then(|(_, head)| head.lease);
-        self.move_key(key, before, found.as_ref().and_then(|found| found.lease))?;
+        self.move_key_between_leases(key, before, found.as_ref().and_then(|found| found.lease))?;
         let Some(Versioned { value, content_type, create_revision, modify_revision, version, lease }) = found else {
             self.set(rows::row(KEY, key), None);
             return Ok(());
         };
         let head = RowHeader { create: create_revision, modify: modify_revision, version, lease, address: None };
-        self.store(key, rows::encode_value(head, content_type.as_deref(), &value)).map(drop)
+        self.store_key_row(key, rows::encode_value(head, content_type.as_deref(), &value)).map(drop)
     }
 
     fn delete(&mut self, key: &[u8], (previous, head): Row) -> Result<(), StateError> {
-        self.move_key(key, head.lease, None)?;
+        self.move_key_between_leases(key, head.lease, None)?;
         let revision = self.progress.applied.revision + 1;
         let mut earlier = None;
-        if let Some(address) = self.next_address() {
+        if let Some(address) = self.next_event_address() {
             let row = rows::row(DELETED, key);
             earlier = self.get(&row)?;
             self.set(row, Some(Deletion { revision, address }.encode()));
@@ -248,7 +267,7 @@ impl Applier<'_> {
         if let Some(history) = &mut self.progress.applied.history {
             history.last_delete = revision;
         }
-        self.record(true, key, &earlier.unwrap_or_else(|| Deletion::default().encode()), &previous);
+        self.record_event(true, key, &earlier.unwrap_or_else(|| Deletion::default().encode()), &previous);
         self.set(rows::row(KEY, key), None);
         self.batch.added_keys -= 1;
         Ok(())
@@ -263,33 +282,34 @@ impl Applier<'_> {
         }
         let mut range = rows::range(&[KEY], keys, None);
         while !range.is_empty() {
-            for (name, row) in self.take_rows(&mut range, AT_ONCE)? {
-                let row = self.with_head(&name, row)?;
+            for (name, row) in self.read_next_rows(&mut range, ROWS_PER_READ)? {
+                let row = self.parse_row_header(&name, row)?;
                 self.delete_one_of_many(&name[1..], row)?;
             }
         }
         Ok(std::mem::take(&mut self.part.deleted))
     }
 
-    /// Deletes a key of a range or a lease, and counts it. After a crash, the caller finds the keys that are left.
+    /// Deletes one key of a range or a lease, and counts it in `part.deleted`. May commit the batch first. After a
+    /// crash, the caller's scan finds the keys that remain.
     pub(super) fn delete_one_of_many(&mut self, key: &[u8], row: Row) -> Result<(), StateError> {
         self.commit_part_if_large()?;
         self.part.deleted += 1;
         self.delete(key, row)
     }
 
-    /// The address of the next event; `None` before the history has begun.
-    fn next_address(&self) -> Option<u64> {
+    /// Returns the address of the next event, or `None` before the history has begun.
+    fn next_event_address(&self) -> Option<u64> {
         self.progress.applied.history.map(|history| history.end)
     }
 
-    /// Counts a change of the present revision, and adds its event to the batch.
-    fn record(&mut self, is_delete: bool, key: &[u8], row: &[u8], previous: &[u8]) {
+    /// Counts a key change toward the revision in progress, and adds its history event to the batch.
+    fn record_event(&mut self, is_delete: bool, key: &[u8], row: &[u8], previous: &[u8]) {
         let at = Cursor { revision: self.progress.applied.revision + 1, nth: self.part.events };
         self.part.events += 1;
-        self.batch.has_several |= at.nth > 0;
+        self.batch.has_multi_key_revision |= at.nth > 0;
         self.progress.replaced += previous.len() as u64;
-        self.batch.bytes += separated_len(previous);
+        self.batch.bytes += len_in_value_log(previous);
         if let Some(history) = &mut self.progress.applied.history {
             let address = history.end;
             let start = Start { address, after: if at.nth == 0 { at.completed() } else { at.revision } };
@@ -300,9 +320,9 @@ impl Applier<'_> {
         }
     }
 
-    /// Takes the next revision if a key has changed, and returns the revision of the store. Up to release 3.0, a delete
-    /// that found nothing took one too.
-    pub(super) fn end_revision(&mut self) -> u64 {
+    /// Advances the revision if any key changed, and returns the store's revision. Before the history begins, the rule
+    /// of release 3.0 applies: even a delete that found nothing advances the revision.
+    pub(super) fn finish_revision(&mut self) -> u64 {
         let applied = &mut self.progress.applied;
         if self.part.events > 0 || applied.history.is_none() {
             applied.revision += 1;
@@ -313,11 +333,11 @@ impl Applier<'_> {
 
     pub(super) fn row(&self, key: &[u8]) -> Result<Option<Row>, StateError> {
         let name = rows::row(KEY, key);
-        self.get(&name)?.map(|row| self.with_head(&name, row)).transpose()
+        self.get(&name)?.map(|row| self.parse_row_header(&name, row)).transpose()
     }
 
-    fn with_head(&self, name: &[u8], row: Bytes) -> Result<Row, StateError> {
-        let (head, _) = rows::parse_head(&row).ok_or_else(|| self.generation.unreadable(name))?;
+    fn parse_row_header(&self, name: &[u8], row: Bytes) -> Result<Row, StateError> {
+        let (head, _) = rows::parse_header(&row).ok_or_else(|| self.generation.unreadable(name))?;
         Ok((row, head))
     }
 }

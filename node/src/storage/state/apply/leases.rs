@@ -1,11 +1,11 @@
-//! Grants and ends leases, and keeps track of their keys. The [lessor](crate::model::lessor) decides when a lease is due.
+//! Grants and revokes leases, and tracks their keys. The [lessor](crate::model::lessor) decides when a lease expires.
 
 use std::num::NonZeroU64;
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::keys::AT_ONCE;
+use super::keys::ROWS_PER_READ;
 use super::{Applier, encode};
 use crate::model::{Keys, LeaseId, Outcome, Rejection};
 use crate::storage::state::StateError;
@@ -16,18 +16,21 @@ impl Applier<'_> {
         self.get_decoded(&rows::lease_row(id))
     }
 
-    /// Creates a lease. `id` must be free.
-    pub(super) fn grant(&mut self, id: Option<LeaseId>, ttl_ms: u64, is_of_a_key: bool) -> Result<LeaseId, StateError> {
-        let id = id.map_or_else(|| self.free_id(), Ok)?;
-        self.start(id, Lease { ttl_ms, index: 0, log_time_ms: 0, is_of_a_key, keys: Leased::None })?;
+    /// Creates a lease with the given unused `id`, or with a generated id if `id` is `None`. Returns the id.
+    pub(super) fn grant(&mut self, id: Option<LeaseId>, ttl_ms: u64, is_key_ttl: bool) -> Result<LeaseId, StateError> {
+        let id = match id {
+            Some(id) => id,
+            None => self.unused_lease_id()?,
+        };
+        self.start_lease_ttl(id, Lease { ttl_ms, index: 0, log_time_ms: 0, is_key_ttl, keys: Leased::None })?;
         Ok(id)
     }
 
-    /// An id that every replica picks alike, and that no lease of an earlier cluster is likely to have had. It is
-    /// positive as an `i64`, as etcd's clients expect.
-    fn free_id(&self) -> Result<LeaseId, StateError> {
-        let place = [self.progress.applied.log_time_ms, self.position.index, self.part.writes, self.part.events];
-        let mut number = xxh3_64(place.map(u64::to_le_bytes).as_flattened()) >> 2;
+    /// Picks an unused id. The choice is the same on every replica, and unlikely to match a lease of an earlier
+    /// cluster. The id is positive as an `i64`, as etcd's clients expect.
+    fn unused_lease_id(&self) -> Result<LeaseId, StateError> {
+        let seed = [self.progress.applied.log_time_ms, self.position.index, self.part.writes, self.part.events];
+        let mut number = xxh3_64(seed.map(u64::to_le_bytes).as_flattened()) >> 2;
         loop {
             let id = LeaseId(NonZeroU64::MIN.saturating_add(number));
             if self.lease(id)?.is_none() {
@@ -39,13 +42,13 @@ impl Applier<'_> {
 
     pub(super) fn renew(&mut self, id: LeaseId) -> Result<Outcome, StateError> {
         match self.lease(id)? {
-            Some(lease) => self.start(id, lease).map(|()| Outcome::Configured),
+            Some(lease) => self.start_lease_ttl(id, lease).map(|()| Outcome::Configured),
             None => Ok(Outcome::Rejected(Rejection::NoLease(id))),
         }
     }
 
-    /// Starts the time of a lease with the present entry.
-    fn start(&mut self, id: LeaseId, lease: Lease) -> Result<(), StateError> {
+    /// Starts or restarts a lease's TTL at the current entry.
+    fn start_lease_ttl(&mut self, id: LeaseId, lease: Lease) -> Result<(), StateError> {
         let lease = Lease { index: self.position.index, log_time_ms: self.progress.applied.log_time_ms, ..lease };
         let mut timer = lease.timer();
         timer.granted_in = Some(self.position.term);
@@ -54,12 +57,13 @@ impl Applier<'_> {
         Ok(())
     }
 
-    fn remove(&mut self, id: LeaseId) {
+    fn remove_lease(&mut self, id: LeaseId) {
         self.batch.timers.push((id, None));
         self.set(rows::lease_row(id), None);
     }
 
-    /// See [`ClusterOperation::Expire`](crate::model::ClusterOperation::Expire).
+    /// Revokes those `leases` that were not renewed after the log index `seen`. Does nothing unless the current entry
+    /// is from `term`. See [`ClusterOperation::Expire`](crate::model::ClusterOperation::Expire).
     pub(super) fn expire(&mut self, term: u64, seen: u64, leases: &[LeaseId]) -> Result<(), StateError> {
         if term != self.position.term {
             return Ok(());
@@ -67,27 +71,27 @@ impl Applier<'_> {
         for id in leases {
             if let Some(lease) = self.lease(*id)?.filter(|lease| lease.index <= seen) {
                 self.revoke(*id, lease)?;
-                self.end_revision();
+                self.finish_revision();
             }
         }
         Ok(())
     }
 
-    /// Removes a lease and its keys, and returns their number.
+    /// Removes a lease and its keys, and returns the number of keys.
     pub(super) fn revoke(&mut self, id: LeaseId, lease: Lease) -> Result<u64, StateError> {
         match lease.keys {
             Leased::None => {}
             Leased::One(key) => {
                 self.commit_part_if_large()?;
-                // The lease goes first, so that the delete need not read it again.
-                self.remove(id);
+                // Remove the lease first, so that the delete does not have to decode it again.
+                self.remove_lease(id);
                 return self.delete_all(&Keys::One(key));
             }
             Leased::InRows => {
                 let prefix = rows::leased_prefix(id);
                 let mut range = rows::range(&prefix, &Keys::ALL, None);
                 while !range.is_empty() {
-                    for (name, _) in self.take_rows(&mut range, AT_ONCE)? {
+                    for (name, _) in self.read_next_rows(&mut range, ROWS_PER_READ)? {
                         let key = &name[prefix.len()..];
                         if let Some(row) = self.row(key)? {
                             self.delete_one_of_many(key, row)?;
@@ -96,12 +100,12 @@ impl Applier<'_> {
                 }
             }
         }
-        self.remove(id);
+        self.remove_lease(id);
         Ok(std::mem::take(&mut self.part.deleted))
     }
 
-    /// Takes a key from one lease and gives it to another.
-    pub(super) fn move_key(
+    /// Detaches a key from the lease `from`, and attaches it to the lease `to`.
+    pub(super) fn move_key_between_leases(
         &mut self,
         key: &[u8],
         from: Option<LeaseId>,
@@ -115,19 +119,19 @@ impl Applier<'_> {
             && let Some(lease) = self.lease(id)?
         {
             match lease.keys {
-                _ if lease.is_of_a_key => self.remove(id),
+                _ if lease.is_key_ttl => self.remove_lease(id),
                 Leased::InRows => self.set(row(id, key), None),
-                Leased::None | Leased::One(_) => self.set_keys(id, lease, Leased::None)?,
+                Leased::None | Leased::One(_) => self.set_lease_keys(id, lease, Leased::None)?,
             }
         }
         if let Some(id) = to
             && let Some(lease) = self.lease(id)?
         {
             match lease.keys.clone() {
-                Leased::None => return self.set_keys(id, lease, Leased::One(Bytes::copy_from_slice(key))),
+                Leased::None => return self.set_lease_keys(id, lease, Leased::One(Bytes::copy_from_slice(key))),
                 Leased::One(first) => {
                     self.set(row(id, &first), Some(Bytes::new()));
-                    self.set_keys(id, lease, Leased::InRows)?;
+                    self.set_lease_keys(id, lease, Leased::InRows)?;
                 }
                 Leased::InRows => {}
             }
@@ -136,7 +140,7 @@ impl Applier<'_> {
         Ok(())
     }
 
-    fn set_keys(&mut self, id: LeaseId, lease: Lease, keys: Leased) -> Result<(), StateError> {
+    fn set_lease_keys(&mut self, id: LeaseId, lease: Lease, keys: Leased) -> Result<(), StateError> {
         self.set(rows::lease_row(id), Some(encode(&Lease { keys, ..lease })?));
         Ok(())
     }

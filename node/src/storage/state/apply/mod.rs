@@ -1,15 +1,16 @@
-//! Applies entries: many in one batch of the engine, together with the position of the last one.
+//! Applies log entries. Many entries go into one engine batch, together with the position of the last entry.
 //!
-//! Batches are not synced. A crash loses whole batches from the end, and the log replays them. A write is decided
-//! against the engine and the batch so far, so it sees the writes before it.
+//! Batches are not fsynced. A crash loses only whole batches from the end, and the log replays them. Each write reads
+//! from both the engine and the pending batch, so it sees all earlier writes.
 //!
-//! An entry that changes too much for one batch takes several. Each of them stores the [`Part`] that is done. Readers
-//! use the history meanwhile, so they never see half of a write.
+//! An entry that changes too much for one batch is split across several, each of which stores the progress as a
+//! [`Part`]. Meanwhile readers use the history, so they never see half of a write.
 
 mod access;
 mod keys;
 mod leases;
 mod retries;
+mod sessions;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,13 +22,13 @@ use muster_ring_core::Layout;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::event_log::Start;
+pub(super) use self::sessions::Sessions;
 use super::generation::Generation;
+use super::history::event_log::Start;
+use super::history::times::{self, NotedTimes};
 use super::rows::{
     self, APPLIED, Applied, CLUSTER_VERSION, CONFIGURATION, History, KEY, LAYOUT, MEMBERSHIP, Part, USERS,
 };
-use super::sessions::Sessions;
-use super::times::{self, NotedTimes};
 use super::{State, StateChange, StateEntry, StateError};
 use crate::model::backup::Item;
 use crate::model::lessor::Timer;
@@ -35,24 +36,25 @@ use crate::model::users::Users;
 use crate::model::{ClusterOperation, ClusterVersion, Command, LeaseId, Outcome, Rejection, Write, settings};
 use crate::storage::Position;
 
-/// 1 MiB: a larger batch is committed before the next entry. That bounds memory.
+/// A batch larger than this is committed before the next entry, to bound memory use.
 const BATCH_BYTES: usize = if cfg!(test) { 256 } else { 1 << 20 };
-/// 4 MiB: a larger batch is committed in the middle of the entry.
+/// A batch larger than this is committed even in the middle of an entry.
 const PART_BYTES: usize = 4 * BATCH_BYTES;
 
 /// State of the applier between batches.
 #[derive(Debug, Default)]
 pub(super) struct ApplierState {
     pub(super) applied: Applied,
-    /// An error or a panic came before the batch was committed, so this is ahead of the engine.
-    pub(super) ahead: bool,
+    /// Set while a batch is being applied. The flag stays set if an error or a panic prevents the commit, because the
+    /// in-memory state is then ahead of the engine and must not be used.
+    pub(super) poisoned: bool,
     sessions: Sessions,
-    /// Bytes of rows that were committed since the last flush at rest.
-    pub(super) unrested: usize,
+    /// Bytes of rows committed since the last idle flush.
+    pub(super) unflushed_bytes: usize,
     /// Bytes of rows that were replaced or deleted since garbage was last collected.
     pub(super) replaced: u64,
-    forgetting: retries::Forgetting,
-    /// Tests end the process after this many further batches.
+    expiry_scan: retries::ExpiryScan,
+    /// Lets tests simulate a crash after this many more batches.
     #[cfg(test)]
     pub(super) crash_after: Option<usize>,
 }
@@ -63,7 +65,7 @@ impl ApplierState {
     }
 }
 
-/// Entries on their way into the engine.
+/// Applies entries to a pending batch, and commits that batch to the engine.
 pub(super) struct Applier<'a> {
     state: &'a State,
     generation: &'a Generation,
@@ -71,27 +73,27 @@ pub(super) struct Applier<'a> {
     batch: Batch,
     /// The entry that is being applied.
     position: Position,
-    /// The progress within that entry.
+    /// How much of the current entry has been applied.
     part: Part,
     configured: bool,
 }
 
-/// Changes that are not committed.
+/// Changes that have not been committed yet.
 #[derive(Default)]
 struct Batch {
-    /// `None`: removed.
+    /// The changed rows. `None` removes a row.
     rows: BTreeMap<Vec<u8>, Option<Bytes>>,
-    /// The whole rows behind its stubs, for the cache.
+    /// The full rows of the keys for which `rows` holds only a stub. The cache is updated from these.
     separated: BTreeMap<Vec<u8>, Bytes>,
     /// Bytes of the rows, and of the large values that they add or replace.
     bytes: usize,
-    /// Records for the event log, and their start.
+    /// The encoded records for the event log, and where they start.
     events: Option<(Start, Vec<u8>)>,
-    /// For the lessor.
+    /// The lease timers to set or remove in the lessor.
     timers: Vec<(LeaseId, Option<Timer>)>,
-    /// One of its revisions changes several keys.
-    has_several: bool,
-    /// The keys that it creates, less those that it deletes.
+    /// Whether any revision in the batch changes more than one key.
+    has_multi_key_revision: bool,
+    /// The number of keys created, minus the number deleted.
     added_keys: i64,
 }
 
@@ -114,7 +116,7 @@ impl<'a> Applier<'a> {
         }
     }
 
-    /// Applies one entry. The engine has it after [`Self::commit`].
+    /// Applies one entry to the pending batch. Call [`Self::commit`] to write it to the engine.
     pub(super) fn apply(&mut self, entry: &StateEntry) -> Result<Vec<Outcome>, StateError> {
         if self.batch.size() > BATCH_BYTES {
             self.commit()?;
@@ -126,7 +128,8 @@ impl<'a> Applier<'a> {
                 self.set(MEMBERSHIP.to_vec(), Some(membership.clone()));
                 Vec::new()
             }
-            // Entries that were committed before the drop may still arrive. The awaited snapshot has their effects.
+            // Ignore writes while the keys are dropped to make room for a snapshot. Earlier entries may still arrive,
+            // but the snapshot includes their effects.
             StateChange::Writes { .. } if self.generation.is_dropped => Vec::new(),
             StateChange::Writes { log_time_ms, writes } => self.apply_writes(*log_time_ms, writes)?,
         };
@@ -135,7 +138,7 @@ impl<'a> Applier<'a> {
         Ok(outcomes)
     }
 
-    /// Adds an item of a backup. It makes no event.
+    /// Adds an item from a backup, without recording an event.
     pub(super) fn load(&mut self, item: Item) -> Result<(), StateError> {
         if self.batch.size() > BATCH_BYTES {
             self.commit()?;
@@ -143,8 +146,8 @@ impl<'a> Applier<'a> {
         match item {
             Item::Setting(name, value) => self.set(rows::row(CONFIGURATION, name), Some(value.into())),
             Item::Users(users) => self.set_users(users)?,
-            Item::Lease { id, ttl_ms, is_of_a_key } => {
-                self.grant(Some(id), ttl_ms, is_of_a_key)?;
+            Item::Lease { id, ttl_ms, is_key_ttl } => {
+                self.grant(Some(id), ttl_ms, is_key_ttl)?;
             }
             Item::Key(key, found) => self.load_key(&key, found)?,
             Item::End => {}
@@ -152,29 +155,38 @@ impl<'a> Applier<'a> {
         Ok(())
     }
 
-    /// Commits the applied entries, so that readers see them. Returns whether the configuration or the layout changed.
+    /// Commits the pending batch, which makes it visible to readers. Returns whether the configuration or the layout
+    /// changed.
     pub(super) fn commit(&mut self) -> Result<bool, StateError> {
         #[cfg(test)]
         if let Some(left) = &mut self.progress.crash_after {
-            *left = left.checked_sub(1).ok_or_else(|| StateError("the test ends the process".to_owned()))?;
+            *left =
+                left.checked_sub(1).ok_or_else(|| StateError::TaskFailed("the test ends the process".to_owned()))?;
         }
+        // Add the rows of the sessions that changed.
         for (row, value) in self.progress.sessions.rows()? {
             self.set(row, value);
         }
         self.state.session_count.store(self.progress.sessions.count(), Ordering::Relaxed);
         let mut batch = std::mem::take(&mut self.batch);
         let engine = self.generation.engine()?;
+        // Append the events before committing the rows that point to them. If the history has grown far beyond its
+        // limit, also shorten it. That blocks, so do it only if the append has already had to write to disk.
         let mut excess = None;
         if let Some((start, records)) = batch.events {
             let may_block = engine.append_events(start, records.into())?;
-            excess = self.state.far_too_old().filter(|_| may_block);
+            if may_block {
+                excess = self.state.emergency_size_cutoff();
+            }
         }
         if let Some(revision) = excess {
-            self.forget_events_before(revision);
+            self.advance_history_start(revision);
         }
+        // Commit the rows together with the applied position. The cache is updated one key at a time, so readers must
+        // bypass it while it could show only part of a revision.
         let applied = &self.progress.applied;
         batch.rows.insert(APPLIED.to_vec(), Some(encode(applied)?));
-        self.state.avoid_cache.fetch_or(batch.has_several || applied.is_amid_a_write(), Ordering::SeqCst);
+        self.state.avoid_cache.fetch_or(batch.has_multi_key_revision || applied.is_mid_write(), Ordering::SeqCst);
         engine.commit(&batch.rows, applied.position)?;
         self.generation.key_count.add(batch.added_keys);
         for (row, value) in batch.rows {
@@ -183,30 +195,32 @@ impl<'a> Applier<'a> {
                 self.state.cache.change(key, whole);
             }
         }
-        self.state.avoid_cache.store(applied.is_amid_a_write(), Ordering::SeqCst);
+        self.state.avoid_cache.store(applied.is_mid_write(), Ordering::SeqCst);
+        // Start and stop the lease timers.
         if !batch.timers.is_empty() {
             let mut lessor = self.state.lessor();
             for (id, timer) in batch.timers {
                 lessor.set(id, timer);
             }
         }
-        self.progress.unrested += batch.bytes;
+        self.progress.unflushed_bytes += batch.bytes;
         if let Some(revision) = excess {
             engine.flush()?;
-            engine.events().retire(revision);
+            engine.events().delete_segments_before(revision);
         }
         Ok(self.configured)
     }
 
-    /// Shortens this node's history. The files may be deleted once the next commit is on the disk.
-    pub(super) fn forget_events_before(&mut self, revision: u64) {
+    /// Moves the start of this node's history forward to `revision`. Older event files may be deleted once the next
+    /// commit is durable.
+    pub(super) fn advance_history_start(&mut self, revision: u64) {
         if let Some(history) = &mut self.progress.applied.history {
             history.complete_from = history.complete_from.max(revision);
         }
     }
 
-    /// Commits in the middle of the entry if the batch is large. Call it only where [`Self::part`] says all that the
-    /// applier needs to continue.
+    /// Commits in the middle of an entry if the batch is large. Call it only at points where [`Self::part`] holds
+    /// everything needed to resume after a crash.
     fn commit_part_if_large(&mut self) -> Result<(), StateError> {
         if self.batch.size() > PART_BYTES {
             self.progress.applied.part = Some(self.part.clone());
@@ -215,10 +229,10 @@ impl<'a> Applier<'a> {
         Ok(())
     }
 
-    /// After a crash in the middle of the entry, the outcomes of the first writes are missing. The crash has also ended
-    /// the requests that waited for them.
+    /// Applies the writes of an entry, and returns their outcomes. If the entry is resumed after a crash, the outcomes
+    /// of the writes that completed earlier are omitted, since no request is waiting for them any more.
     fn apply_writes(&mut self, log_time_ms: u64, writes: &[Write]) -> Result<Vec<Outcome>, StateError> {
-        // A leader with a slow clock does not turn time back.
+        // Log time never goes backwards, even if the leader's clock is behind.
         self.progress.applied.log_time_ms = self.progress.applied.log_time_ms.max(log_time_ms);
         let index = self.position.index;
         let done = self.progress.applied.part.take().filter(|part| part.index == index);
@@ -226,7 +240,7 @@ impl<'a> Applier<'a> {
         let mut outcomes = Vec::with_capacity(writes.len());
         for write in writes.iter().skip(self.part.writes as usize) {
             self.commit_part_if_large()?;
-            outcomes.push(self.apply_once(write)?);
+            outcomes.push(self.apply_deduplicated(write)?);
             self.part = Part { index, writes: self.part.writes + 1, ..Part::default() };
         }
         Ok(outcomes)
@@ -244,7 +258,7 @@ impl<'a> Applier<'a> {
                 let until = applied.log_time_ms.saturating_add(*ms);
                 self.configure(settings::RETENTION_PAUSED, until.to_string());
             }
-            ClusterOperation::NoteTime(second) => self.note_time(*second)?,
+            ClusterOperation::NoteTime(second) => self.record_wall_clock_time(*second)?,
             ClusterOperation::RaiseVersion(version) => self.raise_version(*version)?,
             ClusterOperation::SkipRevisions { count } => applied.skip_to(applied.revision.saturating_add(*count)),
             ClusterOperation::SkipTo(revision) if *revision > applied.revision => applied.skip_to(*revision),
@@ -280,30 +294,32 @@ impl<'a> Applier<'a> {
         self.configured = true;
     }
 
-    fn note_time(&mut self, second: u64) -> Result<(), StateError> {
+    fn record_wall_clock_time(&mut self, second: u64) -> Result<(), StateError> {
         let row = times::rows_until(self.progress.applied.revision.saturating_add(1)).start;
         let first = self.get_decoded::<NotedTimes>(&row)?.map_or(second, |earlier| earlier.first);
         self.set(row, Some(encode(&NotedTimes { first, last: second })?));
         Ok(())
     }
 
-    /// Drops the times before a revision. Of very many, it leaves the oldest to the next compaction.
-    fn forget_times_before(&mut self, revision: u64) -> Result<(), StateError> {
-        // The first row has the time of the revision itself.
-        for (row, _) in self.take_rows(&mut times::rows_until(revision), usize::MAX)?.into_iter().skip(1) {
+    /// Deletes the wall-clock times recorded before `revision`. If there are very many, the oldest are left for the
+    /// next compaction.
+    fn delete_times_before(&mut self, revision: u64) -> Result<(), StateError> {
+        // Keep the first row, which holds the time of `revision` itself.
+        for (row, _) in self.read_next_rows(&mut times::rows_until(revision), usize::MAX)?.into_iter().skip(1) {
             self.set(row, None);
         }
         Ok(())
     }
 
-    /// Publishes the users at once. The next write is checked against them, and so is every reader that can see it.
+    /// Stores the users and publishes them immediately, so that they apply to the next write and to every reader that
+    /// can see that write.
     fn set_users(&mut self, users: Users) -> Result<(), StateError> {
         self.set(USERS.to_vec(), Some(encode(&users)?));
         self.state.users.send_replace(Arc::new(users));
         Ok(())
     }
 
-    /// The cluster version at this place in the log.
+    /// Returns the cluster version at this position in the log.
     fn cluster_version(&self) -> Result<ClusterVersion, StateError> {
         Ok(self.get(CLUSTER_VERSION)?.and_then(|value| ClusterVersion::parse(&value)).unwrap_or_default())
     }
@@ -311,22 +327,23 @@ impl<'a> Applier<'a> {
     pub(super) fn raise_version(&mut self, version: ClusterVersion) -> Result<(), StateError> {
         if version > self.cluster_version()? {
             self.state.raise_format(version)?;
-            self.generation.engine()?.values().allow_formats_of(version);
+            self.generation.engine()?.values().enable_formats_for_version(version);
             self.set(CLUSTER_VERSION.to_vec(), Some(version.0.to_string().into()));
             self.configured = true;
         }
         Ok(())
     }
 
-    /// The first rows of a range, with the changes of this batch: up to `limit`, and about [`BATCH_BYTES`]. They are
-    /// removed from the range.
-    fn take_rows(&self, range: &mut Range<Vec<u8>>, limit: usize) -> Result<Vec<(Vec<u8>, Bytes)>, StateError> {
+    /// Returns the first rows of `range`, including the changes in the pending batch, and advances `range` past them.
+    /// Stops after `limit` rows or about [`BATCH_BYTES`].
+    fn read_next_rows(&self, range: &mut Range<Vec<u8>>, limit: usize) -> Result<Vec<(Vec<u8>, Bytes)>, StateError> {
         let mut found = Vec::new();
         let mut bytes = 0;
         let mut pending = self.batch.rows.range(range.clone()).peekable();
         let mut stored = self.generation.engine()?.snapshot().within(range);
         let mut next = stored.next().transpose()?;
         while found.len() < limit && bytes < BATCH_BYTES {
+            // Take the smaller of the next pending row and the next stored row. On a tie, the pending row wins.
             let changed = pending.next_if(|(row, _)| next.as_ref().is_none_or(|(stored, _)| row[..] <= stored[..]));
             let (row, value) = match (changed, &next) {
                 (Some((row, value)), _) => (row.clone(), value.clone()),
@@ -336,6 +353,7 @@ impl<'a> Applier<'a> {
                     break;
                 }
             };
+            // Advance the stored rows if their next row was just taken or is shadowed by a pending row.
             if next.as_ref().is_some_and(|(stored, _)| stored[..] == row[..]) {
                 next = stored.next().transpose()?;
             }
@@ -348,15 +366,15 @@ impl<'a> Applier<'a> {
         Ok(found)
     }
 
-    /// A row, or its stub.
+    /// Reads a row or its stub from the pending batch, the cache or the engine.
     fn get(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
         if let Some(pending) = self.batch.rows.get(row) {
             return Ok(pending.clone());
         }
         let engine = self.generation.engine()?;
-        // The cache has no stubs.
+        // The cache holds complete rows, so skip it for rows that are large enough to be stored as stubs.
         if let Some(Ok(cached)) = row.strip_prefix(&[KEY]).map(|key| self.state.cache.get(key))
-            && !engine.values().takes(cached.len())
+            && !engine.values().should_store(cached.len())
         {
             return Ok(Some(cached));
         }
@@ -364,8 +382,8 @@ impl<'a> Applier<'a> {
     }
 
     fn get_decoded<T: DeserializeOwned>(&self, row: &[u8]) -> Result<Option<T>, StateError> {
-        let decode = |value: Bytes| postcard::from_bytes(&value).map_err(|_| self.generation.unreadable(row));
-        self.get(row)?.map(decode).transpose()
+        let Some(value) = self.get(row)? else { return Ok(None) };
+        postcard::from_bytes(&value).map(Some).map_err(|_| self.generation.unreadable(row))
     }
 
     fn set(&mut self, row: Vec<u8>, value: Option<Bytes>) {
@@ -376,5 +394,5 @@ impl<'a> Applier<'a> {
 }
 
 fn encode(value: &impl Serialize) -> Result<Bytes, StateError> {
-    postcard::to_stdvec(value).map(Bytes::from).map_err(|error| StateError(error.to_string()))
+    postcard::to_stdvec(value).map(Bytes::from).map_err(StateError::Encode)
 }

@@ -1,34 +1,35 @@
-//! Applies a write once, however often it is in the log. A retry gets the outcome of the first time.
+//! Deduplicates writes: a write is applied once however often it is in the log, and a retry gets the original outcome.
 //!
-//! That also holds if the permissions have changed in between. Otherwise an applied write would be reported as denied.
+//! A retry gets the original outcome even if the permissions have changed since. Otherwise an applied write could be
+//! reported as denied.
 
 use bytes::Bytes;
 
 use super::{Applier, encode};
-use crate::model::idempotency::REMEMBERED_MS;
+use crate::model::idempotency::RETRY_WINDOW_MS;
 use crate::model::legacy::{LegacyMark, LegacyRetry};
-use crate::model::session::{Past, SessionOwner, SessionWrite, WriteId};
-use crate::model::{Author, Envelope, Idempotency, Keys, Origin, Outcome, Remembered, RetryMark, Write};
+use crate::model::session::{RetryStatus, SessionOwner, SessionWrite, WriteId};
+use crate::model::{Author, Envelope, Idempotency, IdempotencyRecord, Keys, Origin, Outcome, RetryMark, Write};
 use crate::storage::state::StateError;
 use crate::storage::state::rows::{self, EXPIRY, IDEMPOTENCY};
 
-/// After 32 remembered writes, up to 64 old ones are forgotten. So a backlog shrinks, no entry takes long, and the
-/// search costs little for each write.
-const FORGET_EVERY: usize = 32;
+/// How many idempotency records are added between two scans for expired ones. Each scan removes up to twice as many,
+/// which drains any backlog without noticeably delaying a single entry.
+const EXPIRE_EVERY: usize = 32;
 
-/// How far the removal of expired idempotency keys has come.
+/// The progress of the incremental scan that removes expired idempotency records.
 #[derive(Debug, Default)]
-pub(super) struct Forgetting {
-    /// Writes that were remembered since old ones were last forgotten.
+pub(super) struct ExpiryScan {
+    /// The number of records added since the last scan.
     remembered: usize,
-    /// No record is older than this stamp.
+    /// A lower bound on the log time of all records.
     oldest_ms: u64,
-    /// The name of the last expiry row that was removed. The search continues after it, and skips tombstones.
-    forgotten: Option<Vec<u8>>,
+    /// The name of the last expiry row that was removed. The next scan starts after it, to avoid reading tombstones.
+    last_removed: Option<Vec<u8>>,
 }
 
 impl Applier<'_> {
-    pub(super) fn apply_once(&mut self, write: &Write) -> Result<Outcome, StateError> {
+    pub(super) fn apply_deduplicated(&mut self, write: &Write) -> Result<Outcome, StateError> {
         match &write.envelope {
             Envelope::Bare => self.apply_if_allowed(write),
             Envelope::Legacy(mark) => self.apply_legacy(write, mark),
@@ -36,10 +37,11 @@ impl Applier<'_> {
         }
     }
 
-    /// Applies a write by the rules of cluster version 0: sessions expire only when another session begins.
+    /// Applies a write in the format of cluster version 0. By that version's rules, idle sessions expire only when a
+    /// new session begins.
     fn apply_legacy(&mut self, write: &Write, mark: &LegacyMark) -> Result<Outcome, StateError> {
         match mark.decode() {
-            LegacyRetry::Key(idempotency) => self.apply_with_key(write, idempotency),
+            LegacyRetry::Key(idempotency) => self.apply_with_idempotency_key(write, idempotency),
             LegacyRetry::Session(id) => {
                 let begins_session = self.progress.sessions.owner(id.session).is_none();
                 if begins_session {
@@ -54,7 +56,7 @@ impl Applier<'_> {
         self.progress.sessions.expire(self.progress.applied.log_time_ms);
         match &origin.mark {
             None => self.apply_if_allowed(write),
-            Some(RetryMark::Key(idempotency)) => self.apply_with_key(write, idempotency),
+            Some(RetryMark::Key(idempotency)) => self.apply_with_idempotency_key(write, idempotency),
             Some(RetryMark::NodeSession(id)) => self.apply_in_session(write, *id, SessionOwner::Node, None),
             Some(RetryMark::Session { id, digest }) => match self.session_owner(&origin.author, *id) {
                 Some(owner) => self.apply_in_session(write, *id, owner, Some(*digest)),
@@ -63,7 +65,8 @@ impl Applier<'_> {
         }
     }
 
-    /// A client as the owner of a write's session; `None`: the client may neither use that session nor open it.
+    /// Returns the owner to record for a client's session, or `None` if the client may neither use nor open the
+    /// session.
     fn session_owner(&self, author: &Author, id: WriteId) -> Option<SessionOwner> {
         let needs_user = self.state.users.borrow().enabled;
         let client = match author.name() {
@@ -71,7 +74,8 @@ impl Applier<'_> {
             _ => SessionOwner::Unknown,
         };
         let may_write = match self.progress.sessions.owner(id.session) {
-            // Only its first writes open a session. A later one could be the retry of a forgotten write.
+            // Open an unknown session only if the client has not yet seen any of its writes complete. Otherwise the
+            // session may have expired, and this write could be a retry.
             None => id.settled_below == 1 && self.progress.sessions.has_room(&client),
             Some(SessionOwner::Unknown) => true,
             Some(SessionOwner::Node) => false,
@@ -87,10 +91,10 @@ impl Applier<'_> {
         owner: SessionOwner,
         digest: Option<u64>,
     ) -> Result<Outcome, StateError> {
-        match self.progress.sessions.past(id, digest) {
-            Past::Applied(outcome) => return Ok(outcome),
-            Past::Taken | Past::Settled => return Ok(Outcome::IdempotencyMismatch),
-            Past::New => {}
+        match self.progress.sessions.retry_status(id, digest) {
+            RetryStatus::Applied(outcome) => return Ok(outcome),
+            RetryStatus::Taken | RetryStatus::Settled => return Ok(Outcome::IdempotencyMismatch),
+            RetryStatus::New => {}
         }
         let outcome = self.apply_if_allowed(write)?;
         let applied = SessionWrite { digest, outcome: outcome.clone() };
@@ -98,40 +102,44 @@ impl Applier<'_> {
         Ok(outcome)
     }
 
-    fn apply_with_key(&mut self, write: &Write, idempotency: &Idempotency) -> Result<Outcome, StateError> {
+    fn apply_with_idempotency_key(&mut self, write: &Write, idempotency: &Idempotency) -> Result<Outcome, StateError> {
         let row = rows::row(IDEMPOTENCY, &idempotency.key);
         let log_time_ms = self.progress.applied.log_time_ms;
-        if let Some(remembered) = self.get_decoded::<Remembered>(&row)? {
-            if !remembered.is_forgotten(log_time_ms) {
-                return Ok(remembered.answer(idempotency.digest));
+        if let Some(remembered) = self.get_decoded::<IdempotencyRecord>(&row)? {
+            if !remembered.is_expired(log_time_ms) {
+                return Ok(remembered.outcome_for(idempotency.digest));
             }
             self.set(rows::expiry_row(remembered.log_time_ms, &idempotency.key), None);
         }
         let outcome = self.apply_if_allowed(write)?;
-        self.forget(log_time_ms)?;
-        self.set(row, Some(encode(&Remembered { digest: idempotency.digest, outcome: outcome.clone(), log_time_ms })?));
+        self.remove_expired_records(log_time_ms)?;
+        self.set(
+            row,
+            Some(encode(&IdempotencyRecord { digest: idempotency.digest, outcome: outcome.clone(), log_time_ms })?),
+        );
         self.set(rows::expiry_row(log_time_ms, &idempotency.key), Some(Bytes::new()));
         Ok(outcome)
     }
 
-    /// Removes a few expired records now and then. They count as forgotten even before that.
-    fn forget(&mut self, now_ms: u64) -> Result<(), StateError> {
-        let forgetting = &mut self.progress.forgetting;
-        let before = now_ms.saturating_sub(REMEMBERED_MS);
-        forgetting.remembered += 1;
-        if forgetting.remembered < FORGET_EVERY || forgetting.oldest_ms > before {
+    /// Periodically removes a few expired idempotency records. Expired records are ignored even before they are
+    /// removed.
+    fn remove_expired_records(&mut self, now_ms: u64) -> Result<(), StateError> {
+        let expiry_scan = &mut self.progress.expiry_scan;
+        let before = now_ms.saturating_sub(RETRY_WINDOW_MS);
+        expiry_scan.remembered += 1;
+        if expiry_scan.remembered < EXPIRE_EVERY || expiry_scan.oldest_ms > before {
             return Ok(());
         }
-        forgetting.remembered = 0;
-        let mut range = rows::range(&[EXPIRY], &Keys::ALL, forgetting.forgotten.as_deref());
-        for (row, _) in self.take_rows(&mut range, 2 * FORGET_EVERY)? {
-            let Some((stamp, key)) = rows::parse_expiry_row(&row) else { continue };
-            self.progress.forgetting.oldest_ms = stamp;
-            if stamp > before {
+        expiry_scan.remembered = 0;
+        let mut range = rows::range(&[EXPIRY], &Keys::ALL, expiry_scan.last_removed.as_deref());
+        for (row, _) in self.read_next_rows(&mut range, 2 * EXPIRE_EVERY)? {
+            let Some((log_time_ms, key)) = rows::parse_expiry_row(&row) else { continue };
+            self.progress.expiry_scan.oldest_ms = log_time_ms;
+            if log_time_ms > before {
                 break;
             }
             self.set(rows::row(IDEMPOTENCY, key), None);
-            self.progress.forgetting.forgotten = Some(row[1..].to_vec());
+            self.progress.expiry_scan.last_removed = Some(row[1..].to_vec());
             self.set(row, None);
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! The work of the engine's threads: they flush memtables into tables, and merge the tables.
+//! The engine's background threads, which flush memtables into tables and merge the tables.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
@@ -13,73 +13,76 @@ use lsm_tree::{AbstractTree, AnyTree, InternalValue, SequenceNumberCounter, Valu
 use muster_listener::IoCause;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
+use super::pace::Pace;
+use super::view::{Memtable, Tables, View};
 use crate::storage::Position;
-use crate::storage::corruption::{self, ASK_DOCTOR, CorruptionMarks, Subject, data_loss};
+use crate::storage::corruption::{self, ASK_DOCTOR, CorruptionMarks, Subject, data_loss_reason};
 use crate::storage::state::StateError;
-use crate::storage::state::event_log::EventLog;
-use crate::storage::state::pace::Pace;
+use crate::storage::state::history::event_log::EventLog;
 use crate::storage::state::values::ValueLog;
-use crate::storage::state::view::{Memtable, Tables, View};
 
-/// 2 MiB, the smallest memtable. A node with little data keeps little memory.
+/// The minimum size of a memtable. It is small, so that a node with little data uses little memory.
 const MIN_MEMTABLE: u64 = 2 << 20;
 
-/// A memtable has a sixteenth of the size of all tables, so that a merge does not rewrite much more than it adds.
+/// The memtable's size limit is the total size of the tables divided by this. Scaling the limit keeps a merge from
+/// rewriting much more than it adds.
 const TABLES_SHARE: u64 = 16;
 
-/// A memtable takes a quarter of the cache at most, and never more than 32 MiB. That bounds a merge.
+/// The memtable's size limit is at most the cache size divided by this, and never above 32 MiB. That also bounds the
+/// size of a merge.
 const CACHE_SHARE: u64 = 4;
 const MAX_MEMTABLE: u64 = TABLE / 2;
 
-/// Memtables that are merged into deeper levels together. With 8, a node that overwrote 400 MB wrote 7.1 bytes for each
-/// byte of a client; with 16, 4.6. More would slow reads down.
-const TOGETHER: u8 = 16;
+/// The number of runs in level 0 that triggers a merge. On a node that overwrote 400 MB, the write amplification was
+/// 7.1 with 8 runs and 4.6 with 16. More runs would slow down reads.
+const L0_THRESHOLD: u8 = 16;
 
-/// If the value log is 32 times as large as the tables, merges are a small part of all writes. Then only four memtables
-/// are merged together, because each run slows a scan down.
+/// If the value log is more than this many times as large as the tables, merges account for few of the disk writes.
+/// Level 0 is then merged at only [`L0_THRESHOLD_IF_CHEAP`] runs, because each run slows down scans.
 const VALUES_FACTOR: u64 = 32;
-const TOGETHER_IF_CHEAP: u8 = 4;
+const L0_THRESHOLD_IF_CHEAP: u8 = 4;
 
-/// No memtable is flushed while there are more runs in the first level: reads would have to look into each.
-const RUNS: usize = 2 * TOGETHER as usize;
+/// Full memtables are not flushed while level 0 has more runs than this, because reads have to check every run.
+const MAX_L0_RUNS: usize = 2 * L0_THRESHOLD as usize;
 
-/// With more runs, merges hurry, and each batch waits [`DELAY_PER_RUN`] for each further run. So writers slow down
-/// gradually before they would have to stop.
-const MANY_RUNS: usize = RUNS * 3 / 4;
+/// When level 0 has more runs than this, merges are no longer throttled, and each batch is delayed by [`DELAY_PER_RUN`]
+/// per excess run. This backpressure slows writers gradually before they would have to stall.
+const SLOWDOWN_L0_RUNS: usize = MAX_L0_RUNS * 3 / 4;
 const DELAY_PER_RUN: Duration = Duration::from_millis(2);
 
-/// Fewer bytes of events are not worth a sync.
+/// The amount of unsynced events that triggers a background fsync.
 #[cfg(not(simulated))]
 const UNSYNCED_EVENTS: u64 = 256 << 10;
 
-/// 64 MiB: the size of a table.
+/// The target size of a table.
 const TABLE: u64 = 64 << 20;
 
-/// 3 GiB, the largest merge: level 0, with [`RUNS`] memtables of up to twice the size, and the level below, which may
-/// grow to [`TOGETHER`] tables.
-pub(in crate::storage::state) const MERGE: u64 = 2 * RUNS as u64 * MAX_MEMTABLE + TOGETHER as u64 * TABLE;
+/// The size of the largest merge, 3 GiB: level 0, with [`MAX_L0_RUNS`] memtables of up to twice their limit, plus the
+/// level below, which may grow to [`L0_THRESHOLD`] tables.
+pub(in crate::storage::state) const MAX_MERGE_BYTES: u64 =
+    2 * MAX_L0_RUNS as u64 * MAX_MEMTABLE + L0_THRESHOLD as u64 * TABLE;
 
 /// The state that the engine shares with its threads and its snapshots.
 pub(super) struct EngineShared {
     pub(super) dir: PathBuf,
     pub(super) tree: AnyTree,
-    /// Numbers flushes and sets of tables.
+    /// Issues the sequence numbers for flushes and sets of tables.
     pub(super) numbers: SequenceNumberCounter,
     pub(super) pace: Arc<Pace>,
     pub(super) events: Arc<EventLog>,
     pub(super) values: ValueLog,
     pub(super) marks: Arc<CorruptionMarks>,
     pub(super) status: Mutex<Status>,
-    /// Notified of every change of `status.changes`, and at the end.
+    /// Notified whenever `status.changes` increases, and when the engine closes.
     pub(super) changed: Condvar,
-    /// Held by a merge. A second merge would take the same tables.
+    /// Held during a merge, because a concurrent merge would select the same tables.
     pub(super) merging: Mutex<()>,
     pub(super) cache_bytes: u64,
-    /// A write found no space.
-    pub(super) ran_out: AtomicBool,
+    /// Set when a write fails because the disk is full.
+    pub(super) ran_out_of_space: AtomicBool,
 }
 
-/// A number of batches, and the position of the last one.
+/// A point in the sequence of committed batches: the number of batches so far, and the log position of the last one.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Mark {
     pub(super) batches: u64,
@@ -92,64 +95,70 @@ pub(super) struct Status {
     pub(super) flushed: Mark,
     /// Bytes of tables that were written since the engine was opened.
     pub(super) written: u64,
-    /// Batches that [`super::Engine::flush`] waits for. They are flushed even if the memtable is small.
+    /// The batch count up to which [`super::Engine::flush`] has requested a flush. These batches are flushed even if
+    /// the memtable is small.
     pub(super) wanted: u64,
-    /// Counts the changes that may give the threads work.
+    /// Incremented on every change that may give the background threads work.
     pub(super) changes: u64,
     pub(super) failed: Option<StateError>,
     pub(super) closed: bool,
 }
 
 impl Status {
-    /// A memtable has its share of all data, within limits.
+    /// Returns whether the memtable's size has reached its limit multiplied by `times`.
     pub(super) fn is_full(&self, cache_bytes: u64, times: u64) -> bool {
         let limit =
             (self.view.tables.bytes / TABLES_SHARE).min(cache_bytes / CACHE_SHARE).clamp(MIN_MEMTABLE, MAX_MEMTABLE);
         self.view.memtable.bytes >= times * limit
     }
 
-    /// A batch waits while the disk is too slow: the memtable has twice its size, and cannot be sealed.
-    pub(super) fn must_wait(&self, cache_bytes: u64) -> bool {
+    /// Returns whether writers must stall because flushes are behind and the memtable has reached twice its limit.
+    pub(super) fn writers_must_stall(&self, cache_bytes: u64) -> bool {
         self.failed.is_none() && self.is_full(cache_bytes, 2)
     }
 
-    /// How long a batch waits because the merges are behind.
-    pub(super) fn delay(&self) -> Option<Duration> {
-        let excess = self.view.tables.runs.saturating_sub(MANY_RUNS);
+    /// Returns how long to delay a batch because merges are behind.
+    pub(super) fn backpressure_delay(&self) -> Option<Duration> {
+        let excess = self.view.tables.runs.saturating_sub(SLOWDOWN_L0_RUNS);
         (excess > 0).then(|| DELAY_PER_RUN * excess as u32)
     }
 
-    pub(super) fn check(&self) -> Result<(), StateError> {
-        self.failed.clone().map_or(Ok(()), Err)
+    pub(super) fn check_not_failed(&self) -> Result<(), StateError> {
+        match &self.failed {
+            Some(error) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 }
 
 impl EngineShared {
-    pub(super) fn note_change(&self, status: &mut Status) {
+    pub(super) fn wake_background_threads(&self, status: &mut Status) {
         status.changes += 1;
         self.changed.notify_all();
     }
 
-    /// Writes the memtable into tables if it is full, or if [`super::Engine::flush`] waits for that.
-    /// Returns false if not.
+    /// Flushes the memtable if it is full or [`super::Engine::flush`] is waiting for it. Returns whether it flushed.
     pub(super) fn flush(&self) -> lsm_tree::Result<bool> {
+        // Seal the memtable. It stays readable until its tables are published.
         let (rows, batches) = {
             let mut status = self.status.lock();
-            let is_due = status.is_full(self.cache_bytes, 1) && status.view.tables.runs <= RUNS;
+            let is_due = status.is_full(self.cache_bytes, 1) && status.view.tables.runs <= MAX_L0_RUNS;
             if !is_due && status.wanted <= status.flushed.batches {
                 return Ok(false);
             }
             status.view.sealed = std::mem::take(&mut status.view.memtable);
-            // Batches may go on.
+            // Wake any stalled writers, since there is an empty memtable now.
             self.changed.notify_all();
             (status.view.sealed.rows.clone(), status.committed)
         };
+        // The rows point into the event log and the value log, so those must be durable first.
         self.events.sync()?;
         self.values.sync()?;
+        // Write the sealed rows to new tables.
         let number = self.numbers.next();
         let mut steps = self.pace.steps();
         let rows = rows.iter().map(|(row, value)| {
-            steps.wrote(row.len() + value.as_ref().map_or(0, Bytes::len))?;
+            steps.record_write_and_throttle(row.len() + value.as_ref().map_or(0, Bytes::len))?;
             Ok(match value {
                 Some(value) => InternalValue::from_components(row.clone(), &value[..], number, ValueType::Value),
                 None => InternalValue::new_tombstone(row.clone(), number),
@@ -158,19 +167,21 @@ impl EngineShared {
         if let Some((tables, _)) = self.tree.flush_to_tables(rows)? {
             self.tree.register_tables(&tables, None, None, &[], number)?;
         }
-        self.synced()?;
-        self.show_latest(|status| {
+        self.notify_simulated_disk()?;
+        // Replace the sealed memtable with the new tables in a single step.
+        self.publish_tables(|status| {
             status.view.sealed = Memtable::default();
             status.flushed = batches;
         })?;
         Ok(true)
     }
 
-    /// Syncs the history and the value log as they grow. That gives no other thread work, so it returns false.
+    /// Fsyncs the event log and the value log as they grow. Returns false, because this creates no work for other
+    /// threads.
     #[cfg(not(simulated))]
     pub(super) fn sync_logs(&self) -> lsm_tree::Result<bool> {
         self.events.sync_beyond(UNSYNCED_EVENTS)?;
-        if self.values.is_worth_a_sync() {
+        if self.values.needs_sync() {
             self.values.sync()?;
         }
         Ok(false)
@@ -178,12 +189,13 @@ impl EngineShared {
 
     /// Merges some tables. Returns false if the strategy finds nothing to do.
     pub(super) fn merge(&self, strategy: Arc<dyn CompactionStrategy>) -> lsm_tree::Result<bool> {
-        let _one = self.merging.lock();
+        let _merging = self.merging.lock();
         if self.pace.ended.load(Relaxed) {
             return Ok(false);
         }
         let before = self.tree.current_version().id();
-        // Of each row, only the latest value is still needed. Snapshots have their own tables.
+        // Let the merge discard all but the latest value of each row. Open snapshots are unaffected, because they keep
+        // the old tables alive.
         let merged = self.tree.compact(strategy, self.numbers.get());
         if self.pace.ended.load(Relaxed) {
             return Ok(false);
@@ -192,29 +204,31 @@ impl EngineShared {
         if self.tree.current_version().id() == before {
             return Ok(false);
         }
-        self.show_latest(|_| ())?;
+        self.publish_tables(|_| ())?;
         Ok(true)
     }
 
-    pub(super) fn merge_some(&self) -> lsm_tree::Result<bool> {
+    pub(super) fn run_leveled_merge(&self) -> lsm_tree::Result<bool> {
         let table_bytes = self.status.lock().view.tables.bytes;
-        let together = if self.values.bytes() > table_bytes * VALUES_FACTOR { TOGETHER_IF_CHEAP } else { TOGETHER };
+        let together =
+            if self.values.bytes() > table_bytes * VALUES_FACTOR { L0_THRESHOLD_IF_CHEAP } else { L0_THRESHOLD };
         self.merge(Arc::new(Leveled::default().with_l0_threshold(together).with_table_target_size(TABLE)))
     }
 
-    /// Shows the latest tables to new readers, and deletes those that no reader needs.
-    pub(super) fn show_latest(&self, change: impl FnOnce(&mut Status)) -> lsm_tree::Result<()> {
+    /// Publishes the latest tables to new readers, and deletes the tables that no reader needs. Runs `change` under the
+    /// same lock.
+    pub(super) fn publish_tables(&self, change: impl FnOnce(&mut Status)) -> lsm_tree::Result<()> {
         self.tree.get_version_history_lock().maintenance(&self.tree.tree_config().path, self.numbers.get())?;
         let mut tables = Arc::new(Tables::latest(&self.tree));
         let mut status = self.status.lock();
-        // Another thread may have shown later tables.
+        // Another thread may already have published newer tables.
         if status.view.tables.number <= tables.number {
             let new = tables.sizes.iter().filter(|(id, _)| !status.view.tables.sizes.contains_key(id));
             status.written += new.map(|(_, bytes)| bytes).sum::<u64>();
             std::mem::swap(&mut status.view.tables, &mut tables);
         }
         change(&mut status);
-        // Readers do not wait while files are deleted.
+        // Release the lock first, so that readers do not wait while files are deleted.
         drop(status);
         drop(tables);
         Ok(())
@@ -222,15 +236,15 @@ impl EngineShared {
 
     /// Tells a simulated disk that the tables were synced.
     #[cfg_attr(not(simulated), expect(clippy::unused_self, clippy::unnecessary_wraps, reason = "see above"))]
-    fn synced(&self) -> std::io::Result<()> {
+    fn notify_simulated_disk(&self) -> std::io::Result<()> {
         #[cfg(simulated)]
         muster_cluster::world::disk::synced(self.dir.parent().unwrap_or(&self.dir))?;
         Ok(())
     }
 
-    /// Does one kind of work whenever there is some, until the engine is closed or fails.
+    /// Runs `step` after every change, until the engine closes or fails.
     #[cfg(not(simulated))]
-    pub(super) fn work(&self, step: fn(&Self) -> lsm_tree::Result<bool>) {
+    pub(super) fn run_background_loop(&self, step: fn(&Self) -> lsm_tree::Result<bool>) {
         let mut seen = 0;
         loop {
             {
@@ -243,46 +257,52 @@ impl EngineShared {
                 }
                 seen = status.changes;
             }
-            // An error is kept for the next batch.
-            let _: Result<_, _> = self.step(|| step(self));
+            // The error can be ignored here: it is stored in `status.failed`, and the next commit returns it.
+            let _: Result<_, _> = self.run_background_step(|| step(self));
         }
     }
 
-    /// Runs a step on the disk.
-    /// After an error, or a panic of the tree on a damaged table, the engine takes no more batches.
-    pub(super) fn step(&self, step: impl FnOnce() -> lsm_tree::Result<bool>) -> Result<bool, StateError> {
+    /// Runs one step of background work. After an error, or a panic of `lsm-tree` on a corrupt table, the engine
+    /// accepts no more batches.
+    pub(super) fn run_background_step(
+        &self,
+        step: impl FnOnce() -> lsm_tree::Result<bool>,
+    ) -> Result<bool, StateError> {
         let done = catch_unwind(AssertUnwindSafe(step)).unwrap_or(Err(lsm_tree::Error::Unrecoverable));
         let done = done.map_err(|error| self.read_error(&error));
         let mut status = self.status.lock();
         match done {
             Ok(false) => Ok(false),
             Ok(true) => {
-                self.note_change(&mut status);
+                self.wake_background_threads(&mut status);
                 Ok(true)
             }
             Err(error) => {
-                self.note_change(&mut status);
+                self.wake_background_threads(&mut status);
                 Err(status.failed.get_or_insert(error).clone())
             }
         }
     }
 
-    /// Waits until a thread has done something.
+    /// Waits until a background thread has made progress.
     #[cfg(not(simulated))]
     pub(super) fn wait(&self, status: &mut MutexGuard<'_, Status>) {
         self.changed.wait(status);
     }
 
-    /// Does the work of the threads.
+    /// Does the work of the background threads inline, since simulations have none.
     #[cfg(simulated)]
     pub(super) fn wait(&self, status: &mut MutexGuard<'_, Status>) {
-        MutexGuard::unlocked(status, || while self.step(|| Ok(self.flush()? || self.merge_some()?)) == Ok(true) {});
+        MutexGuard::unlocked(status, || {
+            while self.run_background_step(|| Ok(self.flush()? || self.run_leveled_merge()?)) == Ok(true) {}
+        });
     }
 
-    /// Like [`Self::error`], for work that reads tables. Marks the tables if the error shows corruption.
+    /// Like [`Self::error`], for errors from reading tables. Also records the tables as corrupt if the error indicates
+    /// corruption.
     pub(super) fn read_error(&self, error: &lsm_tree::Error) -> StateError {
         let is_corruption = match error {
-            lsm_tree::Error::Io(error) => data_loss(error).is_some(),
+            lsm_tree::Error::Io(error) => data_loss_reason(error).is_some(),
             _ => true,
         };
         if !is_corruption {
@@ -290,7 +310,8 @@ impl EngineShared {
         }
         let tables = self.dir.join("tables");
         let reason = format!("a table cannot be read ({error:?})");
-        // Finding the table means reading all tables, so that is not repeated while a corrupt table is known.
+        // Reporting `AnyTable` triggers a check of all tables to find the corrupt one. Skip that if a corrupt table is
+        // already known.
         if self.marks.subjects().iter().any(|subject| matches!(subject, Subject::Table { .. })) {
             return corruption::error(&tables, &reason);
         }
@@ -302,12 +323,12 @@ impl EngineShared {
             lsm_tree::Error::Io(error) => {
                 let cause = IoCause::of(error);
                 if cause == IoCause::Space {
-                    self.ran_out.store(true, Relaxed);
+                    self.ran_out_of_space.store(true, Relaxed);
                 }
                 format!("{cause}, then restart the node")
             }
             _ => ASK_DOCTOR.to_owned(),
         };
-        StateError(format!("{}: the state engine failed: {error:?}; {what_to_do}", self.dir.display()))
+        StateError::Engine { dir: self.dir.clone(), details: format!("{error:?}; {what_to_do}") }
     }
 }

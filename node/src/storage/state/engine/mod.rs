@@ -1,4 +1,4 @@
-//! The engine of the state: an LSM tree that has the raft log as its journal.
+//! The storage engine: an LSM tree that uses the Raft log as its write-ahead log.
 //!
 //! ```text
 //!          full           flush                          merge
@@ -6,15 +6,17 @@
 //!                        one thread                    another one
 //! ```
 //!
-//! - A crash loses the memtables. The log has their entries: it is purged only up to [`Engine::flushed`].
+//! - A crash loses the memtables, but the log still has their entries: it is purged only up to [`Engine::flushed`].
 //! - `lsm-tree` writes and merges the tables. Reads and batches use a [`View`], and never wait for its lock.
-//! - The [`EventLog`] and the [`ValueLog`] are synced before each flush, because rows point into them. A third thread
-//!   syncs them as they grow, so that no sync is long.
+//! - The [`EventLog`] and the [`ValueLog`] are fsynced before each flush, because rows point into them. A third thread
+//!   fsyncs them as they grow, which keeps each fsync short.
 //! - A memtable is a persistent map, so a snapshot is a cheap copy of the view.
 
 mod background;
+mod pace;
 mod snapshot;
 mod verify;
+mod view;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -29,27 +31,28 @@ use lsm_tree::config::PinningPolicy;
 use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, SequenceNumberCounter};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-pub(super) use self::background::MERGE;
+pub(super) use self::background::MAX_MERGE_BYTES;
 use self::background::{EngineShared, Mark, Status};
+use self::pace::{Merges, Pace};
 pub(in crate::storage) use self::snapshot::{RowIter, Snapshot};
+use self::view::{Memtable, Tables, View};
 use super::StateError;
-use super::event_log::{EventLog, Start};
-use super::pace::{Merges, Pace};
+use super::history::event_log::{EventLog, Start};
 use super::values::{self, ValueLog};
-use super::view::{Memtable, Tables, View};
 use crate::storage::corruption::CorruptionMarks;
 use crate::storage::{OpenError, Position};
 
-/// An eighth of the cache is for blocks of tables, which listings and misses read. The rest is for rows.
+/// The cache size is divided by this to get the size of the block cache, which serves scans and row cache misses. The
+/// remainder goes to the row cache.
 const BLOCKS_SHARE: u64 = 8;
 
-/// Tables that stay open. This suffices for gigabytes.
+/// The number of table files to keep open, which is enough for gigabytes of data.
 const FILES: usize = 128;
 
-/// Rows to change; `None`: removed.
+/// The rows to change. `None` removes a row.
 pub(in crate::storage) type Rows = BTreeMap<Vec<u8>, Option<Bytes>>;
 
-/// The engine. Dropping it loses what was not flushed.
+/// The storage engine. Dropping it loses any batches that have not been flushed.
 pub(in crate::storage) struct Engine {
     shared: Arc<EngineShared>,
     threads: Vec<JoinHandle<()>>,
@@ -62,8 +65,8 @@ impl Engine {
         let pace = Pace::new(dir.join("tables"));
         let marks = Arc::new(CorruptionMarks::open(dir)?);
         let events = Arc::new(EventLog::new(dir.join("history"), marks.clone()));
-        // Merged and ingested tables split their index and filter into blocks of 4 KiB. A whole filter can exceed the
-        // cache, and each lookup would then read it again.
+        // Partition the index and filter of merged and ingested tables into 4 KiB blocks. An unpartitioned filter can
+        // be larger than the cache, and every lookup would then read it from disk again.
         let split = || PinningPolicy::new([false, true]);
         let config = Config::new(dir, numbers.clone(), SequenceNumberCounter::default())
             .use_cache(Arc::new(Cache::with_capacity_bytes(cache_bytes / BLOCKS_SHARE)))
@@ -103,38 +106,38 @@ impl Engine {
             changed: Condvar::new(),
             merging: Mutex::default(),
             cache_bytes,
-            ran_out: AtomicBool::new(false),
+            ran_out_of_space: AtomicBool::new(false),
         });
         let mut engine = Self { shared, threads: Vec::new() };
-        engine.start()?;
+        engine.start_background_threads()?;
         Ok(engine)
     }
 
-    /// Starts the threads. A simulated world has none.
-    fn start(&mut self) -> std::io::Result<()> {
+    /// Starts the background threads, except in simulations.
+    fn start_background_threads(&mut self) -> std::io::Result<()> {
         #[cfg(not(simulated))]
         for (name, can_wait, step) in [
             ("state-flush", false, EngineShared::flush as fn(&EngineShared) -> _),
-            ("state-merge", true, EngineShared::merge_some),
+            ("state-merge", true, EngineShared::run_leveled_merge),
             ("state-sync", false, EngineShared::sync_logs),
         ] {
             let shared = self.shared.clone();
             self.threads.push(std::thread::Builder::new().name(name.to_owned()).spawn(move || {
                 if can_wait {
-                    crate::storage::low_priority();
+                    crate::storage::lower_thread_priority();
                 }
-                shared.work(step);
+                shared.run_background_loop(step);
             })?);
         }
         Ok(())
     }
 
-    /// Bytes of the cache that are left for rows.
+    /// Returns the share of `cache_bytes` that is available for the row cache.
     pub(in crate::storage) fn row_cache_bytes(cache_bytes: u64) -> u64 {
         cache_bytes - cache_bytes / BLOCKS_SHARE
     }
 
-    /// Reads one whole row.
+    /// Reads one row, fetching it from the value log if necessary.
     pub(in crate::storage) fn get(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
         let status = self.shared.status.lock();
         let in_memory = status.view.get_from_memory(row);
@@ -157,23 +160,24 @@ impl Engine {
         (tables.get)(row).map_err(|error| self.shared.read_error(&error))
     }
 
-    /// Whether [`Self::get`] would read a file for this row.
+    /// Returns whether [`Self::get`] would read a file for this row.
     pub(in crate::storage) fn needs_disk(&self, row: &[u8]) -> bool {
         let view = &self.shared.status.lock().view;
         match view.get_from_memory(row) {
-            Some(stored) => stored.is_some_and(|stored| values::separated_len(&stored) > 0),
+            Some(stored) => stored.is_some_and(|stored| values::len_in_value_log(&stored) > 0),
             None => view.tables.bytes > 0,
         }
     }
 
-    /// Shows all batches up to now, and none that come later. Touches no disk.
+    /// Returns a snapshot of all batches committed so far. Does not touch the disk.
     pub(in crate::storage) fn snapshot(&self) -> Snapshot {
-        // Under this lock, no flush can let the collector drop a value of the view.
+        // Capture the view and the value files under one lock. Otherwise a flush could finish in between, and the
+        // garbage collector could free a value that the view refers to.
         let status = self.shared.status.lock();
         Snapshot { view: status.view.clone(), values: self.values().current(), shared: self.shared.clone() }
     }
 
-    /// Shows the batches that are on the disk.
+    /// Returns a snapshot of only the batches that have been flushed.
     pub(super) fn flushed_snapshot(&self) -> Snapshot {
         let mut snapshot = self.snapshot();
         snapshot.view.memtable = Memtable::default();
@@ -181,9 +185,9 @@ impl Engine {
         snapshot
     }
 
-    /// Appends a large row to the value log, and returns its stub. Commit `batch` before any other writer calls this.
-    /// Blocks.
-    pub(in crate::storage) fn separate(
+    /// Appends a large row to the value log, adds the log's new end to `batch`, and returns the row's stub. The caller
+    /// must commit `batch` before any other writer calls this method. Blocks.
+    pub(in crate::storage) fn move_to_value_log(
         &self,
         row: &[u8],
         summary: &[u8],
@@ -194,22 +198,26 @@ impl Engine {
         Ok(stub)
     }
 
-    /// Writes a batch that is not in the log. Waits only if the memtable has no room.
-    pub(in crate::storage) fn amend(&self, rows: &Rows) -> Result<(), StateError> {
+    /// Commits a batch that has no log entry. Waits only if the memtable is full.
+    pub(in crate::storage) fn commit_without_log_entry(&self, rows: &Rows) -> Result<(), StateError> {
         self.commit(rows, None)
     }
 
-    /// Writes a batch that ends at a position of the log. Waits while the disk is too slow.
+    /// Commits a batch that ends at a log position. Applies backpressure if flushes or merges are behind.
     pub(in crate::storage) fn commit(&self, rows: &Rows, position: Option<Position>) -> Result<(), StateError> {
         let shared = &self.shared;
         let mut status = shared.status.lock();
-        if let Some(delay) = status.delay().filter(|_| position.is_some()) {
+        // Delay batches that come from log entries while table merges are behind.
+        if position.is_some()
+            && let Some(delay) = status.backpressure_delay()
+        {
             MutexGuard::unlocked(&mut status, || std::thread::sleep(delay));
         }
-        while status.must_wait(shared.cache_bytes) {
+        // Stall until the memtable has room.
+        while status.writers_must_stall(shared.cache_bytes) {
             shared.wait(&mut status);
         }
-        status.check()?;
+        status.check_not_failed()?;
         for (row, value) in rows {
             status.view.memtable.insert(row, value.clone());
         }
@@ -217,95 +225,98 @@ impl Engine {
             Mark { batches: status.committed.batches + 1, position: position.or(status.committed.position) };
         let is_full = status.is_full(shared.cache_bytes, 1);
         let is_flushing = !status.view.sealed.rows.is_empty();
-        shared.pace.hurry.store(is_full && is_flushing || status.delay().is_some(), Relaxed);
-        // The thread that flushes looks again by itself when it is done.
-        if is_full && !is_flushing || shared.values.is_worth_a_sync() {
-            shared.note_change(&mut status);
+        shared.pace.hurry.store(is_full && is_flushing || status.backpressure_delay().is_some(), Relaxed);
+        // Wake the background threads if a flush or an fsync is due. A flush in progress needs no wakeup, because its
+        // thread checks for more work when it finishes.
+        if is_full && !is_flushing || shared.values.needs_sync() {
+            shared.wake_background_threads(&mut status);
         }
         Ok(())
     }
 
-    /// Appends records to the history. Returns whether it wrote to the disk, which blocks.
+    /// Appends records to the history. Returns whether it had to write to disk, and so may have blocked.
     pub(super) fn append_events(&self, start: Start, records: Bytes) -> Result<bool, StateError> {
-        let writes = !self.events().is_calm();
+        let writes = !self.events().will_not_block();
         self.events().append(start, records).map_err(|error| self.error(error))?;
         if writes {
-            self.shared.note_change(&mut self.shared.status.lock());
+            self.shared.wake_background_threads(&mut self.shared.status.lock());
         }
         Ok(writes)
     }
 
-    /// Whether a batch and its events will certainly not wait for the disk.
-    pub(in crate::storage) fn is_calm(&self) -> bool {
+    /// Returns whether a batch and its events can be committed without waiting for the disk.
+    pub(in crate::storage) fn will_not_block(&self) -> bool {
         let status = self.shared.status.lock();
-        self.events().is_calm() && !status.must_wait(self.shared.cache_bytes) && status.delay().is_none()
+        self.events().will_not_block()
+            && !status.writers_must_stall(self.shared.cache_bytes)
+            && status.backpressure_delay().is_none()
     }
 
-    /// The large rows.
+    /// Returns the value log, which stores the large rows.
     pub(in crate::storage) fn values(&self) -> &ValueLog {
         &self.shared.values
     }
 
     /// Opens the files of the value log that the tables point into.
     pub(in crate::storage) fn open_values(&self) -> Result<(), OpenError> {
-        let end = self.snapshot().values_end().map_err(|error| OpenError::Corrupt(error.0))?;
+        let end = self.snapshot().values_end().map_err(|error| OpenError::Corrupt(error.to_string()))?;
         self.values().open(end)
     }
 
-    /// Whether long work should end, see [`Self::end_merges`].
+    /// Returns whether long-running work should stop; see [`Self::end_merges`].
     pub(super) fn is_closing(&self) -> bool {
         self.shared.pace.ended.load(Relaxed)
     }
 
-    /// The history of the keys. The ring's engine keeps no history, so its event log stays empty.
+    /// Returns the history of the keys. The ring's engine keeps no history, so its event log stays empty.
     pub(in crate::storage) fn events(&self) -> &Arc<EventLog> {
         &self.shared.events
     }
 
-    /// Ends merges, and begins no others. Flushes go on.
+    /// Aborts any running merge and prevents new ones. Flushes continue.
     pub(in crate::storage) fn end_merges(&self) {
         self.shared.pace.ended.store(true, Relaxed);
     }
 
-    /// The position up to which all batches are on the disk.
+    /// Returns the position up to which all batches are on the disk.
     pub(in crate::storage) fn flushed(&self) -> Option<Position> {
         self.shared.status.lock().flushed.position
     }
 
-    /// Whether all batches are on the disk.
+    /// Returns whether all batches are on the disk.
     pub(super) fn is_flushed(&self) -> bool {
         let status = self.shared.status.lock();
         status.flushed.batches == status.committed.batches
     }
 
-    /// Sets the position of an engine that has just been opened or filled.
-    pub(in crate::storage) fn begin_at(&self, position: Option<Position>) {
+    /// Sets the committed and flushed log positions of an engine that has just been opened or filled from a snapshot.
+    pub(in crate::storage) fn set_initial_position(&self, position: Option<Position>) {
         let mut status = self.shared.status.lock();
         status.committed.position = position;
         status.flushed.position = position;
     }
 
-    /// Brings all batches to the disk and returns the position of the last one. Blocks.
+    /// Flushes all batches to disk, and returns the position of the last batch. Blocks.
     pub(in crate::storage) fn flush(&self) -> Result<Option<Position>, StateError> {
         let mut status = self.shared.status.lock();
         let all = status.committed;
         if status.flushed.batches < all.batches {
             status.wanted = all.batches;
-            self.shared.note_change(&mut status);
+            self.shared.wake_background_threads(&mut status);
         }
         while status.failed.is_none() && status.flushed.batches < all.batches {
             self.shared.wait(&mut status);
         }
-        status.check()?;
+        status.check_not_failed()?;
         drop(status);
-        // A simulated world has no thread for this.
+        // Collect value log garbage here, because simulations have no maintenance thread.
         #[cfg(simulated)]
-        self.collect_values(crate::storage::DiskState { free_bytes: u64::MAX, ..Default::default() })?;
+        self.collect_value_garbage(crate::storage::DiskState { free_bytes: u64::MAX, ..Default::default() })?;
         Ok(all.position)
     }
 
-    /// Writes rows straight into tables. `fill` gets a function that takes them, in order. They are on the disk
-    /// afterwards.
+    /// Writes rows directly into tables, bypassing the memtable. `fill` passes the rows in sorted order to the function
+    /// that it is given. They are durable when this returns.
     pub(in crate::storage) fn ingest(
         &self,
         fill: impl FnOnce(&mut dyn FnMut(&[u8], &[u8]) -> Result<(), StateError>) -> Result<(), StateError>,
@@ -314,22 +325,22 @@ impl Engine {
         let error = |error| shared.error(&error);
         let mut ingestion = shared.tree.ingestion().map_err(error)?;
         let mut steps = shared.pace.steps();
-        // This engine has no writers yet that a rest could help.
+        // This engine has no other writers yet, so there is no reason to pause between steps.
         shared.pace.hurry.store(true, Relaxed);
         fill(&mut |row, value| {
-            steps.wrote(row.len() + value.len()).map_err(|failed| error(failed.into()))?;
+            steps.record_write_and_throttle(row.len() + value.len()).map_err(|failed| error(failed.into()))?;
             ingestion.write(row, value).map_err(error)
         })?;
         ingestion.finish().map_err(error)?;
-        shared.show_latest(|status| shared.note_change(status)).map_err(error)
+        shared.publish_tables(|status| shared.wake_background_threads(status)).map_err(error)
     }
 
-    /// Merges tables now, as a strategy says. Blocks.
+    /// Merges the tables that `strategy` selects. Blocks.
     pub(super) fn merge(&self, strategy: Arc<dyn CompactionStrategy>) -> Result<(), StateError> {
-        self.shared.step(|| self.shared.merge(strategy)).map(drop)
+        self.shared.run_background_step(|| self.shared.merge(strategy)).map(drop)
     }
 
-    /// Bytes of the tables and the value log.
+    /// Returns the size of the tables and the value log in bytes.
     pub(in crate::storage) fn bytes(&self) -> u64 {
         self.table_bytes() + self.values().bytes()
     }
@@ -338,28 +349,32 @@ impl Engine {
         self.shared.status.lock().view.tables.bytes
     }
 
-    /// A number that changes with the tables.
+    /// Returns a number that changes whenever the set of tables changes.
     pub(super) fn tables_number(&self) -> u64 {
         self.shared.status.lock().view.tables.number
     }
 
-    /// Bytes of tables and values that were written since the engine was opened.
+    /// Returns the bytes written to tables and the value log since the engine was opened.
     pub(super) fn written(&self) -> u64 {
         self.shared.status.lock().written + self.values().written()
     }
 
-    /// Bytes that the next merge writes at most, before it deletes the old tables. 0 while one is under way, and when the
-    /// engine can merge no more.
+    /// Returns an upper bound on the temporary disk space, in bytes, that the next table merge needs. Returns 0 while a
+    /// merge is running or if the engine has run out of space.
     pub(in crate::storage) fn merge_bytes(&self) -> u64 {
-        if self.shared.merging.is_locked() || self.ran_out() { 0 } else { self.table_bytes().min(MERGE) }
+        if self.shared.merging.is_locked() || self.ran_out_of_space() {
+            0
+        } else {
+            self.table_bytes().min(MAX_MERGE_BYTES)
+        }
     }
 
-    /// Whether a write found no space.
-    pub(in crate::storage) fn ran_out(&self) -> bool {
-        self.shared.ran_out.load(Relaxed)
+    /// Returns whether a write failed because the disk was full.
+    pub(in crate::storage) fn ran_out_of_space(&self) -> bool {
+        self.shared.ran_out_of_space.load(Relaxed)
     }
 
-    /// An error of the engine, in one line that says what to do.
+    /// Converts an engine error into a [`StateError`] with advice for the operator, and records a full disk.
     pub(in crate::storage) fn error(&self, error: impl Into<lsm_tree::Error>) -> StateError {
         self.shared.error(&error.into())
     }

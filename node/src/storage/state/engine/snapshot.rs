@@ -8,17 +8,17 @@ use lsm_tree::Slice;
 use lsm_tree::range::prefix_to_range;
 
 use super::background::EngineShared;
+use super::view::{Range, View, ViewRows};
 use crate::storage::state::StateError;
 use crate::storage::state::rows::{APPLIED, Applied, encode_applied};
 use crate::storage::state::values::{self, Values};
-use crate::storage::state::view::{Range, View, ViewRows};
 
-/// All batches up to a moment. It returns rows as they are stored, so large ones are stubs.
+/// A point-in-time view of the engine. It returns rows as they are stored, so large rows are stubs.
 #[derive(Clone)]
 pub(in crate::storage) struct Snapshot {
     pub(super) shared: Arc<EngineShared>,
     pub(super) view: View,
-    /// The values of its stubs.
+    /// The value log files that the stubs point into.
     pub(in crate::storage) values: Values,
 }
 
@@ -27,8 +27,8 @@ impl Snapshot {
         self.view.get(row).map_err(|error| self.shared.read_error(&error))
     }
 
-    /// Makes this snapshot, but not the engine, have a history that begins after the `applied` revision. Returns the first
-    /// revision of that history.
+    /// Hides the history up to the `applied` revision in this snapshot, without changing the engine. Returns the first
+    /// revision of the remaining history.
     pub(in crate::storage) fn hide_history(&mut self, mut applied: Applied) -> Result<u64, StateError> {
         let next_revision = applied.revision + 1;
         if let Some(history) = &mut applied.history {
@@ -38,25 +38,25 @@ impl Snapshot {
         Ok(next_revision)
     }
 
-    /// The address after its last value in the value log.
+    /// Returns the end address of the value log as of this snapshot.
     pub(in crate::storage) fn values_end(&self) -> Result<u64, StateError> {
         let Some(row) = self.get(values::END)? else { return Ok(0) };
         let end = row.as_array().copied().map(u64::from_le_bytes).filter(|end| *end < 1 << 63);
         end.ok_or_else(|| self.shared.error(&lsm_tree::Error::Unrecoverable))
     }
 
-    /// Rows in order. They stay as they are after the snapshot was dropped.
+    /// Iterates over the rows in a range. The iterator stays valid after the snapshot is dropped.
     pub(in crate::storage) fn range<'a>(&self, range: impl RangeBounds<&'a [u8]>) -> RowIter {
         let owned = |bound: Bound<&&[u8]>| bound.map(|row| Slice::from(*row));
         self.iter((owned(range.start_bound()), owned(range.end_bound())))
     }
 
-    /// The rows of a half-open range.
+    /// Iterates over the rows in a half-open range.
     pub(in crate::storage::state) fn within(&self, range: &std::ops::Range<Vec<u8>>) -> RowIter {
         self.range(&range.start[..]..&range.end[..])
     }
 
-    /// Rows that begin with these bytes.
+    /// Iterates over the rows whose names begin with `prefix`.
     pub(in crate::storage) fn prefix(&self, prefix: &[u8]) -> RowIter {
         self.iter(prefix_to_range(prefix))
     }
@@ -66,7 +66,7 @@ impl Snapshot {
     }
 }
 
-/// Rows and their values.
+/// An iterator over the names and values of rows.
 pub(in crate::storage) struct RowIter {
     rows: ViewRows,
     shared: Arc<EngineShared>,

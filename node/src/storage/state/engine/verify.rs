@@ -7,18 +7,19 @@ use lsm_tree::{AbstractTree, Table};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::Engine;
-use crate::storage::corruption::{CorruptionMarks, Subject, Verdict, data_loss};
+use crate::storage::corruption::{CorruptionMarks, Subject, Verdict, data_loss_reason};
 use crate::storage::state::values::Pointer;
 
 const BUFFER: usize = 256 << 10;
 
 impl Engine {
-    /// Returns the marks of its tables, its value log and its history.
+    /// Returns the corruption marks of the tables, the value log and the history.
     pub(in crate::storage) fn marks(&self) -> &CorruptionMarks {
         &self.shared.marks
     }
 
-    /// Reads the marked data again, and clears the marks of files that verify or are no longer in use. Blocks.
+    /// Rereads the data that was found corrupt, and clears the corruption marks of files that are now intact or no
+    /// longer in use. Blocks.
     pub(in crate::storage) fn recheck_marks(&self) {
         self.marks().recheck(|subject| match subject {
             Subject::AnyTable => self.verify_tables(None),
@@ -31,10 +32,10 @@ impl Engine {
         });
     }
 
-    /// Compares one table, or all tables, with their checksums. Each corrupt table gets a mark of its own, which replaces
-    /// [`Subject::AnyTable`].
+    /// Verifies the checksum of the table with the id `only`, or of all tables if that is `None`. Each corrupt table is
+    /// recorded individually, which replaces the unspecific [`Subject::AnyTable`] mark.
     fn verify_tables(&self, only: Option<u64>) -> Verdict {
-        // The version keeps its files from being deleted.
+        // Holding the version prevents its files from being deleted.
         let version = self.tree().current_version();
         let mut verdict = Verdict::Clear;
         for table in version.iter_tables().filter(|table| only.is_none_or(|id| id == table.id())) {
@@ -44,7 +45,7 @@ impl Engine {
             let reason = match matches_checksum(table) {
                 Ok(true) => continue,
                 Ok(false) => Some("the table does not match its checksum"),
-                Err(error) => data_loss(&error),
+                Err(error) => data_loss_reason(&error),
             };
             if let Some(reason) = reason {
                 self.marks().report(Subject::Table { id: table.id() }, &table.path, reason);
@@ -57,7 +58,7 @@ impl Engine {
     }
 }
 
-/// Reads the file itself, because the block cache may still have an intact copy.
+/// Returns whether a table's file matches its checksum. Bypasses the block cache, which may still have an intact copy.
 fn matches_checksum(table: &Table) -> io::Result<bool> {
     let mut file = File::open(&*table.path)?;
     let mut hasher = Xxh3Default::new();

@@ -5,7 +5,7 @@ use std::num::NonZeroU64;
 use muster_api::users::{Access, ROOT, Space};
 
 use super::*;
-use crate::model::idempotency::REMEMBERED_MS;
+use crate::model::idempotency::RETRY_WINDOW_MS;
 use crate::model::legacy::LegacyMark;
 use crate::model::session::{MAX_SESSIONS, WriteId};
 use crate::model::users::{Permission, Secrets, UserChange};
@@ -158,7 +158,7 @@ fn a_user_with_too_many_sessions_waits_for_their_expiry() {
     assert_eq!(replica.state.sessions(), MAX_SESSIONS / 2);
     assert_ne!(replica.apply([write(&ann, half + 1, 1)]), Outcome::UnknownSession);
 
-    replica.now_ms = REMEMBERED_MS;
+    replica.now_ms = RETRY_WINDOW_MS;
     assert_ne!(replica.apply([write(&bob, half, 1)]), Outcome::UnknownSession);
     assert_eq!(replica.apply([write(&bob, 0, 2)]), Outcome::UnknownSession);
     assert_eq!(replica.state.sessions(), 1);

@@ -64,7 +64,7 @@ fn a_flipped_bit_is_marked_across_restarts_until_the_file_verifies() {
         let offset = if kind == "tables" { file.metadata().unwrap().len() as usize / 2 } else { 100 };
         flip(&file, offset);
         assert!(marked(&state).is_empty());
-        let error = read_everything(&state).unwrap_err().0;
+        let error = read_everything(&state).unwrap_err().to_string();
         assert!(error.contains("is corrupt") && error.contains("muster doctor"), "{error}");
         assert_eq!(marked(&state).len(), 1, "{kind}");
         let copy = crashed_copy(&dir);

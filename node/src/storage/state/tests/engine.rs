@@ -13,12 +13,12 @@ fn memory_is_flushed_at_rest() {
     let writes: Vec<_> = (0..2000).map(|at| plain(put(&format!("{at:06}"), &"v".repeat(200)))).collect();
     state.apply(&[entry(0, 0, writes.clone())]).unwrap();
     let tables = || state.bytes();
-    state.rest(DiskState::default()).unwrap();
+    state.maintain_when_idle(DiskState::default()).unwrap();
     assert_eq!(tables(), 0, "it may go on any moment");
-    state.rest(DiskState::default()).unwrap();
+    state.maintain_when_idle(DiskState::default()).unwrap();
     assert!(tables() > 2000, "nothing came since");
     let resting = tables();
-    state.rest(DiskState::default()).unwrap();
+    state.maintain_when_idle(DiskState::default()).unwrap();
     assert_eq!(tables(), resting, "nothing to do");
     let before = page(&state, &everything());
     drop(state);
@@ -32,21 +32,21 @@ fn small_batches_are_applied_at_once_unless_the_engine_is_busy() {
     let dir = tempfile::tempdir().unwrap();
     let state = open(&dir);
     let one = |index| entry(index, 0, vec![plain(put("k", "x"))]);
-    assert!(state.apply_at_once(&[one(1)]).is_some());
+    assert!(state.try_apply_nonblocking(&[one(1)]).is_some());
     let generation = state.generation();
     let engine = generation.engine().unwrap();
     // No flush can end before this is dropped.
     let syncing = engine.tree().get_version_history_lock();
     let large = "x".repeat(256 << 10);
     let mut index = 1;
-    while engine.is_calm() {
+    while engine.will_not_block() {
         index += 1;
         state.apply(&[entry(index, 0, vec![plain(put(&index.to_string(), &large))])]).unwrap();
     }
-    assert!(state.apply_at_once(&[one(index + 1)]).is_none());
+    assert!(state.try_apply_nonblocking(&[one(index + 1)]).is_none());
     drop(syncing);
     state.persist().unwrap();
-    assert!(state.apply_at_once(&[one(index + 1)]).is_some());
+    assert!(state.try_apply_nonblocking(&[one(index + 1)]).is_some());
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn deleted_values_free_their_space_at_rest() {
     // The engine may be merging by itself, and then nothing is done.
     while table_bytes() > before / 10 {
         assert!(started.elapsed().as_secs() < 20, "{} of {before} bytes are left", table_bytes());
-        state.rest(disk).unwrap();
+        state.maintain_when_idle(disk).unwrap();
     }
     assert_eq!(keys(&state, &everything()), ["99"]);
 }

@@ -11,13 +11,14 @@ use crate::model::{
 };
 
 mod authors;
+mod bit_flips;
 mod corruption;
 mod engine;
 mod history;
 mod model;
 mod random;
 mod reads;
-mod room;
+mod reclaim;
 mod starts;
 mod values;
 mod writes;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use muster_api::txn::Relation;
 
 use super::*;
-use crate::model::idempotency::REMEMBERED_MS;
+use crate::model::idempotency::RETRY_WINDOW_MS;
 use crate::model::{
     Compare, Cursor, Event, Field, LeaseId, Lifetime, Origin, Rejection, RetryMark, Step, StepResult, Txn,
 };
@@ -124,7 +124,7 @@ impl Model {
         self.results.clear();
         if let Envelope::Authored(Origin { mark: Some(RetryMark::Key(idempotency)), .. }) = &write.envelope
             && let Some((digest, outcome, stamp)) = self.remembered.get(&idempotency.key)
-            && now < stamp + REMEMBERED_MS
+            && now < stamp + RETRY_WINDOW_MS
         {
             return if *digest == idempotency.digest { outcome.clone() } else { Outcome::IdempotencyMismatch };
         }
@@ -275,10 +275,10 @@ impl Model {
     }
 
     fn delete(&mut self, which: impl Fn(&Bytes, &Versioned) -> bool) -> u64 {
-        let doomed: Vec<Bytes> =
+        let matching: Vec<Bytes> =
             self.next.0.iter().filter(|(key, found)| which(key, found)).map(|(key, _)| key.clone()).collect();
-        doomed.iter().for_each(|key| self.change(key, None));
-        doomed.len() as u64
+        matching.iter().for_each(|key| self.change(key, None));
+        matching.len() as u64
     }
 
     fn revoke(&mut self, id: LeaseId) -> Result<u64, Rejection> {

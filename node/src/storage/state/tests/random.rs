@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::model::{Model, OF_A_KEY};
 use super::*;
-use crate::model::idempotency::REMEMBERED_MS;
+use crate::model::idempotency::RETRY_WINDOW_MS;
 use crate::model::{Compare, Event, Field, LeaseId, Lifetime, Rejection, Step, StepResult, Txn};
 use crate::service::watch::{Watcher, Watches};
 
@@ -168,7 +168,7 @@ impl Run {
     async fn apply_entry(&mut self) {
         let position = Position { term: 1, index: self.log.len() as u64 };
         // Two and a half minutes for each entry, so that idempotency keys are forgotten.
-        let now = position.index * REMEMBERED_MS / 4;
+        let now = position.index * RETRY_WINDOW_MS / 4;
         let mut writes = Vec::new();
         let mut expected = Vec::new();
         let mut results = Vec::new();
@@ -211,7 +211,7 @@ impl Run {
 
     /// Ends the process without a flush, starts it again, and replays the log.
     async fn crash(&mut self) {
-        self.state.applier.lock().ahead = true;
+        self.state.applier.lock().poisoned = true;
         let resumed: Vec<_> = self.watchers.drain(..).map(|watch| (watch.keys, watch.from)).collect();
         let spare = tempfile::tempdir().unwrap();
         self.state = Arc::new(open(&spare));
@@ -221,7 +221,7 @@ impl Run {
         self.state = Arc::new(open(&self.dir));
         self.watches = watches(&self.state);
         let applied = self.state.applier().unwrap().applied.clone();
-        if applied.is_amid_a_write() {
+        if applied.is_mid_write() {
             self.note("crash in the middle of a write");
         }
         self.check_latest();

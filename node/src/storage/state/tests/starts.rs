@@ -47,7 +47,7 @@ fn a_restart_applies_partly_applied_entries_again() {
     state.apply(&entries).unwrap_err();
     tables.iter().for_each(|(whole, path)| write(path, whole));
     for _ in 0..2 {
-        drop(state.rest(DiskState::default()));
+        drop(state.maintain_when_idle(DiskState::default()));
     }
     let refused = [state.view().is_err(), state.persist().is_err(), state.apply(&entries).is_err()];
     drop(state);

@@ -151,7 +151,7 @@ fn a_conversion_continues_after_crashes() {
         state.maintain_values(roomy_disk()).unwrap();
         state.persist().unwrap();
         state.maintain_values(roomy_disk()).unwrap();
-        state.applier.lock().ahead = true;
+        state.applier.lock().poisoned = true;
         drop(state);
         dir = crashed_copy(&dir);
         state = open(&dir);

@@ -1,7 +1,7 @@
 //! Writes and their outcomes.
 
 use super::*;
-use crate::model::idempotency::REMEMBERED_MS;
+use crate::model::idempotency::RETRY_WINDOW_MS;
 
 #[test]
 fn before_the_history_writes_count_as_in_release_3_0() {
@@ -45,8 +45,8 @@ fn a_retry_is_recognised_for_ten_minutes() {
     assert_eq!(state.progress().borrow().revision, 1, "neither took a revision");
     // A leader with a slow clock does not turn time back.
     assert_eq!(apply(&state, 3, 0, keyed(put("k", "v"), "retry", 7)), first);
-    assert_eq!(apply(&state, 4, 1_000 + REMEMBERED_MS - 1, keyed(put("k", "v"), "retry", 7)), first);
-    let again = apply(&state, 5, 1_000 + REMEMBERED_MS, keyed(put("k", "v"), "retry", 7));
+    assert_eq!(apply(&state, 4, 1_000 + RETRY_WINDOW_MS - 1, keyed(put("k", "v"), "retry", 7)), first);
+    let again = apply(&state, 5, 1_000 + RETRY_WINDOW_MS, keyed(put("k", "v"), "retry", 7));
     assert_eq!(again, Outcome::Put { revision: 2, created: false });
 }
 
@@ -58,7 +58,7 @@ fn expired_records_are_removed_a_few_at_a_time() {
         apply(&state, index, index, keyed(put("k", "v"), &format!("old {index}"), 0));
     }
     for index in 200..400 {
-        apply(&state, index, REMEMBERED_MS + 1_000, keyed(put("k", "v"), &format!("new {index}"), 0));
+        apply(&state, index, RETRY_WINDOW_MS + 1_000, keyed(put("k", "v"), &format!("new {index}"), 0));
     }
     let generation = state.generation();
     for family in [rows::IDEMPOTENCY, rows::EXPIRY] {

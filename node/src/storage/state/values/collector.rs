@@ -1,12 +1,14 @@
-//! Frees the space of dead values: it marks the live ones, and packs the files that have few of them.
+//! The value log's garbage collector. It finds the live values, and *packs* files with too much garbage by copying
+//! their live values into a new file.
 //!
 //! ```text
 //! before   │ ▓░░▓░░░░ │ ░░░░░░░░ │ ░▓▓░░░░▓ │ ▓▓▓░▓▓▓▓ │
 //! after    │ ▓▓▓▓▓                          │ ▓▓▓░▓▓▓▓ │
 //! ```
 //!
-//! The collector marks from the tables and the history, without the memtables. So it keeps all values that the state
-//! needs after a crash. A dead value never comes back to life, because a write copies stubs only from live rows.
+//! The collector finds live values from the tables and the history and ignores the memtables, so it keeps every value
+//! that the state would need after a crash. A dead value never becomes live again, because writes copy stubs only from
+//! live rows.
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Weak};
@@ -18,19 +20,20 @@ use crate::storage::corruption::Subject;
 use crate::storage::state::{Engine, StateError};
 use crate::storage::{DiskState, OpenError};
 
-/// The collector rests 50 times as long as its search took, unless space is needed.
-const REST_FACTOR: u32 = 50;
+/// The pause between two collections, as a multiple of the time that the last search for live values took. The pause is
+/// skipped if space is needed.
+const PAUSE_FACTOR: u32 = 50;
 
-/// The circumstances of the last collection.
+/// A record of the last collection, used to decide when the next one is due.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Collection {
     inputs: Inputs,
-    /// The size of the value log at its end.
+    /// The size of the value log after the collection.
     bytes: u64,
-    rest_until: Instant,
+    pause_until: Instant,
 }
 
-/// With the same inputs, a collection finds nothing new.
+/// Everything that a collection depends on. If none of it has changed, another collection would find nothing new.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Inputs {
     tables: u64,
@@ -59,8 +62,9 @@ impl Pressure {
         }
     }
 
-    /// Whether enough of a file is garbage. With a half, the collector writes at most one byte for each that it frees.
-    fn is_wasteful(self, bytes: u64, live_bytes: u64) -> bool {
+    /// Returns whether a file has enough garbage to be packed. At a threshold of one half, the collector writes at most
+    /// one byte for each byte that it frees.
+    fn has_enough_garbage(self, bytes: u64, live_bytes: u64) -> bool {
         let tolerated = match self {
             Self::Low => bytes / 2,
             Self::High => bytes / 4,
@@ -70,20 +74,21 @@ impl Pressure {
     }
 }
 
-/// Adjacent files that become one.
+/// Adjacent files that are packed into one.
 #[derive(Default)]
 struct Group {
     files: Vec<Arc<ValueFile>>,
     live: Vec<Pointer>,
-    /// Packing it drops a corrupt value that nothing needs, and so clears a mark.
+    /// Whether the files contain a dead value that was found corrupt. Packing drops that value, which clears its
+    /// corruption mark.
     has_corrupt_garbage: bool,
 }
 
-fn bytes_of(pointers: &[Pointer]) -> u64 {
+fn total_value_bytes(pointers: &[Pointer]) -> u64 {
     pointers.iter().map(|pointer| u64::from(pointer.length)).sum()
 }
 
-/// Hands out the live values file by file.
+/// A cursor over the live values in address order, which the collector advances one file at a time.
 struct Marks<'a> {
     engine: &'a Engine,
     search: LiveValues,
@@ -92,8 +97,8 @@ struct Marks<'a> {
 }
 
 impl Marks<'_> {
-    /// The next live values before an address. `None`: the engine is closing.
-    fn before(&mut self, end: u64) -> Result<Option<Vec<Pointer>>, StateError> {
+    /// Returns the remaining live values before the address `end`, or `None` if the engine is closing.
+    fn take_live_values_before(&mut self, end: u64) -> Result<Option<Vec<Pointer>>, StateError> {
         let began = Instant::now();
         let mut pointers = Vec::new();
         loop {
@@ -111,66 +116,60 @@ impl Marks<'_> {
 }
 
 impl Engine {
-    /// Frees the space of dead values if that is due. Blocks, but holds up neither writes nor flushes.
-    pub(in crate::storage) fn collect_values(&self, disk: DiskState) -> Result<(), StateError> {
+    /// Frees the space of dead values if a collection is due. Blocks, but delays neither writes nor flushes.
+    pub(in crate::storage) fn collect_value_garbage(&self, disk: DiskState) -> Result<(), StateError> {
         let log = self.values();
         let pressure = Pressure::of(disk, log.bytes());
         let inputs = Inputs {
             tables: self.tables_number(),
             history_start: self.events().contents().start(),
-            lingering_bytes: log.lingering_bytes(),
+            lingering_bytes: log.undeleted_replaced_bytes(),
             pressure,
             corrupt_values: self.corrupt_addresses().len(),
         };
         let mut last = log.last_collection.lock();
         let is_due = last.is_none_or(|last| {
-            let has_rested = cfg!(any(test, simulated)) || Instant::now() >= last.rest_until;
+            let pause_is_over = cfg!(any(test, simulated)) || Instant::now() >= last.pause_until;
             let has_grown = log.bytes() > last.bytes + last.bytes / 4;
-            inputs != last.inputs && (has_rested || has_grown || pressure != Pressure::Low)
+            inputs != last.inputs && (pause_is_over || has_grown || pressure != Pressure::Low)
         });
         if !is_due || log.bytes() < FILE {
             return Ok(());
         }
         let room = (disk.spare_bytes() / 2 + 2 * FILE).min(disk.free_bytes / 2);
-        let searched = self.sweep(pressure, room);
-        let rest = searched.clone().unwrap_or(Duration::from_secs(1)) * REST_FACTOR;
-        let inputs = Inputs { lingering_bytes: log.lingering_bytes(), ..inputs };
-        *last = Some(Collection { inputs, bytes: log.bytes(), rest_until: Instant::now() + rest });
+        let searched = self.pack_wasteful_files(pressure, room);
+        let pause = searched.as_ref().copied().unwrap_or(Duration::from_secs(1)) * PAUSE_FACTOR;
+        let inputs = Inputs { lingering_bytes: log.undeleted_replaced_bytes(), ..inputs };
+        *last = Some(Collection { inputs, bytes: log.bytes(), pause_until: Instant::now() + pause });
         searched.map(drop)
     }
 
-    /// Packs wasteful and small files, and takes at most `room` further bytes. Returns how long the search took.
-    fn sweep(&self, pressure: Pressure, room: u64) -> Result<Duration, StateError> {
+    /// Packs wasteful and small files, using at most `room` bytes of extra disk space. Returns how long the search
+    /// took.
+    fn pack_wasteful_files(&self, pressure: Pressure, room: u64) -> Result<Duration, StateError> {
         let log = self.values();
+        // Search for the values that the tables or the history refer to. A file can be packed only if it is closed for
+        // appends and the rows of all its values have been flushed.
         let flushed = self.flushed_snapshot();
         let files = log.closed_files_before(flushed.values_end()?);
         let events = self.events().contents();
         let first_event = events.start();
         let search = LiveValues::new(flushed, events, first_event)?;
         let mut marks = Marks { engine: self, search, next: Search::Continues, took: Duration::ZERO };
-        let pack = |group: Group| {
-            let live_bytes = bytes_of(&group.live);
-            let is_worthwhile = match &group.files[..] {
-                [only] => group.has_corrupt_garbage || pressure.is_wasteful(only.bytes(), live_bytes),
-                _ => true,
-            };
-            if is_worthwhile && live_bytes <= room.saturating_sub(log.lingering_bytes()) {
-                log.pack(group)
-            } else {
-                Ok(())
-            }
-        };
+        // Group adjacent files that need packing. A group ends at a file that needs no packing, or when the group's
+        // live values would exceed the target file size.
         let corrupt = self.corrupt_addresses();
         let mut group = Group::default();
         for file in files {
-            let Some(live) = marks.before(file.end())? else { return Ok(marks.took) };
+            let Some(live) = marks.take_live_values_before(file.end())? else { return Ok(marks.took) };
             let has_corrupt_garbage = corrupt.iter().any(|address| {
                 (file.start..file.end()).contains(address) && !live.iter().any(|pointer| pointer.address == *address)
             });
-            let is_wanted =
-                has_corrupt_garbage || pressure.is_wasteful(file.bytes(), bytes_of(&live)) || file.bytes() < FILE / 4;
-            if !is_wanted || bytes_of(&group.live) + bytes_of(&live) > FILE {
-                pack(std::mem::take(&mut group))?;
+            let is_wanted = has_corrupt_garbage
+                || pressure.has_enough_garbage(file.bytes(), total_value_bytes(&live))
+                || file.bytes() < FILE / 4;
+            if !is_wanted || total_value_bytes(&group.live) + total_value_bytes(&live) > FILE {
+                log.pack_if_worthwhile(std::mem::take(&mut group), pressure, room)?;
             }
             if is_wanted {
                 group.files.push(file);
@@ -178,7 +177,7 @@ impl Engine {
                 group.has_corrupt_garbage |= has_corrupt_garbage;
             }
         }
-        pack(group)?;
+        log.pack_if_worthwhile(group, pressure, room)?;
         Ok(marks.took)
     }
 
@@ -195,32 +194,47 @@ impl Engine {
 }
 
 impl ValueLog {
-    /// Bytes of replaced files that a snapshot, a backup or a scan still keeps on the disk.
-    fn lingering_bytes(&self) -> u64 {
+    /// Returns the size of the replaced files that a snapshot, a backup or a scan still keeps on disk.
+    fn undeleted_replaced_bytes(&self) -> u64 {
         let mut replaced = self.replaced.lock();
         replaced.retain(|file| file.strong_count() > 0);
         replaced.iter().filter_map(Weak::upgrade).map(|file| file.bytes()).sum()
     }
 
-    /// The first files, as far as they get no further values and end at `end` or before.
+    /// Returns the leading files that are closed for appends and end at or before `end`.
     fn closed_files_before(&self, end: u64) -> Vec<Arc<ValueFile>> {
         let tail = self.tail.lock();
         let end = end.min(tail.open.as_ref().map_or(tail.end, |(file, _)| file.start));
         self.current().files.values().take_while(|file| file.start < end && file.end() <= end).cloned().collect()
     }
 
-    /// Replaces files by one with their live values. A crash leaves the old files, the new one, or all of them.
+    /// Packs a group if that frees space or merges files, and if its live values fit into `room`.
+    fn pack_if_worthwhile(&self, group: Group, pressure: Pressure, room: u64) -> Result<(), StateError> {
+        let live_bytes = total_value_bytes(&group.live);
+        let is_worthwhile = match &group.files[..] {
+            [only] => group.has_corrupt_garbage || pressure.has_enough_garbage(only.bytes(), live_bytes),
+            _ => true,
+        };
+        if is_worthwhile && live_bytes <= room.saturating_sub(self.undeleted_replaced_bytes()) {
+            self.pack(group)?;
+        }
+        Ok(())
+    }
+
+    /// Replaces a group of files with one file of their live values. A crash leaves the old files, the new file, or
+    /// both.
     fn pack(&self, Group { files, live, .. }: Group) -> Result<(), StateError> {
         let Some((first, last)) = files.first().zip(files.last()) else { return Ok(()) };
         let failed = |error| StateError::from(OpenError::io("write to", &self.dir, error));
-        let mut reader = self.current().in_order();
+        let mut reader = self.current().into_sequential_reader();
         let mut packer = Packer::create(&self.dir, first.start).map_err(failed)?;
         for pointer in live {
-            // A corrupt value must not keep the disk full. Its mark follows it into the new file.
+            // Copy corrupt values too, so that they cannot prevent freeing space. The corruption mark follows the value
+            // into the new file.
             packer.add(pointer.address, &reader.read_even_if_corrupt(pointer)?).map_err(failed)?;
         }
         let packed = packer.finish(last.end()).map_err(failed)?;
-        self.sync_names().inspect_err(|_| packed.doom()).map_err(failed)?;
+        self.sync_directory().inspect_err(|_| packed.delete_on_drop()).map_err(failed)?;
         self.replaced.lock().extend(files.iter().map(Arc::downgrade));
         self.written.fetch_add(packed.bytes(), SeqCst);
         self.bytes.fetch_add(packed.bytes(), SeqCst);
@@ -228,7 +242,7 @@ impl ValueLog {
         for file in &files {
             current.files.remove(&file.start);
             self.bytes.fetch_sub(file.bytes(), SeqCst);
-            file.doom();
+            file.delete_on_drop();
         }
         current.files.insert(packed.start, Arc::new(packed));
         Ok(())

@@ -1,7 +1,7 @@
 //! Moves the large rows that releases up to 3.6 have left in the tree into the value log.
 //!
-//! The node serves meanwhile, because readers accept both forms of a row. Each batch also stores where the next one
-//! begins, so the conversion continues after a crash.
+//! The node keeps serving requests meanwhile, because readers accept both forms of a row. Each batch also records where
+//! the next batch begins, so the conversion resumes after a crash.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -12,16 +12,17 @@ use crate::storage::DiskState;
 use crate::storage::state::engine::Rows;
 use crate::storage::state::{Generation, StateError};
 
-/// The row with the name of the next row to convert. It is empty after the conversion.
+/// The row that stores the name of the next row to convert. Its value is empty once the conversion has finished.
 const NEXT: &[u8] = b"mconvert";
-/// Writes wait while 1 MiB of rows is converted.
+/// The size of a batch. Writes are blocked while a batch is converted.
 const BATCH_BYTES: u64 = if cfg!(test) { 1 << 10 } else { 1 << 20 };
-/// The batches of one call.
+/// The maximum number of batches per call.
 const MAX_BATCHES: u64 = if cfg!(test) { 4 } else { 256 };
 
 impl Generation {
-    /// Converts some rows of a family, if any are left and the disk has room. `summarize` gets the name and the value of
-    /// a row. `lock` keeps all other writers away. Blocks.
+    /// Moves some large rows with the name prefix `family` into the value log, if any are left and the disk has enough
+    /// space. `summarize` builds a stub's summary from a row's name and value. `lock` must exclude all other writers.
+    /// Blocks.
     pub(in crate::storage) fn convert_values<Guard>(
         &self,
         disk: DiskState,
@@ -31,7 +32,8 @@ impl Generation {
     ) -> Result<(), StateError> {
         let engine = self.engine()?;
         let log = engine.values();
-        // The tables shrink only at the end. The value log has the part of them that is done.
+        // The tables shrink only after the conversion, so the disk needs space for a second copy of them, minus the
+        // part that is already in the value log.
         let has_room = disk.spare_bytes().saturating_add(log.bytes()) > engine.table_bytes();
         if !log.is_enabled.load(SeqCst) || !has_room {
             return Ok(());
@@ -47,16 +49,16 @@ impl Generation {
             }
             let large = self.take_large_rows(&mut next, &end)?;
             let mut rows = Rows::from([(NEXT.to_vec(), Some(next.clone()))]);
-            // Here, the wait for the disk holds up no other writer.
+            // Fsync before taking the lock, so that other writers do not wait for the disk.
             log.sync().map_err(|error| engine.error(error))?;
-            let _alone = lock()?;
+            let _guard = lock()?;
             for (name, row) in large {
                 if engine.get_stored(&name)?.as_ref() == Some(&row) {
-                    let stub = engine.separate(&row, &summarize(&name, &row)?, &mut rows)?;
+                    let stub = engine.move_to_value_log(&row, &summarize(&name, &row)?, &mut rows)?;
                     rows.insert(name, Some(stub));
                 }
             }
-            engine.amend(&rows)?;
+            engine.commit_without_log_entry(&rows)?;
         }
         Ok(())
     }
@@ -73,7 +75,7 @@ impl Generation {
                 return Ok(large);
             }
             bytes += (name.len() + value.len()) as u64;
-            if engine.values().takes(value.len()) && Stub::parse(&value).is_none() {
+            if engine.values().should_store(value.len()) && Stub::parse(&value).is_none() {
                 large.push((name.to_vec(), Bytes::from_owner(value)));
             }
         }
@@ -81,7 +83,7 @@ impl Generation {
         Ok(large)
     }
 
-    /// Merges the old rows away. Stubs are so small that they would not cause a merge for a long time.
+    /// Forces a merge to remove the old rows. Stubs are so small that they would not trigger a merge for a long time.
     fn finish_conversion(&self, disk: DiskState) -> Result<(), StateError> {
         let engine = self.engine()?;
         let converted_at_most = engine.values().bytes();
@@ -96,6 +98,6 @@ impl Generation {
             }
             log::info!("{}: the large values have moved into the value log", self.dir.display());
         }
-        engine.amend(&Rows::from([(NEXT.to_vec(), Some(Bytes::new()))]))
+        engine.commit_without_log_entry(&Rows::from([(NEXT.to_vec(), Some(Bytes::new()))]))
     }
 }

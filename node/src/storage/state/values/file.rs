@@ -6,7 +6,7 @@
 //! START-END-BYTES   packed: BYTES bytes of extents; then u64 address and u32 length of each; then their u32 CRC-32
 //! ```
 //!
-//! An extent is a run of adjacent values. A packed file lacks the garbage between its extents.
+//! An extent is a run of adjacent values. A packed file omits the garbage between its extents.
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
@@ -21,19 +21,19 @@ use crate::storage::log::{u32_at, u64_at};
 
 /// The name of a packed file until it is complete.
 pub(super) const UNFINISHED: &str = "unfinished";
-/// The buffer for copying values.
+/// The buffer size for copying values.
 pub(super) const BUFFER: usize = 256 << 10;
 
 #[derive(Debug)]
 pub(super) struct ValueFile {
     pub(super) path: PathBuf,
     pub(super) start: u64,
-    /// It grows while values are appended.
+    /// The end address, which grows as values are appended.
     end: AtomicU64,
-    /// `None`: the file is plain.
+    /// The extents of a packed file, or `None` for a plain file.
     extents: Option<Box<[Extent]>>,
-    /// The file is deleted after its last reader.
-    doomed: AtomicBool,
+    /// Whether to delete the file once its last reader is gone.
+    delete_on_drop: AtomicBool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -49,13 +49,13 @@ impl Extent {
     }
 }
 
-fn bytes_of(extents: &[Extent]) -> u32 {
+fn total_extent_bytes(extents: &[Extent]) -> u32 {
     extents.last().map_or(0, |last| last.offset.saturating_add(last.length))
 }
 
 impl ValueFile {
     fn new(path: PathBuf, start: u64, end: u64, extents: Option<Box<[Extent]>>) -> Self {
-        Self { path, start, end: end.into(), extents, doomed: false.into() }
+        Self { path, start, end: end.into(), extents, delete_on_drop: false.into() }
     }
 
     /// Creates an empty plain file.
@@ -65,7 +65,7 @@ impl ValueFile {
         Ok((Self::new(path, start, start, None), handle))
     }
 
-    /// `None`: the name is not that of a value file.
+    /// Opens a value file. Returns `None` if the path is not named like one.
     pub(super) fn open(path: PathBuf) -> Result<Option<Self>, OpenError> {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let numbers: Vec<u64> = name.split('-').map(str::parse).collect::<Result<_, _>>().unwrap_or_default();
@@ -76,7 +76,7 @@ impl ValueFile {
             [start, end, bytes] => {
                 let mut index = vec![0; length.saturating_sub(bytes) as usize];
                 File::open(&path).and_then(|file| file.read_exact_at(&mut index, bytes)).map_err(failed)?;
-                let extents = parse_index(&index).filter(|extents| u64::from(bytes_of(extents)) == bytes);
+                let extents = parse_index(&index).filter(|extents| u64::from(total_extent_bytes(extents)) == bytes);
                 let extents = extents.ok_or_else(|| OpenError::corrupt(&path, bytes, "its index cannot be read"))?;
                 Ok(Some(Self::new(path, start, end, Some(extents))))
             }
@@ -84,7 +84,7 @@ impl ValueFile {
         }
     }
 
-    /// The first address after its range.
+    /// Returns the first address after the file's range.
     pub(super) fn end(&self) -> u64 {
         self.end.load(SeqCst)
     }
@@ -97,34 +97,34 @@ impl ValueFile {
         self.extents.is_some()
     }
 
-    /// Bytes of its values.
+    /// Returns the size of the values in the file.
     pub(super) fn bytes(&self) -> u64 {
-        self.extents.as_deref().map_or_else(|| self.end() - self.start, |extents| bytes_of(extents).into())
+        self.extents.as_deref().map_or_else(|| self.end() - self.start, |extents| total_extent_bytes(extents).into())
     }
 
-    /// Where a value begins in the file, if the file has all of it.
+    /// Returns the offset of a value in the file, or `None` if the file does not contain the whole value.
     pub(super) fn offset_of(&self, pointer: Pointer) -> Option<u64> {
         let end = pointer.address.checked_add(pointer.length.into())?;
         let Some(extents) = &self.extents else {
-            return pointer.address.checked_sub(self.start).filter(|_| end <= self.end());
+            return if end <= self.end() { pointer.address.checked_sub(self.start) } else { None };
         };
         let before = &extents[..extents.partition_point(|extent| extent.address <= pointer.address)];
         let extent = before.last().filter(|extent| end <= extent.end())?;
         Some(u64::from(extent.offset) + (pointer.address - extent.address))
     }
 
-    /// Deletes the file after its last reader.
-    pub(super) fn doom(&self) {
-        self.doomed.store(true, SeqCst);
+    /// Marks the file for deletion once its last reader is gone.
+    pub(super) fn delete_on_drop(&self) {
+        self.delete_on_drop.store(true, SeqCst);
     }
 }
 
 impl Drop for ValueFile {
     fn drop(&mut self) {
-        if *self.doomed.get_mut()
+        if *self.delete_on_drop.get_mut()
             && let Err(error) = fs::remove_file(&self.path)
         {
-            log::warn!("{}: cannot remove: {error}; the next start tries again", self.path.display());
+            log::warn!("{}: cannot remove: {error}; will retry at the next start", self.path.display());
         }
     }
 }
@@ -133,12 +133,16 @@ fn parse_index(index: &[u8]) -> Option<Box<[Extent]>> {
     let (entries, checksum) = index.split_last_chunk()?;
     let mut extents = Vec::new();
     for entry in entries.as_chunks::<12>().0 {
-        extents.push(Extent { address: u64_at(entry, 0), offset: bytes_of(&extents), length: u32_at(entry, 8) });
+        extents.push(Extent {
+            address: u64_at(entry, 0),
+            offset: total_extent_bytes(&extents),
+            length: u32_at(entry, 8),
+        });
     }
     (crc32fast::hash(entries) == u32::from_le_bytes(*checksum)).then(|| extents.into())
 }
 
-/// Writes a packed file. A folder has one packer at a time.
+/// Writes a packed file. Only one packer may use a directory at a time.
 #[derive(Debug)]
 pub(super) struct Packer {
     dir: PathBuf,
@@ -153,18 +157,18 @@ impl Packer {
         Ok(Self { dir: dir.to_owned(), start, writer, extents: Vec::new() })
     }
 
-    /// The address after the last value.
+    /// Returns the address after the last value.
     pub(super) fn end(&self) -> u64 {
         self.extents.last().map_or(self.start, Extent::end)
     }
 
     pub(super) fn bytes(&self) -> u64 {
-        bytes_of(&self.extents).into()
+        total_extent_bytes(&self.extents).into()
     }
 
     /// Adds a value at [`Self::end`] or later.
     pub(super) fn add(&mut self, address: u64, value: &[u8]) -> io::Result<()> {
-        let new = Extent { address, offset: bytes_of(&self.extents), length: value.len() as u32 };
+        let new = Extent { address, offset: total_extent_bytes(&self.extents), length: value.len() as u32 };
         match self.extents.last_mut() {
             Some(last) if last.end() == address => last.length += new.length,
             _ => self.extents.push(new),
@@ -172,7 +176,7 @@ impl Packer {
         self.writer.write_all(value)
     }
 
-    /// Completes the file for the addresses before `end`. The caller syncs the folder.
+    /// Completes the file, which covers the addresses up to `end`. The caller must fsync the directory.
     pub(super) fn finish(mut self, end: u64) -> io::Result<ValueFile> {
         let mut index = Vec::new();
         for extent in &self.extents {
@@ -190,7 +194,7 @@ impl Packer {
 }
 
 impl Drop for Packer {
-    /// After an error, a full disk needs the space back.
+    /// Removes the unfinished file, so that a failed attempt does not use up disk space.
     fn drop(&mut self) {
         let _: Result<_, _> = fs::remove_file(self.dir.join(UNFINISHED));
     }

@@ -1,23 +1,24 @@
 //! Finds the values that the tree or the history points to, in the order of their addresses.
 //!
-//! Each pass reads all rows and events, and keeps the lowest addresses that no pass has returned yet. So the memory does
-//! not grow with the data.
+//! Each pass reads all rows and events, and keeps the lowest addresses that no earlier pass has returned. Memory use is
+//! therefore independent of the amount of data.
 
 use super::{Pointer, Stub};
 use crate::memory;
 use crate::storage::state::{Contents, RowIter, Snapshot, StateError, records};
 
-/// A pass keeps up to two million pointers, which take 32 MiB.
+/// The maximum number of pointers that one pass keeps in memory. Two million pointers use 32 MiB.
 const MAX_POINTERS: usize = if cfg!(test) { 16 } else { 2 << 20 };
-/// A step reads this many rows, or this many bytes of events. That takes about a millisecond.
+/// The number of rows that one search step reads, chosen to take about a millisecond. [`STEP_BYTES`] is the equivalent
+/// for events.
 const STEP_ROWS: usize = 2_048;
 const STEP_BYTES: usize = 256 << 10;
 
-/// The result of a step.
+/// The result of one step of the search for live values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::storage) enum Search {
     Found(Pointer),
-    /// A pass is under way.
+    /// This step found no value, but the search is not finished.
     Continues,
     Done,
 }
@@ -39,20 +40,23 @@ struct Pass {
     lowest: LowestPointers,
 }
 
-/// All pointers in a range of addresses. The range shrinks when there are too many.
+/// Collects the value pointers with addresses in `range`. When there are too many, the range shrinks so that only the
+/// lowest addresses remain.
 struct LowestPointers {
     range: std::ops::Range<u64>,
     pointers: Vec<Pointer>,
 }
 
 impl LiveValues {
-    /// `events` must be at least as new as the snapshot. Only the events from the address `first_event` on count.
+    /// Starts a search for the values that `snapshot` refers to, or that `events` refer to from the address
+    /// `first_event` on. `events` must be at least as new as `snapshot`.
     pub(in crate::storage) fn new(
         mut snapshot: Snapshot,
         events: Contents,
         first_event: u64,
     ) -> Result<Self, StateError> {
-        // Otherwise, the files that the collector replaces would stay until the search ends.
+        // Release the snapshot's value files. Otherwise files that the collector replaces would stay on disk until the
+        // search ends.
         snapshot.values.files.clear();
         Ok(Self {
             remaining: 0..snapshot.values_end()?,
@@ -64,7 +68,7 @@ impl LiveValues {
         })
     }
 
-    /// Blocks shortly.
+    /// Advances the search by one step. Blocks briefly.
     pub(in crate::storage) fn step(&mut self) -> Result<Search, StateError> {
         if let Some(pointer) = self.found.next() {
             return Ok(Search::Found(pointer));
@@ -97,16 +101,17 @@ impl Pass {
                 self.rows = None;
                 break;
             };
-            self.lowest.note(&row?.1);
+            self.lowest.add_if_stub_in_range(&row?.1);
         }
         Ok(())
     }
 
     fn read_events(&mut self, events: &Contents) -> Result<(), StateError> {
-        let bytes = events.read(self.next_event, STEP_BYTES)?.ok_or_else(StateError::corrupt_history)?;
+        let bytes = events.read(self.next_event, STEP_BYTES)?.ok_or(StateError::CorruptHistory)?;
         for record in records(&bytes, self.next_event) {
-            // The new row of an event is either still in the tree, or the previous row of a later event.
-            self.lowest.note(record.ok_or_else(StateError::corrupt_history)?.previous);
+            // Only the event's previous row matters. Its new row is found elsewhere: in the tree, or as the previous
+            // row of a later event.
+            self.lowest.add_if_stub_in_range(record.ok_or(StateError::CorruptHistory)?.previous);
         }
         self.next_event += bytes.len() as u64;
         Ok(())
@@ -114,7 +119,7 @@ impl Pass {
 }
 
 impl LowestPointers {
-    fn note(&mut self, stored: &[u8]) {
+    fn add_if_stub_in_range(&mut self, stored: &[u8]) {
         let Some(stub) = Stub::parse(stored).filter(|stub| self.range.contains(&stub.pointer.address)) else { return };
         self.pointers.push(stub.pointer);
         let limit = memory::fit(MAX_POINTERS);

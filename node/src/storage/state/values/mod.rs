@@ -1,4 +1,4 @@
-//! The value log: each large row is written once, and the tree and the history have [stubs](Stub) of it.
+//! The value log stores each large row once. The LSM tree and the history store only [stubs](Stub) that point to it.
 //!
 //! ```text
 //! tree       pod/a: stub ─────────────────────────────┐
@@ -7,12 +7,13 @@
 //! values     │ packed ▓▓ ▓  ▓▓▓ │ plain ▓▓▓▓▓▓▓▓ │ plain ▓▓▓▓── end
 //! ```
 //!
-//! So merges, counts, overwrites and deletes touch no large value. The blob files of `lsm-tree` cannot do this job,
-//! because only the tree could point into them.
+//! Merges, counts, overwrites and deletes therefore never touch a large value. The blob files of `lsm-tree` are no
+//! substitute, because the history could not point into them.
 //!
-//! - A value keeps its address for life. So the [collector] changes no row, and no write waits for it.
-//! - The files cover all addresses without a gap, so a start notices a missing file.
-//! - The engine syncs the value log before it writes a table. The row [`END`] says how far. A start cuts off the rest.
+//! - A value's address never changes, so the [collector] rewrites no rows and blocks no writes.
+//! - The files cover all addresses without a gap, so a missing file is detected at startup.
+//! - The engine fsyncs the value log before it writes a table. The row [`END`] records the durable end, and anything
+//!   beyond it is truncated at startup.
 //! - One writer at a time appends values and commits their stubs.
 
 mod collector;
@@ -39,16 +40,17 @@ use self::collector::Collection;
 use self::file::{Packer, UNFINISHED, ValueFile};
 pub(in crate::storage) use self::live::{LiveValues, Search};
 pub(in crate::storage) use self::reader::{SequentialReader, Values};
-pub(in crate::storage) use self::stub::{Pointer, Stub, separated_len, whole_len};
+pub(in crate::storage) use self::stub::{Pointer, Stub, full_row_len, len_in_value_log};
 use crate::model::ClusterVersion;
 use crate::storage::OpenError;
 use crate::storage::corruption::CorruptionMarks;
 use crate::storage::log::{create_dir, sync_dir};
 
-/// The row with the address after the last value.
+/// The name of the row that stores the value log's end address.
 pub(super) const END: &[u8] = b"mvalues";
 
-/// 2 KiB: a shorter row stays in the tree, where it shares a block with its neighbors. Tests have lower limits.
+/// The minimum size of a row that goes into the value log. Smaller rows stay in the tree, where they share a block with
+/// their neighbors. Tests use lower limits.
 const LARGE: usize = if cfg!(simulated) {
     48
 } else if cfg!(test) {
@@ -56,26 +58,30 @@ const LARGE: usize = if cfg!(simulated) {
 } else {
     2 << 10
 };
-/// 8 MiB: the size of a file. The collector can rewrite one within the reserve of a full disk.
+/// The target size of a file. It is small enough for the collector to rewrite a file within the reserve of a full disk.
 const FILE: u64 = if cfg!(any(test, simulated)) { 8 << 10 } else { 8 << 20 };
-/// 1 MiB is worth a sync in the background. A long sync would delay the raft log.
-const WORTH_A_SYNC: u64 = 1 << 20;
-/// For each unsynced MiB beyond 16, a new byte waits 2 ns. So the writer slows down gradually to the pace of the disk.
+/// The amount of unsynced data that triggers a background fsync. A long fsync would delay the Raft log.
+const SYNC_THRESHOLD: u64 = 1 << 20;
+/// The amount of unsynced data at which backpressure begins. For each further MiB, the writer sleeps
+/// [`NANOS_PER_EXCESS_MIB`] per byte, so it gradually slows down to the speed of the disk.
 const MANY_UNSYNCED: u64 = 16 << 20;
 const NANOS_PER_EXCESS_MIB: u64 = 2;
-/// At 64 MiB, the writer is down to 10 MB a second, and waits for a sync instead.
+/// The amount of unsynced data at which the writer fsyncs instead of sleeping, because the backpressure would already
+/// limit it to 10 MB/s.
 const MAX_UNSYNCED: u64 = 64 << 20;
 
 /// The value log of one engine.
 #[derive(Debug)]
 pub(in crate::storage) struct ValueLog {
     dir: Arc<Path>,
-    /// False while nodes of release 3.6 may need this data dir, or a snapshot of it.
+    /// Whether large rows are moved to the value log. False while release 3.6 may still have to read this data
+    /// directory or a snapshot of it.
     is_enabled: AtomicBool,
-    /// No thread touches the disk while it holds this lock.
+    /// The current files. This lock is never held during disk I/O.
     current: Mutex<Values>,
     tail: Mutex<Tail>,
-    /// Held during a sync. It has the kind of a failed sync, which is never repeated: the data may be lost.
+    /// The error kind of a failed fsync, which is never retried because the data may be lost. The lock is held during
+    /// an fsync.
     syncing: Mutex<Option<ErrorKind>>,
     unsynced_bytes: AtomicU64,
     bytes: AtomicU64,
@@ -93,11 +99,11 @@ struct Tail {
     open: Option<(Arc<ValueFile>, Arc<File>)>,
     /// The files that were filled since the last sync.
     filled: Vec<Arc<File>>,
-    has_new_names: bool,
+    has_new_files: bool,
 }
 
 impl ValueLog {
-    /// An empty log. Its folder is created with the first value.
+    /// Creates an empty log. Its directory is created along with the first value.
     pub(super) fn new(dir: &Path, marks: Arc<CorruptionMarks>) -> Self {
         Self {
             dir: dir.into(),
@@ -113,10 +119,12 @@ impl ValueLog {
         }
     }
 
-    /// Finds the files for the addresses before `end`, checks that none is missing, and removes the remains of a crash.
+    /// Opens the files for the addresses before `end`, checks that none is missing, and removes any data left over from
+    /// a crash.
     pub(super) fn open(&self, end: u64) -> Result<(), OpenError> {
-        let mut found = self.list()?;
-        // A packed file comes before the files that it has replaced.
+        let mut found = self.list_value_files()?;
+        // Select files that cover the addresses without a gap. A packed file sorts before the files that it replaced,
+        // so it is selected and they are treated as leftovers.
         found.sort_by_key(|file| (file.start, Reverse(file.end()), file.bytes()));
         let mut files = Vec::new();
         let mut remains = Vec::new();
@@ -130,12 +138,14 @@ impl ValueLog {
             }
         }
         let last = files.last();
-        // Only a plain file can be ahead of the tables.
+        // The files must reach `end`. After a crash, a plain file may extend beyond `end`, but a packed file never
+        // does.
         if covered < end || covered > end && last.is_some_and(ValueFile::is_packed) {
             let (path, offset) = last.map_or((&*self.dir, 0), |last| (&last.path, last.bytes()));
-            return Err(OpenError::corrupt(path, offset, "it is cut short, or the next file of values is missing"));
+            return Err(OpenError::corrupt(path, offset, "the file is truncated, or the next value file is missing"));
         }
-        self.cut_off(last, end, &remains).map_err(|error| OpenError::io("shorten", &self.dir, error))?;
+        self.truncate_and_remove_leftovers(last, end, &remains)
+            .map_err(|error| OpenError::io("shorten", &self.dir, error))?;
         self.bytes.store(files.iter().map(ValueFile::bytes).sum(), SeqCst);
         self.current.lock().files = files.into_iter().map(|file| (file.start, Arc::new(file))).collect();
         self.tail.lock().end = end;
@@ -143,7 +153,7 @@ impl ValueLog {
         Ok(())
     }
 
-    fn list(&self) -> Result<Vec<ValueFile>, OpenError> {
+    fn list_value_files(&self) -> Result<Vec<ValueFile>, OpenError> {
         let entries = match fs::read_dir(&self.dir).and_then(Iterator::collect) {
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
             entries => entries.map_err(|error| OpenError::io("list", &self.dir, error))?,
@@ -151,11 +161,17 @@ impl ValueLog {
         entries.iter().filter_map(|entry| ValueFile::open(entry.path()).transpose()).collect()
     }
 
-    /// New files will begin at other addresses, so the removed bytes must not return after a power failure.
-    fn cut_off(&self, last: Option<&ValueFile>, end: u64, remains: &[ValueFile]) -> io::Result<()> {
+    /// Removes the leftover files, and truncates the log at `end`. New files will begin at other addresses, so this
+    /// must survive a power failure.
+    fn truncate_and_remove_leftovers(
+        &self,
+        last: Option<&ValueFile>,
+        end: u64,
+        remains: &[ValueFile],
+    ) -> io::Result<()> {
         let _: Result<_, _> = fs::remove_file(self.dir.join(UNFINISHED));
-        // A killed process may not have synced the name of a packed file.
-        self.sync_names()?;
+        // A killed process may not have fsynced the directory after renaming a packed file.
+        self.sync_directory()?;
         remains.iter().try_for_each(|file| fs::remove_file(&file.path))?;
         if let Some(last) = last.filter(|last| !last.is_packed()) {
             let handle = File::options().write(true).open(&last.path)?;
@@ -163,22 +179,22 @@ impl ValueLog {
             handle.sync_all()?;
             last.set_end(end);
         }
-        if remains.is_empty() { Ok(()) } else { self.sync_names() }
+        if remains.is_empty() { Ok(()) } else { self.sync_directory() }
     }
 
-    /// Begins to take values if all nodes of a cluster with this version can read them.
-    pub(in crate::storage) fn allow_formats_of(&self, version: ClusterVersion) {
+    /// Enables the value log if all nodes of a cluster at `version` can read it.
+    pub(in crate::storage) fn enable_formats_for_version(&self, version: ClusterVersion) {
         self.is_enabled.fetch_or(version >= ClusterVersion::V3_7, SeqCst);
     }
 
-    /// Whether a row of this length belongs here.
-    pub(in crate::storage) fn takes(&self, length: usize) -> bool {
+    /// Returns whether a row of this length belongs in the value log.
+    pub(in crate::storage) fn should_store(&self, length: usize) -> bool {
         length >= LARGE && self.is_enabled.load(SeqCst)
     }
 
     /// Appends a row. Returns its stub, and the new value of the row [`END`]. Blocks.
     pub(super) fn append(&self, row: &[u8], summary: &[u8]) -> io::Result<(Bytes, u64)> {
-        self.keep_pace(row.len() as u64)?;
+        self.apply_backpressure(row.len() as u64)?;
         let mut tail = self.tail.lock();
         let (file, handle) = match tail.open.clone() {
             Some(open) => open,
@@ -198,7 +214,7 @@ impl ValueLog {
         Ok((Stub { pointer, summary }.encode(), tail.end))
     }
 
-    fn keep_pace(&self, bytes: u64) -> io::Result<()> {
+    fn apply_backpressure(&self, bytes: u64) -> io::Result<()> {
         let unsynced = self.unsynced_bytes.load(SeqCst);
         if unsynced > MAX_UNSYNCED {
             return self.sync();
@@ -211,24 +227,25 @@ impl ValueLog {
 
     fn begin_file(&self, tail: &mut Tail) -> io::Result<(Arc<ValueFile>, Arc<File>)> {
         if tail.end == 0 {
-            // If the data dir was deleted, no part of it may be created again.
+            // Fail instead of recreating part of a data directory that has been deleted.
             fs::metadata(self.dir.parent().unwrap_or(&self.dir))?;
             create_dir(&self.dir)?;
         }
         let (file, handle) = ValueFile::create(&self.dir, tail.end)?;
         let file = Arc::new(file);
         self.current.lock().files.insert(file.start, file.clone());
-        tail.has_new_names = true;
+        tail.has_new_files = true;
         Ok(tail.open.insert((file, Arc::new(handle))).clone())
     }
 
-    /// Whether a thread should call [`Self::sync`]. After a failure on any thread, that call stops the engine.
-    pub(super) fn is_worth_a_sync(&self) -> bool {
+    /// Returns whether the background thread should call [`Self::sync`]. This is also true after a failed fsync on any
+    /// thread, so that the call reports the failure and stops the engine.
+    pub(super) fn needs_sync(&self) -> bool {
         let has_failed = self.syncing.try_lock().is_some_and(|failed| failed.is_some());
-        has_failed || self.unsynced_bytes.load(SeqCst) >= WORTH_A_SYNC
+        has_failed || self.unsynced_bytes.load(SeqCst) >= SYNC_THRESHOLD
     }
 
-    /// Brings all values to the disk. Blocks.
+    /// Fsyncs all appended values. Blocks.
     pub(super) fn sync(&self) -> io::Result<()> {
         let mut failed = self.syncing.lock();
         if let Some(kind) = *failed {
@@ -239,46 +256,46 @@ impl ValueLog {
         if bytes == 0 {
             return Ok(());
         }
-        let has_new_names = std::mem::take(&mut tail.has_new_names);
+        let has_new_files = std::mem::take(&mut tail.has_new_files);
         let mut handles = std::mem::take(&mut tail.filled);
         handles.extend(tail.open.iter().map(|(_, handle)| handle.clone()));
         drop(tail);
         let sync = || {
             handles.iter().try_for_each(|handle| handle.sync_data())?;
-            if has_new_names { sync_dir(&self.dir) } else { Ok(()) }
+            if has_new_files { sync_dir(&self.dir) } else { Ok(()) }
         };
         sync().inspect_err(|error| *failed = Some(error.kind()))?;
         self.unsynced_bytes.fetch_sub(bytes, SeqCst);
         Ok(())
     }
 
-    /// Syncs the folder, if it exists.
-    pub(super) fn sync_names(&self) -> io::Result<()> {
+    /// Fsyncs the log's directory, if it exists.
+    pub(super) fn sync_directory(&self) -> io::Result<()> {
         if self.dir.try_exists()? { sync_dir(&self.dir) } else { Ok(()) }
     }
 
-    /// The files as they are now.
+    /// Returns a point-in-time view of the files.
     pub(in crate::storage) fn current(&self) -> Values {
         self.current.lock().clone()
     }
 
-    /// Bytes of all values, including garbage.
+    /// Returns the size of all values, including garbage.
     pub(in crate::storage) fn bytes(&self) -> u64 {
         self.bytes.load(SeqCst)
     }
 
-    /// Bytes that were written since the log was opened.
+    /// Returns the bytes written since the log was opened.
     pub(super) fn written(&self) -> u64 {
         self.written.load(SeqCst)
     }
 
-    /// Begins to fill this empty log with the values of a snapshot.
+    /// Starts filling this empty log with the values of a snapshot.
     pub(in crate::storage) fn receive(&self) -> ValueReceiver {
         ValueReceiver { dir: self.dir.clone(), packer: None }
     }
 }
 
-/// Stores the values of a snapshot under their addresses.
+/// Stores the values of a snapshot at their original addresses.
 #[derive(Debug)]
 pub(in crate::storage) struct ValueReceiver {
     dir: Arc<Path>,
@@ -287,7 +304,7 @@ pub(in crate::storage) struct ValueReceiver {
 
 impl ValueReceiver {
     pub(in crate::storage) fn add(&mut self, address: u64, value: &[u8]) -> io::Result<()> {
-        let mut packer = self.packer_before(address)?;
+        let mut packer = self.take_packer_for_address(address)?;
         if packer.bytes() >= FILE {
             packer.finish(address)?;
             packer = Packer::create(&self.dir, address)?;
@@ -298,13 +315,13 @@ impl ValueReceiver {
     /// Completes the files for the addresses before `end`. They are on the disk when this returns.
     pub(in crate::storage) fn finish(&mut self, end: u64) -> io::Result<()> {
         if end > 0 {
-            self.packer_before(end)?.finish(end)?;
+            self.take_packer_for_address(end)?.finish(end)?;
             sync_dir(&self.dir)?;
         }
         Ok(())
     }
 
-    fn packer_before(&mut self, address: u64) -> io::Result<Packer> {
+    fn take_packer_for_address(&mut self, address: u64) -> io::Result<Packer> {
         match self.packer.take() {
             Some(packer) if packer.end() <= address => Ok(packer),
             Some(_) => Err(io::Error::other("its values are not in order")),

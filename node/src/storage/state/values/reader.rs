@@ -1,4 +1,4 @@
-//! Reads the value log as it was at one moment.
+//! Reads from a point-in-time view of the value log.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -12,26 +12,26 @@ use imbl::OrdMap;
 use super::file::{BUFFER, ValueFile};
 use super::{Pointer, Stub};
 use crate::storage::OpenError;
-use crate::storage::corruption::{self, CorruptionMarks, Subject, Verdict, data_loss};
+use crate::storage::corruption::{self, CorruptionMarks, Subject, Verdict, data_loss_reason};
 use crate::storage::state::StateError;
 
 /// The files of the value log at one moment. They are not deleted while a clone exists.
 #[derive(Debug, Clone)]
 pub(in crate::storage) struct Values {
     pub(super) dir: Arc<Path>,
-    /// By their first addresses.
+    /// The files, keyed by their start addresses.
     pub(super) files: OrdMap<u64, Arc<ValueFile>>,
     pub(super) marks: Arc<CorruptionMarks>,
 }
 
 impl Values {
-    /// The whole row, however it is stored. Blocks if it is a stub.
+    /// Returns the complete row, reading it from the value log if `stored` is a stub. Blocks in that case.
     pub(in crate::storage) fn resolve(&self, stored: Bytes) -> Result<Bytes, StateError> {
         let Some(Stub { pointer, .. }) = Stub::parse(&stored) else { return Ok(stored) };
         self.read(pointer).map(Bytes::from)
     }
 
-    /// Reads a marked value again. Blocks.
+    /// Rereads a value that is marked as corrupt. Blocks.
     pub(in crate::storage) fn recheck(&self, pointer: Pointer) -> Verdict {
         match self.locate(pointer) {
             Ok((file, _)) if self.read(pointer).is_err() => Verdict::KeepIn(file.path.clone()),
@@ -44,13 +44,13 @@ impl Values {
         let (file, offset) = self.locate(pointer)?;
         let mut value = vec![0; pointer.length as usize];
         let read = File::open(&file.path).and_then(|handle| handle.read_exact_at(&mut value, offset));
-        read.map_err(|error| self.unreadable(file, pointer, error))?;
-        self.verify(pointer, &value)?;
+        read.map_err(|error| self.classify_read_error(file, pointer, error))?;
+        self.verify_checksum(pointer, &value)?;
         Ok(value)
     }
 
-    /// A reader for many values in the order of their addresses.
-    pub(in crate::storage) fn in_order(self) -> SequentialReader {
+    /// Returns a buffered reader for reading many values in address order.
+    pub(in crate::storage) fn into_sequential_reader(self) -> SequentialReader {
         SequentialReader { values: self, open: None }
     }
 
@@ -62,22 +62,22 @@ impl Values {
         })
     }
 
-    fn verify(&self, pointer: Pointer, value: &[u8]) -> Result<(), StateError> {
+    fn verify_checksum(&self, pointer: Pointer, value: &[u8]) -> Result<(), StateError> {
         if crc32fast::hash(value) == pointer.checksum {
             return Ok(());
         }
         let (file, offset) = self.locate(pointer)?;
-        Err(self.report(file, pointer, &format!("the value at byte {offset} does not match its checksum")))
+        Err(self.report_corruption(file, pointer, &format!("the value at byte {offset} does not match its checksum")))
     }
 
-    fn unreadable(&self, file: &ValueFile, pointer: Pointer, error: io::Error) -> StateError {
-        match data_loss(&error) {
-            Some(reason) => self.report(file, pointer, reason),
+    fn classify_read_error(&self, file: &ValueFile, pointer: Pointer, error: io::Error) -> StateError {
+        match data_loss_reason(&error) {
+            Some(reason) => self.report_corruption(file, pointer, reason),
             None => OpenError::io("read", &file.path, error).into(),
         }
     }
 
-    fn report(&self, file: &ValueFile, pointer: Pointer, reason: &str) -> StateError {
+    fn report_corruption(&self, file: &ValueFile, pointer: Pointer, reason: &str) -> StateError {
         let Pointer { address, length, checksum } = pointer;
         self.marks.report(Subject::Value { address, length, checksum }, &file.path, reason)
     }
@@ -96,23 +96,23 @@ struct OpenFile {
 }
 
 impl SequentialReader {
-    /// Reads a value, and checks it.
+    /// Reads a value and verifies its checksum.
     pub(in crate::storage) fn read(&mut self, pointer: Pointer) -> Result<Vec<u8>, StateError> {
         let value = self.read_unchecked(pointer)?;
-        self.values.verify(pointer, &value)?;
+        self.values.verify_checksum(pointer, &value)?;
         Ok(value)
     }
 
-    /// Reads a value even if it does not match its checksum. Its file is marked then.
+    /// Reads a value even if it does not match its checksum, in which case its file is marked as corrupt.
     pub(super) fn read_even_if_corrupt(&mut self, pointer: Pointer) -> Result<Vec<u8>, StateError> {
         let value = self.read_unchecked(pointer)?;
-        let _: Result<_, _> = self.values.verify(pointer, &value);
+        let _: Result<_, _> = self.values.verify_checksum(pointer, &value);
         Ok(value)
     }
 
     fn read_unchecked(&mut self, pointer: Pointer) -> Result<Vec<u8>, StateError> {
         let (file, offset) = self.values.locate(pointer)?;
-        let failed = |error| self.values.unreadable(file, pointer, error);
+        let failed = |error| self.values.classify_read_error(file, pointer, error);
         let mut open = match self.open.take() {
             Some(open) if open.start == file.start => open,
             _ => {

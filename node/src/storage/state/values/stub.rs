@@ -1,4 +1,4 @@
-//! A stub stands for a large row in the tree and in the history. The row itself is in the value log.
+//! A stub replaces a large row in the LSM tree and in the history. The row itself is in the value log.
 //!
 //! ```text
 //!  0  8 bytes 0xff, 8 zeros    no other row of 32 bytes or more begins with them
@@ -14,7 +14,7 @@ use crate::storage::log::{u32_at, u64_at};
 
 const MARK: &[u8; 16] = b"\xff\xff\xff\xff\xff\xff\xff\xff\0\0\0\0\0\0\0\0";
 
-/// The place of a value in the value log.
+/// The location of a value in the value log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::storage) struct Pointer {
     pub(in crate::storage) address: u64,
@@ -30,7 +30,7 @@ pub(in crate::storage) struct Stub<'a> {
 }
 
 impl<'a> Stub<'a> {
-    /// `None`: the row is stored whole.
+    /// Parses a stub. Returns `None` if the row is stored inline.
     pub(in crate::storage) fn parse(stored: &'a [u8]) -> Option<Self> {
         let (numbers, summary) = stored.strip_prefix(MARK)?.split_first_chunk::<16>()?;
         let pointer =
@@ -44,12 +44,12 @@ impl<'a> Stub<'a> {
     }
 }
 
-/// The length of the whole row, however it is stored.
-pub(in crate::storage) fn whole_len(stored: &[u8]) -> usize {
+/// Returns the length of the complete row, whether it is stored inline or as a stub.
+pub(in crate::storage) fn full_row_len(stored: &[u8]) -> usize {
     Stub::parse(stored).map_or(stored.len(), |stub| stub.pointer.length as usize)
 }
 
-/// The bytes that a row has in the value log.
-pub(in crate::storage) fn separated_len(stored: &[u8]) -> usize {
+/// Returns the bytes that a row occupies in the value log, or 0 if it is stored inline.
+pub(in crate::storage) fn len_in_value_log(stored: &[u8]) -> usize {
     Stub::parse(stored).map_or(0, |stub| stub.pointer.length as usize)
 }

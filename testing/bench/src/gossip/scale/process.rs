@@ -6,8 +6,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use std::{env, future, io};
 
-use muster_cluster::runtime::{Cluster, Options as MemberOptions, StampStore};
-use muster_cluster::swim::{Config, Stamp};
+use muster_cluster::runtime::{Cluster, Options as MemberOptions, TimestampStore};
+use muster_cluster::swim::{Config, HlcTimestamp};
 use muster_e2e::{Process, eventually};
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::time::sleep;
@@ -25,12 +25,12 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
 /// No member restarts here.
 struct NoDisk;
 
-impl StampStore for NoDisk {
-    fn load(&mut self) -> io::Result<Stamp> {
-        Ok(Stamp::ZERO)
+impl TimestampStore for NoDisk {
+    fn load(&mut self) -> io::Result<HlcTimestamp> {
+        Ok(HlcTimestamp::ZERO)
     }
 
-    fn store(&mut self, _: Stamp) -> io::Result<()> {
+    fn store(&mut self, _: HlcTimestamp) -> io::Result<()> {
         Ok(())
     }
 }

@@ -64,10 +64,10 @@ impl Packet {
     /// Adds an update about a member. Returns false if there is no room.
     pub(crate) fn alive(&mut self, of: &Identity) -> bool {
         let IpAddr::V4(ip) = of.address.ip() else { panic!("all have IPv4") };
-        let stamp = of.last_stamp.to_bits().to_le_bytes();
+        let timestamp = of.last_timestamp.to_bits().to_le_bytes();
         let boot = of.boot.to_le_bytes();
         let port = of.address.port().to_le_bytes();
-        let parts: [&[u8]; 8] = [of.id.as_bytes(), &stamp, &boot, &[4], &ip.octets(), &port, &[3, 3], &of.metadata];
+        let parts: [&[u8]; 8] = [of.id.as_bytes(), &timestamp, &boot, &[4], &ip.octets(), &port, &[3, 3], &of.metadata];
         let fits = self.0.len() + 3 + parts.iter().map(|part| part.len()).sum::<usize>() <= PACKET;
         if fits {
             self.message(ALIVE, &parts);

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_cluster::sim::{EPOCH_MS, Queue, Sim};
-use muster_cluster::swim::{Config, Identity, Input, KnownMembers, Output, Parameters, Stamp, StreamId, Swim};
+use muster_cluster::swim::{Config, HlcTimestamp, Identity, Input, KnownMembers, Output, Parameters, StreamId, Swim};
 use muster_cluster::time::{Mono, Now, Wall};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -74,7 +74,7 @@ pub(crate) fn identities(count: u32, rng: &mut Xoshiro256PlusPlus) -> Vec<Identi
         boot: rng.random(),
         address: Sim::<()>::address(number),
         metadata: Bytes::from_static(b"thirty-two bytes of description!"),
-        last_stamp: Stamp::at(Wall::from_millis(EPOCH_MS)),
+        last_timestamp: HlcTimestamp::at(Wall::from_millis(EPOCH_MS)),
     };
     (1..=count).map(identity).collect()
 }
@@ -88,7 +88,7 @@ impl World {
     pub(crate) fn new(parameters: Parameters, count: u32, seed: u64) -> Self {
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let mut all = identities(count + 1, &mut rng);
-        let own = Identity { last_stamp: Stamp::ZERO, ..all.pop().expect("one at least") };
+        let own = Identity { last_timestamp: HlcTimestamp::ZERO, ..all.pop().expect("one at least") };
         let member = Swim::new(config(parameters), own, seed, at(Duration::ZERO)).expect("sound");
         let by_address = all.iter().enumerate().map(|(number, other)| (other.address, number)).collect();
         let mut world = Self {
@@ -126,15 +126,16 @@ impl World {
     /// A new member, which still needs the core as a seed.
     pub(crate) fn newcomer(&mut self) -> Swim {
         let identity = identities(1, &mut self.rng).remove(0);
-        let identity = Identity { last_stamp: Stamp::ZERO, address: Sim::<()>::address(0xfff_fff), ..identity };
+        let identity =
+            Identity { last_timestamp: HlcTimestamp::ZERO, address: Sim::<()>::address(0xfff_fff), ..identity };
         Swim::new(config(self.quiet()), identity, 7, at(self.time)).expect("sound")
     }
 
     /// One of the other members that has missed all updates since the start.
     pub(crate) fn straggler(&self) -> Swim {
-        let began = Stamp::at(Wall::from_millis(EPOCH_MS));
+        let began = HlcTimestamp::at(Wall::from_millis(EPOCH_MS));
         let all: Vec<Identity> =
-            self.others.iter().map(|other| Identity { last_stamp: began, ..other.clone() }).collect();
+            self.others.iter().map(|other| Identity { last_timestamp: began, ..other.clone() }).collect();
         let parameters = Parameters { exchange_interval: STRAGGLES, ..self.quiet() };
         let began = at(self.time.saturating_sub(2 * STRAGGLES));
         Swim::with_known_members(config(parameters), all[1].clone(), 7, began, &KnownMembers::new(&all)).expect("sound")
@@ -166,8 +167,8 @@ impl World {
 
     /// Gives all other members a new incarnation, which the core does not know.
     pub(crate) fn renew(&mut self) {
-        let stamp = Stamp::at(at(self.time).wall);
-        self.others.iter_mut().for_each(|other| other.last_stamp = stamp);
+        let timestamp = HlcTimestamp::at(at(self.time).wall);
+        self.others.iter_mut().for_each(|other| other.last_timestamp = timestamp);
     }
 
     fn put(&mut self, after: Duration, due: Due) {
@@ -255,9 +256,9 @@ impl World {
                 let after = self.latency();
                 self.put(after, Due::Input(Input::StreamClosed { stream }));
             }
-            Output::PersistStamp { stamp } => {
+            Output::PersistTimestamp { timestamp } => {
                 let after = self.latency();
-                self.put(after, Due::Input(Input::StampPersisted { stamp }));
+                self.put(after, Due::Input(Input::TimestampPersisted { timestamp }));
             }
             Output::CloseStream { .. } | Output::Event(_) => {}
         }
@@ -274,8 +275,8 @@ impl World {
                     Output::OpenStream { stream, frame, .. } | Output::SendFrame { stream, frame, .. } => {
                         frames.push((stream, frame));
                     }
-                    Output::PersistStamp { stamp } => {
-                        guest.handle(at(self.time), Input::StampPersisted { stamp }).expect("never refused");
+                    Output::PersistTimestamp { timestamp } => {
+                        guest.handle(at(self.time), Input::TimestampPersisted { timestamp }).expect("never refused");
                     }
                     _ => {}
                 }

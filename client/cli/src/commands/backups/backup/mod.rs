@@ -1,0 +1,227 @@
+//! `muster backup`, `muster verify` and `muster restore`
+
+mod retention;
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, IsTerminal, Read, Seek, Write};
+use std::num::NonZeroUsize;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use clap::Args;
+use muster_client::Client;
+use muster_client::api::ErrorCode;
+use muster_client::api::backup::{FORMAT, Summary, read_format};
+use muster_client::api::time::Time;
+use muster_client::http::{BackupError, BackupOptions};
+use muster_common::checksum::Verifier;
+use muster_common::flags;
+use muster_common::progress::Progress;
+use serde_json::json;
+
+use crate::child::Signals;
+use crate::failure::{Failure, Status};
+use crate::output::{self, Format};
+
+/// How many times a backup to a file is attempted, since the node that serves it may die.
+const ATTEMPTS: usize = 3;
+
+/// Write a backup of the running cluster
+///
+/// The backup contains both keyspaces, leases, users and settings, but not the history. The file appears only once it
+/// is complete and its checksum has been verified.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster backup today.backup
+  muster backup /var/backups/muster/ --keep 14
+  docker exec n1 /muster backup - > today.backup")]
+pub(crate) struct Backup {
+    /// The file, or a directory for a file named muster-REVISION-TIME-CLUSTER.backup, or - for standard output
+    file: PathBuf,
+
+    /// With a directory: afterwards delete all but the newest N backups of this cluster
+    ///
+    /// Backups of other clusters are never deleted, and a partial or stale backup never displaces a full one.
+    #[arg(long, value_name = "N", value_parser = flags::count::<NonZeroUsize>)]
+    keep: Option<NonZeroUsize>,
+
+    /// Save only /kv, for example while a part of the ring is unavailable
+    #[arg(long)]
+    without_ring: bool,
+
+    /// Without a quorum, save what the node can reach, and mark the file as possibly stale
+    #[arg(long)]
+    stale: bool,
+}
+
+/// Check a backup, and show what it holds
+///
+/// This works offline. Exits with 1 if the backup is incomplete or corrupt.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:
+  muster verify today.backup")]
+pub(crate) struct Verify {
+    /// The file from `muster backup`, or - for standard input
+    file: PathBuf,
+}
+
+/// Restore a data directory from a backup or an etcd snapshot
+///
+/// Restore the same file on one node or on all of them, and start the nodes with their usual flags. They bootstrap one
+/// new cluster. Its revision jumps ahead, so that watches and caches notice the restore. This command runs `muster-node
+/// restore`.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:
+  muster restore today.backup --data-dir /var/lib/muster")]
+pub(crate) struct Restore {
+    /// The file from `muster backup` or `etcdctl snapshot save`. With -, a backup comes from standard input
+    file: PathBuf,
+
+    /// Skip the ring, if it is too large for one node. `muster import --ring FILE` can add it later
+    #[arg(long)]
+    without_ring: bool,
+
+    /// Make a copy for inspection, which can run next to the real cluster. Its node ignores --registry-address and
+    /// --join
+    #[arg(long)]
+    isolated: bool,
+
+    /// The data directory. It must be empty or missing
+    #[arg(long, value_name = "DIR", env = "MUSTER_DATA_DIR")]
+    data_dir: PathBuf,
+}
+
+impl Backup {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let is_dir = self.file.is_dir();
+        if !is_dir && (self.keep.is_some() || self.file.to_string_lossy().ends_with('/')) {
+            return Err(Failure::new(Status::Usage, format!("{} is not a directory", self.file.display())));
+        }
+        if self.file == Path::new("-") {
+            return self.write_to_stdout(client).await;
+        }
+        if self.file.exists() && !is_dir && !self.file.is_file() {
+            let message = format!("{} is not a regular file; - writes to standard output", self.file.display());
+            return Err(Failure::new(Status::Usage, message));
+        }
+        let dir =
+            if is_dir { &self.file } else { self.file.parent().filter(|dir| *dir != "").unwrap_or(Path::new(".")) };
+        let mut signals = Signals::catch()?;
+        let (file, summary) = tokio::select! {
+            saved = self.save_to_file(client, dir) => saved.map_err(|error| backup_failure(error, dir))?,
+            signal = signals.next() => return Err(Failure::of_signal(signal, "the backup was interrupted")),
+        };
+        let bytes = fs::metadata(&file)?.len();
+        let deleted = retention::delete_old_backups(dir, &file, &summary, self.keep)
+            .map_err(|error| Failure::of_file(dir, &error).with_context(&format!("{} is complete", file.display())))?;
+        let file = file.to_string_lossy();
+        let mut json = json!(summary);
+        json["file"] = json!(file);
+        json["bytes"] = json!(bytes);
+        json["deleted"] = json!(deleted);
+        Ok(match format {
+            Format::Json => output::json(&json),
+            Format::Plain => output::line(&file),
+            Format::Table => {
+                output::line(&format!("wrote and verified {file}, {}\n{summary}", output::format_size(bytes)))
+            }
+        }?)
+    }
+
+    async fn write_to_stdout(&self, client: &Client) -> Result<(), Failure> {
+        if io::stdout().is_terminal() {
+            let message = "a terminal would corrupt the backup; redirect the output, and use `docker exec` without -t";
+            return Err(Failure::new(Status::Usage, message));
+        }
+        let summary = self.download(client, io::stdout()).await;
+        let summary = summary.map_err(|error| backup_failure(error, Path::new("standard output")))?;
+        output::note_to_stderr(&format!("wrote a backup: {summary}"));
+        Ok(())
+    }
+
+    /// Downloads to a hidden file in `dir`, verifies it, and only then renames it to its final name.
+    async fn save_to_file(&self, client: &Client, dir: &Path) -> Result<(PathBuf, Summary), BackupError> {
+        let mut attempts = 1;
+        let (mut partial, summary) = loop {
+            let partial = retention::create_partial_file(dir)?;
+            match self.download(client, &partial).await {
+                Err(error @ BackupError::Broken(_)) if attempts < ATTEMPTS => log::warn!("{error}; starting over"),
+                summary => break (partial, summary?),
+            }
+            attempts += 1;
+        };
+        partial.as_file().sync_all()?;
+        partial.rewind()?;
+        verify(&partial)?;
+        let file = if self.file.is_dir() { dir.join(retention::file_name(&summary)) } else { self.file.clone() };
+        partial.persist(&file).map_err(io::Error::from)?;
+        File::open(dir)?.sync_all()?;
+        Ok((file, summary))
+    }
+
+    async fn download(&self, client: &Client, to: impl Write) -> Result<Summary, BackupError> {
+        let to = Progress::of_bytes("backing up", None, to);
+        client.backup_with(BackupOptions::default().without_ring(self.without_ring).allow_stale(self.stale), to).await
+    }
+}
+
+fn backup_failure(error: BackupError, place: &Path) -> Failure {
+    match error {
+        BackupError::Cluster(error) if error.code() == Some(ErrorCode::NoLeader) => {
+            Failure::from(error).with_context("a backup needs a quorum, unless you add --stale")
+        }
+        BackupError::Cluster(error) => error.into(),
+        BackupError::Broken(_) => Failure::new(Status::Failed, error.to_string()),
+        BackupError::File(error) => {
+            let mut message = format!("cannot write a backup to {}: {error}", place.display());
+            if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) {
+                message += "\nFrom a container, write to standard output: docker exec NAME /muster backup - > FILE";
+            }
+            Failure::new(Status::Failed, message)
+        }
+    }
+}
+
+impl Verify {
+    pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
+        let summary =
+            if self.file == Path::new("-") { verify(io::stdin()) } else { File::open(&self.file).and_then(verify) };
+        let summary = summary.map_err(|error| Failure::of_file(&self.file, &error))?;
+        Ok(match (format, summary) {
+            (Format::Json, summary) => output::json(&summary),
+            (_, None) => output::line("the backup is intact; a release before 3.8 made it, so it lacks the ring"),
+            (_, Some(summary)) => {
+                let cluster = summary.cluster.unwrap_or_default();
+                let made = Time::At(summary.made);
+                output::line(&format!("the backup is intact; cluster {cluster} made it at {made}\n{summary}"))
+            }
+        }?)
+    }
+}
+
+/// Verifies a whole backup and returns its summary, or `None` if it predates release 3.8.
+pub(crate) fn verify(backup: impl Read) -> io::Result<Option<Summary>> {
+    let mut verifier = Verifier::new(Progress::of_bytes("verifying", None, backup));
+    let format = read_format(&mut verifier)?.ok_or_else(|| io::Error::other("it is not a backup of Muster"))?;
+    let last_block = verifier.finish()?.last_block;
+    Ok((format == FORMAT).then(|| serde_json::from_slice(&last_block)).transpose()?)
+}
+
+impl Restore {
+    pub(crate) fn run(self) -> Result<(), Failure> {
+        let program = crate::commands::tools::up::find_program("muster-node")?;
+        // `MUSTER_CONFIG` names a file with flags for `muster`, which do not apply to `muster-node`.
+        let error = Command::new(&program)
+            .env_remove("MUSTER_CONFIG")
+            .arg("--data-dir")
+            .arg(self.data_dir)
+            .arg("restore")
+            .args(self.without_ring.then_some("--without-ring"))
+            .args(self.isolated.then_some("--isolated"))
+            .arg("--")
+            .arg(self.file)
+            .exec();
+        Err(Failure::new(Status::NoProgram, format!("{} cannot be started: {error}", program.display())))
+    }
+}

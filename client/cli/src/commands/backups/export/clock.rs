@@ -1,0 +1,33 @@
+//! The cluster's wall-clock time, by which exports and imports convert between TTLs and expiry times.
+
+use std::time::{Duration, Instant, UNIX_EPOCH};
+
+use muster_client::{Client, Error};
+
+/// The cluster's time, read once and advanced by the monotonic clock. This machine's wall clock may be wrong, or may
+/// jump.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ClusterClock {
+    time_ms: u64,
+    read_at: Instant,
+}
+
+impl ClusterClock {
+    /// Asks a node for the current time. Falls back to this machine's clock for nodes before release 4.0, which do not
+    /// report the time.
+    pub(crate) async fn read(client: &Client) -> Result<Self, Error> {
+        let reported = client.status().await?.time_ms;
+        let time_ms = reported.unwrap_or_else(|| UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64);
+        Ok(Self { time_ms, read_at: Instant::now() })
+    }
+
+    /// Returns the cluster's current time in milliseconds since the Unix epoch.
+    pub(crate) fn now_ms(self) -> u64 {
+        self.expiry_in(Duration::ZERO)
+    }
+
+    /// Returns the time `ttl` from now, in milliseconds since the Unix epoch.
+    pub(crate) fn expiry_in(self, ttl: Duration) -> u64 {
+        self.time_ms.saturating_add((self.read_at.elapsed() + ttl).as_millis() as u64)
+    }
+}

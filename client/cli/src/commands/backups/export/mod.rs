@@ -1,0 +1,151 @@
+//! `muster export`
+
+pub(crate) mod clock;
+pub(crate) mod lines;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, BufWriter, IsTerminal, Stdout};
+use std::time::Duration;
+
+use clap::Args;
+use clock::ClusterClock;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use lines::{Content, KeyLine, LineWriter};
+use muster_client::api::Key;
+use muster_client::api::kv::{MAX_PAGE, Value};
+use muster_client::api::lease::{LeaseId, lock_of};
+use muster_client::api::users::Space;
+use muster_client::http::{Entry, RingEntry};
+use muster_client::{Client, Error};
+use muster_common::progress::Progress;
+
+use crate::commands::data::history::AsOf;
+use crate::failure::{Failure, Status};
+use crate::output;
+
+/// The maximum number of concurrent requests for single keys or leases.
+pub(crate) const MAX_CONCURRENT: usize = 16;
+
+/// Export keys to standard output, as JSON lines
+///
+/// `muster import` reads this format. All keys of /kv come from one revision. A key with a lease or a TTL keeps its
+/// expiry time. Lock keys are skipped, and listed on standard error.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster export config/ > config.jsonl
+  muster export --ring carts/ | muster import - --endpoint http://other:8050")]
+pub(crate) struct Export {
+    /// Export only keys that start with this prefix
+    #[arg(default_value = "", hide_default_value = true, value_parser = crate::key())]
+    prefix: Key,
+
+    /// Export keys of the ring, instead of /kv
+    #[arg(long, conflicts_with_all = ["revision", "time"])]
+    ring: bool,
+
+    #[command(flatten)]
+    as_of: AsOf,
+}
+
+type Output = LineWriter<BufWriter<Stdout>>;
+
+impl Export {
+    pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
+        // Refuse to write to a terminal. With `docker exec -t`, standard error would be mixed into the export even if
+        // the output is redirected.
+        if io::stdout().is_terminal() {
+            let message = "a terminal would corrupt the export; redirect the output, and leave out -t in Docker";
+            return Err(Failure::new(Status::Usage, message));
+        }
+        let mut file = LineWriter::new(BufWriter::new(io::stdout()), if self.ring { Space::Ring } else { Space::Kv })?;
+        let mut skipped = 0;
+        if self.ring {
+            self.export_ring_keys(client, &mut file).await?;
+        } else {
+            skipped = self.export_kv_keys(client, &mut file).await?;
+        }
+        let mut done = format!("exported {}", output::count(file.finish()? as usize, "key", "keys"));
+        if skipped > 0 {
+            done += &format!(", and skipped {skipped}");
+        }
+        output::note_to_stderr(&done);
+        Ok(())
+    }
+
+    /// Writes the matching keys of `/kv` to `file`. Returns the number of lock keys that were skipped.
+    async fn export_kv_keys(&self, client: &Client, file: &mut Output) -> Result<usize, Failure> {
+        let mut skipped = 0;
+        let clock = ClusterClock::read(client).await?;
+        let mut pages = client.list(&self.prefix).linearizable().page_size(MAX_PAGE);
+        if let Some(revision) = self.as_of.revision(client).await? {
+            pages = pages.revision(revision);
+        }
+        let mut progress = Progress::of_keys("exporting", None);
+        while let Some(mut page) = pages.next_page().await? {
+            progress.advance(page.len());
+            // Skip lock keys, because no client could release an imported lock.
+            for lock in page.extract_if(.., |entry| lock_of(entry.key.as_bytes(), entry.lease).is_some()) {
+                progress.erase();
+                let key = output::escaped(lock.key.as_bytes());
+                output::note_to_stderr(&format!(
+                    "skipped {key}: it ends in the id of its lease, as the key of a lock does"
+                ));
+                skipped += 1;
+            }
+            let leases: BTreeSet<LeaseId> = page.iter().filter_map(|entry| entry.lease).collect();
+            let ends =
+                stream::iter(leases).map(|lease| fetch_lease_expiry(client, lease, clock)).buffered(MAX_CONCURRENT);
+            let ends: BTreeMap<LeaseId, u64> = ends.try_collect().await?;
+            for Entry { key, value, content_type, lease, .. } in page {
+                let latest = Content { value: Some(Value(value)), content_type, expires_ms: lease.map(|id| ends[&id]) };
+                file.add(&KeyLine { key, latest, siblings: Vec::new() })?;
+            }
+        }
+        Ok(skipped)
+    }
+
+    async fn export_ring_keys(&self, client: &Client, file: &mut Output) -> Result<(), Failure> {
+        let prefix = self.prefix.to_str().map_err(Error::from)?;
+        let mut progress = Progress::of_keys("exporting", None);
+        let clock = ClusterClock::read(client).await?;
+        let mut after = None;
+        loop {
+            let page = client.ring().keys(prefix, after.as_deref()).await?;
+            if !page.complete {
+                let message =
+                    "the export is incomplete, because a part of the ring is unavailable; see `muster doctor`";
+                return Err(Failure::new(Status::NoNode, message));
+            }
+            let mut reads =
+                stream::iter(page.keys).map(|key| client.ring().get(key).siblings()).buffered(MAX_CONCURRENT);
+            while let Some(siblings) = reads.try_next().await? {
+                if let Some(line) = line_from_siblings(siblings, clock) {
+                    file.add(&line)?;
+                }
+                progress.advance(1);
+            }
+            after = page.next;
+            if after.is_none() {
+                return Ok(());
+            }
+        }
+    }
+}
+
+/// Returns when a lease will expire unless it is renewed.
+async fn fetch_lease_expiry(client: &Client, lease: LeaseId, clock: ClusterClock) -> Result<(LeaseId, u64), Error> {
+    let remaining_ms = client.lease_info(lease, None).await?.map_or(0, |info| info.remaining_ms);
+    Ok((lease, clock.expiry_in(Duration::from_millis(remaining_ms))))
+}
+
+/// Converts the siblings of a ring key into an export line. Returns `None` if the key was deleted after it was listed.
+fn line_from_siblings(latest_first: Vec<RingEntry>, clock: ClusterClock) -> Option<KeyLine> {
+    let key = Key::from(&latest_first.iter().find(|entry| entry.value.is_some())?.key);
+    let content = |RingEntry { value, content_type, ttl, .. }| Content {
+        value: value.map(Value),
+        content_type,
+        expires_ms: ttl.map(|ttl| clock.expiry_in(ttl)),
+    };
+    let mut siblings: Vec<Content> = latest_first.into_iter().rev().map(content).collect();
+    Some(KeyLine { key, latest: siblings.pop()?, siblings })
+}

@@ -1,0 +1,366 @@
+//! `muster import`. `file` imports a file, and the rest imports a running etcd:
+//!
+//! ```text
+//! raise the revision ──> copy the keys at one revision ──> apply the events after it ──> compare both stores
+//! ```
+//!
+//! It uses etcd's API on both sides, because only that API lets it choose the ids of leases.
+
+mod file;
+mod leases;
+mod store;
+mod writes;
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use futures_util::FutureExt;
+use leases::Leases;
+use muster_client::http::Credentials;
+use muster_etcd_wire::messages::{
+    DeleteRangeRequest, DeleteRangeResponse, Event, EventType, KeyValue, RangeRequest, RangeResponse, TxnRequest,
+    TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+};
+use muster_etcd_wire::{Method, Stream};
+use store::{MAX_OPERATIONS, Store};
+use tokio::time::{Instant, timeout};
+use writes::{WriteKind, Writes};
+
+use crate::child::Signals;
+use crate::connect::{self, Connect};
+use crate::failure::{Failure, Status};
+use crate::output::{self, Format};
+
+/// In etcd's API, using this as both the key and the range end selects all keys.
+const ALL: Bytes = Bytes::from_static(&[0]);
+/// The number of keys per page, which is up to 750 MiB with the largest values.
+const PAGE: i64 = 500;
+/// How far above etcd's revision Muster's revision starts. The gap keeps it above every revision that etcd's clients
+/// have seen.
+const REVISION_OFFSET: u64 = 1_000_000_000;
+/// The watch reconnects after this long without an event, in case its etcd member is partitioned.
+const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The minimum interval between checks for leases that have ended in etcd.
+const LEASE_CHECK: Duration = Duration::from_secs(2);
+
+/// Import keys from a file or from a running etcd cluster
+///
+/// Imported keys overwrite existing keys of the same name. A corrupt file is rejected before anything is written.
+///
+/// With --follow, it applies each change of etcd until you stop it. To switch over, stop etcd's clients, press ctrl-C,
+/// wait for the exit status 0, and start the clients with Muster's addresses. Users are not copied; `muster restore`
+/// reads them from a snapshot file of etcd. See docs/operations/from-etcd.md.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster import config.jsonl
+  muster import --from-etcd http://10.0.0.1:2379,http://10.0.0.2:2379 --follow")]
+pub(crate) struct Import {
+    /// A file from `muster export`, or - for standard input. With --ring, it may also be a backup
+    #[arg(required_unless_present = "from_etcd", conflicts_with_all = ["from_etcd", "follow", "replace"])]
+    file: Option<PathBuf>,
+
+    /// Write the file to the ring, wherever its keys come from
+    #[arg(long, conflicts_with = "from_etcd")]
+    ring: bool,
+
+    /// A client URL of etcd; repeatable
+    #[arg(long, value_name = "URL", value_delimiter = ',')]
+    from_etcd: Vec<String>,
+
+    /// Keep up with etcd until ctrl-C or SIGTERM
+    #[arg(long)]
+    follow: bool,
+
+    /// Delete all keys and leases that Muster has. Without this flag, it must have none
+    #[arg(long)]
+    replace: bool,
+
+    /// A user of etcd who may read all keys. Without a password here or in ETCDCTL_PASSWORD, the command asks for it
+    #[arg(long, value_name = "NAME[:PASSWORD]")]
+    etcd_user: Option<String>,
+
+    /// CA certificates that verify etcd, in PEM
+    #[arg(long, value_name = "FILE")]
+    etcd_ca: Option<PathBuf>,
+
+    /// A client certificate for etcd, in PEM
+    #[arg(long, value_name = "FILE")]
+    etcd_cert: Option<PathBuf>,
+
+    /// The private key of --etcd-cert, in PEM
+    #[arg(long, value_name = "FILE")]
+    etcd_key: Option<PathBuf>,
+}
+
+/// The state of a running import from etcd.
+struct Copier {
+    etcd: Store,
+    muster: Store,
+    leases: Leases,
+    writes: Writes,
+}
+
+/// A key and a hash of its contents, used to compare etcd with Muster without keeping values in memory.
+#[derive(PartialEq, Eq)]
+struct Fingerprint {
+    key: Bytes,
+    /// The hash of the key's value and lease.
+    hash: u64,
+}
+
+impl Import {
+    pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
+        if let Some(path) = &self.file {
+            return file::run(&connect.client()?, path, self.ring, format).await;
+        }
+        let login = self.etcd_user.as_deref().map(|user| connect::parse_login(user, "ETCDCTL_PASSWORD")).transpose()?;
+        let identity = connect::pair_cert_and_key(&self.etcd_cert, &self.etcd_key)?;
+        let mut etcd =
+            Store::etcd(self.from_etcd, Credentials { ca: self.etcd_ca, identity, login, ..Credentials::default() });
+        let client = connect.client()?;
+        client.members().await?;
+        let mut muster = Store::muster(client.endpoints(), connect.credentials()?);
+
+        // Check both sides before changing anything.
+        let source = count_keys(&mut etcd).await?;
+        let target = count_keys(&mut muster).await?;
+        if source.header.as_ref().map(|header| header.cluster_id)
+            == target.header.as_ref().map(|header| header.cluster_id)
+        {
+            return Err(Failure::new(Status::Usage, "--from-etcd names this cluster itself; nothing was changed"));
+        }
+        let old_leases = Vec::from_iter(leases::list_lease_ids(&mut muster).await?);
+        if (target.count > 0 || !old_leases.is_empty()) && !self.replace {
+            return Err(Failure::new(
+                Status::Failed,
+                "Muster has keys or leases already; nothing was changed. --replace deletes them",
+            ));
+        }
+
+        // Raise Muster's revision above etcd's, and delete its old keys and leases.
+        let start = header_revision(&source);
+        client.raise_revision(start as u64 + REVISION_OFFSET).await?;
+        let everything = DeleteRangeRequest { key: ALL, range_end: ALL, prev_kv: false };
+        muster.call::<DeleteRangeResponse>(Method::DeleteRange, &everything).await?;
+
+        let mut leases = Leases::new(etcd.clone(), muster.clone());
+        leases.revoke(&old_leases).await?;
+
+        // Copy, follow and verify, while renewing the copied leases concurrently.
+        let renewals = leases.clone().renew_until_failure();
+        let mut copier = Copier { writes: Writes::new(muster.clone()), etcd, muster, leases };
+        let copy = async {
+            print_status(&format!(
+                "copying {} at revision {start} of etcd",
+                output::count(source.count as usize, "key", "keys")
+            ));
+            copier.copy_keys_at(start).await?;
+            let end = if self.follow { copier.follow_events(start).await? } else { start };
+            copier.verify_copy(end).await
+        };
+        tokio::select! {
+            copied = copy => copied,
+            failure = renewals => Err(failure),
+        }
+    }
+}
+
+impl Copier {
+    async fn copy_keys_at(&mut self, revision: i64) -> Result<(), Failure> {
+        let keys = fingerprints_in_creation_order(
+            &mut self.etcd,
+            RangeRequest { keys_only: true, ..all_keys_request(revision) },
+        )
+        .await?;
+        let get = |found: &Fingerprint| RangeRequest { key: found.key.clone(), revision, ..Default::default() }.into();
+        for keys in keys.chunks(MAX_OPERATIONS) {
+            let request = TxnRequest { success: keys.iter().map(get).collect(), ..Default::default() };
+            let read: TxnResponse = self.etcd.call(Method::Txn, &request).await?;
+            let ranges = read.responses.into_iter().filter_map(|response| response.response_range);
+            self.apply_changes(ranges.flat_map(|range| range.kvs).map(|kv| (WriteKind::Create, kv)).collect()).await?;
+        }
+        Ok(())
+    }
+
+    /// Applies etcd's events until a signal arrives, and then catches up to the revision that etcd had at that moment.
+    /// Returns the last applied revision.
+    async fn follow_events(&mut self, mut applied: i64) -> Result<i64, Failure> {
+        let mut signals = Signals::catch()?;
+        let mut end = None;
+        let mut watch = None::<Stream>;
+        print_status("following etcd; to switch over, stop its clients and then press ctrl-C");
+        let mut leases_checked = Instant::now();
+        while end.is_none_or(|end| applied < end) {
+            if leases_checked.elapsed() >= LEASE_CHECK {
+                self.leases.revoke_ended().await?;
+                leases_checked = Instant::now();
+            }
+
+            // Open the watch, or reopen it after a failure.
+            let stream = match &mut watch {
+                Some(stream) => stream,
+                None => {
+                    // Start at the applied revision rather than the next one. If the next revision has been compacted,
+                    // etcd 3.5 would silently omit its deletes.
+                    let create =
+                        WatchCreateRequest { key: ALL, range_end: ALL, start_revision: applied, ..Default::default() };
+                    watch.insert(
+                        self.etcd.watch(&WatchRequest { create_request: Some(create), ..Default::default() }).await?,
+                    )
+                }
+            };
+
+            // Wait for events. The first signal fixes the revision to stop at, and a second signal aborts.
+            let response = tokio::select! {
+                response = timeout(WATCH_IDLE_TIMEOUT, next_events(stream)) => response,
+                signal = signals.next() => match end.replace(header_revision(&count_keys(&mut self.etcd).await?)) {
+                    None => continue,
+                    Some(_) => {
+                        let message = format!("stopped at revision {applied} of etcd; the copy is incomplete");
+                        return Err(Failure::of_signal(signal, message));
+                    }
+                },
+            };
+
+            // Apply the new events. If the stream failed or went quiet, move on to the next etcd member.
+            match response {
+                Ok(Ok(Some(response))) if response.canceled => {
+                    let why = if response.compact_revision > 0 {
+                        "it has compacted the next revision"
+                    } else {
+                        &response.cancel_reason
+                    };
+                    return Err(Failure::new(
+                        Status::Failed,
+                        format!("etcd has ended the watch: {why}; begin again with --replace"),
+                    ));
+                }
+                Ok(Ok(Some(response))) => {
+                    let mut changes = Vec::from_iter(response.events.into_iter().filter_map(write_from_event));
+                    changes.retain(|(_, kv)| kv.mod_revision > applied);
+                    // Sort by key within each revision. A large revision becomes several revisions in Muster, and the
+                    // final comparison expects keys that were created together to be in key order.
+                    changes.sort_by_key(|(_, kv)| (kv.mod_revision, kv.key.clone()));
+                    applied = changes.last().map_or(applied, |(_, kv)| kv.mod_revision);
+                    self.apply_changes(changes).await?;
+                }
+                Ok(Ok(None) | Err(_)) | Err(_) => {
+                    watch = None;
+                    self.etcd.reconnect().await;
+                }
+            }
+        }
+        Ok(applied)
+    }
+
+    async fn apply_changes(&mut self, changes: Vec<(WriteKind, KeyValue)>) -> Result<(), Failure> {
+        self.leases.copy_missing(changes.iter().map(|(_, kv)| kv.lease)).await?;
+        for (change, kv) in changes {
+            self.writes.add(change, kv).await?;
+        }
+        self.writes.flush().await
+    }
+
+    /// Compares Muster with etcd at the revision `end`.
+    async fn verify_copy(&mut self, end: i64) -> Result<(), Failure> {
+        let (expected, found) = tokio::try_join!(
+            fingerprints_in_creation_order(&mut self.etcd, all_keys_request(end)),
+            fingerprints_in_creation_order(&mut self.muster, all_keys_request(0))
+        )?;
+        let same = expected.iter().zip(&found).take_while(|(expected, found)| expected == found).count();
+        if let Some(first) = expected.get(same).or(found.get(same)) {
+            return Err(mismatch_failure(&format!("the key {}", first.key.escape_ascii())));
+        }
+        let differing_lease = self.leases.reconcile().await?;
+        output::line(&format!(
+            "Muster has the {} that etcd had at revision {end}",
+            output::count(same, "key", "keys")
+        ))?;
+        let latest = header_revision(&count_keys(&mut self.etcd).await?);
+        if latest > end {
+            let why = format!(
+                "etcd has advanced to revision {latest}: a client is still writing, or a lease has ended. Muster lacks \
+                 those changes"
+            );
+            return Err(Failure::new(Status::ConditionNotMet, why));
+        }
+        differing_lease.map_or(Ok(()), |id| Err(mismatch_failure(&format!("the lease {id:x}"))))
+    }
+}
+
+fn mismatch_failure(place: &str) -> Failure {
+    Failure::new(
+        Status::Failed,
+        format!("the copy differs from etcd at {place}; has another client written to Muster?"),
+    )
+}
+
+fn write_from_event(event: Event) -> Option<(WriteKind, KeyValue)> {
+    let kv = event.kv?;
+    let change = match event.kind {
+        EventType::PUT if kv.version == 1 => WriteKind::Create,
+        EventType::PUT => WriteKind::Update,
+        _ => WriteKind::Delete,
+    };
+    Some((change, kv))
+}
+
+/// Waits for a response and merges any others that have already arrived, so that many revisions share one fsync.
+async fn next_events(stream: &mut Stream) -> Result<Option<WatchResponse>, muster_etcd_wire::Status> {
+    let Some(mut merged) = stream.next::<WatchResponse>().await? else { return Ok(None) };
+    while !merged.canceled
+        && merged.events.len() < PAGE as usize
+        && let Some(arrived) = stream.next::<WatchResponse>().now_or_never()
+    {
+        // The stream has ended. Dropping the merged events is safe, because the next watch delivers them again.
+        let Some(response) = arrived? else { return Ok(None) };
+        merged.events.extend(response.events);
+        merged = WatchResponse { events: merged.events, ..response };
+    }
+    Ok(Some(merged))
+}
+
+/// Builds a range request for all keys at `revision`. Revision 0 means the latest.
+fn all_keys_request(revision: i64) -> RangeRequest {
+    RangeRequest { key: ALL, range_end: ALL, revision, ..Default::default() }
+}
+
+/// Requests a store's number of keys. The response's header also has the store's current revision.
+async fn count_keys(store: &mut Store) -> Result<RangeResponse, Failure> {
+    store.call(Method::Range, &RangeRequest { count_only: true, ..all_keys_request(0) }).await
+}
+
+fn header_revision(response: &RangeResponse) -> i64 {
+    response.header.as_ref().map_or(0, |header| header.revision)
+}
+
+/// Reads a range page by page, and returns its keys' fingerprints, sorted by create revision and then by key.
+async fn fingerprints_in_creation_order(store: &mut Store, range: RangeRequest) -> Result<Vec<Fingerprint>, Failure> {
+    let mut request = RangeRequest { limit: PAGE, ..range };
+    let mut found = Vec::new();
+    loop {
+        let page: RangeResponse = store.call(Method::Range, &request).await?;
+        found.extend(page.kvs.iter().map(|kv| (kv.create_revision, fingerprint(kv))));
+        match page.kvs.last() {
+            Some(last) if page.more => request.key = [&last.key, &[0][..]].concat().into(),
+            _ => break,
+        }
+    }
+    found.sort_by_key(|(create_revision, _)| *create_revision);
+    Ok(found.into_iter().map(|(_, fingerprint)| fingerprint).collect())
+}
+
+fn fingerprint(kv: &KeyValue) -> Fingerprint {
+    let mut hasher = DefaultHasher::new();
+    (&kv.value, kv.lease).hash(&mut hasher);
+    // Copy the key so that it does not keep the whole page alive.
+    Fingerprint { key: Bytes::copy_from_slice(&kv.key), hash: hasher.finish() }
+}
+
+fn print_status(text: &str) {
+    let _ = writeln!(io::stderr(), "muster: {text}");
+}

@@ -1,0 +1,81 @@
+//! `muster config`
+
+use clap::builder::NonEmptyStringValueParser;
+use clap::{Args, ValueEnum};
+use muster_client::Client;
+
+use crate::failure::Failure;
+use crate::output::{self, Format};
+
+/// Show or change the replicated configuration
+///
+/// The configuration applies to all nodes. The flags --voters and --replace-after only set a new cluster's initial
+/// values.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster config
+  muster config voters
+  muster config voters 3
+  muster config min-voters 5
+  muster config replace-after 10m
+  muster config history-keep 24h")]
+pub(crate) struct Config {
+    /// The value to show or change
+    #[arg(value_enum)]
+    name: Option<Name>,
+
+    /// The new value
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    value: Option<String>,
+}
+
+/// A value of the configuration.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+enum Name {
+    /// The number of voting members [default: 5]. Of five voters, two may fail
+    Voters,
+    /// Voters that are down keep their votes if fewer than this many would remain [default: 3]. With 5, every write
+    /// is on three disks
+    #[value(alias = "min_voters")]
+    MinVoters,
+    /// How long a node must be down before its ring data moves to other nodes, at least 1s [default: 5m]
+    #[value(alias = "replace_after")]
+    ReplaceAfter,
+    /// How long the history keeps a revision, at least 1s [default: 1h]
+    #[value(alias = "history_keep")]
+    HistoryKeep,
+    /// The size beyond which the history drops its oldest revisions earlier, at least 1MiB [default: 8GiB]
+    #[value(alias = "history_size")]
+    HistorySize,
+}
+
+/// The names of the settings, in the order of the variants of [`Name`].
+const NAMES: [&str; 5] = ["voters", "min-voters", "replace-after", "history-keep", "history-size"];
+
+impl Config {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let one = match (self.name, self.value) {
+            (Some(name), Some(value)) => {
+                client.set_config(&NAMES[name as usize].replace('-', "_"), value).await?;
+                None
+            }
+            (name, _) => name,
+        };
+        let config = client.config().await?;
+        if format == Format::Json {
+            return Ok(output::json(&config)?);
+        }
+        let min_voters = config.min_voters.map_or("-".to_owned(), |count| count.to_string());
+        let values =
+            [config.voters.to_string(), min_voters, config.replace_after, config.history_keep, config.history_size];
+        let mut rows = NAMES.into_iter().zip(&values).map(|(name, value)| [name.to_owned(), value.clone()]);
+        match (one, format) {
+            (Some(name), _) => output::line(&values[name as usize])?,
+            (None, Format::Plain) => rows.try_for_each(output::tab_separated)?,
+            (None, Format::Table | Format::Json) => {
+                output::table(["NAME", "VALUE"], &rows.map(|row| row.map(Into::into)).collect::<Vec<_>>(), true)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,31 @@
+//! `muster finalize-upgrade`
+
+use clap::Args;
+use muster_client::Client;
+use muster_client::api::ErrorCode;
+
+use crate::failure::{Failure, Status};
+use crate::output;
+
+/// Finalize an upgrade that --hold-version holds back
+///
+/// This enables the features of the new release. Afterwards the previous release refuses the data, so the only way back
+/// is a backup. The nodes may keep the flag, which then holds the next upgrade.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:
+  muster backup before.backup && muster finalize-upgrade")]
+pub(crate) struct FinalizeUpgrade {}
+
+impl FinalizeUpgrade {
+    pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
+        if let Err(error) = client.finalize_upgrade().await {
+            // `NotFound` means that the node still runs release 3.8, which lacks this endpoint.
+            return Err(match error.code() {
+                Some(ErrorCode::NotFound) => Failure::new(Status::ConditionNotMet, "upgrade all nodes first"),
+                _ => error.into(),
+            });
+        }
+        output::note_to_stderr("the upgrade is finalized");
+        Ok(())
+    }
+}

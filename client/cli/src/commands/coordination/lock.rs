@@ -1,0 +1,100 @@
+//! `muster lock`
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::ffi::OsStrExt;
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::FutureExt;
+use muster_client::Client;
+use muster_client::api::quantity::Span;
+use muster_client::api::{ErrorCode, Key};
+
+use crate::child::{GRACE, Running, Signals};
+use crate::failure::{Failure, Status};
+
+/// Run a command while holding a lock
+///
+/// Waits for the lock, runs the command, releases the lock, and exits with the command's status. If the lock is lost
+/// meanwhile, the command is stopped and the exit status is 1.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster lock backup -- ./backup.sh
+  muster lock migration --wait 0s -- ./migrate      exits with 4 if the lock is taken
+
+The command gets the fencing token in MUSTER_LOCK_TOKEN. Each holder has a higher one than all before
+it. A paused holder notices too late that it has lost the lock, so a resource should refuse old tokens.
+MUSTER_LOCK_KEY names the holder's key, whose create revision is the token.")]
+pub(crate) struct Lock {
+    /// The name of the lock
+    #[arg(value_parser = crate::key())]
+    name: Key,
+
+    /// How long the lock outlives this process if it is killed or cut off
+    #[arg(long, value_name = "DURATION", default_value = "10s")]
+    ttl: Span,
+
+    /// Exit with 4 if the lock is still taken after this time [default: no limit]
+    #[arg(long, value_name = "DURATION")]
+    wait: Option<Span>,
+
+    /// The command to run
+    #[arg(required = true, last = true)]
+    command: Vec<OsString>,
+}
+
+impl Lock {
+    pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
+        let wait = self.wait.map_or(Duration::MAX, |wait| wait.0);
+        let mut signals = Signals::catch()?;
+        let holder =
+            format!("process {} on {}", std::process::id(), rustix::system::uname().nodename().to_string_lossy());
+        let locked = client.lock(&self.name).value(holder).ttl(self.ttl.0).wait(wait).unless(signals.next()).await;
+        let locked = locked.map_err(|error| match error.code() {
+            Some(ErrorCode::Conflict) => {
+                Failure::new(Status::ConditionNotMet, format!("another client holds the lock {}", self.name))
+            }
+            _ => error.into(),
+        })?;
+        let lock = locked.map_err(|signal| Failure::of_signal(signal, ""))?;
+        let ran = self.supervise(&lock, &mut signals).await;
+        // After a signal, don't make the user wait long for an unreachable cluster.
+        let interrupted = signals.next().then(|_| tokio::time::sleep(GRACE));
+        let released = tokio::select! {
+            released = lock.release() => released.map_err(|error| error.to_string()),
+            () = interrupted => Err("a signal ended the attempt".to_owned()),
+        };
+        if let Err(error) = released {
+            log::warn!("the lock was not released, and is free after {}: {error}", self.ttl);
+        }
+        ran
+    }
+
+    /// Runs the command, passes signals on to it, and stops it if the lock is lost.
+    async fn supervise(&self, lock: &muster_client::http::Lock, signals: &mut Signals) -> Result<(), Failure> {
+        let started = Running::start(&self.command, |command| {
+            command.env("MUSTER_LOCK_TOKEN", lock.token().to_string());
+            command.env("MUSTER_LOCK_KEY", OsStr::from_bytes(lock.key().as_bytes()));
+        });
+        let mut running = started.map_err(|error| Failure::new(Status::NoProgram, error.to_string()))?;
+        let grace = GRACE.min(self.ttl.0 / 4);
+        let ended = tokio::select! {
+            ended = running.wait(signals) => Some(ended?),
+            () = lock.lost() => None,
+            // Stop the command shortly before the lease can expire, so that it has exited before the next holder
+            // starts.
+            () = lock.lease().ends_within(grace + grace / 4) => None,
+        };
+        if ended.is_none() || running.signal.is_some() {
+            running.stop(grace).await;
+        }
+        match ended {
+            Some(ended) if ended.success() => Ok(()),
+            Some(ended) => Err(Failure::of_program(ended, "")),
+            None => {
+                let message = format!("the lock {} was lost, so the command was stopped", self.name);
+                Err(Failure::new(Status::Failed, message))
+            }
+        }
+    }
+}

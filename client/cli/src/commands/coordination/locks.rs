@@ -1,0 +1,42 @@
+//! `muster locks`
+
+use clap::Args;
+use muster_client::Client;
+use muster_client::api::lease::HeldLock;
+
+use crate::failure::Failure;
+use crate::output::{self, Format};
+
+/// List held locks and elections, including those of etcd clients
+///
+/// The value of the holder's key may say who it is. `muster lease revoke LEASE` takes a lock from its holder.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:
+  muster locks")]
+pub(crate) struct Locks {}
+
+impl Locks {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let row = |HeldLock { name, key, token, lease, waiting }: &HeldLock| {
+            [
+                output::escaped(name.as_bytes()),
+                waiting.to_string(),
+                token.to_string(),
+                lease.to_string(),
+                output::escaped(key.as_bytes()),
+            ]
+        };
+        if client.members().await?.leader.is_none() {
+            output::note_to_stderr("The node knows no leader, so this list may be outdated.");
+        }
+        let mut after = None;
+        loop {
+            let page = client.locks(after.as_ref()).await?;
+            output::page(format, ["LOCK", "WAITING", "TOKEN", "LEASE", "KEY"], &page.locks, row, after.is_none())?;
+            after = page.next;
+            if after.is_none() {
+                return Ok(());
+            }
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! Commands for leases and locks.
+
+pub(crate) mod lease;
+pub(crate) mod lock;
+pub(crate) mod locks;

@@ -1,0 +1,42 @@
+//! `muster compact`
+
+use clap::Args;
+use muster_client::Client;
+use muster_client::api::kv::Compacted;
+
+use crate::failure::Failure;
+use crate::output::{self, Format};
+
+/// Drop the history before a revision
+///
+/// Current keys are not affected. The cluster also compacts automatically: see history-keep and history-size in `muster
+/// config`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster compact 4100
+  muster compact --all")]
+pub(crate) struct Compact {
+    /// The oldest revision to keep
+    #[arg(required_unless_present = "all", conflicts_with = "all")]
+    revision: Option<u64>,
+
+    /// Keep only the latest revision
+    #[arg(long)]
+    all: bool,
+}
+
+impl Compact {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let revision = match self.revision {
+            Some(revision) => revision,
+            None => client.txn().await?.revision,
+        };
+        let oldest_revision = client.compact(revision).await?;
+        match format {
+            Format::Json => output::json(&Compacted { oldest_revision })?,
+            Format::Plain => output::line(&oldest_revision.to_string())?,
+            Format::Table => output::line(&format!("the history begins at revision {oldest_revision}"))?,
+        }
+        Ok(())
+    }
+}

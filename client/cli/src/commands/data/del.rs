@@ -1,0 +1,120 @@
+//! `muster del`
+
+use clap::Args;
+use muster_client::Client;
+use muster_client::api::Key;
+use muster_client::api::kv::MAX_PAGE;
+use uuid::Uuid;
+
+use crate::failure::{Failure, Status};
+use crate::output::{self, Format};
+
+/// Delete a key, or all keys with a prefix
+///
+/// Exits with 3 if the key does not exist. A prefix is deleted atomically: readers see all of its keys or none.
+/// `muster revert` brings them back.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster del greeting
+  muster del config/mode --if-revision 41
+  muster del --prefix sessions/
+  muster del --prefix '' --all          every key in the cluster")]
+pub(crate) struct Del {
+    #[arg(required_unless_present_any = ["prefix", "all"], conflicts_with_all = ["prefix", "all"])]
+    #[arg(value_parser = crate::key())]
+    key: Option<Key>,
+
+    /// Delete only if the key was last modified at this revision; otherwise exit with 4
+    #[arg(long, value_name = "REVISION", conflicts_with = "prefix")]
+    if_revision: Option<u64>,
+
+    /// Delete all keys that start with this prefix
+    #[arg(long, value_name = "PREFIX", value_parser = crate::key())]
+    prefix: Option<Key>,
+
+    /// Confirm that an empty prefix is meant, which deletes every key
+    #[arg(long)]
+    all: bool,
+
+    /// Only list the keys that --prefix would delete
+    #[arg(long, conflicts_with = "key")]
+    dry_run: bool,
+}
+
+impl Del {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let Some(key) = self.key else {
+            return delete_prefix(client, self.prefix, self.all, self.dry_run, format).await;
+        };
+        // An idempotency key is cheaper than opening a session for a single write.
+        let mut delete = client.delete(key).idempotency_key(Uuid::new_v4());
+        if let Some(revision) = self.if_revision {
+            delete = delete.if_revision(revision);
+        }
+        let done = delete.await?;
+        let key = output::escaped(done.key.as_bytes());
+        match format {
+            Format::Json => output::json(&done)?,
+            Format::Plain if done.existed => output::line(&done.revision.to_string())?,
+            Format::Table if done.existed => output::line(&format!("deleted {key} at revision {}", done.revision))?,
+            Format::Table | Format::Plain => {}
+        }
+        if done.existed { Ok(()) } else { Err(Failure::new(Status::NotFound, format!("there is no key {key}"))) }
+    }
+}
+
+async fn delete_prefix(
+    client: &Client,
+    prefix: Option<Key>,
+    all: bool,
+    dry_run: bool,
+    format: Format,
+) -> Result<(), Failure> {
+    let usage = |message: &str| Err(Failure::new(Status::Usage, message));
+    let Some(prefix) = prefix else {
+        return usage(
+            "--all needs an empty prefix; nothing was deleted\nTo delete every key, write `muster del --prefix '' --all`.",
+        );
+    };
+    let delete = match (prefix.as_bytes().is_empty(), all) {
+        (true, false) => {
+            return usage("an empty prefix matches every key; nothing was deleted\nAdd --all to delete every key.");
+        }
+        // Reject `--all` with a non-empty prefix. Otherwise a script with `--prefix "$P" --all` would work until `P` is
+        // unset, and then delete everything.
+        (false, true) => {
+            return usage(
+                "--all deletes every key, but a prefix is given; nothing was deleted\nLeave out one of them.",
+            );
+        }
+        _ if dry_run => return print_keys_to_delete(client, prefix, format).await,
+        (true, true) => client.delete_prefix(prefix).everything(),
+        (false, false) => client.delete_prefix(prefix),
+    };
+    let done = delete.idempotency_key(Uuid::new_v4()).await?;
+    match format {
+        Format::Json => output::json(&done)?,
+        Format::Plain => output::line(&done.deleted.to_string())?,
+        Format::Table => {
+            let keys = usize::try_from(done.deleted).unwrap_or(usize::MAX);
+            output::line(&format!("deleted {} at revision {}", output::count(keys, "key", "keys"), done.revision))?;
+        }
+    }
+    Ok(())
+}
+
+async fn print_keys_to_delete(client: &Client, prefix: Key, format: Format) -> Result<(), Failure> {
+    let mut keys = client.list(prefix).keys_only().linearizable().page_size(MAX_PAGE);
+    let mut count = 0;
+    while let Some(entry) = keys.next().await? {
+        count += 1;
+        match format {
+            Format::Json => output::json(&serde_json::json!({ "key": entry.key }))?,
+            Format::Table | Format::Plain => output::line(&output::escaped(entry.key.as_bytes()))?,
+        }
+    }
+    if format == Format::Table {
+        output::line(&format!("would delete {}; nothing was changed", output::count(count, "key", "keys")))?;
+    }
+    Ok(())
+}

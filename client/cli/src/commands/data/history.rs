@@ -1,0 +1,158 @@
+//! `muster history`, and the flags that read the past.
+
+use std::collections::VecDeque;
+use std::num::NonZeroUsize;
+use std::time::Duration;
+
+use clap::Args;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use muster_client::api::Key;
+use muster_client::api::time::Time;
+use muster_client::api::watch::Event;
+use muster_client::{Client, Error};
+use muster_common::flags;
+use tokio::time::timeout;
+
+use crate::commands::backups::export::MAX_CONCURRENT;
+use crate::commands::data::watch;
+use crate::failure::{Failure, Status};
+use crate::output::{self, Cell, Format};
+
+/// How often the scan of a prefix checks whether it has reached the end of the history.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// List the changes of a key or a prefix, newest first
+///
+/// Exits with 3 if the history has none.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster history config/mode
+  muster history --prefix config/           find the time of a mistake
+  muster get config/mode --revision 41      an old value, unchanged")]
+pub(crate) struct History {
+    #[arg(value_parser = crate::key(), required_unless_present = "prefix", conflicts_with = "prefix")]
+    key: Option<Key>,
+
+    /// List the changes of all keys that start with this prefix
+    #[arg(long, value_name = "PREFIX", value_parser = crate::key())]
+    prefix: Option<Key>,
+
+    /// With --prefix: list only the newest N changes
+    #[arg(long, value_name = "N", default_value = "1000", conflicts_with = "key", value_parser = flags::count::<NonZeroUsize>)]
+    limit: NonZeroUsize,
+}
+
+impl History {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        match self.key {
+            Some(key) => print_key_history(client, &key, format).await,
+            None => print_prefix_history(client, &self.prefix.unwrap_or_default(), self.limit.get(), format).await,
+        }
+    }
+}
+
+async fn print_key_history(client: &Client, key: &Key, format: Format) -> Result<(), Failure> {
+    let mut next = None;
+    loop {
+        let page = client.history(key, next).await?;
+        if page.events.is_empty() && next.is_none() {
+            let key = output::escaped(key.as_bytes());
+            return Err(Failure::new(Status::NotFound, format!("the history has no change of the key {key}")));
+        }
+        if format == Format::Table {
+            let rows =
+                page.events.iter().map(row).map(|[revision, time, kind, _, value]| [revision, time, kind, value]);
+            output::table(["REVISION", "TIME", "CHANGE", "VALUE"], &rows.collect::<Vec<_>>(), next.is_none())?;
+        } else {
+            page.events.iter().try_for_each(|event| watch::print_event(event, format))?;
+        }
+        next = page.next;
+        if next.is_none() {
+            return Ok(());
+        }
+    }
+}
+
+async fn print_prefix_history(client: &Client, prefix: &Key, limit: usize, format: Format) -> Result<(), Failure> {
+    let (mut events, omitted) = newest_events(client, prefix, limit).await?;
+    if events.is_empty() {
+        return Err(Failure::new(Status::NotFound, "the history has no change of a key with this prefix"));
+    }
+    // Watch events carry no time, so look up each revision's time in the history of one of its keys.
+    let revisions = events.chunk_by_mut(|one, other| one.revision() == other.revision());
+    let dated = stream::iter(revisions).map(async |events| {
+        let page = client.history(&events[0].item.key, Some(events[0].revision())).await;
+        // Leave the time empty on an error, because the revision may have been compacted meanwhile.
+        let time = page.ok().and_then(|page| page.events.into_iter().next()?.time);
+        events.iter_mut().for_each(|event| event.time.clone_from(&time));
+    });
+    dated.buffer_unordered(MAX_CONCURRENT).collect::<()>().await;
+    if format == Format::Table {
+        output::table(
+            ["REVISION", "TIME", "CHANGE", "KEY", "VALUE"],
+            &events.iter().map(row).collect::<Vec<_>>(),
+            true,
+        )?;
+    } else {
+        events.iter().try_for_each(|event| watch::print_event(event, format))?;
+    }
+    if omitted > 0 {
+        output::note_to_stderr(&format!("{omitted} older changes are left out; raise --limit to see them"));
+    }
+    Ok(())
+}
+
+/// Replays the history of a prefix. Returns its last `limit` events, newest first, and the number of older ones.
+async fn newest_events(client: &Client, prefix: &Key, limit: usize) -> Result<(Vec<Event>, usize), Error> {
+    let latest = client.revision_at(None).await?;
+    let mut replay = client.watch(prefix).from(1);
+    let mut events = VecDeque::new();
+    let mut omitted = 0;
+    while replay.completed().is_none_or(|completed| completed < latest) {
+        // Progress messages yield no event, so time out regularly to check `completed` again.
+        match timeout(POLL_INTERVAL, replay.try_next()).await {
+            Ok(Ok(Some(event))) => events.push_front(event),
+            Ok(Ok(None)) => break,
+            Ok(Err(Error::Compacted { oldest })) => replay = client.watch(prefix).from(oldest),
+            Ok(Err(error)) => return Err(error),
+            Err(_) => {}
+        }
+        omitted += events.len().saturating_sub(limit);
+        events.truncate(limit);
+    }
+    Ok((events.into(), omitted))
+}
+
+fn row(event: &Event) -> [Cell; 5] {
+    [
+        event.revision().to_string().into(),
+        event.time.as_deref().unwrap_or("-").into(),
+        watch::event_kind_name(event).into(),
+        output::escaped(event.item.key.as_bytes()).into(),
+        output::value_preview(event.value().unwrap_or_default()).into(),
+    ]
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct AsOf {
+    /// Read the state at this revision
+    #[arg(long, value_name = "REVISION")]
+    revision: Option<u64>,
+
+    /// Read the state at this time: an age such as 10m, or a time such as 2026-12-29T09:30:00Z
+    #[arg(long, conflicts_with = "revision")]
+    time: Option<Time>,
+}
+
+impl AsOf {
+    /// Returns the revision to read, or `None` for the latest. With `--time`, also prints the revision to standard
+    /// error.
+    pub(crate) async fn revision(&self, client: &Client) -> Result<Option<u64>, Failure> {
+        if self.time.is_none() {
+            return Ok(self.revision);
+        }
+        let revision = client.revision_at(self.time).await?;
+        output::note_to_stderr(&format!("reading at revision {revision}"));
+        Ok(Some(revision))
+    }
+}

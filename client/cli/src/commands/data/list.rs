@@ -1,0 +1,128 @@
+//! `muster list`
+
+use std::num::NonZeroUsize;
+
+use clap::Args;
+use muster_client::Client;
+use muster_client::api::Key;
+use muster_client::api::kv::{Item, MAX_PAGE, Value};
+use muster_client::http::Entry;
+use muster_common::flags::count;
+
+use crate::commands::data::history::AsOf;
+use crate::failure::Failure;
+use crate::output::{self, Format};
+
+/// List keys and values, in byte order of the keys
+///
+/// The client fetches pages of up to 1,000 keys. Together they are one consistent snapshot.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster list
+  muster list config/ --keys
+  muster list -o json | jq -r .key
+
+Tables shorten long values. Tables and plain text escape control characters. JSON has one line for each
+key, with the exact value in base64, and with `text` if it is UTF-8.")]
+pub(crate) struct List {
+    /// List only keys that start with this prefix
+    #[arg(default_value = "", hide_default_value = true, value_parser = crate::key())]
+    prefix: Key,
+
+    /// The same as the argument, as in `del` and `watch`
+    #[arg(long = "prefix", value_name = "PREFIX", conflicts_with = "prefix", value_parser = crate::key())]
+    prefix_flag: Option<Key>,
+
+    #[command(flatten)]
+    as_of: AsOf,
+
+    /// Omit the values
+    #[arg(long)]
+    keys: bool,
+
+    /// Stop after N keys
+    #[arg(long, value_name = "N", value_parser = count::<NonZeroUsize>)]
+    limit: Option<NonZeroUsize>,
+
+    /// Confirm with a quorum that the listing is up to date
+    #[arg(long)]
+    linearizable: bool,
+}
+
+/// A key as JSON. `text` is present if the value is UTF-8.
+#[derive(serde::Serialize)]
+struct Shown<'a> {
+    #[serde(flatten)]
+    item: Item,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    text: Option<&'a str>,
+}
+
+impl List {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let mut left = self.limit.map_or(usize::MAX, NonZeroUsize::get);
+        let mut pages = client.list(self.prefix_flag.unwrap_or(self.prefix)).page_size(left.clamp(1, MAX_PAGE));
+        let revision = self.as_of.revision(client).await?;
+        if let Some(revision) = revision {
+            pages = pages.revision(revision);
+        }
+        if self.keys {
+            pages = pages.keys_only();
+        }
+        if self.linearizable {
+            pages = pages.linearizable();
+        }
+        let mut first = true;
+        while left > 0 {
+            let mut page = match pages.next_page().await {
+                Ok(Some(page)) => page,
+                Ok(None) => break,
+                Err(error) if first => return Err(error.into()),
+                Err(error) => return Err(Failure::from(error).with_context("the listing is incomplete")),
+            };
+            page.truncate(left);
+            left -= page.len();
+            print_page(&page, self.keys, format, first)?;
+            first = false;
+        }
+        Ok(())
+    }
+}
+
+fn print_page(page: &[Entry], keys: bool, format: Format, first: bool) -> std::io::Result<()> {
+    let key = |entry: &Entry| output::escaped(entry.key.as_bytes());
+    match format {
+        Format::Json => page.iter().try_for_each(|entry| {
+            let item = Item {
+                key: entry.key.clone(),
+                value: (!keys).then(|| Value(entry.value.clone())),
+                content_type: entry.content_type.clone(),
+                version: entry.version,
+                lease: entry.lease,
+                create_revision: entry.create_revision,
+                modify_revision: entry.modify_revision,
+            };
+            let text = if keys { None } else { str::from_utf8(&entry.value).ok() };
+            output::json(&Shown { item, text })
+        }),
+        Format::Plain if keys => page.iter().try_for_each(|entry| output::line(&key(entry))),
+        Format::Plain => page
+            .iter()
+            .try_for_each(|entry| output::line(&format!("{}\t{}", key(entry), output::escaped(&entry.value)))),
+        Format::Table if page.is_empty() => Ok(()),
+        Format::Table if keys => {
+            let row = |entry: &Entry| [key(entry).into(), entry.modify_revision.to_string().into()];
+            output::table(["KEY", "REVISION"], &page.iter().map(row).collect::<Vec<_>>(), first)
+        }
+        Format::Table => {
+            let row = |entry: &Entry| {
+                [
+                    key(entry).into(),
+                    entry.modify_revision.to_string().into(),
+                    output::value_preview(&entry.value).into(),
+                ]
+            };
+            output::table(["KEY", "REVISION", "VALUE"], &page.iter().map(row).collect::<Vec<_>>(), first)
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! `muster put`
+
+use std::io::{self, IsTerminal, Read, Write};
+
+use clap::Args;
+use muster_client::Client;
+use muster_client::api::Key;
+use muster_client::api::lease::LeaseId;
+use muster_client::api::quantity::Span;
+use uuid::Uuid;
+
+use crate::failure::{Failure, Status};
+use crate::output::{self, Format};
+
+/// Write a key
+///
+/// Returns once a quorum of the voters has the value on disk.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster put greeting 'hello world'
+  muster put backup.tar < backup.tar
+  tar c . | muster put backup.tar -
+  muster put marker ''                    an empty value
+  muster put config/mode green --if-revision 41
+  muster put owner me --if-absent
+  muster put sessions/41 alice --ttl 30m
+  muster put options -- --verbose         a value that begins with a hyphen")]
+pub(crate) struct Put {
+    /// 1 to 1,024 bytes. Slashes have no special meaning
+    #[arg(value_parser = crate::key())]
+    key: Key,
+
+    /// The value. If it is absent or `-`, the value is read from standard input
+    // Hyphens are not accepted in general: a misspelt condition would become the value of an unconditional write.
+    #[arg(allow_negative_numbers = true)]
+    value: Option<String>,
+
+    /// Write only if the key was last modified at this revision; otherwise exit with 4
+    #[arg(long, value_name = "REVISION", conflicts_with = "if_absent")]
+    if_revision: Option<u64>,
+
+    /// Write only if the key is absent; otherwise exit with 4
+    #[arg(long)]
+    if_absent: bool,
+
+    /// Delete the key this long after the write, such as 30s
+    #[arg(long, value_name = "DURATION", conflicts_with = "lease")]
+    ttl: Option<Span>,
+
+    /// Delete the key when this lease ends; see `muster lease`
+    #[arg(long, value_name = "ID")]
+    lease: Option<LeaseId>,
+
+    /// The value's media type, such as application/json. Readers receive it as the Content-Type
+    #[arg(long, value_name = "TYPE")]
+    content_type: Option<String>,
+}
+
+impl Put {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let value = value_or_stdin(self.value, "muster put")?;
+        // An idempotency key is cheaper than opening a session for a single write.
+        let mut put = client.put(self.key, value).idempotency_key(Uuid::new_v4());
+        if let Some(revision) = self.if_revision {
+            put = put.if_revision(revision);
+        }
+        if self.if_absent {
+            put = put.if_absent();
+        }
+        if let Some(Span(ttl)) = self.ttl {
+            put = put.ttl(ttl);
+        }
+        if let Some(lease) = self.lease {
+            put = put.lease(lease);
+        }
+        if let Some(content_type) = self.content_type {
+            put = put.content_type(content_type);
+        }
+        let done = put.await?;
+        match format {
+            Format::Json => output::json(&done)?,
+            Format::Plain => output::line(&done.revision.to_string())?,
+            Format::Table => {
+                let verb = if done.created { "created" } else { "updated" };
+                let key = output::escaped(done.key.as_bytes());
+                output::line(&format!("{verb} {key} at revision {}", done.revision))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the value from the command line, or reads it from standard input if `given` is `None` or `-`.
+pub(crate) fn value_or_stdin(given: Option<String>, command: &str) -> Result<Vec<u8>, Failure> {
+    match given {
+        Some(text) if text != "-" => Ok(text.into_bytes()),
+        _ => read_value_from_stdin(command),
+    }
+}
+
+/// Reads a value from standard input. Empty input is an error, because it usually means that a redirection, `docker
+/// exec -i` or a variable is missing, and would overwrite the key with an empty value.
+fn read_value_from_stdin(command: &str) -> Result<Vec<u8>, Failure> {
+    let mut input = io::stdin().lock();
+    if input.is_terminal() {
+        writeln!(io::stderr(), "muster: type the value, then press ctrl-D")?;
+    }
+    let mut value = Vec::new();
+    input.read_to_end(&mut value)?;
+    if value.is_empty() {
+        let hint = format!("To store an empty value, write `{command} KEY \"\"`.");
+        return Err(Failure::new(Status::Usage, format!("standard input is empty; nothing was written\n{hint}")));
+    }
+    Ok(value)
+}

@@ -1,0 +1,452 @@
+//! `muster revert`
+//!
+//! The command compares two listings: at the target revision, and at the revision of the preview. It does so twice, for
+//! the preview and for the writes, so it keeps only one page of each listing in memory.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, IsTerminal};
+use std::str::FromStr;
+use std::time::Instant;
+
+use clap::Args;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use muster_client::api::kv::{MAX_PAGE, RETENTION_PAUSE, Value};
+use muster_client::api::lease::{LeaseId, lock_of};
+use muster_client::api::time::{Time, TimeError};
+use muster_client::api::txn::{Condition, Put};
+use muster_client::api::{ErrorCode, Key};
+use muster_client::http::{Entry, List};
+use muster_client::{Client, Error};
+use muster_common::progress::Progress;
+use serde_json::json;
+
+use crate::batch::{Batch, KeyWrite, Skipped};
+use crate::commands::backups::export::MAX_CONCURRENT;
+use crate::failure::{Failure, Status};
+use crate::output::{self, Format};
+
+/// How many keys the preview lists before it asks for confirmation.
+const SHOWN_KEYS: usize = 20;
+
+/// Revert the keys with a prefix to an earlier state
+///
+/// Shows a preview, asks for confirmation, and writes the old state as new revisions. It skips a key that has changed
+/// since the preview, whose lease has ended, or that belongs to a lock. If it skips any keys, it lists them and exits
+/// with 4.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster revert config/ --to 10m
+  muster revert config/ --to 2026-12-29T09:30:00Z --dry-run
+  muster revert config/ --to 4711 --only-missing --yes")]
+pub(crate) struct Revert {
+    /// Revert the keys of /kv that start with this prefix, except for locks
+    #[arg(value_parser = crate::key())]
+    prefix: Key,
+
+    /// An age such as 10m, a time such as 2026-12-29T09:30:00Z, or a revision
+    #[arg(long, value_name = "WHEN")]
+    to: Target,
+
+    /// Only bring back keys that are missing now. Never change or delete a key
+    #[arg(long)]
+    only_missing: bool,
+
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    yes: bool,
+
+    /// Only list all changes
+    #[arg(long, conflicts_with = "yes")]
+    dry_run: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Target {
+    Revision(u64),
+    Time(Time),
+}
+
+impl FromStr for Target {
+    type Err = TimeError;
+
+    fn from_str(text: &str) -> Result<Self, TimeError> {
+        text.parse().map(Self::Revision).or_else(|_| text.parse().map(Self::Time))
+    }
+}
+
+impl Revert {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        // Resolve both revisions up front, so that the preview and the writes see the same differences.
+        let target = match self.to {
+            Target::Revision(revision) => revision,
+            Target::Time(time) => client.revision_at(Some(time)).await?,
+        };
+        let current = client.revision_at(None).await?;
+        let differences = Differences::new(client, &self.prefix, target, current, self.only_missing).await?;
+        if differences.old.next.is_none() && differences.current.next.is_none() {
+            output::note_to_stderr(
+                "/kv has no key with this prefix, now or at the target. For the ring, use a backup.",
+            );
+        }
+
+        // Keep the target revision from being compacted while the user reads the preview.
+        if !self.dry_run {
+            client.pause_retention(&self.prefix).await?;
+        }
+        let heading = format!("from revision {current} back to revision {target}:");
+        print_line(format, &heading, json!({ "from": current, "to": target }))?;
+        let preview = self.print_preview(client, differences.clone(), format).await?;
+        let (total, skip, leased) = (preview.total(), preview.count_of(Action::Skip), preview.leased);
+        if self.dry_run {
+            return Ok(());
+        }
+        // If every key is skipped and the preview has listed them all, nothing is left to do. If there are more skipped
+        // keys than the preview shows, continue: the write pass changes nothing, but lists them all.
+        if skip == total && skip <= SHOWN_KEYS {
+            return fail_if_skipped(skip);
+        }
+        if !self.yes && skip < total {
+            ask_for_confirmation()?;
+        }
+
+        // Each write is conditional on the key being unchanged since the preview.
+        let skipped = self.write_old_state(client, differences, total, format).await;
+        let skipped = skipped.map_err(|failure| {
+            failure.with_context(&format!("the revert is incomplete: repeat it with --to {target}"))
+        })?;
+        let reverted = total - skipped;
+        let mut done = format!("reverted {}; --to {current} undoes that", output::count(reverted, "key", "keys"));
+        if leased > 0 {
+            done += ", except for keys whose TTL or lease has ended";
+        }
+        print_line(format, &done, json!({ "reverted": reverted, "skipped": skipped }))?;
+        fail_if_skipped(skipped)
+    }
+
+    /// Prints the preview. Steps that destroy newer data come first, so that a long list of harmless steps cannot hide
+    /// them.
+    async fn print_preview(
+        &self,
+        client: &Client,
+        differences: Differences,
+        format: Format,
+    ) -> Result<Preview, Failure> {
+        let mut preview = Preview::default();
+        let mut first_steps = Vec::new();
+        for_each_step(client, differences.clone(), |step| {
+            if preview.count(&step) <= SHOWN_KEYS {
+                first_steps.push(step);
+            }
+            Ok(())
+        })
+        .await?;
+
+        if self.dry_run && preview.total() > SHOWN_KEYS {
+            // The steps might not all fit in memory, so list each action in a separate pass.
+            for action in Action::ALL.into_iter().filter(|action| preview.count_of(*action) > 0) {
+                let show = |step: Step| if step.action == action { step.print(format) } else { Ok(()) };
+                for_each_step(client, differences.clone(), show).await?;
+            }
+        } else {
+            first_steps.sort_by_key(|step| step.action as usize);
+            first_steps.iter().take(SHOWN_KEYS).try_for_each(|step| step.print(format))?;
+        }
+
+        let [delete, change, skip, create] = preview.counts;
+        let leased = preview.leased;
+        let mut line = format!("{create} to create, {change} to change, {delete} to delete");
+        if skip > 0 {
+            line += &format!(", {skip} to skip");
+        }
+        if preview.total() > SHOWN_KEYS && !self.dry_run {
+            line += "; --dry-run lists them all";
+        }
+        if delete + change > 0 && create > 0 {
+            line += "\nWith --only-missing, the revert only creates keys, and keeps all newer writes.";
+        }
+        if leased > 0 {
+            let keys = output::count(leased, "key has", "keys have");
+            line +=
+                &format!("\n{keys} a TTL or a lease now. A revert ends a TTL, and a second revert cannot undo that.");
+        }
+        let counts = json!({ "create": create, "change": change, "delete": delete, "skip": skip, "leased": leased });
+        print_line(format, &line, counts)?;
+        Ok(preview)
+    }
+
+    /// Writes the old state in batches, and returns the number of keys that were skipped.
+    async fn write_old_state(
+        &self,
+        client: &Client,
+        mut differences: Differences,
+        total: usize,
+        format: Format,
+    ) -> Result<usize, Failure> {
+        let mut progress = Progress::of_keys("reverting", Some(total as u64));
+        let mut next_pause = Instant::now();
+        let mut batch = Batch::default();
+        let mut skipped = 0;
+        loop {
+            if Instant::now() >= next_pause {
+                client.pause_retention(&self.prefix).await?;
+                next_pause = Instant::now() + RETENTION_PAUSE / 10;
+            }
+            let mut left_alone = Vec::new();
+            while !batch.is_full()
+                && let Some(difference) = differences.next().await?
+            {
+                if difference.is_lock() {
+                    left_alone.push((difference.key, Skipped::Lock))
+                } else {
+                    batch.push(difference.into_write())
+                }
+                progress.advance(1);
+            }
+            let is_last = !batch.is_full();
+            left_alone.extend(batch.send(client).await?);
+            for (key, why) in left_alone {
+                progress.erase();
+                let line = format!("left {} alone: {}", output::escaped(key.as_bytes()), why.reason());
+                print_line(format, &line, json!({ "key": key, "reason": why.reason() }))?;
+                skipped += 1;
+            }
+            if is_last {
+                return Ok(skipped);
+            }
+        }
+    }
+}
+
+/// The counts of affected keys that the preview shows.
+#[derive(Default)]
+struct Preview {
+    /// The number of keys for each [`Action`], indexed by its discriminant.
+    counts: [usize; 4],
+    /// The number of keys to revert that currently have a TTL or a lease.
+    leased: usize,
+}
+
+impl Preview {
+    /// Adds `step` to the counts, and returns the number of steps with the same action so far.
+    fn count(&mut self, step: &Step) -> usize {
+        self.leased += usize::from(step.is_leased_now && step.action != Action::Skip);
+        self.counts[step.action as usize] += 1;
+        self.count_of(step.action)
+    }
+
+    fn count_of(&self, action: Action) -> usize {
+        self.counts[action as usize]
+    }
+
+    fn total(&self) -> usize {
+        self.counts.iter().sum()
+    }
+}
+
+fn fail_if_skipped(skipped: usize) -> Result<(), Failure> {
+    match skipped {
+        0 => Ok(()),
+        _ => Err(Failure::new(
+            Status::ConditionNotMet,
+            output::count(skipped, "key was left alone", "keys were left alone"),
+        )),
+    }
+}
+
+/// Prints `line`, or `json` in JSON format. Unlike in other commands, a closed standard output is a failure, because it
+/// aborts the revert.
+fn print_line(format: Format, line: &str, json: serde_json::Value) -> Result<(), Failure> {
+    let said = if format == Format::Json { output::json(&json) } else { output::line(line) };
+    said.map_err(|error| Failure::new(Status::Failed, format!("cannot write to standard output: {}", error.kind())))
+}
+
+fn ask_for_confirmation() -> Result<(), Failure> {
+    output::note_to_stderr("Revert these keys? Type yes or no.");
+    let answer = io::stdin().lines().next().transpose()?.unwrap_or_default();
+    if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+        return Ok(());
+    }
+    let hint = if io::stdin().is_terminal() { "" } else { "; without a terminal, add --yes" };
+    Err(Failure::new(Status::Failed, format!("no key was changed{hint}")))
+}
+
+/// What a revert does to a key. The variants are in the order in which the preview lists them.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Action {
+    Delete,
+    Change,
+    Skip,
+    Create,
+}
+
+impl Action {
+    const ALL: [Self; 4] = [Self::Delete, Self::Change, Self::Skip, Self::Create];
+
+    fn verb(self) -> &'static str {
+        match self {
+            Self::Delete => "delete",
+            Self::Change => "change",
+            Self::Skip => "skip",
+            Self::Create => "create",
+        }
+    }
+}
+
+/// The planned action for one key.
+struct Step {
+    key: Key,
+    action: Action,
+    skipped: Option<Skipped>,
+    old_lease: Option<LeaseId>,
+    is_leased_now: bool,
+}
+
+impl Step {
+    fn skip(&mut self, why: Skipped) {
+        self.action = Action::Skip;
+        self.skipped.get_or_insert(why);
+    }
+
+    fn print(&self, format: Format) -> Result<(), Failure> {
+        let mut line = format!("  {} {}", self.action.verb(), output::escaped(self.key.as_bytes()));
+        let mut json = json!({ "key": self.key, "action": self.action.verb() });
+        if let Some(why) = self.skipped {
+            line += &format!(": {}", why.reason());
+            json["reason"] = why.reason().into();
+        }
+        print_line(format, &line, json)
+    }
+}
+
+/// Calls `visit` with the planned step for each differing key, in key order.
+async fn for_each_step(
+    client: &Client,
+    mut differences: Differences,
+    mut visit: impl FnMut(Step) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut progress = Progress::of_keys("comparing", None);
+    while let Some(steps) = next_steps(client, &mut differences).await? {
+        progress.advance(steps.len());
+        progress.erase();
+        steps.into_iter().try_for_each(&mut visit)?;
+    }
+    Ok(())
+}
+
+/// Plans the steps for the next page of differences. Returns `None` after the last page.
+async fn next_steps(client: &Client, differences: &mut Differences) -> Result<Option<Vec<Step>>, Error> {
+    let mut steps = Vec::new();
+    while steps.len() < MAX_PAGE
+        && let Some(difference) = differences.next().await?
+    {
+        let is_lock = difference.is_lock();
+        let Difference { key, old, current } = difference;
+        let action = match (&old, &current) {
+            (Some(_), None) => Action::Create,
+            (Some(_), Some(_)) => Action::Change,
+            (None, _) => Action::Delete,
+        };
+        let old_lease = old.and_then(|old| old.lease);
+        let is_leased_now = current.is_some_and(|current| current.lease.is_some());
+        let mut step = Step { key, action, skipped: None, old_lease, is_leased_now };
+        if is_lock {
+            step.skip(Skipped::Lock);
+        }
+        steps.push(step);
+    }
+    let unusable = unusable_leases(client, steps.iter().filter_map(|step| step.old_lease).collect()).await?;
+    for step in &mut steps {
+        if let Some(why) = step.old_lease.and_then(|lease| unusable.get(&lease)) {
+            step.skip(*why);
+        }
+    }
+    if steps.is_empty() { Ok(None) } else { Ok(Some(steps)) }
+}
+
+/// Returns those of `leases` to which the revert cannot attach a key, each with the reason.
+async fn unusable_leases(client: &Client, leases: BTreeSet<LeaseId>) -> Result<BTreeMap<LeaseId, Skipped>, Error> {
+    let if_unusable = async |lease| match client.lease_info(lease, None).await {
+        Ok(Some(_)) => Ok(None),
+        Ok(None) => Ok(Some((lease, Skipped::LeaseEnded))),
+        Err(Error::Refused { code: ErrorCode::Forbidden, .. }) => Ok(Some((lease, Skipped::LeaseForbidden))),
+        Err(error) => Err(error),
+    };
+    let answers: Vec<_> = stream::iter(leases).map(if_unusable).buffer_unordered(MAX_CONCURRENT).try_collect().await?;
+    Ok(answers.into_iter().flatten().collect())
+}
+
+/// A key that differs between the two revisions.
+struct Difference {
+    key: Key,
+    old: Option<Entry>,
+    current: Option<Entry>,
+}
+
+impl Difference {
+    /// Returns whether the key belongs to a lock. Reverting it could give the lock two holders.
+    fn is_lock(&self) -> bool {
+        self.old.iter().chain(&self.current).any(|entry| lock_of(self.key.as_bytes(), entry.lease).is_some())
+    }
+
+    fn into_write(self) -> KeyWrite {
+        let condition = match self.current {
+            Some(current) => Condition::revision(&self.key, current.modify_revision),
+            None => Condition::absent(&self.key),
+        };
+        let put = self.old.map(|Entry { key, value, content_type, lease, .. }| Put {
+            key,
+            value: Some(Value(value)),
+            content_type,
+            lease,
+            ..Put::default()
+        });
+        KeyWrite { key: self.key, condition: Some(condition), put }
+    }
+}
+
+/// Iterates over the keys that differ between the target revision and the current revision, in key order.
+#[derive(Clone)]
+struct Differences {
+    old: Listing,
+    current: Listing,
+    only_missing: bool,
+}
+
+impl Differences {
+    async fn new(client: &Client, prefix: &Key, target: u64, current: u64, only_missing: bool) -> Result<Self, Error> {
+        let list = async |revision| {
+            let mut rest = client.list(prefix).revision(revision).page_size(MAX_PAGE);
+            rest.next().await.map(|next| Listing { next, rest })
+        };
+        Ok(Self { old: list(target).await?, current: list(current).await?, only_missing })
+    }
+
+    async fn next(&mut self) -> Result<Option<Difference>, Error> {
+        let content = |entry: &Entry| (entry.value.clone(), entry.content_type.clone(), entry.lease);
+        while let Some(key) = self.old.next.iter().chain(&self.current.next).map(|entry| entry.key.clone()).min() {
+            let old = self.old.take(&key).await?;
+            let current = self.current.take(&key).await?;
+            if old.as_ref().map(content) != current.as_ref().map(content) && (current.is_none() || !self.only_missing) {
+                return Ok(Some(Difference { key, old, current }));
+            }
+        }
+        Ok(None)
+    }
+}
+
+#[derive(Clone)]
+struct Listing {
+    next: Option<Entry>,
+    rest: List,
+}
+
+impl Listing {
+    /// Consumes and returns the next entry if its key is `key`.
+    async fn take(&mut self, key: &Key) -> Result<Option<Entry>, Error> {
+        let taken = self.next.take_if(|next| next.key == *key);
+        if taken.is_some() {
+            self.next = self.rest.next().await?;
+        }
+        Ok(taken)
+    }
+}

@@ -1,0 +1,554 @@
+//! `muster ring`: the ring keyspace and its layout.
+
+use std::collections::BTreeSet;
+use std::io::{self, Write};
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use clap::{Args, Subcommand};
+use muster_client::api::quantity::Span;
+use muster_client::api::ring::{KeyOwners, Ring as Layout, RingNode};
+use muster_client::http::{Consistency, RingClient, RingEntry, RingWrite};
+use muster_client::{Client, api};
+use muster_doctor::views;
+use muster_doctor::words::describe_tombstones;
+use serde::Serialize;
+use uuid::Uuid;
+
+use crate::commands::data::put;
+use crate::failure::{Failure, Status};
+use crate::node::{self, Named};
+use crate::output::{self, Cell, Format, Tone};
+use crate::survey::survey;
+
+/// Read and write the ring keyspace, or show its layout
+///
+/// The ring is meant for large numbers of independent keys. Each key is stored on three nodes, without a leader.
+/// Without a subcommand, this shows how much each node owns. A slot is a partition of the keys, and SHARE is a node's
+/// share of all replicas.
+///
+/// KEYS includes deleted keys that still have a tombstone. REPAIRED counts the records that the node has repaired since
+/// it started. HINTS counts writes that other owners missed and the node has not yet delivered (hinted handoff).
+/// COMPARED says when the node last compared its data with all other owners (anti-entropy).
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster ring
+  muster ring put cart/7 apple
+  muster ring get cart/7
+  muster ring list cart/
+  muster ring owners cart/7
+
+A deleted key leaves a small tombstone until all nodes have received the delete. So while a node is down, the others keep \
+old tombstones. If it will never return: muster remove NODE, and then muster ring forget NODE")]
+pub(crate) struct Ring {
+    #[command(subcommand)]
+    action: Option<Action>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    Get(Get),
+    Put(Put),
+    #[command(visible_alias = "delete")]
+    Del(Del),
+    List(List),
+    /// Show which nodes own a key, and which of them lack its latest write
+    Owners {
+        key: String,
+    },
+    Forget(Forget),
+}
+
+/// Forget a node that is permanently gone
+///
+/// Nodes keep tombstones until every node has received them. This command stops them from waiting for a node that will
+/// not return. Remove the node from the cluster first. Without this command, the cluster forgets the node after 30
+/// days.
+///
+/// If the node does return, it quarantines its ring data, because those keys may have been deleted in the meantime.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster remove n3
+  muster ring forget n3
+
+If two nodes have lost their disks, the slots that both owned cannot move. To continue from the last copy:
+  muster ring forget --force n3; muster ring forget --force n4
+  muster remove n3; muster remove n4
+These commands need a leader. If the lost nodes were a majority of the voters, see
+docs/operations/recovery.md.
+
+The cluster refuses (exit status 1) while the node is alive. Without --force, it also refuses while the node owns slots.")]
+struct Forget {
+    #[arg(help = node::HELP)]
+    node: String,
+
+    /// Forget the node although it still owns slots. Writes that only forgotten nodes had are lost
+    #[arg(long)]
+    force: bool,
+}
+
+/// Read a key of the ring
+///
+/// Prints only the value, unchanged. Exits with 3 if the key is absent. If clients have written the key at the same
+/// time, this prints the latest value and says on standard error that there are others.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster ring get cart/7
+  muster ring get cart/7 --siblings
+  muster ring get cart/7 -o json | jq -r .context")]
+struct Get {
+    key: String,
+
+    /// Show all concurrent writes, the latest first
+    #[arg(long)]
+    siblings: bool,
+
+    /// How many owners of the key must respond: one, quorum (a majority), all, or a number. With less than a majority,
+    /// recent writes may be missing
+    #[arg(long, value_name = "OWNERS", default_value = "quorum", value_parser = consistency)]
+    consistency: Consistency,
+}
+
+/// Write a key of the ring
+///
+/// Returns once a majority of the key's owners has the value on disk. The other owners receive it a little later.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster ring put cart/7 apple
+  muster ring put photo.jpg < photo.jpg
+  muster ring put session/41 alice --ttl 30m
+
+To change a value without losing what others write meanwhile:
+  context=$(muster ring get cart/7 -o json | jq -r .context)
+  muster ring put cart/7 'apple, pear' --context $context")]
+struct Put {
+    /// 1 to 1,024 bytes of UTF-8. Slashes have no special meaning
+    key: String,
+
+    /// The value. If it is absent or `-`, the value is read from standard input
+    #[arg(allow_negative_numbers = true)]
+    value: Option<String>,
+
+    /// The value's media type, such as application/json. Readers receive it as the Content-Type
+    #[arg(long, value_name = "TYPE")]
+    content_type: Option<String>,
+
+    /// Let the value expire this long after the write, such as 30m
+    #[arg(long, value_name = "DURATION")]
+    ttl: Option<Span>,
+
+    #[command(flatten)]
+    options: WriteOptions,
+}
+
+/// Delete a key of the ring
+///
+/// Returns once a majority of the key's owners has the delete on disk. Succeeds also if the key is absent.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster ring del cart/7")]
+struct Del {
+    key: String,
+
+    #[command(flatten)]
+    options: WriteOptions,
+}
+
+/// List the keys of the ring, in byte order
+///
+/// To read their values, use `muster ring get`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster ring list
+  muster ring list cart/
+
+Exits with 5 if the owners of some keys do not answer. Those keys may be missing in the list.")]
+struct List {
+    /// List only keys that start with this prefix
+    #[arg(default_value = "", hide_default_value = true)]
+    prefix: String,
+}
+
+#[derive(Debug, Args)]
+struct WriteOptions {
+    /// Replace only the values that were read with this context; `none` replaces nothing. Without it, all are replaced
+    #[arg(long)]
+    context: Option<String>,
+
+    /// How many owners of the key must have the write on disk: one, quorum (a majority), all, or a number
+    #[arg(long, value_name = "OWNERS", default_value = "quorum", value_parser = consistency)]
+    consistency: Consistency,
+}
+
+fn consistency(text: &str) -> Result<Consistency, String> {
+    match text {
+        "one" => Ok(Consistency::One),
+        "quorum" => Ok(Consistency::Quorum),
+        "all" => Ok(Consistency::All),
+        _ => text.parse().map(Consistency::Count).map_err(|_| "write one, quorum, all or a number".to_owned()),
+    }
+}
+
+impl Ring {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let ring = client.ring();
+        match self.action {
+            None => print_layout(client, format).await,
+            Some(Action::Owners { key }) => print_owners(&ring, key, format).await,
+            Some(Action::Forget(forget)) => forget.run(&ring, format).await,
+            Some(Action::Get(get)) => get.run(&ring, format).await,
+            Some(Action::List(List { prefix })) => list_keys(&ring, &prefix, format).await,
+            Some(Action::Put(Put { key, value, content_type, ttl, options })) => {
+                let mut write = ring.put(&key, put::value_or_stdin(value, "muster ring put")?);
+                if let Some(content_type) = content_type {
+                    write = write.content_type(content_type);
+                }
+                if let Some(Span(ttl)) = ttl {
+                    write = write.ttl(ttl);
+                }
+                options.send_and_print(write, "stored", &key, format).await
+            }
+            Some(Action::Del(Del { key, options })) => {
+                options.send_and_print(ring.delete(&key), "deleted", &key, format).await
+            }
+        }
+    }
+}
+
+async fn print_layout(client: &Client, format: Format) -> Result<(), Failure> {
+    let known = client.ring().layout_with_repair().await?;
+    let mut layout = views::latest_ring(&survey(client, []).await).unwrap_or_else(|| known.clone());
+    for node in &mut layout.nodes {
+        node.repair = known.nodes.iter().find(|asked| asked.id == node.id).and_then(|asked| asked.repair);
+    }
+    match format {
+        Format::Json => output::json(&layout)?,
+        Format::Plain => {
+            for node in layout.nodes {
+                let id = node.id.to_string();
+                let slots = node.slots.to_string();
+                let target = node.target.to_string();
+                output::tab_separated([
+                    node.name,
+                    id,
+                    liveness_label(node.alive).to_owned(),
+                    slots,
+                    target,
+                    node.zone,
+                ])?;
+            }
+        }
+        Format::Table if layout.version == 0 => output::line(NO_RING)?,
+        Format::Table => {
+            output::line(&ring_summary(&layout))?;
+            let all: usize = layout.nodes.iter().map(|node| node.slots).sum();
+            let rows: Vec<_> = layout.nodes.iter().map(|node| node_row(node, all)).collect();
+            let heading = [
+                "NAME",
+                "ID",
+                "ZONE",
+                "STATE",
+                "SLOTS",
+                "SHARE",
+                "STILL TO MOVE",
+                "KEYS",
+                "REPAIRED",
+                "HINTS",
+                "COMPARED",
+            ];
+            output::table(heading, &rows, true)?;
+            if let Some(zones) = small_zones_warning(&layout) {
+                output::line(&zones)?;
+            }
+            if let Some(kept) = &layout.kept_deletes {
+                output::line(&output::escaped(describe_tombstones(kept).as_bytes()))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn node_row(node: &RingNode, all: usize) -> [Cell; 11] {
+    let name = output::escaped(node.name.as_bytes());
+    let share = format!("{:.1} %", 100.0 * node.slots as f64 / all.max(1) as f64);
+    let moves = match node.target.checked_sub(node.slots) {
+        Some(0) => "-".to_owned(),
+        Some(more) => format!("receives {more}"),
+        None => format!("gives away {}", node.slots - node.target),
+    };
+    let tone = if node.alive { Tone::Good } else { Tone::Bad };
+    let state = Cell::new(liveness_label(node.alive), tone);
+    let id = node::short(node.id);
+    let slots = node.slots.to_string();
+    let zone = if node.zone.is_empty() { "-".to_owned() } else { output::escaped(node.zone.as_bytes()) };
+    let [keys, repaired, hints, compared] = repair_columns(node).map(Cell::from);
+    [
+        name.into(),
+        id.into(),
+        zone.into(),
+        state,
+        slots.into(),
+        share.into(),
+        moves.into(),
+        keys,
+        repaired,
+        hints,
+        compared,
+    ]
+}
+
+fn repair_columns(node: &RingNode) -> [String; 4] {
+    let Some(repair) = node.repair else { return ["-"; 4].map(str::to_owned) };
+    let compared = repair.compared_ms.map(|age| format!("{} ago", output::ago(Duration::from_millis(age))));
+    let compared = compared.unwrap_or_else(|| "not yet".to_owned());
+    let keys = repair.keys.map_or_else(|| "counting".to_owned(), |keys| keys.to_string());
+    [keys, repair.repaired.to_string(), repair.hints.to_string(), compared]
+}
+
+fn liveness_label(is_alive: bool) -> &'static str {
+    if is_alive { "alive" } else { "away" }
+}
+
+/// Summarizes the ring in one line. Call this only if the ring has been created.
+pub(crate) fn ring_summary(ring: &Layout) -> String {
+    let copies =
+        output::count(ring.copies.min(ring.nodes.iter().filter(|node| node.target > 0).count()), "copy", "copies");
+    let moves = match ring.moving + ring.waiting {
+        0 => String::new(),
+        slots => format!("; {} still to move", output::count(slots, "slot is", "slots are")),
+    };
+    let failures = match (ring.unavailable, ring.failures_tolerated) {
+        (0, failures) => format!("{} tolerated now", output::count(failures, "failure", "failures")),
+        (slots, _) => format!("{} too few live owners", output::count(slots, "slot has", "slots have")),
+    };
+    format!("the ring has {} slots with {copies} each{moves}; {failures}", ring.slots)
+}
+
+/// Returns a warning about zones with so few nodes that each owns at least a tenth more slots than average, or `None`
+/// if there are no such zones.
+pub(crate) fn small_zones_warning(ring: &Layout) -> Option<String> {
+    let owners: Vec<&RingNode> = ring.nodes.iter().filter(|node| node.target > 0).collect();
+    let average = owners.iter().map(|node| node.target).sum::<usize>() / owners.len().max(1);
+    // Tolerate at least two extra slots, which rounding alone can cause.
+    let is_small = |node: &&&RingNode| node.target > average + (average / 10).max(2);
+    // A node without a zone counts as a zone of its own.
+    let zone = |node: &&RingNode| if node.zone.is_empty() { node.name.clone() } else { node.zone.clone() };
+    let small: BTreeSet<String> = owners.iter().filter(is_small).map(zone).collect();
+    let names = output::escaped(Vec::from_iter(small).join(", ").as_bytes());
+    (!names.is_empty()).then(|| {
+        format!("zones with few nodes: {names}. These nodes own more, because each key is in as many zones as possible")
+    })
+}
+
+impl Named for RingNode {
+    fn id(&self) -> Uuid {
+        self.id
+    }
+
+    fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Prefers the dead node for `ring forget`, since its replacement may have the same name.
+    fn is_preferred_match(&self) -> bool {
+        !self.alive
+    }
+}
+
+impl Forget {
+    async fn run(self, ring: &RingClient, format: Format) -> Result<(), Failure> {
+        let nodes = ring.layout().await?.nodes;
+        if nodes.is_empty() {
+            return Err(Failure::new(Status::NotFound, NO_RING));
+        }
+        let RingNode { id, name, slots, .. } = node::resolve(&self.node, &nodes)?;
+        ring.forget(*id, api::ring::Forget { force: self.force }).await?;
+        match format {
+            Format::Json => output::json(&serde_json::json!({ "id": id, "name": name }))?,
+            Format::Plain => output::line(&id.to_string())?,
+            Format::Table => {
+                let name = output::escaped(name.as_bytes());
+                let id = node::short(*id);
+                output::line(&format!("{name} ({id}) is forgotten: the ring goes on without its data"))?;
+                if self.force && *slots > 0 {
+                    let slots = output::count(*slots, "slot", "slots");
+                    output::line(&format!("it owned {slots}; writes to them are lost unless another owner has them"))?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+const NO_RING: &str = "there is no ring yet; the first use of a key creates it";
+
+async fn print_owners(ring: &RingClient, key: String, format: Format) -> Result<(), Failure> {
+    // Fail early if the ring does not exist yet. Otherwise the client would wait for it until the timeout.
+    if ring.layout().await?.version == 0 {
+        return Err(Failure::new(Status::NotFound, NO_RING));
+    }
+    let found = ring.owners(key).await?;
+    match format {
+        Format::Json => output::json(&found)?,
+        Format::Plain => {
+            let names = |names: Vec<String>| if names.is_empty() { "-".to_owned() } else { names.join(",") };
+            let KeyOwners { slot, owners, next, behind, silent, .. } = found;
+            output::tab_separated([slot.to_string(), names(owners), names(next), names(behind), names(silent)])?;
+        }
+        Format::Table => {
+            let names = |names: &[String]| output::escaped(names.join(", ").as_bytes());
+            let more = [
+                ("moving to", &found.next),
+                ("the latest write is still missing on", &found.behind),
+                ("no answer from", &found.silent),
+            ];
+            let more = more.iter().filter(|(_, nodes)| !nodes.is_empty());
+            let more: String = more.map(|(what, nodes)| format!("; {what} {}", names(nodes))).collect();
+            output::line(&format!("{}{more}", names(&found.owners)))?;
+        }
+    }
+    Ok(())
+}
+
+async fn list_keys(ring: &RingClient, prefix: &str, format: Format) -> Result<(), Failure> {
+    let mut after = None::<String>;
+    let mut is_complete = true;
+    loop {
+        let page = ring.keys(prefix, after.as_deref()).await?;
+        is_complete &= page.complete;
+        for key in page.keys {
+            match format {
+                Format::Json => output::json(&serde_json::json!({ "key": key }))?,
+                Format::Plain | Format::Table => output::line(&output::escaped(key.as_bytes()))?,
+            }
+        }
+        after = page.next;
+        if after.is_none() {
+            break;
+        }
+    }
+    if !is_complete {
+        return Err(Failure::new(Status::NoNode, "some owners do not answer, so keys may be missing in this list"));
+    }
+    Ok(())
+}
+
+/// A value as JSON. `value` is in base64; `text` is present if the value is UTF-8.
+#[derive(Serialize)]
+struct Shown<'a> {
+    key: &'a str,
+    /// The value in base64, or `null` if the key was deleted.
+    value: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    text: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    content_type: Option<&'a str>,
+    siblings: usize,
+    context: &'a str,
+}
+
+impl<'a> From<&'a RingEntry> for Shown<'a> {
+    fn from(entry: &'a RingEntry) -> Self {
+        Self {
+            key: &entry.key,
+            value: entry.value.as_ref().map(|value| STANDARD.encode(value)),
+            text: entry.value.as_ref().and_then(|value| std::str::from_utf8(value).ok()),
+            content_type: entry.content_type.as_deref(),
+            siblings: entry.siblings,
+            context: &entry.context,
+        }
+    }
+}
+
+impl Get {
+    async fn run(self, ring: &RingClient, format: Format) -> Result<(), Failure> {
+        let get = ring.get(&self.key).consistency(self.consistency);
+        let entries = if self.siblings { get.siblings().await? } else { vec![get.await?] };
+        let present = entries.iter().find_map(|entry| entry.value.as_ref());
+        match present {
+            // JSON output includes an absent key too, because its context is needed for the next write.
+            _ if format == Format::Json => print_siblings(&entries, format)?,
+            Some(_) if self.siblings => print_siblings(&entries, format)?,
+            Some(value) => output::bytes(value)?,
+            None => {}
+        }
+        if !self.siblings
+            && let [entry] = &entries[..]
+        {
+            warn_about_siblings(&entry.key, entry.siblings);
+        }
+        if present.is_none() {
+            let key = output::escaped(self.key.as_bytes());
+            return Err(Failure::new(Status::NotFound, format!("there is no key {key}")));
+        }
+        Ok(())
+    }
+}
+
+/// Shows a key's concurrent writes.
+fn print_siblings(entries: &[RingEntry], format: Format) -> io::Result<()> {
+    let write = |entry: &RingEntry| if entry.value.is_some() { "put" } else { "delete" };
+    let content_type = |entry: &RingEntry| output::escaped(entry.content_type.as_deref().unwrap_or("-").as_bytes());
+    let value = |entry: &RingEntry| entry.value.clone().unwrap_or_default();
+    match format {
+        Format::Json => entries.iter().try_for_each(|entry| output::json(&Shown::from(entry))),
+        Format::Plain => entries.iter().try_for_each(|entry| {
+            output::tab_separated([write(entry).to_owned(), content_type(entry), output::escaped(&value(entry))])
+        }),
+        Format::Table => {
+            let row = |entry: &RingEntry| {
+                [write(entry).into(), content_type(entry).into(), output::value_preview(&value(entry)).into()]
+            };
+            output::table(["WRITE", "CONTENT TYPE", "VALUE"], &entries.iter().map(row).collect::<Vec<_>>(), true)?;
+            match entries {
+                [first, _, ..] => {
+                    let key = key_as_shell_argument(&first.key);
+                    let context = &first.context;
+                    output::line(&format!("To replace all of them: muster ring put {key} VALUE --context {context}"))
+                }
+                _ => Ok(()),
+            }
+        }
+    }
+}
+
+impl WriteOptions {
+    async fn send_and_print(self, write: RingWrite, verb: &str, key: &str, format: Format) -> Result<(), Failure> {
+        let mut write = write.consistency(self.consistency);
+        if let Some(context) = self.context {
+            write = write.context(context);
+        }
+        let done = write.await?;
+        warn_about_siblings(key, done.siblings);
+        let copies = done.copies;
+        let owners = done.owners;
+        match format {
+            Format::Json => output::json(&serde_json::json!({
+                "key": key, "siblings": done.siblings, "context": done.context, "copies": copies, "owners": owners,
+            }))?,
+            Format::Plain => output::line(&done.context)?,
+            Format::Table => {
+                let key = output::escaped(key.as_bytes());
+                output::line(&format!("{verb} {key} on {copies} of {owners} owners"))?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Prints a note to standard error if a key has concurrent values, since standard output shows at most one of them.
+fn warn_about_siblings(key: &str, siblings: usize) {
+    if siblings > 1 {
+        let name = output::escaped(key.as_bytes());
+        let key = key_as_shell_argument(key);
+        let message = format!("{name} has {siblings} concurrent writes; to see all: muster ring get {key} --siblings");
+        // If standard error is closed, there is no other place for the message.
+        let _ = writeln!(io::stderr(), "muster: {message}");
+    }
+}
+
+/// Quotes a key for use in a suggested command line.
+fn key_as_shell_argument(key: &str) -> String {
+    output::escape_control_chars(&output::shell_quote(key))
+}

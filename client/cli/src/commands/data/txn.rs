@@ -1,0 +1,80 @@
+//! `muster txn`
+
+use std::io::{self, IsTerminal, Write};
+
+use clap::Args;
+use muster_client::Client;
+use muster_client::api::kv::Item;
+use muster_client::api::txn::OperationResult;
+use uuid::Uuid;
+
+use crate::failure::{Failure, Status};
+use crate::output::{self, Format};
+
+/// Run a transaction, read as JSON from standard input
+///
+/// If all conditions hold, the operations in "then" run; otherwise those in "else" run, and the exit status is 4. All
+/// writes share one revision.
+#[derive(Debug, Args)]
+#[command(after_help = r#"Example:
+  muster txn <<'END'
+  {"if":   [{"key": "stock", "text": "7"}, {"key": "orders/17", "exists": false}],
+   "then": [{"put": {"key": "stock", "text": "6"}}, {"put": {"key": "orders/17", "text": "alice"}}],
+   "else": [{"get": {"key": "stock"}}]}
+  END
+
+A condition has "key" or "prefix", and one of "exists", "revision", "create_revision", "version",
+"lease", "text" and "value" (base64). "is" may be equal, not_equal, less or greater.
+The operations are "put", "delete", "delete_prefix", "get" and "list"."#)]
+pub(crate) struct Txn {}
+
+impl Txn {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        if io::stdin().is_terminal() {
+            writeln!(io::stderr(), "muster: type the transaction, then press ctrl-D")?;
+        }
+        let invalid = |error| Failure::new(Status::Usage, format!("standard input is not a transaction: {error}"));
+        let txn = serde_json::from_reader(io::stdin().lock()).map_err(invalid)?;
+        // An idempotency key is cheaper than opening a session for a single write.
+        let done = client.txn().with(txn).idempotency_key(Uuid::new_v4()).await?;
+        if format == Format::Json {
+            output::json(&done)?;
+        } else {
+            let branch = if done.succeeded { "the conditions held" } else { "a condition did not hold" };
+            let revision = done.revision;
+            output::line(&if format == Format::Plain {
+                revision.to_string()
+            } else {
+                format!("{branch}; revision {revision}")
+            })?;
+            done.results
+                .iter()
+                .flat_map(|result| format_operation_result(result, format))
+                .try_for_each(|line| output::line(&line))?;
+        }
+        if done.succeeded { Ok(()) } else { Err(Failure::new(Status::ConditionNotMet, "")) }
+    }
+}
+
+/// Formats the result of one operation. The plain format includes only keys that were read.
+fn format_operation_result(result: &OperationResult, format: Format) -> Vec<String> {
+    let found = |item: &Item| {
+        let key = output::escaped(item.key.as_bytes());
+        let value = item.value.clone().unwrap_or_default().0;
+        match format {
+            Format::Plain => format!("{key}\t{}", output::escaped(&value)),
+            Format::Table | Format::Json => format!("{key} = {}", output::value_preview(&value)),
+        }
+    };
+    let said = match result {
+        OperationResult::Get(Some(item)) => return vec![found(item)],
+        OperationResult::List(page) if !page.items.is_empty() => return page.items.iter().map(found).collect(),
+        OperationResult::Get(None) | OperationResult::List(_) => "found no key".to_owned(),
+        OperationResult::Put { created } => if *created { "created 1 key" } else { "updated 1 key" }.to_owned(),
+        OperationResult::Delete { existed } => format!("deleted {}", output::count((*existed).into(), "key", "keys")),
+        OperationResult::DeletePrefix { deleted } => {
+            format!("deleted {}", output::count(*deleted as usize, "key", "keys"))
+        }
+    };
+    if format == Format::Plain { Vec::new() } else { vec![said] }
+}

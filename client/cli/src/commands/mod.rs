@@ -1,0 +1,9 @@
+//! The commands, with one module for each. The directories follow the groups in `muster -h`.
+
+pub(crate) mod backups;
+pub(crate) mod cluster;
+pub(crate) mod coordination;
+pub(crate) mod data;
+pub(crate) mod monitoring;
+pub(crate) mod security;
+pub(crate) mod tools;

@@ -1,0 +1,121 @@
+//! `muster doctor`: asks every node and registry, reports what is wrong, and says what to do.
+//!
+//! This file collects the responses; [`muster_doctor`] checks them without a network.
+
+use clap::Args;
+use futures_util::future::join_all;
+use muster_client::api::health::{Finding, Level};
+use muster_client::http::{Credentials, Registry};
+use muster_doctor::views::RegistryView;
+use muster_doctor::{Evidence, diagnose};
+
+use crate::commands::monitoring::registry;
+use crate::connect::Connect;
+use crate::failure::{Failure, Status as Exit};
+use crate::output::{self, Format, Tone};
+use crate::survey::{self, survey};
+
+/// Diagnose problems in the cluster and suggest fixes
+///
+/// Asks every node and registry that it can find. It reports a missing leader, nodes that cannot reach each other, slow
+/// or full disks, different versions, different clusters under one name, gaps in security, certificates that expire,
+/// and how many failures the cluster tolerates.
+///
+/// Exits with 0 if all is well, with 1 if something needs attention, and with 5 if no node responds.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster doctor
+  muster doctor --registry-address http://10.0.0.1:8080
+  muster doctor -o json | jq -r '.findings[] | select(.level == \"critical\") | .what'
+
+It changes nothing. The most important finding comes first.")]
+pub(crate) struct Doctor {}
+
+impl Doctor {
+    pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
+        let client = &connect.client()?;
+        let cluster = connect.cluster();
+        let registries = connect.given_registries()?;
+        let anonymous = Credentials { ca: connect.certificates()?.ca, ..Credentials::default() };
+        let registries = join_all(registries.iter().map(|registry| ask_registry(registry, cluster, &anonymous))).await;
+        let mut registered = Vec::new();
+        if client.discovers() {
+            for listing in registries.iter().filter_map(|view| view.answer.as_ref().ok()) {
+                registered.extend(listing.nodes.iter().map(|node| node.http.clone()));
+            }
+        }
+        if !registered.is_empty() {
+            // List the members only to trigger discovery, which looks for a node behind a published Docker port.
+            let _: Result<_, _> = tokio::time::timeout(survey::NODE_TIMEOUT, client.members()).await;
+        }
+        let nodes = survey(client, registered).await;
+        let silent_peers = survey::silent_peers(client, &nodes).await.unwrap_or_default();
+        let evidence = Evidence { cluster: cluster.to_owned(), nodes, registries, silent_peers };
+        let findings = diagnose(&evidence);
+        print_findings(&evidence, &findings, format)?;
+        if findings.iter().all(|finding| finding.level == Level::Note) {
+            return Ok(());
+        }
+        // The findings are on standard output already, so the failure has no message.
+        let exit = if evidence.nodes.iter().any(|node| node.status.is_ok()) { Exit::Failed } else { Exit::NoNode };
+        Err(Failure::new(exit, ""))
+    }
+}
+
+async fn ask_registry(registry: &Registry, cluster: &str, anonymous: &Credentials) -> RegistryView {
+    let answer =
+        registry::fetch_registry_view(registry, cluster).await.map_err(|error| survey::error_without_address(&error));
+    // Check whether the registry serves anonymous clients. Without a trusted CA, try only plaintext.
+    let url = if anonymous.ca.is_some() { registry.endpoint() } else { survey::host_and_port(registry.endpoint()) };
+    let is_open = match Registry::with_credentials(url, anonymous) {
+        Ok(unnamed) => answer.is_ok() && unnamed.clusters().await.is_ok(),
+        Err(_) => false,
+    };
+    RegistryView { address: registry.endpoint().to_owned(), answer, is_open }
+}
+
+fn print_findings(evidence: &Evidence, findings: &[Finding], format: Format) -> Result<(), Failure> {
+    let healthy = findings.iter().all(|finding| finding.level == Level::Note);
+    match format {
+        Format::Json => {
+            let asked: Vec<_> = evidence.nodes.iter().map(|node| (&node.address, node.status.is_ok())).collect();
+            output::json(&serde_json::json!({ "healthy": healthy, "findings": findings, "asked": asked }))?;
+        }
+        Format::Plain => {
+            for finding in findings {
+                output::tab_separated([finding.level.name().to_owned(), finding.what.clone(), finding.advice.clone()])?;
+            }
+        }
+        Format::Table => {
+            let colour = output::supports_colour(&std::io::stdout());
+            for finding in findings {
+                let tone = match finding.level {
+                    Level::Critical => Tone::Bad,
+                    Level::Warning => Tone::Warning,
+                    Level::Note => Tone::Strong,
+                };
+                let level = output::paint(&format!("{:<8}", finding.level.name()), tone, colour);
+                output::line(&format!("{level}  {}", output::escape_control_chars(&finding.what)))?;
+                if !finding.advice.is_empty() {
+                    output::line(&format!("          {}", finding.advice))?;
+                }
+            }
+            if healthy {
+                output::line(&output::paint("All is well.", Tone::Good, colour))?;
+            }
+            output::line(&describe_sources(evidence))?;
+        }
+    }
+    Ok(())
+}
+
+/// Describes how many nodes and registries the findings are based on.
+fn describe_sources(evidence: &Evidence) -> String {
+    let answered = evidence.nodes.iter().filter(|node| node.status.is_ok()).count();
+    let nodes = format!("{answered} of {} answered", output::count(evidence.nodes.len(), "node", "nodes"));
+    let answered = evidence.registries.iter().filter(|view| view.answer.is_ok()).count();
+    match evidence.registries.len() {
+        0 => format!("{nodes}; no registry was asked (name one with --registry-address)."),
+        named => format!("{nodes}; {answered} of {} answered.", output::count(named, "registry", "registries")),
+    }
+}

@@ -1,0 +1,79 @@
+//! `muster du`
+
+use std::time::Duration;
+
+use clap::Args;
+use muster_client::api::Key;
+use muster_client::api::usage::{MAX_ROWS, Stored};
+use muster_client::api::users::Space;
+
+use crate::connect::Connect;
+use crate::failure::Failure;
+use crate::output::{self, Format};
+
+/// The default timeout for scanning the keys, used if `--timeout` is not given.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Show keys and bytes by prefix, the largest first
+///
+/// Counts the keys that you may read and their current values. `muster status` shows disk usage, which also includes
+/// the log and the history.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster du
+  muster du /registry/ --depth 2
+  muster du --ring")]
+pub(crate) struct Du {
+    /// Count only keys that start with this prefix
+    #[arg(default_value = "", hide_default_value = true, value_parser = crate::key())]
+    prefix: Key,
+
+    /// Group the keys by this many directory levels below the prefix
+    #[arg(long, short, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=32))]
+    depth: u8,
+
+    /// Show this many rows, up to 500
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=MAX_ROWS as i64))]
+    limit: u16,
+
+    /// Count the ring instead of /kv. This reads the whole ring, as a backup does
+    #[arg(long)]
+    ring: bool,
+}
+
+impl Du {
+    pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
+        // Fail within the normal timeout if no node is reachable, before starting the long scan.
+        connect.client()?.members().await?;
+        let client = connect.client_with_timeout(connect.timeout_or(SCAN_TIMEOUT))?;
+        let keyspace = if self.ring { Space::Ring } else { Space::Kv };
+        let mut usage = client.usage(keyspace, &self.prefix, self.depth.into()).await?;
+        usage.groups.truncate(self.limit.into());
+        let mut rows =
+            Vec::from_iter(usage.groups.iter().map(|group| (output::escaped(group.prefix.as_bytes()), group.stored)));
+        match format {
+            Format::Json => output::json(&usage)?,
+            Format::Plain => {
+                for (prefix, Stored { keys, bytes }) in rows {
+                    output::tab_separated([bytes.to_string(), keys.to_string(), prefix])?;
+                }
+            }
+            Format::Table => {
+                let mut rest = usage.total;
+                for (_, shown) in &rows {
+                    rest.keys = rest.keys.saturating_sub(shown.keys);
+                    rest.bytes = rest.bytes.saturating_sub(shown.bytes);
+                }
+                if rest.keys > 0 {
+                    rows.push(("(others)".to_owned(), rest));
+                }
+                rows.push(("(total)".to_owned(), usage.total));
+                let row = |(prefix, stored): &(String, Stored)| {
+                    [output::format_size(stored.bytes), stored.keys.to_string(), prefix.clone()]
+                };
+                output::page(format, ["SIZE", "KEYS", "PREFIX"], &rows, row, true)?;
+            }
+        }
+        Ok(())
+    }
+}

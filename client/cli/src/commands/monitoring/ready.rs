@@ -1,0 +1,46 @@
+//! `muster ready`
+
+use clap::Args;
+use muster_client::Client;
+
+use crate::connect::Connect;
+use crate::failure::{Failure, Status};
+use crate::output::{self, Format};
+
+/// Check whether one node or one registry is ready
+///
+/// For health checks: it asks only this process. Exits with 0 if it is ready. Otherwise it prints the failed checks and
+/// exits with 5. To wait for the cluster, use `muster wait`.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster ready
+  muster ready http://127.0.0.1:8080        a registry")]
+pub(crate) struct Ready {
+    /// The address of the node or registry [default: the value of --endpoint]
+    #[arg(value_name = "URL")]
+    at: Option<String>,
+}
+
+impl Ready {
+    pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
+        let at = self.at.as_deref().unwrap_or(connect.endpoint());
+        let mut credentials = connect.certificates()?;
+        // Ignore the cluster secret for an `http://` address, since it would force TLS. A health check needs no TLS,
+        // and the server's certificate may come from another CA.
+        if at.starts_with("http://") {
+            credentials.issuer = None;
+        }
+        let client =
+            Client::builder().endpoint(at).credentials(credentials).attempt_timeout(connect.timeout()).build()?;
+        let health = client.readiness().await?;
+        if format == Format::Json {
+            output::json(&health)?;
+        }
+        if health.ok {
+            return if format == Format::Json { Ok(()) } else { Ok(output::line("ready")?) };
+        }
+        let failed = health.checks.iter().filter(|(_, check)| !check.ok);
+        let failed: Vec<String> = failed.map(|(name, check)| format!("{name}: {}", check.message)).collect();
+        Err(Failure::new(Status::NoNode, format!("{at} is not ready: {}", failed.join("; "))))
+    }
+}

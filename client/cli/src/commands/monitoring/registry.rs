@@ -1,0 +1,148 @@
+//! `muster registry`
+
+use std::time::Duration;
+
+use clap::Args;
+use muster_client::Error;
+use muster_client::api::registry::{Cluster, Node};
+use muster_client::http::Registry as Remote;
+use muster_doctor::views::Registered;
+use uuid::Uuid;
+
+use crate::failure::{Failure, Status};
+use crate::node;
+use crate::output::{self, Cell, Format, Tone};
+
+/// Show the nodes and the cluster that the registry knows
+///
+/// The registry only helps nodes to find each other. A running cluster does not need it.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster registry
+  muster registry --registry-address http://10.0.0.1:8080 --cluster prod
+
+Without --registry-address, it asks http://127.0.0.1:8080.")]
+pub(crate) struct Registry {
+    /// Delete the bootstrap record of a cluster that no longer exists, so that another cluster can take its name. With
+    /// an id, the record is deleted only if it belongs to that cluster
+    #[arg(long, value_name = "CLUSTER_ID")]
+    forget: Option<Option<Uuid>>,
+}
+
+impl Registry {
+    pub(crate) async fn run(self, registries: &[Remote], cluster: &str, format: Format) -> Result<(), Failure> {
+        let mut failed = Vec::new();
+        for registry in registries {
+            let answered = match self.forget {
+                Some(only) => delete_bootstrap_record(registry, cluster, only)
+                    .await
+                    .map(|existed| print_deletion_result(registry, existed, format)),
+                None => {
+                    fetch_registry_view(registry, cluster).await.map(|view| print_registry_view(&view, cluster, format))
+                }
+            };
+            match answered {
+                Ok(shown) => shown?,
+                Err(Error::NoAnswer { tried, .. }) => {
+                    failed.extend(tried.iter().map(|tried| format!("the registry does not answer: {tried}")));
+                }
+                Err(error) => failed.push(error.to_string()),
+            }
+        }
+        match failed.is_empty() {
+            true => Ok(()),
+            false => {
+                let hint = "Is a registry running there? Name another with --registry-address.";
+                Err(Failure::new(Status::NoNode, format!("{}\n{hint}", failed.join("\n"))))
+            }
+        }
+    }
+}
+
+async fn delete_bootstrap_record(registry: &Remote, name: &str, only: Option<Uuid>) -> Result<bool, Error> {
+    match only {
+        Some(id) => registry.release(name, id).await,
+        None => registry.forget_cluster(name).await,
+    }
+}
+
+fn print_deletion_result(registry: &Remote, existed: bool, format: Format) -> Result<(), Failure> {
+    let url = registry.endpoint();
+    match format {
+        Format::Json => output::json(&serde_json::json!({ "registry": url, "existed": existed }))?,
+        _ if existed => output::line(&format!("{url} has deleted the record"))?,
+        _ => output::line(&format!("{url} has no such record"))?,
+    }
+    Ok(())
+}
+
+pub(crate) async fn fetch_registry_view(registry: &Remote, name: &str) -> Result<Registered, Error> {
+    let nodes = registry.nodes(name).await?;
+    let cluster = registry.clusters().await?.clusters.into_iter().find(|cluster| cluster.name == name);
+    Ok(Registered { registry: registry.endpoint().to_owned(), nodes, cluster })
+}
+
+fn print_registry_view(view: &Registered, name: &str, format: Format) -> Result<(), Failure> {
+    match format {
+        Format::Json => output::json(view)?,
+        Format::Plain => {
+            for node in &view.nodes {
+                let cluster = node.cluster_id.map(|id| id.to_string()).unwrap_or_default();
+                let name = node.name.clone();
+                let id = node.id.to_string();
+                output::tab_separated([
+                    name,
+                    id,
+                    node.http.clone(),
+                    node.peer.clone(),
+                    cluster,
+                    node.age_ms.to_string(),
+                ])?;
+            }
+        }
+        Format::Table => {
+            output::line(&format!("{}: {}", view.registry, describe_cluster(view, name)))?;
+            let row = |seen: &Node| {
+                let cluster = match seen.cluster_id {
+                    Some(id) => Cell::from(node::short(id)),
+                    None => Cell::new("none yet", Tone::Warning),
+                };
+                let age = format!("{} ago", output::ago(Duration::from_millis(seen.age_ms)));
+                let name = output::escaped(seen.name.as_bytes());
+                [
+                    name.into(),
+                    node::short(seen.id).into(),
+                    seen.http.as_str().into(),
+                    seen.peer.as_str().into(),
+                    cluster,
+                    age.into(),
+                ]
+            };
+            let rows: Vec<_> = view.nodes.iter().map(row).collect();
+            if !rows.is_empty() {
+                output::table(["NAME", "ID", "CLIENT PORT", "PEER PORT", "CLUSTER", "RENEWED"], &rows, true)?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn describe_cluster(view: &Registered, name: &str) -> String {
+    let nodes = match view.nodes.len() {
+        0 => "no node is registered".to_owned(),
+        some => output::count(some, "node is registered", "nodes are registered"),
+    };
+    match view.cluster.as_ref() {
+        Some(Cluster { record: Some(record), .. }) => {
+            let id = record.cluster_id;
+            let bootstrap_node = node::short(record.bootstrap_node);
+            format!("cluster `{name}` has the id {id} and was bootstrapped by {bootstrap_node}; {nodes}")
+        }
+        Some(Cluster { seen, .. }) if seen.len() > 1 => {
+            let ids = seen.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+            format!("several clusters are called `{name}` ({ids}), see `muster doctor`; {nodes}")
+        }
+        Some(Cluster { seen, .. }) if seen.len() == 1 => format!("cluster `{name}` has the id {}; {nodes}", seen[0]),
+        _ => format!("cluster `{name}` has not been bootstrapped yet; {nodes}"),
+    }
+}

@@ -1,0 +1,304 @@
+//! `muster status`
+
+use std::time::Duration;
+
+use clap::Args;
+use muster_client::Client;
+use muster_client::api::cluster::{Disk, Link, Member, Members, Replica, Role, Status as Remote};
+use muster_client::api::health::MemberHealth;
+use muster_doctor::views::{self, NodeView, current_members, up_elsewhere};
+
+use crate::commands::data::ring;
+use crate::failure::{Failure, Status as Exit};
+use crate::node;
+use crate::output::{self, Cell, Format, Tone};
+use crate::survey::survey;
+
+/// Show each node's role, lag and disk, and the fault tolerance
+///
+/// Without NODE, it shows one line for each node. With NODE, it shows everything about that node.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster status
+  muster status n2
+  muster status -o json | jq '.[].revision'")]
+pub(crate) struct Status {
+    #[arg(help = node::HELP)]
+    node: Option<String>,
+}
+
+impl Status {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let members = client.members().await?;
+        let views = survey(client, []).await;
+        if let Some(text) = self.node {
+            let member = node::resolve(&text, &members.members)?;
+            let status = status_of(member, &views).ok_or_else(|| unreachable_failure(member, &views))?;
+            return match format {
+                Format::Json => Ok(output::json(&status)?),
+                Format::Plain | Format::Table => print_node_details(status, &members.members, format),
+            };
+        }
+        let answered: Vec<&Remote> = views.iter().filter_map(|view| view.status.as_ref().ok()).collect();
+        match format {
+            Format::Json => output::json(&answered)?,
+            Format::Plain => {
+                for status in answered {
+                    let term = status.term.to_string();
+                    let revision = status.revision.to_string();
+                    let role = node::role_name(displayed_role(status)).to_owned();
+                    let id = status.id.to_string();
+                    output::tab_separated([
+                        status.name.clone(),
+                        id,
+                        role,
+                        term,
+                        revision,
+                        status.applied_index.to_string(),
+                    ])?;
+                }
+            }
+            Format::Table => print_overview(&members, &views, &answered)?,
+        }
+        Ok(())
+    }
+}
+
+/// Finds a member's status by id, because another node may now be listening at its address.
+fn status_of<'a>(member: &Member, views: &'a [NodeView]) -> Option<&'a Remote> {
+    views.iter().filter_map(|view| view.status.as_ref().ok()).find(|status| status.id == member.id)
+}
+
+fn unreachable_failure(member: &Member, views: &[NodeView]) -> Failure {
+    let view = views.iter().find(|view| view.address == member.http);
+    let why = view.and_then(|view| view.status.as_ref().err()).map_or(String::new(), |why| format!(": {why}"));
+    let name = output::escaped(member.name.as_bytes());
+    let address = &member.http;
+    let hint = "If its address is not valid here, name one that is with --endpoint.";
+    Failure::new(Exit::NoNode, format!("{name} ({address}) cannot be reached from here{why}\n{hint}"))
+}
+
+fn print_overview(members: &Members, views: &[NodeView], answered: &[&Remote]) -> Result<(), Failure> {
+    output::line(&cluster_summary(members, answered))?;
+    if let Some(ring) = views::latest_ring(views) {
+        output::line(&ring::ring_summary(&ring))?;
+        if let Some(zones) = ring::small_zones_warning(&ring) {
+            output::line(&zones)?;
+        }
+    }
+    let last = answered.iter().map(|status| status.last_log_index).max().unwrap_or_default();
+    let shown: Vec<&Member> = current_members(&members.members).collect();
+    let elsewhere = up_elsewhere(views);
+    let row = |member: &&Member| row(member, status_of(member, views), last, elsewhere.contains(&member.id));
+    let rows: Vec<_> = shown.iter().map(row).collect();
+    let heading =
+        ["NAME", "ROLE", "TERM", "REVISION", "BEHIND", "KEYS", "DISK USED", "DISK FREE", "SYNC P99", "VERSION"];
+    output::table(heading, &rows, true)?;
+    for member in &shown {
+        for fault in views::member_faults(views, member.id) {
+            output::line(&output::escaped(format!("{} {}.", member.name, fault.message).as_bytes()))?;
+        }
+    }
+    // A node that has been replaced is no longer a member, but keeps its slots until they have moved.
+    for owner in views::latest_ring(views).unwrap_or_default().nodes {
+        if !owner.alive && owner.slots > 0 && shown.iter().all(|member| member.id != owner.id) {
+            let name = output::escaped(owner.name.as_bytes());
+            output::line(&format!("{name} ({}) is down and still owns {} slots.", node::short(owner.id), owner.slots))?;
+        }
+    }
+    let silent = shown.iter().filter(|member| elsewhere.contains(&member.id));
+    let silent: Vec<String> = silent.map(|member| format!("{} ({})", member.name, member.http)).collect();
+    if !silent.is_empty() {
+        let names = output::escaped(silent.join(", ").as_bytes());
+        output::line(&format!(
+            "Not asked or not reachable from here: {names}. Add working addresses with --endpoint."
+        ))?;
+    }
+    Ok(())
+}
+
+fn cluster_summary(members: &Members, answered: &[&Remote]) -> String {
+    // Prefer the leader's view, and otherwise the view of the node with the highest term.
+    let ranked = |status: &&&Remote| (status.leader == Some(status.id), status.term, status.role == Some(Role::Leader));
+    let Some(best) = answered.iter().max_by_key(ranked) else { return "no node reports its state".to_owned() };
+    let leader = match (best.leader, &best.no_leader_reason) {
+        (Some(id), _) => {
+            let since = best.leader_since_ms.map(|ms| format!(" for {}", output::ago(Duration::from_millis(ms))));
+            format!(
+                "{} leads{} in term {}",
+                node::name_or_short_id(id, &members.members),
+                since.unwrap_or_default(),
+                best.term
+            )
+        }
+        (None, Some(reason)) => format!("there is no leader: {reason}"),
+        (None, None) => "there is no leader".to_owned(),
+    };
+    let voters = output::count(best.voters.len(), "voter", "voters");
+    match best.leader {
+        Some(_) => format!("{leader}; {voters}, {} tolerated now", format_failure_count(best.failures_tolerated)),
+        None => format!("{leader}; {voters}"),
+    }
+}
+
+fn health(health: &MemberHealth) -> String {
+    let mut parts = vec![format!(
+        "lag at most {} and {}",
+        output::ago(Duration::from_millis(health.lag_ms)),
+        output::format_size(health.lag_bytes)
+    )];
+    parts.extend(health.clock_offset_ms.map(|offset| format!("clock offset {offset:+} ms")));
+    parts.extend(health.faults.iter().map(|fault| output::escaped(fault.message.as_bytes())));
+    parts.join(", ")
+}
+
+fn format_key_count(status: &Remote) -> String {
+    status.keys.map_or("-".to_owned(), |keys| keys.to_string())
+}
+
+fn format_failure_count(tolerated: u32) -> String {
+    output::count(tolerated as usize, "failure", "failures")
+}
+
+/// Formats how much the node has written to disk since it started, and its write amplification.
+fn format_bytes_written(disk: &Disk) -> String {
+    let written = disk.written_bytes;
+    let applied = disk.applied_bytes;
+    match applied {
+        0 => output::format_size(written),
+        _ => {
+            format!("{}, {:.1} times what clients wrote", output::format_size(written), written as f64 / applied as f64)
+        }
+    }
+}
+
+/// Returns the role to display. A leader that has lost its quorum still reports the leader role, but is shown as a
+/// voter.
+fn displayed_role(status: &Remote) -> Option<Role> {
+    let leads = status.leader == Some(status.id);
+    status.role.map(|role| if role == Role::Leader && !leads { Role::Voter } else { role })
+}
+
+fn row(member: &Member, status: Option<&Remote>, last: u64, is_up: bool) -> [Cell; 10] {
+    let name = output::escaped(member.name.as_bytes()).into();
+    let Some(status) = status else {
+        let role = if is_up {
+            Cell::new(node::role_name(member.role), Tone::Warning)
+        } else {
+            Cell::new("no answer", Tone::Bad)
+        };
+        let dash = || Cell::from("-");
+        return [name, role, dash(), dash(), dash(), dash(), dash(), dash(), dash(), dash()];
+    };
+    let role = displayed_role(status);
+    let disk = &status.disk;
+    [
+        name,
+        Cell::new(node::role_name(role), if role == Some(Role::Leader) { Tone::Strong } else { Tone::Plain }),
+        status.term.to_string().into(),
+        status.revision.to_string().into(),
+        last.saturating_sub(status.applied_index).to_string().into(),
+        format_key_count(status).into(),
+        output::format_size(
+            [disk.log_bytes, disk.state_bytes, disk.history_bytes, disk.ring_bytes]
+                .into_iter()
+                .fold(0, u64::saturating_add),
+        )
+        .into(),
+        Cell::new(output::format_size(disk.free_bytes), if disk.full { Tone::Bad } else { Tone::Plain }),
+        format!("{:.1} ms", disk.sync_ms_p99).into(),
+        status.version.as_str().into(),
+    ]
+}
+
+fn print_node_details(status: &Remote, members: &[Member], format: Format) -> Result<(), Failure> {
+    let ms = |ms: Option<u64>| ms.map(|ms| output::ago(Duration::from_millis(ms)));
+    let leader = match (status.leader, &status.no_leader_reason) {
+        (Some(id), _) => format!("{} ({})", node::name_or_short_id(id, members), node::short(id)),
+        (None, reason) => format!("none: {}", reason.as_deref().unwrap_or("reason unknown")),
+    };
+    let disk = &status.disk;
+    let facts = [
+        ("name", status.name.clone()),
+        ("id", status.id.to_string()),
+        ("version", status.version.clone()),
+        ("cluster", status.cluster_id.map_or("none yet".to_owned(), |id| id.to_string())),
+        ("role", node::role_name(displayed_role(status)).to_owned()),
+        ("term", status.term.to_string()),
+        ("leader", leader),
+        ("leads for", ms(status.leader_since_ms).unwrap_or("-".to_owned())),
+        ("revision", status.revision.to_string()),
+        ("keys", format_key_count(status)),
+        (
+            "log",
+            format!(
+                "last {}, committed {}, applied {}",
+                status.last_log_index, status.committed_index, status.applied_index
+            ),
+        ),
+        ("tolerated", format_failure_count(status.failures_tolerated)),
+        ("health", status.health_of(status.id).map_or("-".to_owned(), health)),
+        (
+            "disk",
+            format!(
+                "log {}, state {}, history {}, ring {}, free {}",
+                output::format_size(disk.log_bytes),
+                output::format_size(disk.state_bytes),
+                output::format_size(disk.history_bytes),
+                output::format_size(disk.ring_bytes),
+                output::format_size(disk.free_bytes)
+            ),
+        ),
+        ("written", format_bytes_written(disk)),
+        (
+            "log sync",
+            format!(
+                "p50 {:.1} ms, p99 {:.1} ms{}",
+                disk.sync_ms_p50,
+                disk.sync_ms_p99,
+                match (disk.stalled_ms, disk.full) {
+                    (Some(ms), _) => format!(", no response for {} s", ms / 1_000),
+                    (None, true) => ", full".to_owned(),
+                    (None, false) => String::new(),
+                }
+            ),
+        ),
+    ];
+    if format == Format::Plain {
+        return Ok(facts.into_iter().try_for_each(|(name, value)| output::tab_separated([name.to_owned(), value]))?);
+    }
+    for (name, value) in facts {
+        output::line(&format!("{name:<10}  {value}"))?;
+    }
+    let replica = |kind: &str, replica: &Replica| -> [Cell; 5] {
+        let matched = replica.matched_index.map_or("-".to_owned(), |index| index.to_string());
+        let lag = match (replica.snapshot_percent, replica.lag) {
+            (Some(percent), _) => format!("snapshot {percent} %"),
+            (None, lag) => lag.map_or("-".to_owned(), |lag| lag.to_string()),
+        };
+        let state = replica.state.map_or("-".into(), node::state_cell);
+        [output::escaped(replica.name.as_bytes()).into(), kind.into(), state, matched.into(), lag.into()]
+    };
+    let voters = status.voters.iter().map(|one| replica("voter", one));
+    let rows: Vec<_> = voters.chain(status.learners.iter().map(|one| replica("learner", one))).collect();
+    if !rows.is_empty() {
+        output::line("")?;
+        output::table(["REPLICA", "KIND", "STATE", "HOLDS", "BEHIND"], &rows, true)?;
+    }
+    let link = |link: &Link| -> [Cell; 4] {
+        let state = if link.connected { Cell::new("connected", Tone::Good) } else { Cell::new("cut", Tone::Bad) };
+        let trip = link.round_trip_ms.map_or("-".to_owned(), |ms| format!("{ms:.2} ms"));
+        [
+            node::name_or_short_id(link.id, members).into(),
+            state,
+            trip.into(),
+            link.last_error.as_deref().unwrap_or("").into(),
+        ]
+    };
+    let rows: Vec<_> = status.network.iter().map(link).collect();
+    if !rows.is_empty() {
+        output::line("")?;
+        output::table(["STREAM TO", "STATE", "ROUND TRIP", "WHY"], &rows, true)?;
+    }
+    Ok(())
+}

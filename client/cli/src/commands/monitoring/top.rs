@@ -1,0 +1,90 @@
+//! `muster top`
+
+use std::io::{self, IsTerminal};
+use std::time::Duration;
+
+use clap::Args;
+use muster_client::Client;
+use muster_client::api::usage::{ClientTraffic, MAX_ROWS, MAX_TRAFFIC_DEPTH, PrefixTraffic, Requests, Traffic};
+use muster_client::api::users::Space;
+
+use crate::failure::Failure;
+use crate::output::{self, Format};
+
+/// The refresh interval of the display. It matches how often the nodes update their counts.
+const REFRESH: Duration = Duration::from_secs(2);
+
+const CLEAR_SCREEN: &str = "\x1b[H\x1b[2J";
+
+/// Show requests by prefix and by client, the busiest first
+///
+/// It covers the last ten seconds at all nodes. Without the role root, you see only your own requests. On a terminal,
+/// it refreshes until you press Ctrl-C.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster top
+  muster top --once --depth 3")]
+pub(crate) struct Top {
+    /// Group the keys by this many directory levels, up to 3
+    #[arg(long, short, value_name = "N", default_value_t = 2)]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=MAX_TRAFFIC_DEPTH as i64))]
+    depth: u8,
+
+    /// Show this many prefixes and clients, up to 500
+    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=MAX_ROWS as i64))]
+    limit: u16,
+
+    /// Print once, also on a terminal
+    #[arg(long)]
+    once: bool,
+}
+
+impl Top {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let refreshes = !self.once && format == Format::Table && io::stdout().is_terminal();
+        loop {
+            let mut traffic = client.traffic(self.depth.into()).await?;
+            let is_cut = traffic.prefixes.len().max(traffic.clients.len()) > usize::from(self.limit);
+            traffic.prefixes.truncate(self.limit.into());
+            traffic.clients.truncate(self.limit.into());
+            if refreshes {
+                output::line(&format!("{CLEAR_SCREEN}The last ten seconds. Press Ctrl-C to stop.\n"))?;
+            }
+            print_traffic(&traffic, format)?;
+            if is_cut {
+                output::note_to_stderr("--limit shows more rows.");
+            }
+            if !refreshes {
+                return Ok(());
+            }
+            tokio::time::sleep(REFRESH).await;
+        }
+    }
+}
+
+fn print_traffic(traffic: &Traffic, format: Format) -> io::Result<()> {
+    if format == Format::Json {
+        return output::json(traffic);
+    }
+    let of_prefix = |PrefixTraffic { keyspace, prefix, requests }: &PrefixTraffic| {
+        let prefix = if *prefix == "" { b"(others)" } else { prefix.as_bytes() };
+        traffic_row(requests, if *keyspace == Space::Ring { "ring" } else { "kv" }, prefix)
+    };
+    let of_client = |ClientTraffic { user, address, requests }: &ClientTraffic| {
+        traffic_row(requests, address.as_deref().unwrap_or("(others)"), user.as_deref().unwrap_or("-").as_bytes())
+    };
+    output::page(format, ["READS/S", "WRITES/S", "KEYSPACE", "PREFIX"], &traffic.prefixes, of_prefix, true)?;
+    output::line("")?;
+    output::page(format, ["READS/S", "WRITES/S", "CLIENT", "USER"], &traffic.clients, of_client, true)?;
+    if !traffic.silent.is_empty() {
+        output::note_to_stderr(&format!(
+            "These nodes did not answer: {}",
+            output::escaped(traffic.silent.join(", ").as_bytes())
+        ));
+    }
+    Ok(())
+}
+
+fn traffic_row(requests: &Requests, place: &str, name: &[u8]) -> [String; 4] {
+    [format!("{:.1}", requests.reads), format!("{:.1}", requests.writes), place.to_owned(), output::escaped(name)]
+}

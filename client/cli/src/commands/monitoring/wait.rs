@@ -1,0 +1,205 @@
+//! `muster wait`
+
+use std::io::{self, Write};
+use std::num::NonZeroUsize;
+use std::str::FromStr;
+use std::time::Duration;
+
+use clap::Args;
+use muster_client::Client;
+use muster_client::api::Key;
+use muster_client::api::cluster::MemberState;
+use muster_client::api::quantity::Span;
+use muster_common::flags;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::connect::Connect;
+use crate::failure::{Failure, Status};
+use crate::node;
+use crate::output::{self, Format};
+
+/// The default timeout. It is long enough for gossip to declare a dead member failed, which usually takes 6 s and at
+/// most 26 s.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The default timeout for `safe-to-stop`. It is long because the slots of a stopped node only start moving after five
+/// minutes.
+const MOVES_TIMEOUT: Duration = Duration::from_secs(900);
+/// The timeout of one check of the condition. It is short so that the state reported on timeout is recent.
+const POLL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout of one `safe-to-stop` check, which is slower because the node probes all other nodes.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How often a long wait prints what it is waiting for.
+const REPORT_INTERVAL: Duration = Duration::from_secs(15);
+/// The pause between checks.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Wait until a condition of the cluster holds
+///
+/// Prints one line once the condition holds. On timeout, it prints the last state that it saw and exits with 4. It
+/// exits with 3 if NODE is not a member, and with 5 if there is no leader or no node responds.
+#[derive(Debug, Args)]
+#[command(after_help = "Conditions:
+  leader              a node leads
+  leader=NODE         this node leads
+  members=N           exactly N members are alive
+  voters=N            exactly N members vote, all of them are alive, and one leads
+  down=NODE           this member has failed or left
+  safe-to-stop        any one node may stop, and lose its disk; waits 15m by default
+  safe-to-stop=NODE   this node may stop, and lose its disk, even if it is unhealthy
+  key=KEY             the key exists
+  key=KEY=VALUE       the key has this value
+
+Examples:
+  muster up & muster wait voters=3
+  muster wait down=n3 --timeout 1m
+  muster wait safe-to-stop && docker rm --force n1
+
+A stopped node keeps its ring data for `replace-after`, 5m by default, unless a new node replaces it. `muster remove` \
+ends that wait.
+
+`muster ready` checks one node or registry without waiting.")]
+pub(crate) struct Wait {
+    /// What to wait for; see below
+    condition: String,
+}
+
+#[derive(Debug)]
+enum Condition {
+    Leader(Option<String>),
+    Members(usize),
+    Voters(usize),
+    Down(String),
+    SafeToStop(Option<String>),
+    Key(Key, Option<String>),
+}
+
+impl Wait {
+    pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
+        let condition: Condition = self.condition.parse().map_err(|why: String| Failure::new(Status::Usage, why))?;
+        let awaits_moves = matches!(condition, Condition::SafeToStop(_));
+        let client = connect.client_with_timeout(if awaits_moves { PROBE_TIMEOUT } else { POLL_TIMEOUT })?;
+        let max_wait = connect.timeout_or(if awaits_moves { MOVES_TIMEOUT } else { DEFAULT_TIMEOUT });
+        let mut reported = Instant::now();
+        let deadline = Instant::now() + max_wait;
+        let mut last = if awaits_moves {
+            Failure::new(Status::NoNode, "the first check did not finish; it takes 2 s if any node is silent")
+        } else {
+            Failure::new(Status::NoNode, "no node has answered")
+        };
+        // Poll until the condition holds. `last` keeps the latest failure, which is reported on timeout.
+        let seen = loop {
+            match timeout_at(deadline, condition.check(&client)).await {
+                Ok(Ok((true, seen))) => break seen,
+                Ok(Ok((false, seen))) => {
+                    if awaits_moves && reported.elapsed() >= REPORT_INTERVAL {
+                        reported = Instant::now();
+                        let _ = writeln!(io::stderr(), "muster: waiting: {seen}");
+                    }
+                    last = Failure::new(Status::ConditionNotMet, seen);
+                }
+                Ok(Err(failure)) if failure.is_usage_error() => return Err(failure),
+                Ok(Err(failure)) => last = failure,
+                Err(_) => return Err(last.with_context(&format!("waited {} for {}", Span(max_wait), self.condition))),
+            }
+            sleep(PAUSE).await;
+        };
+        match format {
+            Format::Json => output::json(&serde_json::json!({ "condition": self.condition, "seen": seen }))?,
+            Format::Plain | Format::Table => output::line(&seen)?,
+        }
+        Ok(())
+    }
+}
+
+impl Condition {
+    /// Returns whether the condition holds, and a description of the observed state.
+    async fn check(&self, client: &Client) -> Result<(bool, String), Failure> {
+        let (holds, seen) = match self {
+            Self::Leader(node) => {
+                let wanted = match node {
+                    Some(node) => Some(node::resolve(node, &client.members().await?.members)?.id),
+                    None => None,
+                };
+                let leader = client.leader().await?;
+                (wanted.is_none_or(|id| id == leader.id), format!("{} leads", leader.name))
+            }
+            Self::Members(number) => {
+                let mut members = client.members().await?.members;
+                members.retain(|member| !is_down(member.state));
+                let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
+                let alive = output::count(names.len(), "member is alive", "members are alive");
+                (names.len() == *number, format!("{alive}: {}", names.join(", ")))
+            }
+            Self::Voters(number) => {
+                client.leader().await?;
+                let status = client.status().await?;
+                let names: Vec<&str> = status.voters.iter().map(|voter| voter.name.as_str()).collect();
+                let vote = output::count(names.len(), "member votes", "members vote");
+                let spare = status.failures_tolerated as usize;
+                let tolerated = output::count(spare, "failure is tolerated", "failures are tolerated");
+                // Require the full fault tolerance of `number` voters. It is lower while a voter is down, or until the
+                // membership change is committed.
+                let all_count = status.spare_voters() == (number - 1) / 2;
+                // Accept a lower fault tolerance if all voters are up and some merely report faults, since they are
+                // still alive.
+                let voters = || status.voters.iter().filter_map(|voter| status.health_of(voter.id));
+                let is_only_faulty = voters().all(|voter| voter.up) && voters().any(|voter| !voter.faults.is_empty());
+                let complete = names.len() == *number && (all_count || is_only_faulty);
+                (complete, format!("{vote}: {}; {tolerated}", names.join(", ")))
+            }
+            Self::Down(node) => {
+                let members = client.members().await?.members;
+                let member = node::resolve(node, &members)?;
+                (is_down(member.state), format!("the state of {} is {}", member.name, node::state_text(member.state)))
+            }
+            Self::SafeToStop(node) => {
+                let check = match node {
+                    Some(node) => {
+                        client.safe_to_stop_node(node::resolve(node, &client.members().await?.members)?.id).await?
+                    }
+                    None => client.safe_to_stop().await?,
+                };
+                (check.ok, check.message)
+            }
+            Self::Key(key, wanted) => match client.get(key).linearizable().await? {
+                Some(entry) => {
+                    let holds = wanted.as_ref().is_none_or(|wanted| entry.value == wanted.as_bytes());
+                    (holds, format!("the value of {key} is {}", output::value_preview(&entry.value)))
+                }
+                None => (false, format!("there is no key {key}")),
+            },
+        };
+        Ok((holds, output::escape_control_chars(&seen)))
+    }
+}
+
+/// Returns whether a member is known to be down. A suspect member does not count, because it may still be alive.
+fn is_down(state: MemberState) -> bool {
+    matches!(state, MemberState::Failed | MemberState::Left)
+}
+
+impl FromStr for Condition {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let number = |text: &str| flags::count::<NonZeroUsize>(text).map(NonZeroUsize::get);
+        match text.split_once('=') {
+            None if text == "leader" => Ok(Self::Leader(None)),
+            None if text == "safe-to-stop" => Ok(Self::SafeToStop(None)),
+            Some(("safe-to-stop", node)) if !node.is_empty() => Ok(Self::SafeToStop(Some(node.to_owned()))),
+            Some(("leader", node)) if !node.is_empty() => Ok(Self::Leader(Some(node.to_owned()))),
+            Some(("members", text)) => number(text).map(Self::Members),
+            Some(("voters", text)) => number(text).map(Self::Voters),
+            Some(("down", node)) if !node.is_empty() => Ok(Self::Down(node.to_owned())),
+            Some(("key", pair)) => {
+                let (key, value) = match pair.split_once('=') {
+                    Some((key, value)) => (key, Some(value.to_owned())),
+                    None => (pair, None),
+                };
+                Key::new(key).map(|key| Self::Key(key, value)).map_err(|error| error.to_string())
+            }
+            _ => Err("`muster wait --help` lists the conditions".to_owned()),
+        }
+        .map_err(|why| format!("invalid condition `{text}`: {why}"))
+    }
+}

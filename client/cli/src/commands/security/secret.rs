@@ -1,0 +1,229 @@
+//! `muster secret`, and the profiles that a secret signs.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, fchown};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use muster_client::api::health::ClusterHealth;
+use muster_client::http::{Credentials, Registry};
+use muster_client::{Client, Error};
+use muster_secret::{CertificateAuthority, SecretFile, Secrets, Stage};
+use tempfile::NamedTempFile;
+
+use crate::connect::Connect;
+use crate::failure::{Failure, Status};
+use crate::output;
+
+/// The maximum time that a server needs to reload a changed secret file.
+const RELOAD: Duration = Duration::from_secs(1);
+/// The cluster version of release 4.0, which added the rotation stage to the secret file.
+const STAGE_VERSION: u16 = 5;
+const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Create or rotate the secret that secures a cluster
+///
+/// Start each node and registry with --secret FILE. See docs/operations/secret.md.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster secret new secret
+  muster-node --secret secret ...
+  muster --secret secret status")]
+pub(crate) struct Secret {
+    #[command(subcommand)]
+    command: SecretCommand,
+}
+
+#[derive(Debug, Subcommand)]
+enum SecretCommand {
+    /// Write a new secret to a file that only you can read
+    New {
+        file: PathBuf,
+        /// For a cluster that runs without a secret. It stays open until two steps of `muster secret rotate` secure it
+        #[arg(long)]
+        for_open_cluster: bool,
+        /// Keep a file that exists already
+        #[arg(long)]
+        if_missing: bool,
+    },
+    /// Perform the next of the three rotation steps. Copy the file to all servers after each step
+    Rotate {
+        file: PathBuf,
+        /// Do not check that all nodes and the given registries have the file of the last step
+        #[arg(long)]
+        force: bool,
+    },
+    /// Print the cluster's CA certificate, for clients that log in with a password
+    ///
+    /// Do not import it into a browser or the system's trust store, because it can sign a certificate for any website.
+    /// `muster dashboard` opens the dashboard without it.
+    Ca {
+        #[arg(env = "MUSTER_SECRET")]
+        file: PathBuf,
+    },
+}
+
+impl Secret {
+    pub(crate) async fn run(self, connect: Connect) -> Result<(), Failure> {
+        match self.command {
+            SecretCommand::New { file, if_missing: true, .. } if file.exists() => read_secret_file(&file).map(drop),
+            SecretCommand::New { file, for_open_cluster, .. } => {
+                create_secret_file(&file, for_open_cluster)?;
+                let file = output::shell_quote(&file.to_string_lossy());
+                Ok(output::line(&format!("wrote {file}; start each node and registry with --secret {file}"))?)
+            }
+            SecretCommand::Rotate { file, force } => {
+                rotate_secret(&file, force, &connect.with_secret(file.clone())).await
+            }
+            SecretCommand::Ca { file } => Ok(output::bytes(ca_bundle(&read_secret_file(&file)?.current()).as_bytes())?),
+        }
+    }
+}
+
+/// Writes a new secret to `file`. Fails if the file already exists.
+pub(crate) fn create_secret_file(file: &Path, for_open_cluster: bool) -> Result<(), Failure> {
+    if file.exists() {
+        return Err(command_failure(format!(
+            "{} exists already; `muster secret rotate` changes a secret",
+            file.display()
+        )));
+    }
+    write_private(file, &Secrets::generate(for_open_cluster).map_err(command_failure)?.to_text())
+}
+
+async fn rotate_secret(file: &Path, force: bool, connect: &Connect) -> Result<(), Failure> {
+    let secrets = read_secret_file(file)?.current();
+    let next = secrets.rotated().map_err(|why| command_failure(format!("cannot rotate {}: {why}", file.display())))?;
+    if !force {
+        check_registries(connect, &secrets).await?;
+        wait_for_nodes(&connect.client()?, &secrets, connect.timeout()).await?;
+    }
+    if next.needs_release_4() {
+        check_cluster_version(&connect.client_with_timeout(VERSION_TIMEOUT)?, force).await?;
+    }
+    write_private(file, &next.to_text())?;
+    // Wait for the reload, so that servers that share this file accept new profiles once the command exits.
+    tokio::time::sleep(RELOAD).await;
+    let (done, then) = match next.stage() {
+        Stage::Added => ("1 of 3: servers accept the new secret", " Then make all profiles again, and run this again."),
+        Stage::Switched => ("2 of 3: servers use the new secret", " Then run this again."),
+        Stage::Settled | Stage::Unknown => ("3 of 3: servers accept only the new secret", ""),
+    };
+    Ok(output::line(&format!("step {done}. Copy the file to all nodes and registries.{then}"))?)
+}
+
+/// Fails unless the cluster is finalized at release 4.0 or later, because a node rolled back to 3.8 could not read the
+/// next secret file. With `force`, an unreachable cluster only causes a warning.
+async fn check_cluster_version(client: &Client, force: bool) -> Result<(), Failure> {
+    match client.status().await {
+        Ok(status) if status.cluster_version.is_none_or(|version| version < STAGE_VERSION) => Err(Failure::new(
+            Status::ConditionNotMet,
+            "release 3.8 cannot read the next file. Upgrade all servers, and run `muster finalize-upgrade` first. Nothing \
+             was changed",
+        )),
+        Ok(_) => Ok(()),
+        Err(error) if force => {
+            output::note_to_stderr(&format!(
+                "cannot check that no server runs release 3.8, which cannot read the next file: {error}"
+            ));
+            Ok(())
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Checks that each registry has the current secret file. A registry without it would reject the nodes after the next
+/// rotation step.
+async fn check_registries(connect: &Connect, secrets: &Arc<Secrets>) -> Result<(), Failure> {
+    let credentials = Credentials { issuer: Some(secrets.clone()), ..connect.certificates()? };
+    for registry in connect.given_registries()? {
+        if let Err(error) = Registry::with_credentials(registry.endpoint(), &credentials)?.clusters().await {
+            let what = format!("the registry does not answer, or lacks the current file: {error}");
+            return Err(Failure::new(
+                Status::ConditionNotMet,
+                format!("{what}\nNothing was changed. --force goes on anyway."),
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Waits until every node has the current secret file, because a node that falls two rotation steps behind would be
+/// locked out.
+async fn wait_for_nodes(client: &Client, secrets: &Secrets, timeout: Duration) -> Result<(), Failure> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        // Let one node collect the others' statuses, because this command may be able to reach only one forwarded port.
+        let ClusterHealth { members, statuses, .. } = client.cluster_health().await?;
+        let has_file = |id| {
+            let status = statuses.iter().find(|status| status.id == id);
+            // Count a node only if it has a leader, because otherwise the member list may be incomplete.
+            let status = status.filter(|status| status.leader.is_some());
+            status.and_then(|status| status.security.as_ref()).is_some_and(|it| it.secrets == secrets.names())
+        };
+        let behind: Vec<&str> = members.iter().filter(|node| !has_file(node.id)).map(|node| &*node.name).collect();
+        if behind.is_empty() {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            let what =
+                format!("these nodes do not answer, know no leader, or lack the current file: {}", behind.join(", "));
+            return Err(Failure::new(
+                Status::ConditionNotMet,
+                format!("{what}\nNothing was changed. --force goes on anyway."),
+            ));
+        }
+        tokio::time::sleep(RELOAD / 2).await;
+    }
+}
+
+/// Writes a profile: the certificate files with which a client authenticates as `user`.
+pub(crate) async fn write_profile(connect: &Connect, user: &str, directory: &Path) -> Result<(), Failure> {
+    let no_secret = || Error::Invalid("only the cluster's secret can sign a profile; add --secret FILE".to_owned());
+    let secrets = connect.secret()?.ok_or_else(no_secret)?.current();
+    let missing = || Failure::new(Status::NotFound, format!("there is no user {user}; `muster user add` adds one"));
+    let generation = connect.client()?.users().await?.users.remove(user).ok_or_else(missing)?.generation;
+    let (certificate, key) = secrets.newest_ca().issue_to_user(user, &generation).map_err(command_failure)?.to_pem();
+    let extra_cas = connect.certificates()?.ca.map(fs::read_to_string).transpose()?.unwrap_or_default();
+    DirBuilder::new()
+        .recursive(true)
+        .mode(0o700)
+        .create(directory)
+        .map_err(|error| Failure::of_file(directory, &error))?;
+    let files = [("ca.pem", ca_bundle(&secrets) + &extra_cas), ("cert.pem", certificate), ("key.pem", key)];
+    files.iter().try_for_each(|(name, content)| write_private(&directory.join(name), content))
+}
+
+fn ca_bundle(secrets: &Secrets) -> String {
+    secrets.authorities().iter().map(CertificateAuthority::pem).collect()
+}
+
+fn read_secret_file(file: &Path) -> Result<SecretFile, Failure> {
+    SecretFile::open(file).map_err(|error| command_failure(error.0))
+}
+
+/// Writes a file atomically. A new file is private, and an existing file keeps its owner and mode so that a server can
+/// still read it.
+fn write_private(path: &Path, content: &str) -> Result<(), Failure> {
+    let write = || -> io::Result<()> {
+        let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
+        let directory = path.parent().unwrap_or(&path);
+        let mut file = NamedTempFile::new_in(directory)?;
+        if let Ok(old) = path.metadata() {
+            fchown(&file, Some(old.uid()), Some(old.gid()))?;
+            file.as_file().set_permissions(old.permissions())?;
+        }
+        file.write_all(content.as_bytes())?;
+        file.as_file().sync_all()?;
+        file.persist(&path)?;
+        File::open(directory)?.sync_all()
+    };
+    write().map_err(|error| command_failure(format!("cannot write {}: {error}", path.display())))
+}
+
+fn command_failure(message: impl std::fmt::Display) -> Failure {
+    Failure::new(Status::Failed, message.to_string())
+}

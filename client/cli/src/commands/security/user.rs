@@ -1,0 +1,176 @@
+//! `muster user` and `muster login`
+
+use std::io::{self, IsTerminal};
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use muster_client::Client;
+use muster_client::api::quantity::Span;
+use muster_client::api::users::Change;
+
+use crate::commands::security::secret;
+use crate::connect::Connect;
+use crate::failure::{Failure, Status};
+use crate::output::{self, Format};
+
+/// List, add or change users
+///
+/// Without a secret, a cluster is open until its first user exists. That user must be root, who may do everything. A
+/// new password is read from the terminal, or from the first line of standard input.
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:
+  muster user add root                  from now on, every request needs a user
+  export MUSTER_TOKEN=$(muster login --user root)
+  muster user add alice
+  muster user grant alice web           `muster role` defines the role web")]
+pub(crate) struct User {
+    #[command(subcommand)]
+    command: Option<UserCommand>,
+}
+
+#[derive(Debug, Subcommand)]
+enum UserCommand {
+    /// List the users and their roles. This is the default
+    List,
+    /// Add a user
+    Add {
+        /// The name of the user
+        name: String,
+        /// The user logs in only with a profile, or a certificate that has this common name
+        #[arg(long)]
+        no_password: bool,
+    },
+    /// Delete a user
+    #[command(visible_alias = "delete")]
+    Del { name: String },
+    /// Set a user's password, which revokes the user's profiles and tokens
+    Passwd { name: String },
+    /// Write the credentials of an application: ca.pem, cert.pem and key.pem. It needs --secret
+    Profile { name: String, directory: PathBuf },
+    /// Revoke all profiles and tokens of a user
+    Logout { name: String },
+    /// Give a role to a user
+    Grant { name: String, role: String },
+    /// Take a role from a user
+    Revoke { name: String, role: String },
+    /// Allow requests without a user. The users and roles stay
+    Disable,
+    /// Require a user again
+    Enable,
+}
+
+/// Exchange a password for a token
+///
+/// Prints the token. Give it to later commands with --token or MUSTER_TOKEN, and to curl as `Authorization: Bearer`. A
+/// new password ends all tokens of the user.
+#[derive(Debug, Args)]
+#[command(after_help = "Example:
+  export MUSTER_TOKEN=$(muster login --user alice)")]
+pub(crate) struct Login {
+    /// How long the token is valid [default: 12h]
+    #[arg(long, value_name = "DURATION")]
+    ttl: Option<Span>,
+}
+
+impl User {
+    pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
+        let client = &connect.client()?;
+        let (done, change) = match self.command.unwrap_or(UserCommand::List) {
+            UserCommand::List => return list_users(client, format).await,
+            UserCommand::Profile { name, directory } => {
+                secret::write_profile(connect, &name, &directory).await?;
+                return print_confirmation(&format!("wrote the profile of {name} to {}", directory.display()), format);
+            }
+            UserCommand::Logout { name } => {
+                (format!("revoked all profiles and tokens of {name}"), Change::LogOut { user: name })
+            }
+            UserCommand::Add { name, no_password } => {
+                let is_first = client.users().await?.users.is_empty() && connect.secret()?.is_none();
+                let done =
+                    format!("added {name}{}", if is_first { "; from now on, every request needs a user" } else { "" });
+                let password = if no_password { None } else { Some(read_new_password(&name)?) };
+                (done, Change::AddUser { user: name, password })
+            }
+            UserCommand::Del { name } => (format!("deleted {name}"), Change::DeleteUser { user: name }),
+            UserCommand::Passwd { name } => (
+                format!("{name} has a new password"),
+                Change::SetPassword { password: read_new_password(&name)?, user: name },
+            ),
+            UserCommand::Grant { name, role } => {
+                (format!("{name} has the role {role}"), Change::GrantRole { user: name, role })
+            }
+            UserCommand::Revoke { name, role } => {
+                (format!("{name} no longer has the role {role}"), Change::RevokeRole { user: name, role })
+            }
+            UserCommand::Disable => ("requests no longer need a user".to_owned(), Change::Enable(false)),
+            UserCommand::Enable => ("every request needs a user".to_owned(), Change::Enable(true)),
+        };
+        apply(client, &change, &done, format).await
+    }
+}
+
+impl Login {
+    pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
+        let token = client.login(self.ttl.map(|ttl| ttl.0)).await?;
+        Ok(if format == Format::Json { output::json(&token) } else { output::line(&token.token) }?)
+    }
+}
+
+/// Applies a change to users or roles, and prints `done`.
+pub(crate) async fn apply(client: &Client, change: &Change, done: &str, format: Format) -> Result<(), Failure> {
+    client.change_users(change).await?;
+    print_confirmation(done, format)
+}
+
+fn print_confirmation(done: &str, format: Format) -> Result<(), Failure> {
+    match format {
+        Format::Json => output::json(&serde_json::json!({ "done": done }))?,
+        Format::Plain => {}
+        Format::Table => output::line(done)?,
+    }
+    Ok(())
+}
+
+async fn list_users(client: &Client, format: Format) -> Result<(), Failure> {
+    let all = client.users().await?;
+    let mut rows = all.users.iter().map(|(name, user)| {
+        let roles = user.roles.iter().map(String::as_str).collect::<Vec<_>>().join(",");
+        [name.as_str(), &roles, if user.has_password { "yes" } else { "no" }]
+            .map(|text: &str| output::escaped(text.as_bytes()))
+    });
+    match format {
+        Format::Json => output::json(&all)?,
+        Format::Plain => rows.try_for_each(output::tab_separated)?,
+        Format::Table => {
+            if !all.users.is_empty() {
+                output::table(
+                    ["USER", "ROLES", "PASSWORD"],
+                    &rows.map(|row| row.map(Into::into)).collect::<Vec<_>>(),
+                    true,
+                )?;
+            }
+            match (all.enabled, all.users.is_empty()) {
+                (true, _) => {}
+                (false, true) => {
+                    output::line("there are no users, so requests need none; `muster user add root` changes that")?
+                }
+                (false, false) => output::line("requests need no user; `muster user enable` changes that")?,
+            }
+        }
+    }
+    Ok(())
+}
+
+fn read_new_password(name: &str) -> Result<String, Failure> {
+    if !io::stdin().is_terminal() {
+        let line = io::stdin().lines().next().transpose()?;
+        return line
+            .ok_or_else(|| Failure::new(Status::Usage, "standard input is empty; it must hold the new password"));
+    }
+    let password = rpassword::prompt_password(format!("New password of {name}: "))?;
+    if rpassword::prompt_password("Again: ")? == password {
+        Ok(password)
+    } else {
+        Err(Failure::new(Status::Failed, "the passwords differ; nothing was changed"))
+    }
+}

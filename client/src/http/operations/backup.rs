@@ -1,0 +1,92 @@
+//! Backups.
+
+use std::io::{self, Write};
+use std::time::Duration;
+
+use muster_common::checksum::Verifier;
+use tokio::time::timeout;
+
+use crate::api::backup::Summary;
+use crate::http::client::Client;
+use crate::http::error::Error;
+use crate::http::routing::routes::Destination;
+use crate::http::transport::Request;
+use crate::http::transport::target::Target;
+
+/// How long the client waits for the next chunk of a backup.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Why a backup failed.
+#[derive(Debug, thiserror::Error)]
+pub enum BackupError {
+    /// No node started the backup, so nothing was written to the destination.
+    #[error(transparent)]
+    Cluster(#[from] Error),
+    /// The bytes that were written are not a whole backup. Another attempt may succeed.
+    #[error("the backup is unusable: {0}")]
+    Broken(String),
+    /// Writing to the destination failed.
+    #[error(transparent)]
+    File(#[from] io::Error),
+}
+
+/// What a backup must contain. By default, it has every acknowledged write of both keyspaces.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct BackupOptions {
+    without_ring: bool,
+    allow_stale: bool,
+}
+
+impl BackupOptions {
+    /// Leaves out the ring.
+    pub fn without_ring(self, without_ring: bool) -> Self {
+        Self { without_ring, ..self }
+    }
+
+    /// Allows a backup without a quorum. It then contains the data that the responding node can reach, and
+    /// [`Summary::stale`] is set. Requires release 4.0.
+    pub fn allow_stale(self, allow_stale: bool) -> Self {
+        Self { allow_stale, ..self }
+    }
+}
+
+impl Client {
+    /// Writes a backup of both keyspaces to `to`, verifies its checksum, and returns a summary of its contents.
+    ///
+    /// This needs the role `root` and nodes of release 3.8 or later. The client's timeout limits only the wait for the
+    /// first byte. The backup contains all password hashes, so keep it secret. Writes to `to` block the calling thread.
+    pub async fn backup(&self, to: impl Write) -> Result<Summary, BackupError> {
+        self.backup_with(BackupOptions::default(), to).await
+    }
+
+    /// Like [`Self::backup`], but only of `/kv`. It also works while a part of the ring is unavailable.
+    pub async fn backup_without_ring(&self, to: impl Write) -> Result<Summary, BackupError> {
+        self.backup_with(BackupOptions::default().without_ring(true), to).await
+    }
+
+    /// Like [`Self::backup`], with options.
+    pub async fn backup_with(&self, options: BackupOptions, mut to: impl Write) -> Result<Summary, BackupError> {
+        let target = Target::new("/backup")
+            .query_if("without_ring", options.without_ring.then_some(true))
+            .query_if("stale", options.allow_stale.then_some(true));
+        let broken = |why: &str| BackupError::Broken(why.to_owned());
+        let request = Request { waits: true, streams: true, slow: true, ..Request::get(target.into_string()) };
+        let mut response = self.call(&request, Destination::Any, None).await?;
+        let mut body =
+            response.rest.take().ok_or_else(|| response.garbled_error(false, "it is not a backup".to_owned()))?;
+        let mut verifier = Verifier::new(io::empty());
+        loop {
+            let piece = match timeout(IDLE_TIMEOUT, body.chunk()).await {
+                Ok(Ok(Some(piece))) => piece,
+                Ok(Ok(None)) => break,
+                Ok(Err(_)) | Err(_) => return Err(broken("it broke off; see `muster doctor` and the log of the node")),
+            };
+            verifier.update(&piece);
+            to.write_all(&piece)?;
+        }
+        to.flush()?;
+        let verified = verifier.finish().map_err(|error| broken(&error.to_string()))?;
+        serde_json::from_slice(&verified.last_block)
+            .map_err(|_| broken("the node leaves out the ring; upgrade it to 3.8, or use the client of its release"))
+    }
+}

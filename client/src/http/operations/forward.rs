@@ -1,0 +1,71 @@
+//! Raw requests, for proxies.
+
+use std::io;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use reqwest::Method;
+use reqwest::header::{HeaderName, HeaderValue};
+
+use crate::http::client::Client;
+use crate::http::error::Error;
+use crate::http::transport::Request;
+
+/// The names and values of HTTP headers.
+pub type Headers = Vec<(String, Vec<u8>)>;
+
+/// The response to [`Client::forward`].
+#[non_exhaustive]
+pub struct Forwarded {
+    /// The HTTP status.
+    pub status: u16,
+    /// All headers, with their names in lower case.
+    pub headers: Headers,
+    /// The response body as a stream. For a watch, the stream never ends.
+    pub body: BoxStream<'static, io::Result<Bytes>>,
+}
+
+impl std::fmt::Debug for Forwarded {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Forwarded").field("status", &self.status).finish_non_exhaustive()
+    }
+}
+
+impl Client {
+    /// Sends any HTTP request to one node with this client's credentials, and returns its response whatever the status.
+    /// `target` is the path with the query. The request is not retried, but the next one avoids a node that has failed.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] for a malformed method, target or header, and [`Error::NoAnswer`] if the node does not begin
+    /// its response within the client's timeout.
+    pub async fn forward(&self, method: &str, target: &str, headers: Headers, body: Bytes) -> Result<Forwarded, Error> {
+        let invalid = |what: &str| Error::Invalid(format!("the request has an invalid {what}"));
+        if !target.starts_with('/') {
+            return Err(invalid("path"));
+        }
+        let method: Method = method.parse().map_err(|_| invalid("method"))?;
+        let mut request = Request { writes: !method.is_safe(), method, body, ..Request::get(target.to_owned()) };
+        request.cluster = self.cluster_id();
+        request.streams = true;
+        request.slow = true;
+        for (name, value) in headers {
+            let name = HeaderName::try_from(name).map_err(|_| invalid("header"))?;
+            request.headers.append(name, HeaderValue::try_from(value).map_err(|_| invalid("header"))?);
+        }
+        let response = self.send_once(&request).await?;
+        let rest = stream::try_unfold(response.rest, async |rest| {
+            let Some(mut response) = rest else { return Ok(None) };
+            let chunk = response.chunk().await.map_err(io::Error::other)?;
+            Ok(chunk.map(|chunk| (chunk, Some(response))))
+        });
+        Ok(Forwarded {
+            status: response.status.as_u16(),
+            headers: response
+                .headers
+                .iter()
+                .map(|(name, value)| (name.to_string(), value.as_bytes().to_vec()))
+                .collect(),
+            body: stream::iter([Ok(response.body)]).chain(rest).boxed(),
+        })
+    }
+}

@@ -1,0 +1,164 @@
+//! Leases: keys that live only as long as their client does.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use reqwest::Method;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
+use tokio::time::sleep;
+
+use super::write::{Write, json};
+use crate::api::Key;
+use crate::api::lease::{Grant, Granted, LeaseId, LeaseInfo, Revoked};
+use crate::api::quantity::Span;
+use crate::http::client::Client;
+use crate::http::error::Error;
+use crate::http::moment::Moment;
+use crate::http::routing::routes::Destination;
+use crate::http::transport::Request;
+use crate::http::transport::target::Target;
+
+/// The minimum delay between renewals. [`Lease::lost`] also checks the clock at this interval, so that it notices when
+/// the machine was suspended.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// A lease that renews itself. See [`Client::lease`].
+///
+/// Dropping it ends the renewals, and the lease expires. [`Self::revoke`] ends it at once.
+#[derive(Debug)]
+pub struct Lease {
+    client: Client,
+    id: LeaseId,
+    ttl: Duration,
+    /// When the client sent the last successful grant or renewal; `None` once the lease has ended.
+    confirmed: Arc<watch::Sender<Option<Moment>>>,
+    renewing: AbortHandle,
+    /// Whether dropping the lease revokes it. This is set while waiting for a lock, because an abandoned key in the
+    /// lock's queue would block other clients until the lease expires.
+    pub(crate) revokes_on_drop: bool,
+}
+
+impl Client {
+    /// Grants a lease, and renews it three times in each `ttl` until it is dropped. `ttl` is at least one second.
+    ///
+    /// ```no_run
+    /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
+    /// let lease = client.lease(std::time::Duration::from_secs(10)).await?;
+    /// client.put("services/web/1", "10.0.0.7:80").lease(lease.id()).await?;
+    /// lease.lost().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
+        let asked = Moment::now();
+        let Granted { id, ttl: Span(ttl) } = self.grant(ttl).await?;
+        let confirmed = Arc::new(watch::Sender::new(Some(asked)));
+        let renewing = tokio::spawn(keep_alive(self.clone(), id, ttl, confirmed.clone())).abort_handle();
+        Ok(Lease { client: self.clone(), id, ttl, confirmed, renewing, revokes_on_drop: false })
+    }
+
+    /// Grants a lease without renewing it automatically. The caller must call [`Self::renew`].
+    pub async fn grant(&self, ttl: Duration) -> Result<Granted, Error> {
+        Write::new(self, Method::POST, Ok("/leases".to_owned()), json(&Grant { ttl: Span(ttl) })?)
+            .send()
+            .await?
+            .json(true)
+    }
+
+    /// Renews a lease for its full TTL. Returns `None` if the lease has ended.
+    pub async fn renew(&self, id: LeaseId) -> Result<Option<Granted>, Error> {
+        let request = Request { method: Method::POST, waits: true, ..Request::get(format!("/leases/{id}/renew")) };
+        self.call(&request, Destination::Leader, None).await?.json_if_found()
+    }
+
+    /// Ends a lease and deletes its keys. Fails with [`ErrorCode::NotFound`](crate::api::ErrorCode) if it has ended.
+    pub async fn revoke(&self, id: LeaseId) -> Result<Revoked, Error> {
+        Write::new(self, Method::DELETE, Ok(format!("/leases/{id}")), Bytes::new()).send().await?.json(true)
+    }
+
+    /// Returns the remaining time of a lease and a page of its keys, or `None` if the lease has ended.
+    pub async fn lease_info(&self, id: LeaseId, start_after: Option<&Key>) -> Result<Option<LeaseInfo>, Error> {
+        self.read(Target::new(format!("/leases/{id}")).query_bytes("start_after", start_after), Destination::Leader)
+            .await?
+            .json_if_found()
+    }
+}
+
+/// Renews a lease periodically. Stops once the lease has ended, or no renewal has succeeded for a whole TTL.
+async fn keep_alive(client: Client, id: LeaseId, ttl: Duration, confirmed: Arc<watch::Sender<Option<Moment>>>) {
+    let mut cluster = client.cluster_id();
+    loop {
+        let Some(last) = *confirmed.borrow() else { return };
+        sleep((ttl / 3).saturating_sub(last.age()).max(PAUSE)).await;
+        let asked = Moment::now();
+        let renewed = match client.shared.pin.check_not_replaced(&mut cluster) {
+            Ok(()) => client.renew(id).await,
+            Err(replaced) => Err(replaced),
+        };
+        match renewed {
+            // Ignore a renewal that succeeds after a full TTL, because the caller may already have been told that the
+            // lease is lost.
+            Ok(renewed) => {
+                let is_alive = renewed.is_some() && last.age() < ttl;
+                confirmed.send_replace(is_alive.then_some(asked));
+            }
+            // Treat the lease as lost. The restored cluster may still have the lease, but lacks the locks and keys that
+            // were attached to it after the backup.
+            Err(error @ Error::ClusterReplaced { .. }) => {
+                log::warn!("the lease {id} is lost: {error}");
+                confirmed.send_replace(None);
+            }
+            Err(_) if last.age() >= ttl => return,
+            Err(error) => log::warn!("the lease {id} was not renewed: {error}"),
+        }
+    }
+}
+
+impl Lease {
+    /// The id, for [`Put::lease`](crate::http::Put::lease).
+    pub fn id(&self) -> LeaseId {
+        self.id
+    }
+
+    /// Returns how long the lease is guaranteed to last even if no renewal succeeds, or zero once it is lost.
+    pub fn remaining(&self) -> Duration {
+        self.confirmed.borrow().map_or(Duration::ZERO, |asked| self.ttl.saturating_sub(asked.age()))
+    }
+
+    /// Waits until the lease has ended, or may have expired because no renewal succeeded in time. Cancel-safe.
+    pub async fn lost(&self) {
+        self.ends_within(Duration::ZERO).await;
+    }
+
+    /// Like [`Self::lost`], but returns `margin` earlier if the renewals fail. That leaves time to stop some work. Keep
+    /// `margin` below half of the time to live.
+    pub async fn ends_within(&self, margin: Duration) {
+        let mut confirmed = self.confirmed.subscribe();
+        while let Some(left) = self.remaining().checked_sub(margin).filter(|left| !left.is_zero()) {
+            let _: Result<_, _> = tokio::time::timeout(left.min(PAUSE), confirmed.changed()).await;
+        }
+    }
+
+    /// Ends the lease and deletes its keys.
+    pub async fn revoke(mut self) -> Result<Revoked, Error> {
+        let revoked = self.client.revoke(self.id).await;
+        self.revokes_on_drop = false;
+        revoked
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.renewing.abort();
+        if self.revokes_on_drop
+            && let Ok(runtime) = Handle::try_current()
+        {
+            let client = self.client.clone();
+            let id = self.id;
+            runtime.spawn(async move { client.revoke(id).await });
+        }
+    }
+}

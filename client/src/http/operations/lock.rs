@@ -1,0 +1,280 @@
+//! Locks with fencing tokens, and the election of a leader among the instances of a program.
+
+use std::convert::Infallible;
+use std::future::IntoFuture;
+use std::pin::pin;
+use std::time::Duration;
+
+use futures_util::stream::try_unfold;
+use futures_util::{Stream, TryStreamExt};
+use reqwest::Method;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::lease::Lease;
+use super::write::Call;
+use crate::api::kv::Value;
+use crate::api::lease::{Acquire, Holder, lock_prefix};
+use crate::api::quantity::Span;
+use crate::api::txn::Condition;
+use crate::api::{ErrorCode, Key};
+use crate::http::client::{Client, FOREVER};
+use crate::http::error::Error;
+use crate::http::routing::routes::Destination;
+use crate::http::transport::Request;
+use crate::http::transport::target::Target;
+
+/// The default TTL of a lock's lease. It outlasts several elections, but a dead holder does not block others for long.
+const DEFAULT_TTL: Duration = Duration::from_secs(10);
+/// The maximum duration of one long poll for a lock. It is short so that the client soon moves on from a hung node. The
+/// client keeps its position in the queue between polls.
+const POLL: Duration = Duration::from_secs(5);
+/// How long the client tries to leave the lock's queue after it has stopped waiting for the lock.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The pause after a request that failed.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// A request for a lock; await it. See [`Client::lock`].
+#[derive(Debug, Clone)]
+#[must_use = "nothing is sent until it is awaited"]
+pub struct Locking {
+    client: Client,
+    name: Key,
+    ttl: Duration,
+    wait: Duration,
+    value: Value,
+}
+
+/// A lock that this client holds. Its lease renews itself.
+///
+/// If it is dropped, the lock is free after its time to live. [`Self::release`] frees it at once.
+#[derive(Debug)]
+pub struct Lock {
+    client: Client,
+    holder: Holder,
+    lease: Lease,
+}
+
+/// An election among the instances of a program: a lock whose holder tells the others who it is.
+#[derive(Debug, Clone)]
+pub struct Election {
+    client: Client,
+    name: Key,
+}
+
+impl Client {
+    /// Waits for a lock. Clients get it in the order in which they asked.
+    ///
+    /// A holder can lose its lock without noticing in time, for example while its process is paused. So pass
+    /// [`Lock::token`] to the resource that the lock protects, or add [`Lock::is_held`] to transactions.
+    /// `client/examples/lock.rs` shows both.
+    pub fn lock(&self, name: impl Into<Key>) -> Locking {
+        Locking { client: self.clone(), name: name.into(), ttl: DEFAULT_TTL, wait: FOREVER, value: Value::default() }
+    }
+
+    /// Returns the holder of a lock, if it has one.
+    pub async fn holder(&self, name: impl Into<Key>) -> Result<Option<Holder>, Error> {
+        self.read(Target::new(lock_path(&name.into())?), Destination::Leader).await?.json_if_found()
+    }
+
+    /// Returns the election of this name. `client/examples/election.rs` shows its use.
+    pub fn election(&self, name: impl Into<Key>) -> Election {
+        Election { client: self.clone(), name: name.into() }
+    }
+}
+
+fn lock_path(name: &Key) -> Result<String, Error> {
+    Ok(format!("/locks/{}", Key::new(name)?.to_path()))
+}
+
+impl Locking {
+    /// Sets how long the lock outlives a holder that has died. The minimum is 1 s, and the default is 10 s.
+    pub fn ttl(self, ttl: Duration) -> Self {
+        Self { ttl, ..self }
+    }
+
+    /// Gives up after this time with [`ErrorCode::Conflict`], if another client holds the lock. Default: never.
+    pub fn wait(self, wait: Duration) -> Self {
+        Self { wait: wait.min(FOREVER), ..self }
+    }
+
+    /// Sets a value that other clients can read from the holder, up to 2 KiB.
+    pub fn value(self, value: impl Into<Vec<u8>>) -> Self {
+        Self { value: Value(value.into().into()), ..self }
+    }
+
+    /// Waits for the lock, unless `cancel` completes first. In that case, leaves the lock's queue and returns the
+    /// output of `cancel` as the inner error.
+    ///
+    /// If this future is dropped instead, a background task leaves the queue. A program that exits does not wait for
+    /// that task.
+    pub async fn unless<T>(self, cancel: impl Future<Output = T>) -> Result<Result<Lock, T>, Error> {
+        let path = lock_path(&self.name)?;
+        let until = Instant::now() + self.wait;
+        let mut cancel = pin!(cancel);
+        let mut lease = tokio::select! {
+            lease = self.client.lease(self.ttl) => lease?,
+            cancelled = &mut cancel => return Ok(Err(cancelled)),
+        };
+        lease.revokes_on_drop = true;
+        let failed = tokio::select! {
+            holder = self.poll_until_acquired(&path, until, &mut lease) => match holder {
+                Ok(holder) => {
+                    lease.revokes_on_drop = false;
+                    return Ok(Ok(Lock { holder, client: self.client, lease }));
+                }
+                Err(error) => Err(error),
+            },
+            cancelled = cancel => Ok(Err(cancelled)),
+        };
+        // Leave the queue. If that fails, the lease expires on its own.
+        let _: Result<_, _> = timeout(LEAVE_TIMEOUT, lease.revoke()).await;
+        failed
+    }
+
+    /// Long-polls for the lock until it is acquired or the deadline `until` passes. If `lease` expires meanwhile, it is
+    /// replaced with a new lease.
+    async fn poll_until_acquired(&self, path: &str, until: Instant, lease: &mut Lease) -> Result<Holder, Error> {
+        loop {
+            // Join the queue, or keep waiting in it. A grant counts only if the lease is still known to be alive.
+            let wait = until.saturating_duration_since(Instant::now()).min(POLL);
+            let body = Acquire {
+                lease: Some(lease.id()),
+                wait: Some(Span(wait)),
+                value: Some(self.value.clone()),
+                ..Acquire::default()
+            };
+            let request = Request {
+                repeatable: true,
+                slow: true,
+                waits: true,
+                ..Request::json_write(Method::POST, path.to_owned(), &body)?
+            };
+            let error = match self.client.call(&request, Destination::Leader, Some(wait + POLL)).await {
+                Ok(response) if !lease.remaining().is_zero() => return response.json(true),
+                response => response.err(),
+            };
+
+            // `Conflict` means that the lock is still taken, and `NotFound` that the lease has ended.
+            let code = error.as_ref().and_then(Error::code);
+            if let Some(error) = error {
+                let may_help = error.is_temporary() || matches!(code, Some(ErrorCode::Conflict | ErrorCode::NotFound));
+                if !may_help || Instant::now() >= until {
+                    return Err(error);
+                }
+            }
+
+            // After a conflict the node has already waited, so only other failures need a pause.
+            if code != Some(ErrorCode::Conflict) {
+                sleep(PAUSE).await;
+            }
+            if lease.remaining().is_zero() || code == Some(ErrorCode::NotFound) {
+                // Queue up again with a new lease. If the grant fails, the next attempt tries again.
+                if let Ok(mut new) = self.client.lease(self.ttl).await {
+                    new.revokes_on_drop = true;
+                    // Revoke the old lease. Its key may still be in the queue, where it would block the new lease's
+                    // key.
+                    let _: Result<_, _> = std::mem::replace(lease, new).revoke().await;
+                }
+            }
+        }
+    }
+}
+
+impl IntoFuture for Locking {
+    type Output = Result<Lock, Error>;
+    type IntoFuture = Call<Lock>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async {
+            let Ok(lock) = self.unless(std::future::pending::<Infallible>()).await?;
+            Ok(lock)
+        })
+    }
+}
+
+impl Lock {
+    /// Returns the fencing token. Each holder's token is higher than those of all earlier holders, so a protected
+    /// resource can reject outdated tokens.
+    pub fn token(&self) -> u64 {
+        self.holder.token
+    }
+
+    /// The holder's key. Its create revision is the fencing token.
+    pub fn key(&self) -> &Key {
+        &self.holder.key
+    }
+
+    /// Returns a transaction condition that is true only while this client holds the lock.
+    pub fn is_held(&self) -> Condition {
+        Condition::create_revision(&self.holder.key, self.holder.token)
+    }
+
+    /// The lease of the lock. Other keys may use it too.
+    pub fn lease(&self) -> &Lease {
+        &self.lease
+    }
+
+    /// Waits until the lock is lost or may be lost: either its lease was not renewed in time, or another client has
+    /// released the lock.
+    pub async fn lost(&self) {
+        let released = async {
+            let Holder { key, token, .. } = &self.holder;
+            loop {
+                if let Ok(mut changes) = self.client.watch_key(key).started().await {
+                    match self.client.get(key).min_revision(changes.completed().unwrap_or(0).max(*token)).await {
+                        Ok(found) if found.as_ref().is_none_or(|found| found.create_revision != *token) => return,
+                        Ok(_) if changes.try_next().await.is_ok() => continue,
+                        Ok(_) | Err(_) => {}
+                    }
+                }
+                sleep(PAUSE).await;
+            }
+        };
+        tokio::select! {
+            () = self.lease.lost() => {}
+            () = released => {}
+        }
+    }
+
+    /// Frees the lock, and deletes the other keys of its lease. It is not an error if the lock was lost before.
+    pub async fn release(self) -> Result<(), Error> {
+        match self.lease.revoke().await {
+            Err(error) if error.code() != Some(ErrorCode::NotFound) => Err(error),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+}
+
+impl Election {
+    /// Waits until this instance is the leader. Other instances can read `value`, which might be this instance's
+    /// address. The instance stays the leader until it releases or loses the lock.
+    pub fn campaign(&self, value: impl Into<Vec<u8>>) -> Locking {
+        self.client.lock(&self.name).value(value)
+    }
+
+    /// Returns the leader, if there is one.
+    pub async fn leader(&self) -> Result<Option<Holder>, Error> {
+        self.client.holder(&self.name).await
+    }
+
+    /// Returns a stream of the current leader and each later change. The stream may skip a leader that is replaced
+    /// immediately.
+    pub fn observe(&self) -> impl Stream<Item = Result<Option<Holder>, Error>> + Send + use<> {
+        let changes = self.client.watch(lock_prefix(&self.name));
+        try_unfold((self.clone(), changes, None), async |(election, changes, known)| {
+            let mut changes = changes.started().await?;
+            loop {
+                match election.leader().await {
+                    Ok(leader) if known.as_ref() != Some(&leader) => {
+                        return Ok(Some((leader.clone(), (election, changes, Some(leader)))));
+                    }
+                    Ok(_) => {
+                        changes.try_next().await?;
+                    }
+                    Err(error) if error.is_temporary() => sleep(PAUSE).await,
+                    Err(error) => return Err(error),
+                }
+            }
+        })
+    }
+}

@@ -1,0 +1,48 @@
+//! Overviews for operators: sizes, requests, leases and locks. Each covers only the keys that the user may read.
+
+use serde::de::DeserializeOwned;
+
+use crate::api::Key;
+use crate::api::kv::MAX_PAGE;
+use crate::api::lease::{LeaseId, LeasePage, LockPage};
+use crate::api::usage::{Traffic, Usage};
+use crate::api::users::Space;
+use crate::http::client::Client;
+use crate::http::error::Error;
+use crate::http::routing::routes::Destination;
+use crate::http::transport::Request;
+use crate::http::transport::target::Target;
+
+impl Client {
+    /// Counts keys and bytes by directory, 1 to 32 levels below a prefix. The node scans the keys, so allow a long
+    /// timeout.
+    pub async fn usage(&self, keyspace: Space, prefix: &Key, depth: usize) -> Result<Usage, Error> {
+        let target = Target::new("/usage").query_bytes("prefix", Some(prefix)).query("depth", depth);
+        self.fetch_overview(target.query_if("keyspace", (keyspace == Space::Ring).then_some("ring"))).await
+    }
+
+    /// Counts the requests of the last ten seconds on all nodes, by client and by prefix. `depth` is 1 to 3 directory
+    /// levels.
+    pub async fn traffic(&self, depth: usize) -> Result<Traffic, Error> {
+        self.fetch_overview(Target::new("/cluster/traffic").query("depth", depth)).await
+    }
+
+    /// Lists up to 1,000 leases. To continue a listing, pass the previous page's `next` as `start_after`.
+    pub async fn leases(&self, start_after: Option<LeaseId>) -> Result<LeasePage, Error> {
+        let target = Target::new("/leases").query("limit", MAX_PAGE).query_if("start_after", start_after);
+        let request = Request { slow: true, waits: true, ..Request::get(target.into_string()) };
+        self.call(&request, Destination::Leader, None).await?.into_json()
+    }
+
+    /// Lists up to 1,000 locks and elections from any node's local copy. To continue a listing, pass the previous
+    /// page's `next` as `start_after`.
+    pub async fn locks(&self, start_after: Option<&Key>) -> Result<LockPage, Error> {
+        self.fetch_overview(Target::new("/locks").query("limit", MAX_PAGE).query_bytes("start_after", start_after))
+            .await
+    }
+
+    async fn fetch_overview<T: DeserializeOwned>(&self, target: Target) -> Result<T, Error> {
+        let request = Request { slow: true, waits_for_quorum: false, ..Request::get(target.into_string()) };
+        self.call(&request, Destination::Any, None).await?.into_json()
+    }
+}

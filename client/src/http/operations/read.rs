@@ -1,0 +1,246 @@
+//! Reads of one key, and how fresh a read must be.
+
+use std::future::IntoFuture;
+use std::time::Duration;
+
+use bytes::Bytes;
+use reqwest::StatusCode;
+use reqwest::header::CONTENT_TYPE;
+use uuid::Uuid;
+
+use super::write::Call;
+use crate::api::cluster::Revision;
+use crate::api::kv::PauseRetention;
+use crate::api::lease::LeaseId;
+use crate::api::quantity::Span;
+use crate::api::time::Time;
+use crate::api::watch::History;
+use crate::api::{Key, header};
+use crate::http::client::Client;
+use crate::http::error::Error;
+use crate::http::routing::routes::Destination;
+use crate::http::transport::target::Target;
+use crate::http::transport::{Request, Response};
+
+/// A key's value and its revisions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    /// The key.
+    pub key: Key,
+    /// The value; empty in a listing without values.
+    pub value: Bytes,
+    /// The content type of the value.
+    pub content_type: Option<String>,
+    /// The revision that created the key.
+    pub create_revision: u64,
+    /// The revision that last modified the key. Pass it to [`Put::if_revision`](crate::http::Put::if_revision) for a
+    /// compare-and-swap.
+    pub modify_revision: u64,
+    /// The number of writes to the key since it was created, starting at 1.
+    pub version: u64,
+    /// The lease that the key is attached to.
+    pub lease: Option<LeaseId>,
+    /// Which node served the entry, and how fresh the entry is.
+    pub read: ReadInfo,
+}
+
+/// Which node served a read, and how fresh the result is.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ReadInfo {
+    /// The node that responded.
+    pub node: Option<Uuid>,
+    /// The revision that the node had applied.
+    pub revision: u64,
+    /// An upper bound on how stale the result is, or `None` if the node cannot give one.
+    pub staleness: Option<Duration>,
+}
+
+impl ReadInfo {
+    pub(crate) fn from_response(response: &Response) -> Self {
+        Self {
+            node: response.header_id(header::NODE),
+            revision: response.header_number(header::REVISION).unwrap_or_default(),
+            staleness: response.header_number(header::STALENESS_MS).map(Duration::from_millis),
+        }
+    }
+}
+
+/// How fresh a read must be.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Freshness {
+    pub(crate) linearizable: bool,
+    pub(crate) max_staleness: Option<Duration>,
+    pub(crate) min_revision: Option<u64>,
+}
+
+impl Freshness {
+    /// Adds the freshness requirements to `target` as query parameters. With read-your-writes, a local read also
+    /// requires the highest revision that the client has seen.
+    pub(crate) fn add_to_query(self, target: Target, client: &Client) -> Target {
+        let session = client.shared.settings.read_your_writes && !self.linearizable;
+        let seen = if session { client.revision() } else { 0 };
+        let least = self.min_revision.unwrap_or(0).max(seen);
+        target
+            .query_if("consistency", self.linearizable.then_some("linearizable"))
+            .query_if("max_staleness", self.max_staleness.map(Span))
+            .query_if("min_revision", (least > 0).then_some(least))
+    }
+
+    /// Returns where to send the read. Linearizable reads go to the leader, because any other node would have to
+    /// contact the leader first.
+    pub(crate) fn destination(self) -> Destination {
+        if self.linearizable { Destination::Leader } else { Destination::Any }
+    }
+}
+
+/// Options that every read has.
+macro_rules! read_options {
+    ($type:ident) => {
+        impl $type {
+            /// Makes the read linearizable: a quorum confirms that there is no newer state.
+            pub fn linearizable(mut self) -> Self {
+                self.freshness.linearizable = true;
+                self
+            }
+
+            /// Limits how stale the data may be. A node that cannot prove that it is fresh enough checks with a quorum.
+            pub fn max_staleness(mut self, age: Duration) -> Self {
+                self.freshness.max_staleness = Some(age);
+                self
+            }
+
+            /// Reads the state as of this revision. Fails with [`Error::Compacted`] if the history no longer has it.
+            pub fn revision(mut self, revision: u64) -> Self {
+                self.revision = Some(revision);
+                self
+            }
+
+            /// Sets the timeout of the call, including retries. For a listing, it applies to each page.
+            pub fn timeout(mut self, timeout: Duration) -> Self {
+                self.timeout = Some(timeout);
+                self
+            }
+        }
+    };
+}
+
+pub(crate) use read_options;
+
+read_options!(Get);
+
+/// A read of a key; await it. The result is `None` if the key is absent. See [`Client::get`].
+#[derive(Debug, Clone)]
+#[must_use = "nothing is sent until it is awaited"]
+pub struct Get {
+    client: Client,
+    key: Result<Key, Error>,
+    revision: Option<u64>,
+    freshness: Freshness,
+    timeout: Option<Duration>,
+}
+
+impl Client {
+    /// Reads a key. Any node responds from its own copy, which includes everything that this client has written or
+    /// seen.
+    pub fn get(&self, key: impl Into<Key>) -> Get {
+        let key = Key::new(key).map_err(Error::from);
+        Get { client: self.clone(), key, revision: None, freshness: Freshness::default(), timeout: None }
+    }
+
+    /// Returns a page of the changes of a key, newest first, up to `revision` or the latest. For the next page, pass
+    /// [`History::next`].
+    pub async fn history(&self, key: impl Into<Key>, revision: Option<u64>) -> Result<History, Error> {
+        let target = Target::new(format!("/history/{}", Key::new(key)?.to_path())).query_if("revision", revision);
+        self.read(Freshness::default().add_to_query(target, self), Destination::Any).await?.into_json()
+    }
+
+    /// Returns the last revision before `time`, or the latest revision if `time` is `None`. Fails with `BadRequest` if
+    /// the time is ambiguous, in the future or older than the history.
+    pub async fn revision_at(&self, time: Option<Time>) -> Result<u64, Error> {
+        let response = self.read(Target::new("/revision").query_if("time", time), Destination::Leader).await?;
+        response.into_json().map(|Revision { revision }| revision)
+    }
+
+    /// Pauses automatic compaction for the next hour, during which the history may grow to four times its size limit.
+    /// The client needs permission to read and write the keys with `prefix`.
+    pub async fn pause_retention(&self, prefix: impl Into<Key>) -> Result<(), Error> {
+        self.post_change("/retention/pause".to_owned(), &PauseRetention { prefix: prefix.into() }).await
+    }
+
+    /// Sends a read that may wait for a leader or a revision.
+    pub(crate) async fn read(&self, target: Target, destination: Destination) -> Result<Response, Error> {
+        self.call(&Request { waits: true, ..Request::get(target.into_string()) }, destination, None).await
+    }
+}
+
+impl Get {
+    /// Waits until the responding node has applied this revision.
+    pub fn min_revision(mut self, revision: u64) -> Self {
+        self.freshness.min_revision = Some(revision);
+        self
+    }
+
+    async fn send(self) -> Result<Option<Entry>, Error> {
+        let key = self.key?;
+        let target = Target::new(format!("/kv/{}", key.to_path())).query_if("revision", self.revision);
+        let target = self.freshness.add_to_query(target, &self.client);
+        let request = Request { waits: true, ..Request::get(target.into_string()) };
+        let response = self.client.call(&request, self.freshness.destination(), self.timeout).await?;
+        if response.status == StatusCode::NOT_FOUND {
+            return Ok(None);
+        }
+        let (Some(modified), Some(created)) = (response.etag(), response.header_number(header::CREATE_REVISION)) else {
+            return Err(response.garbled_error(false, "a value without its revisions".to_owned()));
+        };
+        Ok(Some(Entry {
+            key,
+            content_type: response.header_text(CONTENT_TYPE.as_str()).map(str::to_owned),
+            create_revision: created,
+            modify_revision: modified,
+            version: response.header_number(header::KEY_VERSION).unwrap_or_default(),
+            lease: response.header_text(header::LEASE).and_then(|id| id.parse().ok()),
+            read: ReadInfo::from_response(&response),
+            value: response.body,
+        }))
+    }
+}
+
+impl IntoFuture for Get {
+    type Output = Result<Option<Entry>, Error>;
+    type IntoFuture = Call<Option<Entry>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.send())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn client(session: bool) -> Client {
+        let client = Client::builder().endpoint("127.0.0.1:1").read_your_writes(session).build().unwrap();
+        client.observe_revision(Some(7));
+        client.observe_revision(Some(5));
+        client
+    }
+
+    fn target(client: &Client, freshness: Freshness) -> String {
+        freshness.add_to_query(Target::new("/"), client).into_string()
+    }
+
+    #[test]
+    fn a_local_read_asks_for_what_was_seen_before() {
+        let local = Freshness::default();
+        assert_eq!(target(&client(true), local), "/?min_revision=7");
+        assert_eq!(target(&client(true).clone(), Freshness { min_revision: Some(9), ..local }), "/?min_revision=9");
+        assert_eq!(target(&client(false), local), "/");
+    }
+
+    #[test]
+    fn a_linearizable_read_needs_no_revision() {
+        let freshness = Freshness { linearizable: true, ..Freshness::default() };
+        assert_eq!(target(&client(true), freshness), "/?consistency=linearizable");
+        assert_eq!(freshness.destination(), Destination::Leader);
+    }
+}

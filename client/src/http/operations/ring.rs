@@ -1,0 +1,428 @@
+//! The ring keyspace: reads and writes of `/d`, and its layout.
+
+use std::future::IntoFuture;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use reqwest::header::{CONTENT_TYPE, HeaderName};
+use reqwest::{Method, StatusCode};
+use uuid::Uuid;
+
+use super::write::{Call, Write};
+use crate::api::lease::MIN_TTL;
+use crate::api::quantity::Span;
+use crate::api::ring::{Forget, KeyOwners, Ring, RingKeys, Siblings};
+use crate::api::{Key, header};
+use crate::http::client::Client;
+use crate::http::error::Error;
+use crate::http::transport::target::{Target, add_query};
+use crate::http::transport::{Request, Response, Server};
+
+const CONTEXT: HeaderName = HeaderName::from_static(header::CONTEXT);
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static(header::IDEMPOTENCY_KEY);
+
+/// The ring keyspace, `/d`. Each key is on three nodes, which need no leader to read and write it.
+///
+/// The client sends each request straight to an owner of the key. It learns the owners in the background, after its
+/// second request. Until then it asks any node, which forwards the request. It also does so if it reaches no owner, or
+/// if [discovery](crate::http::Builder::discovery) is off.
+///
+/// Clients may write a key at the same time. So each read returns a *context*, which names the values that it shows.
+/// A write with this context replaces them, and keeps those that came later:
+///
+/// ```no_run
+/// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
+/// let ring = client.ring();
+/// let carts = ring.get("cart/7").siblings().await?;
+/// let mut items: Vec<u8> = carts.iter().flat_map(|cart| cart.value.clone().unwrap_or_default()).collect();
+/// items.extend(b"apple\n");
+/// ring.put("cart/7", items).context(&carts[0].context).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone)]
+pub struct RingClient {
+    client: Client,
+}
+
+/// How many owners of a key must take part in a read or write.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Consistency {
+    /// Any one owner is enough, even while the others are down. A read may then miss their writes.
+    One,
+    /// A majority of the owners. A quorum read sees every acknowledged quorum write.
+    #[default]
+    Quorum,
+    /// All owners.
+    All,
+    /// This many, from 1 to 3. If the cluster has fewer nodes, all of them.
+    Count(usize),
+}
+
+impl Consistency {
+    /// Returns the value of the `consistency` query parameter, or `None` for the default.
+    fn query_value(self) -> Option<String> {
+        match self {
+            Self::One => Some("one".to_owned()),
+            Self::Quorum => None,
+            Self::All => Some("all".to_owned()),
+            Self::Count(count) => Some(count.to_string()),
+        }
+    }
+}
+
+/// A key of the ring, as it was read.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RingEntry {
+    /// The key.
+    pub key: String,
+    /// The value; `None` if the key is absent.
+    pub value: Option<Bytes>,
+    /// The content type of the value.
+    pub content_type: Option<String>,
+    /// The time until the value expires. Only [`RingGet::siblings`] and [`RingGet::resolve`] fill in this field.
+    pub ttl: Option<Duration>,
+    /// The number of values of the key, including deletes. It is above 1 only after concurrent writes.
+    pub siblings: usize,
+    /// Identifies the values that this read returned, for [`RingWrite::context`]. An absent key has a context too.
+    pub context: String,
+}
+
+/// The response to a write of the ring.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RingStored {
+    /// The number of values of the key after the write. If it is above 1, there are values that the writer has not
+    /// seen.
+    pub siblings: usize,
+    /// Identifies the written value, for the next write.
+    pub context: String,
+    /// How many owners have the write on disk. The others receive it a little later.
+    pub copies: usize,
+    /// How many owners the key has.
+    pub owners: usize,
+}
+
+/// A read of the ring; await it for the latest value. See [`RingClient::get`].
+#[derive(Debug, Clone)]
+#[must_use = "nothing is sent until it is awaited"]
+pub struct RingGet {
+    client: Client,
+    key: Result<Key, Error>,
+    consistency: Consistency,
+    timeout: Option<Duration>,
+}
+
+/// A put or delete of the ring; await it. See [`RingClient::put`].
+#[derive(Debug, Clone)]
+#[must_use = "nothing is sent until it is awaited"]
+pub struct RingWrite {
+    write: Write,
+    key: String,
+    consistency: Consistency,
+}
+
+impl Client {
+    /// Returns a client for the ring keyspace, `/d`, which suits large numbers of independent keys. All other methods
+    /// of `Client` use the log keyspace, `/kv`.
+    pub fn ring(&self) -> RingClient {
+        RingClient { client: self.clone() }
+    }
+
+    async fn call_owner(&self, key: &str, request: &Request, within: Option<Duration>) -> Result<Response, Error> {
+        let response = self.call(request, self.shared.owners.destination(key), within).await?;
+        self.refresh_owners_when_due(&response);
+        Ok(response)
+    }
+}
+
+impl RingClient {
+    /// Reads a key. If there are concurrent values, it returns the latest, and a write with its context keeps the
+    /// others. [`RingGet::siblings`] returns all values, and [`RingGet::resolve`] merges them.
+    pub fn get(&self, key: impl Into<String>) -> RingGet {
+        let key = Key::new(key.into()).map_err(|error| Error::Invalid(error.to_string()));
+        RingGet { client: self.client.clone(), key, consistency: Consistency::default(), timeout: None }
+    }
+
+    /// Writes a key. The value can be any bytes. It replaces all current values, unless there is a
+    /// [context](RingWrite::context).
+    ///
+    /// If a node does not respond, the client retries. The key's owners deduplicate the write for a minute.
+    pub fn put(&self, key: impl Into<String>, value: impl Into<Vec<u8>>) -> RingWrite {
+        self.new_write(Method::PUT, key.into(), Bytes::from(value.into()))
+    }
+
+    /// Deletes a key, like a put without a value. It is not an error if the key is absent.
+    pub fn delete(&self, key: impl Into<String>) -> RingWrite {
+        self.new_write(Method::DELETE, key.into(), Bytes::new())
+    }
+
+    fn new_write(&self, method: Method, key: String, body: Bytes) -> RingWrite {
+        let write = Write::for_key(&self.client, method, "d", key.clone().into(), body);
+        RingWrite { write, key, consistency: Consistency::default() }
+    }
+
+    /// Returns a page of the keys that begin with `prefix` and have a value, after `start_after`. For the next page,
+    /// pass [`RingKeys::next`].
+    pub async fn keys(&self, prefix: impl Into<String>, start_after: Option<&str>) -> Result<RingKeys, Error> {
+        let target = Target::new("/d").query("prefix", prefix.into()).query_if("start_after", start_after);
+        self.client.get_json(&target.into_string()).await
+    }
+
+    /// Returns the layout: which nodes own how much, and how much is moving.
+    pub async fn layout(&self) -> Result<Ring, Error> {
+        self.client.get_json("/cluster/ring").await
+    }
+
+    /// Returns the layout with the state of each node's repair. For that, the responding node asks all others.
+    pub async fn layout_with_repair(&self) -> Result<Ring, Error> {
+        self.client.get_json("/cluster/ring?show=repair").await
+    }
+
+    /// Forgets a member that is permanently gone, so that the other nodes can drop old tombstones. If the member does
+    /// return, it quarantines its ring data.
+    ///
+    /// Refused while the member is alive. Without [`Forget::force`], also refused while it still owns slots.
+    pub async fn forget(&self, member: Uuid, how: Forget) -> Result<(), Error> {
+        self.client.post_change(format!("/cluster/ring/{member}/forget"), &how).await
+    }
+
+    /// Names the owners of a key.
+    pub async fn owners(&self, key: impl Into<String>) -> Result<KeyOwners, Error> {
+        let key = Key::new(key.into()).map_err(|error| Error::Invalid(error.to_string()))?;
+        self.client.get_json(&Target::new("/cluster/ring").query("key", key.to_string()).into_string()).await
+    }
+}
+
+impl RingGet {
+    /// Sets how many owners must respond. Default: a quorum.
+    pub fn consistency(mut self, consistency: Consistency) -> Self {
+        self.consistency = consistency;
+        self
+    }
+
+    /// Sets the timeout of the call, including retries.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = Some(timeout);
+        self
+    }
+
+    /// Reads all concurrent values, latest first. The result is never empty: for an absent key, it has one entry whose
+    /// `value` is `None`.
+    pub async fn siblings(self) -> Result<Vec<RingEntry>, Error> {
+        let (latest, response) = self.send(Some("all")).await?;
+        if response.status == StatusCode::NOT_FOUND {
+            return Ok(vec![latest]);
+        }
+        let all: Siblings = response.json(false)?;
+        let entries = all.siblings.into_iter().map(|sibling| {
+            let value = sibling.value.map(|text| STANDARD.decode(text)).transpose()?.map(Bytes::from);
+            let ttl = sibling.ttl_ms.map(Duration::from_millis);
+            Ok(RingEntry { value, content_type: sibling.content_type, ttl, ..latest.clone() })
+        });
+        match entries.collect::<Result<Vec<_>, base64::DecodeError>>() {
+            Ok(entries) if !entries.is_empty() => Ok(entries),
+            _ => Err(response.garbled_error(false, "invalid values".to_owned())),
+        }
+    }
+
+    /// Reads the key. If it has several values, this replaces them with the result of `merge`, and returns that.
+    ///
+    /// `merge` receives the [siblings](Self::siblings). It returns `None` to delete the key. The new value has the
+    /// content type and the expiry of the latest one. The consistency and the timeout apply to the read, and again to
+    /// the write.
+    ///
+    /// If another client writes meanwhile, its value stays, and [`RingEntry::siblings`] is above 1.
+    ///
+    /// ```no_run
+    /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
+    /// let read = client.ring().get("cart/7");
+    /// let cart = read
+    ///     .resolve(|carts| Some(carts.into_iter().filter_map(|cart| cart.value).flatten().collect()))
+    ///     .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn resolve(self, merge: impl FnOnce(Vec<RingEntry>) -> Option<Vec<u8>>) -> Result<RingEntry, Error> {
+        let ring = self.client.ring();
+        let consistency = self.consistency;
+        let timeout = self.timeout;
+        let mut siblings = self.siblings().await?;
+        if siblings.len() == 1 {
+            return Ok(siblings.remove(0));
+        }
+        let latest = siblings.iter().find(|sibling| sibling.value.is_some()).unwrap_or(&siblings[0]);
+        let RingEntry { key, content_type, ttl, context, .. } = latest.clone();
+        let value = merge(siblings).map(Bytes::from);
+        let (method, content_type, ttl) = match value {
+            Some(_) => (Method::PUT, content_type, ttl.map(|ttl| ttl.max(MIN_TTL))),
+            None => (Method::DELETE, None, None),
+        };
+        let mut change = ring.new_write(method, key.clone(), value.clone().unwrap_or_default());
+        change.write.timeout = timeout;
+        if let Some(content_type) = &content_type {
+            change = change.content_type(content_type);
+        }
+        if let Some(ttl) = ttl {
+            change = change.ttl(ttl);
+        }
+        let stored = change.context(&context).consistency(consistency).await?;
+        // If the write left siblings, keep the read's context. The context that a release 3.5 node returns would also
+        // cover those unseen values, so the next write would overwrite them.
+        let context = if stored.siblings == 1 { stored.context } else { context };
+        Ok(RingEntry { key, value, content_type, ttl, siblings: stored.siblings, context })
+    }
+
+    /// Sends the read, and returns the latest value together with the raw response.
+    async fn send(self, siblings: Option<&str>) -> Result<(RingEntry, Response), Error> {
+        let key = self.key?;
+        let target = Target::new(format!("/d/{}", key.to_path()))
+            .query_if("siblings", siblings)
+            .query_if("consistency", self.consistency.query_value());
+        let request = Request { waits: true, ..Request::get(target.into_string()) };
+        let response = self.client.call_owner(key.to_str()?, &request, self.timeout).await?;
+        let Some(context) = response.header_text(header::CONTEXT).map(str::to_owned) else {
+            // A 404 without a context, for example from a proxy, says nothing about the key.
+            return Err(response.into_error(false, Server::Node));
+        };
+        let siblings = sibling_count(&response);
+        let mut entry =
+            RingEntry { key: key.to_string(), value: None, content_type: None, ttl: None, siblings, context };
+        if response.status.is_success() {
+            entry.value = Some(response.body.clone());
+            entry.content_type = response.header_text(CONTENT_TYPE.as_str()).map(str::to_owned);
+        }
+        Ok((entry, response))
+    }
+}
+
+impl RingWrite {
+    /// Replaces only the values that this context identifies. Values that other clients have written since then remain
+    /// as siblings. Pass the context of a [read](RingEntry::context) or an earlier [write](RingStored::context), or
+    /// `none` to replace nothing.
+    pub fn context(mut self, context: impl Into<String>) -> Self {
+        self.write.header(CONTEXT, context.into());
+        self
+    }
+
+    /// Sets the value's media type, such as `application/json`. Readers receive it as the `Content-Type`.
+    pub fn content_type(mut self, content_type: impl Into<String>) -> Self {
+        self.write.header(CONTENT_TYPE, content_type.into());
+        self
+    }
+
+    /// Lets the value of a put expire this long after the write, by the clocks of the nodes. At least 1 s.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.write.query("ttl", Span(ttl));
+        self
+    }
+
+    /// Sets how many owners must have the write on disk. Default: a quorum.
+    pub fn consistency(mut self, consistency: Consistency) -> Self {
+        self.consistency = consistency;
+        self
+    }
+
+    /// Sets the timeout of the call, including retries.
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.write.timeout = Some(timeout);
+        self
+    }
+
+    async fn send(mut self) -> Result<RingStored, Error> {
+        if let Ok(target) = &mut self.write.target
+            && let Some(consistency) = self.consistency.query_value()
+        {
+            add_query(target, "consistency", consistency);
+        }
+        self.write.header(IDEMPOTENCY_KEY, Uuid::new_v4().to_string());
+        let client = self.write.client.clone();
+        let timeout = self.write.timeout;
+        let request = Request { repeatable: true, reports_age: true, ..self.write.into_request()? };
+        let response = client.call_owner(&self.key, &request, timeout).await?;
+        let copies = response.header_text(header::COPIES).and_then(|copies| copies.split_once('/'));
+        let copies = copies.and_then(|(copies, owners)| Some((copies.parse().ok()?, owners.parse().ok()?)));
+        let (Some(context), Some((copies, owners))) = (response.header_text(header::CONTEXT), copies) else {
+            return Err(response.garbled_error(true, "no context and copies after a write".to_owned()));
+        };
+        Ok(RingStored { siblings: sibling_count(&response), context: context.to_owned(), copies, owners })
+    }
+}
+
+fn sibling_count(response: &Response) -> usize {
+    response.header_number(header::SIBLINGS).and_then(|siblings| siblings.try_into().ok()).unwrap_or(1)
+}
+
+impl IntoFuture for RingGet {
+    type Output = Result<RingEntry, Error>;
+    type IntoFuture = Call<RingEntry>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async { Ok(self.send(None).await?.0) })
+    }
+}
+
+impl IntoFuture for RingWrite {
+    type Output = Result<RingStored, Error>;
+    type IntoFuture = Call<RingStored>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.send())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_test_support::stand_in::{StandIn, error, ring};
+
+    use super::*;
+
+    async fn client(node: &StandIn) -> RingClient {
+        Client::builder().discovery(false).endpoint(&node.address).build().unwrap().ring()
+    }
+
+    #[tokio::test]
+    async fn a_write_names_what_was_read() {
+        let node = StandIn::start(|_| ring(200, 2, "red")).await;
+        let client = client(&node).await;
+        let entry = client.get("a/b").consistency(Consistency::One).await.unwrap();
+        assert_eq!((entry.value.as_deref(), entry.siblings), (Some(&b"red"[..]), 2));
+        let stored = client.put("a/b", "blue").context(entry.context).consistency(Consistency::Count(3)).await.unwrap();
+        assert_eq!((stored.copies, stored.owners, stored.siblings), (2, 3, 2));
+        let [read, written] = &node.all()[..] else { panic!("{:?}", node.all()) };
+        assert!(read.target.starts_with("/d/a%2Fb?consistency=one&timeout="), "{read:?}");
+        assert!(written.target.starts_with("/d/a%2Fb?consistency=3&timeout="), "{written:?}");
+        assert_eq!((written.header("muster-context"), &written.body[..]), (Some("seen"), &b"blue"[..]));
+    }
+
+    #[tokio::test]
+    async fn a_delete_can_be_a_sibling() {
+        let versions = r#"{"value":null,"content_type":null},{"value":"cmVk","content_type":"a/b"}"#;
+        let node = StandIn::start(move |request| match request.target.contains("siblings=all") {
+            true => ring(200, 2, &format!(r#"{{"context":"seen","siblings":[{versions}]}}"#)),
+            false => ring(404, 2, "{}"),
+        })
+        .await;
+        let client = client(&node).await;
+        let latest = client.get("k").await.unwrap();
+        let deleted = RingEntry {
+            key: "k".into(),
+            value: None,
+            content_type: None,
+            ttl: None,
+            siblings: 2,
+            context: "seen".into(),
+        };
+        assert_eq!(latest, deleted);
+        let red = RingEntry { value: Some("red".into()), content_type: Some("a/b".into()), ..deleted.clone() };
+        assert_eq!(client.get("k").siblings().await.unwrap(), [deleted, red]);
+    }
+
+    #[tokio::test]
+    async fn a_node_without_a_ring_has_no_absent_key() {
+        let node = StandIn::start(|_| error(404, "not_found", "null")).await;
+        let failed = client(&node).await.get("k").await.unwrap_err();
+        assert_eq!(failed.code(), Some(crate::api::ErrorCode::NotFound));
+    }
+}

@@ -1,0 +1,374 @@
+//! Writes: put, delete, delete by prefix, transactions and compaction.
+//!
+//! Each write is a builder that is sent when it is awaited: `client.put("k", "v").if_absent().await`. It carries a
+//! sequence number in the client's session (see [`crate::api::session`]), so the cluster applies it at most once
+//! however often it is retried.
+
+use std::future::{Future, IntoFuture};
+use std::pin::Pin;
+use std::time::Duration;
+
+use bytes::Bytes;
+use reqwest::Method;
+use reqwest::header::{CONTENT_TYPE, Entry, HeaderMap, HeaderName, HeaderValue, IF_MATCH, IF_NONE_MATCH};
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use crate::api::kv::{Compact, Compacted, DeleteAnswer, PrefixDeleteAnswer, PutAnswer};
+use crate::api::lease::LeaseId;
+use crate::api::quantity::Span;
+use crate::api::txn::{self, TxnAnswer};
+use crate::api::{Key, Outcome, header, session};
+use crate::http::client::Client;
+use crate::http::error::Error;
+use crate::http::routing::retry;
+use crate::http::routing::routes::Destination;
+use crate::http::transport::target::{Target, add_query};
+use crate::http::transport::{Request, Response};
+
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static(header::IDEMPOTENCY_KEY);
+
+/// The future of a call.
+pub(crate) type Call<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;
+
+/// The common part of all writes.
+#[derive(Debug, Clone)]
+pub(crate) struct Write {
+    pub(crate) client: Client,
+    method: Method,
+    /// The path and query, or the error from an invalid argument. The error is reported when the write is awaited.
+    pub(crate) target: Result<String, Error>,
+    headers: HeaderMap,
+    body: Bytes,
+    pub(crate) timeout: Option<Duration>,
+}
+
+impl Write {
+    /// Creates a write to one key. `keyspace` is the first path segment: `kv` or `d`.
+    pub(crate) fn for_key(client: &Client, method: Method, keyspace: &str, key: Key, body: Bytes) -> Self {
+        let target = Key::new(key).map(|key| format!("/{keyspace}/{}", key.to_path()));
+        Self::new(client, method, target.map_err(Error::from), body)
+    }
+
+    pub(crate) fn new(client: &Client, method: Method, target: Result<String, Error>, body: Bytes) -> Self {
+        Self { client: client.clone(), method, target, headers: HeaderMap::new(), body, timeout: None }
+    }
+
+    pub(crate) fn query(&mut self, name: &str, value: impl std::fmt::Display) {
+        if let Ok(target) = &mut self.target {
+            add_query(target, name, value);
+        }
+    }
+
+    pub(crate) fn header(&mut self, name: HeaderName, value: String) {
+        match HeaderValue::try_from(value) {
+            Ok(value) => {
+                self.headers.insert(name, value);
+            }
+            Err(_) => self.target = Err(Error::Invalid(format!("the {name} has characters that a header cannot hold"))),
+        }
+    }
+
+    /// Builds the request without adding a session number or an idempotency key.
+    pub(crate) fn into_request(self) -> Result<Request, Error> {
+        let request = write_request(&self.method, &self.target?, &self.body);
+        Ok(Request { headers: self.headers, ..request })
+    }
+
+    /// Sends the write with the next sequence number of the client's session. It uses an idempotency key instead if the
+    /// caller has set one, or if a node rejects the session without applying the write.
+    pub(crate) async fn send(mut self) -> Result<Response, Error> {
+        let mut target = self.target?;
+        let started = Instant::now();
+        let ticket = if self.headers.contains_key(IDEMPOTENCY_KEY) { None } else { self.client.shared.session.begin() };
+        if let Some(ticket) = ticket {
+            let length = target.len();
+            add_query(&mut target, session::PARAMETER, ticket.id());
+            let request = Request { headers: self.headers.clone(), ..write_request(&self.method, &target, &self.body) };
+            match self.client.call(&request, Destination::Leader, self.timeout).await {
+                Err(error) if error.outcome() == Outcome::NotApplied && retry::is_session_rejection(&error) => {
+                    self.client.shared.session.record_rejection();
+                    target.truncate(length);
+                }
+                result => return result,
+            }
+        }
+        if let Entry::Vacant(key) = self.headers.entry(IDEMPOTENCY_KEY) {
+            let text = Uuid::new_v4().to_string();
+            key.insert(HeaderValue::try_from(text).map_err(|error| Error::Invalid(error.to_string()))?);
+        }
+        let left = self.timeout.unwrap_or(self.client.shared.settings.timeout).saturating_sub(started.elapsed());
+        let request = Request { headers: self.headers, ..write_request(&self.method, &target, &self.body) };
+        self.client.call(&request, Destination::Leader, Some(left)).await
+    }
+}
+
+fn write_request(method: &Method, target: &str, body: &Bytes) -> Request {
+    let method = method.clone();
+    let body = body.clone();
+    Request { method, body, writes: true, waits: true, ..Request::get(target.to_owned()) }
+}
+
+/// Options that every write has.
+macro_rules! write_options {
+    ($type:ident) => {
+        impl $type {
+            /// Sets the timeout of the call, including retries.
+            pub fn timeout(mut self, timeout: Duration) -> Self {
+                self.write.timeout = Some(timeout);
+                self
+            }
+
+            /// Sets the write's idempotency key: 1 to 128 bytes of printable ASCII. For ten minutes, any other write
+            /// with the same key, even from another process, returns the outcome of the first and changes nothing.
+            pub fn idempotency_key(mut self, key: impl Into<String>) -> Self {
+                let key = key.into();
+                if key.is_empty() || key.len() > header::MAX_IDEMPOTENCY_KEY {
+                    let max = header::MAX_IDEMPOTENCY_KEY;
+                    self.write.target = Err(Error::Invalid(format!("an idempotency key has 1 to {max} bytes")));
+                } else {
+                    self.write.header(IDEMPOTENCY_KEY, key);
+                }
+                self
+            }
+        }
+    };
+}
+
+/// A write of a key; await it. See [`Client::put`].
+#[derive(Debug, Clone)]
+#[must_use = "nothing is sent until it is awaited"]
+pub struct Put {
+    write: Write,
+}
+
+/// A delete of a key; await it. See [`Client::delete`].
+#[derive(Debug, Clone)]
+#[must_use = "nothing is sent until it is awaited"]
+pub struct Delete {
+    write: Write,
+}
+
+/// A delete of all keys with a prefix; await it. See [`Client::delete_prefix`].
+#[derive(Debug, Clone)]
+#[must_use = "nothing is sent until it is awaited"]
+pub struct DeletePrefix {
+    write: Write,
+}
+
+/// A transaction; await it. See [`Client::txn`].
+#[derive(Debug, Clone)]
+#[must_use = "nothing is sent until it is awaited"]
+pub struct Txn {
+    write: Write,
+    txn: txn::Txn,
+}
+
+write_options!(Txn);
+write_options!(Put);
+write_options!(Delete);
+write_options!(DeletePrefix);
+
+impl Client {
+    /// Writes a key. The value can be any bytes. `Ok` means that a quorum has it on disk.
+    pub fn put(&self, key: impl Into<Key>, value: impl Into<Vec<u8>>) -> Put {
+        Put { write: Write::for_key(self, Method::PUT, "kv", key.into(), Bytes::from(value.into())) }
+    }
+
+    /// Deletes a key. It is not an error if the key is absent: see [`DeleteAnswer::existed`].
+    pub fn delete(&self, key: impl Into<Key>) -> Delete {
+        Delete { write: Write::for_key(self, Method::DELETE, "kv", key.into(), Bytes::new()) }
+    }
+
+    /// Deletes all keys that start with `prefix`, atomically. An empty prefix, which matches every key, needs
+    /// [`DeletePrefix::everything`].
+    pub fn delete_prefix(&self, prefix: impl Into<Key>) -> DeletePrefix {
+        let target = match prefix.into().as_bytes() {
+            b"" => Err(Error::Invalid("an empty prefix matches every key".to_owned())),
+            prefix => Ok(Target::new("/kv").query_bytes("prefix", Some(prefix)).into_string()),
+        };
+        DeletePrefix { write: Write::new(self, Method::DELETE, target, Bytes::new()) }
+    }
+
+    /// Begins a transaction. It is applied completely or not at all, and all its writes share one revision.
+    ///
+    /// ```no_run
+    /// # use muster_client::api::txn::{Condition, Operation};
+    /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
+    /// let moved = client
+    ///     .txn()
+    ///     .when(Condition::exists("todo/17"))
+    ///     .then(Operation::delete("todo/17"))
+    ///     .then(Operation::put("done/17", "by worker 3"))
+    ///     .otherwise(Operation::get("done/17"))
+    ///     .await?;
+    /// println!("{} at revision {}", moved.succeeded, moved.revision);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn txn(&self) -> Txn {
+        Txn { write: Write::new(self, Method::POST, Ok("/txn".to_owned()), Bytes::new()), txn: txn::Txn::default() }
+    }
+
+    /// Drops the history before a revision, and returns the oldest revision that is left.
+    pub async fn compact(&self, revision: u64) -> Result<u64, Error> {
+        let request = Request::json_write(Method::POST, "/compact".to_owned(), &Compact { revision })?;
+        let response =
+            self.call(&Request { repeatable: true, waits: true, ..request }, Destination::Leader, None).await?;
+        response.json(true).map(|Compacted { oldest_revision }| oldest_revision)
+    }
+}
+
+impl Txn {
+    /// Adds a condition. All of them must hold.
+    pub fn when(mut self, condition: txn::Condition) -> Self {
+        self.txn.conditions.push(condition);
+        self
+    }
+
+    /// Adds an operation for the case that all conditions hold.
+    pub fn then(mut self, operation: txn::Operation) -> Self {
+        self.txn.then.push(operation);
+        self
+    }
+
+    /// Adds an operation for the case that a condition does not hold.
+    pub fn otherwise(mut self, operation: txn::Operation) -> Self {
+        self.txn.otherwise.push(operation);
+        self
+    }
+
+    /// Replaces the conditions and operations.
+    pub fn with(self, txn: txn::Txn) -> Self {
+        Self { txn, ..self }
+    }
+}
+
+impl IntoFuture for Txn {
+    type Output = Result<TxnAnswer, Error>;
+    type IntoFuture = Call<TxnAnswer>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            let reads = |operation| matches!(operation, &txn::Operation::Get { .. } | &txn::Operation::List(_));
+            let write = Write { body: json(&self.txn)?, ..self.write };
+            if !self.txn.then.iter().chain(&self.txn.otherwise).all(reads) {
+                return write.send().await?.json(true);
+            }
+            let client = write.client.clone();
+            let timeout = write.timeout;
+            client
+                .call(&Request { writes: false, ..write.into_request()? }, Destination::Leader, timeout)
+                .await?
+                .into_json()
+        })
+    }
+}
+
+/// Serializes a request body.
+pub(crate) fn json(body: &impl serde::Serialize) -> Result<Bytes, Error> {
+    serde_json::to_vec(body).map(Bytes::from).map_err(|error| Error::Invalid(error.to_string()))
+}
+
+impl Put {
+    /// Writes only if the key was last modified at this revision.
+    pub fn if_revision(mut self, revision: u64) -> Self {
+        self.write.header(IF_MATCH, format!("\"{revision}\""));
+        self
+    }
+
+    /// Writes only if the key is absent.
+    pub fn if_absent(mut self) -> Self {
+        self.write.header(IF_NONE_MATCH, "*".to_owned());
+        self
+    }
+
+    /// Writes only if the key exists.
+    pub fn if_exists(mut self) -> Self {
+        self.write.header(IF_MATCH, "*".to_owned());
+        self
+    }
+
+    /// Makes the key expire this long after the write. The minimum is 1 s. The next write to the key replaces the TTL.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.write.query("ttl", Span(ttl));
+        self
+    }
+
+    /// Attaches the key to a lease, so that it is deleted when the lease ends. See [`Client::lease`].
+    pub fn lease(mut self, lease: LeaseId) -> Self {
+        self.write.query("lease", lease);
+        self
+    }
+
+    /// Sets the value's media type, such as `application/json`. Readers receive it as the `Content-Type`.
+    pub fn content_type(mut self, content_type: impl Into<String>) -> Self {
+        self.write.header(CONTENT_TYPE, content_type.into());
+        self
+    }
+}
+
+impl Delete {
+    /// Deletes only if the key was last modified at this revision.
+    pub fn if_revision(mut self, revision: u64) -> Self {
+        self.write.header(IF_MATCH, format!("\"{revision}\""));
+        self
+    }
+
+    /// Deletes only if the key exists. If it is absent, the call fails with [`Error::ConditionFailed`].
+    pub fn if_exists(mut self) -> Self {
+        self.write.header(IF_MATCH, "*".to_owned());
+        self
+    }
+}
+
+impl DeletePrefix {
+    /// Deletes every key.
+    pub fn everything(mut self) -> Self {
+        self.write.target = Ok(Target::new("/kv").query("prefix", "").query("all", true).into_string());
+        self
+    }
+}
+
+/// Implements `IntoFuture` for a write builder. The future sends the write, and remembers its revision for later reads.
+macro_rules! awaited {
+    ($type:ident => $response:ident) => {
+        impl IntoFuture for $type {
+            type Output = Result<$response, Error>;
+            type IntoFuture = Call<$response>;
+
+            fn into_future(self) -> Self::IntoFuture {
+                Box::pin(async {
+                    let client = self.write.client.clone();
+                    let response: $response = self.write.send().await?.json(true)?;
+                    client.observe_revision(Some(response.revision));
+                    Ok(response)
+                })
+            }
+        }
+    };
+}
+
+awaited!(Put => PutAnswer);
+awaited!(Delete => DeleteAnswer);
+awaited!(DeletePrefix => PrefixDeleteAnswer);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn client() -> Client {
+        Client::builder().endpoint("127.0.0.1:1").build().unwrap()
+    }
+
+    #[test]
+    fn invalid_arguments_fail_before_sending() {
+        let wrong = |write: Write| matches!(write.target, Err(Error::Invalid(_)));
+        assert!(wrong(client().put("", "v").write));
+        assert!(wrong(client().put("k", "v").content_type("a\nb").write));
+        assert!(wrong(client().put("k", "v").idempotency_key("").write));
+        assert!(wrong(client().put("k", "v").idempotency_key("x".repeat(129)).write));
+        assert!(wrong(client().delete_prefix("").write));
+        assert_eq!(client().delete_prefix("").everything().write.target.unwrap(), "/kv?prefix=&all=true");
+    }
+}

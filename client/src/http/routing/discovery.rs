@@ -1,0 +1,332 @@
+//! Discovery of nodes: first through registries, then through the nodes themselves.
+//!
+//! A call waits for discovery only while no address is known. Otherwise discovery runs in the background, one search at
+//! a time, and a failed search changes nothing.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use futures_util::{StreamExt, future, stream};
+use reqwest::Url;
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
+use tokio::time::{Instant, timeout_at};
+use uuid::Uuid;
+
+use super::routes::Endpoint;
+use crate::api::cluster::{MemberState, Members};
+use crate::api::registry::Node;
+use crate::api::{Outcome, header};
+use crate::http::client::Client;
+use crate::http::error::{Error, Tried};
+use crate::http::registry::Registry;
+use crate::http::transport::{Limits, Request};
+
+/// The normal interval between searches.
+pub(crate) const REFRESH: Duration = Duration::from_secs(30);
+/// The interval between searches while the leader's address is unknown or no node responds.
+pub(crate) const URGENT_REFRESH: Duration = Duration::from_secs(1);
+/// The timeout for listing the members, which a node does from memory.
+pub(crate) const MEMBERS_TIMEOUT: Duration = Duration::from_secs(1);
+/// How many new addresses are probed concurrently.
+const CONCURRENT_PROBES: usize = 32;
+
+/// The state of the search for nodes.
+#[derive(Debug, Default)]
+pub(crate) struct Discovery {
+    /// Locked while a background search runs, so that only one runs at a time.
+    running: Arc<AsyncMutex<()>>,
+    last: Mutex<Option<Instant>>,
+    /// Locked by a call that searches because no address is known yet, so that concurrent calls wait for its result.
+    first: AsyncMutex<()>,
+}
+
+impl Discovery {
+    /// Returns a guard that permits a new search, or `None` if a search is running or started less than `interval` ago.
+    /// The search counts as running until the guard is dropped, which also happens if its runtime shuts down.
+    pub(crate) fn try_start_search(&self, interval: Duration) -> Option<OwnedMutexGuard<()>> {
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
+        if last.is_some_and(|last| now.duration_since(last) < interval) {
+            return None;
+        }
+        let running = Arc::clone(&self.running).try_lock_owned().ok()?;
+        *last = Some(now);
+        Some(running)
+    }
+}
+
+impl Client {
+    /// Asks the registries for nodes, until `deadline`.
+    pub(crate) async fn discover(&self, deadline: Instant) -> Result<(), Error> {
+        // The timeout also covers waiting for another call's search, because that call may have a later deadline.
+        let search = async {
+            let _searching = self.shared.discovery.first.lock().await;
+            if !self.routes().is_empty() {
+                return Ok(());
+            }
+            self.add_nodes_from_registries().await
+        };
+        match timeout_at(deadline, search).await {
+            Ok(found) => found,
+            Err(_) => Err(Error::NoAnswer { outcome: Outcome::NotApplied, tried: Vec::new() }),
+        }
+    }
+
+    /// Adds the nodes from the first registry that lists any.
+    async fn add_nodes_from_registries(&self) -> Result<(), Error> {
+        let mut tried = Vec::new();
+        for url in &self.shared.settings.registries {
+            let registry = Registry::with_transport(url.clone(), self.shared.transport.clone());
+            let (nodes, record) =
+                tokio::join!(registry.nodes(&self.shared.settings.cluster), self.fetch_bootstrap_record(&registry));
+            let reason = match nodes {
+                Ok(mut nodes) => {
+                    if let Some(record) = &record {
+                        self.switch_to_recorded_cluster(record);
+                    }
+                    let recorded = record.and(self.cluster_id());
+                    nodes.retain(|node| recorded.is_none() || node.cluster_id.is_none() || node.cluster_id == recorded);
+                    // Sort nodes that have not joined a cluster last. They have no data, and the client tries nodes in
+                    // this order.
+                    nodes.sort_by_key(|node| node.cluster_id.is_none());
+                    let mut listed: Vec<_> = nodes
+                        .iter()
+                        .filter_map(|node| {
+                            Some((node.id, self.shared.transport.endpoint(&registered_address(node)?).ok()?))
+                        })
+                        .collect();
+                    listed.splice(..0, self.find_published_node(url, &listed).await);
+                    if !listed.is_empty() {
+                        // With discovery on, treat the registry's list as incomplete, so that it removes no addresses.
+                        // The registry may be partitioned from some nodes.
+                        self.routes().merge_listed(&listed, None, !self.shared.settings.discovery);
+                        return Ok(());
+                    }
+                    format!("the registry knows no node of the cluster `{}`", self.shared.settings.cluster)
+                }
+                Err(Error::NoAnswer { tried: mut reasons, .. }) => {
+                    let reason = reasons.pop().map(|tried| tried.reason).unwrap_or_default();
+                    format!("the registry does not answer ({reason}), but the nodes may be running")
+                }
+                Err(error) => error.to_string(),
+            };
+            tried.push(Tried { endpoint: url.to_string(), reason });
+        }
+        Err(Error::NoAnswer { outcome: Outcome::NotApplied, tried })
+    }
+
+    /// Looks for one of the `listed` nodes behind a published Docker port on this machine. A registry on loopback that
+    /// lists non-local addresses probably runs in a container, and Docker Desktop lets the host reach only published
+    /// ports.
+    async fn find_published_node(&self, registry: &str, listed: &[(Uuid, Endpoint)]) -> Option<(Uuid, Endpoint)> {
+        let is_local = |url: &Url| matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
+        let registry = Url::parse(registry).ok().filter(is_local)?;
+        let node = Url::parse(&listed.first()?.1).ok().filter(|node| !is_local(node))?;
+        let endpoint = self.shared.transport.endpoint(&format!("{}:{}", registry.host_str()?, node.port()?)).ok()?;
+        let id = self.probe_node_id(&endpoint).await?;
+        listed.iter().any(|(listed, _)| *listed == id).then_some((id, endpoint))
+    }
+
+    /// Updates the known nodes in the background when a refresh is due, by asking `node`.
+    pub(crate) fn refresh_members_when_due(&self, node: &Endpoint) {
+        if !self.shared.settings.discovery {
+            return;
+        }
+        let interval = if self.routes().needs_leader_address() { URGENT_REFRESH } else { REFRESH };
+        if let Some(running) = self.shared.discovery.try_start_search(interval) {
+            let client = self.clone();
+            let node = node.clone();
+            tokio::spawn(async move {
+                client.refresh_members(&node).await;
+                drop(running);
+            });
+        }
+    }
+
+    /// Queries the registries again in the background. This is called when requests keep failing.
+    pub(crate) fn rediscover_in_background(&self) {
+        if !self.shared.settings.registries.is_empty()
+            && let Some(running) = self.shared.discovery.try_start_search(URGENT_REFRESH)
+        {
+            let client = self.clone();
+            tokio::spawn(async move {
+                if let Err(error) = client.add_nodes_from_registries().await {
+                    log::debug!("the registries returned no nodes: {error}");
+                }
+                drop(running);
+            });
+        }
+    }
+
+    pub(crate) async fn refresh_members(&self, node: &Endpoint) {
+        let request = Request { cluster: self.cluster_id(), ..Request::get("/cluster/members".to_owned()) };
+        let response =
+            self.shared.transport.send(node, &request, Limits { begin: MEMBERS_TIMEOUT, end: MEMBERS_TIMEOUT }).await;
+        // Ignore errors. For example, a node that has not joined a cluster cannot list members.
+        let Some(response) = response.ok().filter(|response| response.status.is_success()) else { return };
+        let Ok(members) = response.json::<Members>(false) else { return };
+        // Keep members that are reported down if the responding node has no leader. That node may be partitioned from
+        // members that this client can reach.
+        let may_be_up = |state| matches!(state, MemberState::Alive | MemberState::Suspect) || members.leader.is_none();
+        let listed: Vec<(Uuid, Endpoint)> = members
+            .members
+            .iter()
+            .filter(|member| may_be_up(member.state) && !has_unspecified_ip(&member.http))
+            .filter_map(|member| Some((member.id, self.shared.transport.endpoint(&member.http).ok()?)))
+            .collect();
+        // Trust the list to be complete only if it includes a leader. A partitioned node considers healthy nodes dead,
+        // and a node that has just started knows no others yet.
+        let complete = members.leader.is_some_and(|leader| listed.iter().any(|(id, _)| *id == leader));
+        let reachable = stream::iter(listed)
+            .map(|(id, endpoint)| self.verify_member_address(id, endpoint))
+            .buffer_unordered(CONCURRENT_PROBES);
+        let reachable: Vec<_> = reachable.filter_map(future::ready).collect().await;
+        self.routes().merge_listed(&reachable, members.leader, complete);
+    }
+
+    /// Returns `id` and `endpoint` only if this client can reach that member at that address. An address inside Docker
+    /// may be unreachable, and calls would then time out on it although a configured endpoint works.
+    async fn verify_member_address(&self, id: Uuid, endpoint: Endpoint) -> Option<(Uuid, Endpoint)> {
+        let is_usable = self.routes().is_usable(&endpoint, Instant::now());
+        (is_usable || self.probe_node_id(&endpoint).await == Some(id)).then_some((id, endpoint))
+    }
+
+    /// The id of the node that responds at an address.
+    async fn probe_node_id(&self, endpoint: &Endpoint) -> Option<Uuid> {
+        let request = Request::get("/livez".to_owned());
+        let limits = Limits { begin: MEMBERS_TIMEOUT, end: MEMBERS_TIMEOUT };
+        self.shared.transport.send(endpoint, &request, limits).await.ok()?.header_id(header::NODE)
+    }
+}
+
+/// Returns the address at which to reach a registered node. If the node listens on `0.0.0.0`, this uses the IP address
+/// from which it registered.
+fn registered_address(node: &Node) -> Option<String> {
+    Some(match node.http.rsplit_once(':') {
+        Some((_, port)) if has_unspecified_ip(&node.http) => {
+            std::net::SocketAddr::new(node.observed_ip, port.parse().ok()?).to_string()
+        }
+        _ => node.http.clone(),
+    })
+}
+
+fn has_unspecified_ip(address: &str) -> bool {
+    address.parse::<std::net::SocketAddr>().is_ok_and(|address| address.ip().is_unspecified())
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_test_support::stand_in::{Action, StandIn, answer, nobody};
+
+    use super::*;
+    use crate::api::registry::Nodes;
+
+    #[test]
+    fn an_unspecified_host_is_replaced_by_the_observed_one() {
+        let node = |http: &str| Node {
+            id: Uuid::nil(),
+            name: "n1".to_owned(),
+            cluster: "muster".to_owned(),
+            http: http.to_owned(),
+            peer: String::new(),
+            cluster_id: None,
+            observed_ip: "10.0.0.7".parse().unwrap(),
+            age_ms: 0,
+        };
+        let address = |http| registered_address(&node(http)).map(|address| format!("http://{address}"));
+        assert_eq!(address("0.0.0.0:8050").unwrap(), "http://10.0.0.7:8050");
+        assert_eq!(address("[::]:8050").unwrap(), "http://10.0.0.7:8050");
+        assert_eq!(address("db1:8050").unwrap(), "http://db1:8050");
+    }
+
+    #[tokio::test]
+    async fn a_node_without_a_cluster_is_asked_last() {
+        let node = |n: u128, cluster_id| Node {
+            id: Uuid::from_u128(n),
+            name: String::new(),
+            cluster: "muster".to_owned(),
+            http: format!("h:{n}"),
+            peer: String::new(),
+            cluster_id,
+            observed_ip: "10.0.0.7".parse().unwrap(),
+            age_ms: 0,
+        };
+        let nodes = Nodes { nodes: vec![node(1, None), node(2, Some(Uuid::nil()))] };
+        let list = serde_json::to_string(&nodes).unwrap();
+        let registry = StandIn::start(move |_| answer(200, 1, &list)).await;
+        let client = Client::builder().registry(&registry.address).build().unwrap();
+        client.add_nodes_from_registries().await.unwrap();
+        assert_eq!(client.endpoints(), ["http://h:2", "http://h:1"]);
+    }
+
+    /// The response to `/cluster/members`: the leader, and each member with its address and state.
+    fn list(leader: Option<u128>, members: &[(u128, &str, &str)]) -> Action {
+        let member = |(n, http, state): &(u128, &str, &str)| {
+            let id = Uuid::from_u128(*n);
+            format!(
+                r#"{{"id":"{id}","name":"","http":"{http}","peer":"","state":"{state}","incarnation":1,"role":null,"priority":0,"last_seen_ms":null,"suspected_by":[]}}"#
+            )
+        };
+        let leader = leader.map_or("null".to_owned(), |n| format!(r#""{}""#, Uuid::from_u128(n)));
+        let local = Uuid::from_u128(1);
+        let members = members.iter().map(member).collect::<Vec<_>>().join(",");
+        answer(200, 1, &format!(r#"{{"cluster_id":null,"local":"{local}","leader":{leader},"members":[{members}]}}"#))
+    }
+
+    /// A client of a node that gives these lists one after another, and how many addresses it knows after each.
+    async fn known_after(lists: Vec<Action>) -> Vec<usize> {
+        let looks = lists.len();
+        let left = Mutex::new(lists.into_iter());
+        let node = StandIn::start(move |_| left.lock().unwrap().next().unwrap()).await;
+        let client = Client::builder().endpoint(&node.address).build().unwrap();
+        let mut known = Vec::new();
+        for _ in 0..looks {
+            client.refresh_members(&client.shared.transport.endpoint(&node.address).unwrap()).await;
+            known.push(client.endpoints().len());
+        }
+        known
+    }
+
+    #[tokio::test]
+    async fn a_node_that_is_cut_off_makes_no_address_forgotten() {
+        let two = StandIn::start(|_| answer(200, 2, "{}")).await;
+        let three = StandIn::start(|_| answer(200, 3, "{}")).await;
+        let two = two.address.as_str();
+        let three = three.address.as_str();
+        let known = known_after(vec![
+            list(Some(2), &[(2, two, "alive"), (3, three, "alive")]),
+            list(None, &[(2, two, "failed"), (3, three, "failed")]),
+            list(None, &[]),
+            list(Some(2), &[(2, two, "alive"), (3, three, "failed")]),
+        ]);
+        assert_eq!(known.await, [3, 3, 3, 2], "only a node that sees the leader is believed");
+    }
+
+    #[tokio::test]
+    async fn an_address_that_leads_elsewhere_is_not_used() {
+        let other = StandIn::start(|_| answer(200, 9, "{}")).await;
+        let members = [(2, &*nobody().await, "alive"), (3, other.address.as_str(), "alive")];
+        assert_eq!(known_after(vec![list(Some(2), &members)]).await, [1]);
+    }
+
+    #[tokio::test]
+    async fn a_call_waits_for_anothers_search_until_its_deadline() {
+        let client = Client::builder().registry("127.0.0.1:1").build().unwrap();
+        let _searching = client.shared.discovery.first.lock().await;
+        let call = client.discover(Instant::now() + Duration::from_millis(20));
+        let ended = tokio::time::timeout(Duration::from_secs(10), call).await;
+        let nobody = Error::NoAnswer { outcome: Outcome::NotApplied, tried: Vec::new() };
+        assert_eq!(ended.expect("its own deadline applies"), Err(nobody));
+    }
+
+    #[test]
+    fn one_search_runs_at_a_time_and_not_too_often() {
+        let discovery = Discovery::default();
+        let running = discovery.try_start_search(REFRESH);
+        assert!(running.is_some());
+        assert!(discovery.try_start_search(Duration::ZERO).is_none(), "one is running");
+        drop(running);
+        assert!(discovery.try_start_search(REFRESH).is_none(), "too early");
+        assert!(discovery.try_start_search(Duration::ZERO).is_some());
+    }
+}

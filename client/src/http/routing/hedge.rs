@@ -1,0 +1,155 @@
+//! Hedged requests: if a node is slow to respond, the client also asks another node.
+//!
+//! The client cannot tell a dead host from a slow one. After a delay that few responses exceed, it sends the same
+//! request to another node and takes the first success. This applies to reads, and to writes that the cluster
+//! deduplicates. (J. Dean and L. A. Barroso, "The Tail at Scale", 2013.)
+//!
+//! Two limits bound the extra load. A request is in flight at no more than [`MAX_IN_FLIGHT`] nodes, and a token bucket
+//! ([`Budget`]) allows one hedge for every ten unhedged responses. A busy cluster thus gets at most 10 % more requests.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::time::{Instant, sleep_until};
+
+use super::retry::Next;
+use super::routes::{Destination, Endpoint};
+use crate::http::client::{Attempts, Client, Failed};
+use crate::http::transport::{Request, Response};
+
+/// The maximum number of concurrent attempts of one request. Three are enough to reach a live node when two out of five
+/// are down.
+const MAX_IN_FLIGHT: usize = 3;
+/// The tokens that one hedge costs. Each unhedged response earns one token.
+const HEDGE_COST: u32 = 10;
+/// The initial and maximum budget: ten hedges, because losing the leader can stall several calls at once.
+const MAX_BUDGET: u32 = 10 * HEDGE_COST;
+
+/// A token bucket that limits how many requests are hedged.
+#[derive(Debug)]
+pub(crate) struct Budget(AtomicU32);
+
+impl Default for Budget {
+    fn default() -> Self {
+        Self(AtomicU32::new(MAX_BUDGET))
+    }
+}
+
+impl Budget {
+    /// Adds a token for a response that needed no hedge.
+    fn add_token(&self) {
+        // Check with a plain load first. The budget is usually full, so this avoids most atomic writes.
+        if self.0.load(Ordering::Relaxed) < MAX_BUDGET {
+            let more = |saved: u32| (saved < MAX_BUDGET).then_some(saved + 1);
+            let _: Result<_, _> = self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more);
+        }
+    }
+
+    /// Takes the tokens for one hedge. Returns false if there are not enough.
+    fn try_spend_on_hedge(&self) -> bool {
+        self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |saved| saved.checked_sub(HEDGE_COST)).is_ok()
+    }
+}
+
+impl Client {
+    /// Sends a request to `node`, and hedges it to other nodes while no response arrives. Returns the first success or
+    /// the last error, and records the other errors in `attempts`.
+    pub(crate) async fn send_hedged(
+        &self,
+        node: Endpoint,
+        request: &Request,
+        destination: Destination,
+        deadline: Instant,
+        attempts: &mut Attempts,
+    ) -> Result<Response, (Endpoint, Failed)> {
+        let ask = |node: Endpoint| async move {
+            let response = self.attempt_once(&node, request, destination, deadline).await;
+            (node, response)
+        };
+        let hedge_delay = self.shared.settings.hedge_after.saturating_add(request.upload_allowance());
+        let mut asked = vec![node.clone()];
+        let mut running = FuturesUnordered::from_iter([ask(node)]);
+        let may_hedge = request.repeatable && !request.slow && !request.reports_age;
+        let mut hedge_at = if may_hedge { Instant::now().checked_add(hedge_delay) } else { None };
+        loop {
+            tokio::select! {
+                biased;
+                // An attempt has finished. The first success wins, and returning drops the other attempts.
+                Some((node, response)) = running.next() => {
+                    let failed = match response {
+                        Ok(response) => {
+                            match &asked[..] {
+                                [_] => self.shared.hedges.add_token(),
+                                _ => self.back_off_from_slow_nodes(&asked, &node),
+                            }
+                            return Ok(response);
+                        }
+                        Err(failed) => failed,
+                    };
+                    // No other attempt is in flight, so return the failure to the retry loop.
+                    if running.is_empty() {
+                        return Err((node, failed));
+                    }
+                    if attempts.next_step(request, &failed.error, request.writes) == Next::GiveUp {
+                        // The outcome of a write is unknown, because it is still in flight at another node, which may
+                        // apply it.
+                        attempts.unknown |= request.writes;
+                        return Err((node, failed));
+                    }
+                    // Keep waiting for the other attempts, and schedule a replacement for the failed one.
+                    let pause = self.handle_failure(&node, request, destination, &failed, attempts);
+                    attempts.record_failure(&node, request, failed);
+                    asked.retain(|asked| *asked != node);
+                    hedge_at = pause.map(|pause| Instant::now() + pause);
+                }
+                // The hedge delay has passed, so ask another node if the budget allows.
+                () = sleep_until(hedge_at.unwrap_or(deadline)), if hedge_at.is_some() => {
+                    let another = self.routes().pick_hedge_endpoint(destination, Instant::now(), &asked);
+                    hedge_at = None;
+                    let is_in_time = attempts.may_send(request, self.shared.settings.dedup_window)
+                        && attempts.latest.is_none_or(|latest| Instant::now() < latest);
+                    if let Some(another) = another && is_in_time && self.shared.hedges.try_spend_on_hedge() {
+                        log::debug!("no response from {} in {hedge_delay:?}, also trying {another}", asked.join(", "));
+                        asked.push(another.clone());
+                        running.push(ask(another));
+                        if running.len() < MAX_IN_FLIGHT {
+                            hedge_at = Some(Instant::now() + hedge_delay);
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Backs off from the nodes that were asked earlier than the node that responded.
+    fn back_off_from_slow_nodes(&self, asked: &[Endpoint], answered: &Endpoint) {
+        let mut routes = self.routes();
+        let now = Instant::now();
+        // Penalize only the nodes that were asked earlier, because those asked later had less time to respond.
+        for silent in asked.iter().take_while(|node| *node != answered) {
+            routes.record_failure(silent, now, rand::random());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn answers_pay_for_hedges() {
+        let budget = Budget::default();
+        assert_eq!((0..100).filter(|_| budget.try_spend_on_hedge()).count(), 10, "the first budget");
+        for _ in 0..HEDGE_COST - 1 {
+            budget.add_token();
+        }
+        assert!(!budget.try_spend_on_hedge());
+        budget.add_token();
+        assert!(budget.try_spend_on_hedge());
+        for _ in 0..10 * MAX_BUDGET {
+            budget.add_token();
+        }
+        assert_eq!((0..100).filter(|_| budget.try_spend_on_hedge()).count(), 10, "the budget is limited");
+    }
+}

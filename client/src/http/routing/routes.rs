@@ -1,0 +1,375 @@
+//! Chooses the node for each attempt from the known addresses, the leader and recent failures. It does no I/O, and
+//! takes time and randomness as arguments.
+//!
+//! Reads stay with one node while it responds. This keeps connections open, and later reads need not wait for earlier
+//! revisions. Each client starts at a random node. Writes go to the leader if it is known, because other nodes forward
+//! them. For the same reason, requests to the ring go to the first owner of their key.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::Instant;
+use uuid::Uuid;
+
+/// An address, `http://host:port`.
+pub(crate) type Endpoint = Arc<str>;
+
+/// The maximum number of known addresses. It keeps a faulty member list from filling the client's memory.
+const MAX_ENDPOINTS: usize = 1024;
+/// How long a node is avoided after its first failure: about the duration of an election.
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+/// The maximum time for which a failed node is avoided. A node that recovers is used again within this time.
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+
+/// Which node a request should be sent to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Destination {
+    /// Any node.
+    Any,
+    /// The leader, or any node while the leader is unknown.
+    Leader,
+    /// The first of these owners that the client can reach, or else any node.
+    Owners([Option<Uuid>; 3]),
+}
+
+/// The known node addresses, with the state needed to choose among them.
+#[derive(Debug, Default)]
+pub(crate) struct Routes {
+    known: Vec<Known>,
+    /// The leader's id, which is often known before its address.
+    leader: Option<Uuid>,
+    /// The id of a leader for which discovery found no reachable address. It stops the client from searching for that
+    /// leader every second.
+    unreachable: Option<Uuid>,
+    /// The index of the address that is asked first.
+    current: usize,
+}
+
+#[derive(Debug)]
+struct Known {
+    endpoint: Endpoint,
+    id: Option<Uuid>,
+    /// Whether the user configured this address. Such an address is kept even if the cluster does not list it.
+    given: bool,
+    failures: u32,
+    /// The end of the backoff after a failure. The address is avoided until then.
+    until: Option<Instant>,
+    /// Whether the node has failed since the cluster last listed it. It is then not preferred as an owner, because
+    /// forwarding costs much less than another timeout.
+    is_suspect: bool,
+    /// The id of the node's cluster, if its last response came from a cluster other than the client's.
+    foreign: Option<Uuid>,
+}
+
+impl Routes {
+    /// Starts with the configured addresses. `random` picks the address to try first.
+    pub(crate) fn new(given: impl IntoIterator<Item = Endpoint>, random: usize) -> Self {
+        let known: Vec<_> = given.into_iter().take(MAX_ENDPOINTS).map(Known::configured).collect();
+        Self { current: random.checked_rem(known.len()).unwrap_or(0), known, leader: None, unreachable: None }
+    }
+
+    /// Whether no address is known.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.known.is_empty()
+    }
+
+    /// All addresses, beginning with the one that is asked first.
+    pub(crate) fn endpoints(&self) -> Vec<Endpoint> {
+        let (before, after) = self.known.split_at(self.current.min(self.known.len()));
+        after.iter().chain(before).map(|known| known.endpoint.clone()).collect()
+    }
+
+    /// Returns the best address for a request. If all addresses are in backoff, returns the one whose backoff ends
+    /// first.
+    pub(crate) fn pick_endpoint(&self, destination: Destination, now: Instant) -> Option<Endpoint> {
+        if let Some(preferred) = self.direct_endpoint(destination, |known| known.is_backoff_over(now)) {
+            return Some(preferred.endpoint.clone());
+        }
+        if let Some(usable) = self.round_robin().find(|known| known.is_backoff_over(now)) {
+            return Some(usable.endpoint.clone());
+        }
+        self.round_robin().min_by_key(|known| known.until).map(|known| known.endpoint.clone())
+    }
+
+    /// Iterates over all addresses in round-robin order, starting at the current one.
+    fn round_robin(&self) -> impl Iterator<Item = &Known> {
+        (0..self.known.len()).map(|step| &self.known[(self.current + step) % self.known.len()])
+    }
+
+    /// Returns the best address that is neither in backoff nor in `asked`.
+    pub(crate) fn pick_hedge_endpoint(
+        &self,
+        destination: Destination,
+        now: Instant,
+        asked: &[Endpoint],
+    ) -> Option<Endpoint> {
+        let fit = |known: &&Known| known.is_backoff_over(now) && !asked.contains(&known.endpoint);
+        let best = self.direct_endpoint(destination, fit).or_else(|| self.round_robin().find(fit));
+        best.map(|known| known.endpoint.clone())
+    }
+
+    /// Returns the leader or owner that can serve `destination` without forwarding, among the nodes that `fit` accepts.
+    fn direct_endpoint(&self, destination: Destination, fit: impl Fn(&&Known) -> bool) -> Option<&Known> {
+        match destination {
+            Destination::Any => None,
+            Destination::Leader => self.leader().filter(fit),
+            Destination::Owners(owners) => owners
+                .into_iter()
+                .flatten()
+                .find_map(|id| self.known.iter().find(|known| known.id == Some(id) && !known.is_suspect && fit(known))),
+        }
+    }
+
+    /// Returns whether an address is known for the node `id`.
+    pub(crate) fn has_address_of(&self, id: Uuid) -> bool {
+        self.known.iter().any(|known| known.id == Some(id))
+    }
+
+    /// Returns whether at least one address is not in backoff.
+    pub(crate) fn has_usable_endpoint(&self, now: Instant) -> bool {
+        self.known.iter().any(|known| known.is_backoff_over(now))
+    }
+
+    /// Records that the node at `endpoint` responded but could not serve a request, so that the next attempt goes to
+    /// another node.
+    pub(crate) fn deprioritize_endpoint(&mut self, endpoint: &str, destination: Destination) {
+        if self.index_of(endpoint) == Some(self.current) {
+            self.current = (self.current + 1) % self.known.len();
+        }
+        if destination == Destination::Leader {
+            self.leader = None;
+        }
+        if let Destination::Owners(_) = destination
+            && let Some(index) = self.index_of(endpoint)
+        {
+            self.known[index].is_suspect = true;
+        }
+    }
+
+    /// Returns `destination` without the owner at `endpoint`, so that the rest of the call avoids that owner. Marking
+    /// the owner as suspect is not enough: the registry still lists an owner that is partitioned from the other owners,
+    /// and its next list would clear the flag.
+    pub(crate) fn without_owner(&self, destination: Destination, endpoint: &str) -> Destination {
+        let Destination::Owners(owners) = destination else { return destination };
+        let failed = self.index_of(endpoint).and_then(|index| self.known[index].id);
+        Destination::Owners(owners.map(|owner| if owner == failed { None } else { owner }))
+    }
+
+    fn leader(&self) -> Option<&Known> {
+        self.known.iter().find(|known| self.leader.is_some() && known.id == self.leader)
+    }
+
+    /// Returns whether the leader's id is known, but its address is unknown and has not been searched for yet.
+    pub(crate) fn needs_leader_address(&self) -> bool {
+        self.leader.is_some() && self.leader().is_none() && self.leader != self.unreachable
+    }
+
+    /// Returns whether `endpoint` is known, and neither in backoff nor suspect.
+    pub(crate) fn is_usable(&self, endpoint: &str, now: Instant) -> bool {
+        self.index_of(endpoint)
+            .is_some_and(|index| self.known[index].is_backoff_over(now) && !self.known[index].is_suspect)
+    }
+
+    /// Records a response from `endpoint`, which ends its backoff. `node` and `leader` are the ids in the response's
+    /// headers.
+    pub(crate) fn record_response(
+        &mut self,
+        endpoint: &str,
+        destination: Destination,
+        node: Option<Uuid>,
+        leader: Option<Uuid>,
+    ) {
+        if let Some(index) = self.index_of(endpoint) {
+            let known = &mut self.known[index];
+            known.failures = 0;
+            known.until = None;
+            known.foreign = None;
+            if node.is_some() {
+                known.id = node;
+            }
+            if destination == Destination::Any {
+                self.current = index;
+            }
+        }
+        self.leader = leader.or(self.leader);
+    }
+
+    /// Records that the node at `endpoint` belongs to another `cluster`. Returns true if all configured endpoints
+    /// belong to that cluster, and every other known node does too or has failed.
+    pub(crate) fn record_foreign_cluster(&mut self, endpoint: &str, cluster: Uuid) -> bool {
+        if let Some(index) = self.index_of(endpoint) {
+            self.known[index].foreign = Some(cluster);
+        }
+        let agrees = |known: &Known| known.foreign == Some(cluster) || (!known.given && known.failures > 0);
+        self.known.iter().all(agrees)
+    }
+
+    /// Discards all state except the addresses that the user configured.
+    pub(crate) fn reset(&mut self) {
+        let given = self.known.iter().filter(|known| known.given).map(|known| known.endpoint.clone());
+        *self = Self::new(given, self.current);
+    }
+
+    /// Records that `endpoint` did not respond, and avoids it with exponential backoff. `jitter` (0 to 1) keeps clients
+    /// from all returning at once.
+    pub(crate) fn record_failure(&mut self, endpoint: &str, now: Instant, jitter: f64) {
+        let Some(index) = self.index_of(endpoint) else { return };
+        if self.leader().is_some_and(|leader| &*leader.endpoint == endpoint) {
+            self.leader = None;
+        }
+        let known = &mut self.known[index];
+        let pause = FIRST_PAUSE.saturating_mul(1 << known.failures.min(16)).min(MAX_PAUSE);
+        known.is_suspect = true;
+        known.failures = known.failures.saturating_add(1);
+        known.until = Some(now + pause.mul_f64(0.5 + jitter.clamp(0.0, 1.0) / 2.0));
+        if index == self.current {
+            self.current = (self.current + 1) % self.known.len();
+        }
+    }
+
+    /// Adds the addresses that a registry or a node has listed. If the list is `complete`, also removes all unlisted
+    /// addresses, except those that the user configured.
+    pub(crate) fn merge_listed(&mut self, listed: &[(Uuid, Endpoint)], leader: Option<Uuid>, complete: bool) {
+        let current = self.known.get(self.current).map(|known| known.endpoint.clone());
+        let named = |known: &Known| known.given || listed.iter().any(|(_, endpoint)| *endpoint == known.endpoint);
+        self.known.retain(|known| !complete || named(known));
+        for (id, endpoint) in listed {
+            match self.index_of(endpoint) {
+                Some(index) => {
+                    self.known[index].id = Some(*id);
+                    self.known[index].is_suspect = false;
+                }
+                None if self.known.len() < MAX_ENDPOINTS => {
+                    self.known.push(Known { id: Some(*id), given: false, ..Known::configured(endpoint.clone()) });
+                }
+                None => {}
+            }
+        }
+        self.current = current.and_then(|endpoint| self.index_of(&endpoint)).unwrap_or(0);
+        self.leader = leader.or(self.leader);
+        self.unreachable = if self.leader().is_none() { self.leader } else { None };
+    }
+
+    fn index_of(&self, endpoint: &str) -> Option<usize> {
+        self.known.iter().position(|known| &*known.endpoint == endpoint)
+    }
+}
+
+impl Known {
+    fn configured(endpoint: Endpoint) -> Self {
+        Self { endpoint, id: None, given: true, failures: 0, until: None, is_suspect: false, foreign: None }
+    }
+
+    fn is_backoff_over(&self, now: Instant) -> bool {
+        self.until.is_none_or(|until| until <= now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(port: u16) -> Endpoint {
+        format!("http://h:{port}").into()
+    }
+
+    fn three() -> Routes {
+        Routes::new([at(1), at(2), at(3)], 0)
+    }
+
+    #[test]
+    fn reads_stay_with_a_node_while_it_answers() {
+        let mut routes = three();
+        let now = Instant::now();
+        assert_eq!(routes.pick_endpoint(Destination::Any, now), Some(at(1)));
+        routes.record_failure(&at(1), now, 1.0);
+        assert_eq!(routes.pick_endpoint(Destination::Any, now), Some(at(2)));
+        routes.record_response(&at(2), Destination::Any, None, None);
+        assert_eq!(
+            routes.pick_endpoint(Destination::Any, now + Duration::from_secs(60)),
+            Some(at(2)),
+            "it does not return"
+        );
+    }
+
+    #[test]
+    fn pauses_double_and_end_with_an_answer() {
+        let mut routes = Routes::new([at(1), at(2)], 0);
+        let now = Instant::now();
+        for _ in 0..40 {
+            routes.record_failure(&at(1), now, 1.0);
+        }
+        routes.record_failure(&at(2), now, 1.0);
+        assert_eq!(routes.pick_endpoint(Destination::Any, now), Some(at(2)), "its pause ends first");
+        assert_eq!(routes.known[0].until, Some(now + MAX_PAUSE));
+        assert_eq!(routes.known[1].until, Some(now + FIRST_PAUSE));
+        routes.record_response(&at(1), Destination::Any, None, None);
+        assert_eq!(routes.pick_endpoint(Destination::Any, now), Some(at(1)));
+    }
+
+    #[test]
+    fn writes_follow_the_leader_while_it_answers() {
+        let mut routes = three();
+        let now = Instant::now();
+        let id = Uuid::from_u128(3);
+        routes.record_response(&at(1), Destination::Leader, None, Some(id));
+        assert!(routes.needs_leader_address());
+        assert_eq!(routes.pick_endpoint(Destination::Leader, now), Some(at(1)), "any node forwards");
+        routes.merge_listed(&[(id, at(3))], None, true);
+        assert!(!routes.needs_leader_address());
+        assert_eq!(routes.pick_endpoint(Destination::Leader, now), Some(at(3)));
+        assert_eq!(routes.pick_endpoint(Destination::Any, now), Some(at(1)), "reads stay");
+        routes.record_failure(&at(3), now, 1.0);
+        assert_eq!(routes.pick_endpoint(Destination::Leader, now), Some(at(1)));
+    }
+
+    #[test]
+    fn a_failed_owner_is_passed_over_until_it_is_listed_again() {
+        let mut routes = three();
+        let now = Instant::now();
+        let id = Uuid::from_u128;
+        let later = now + MAX_PAUSE;
+        let destination = Destination::Owners([9, 3, 2].map(|node| Some(id(node))));
+        let listed = [(id(2), at(2)), (id(3), at(3))];
+        routes.merge_listed(&listed, None, true);
+        assert_eq!(routes.pick_endpoint(destination, now), Some(at(3)), "the first owner has no address");
+        assert_eq!(routes.pick_hedge_endpoint(destination, now, &[at(3)]), Some(at(2)));
+        routes.record_failure(&at(3), now, 1.0);
+        assert_eq!(routes.pick_endpoint(destination, later), Some(at(2)));
+        routes.deprioritize_endpoint(&at(2), destination);
+        assert_eq!(routes.pick_endpoint(destination, later), Some(at(1)), "any node forwards");
+        routes.merge_listed(&listed, None, true);
+        assert_eq!(routes.pick_endpoint(destination, later), Some(at(3)));
+    }
+
+    #[test]
+    fn a_hedge_prefers_the_leader_and_asks_no_node_twice() {
+        let mut routes = three();
+        let now = Instant::now();
+        let id = Uuid::from_u128(3);
+        routes.merge_listed(&[(id, at(3))], Some(id), false);
+        assert_eq!(routes.pick_hedge_endpoint(Destination::Leader, now, &[at(1)]), Some(at(3)));
+        assert_eq!(routes.pick_hedge_endpoint(Destination::Leader, now, &[at(3)]), Some(at(1)));
+        assert_eq!(routes.pick_hedge_endpoint(Destination::Any, now, &[at(1)]), Some(at(2)));
+        routes.record_failure(&at(2), now, 1.0);
+        assert_eq!(routes.pick_hedge_endpoint(Destination::Any, now, &[at(1), at(3)]), None, "the other one is paused");
+    }
+
+    #[test]
+    fn a_complete_list_keeps_only_given_addresses() {
+        let mut routes = Routes::new([at(1)], 0);
+        routes.merge_listed(&[(Uuid::from_u128(2), at(2)), (Uuid::from_u128(3), at(3))], None, true);
+        routes.merge_listed(&[(Uuid::from_u128(3), at(3))], None, false);
+        assert_eq!(routes.endpoints(), [at(1), at(2), at(3)], "an incomplete list removes none");
+        routes.merge_listed(&[(Uuid::from_u128(3), at(3))], None, true);
+        assert_eq!(routes.endpoints(), [at(1), at(3)]);
+    }
+
+    #[test]
+    fn without_addresses_none_is_picked() {
+        let mut routes = Routes::new([], 7);
+        assert_eq!(routes.pick_endpoint(Destination::Leader, Instant::now()), None);
+        routes.record_failure("http://h:1", Instant::now(), 0.5);
+        routes.record_response("http://h:1", Destination::Any, None, None);
+    }
+}

@@ -1,0 +1,387 @@
+//! Sends one request to one endpoint, without retries.
+
+mod outgoing;
+pub(crate) mod target;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use muster_common::tls::{self, FileError, Reloading};
+use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue};
+use reqwest::{Method, StatusCode};
+use serde::Serialize;
+use tokio::time::{Instant, timeout_at};
+use uuid::Uuid;
+
+use self::outgoing::SendState;
+use self::target::add_query;
+use crate::api::{ErrorBody, ErrorCode, Outcome, header};
+use crate::http::credentials::{Credentials, Login};
+use crate::http::error::{Error, Tried};
+use crate::http::routing::routes::Endpoint;
+
+/// The longest `timeout` that a node accepts.
+const MAX_WAIT: Duration = Duration::from_secs(60);
+
+/// The maximum size of a response body: four times the largest value that a node can be configured to accept.
+const MAX_RESPONSE: usize = 64 << 20;
+
+/// The HTTP connection pool and the credentials for sending requests.
+#[derive(Debug, Clone)]
+pub(crate) struct Transport {
+    http: reqwest::Client,
+    /// The scheme to use for addresses that are given without one.
+    scheme: &'static str,
+    /// Whether `http://` addresses are upgraded to `https://`.
+    needs_tls: bool,
+    /// The value of the `Authorization` header.
+    authorization: Option<HeaderValue>,
+    registry_token: Option<Arc<Reloading<String>>>,
+}
+
+/// A request, without the address of a node.
+#[derive(Debug, Clone)]
+pub(crate) struct Request {
+    pub(crate) method: Method,
+    /// The path and query, starting with `/`.
+    pub(crate) target: String,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: Bytes,
+    /// Whether the request changes data or the cluster's state.
+    pub(crate) writes: bool,
+    /// Whether the node may wait for a leader or a revision. If so, a `timeout` query parameter limits the wait.
+    pub(crate) waits: bool,
+    /// Whether the request is idempotent, and so may be sent twice.
+    pub(crate) repeatable: bool,
+    /// Whether a retry must state how long ago the first attempt was sent, which nodes need to deduplicate ring writes.
+    /// Such a request is never hedged.
+    pub(crate) reports_age: bool,
+    /// Whether one attempt may use all the time until the call's deadline, instead of the attempt timeout.
+    pub(crate) slow: bool,
+    /// Whether to retry while there is no leader, or too few ring owners. Otherwise that error is returned immediately.
+    pub(crate) waits_for_quorum: bool,
+    /// Whether a successful response is streamed. The caller reads its body from [`Response::rest`].
+    pub(crate) streams: bool,
+    /// The cluster that the node must belong to.
+    pub(crate) cluster: Option<Uuid>,
+}
+
+impl Request {
+    /// Creates a `GET` request with default options.
+    pub(crate) fn get(target: String) -> Self {
+        Self {
+            method: Method::GET,
+            target,
+            headers: HeaderMap::new(),
+            body: Bytes::new(),
+            writes: false,
+            waits: false,
+            repeatable: true,
+            reports_age: false,
+            slow: false,
+            waits_for_quorum: true,
+            streams: false,
+            cluster: None,
+        }
+    }
+
+    /// Returns the extra time allowed for uploading the body over a slow link: one second per MiB.
+    pub(crate) fn upload_allowance(&self) -> Duration {
+        Duration::from_secs(self.body.len() as u64 >> 20)
+    }
+
+    /// Creates a non-idempotent write request with a JSON body.
+    pub(crate) fn json_write(method: Method, target: String, body: &impl Serialize) -> Result<Self, Error> {
+        let body = serde_json::to_vec(body).map_err(|error| Error::Invalid(error.to_string()))?;
+        let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/json"))]);
+        Ok(Self { method, headers, body: body.into(), writes: true, repeatable: false, ..Self::get(target) })
+    }
+}
+
+/// Returns the part of a timeout that is reserved for the response to arrive: a tenth, but at least 100 ms as long as
+/// that leaves the node half of the timeout. On a busy machine, a response can be tens of milliseconds late.
+pub(crate) fn response_margin(timeout: Duration) -> Duration {
+    (timeout / 10).max(Duration::from_millis(100).min(timeout / 2))
+}
+
+/// The time limits of one attempt.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Limits {
+    /// The time allowed until the first byte of the response.
+    pub(crate) begin: Duration,
+    /// The time allowed until the last byte of the response.
+    pub(crate) end: Duration,
+}
+
+/// A complete response.
+#[derive(Debug)]
+pub(crate) struct Response {
+    pub(crate) endpoint: String,
+    pub(crate) status: StatusCode,
+    pub(crate) headers: HeaderMap,
+    pub(crate) body: Bytes,
+    /// The unread body, if the request set [`streams`](Request::streams).
+    pub(crate) rest: Option<Box<reqwest::Response>>,
+}
+
+/// The kind of Muster server that a request is meant for. Nodes are recognized by their `Muster-Node` response header.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Server {
+    Node,
+    Registry,
+}
+
+/// Why a request got no response.
+#[derive(Debug)]
+pub(crate) struct SendError {
+    /// Whether the request certainly reached no node.
+    pub(crate) unsent: bool,
+    reason: String,
+}
+
+impl SendError {
+    pub(crate) fn into_error(self, endpoint: &str, writes: bool) -> Error {
+        let outcome = if writes && !self.unsent { Outcome::Unknown } else { Outcome::NotApplied };
+        Error::NoAnswer { outcome, tried: vec![Tried { endpoint: endpoint.to_owned(), reason: self.reason }] }
+    }
+}
+
+/// Returns a builder whose connections are closed once sent data stays unacknowledged for `time`. Otherwise the kernel
+/// keeps retransmitting an abandoned request, which could arrive long after its retry, when the ring no longer
+/// deduplicates the write.
+#[cfg(target_os = "linux")]
+fn builder_with_tcp_timeout(time: Duration) -> reqwest::ClientBuilder {
+    reqwest::Client::builder().tcp_user_timeout(time.min(MAX_WAIT))
+}
+
+/// Returns a default builder, because reqwest supports `TCP_USER_TIMEOUT` only on Linux.
+#[cfg(not(target_os = "linux"))]
+fn builder_with_tcp_timeout(_: Duration) -> reqwest::ClientBuilder {
+    reqwest::Client::builder()
+}
+
+impl Transport {
+    /// Creates a transport. `first` is the first configured address, whose scheme becomes the default.
+    pub(crate) fn new(
+        connect_timeout: Duration,
+        attempt_timeout: Duration,
+        credentials: &Credentials,
+        first: Option<&str>,
+    ) -> Result<Self, Error> {
+        let invalid = |FileError(why)| Error::Invalid(why);
+        // Ignore web proxies: they cannot reach the nodes, and would respond on behalf of a dead node.
+        let http = builder_with_tcp_timeout(attempt_timeout)
+            .connect_timeout(connect_timeout)
+            .no_proxy()
+            .tls_backend_preconfigured(credentials.tls().map_err(invalid)?)
+            .build()
+            .map_err(|error| Error::Invalid(format!("the HTTP client cannot be created: {error}")))?;
+        let token = credentials.registry_token.clone();
+        let token = token.map(|path| Reloading::new(vec![path.clone()], move || tls::token(&path)));
+        Ok(Self {
+            http,
+            scheme: credentials.scheme(first),
+            needs_tls: credentials.issuer.is_some(),
+            authorization: credentials.login.as_ref().map(Login::header).transpose()?,
+            registry_token: token.transpose().map_err(invalid)?.map(Arc::new),
+        })
+    }
+
+    /// Returns a transport that shares these connections, but authenticates with the registry token instead of the
+    /// user's login.
+    pub(crate) fn with_registry_token(&self) -> Self {
+        let token = self.registry_token.as_ref().map(|token| Login::Token(token.current().to_string()));
+        Self { authorization: token.and_then(|token| token.header().ok()), ..self.clone() }
+    }
+
+    /// Parses `host:port`, with or without a scheme, into the form `scheme://host:port`.
+    pub(crate) fn endpoint(&self, url: &str) -> Result<Endpoint, Error> {
+        let whole = if url.contains("://") { url.to_owned() } else { format!("{}://{url}", self.scheme) };
+        let refuse = |why: &str| Error::Invalid(format!("invalid address `{url}`: {why}; write http://HOST:PORT"));
+        let parsed = reqwest::Url::parse(&whole).map_err(|error| refuse(&error.to_string()))?;
+        let scheme @ ("http" | "https") = parsed.scheme() else {
+            return Err(refuse("only http and https are supported"));
+        };
+        if !matches!(parsed.path(), "" | "/") || parsed.query().is_some() || !parsed.username().is_empty() {
+            return Err(refuse("it must be a host and a port"));
+        }
+        let scheme = if self.needs_tls { "https" } else { scheme };
+        match (parsed.host_str(), parsed.port_or_known_default()) {
+            (Some(host), Some(port)) if !host.is_empty() && port != 0 => Ok(format!("{scheme}://{host}:{port}").into()),
+            _ => Err(refuse("it must be a host and a port")),
+        }
+    }
+
+    /// Sends `request` to `endpoint` (`http://host:port`) and reads the response to its end. The response must begin
+    /// within `limits.begin` and end within `limits.end`.
+    pub(crate) async fn send(&self, endpoint: &str, request: &Request, limits: Limits) -> Result<Response, SendError> {
+        let started = Instant::now();
+        let mut url = String::with_capacity(endpoint.len() + request.target.len() + 16);
+        url.push_str(endpoint);
+        url.push_str(&request.target);
+        if request.waits {
+            // Tell the node to time out before the client does, so that the client still receives the outcome, which
+            // only the node knows.
+            let wait = (limits.begin - response_margin(limits.begin)).min(MAX_WAIT);
+            add_query(&mut url, "timeout", format_args!("{}ms", wait.as_millis().max(1)));
+        }
+        let mut call = self.http.request(request.method.clone(), url).headers(request.headers.clone());
+        if let Some(authorization) = &self.authorization {
+            call = call.header(AUTHORIZATION, authorization);
+        }
+        if let Some(cluster) = request.cluster {
+            call = call.header(header::CLUSTER, cluster.to_string());
+        }
+        let (send_state, body_to_send) = SendState::track_body(request.body.clone());
+        if request.method != Method::GET {
+            call = call.body(body_to_send);
+        }
+
+        // Wait for the response headers. On a timeout, `send_state.cancel()` reports whether the request was still
+        // unsent.
+        let mut raw = match timeout_at(started + limits.begin, call.send()).await {
+            Ok(Ok(raw)) => raw,
+            Ok(Err(error)) => return Err(to_send_error(&error)),
+            Err(_) if send_state.cancel() => {
+                return Err(SendError { unsent: true, reason: "no connection in time".to_owned() });
+            }
+            Err(_) => return Err(SendError { unsent: false, reason: "no answer in time".to_owned() }),
+        };
+        let status = raw.status();
+        let headers = raw.headers().clone();
+        let mut response = Response { endpoint: endpoint.to_owned(), status, headers, body: Bytes::new(), rest: None };
+
+        // Hand a streamed body to the caller, and read any other body to its end.
+        if request.streams && status.is_success() {
+            response.rest = Some(Box::new(raw));
+            return Ok(response);
+        }
+        match timeout_at(started + limits.end.max(limits.begin), read_body(&mut raw)).await {
+            Ok(Ok(body)) => Ok(Response { body, ..response }),
+            Ok(Err(reason)) => Err(SendError { unsent: false, reason }),
+            Err(_) => Err(SendError { unsent: false, reason: "the answer was incomplete at the deadline".to_owned() }),
+        }
+    }
+}
+
+async fn read_body(response: &mut reqwest::Response) -> Result<Bytes, String> {
+    let mut whole = match response.chunk().await.map_err(|error| to_send_error(&error).reason)? {
+        Some(first) => first,
+        None => return Ok(Bytes::new()),
+    };
+    while let Some(chunk) = response.chunk().await.map_err(|error| to_send_error(&error).reason)? {
+        if whole.len() + chunk.len() > MAX_RESPONSE {
+            return Err(format!("the answer is longer than {} MiB", MAX_RESPONSE >> 20));
+        }
+        // Append the chunk. Most responses have only one chunk, and never get to this copy.
+        let mut joined = match whole.try_into_mut() {
+            Ok(bytes) => bytes,
+            Err(shared) => BytesMut::from(shared),
+        };
+        joined.extend_from_slice(&chunk);
+        whole = joined.freeze();
+    }
+    Ok(whole)
+}
+
+/// Converts a reqwest error into a `SendError` with the message of its innermost cause, such as "connection refused".
+fn to_send_error(error: &reqwest::Error) -> SendError {
+    let mut cause: &dyn std::error::Error = error;
+    while let Some(inner) = cause.source() {
+        cause = inner;
+    }
+    let reason = if error.is_timeout() { "no connection in time".to_owned() } else { cause.to_string() };
+    SendError { unsent: error.is_connect() || error.is_builder(), reason: tls::with_advice(&reason) }
+}
+
+impl Response {
+    /// Returns the header `name` as text.
+    pub(crate) fn header_text(&self, name: &str) -> Option<&str> {
+        self.headers.get(name)?.to_str().ok()
+    }
+
+    /// Parses the header `name` as a number.
+    pub(crate) fn header_number(&self, name: &str) -> Option<u64> {
+        self.header_text(name)?.parse().ok()
+    }
+
+    /// The revision in the `ETag`.
+    pub(crate) fn etag(&self) -> Option<u64> {
+        header::tag_revision(self.header_text("etag")?)
+    }
+
+    /// Parses the header `name` as a UUID.
+    pub(crate) fn header_id(&self, name: &str) -> Option<Uuid> {
+        self.header_text(name)?.parse().ok()
+    }
+
+    /// Parses the body as JSON. `writes` says whether the request was a write, whose outcome is unknown if parsing
+    /// fails.
+    pub(crate) fn json<T: serde::de::DeserializeOwned>(&self, writes: bool) -> Result<T, Error> {
+        serde_json::from_slice(&self.body).map_err(|error| self.garbled_error(writes, format!("invalid JSON: {error}")))
+    }
+
+    /// Converts a non-2xx response into an error. A 404 or 405 from the wrong kind of server, such as a registry
+    /// instead of a node, counts as no response.
+    pub(crate) fn into_error(self, writes: bool, wanted: Server) -> Error {
+        // Trust a 412 only from a node. A proxy may send one for its own reasons, without knowing whether a node
+        // applied the write.
+        if self.status == StatusCode::PRECONDITION_FAILED && self.is_from_node() {
+            return Error::ConditionFailed { current: self.etag() };
+        }
+        let Ok(ErrorBody { error }) = serde_json::from_slice(&self.body) else {
+            let reason = format!("status {} without a Muster error", self.status.as_u16());
+            return self.garbled_error(writes, reason);
+        };
+        let other = match (wanted, self.is_from_node()) {
+            (Server::Node, false) => Some("this is a registry, not a node"),
+            (Server::Registry, true) => Some("this is a node, not a registry"),
+            (Server::Node, true) | (Server::Registry, false) => None,
+        };
+        // A registry and a node serve different paths, so a 404 from the wrong kind of server says nothing about a key
+        // or a member.
+        if let ErrorCode::NotFound | ErrorCode::MethodNotAllowed = error.code
+            && let Some(reason) = other
+        {
+            return SendError { unsent: true, reason: reason.to_owned() }.into_error(&self.endpoint, writes);
+        }
+        if let Some(oldest) = error.oldest_revision
+            && error.outcome != Some(Outcome::Unknown)
+        {
+            return Error::Compacted { oldest };
+        }
+        let otherwise = match error.code {
+            // If the response states no outcome, assume that a write may have been applied despite these errors.
+            ErrorCode::Internal | ErrorCode::Timeout | ErrorCode::Other if writes => Outcome::Unknown,
+            _ => Outcome::NotApplied,
+        };
+        Error::Refused {
+            code: error.code,
+            message: error.message,
+            outcome: if writes { error.outcome.unwrap_or(otherwise) } else { Outcome::NotApplied },
+            retry_after: self.header_number("retry-after").map(Duration::from_secs),
+            endpoint: self.endpoint,
+        }
+    }
+
+    /// Parses the response to a read as JSON. Any non-2xx status, including 404, becomes an error.
+    pub(crate) fn into_json<T: serde::de::DeserializeOwned>(self) -> Result<T, Error> {
+        if self.status.is_success() { self.json(false) } else { Err(self.into_error(false, Server::Node)) }
+    }
+
+    /// Parses the response to a read as JSON, or returns `None` for a 404.
+    pub(crate) fn json_if_found<T: serde::de::DeserializeOwned>(&self) -> Result<Option<T>, Error> {
+        if self.status == StatusCode::NOT_FOUND { Ok(None) } else { self.json(false).map(Some) }
+    }
+
+    /// Whether the response is from a Muster node.
+    pub(crate) fn is_from_node(&self) -> bool {
+        self.headers.contains_key(header::NODE)
+    }
+
+    pub(crate) fn garbled_error(&self, writes: bool, reason: String) -> Error {
+        let outcome = if writes { Outcome::Unknown } else { Outcome::NotApplied };
+        Error::Garbled { endpoint: self.endpoint.clone(), reason, outcome }
+    }
+}

@@ -1,0 +1,276 @@
+//! Builds and sends datagrams, handles incoming ones, and runs the periodic gossip.
+
+use std::net::SocketAddr;
+
+use bytes::Bytes;
+use uuid::Uuid;
+
+use super::dissemination::retransmit_limit;
+use super::seal::OpenError;
+use crate::swim::event::Event;
+use crate::swim::io::{MAX_BROADCAST, MAX_MESSAGE, Output, Refused};
+use crate::swim::membership::apply::Source;
+use crate::swim::membership::member::MemberState;
+use crate::swim::wire::{
+    ENVELOPE_HEAD, Envelope, Message, PACKET_BUDGET, PACKET_ROOM, Statement, WireError, check_head, head_in,
+};
+use crate::swim::{HlcTimestamp, Swim};
+use crate::time::{Mono, Now};
+
+impl Swim {
+    /// Sends a datagram. It contains `first`, any accusation that the receiver has to refute, and as many updates and
+    /// broadcasts as fit.
+    pub(crate) fn send_packet(&mut self, now: Now, to: Option<Uuid>, address: SocketAddr, first: Option<&Message>) {
+        let row = to.and_then(|id| self.table.get(&id).map(|row| (id, row)));
+        let incarnation = row.and_then(|(_, row)| row.incarnation.as_ref());
+        let boot = incarnation.map(|member| member.boot);
+        let statement = row.and_then(|(id, row)| self.statement_about_receiver(now.mono, id, row, address));
+        let mut out = head_in(self.buffers.take(), self.cluster, self.identity.id);
+        if let Some(first) = first {
+            first.encode_into(&mut out);
+        }
+        if let Some(statement) = statement {
+            Message::Statement(statement).encode_into(&mut out);
+        }
+        if let Some(Message::Ping { .. } | Message::Ack { .. }) = first
+            && let Some(digest) = self.own_digest()
+        {
+            digest.encode_into(&mut out);
+        }
+        self.append_queued_gossip(now, &mut out);
+        self.stats.packets_sent += 1;
+        self.seals.seal(&mut out, boot);
+        self.stats.bytes_sent += out.len() as u64;
+        let bytes = self.buffers.finish(out);
+        self.outputs.push_back(Output::Datagram { to: address, bytes });
+    }
+
+    /// Fills a packet with updates and broadcasts.
+    fn append_queued_gossip(&mut self, now: Now, out: &mut Vec<u8>) {
+        let limit = retransmit_limit(self.parameters.retransmit_multiplier, self.live());
+        let mut dissemination = std::mem::take(&mut self.dissemination);
+        dissemination.fill(out, ENVELOPE_HEAD + PACKET_ROOM, limit, |slot, out| {
+            if let Some(statement) = self.current_statement(now.mono, slot) {
+                Message::Statement(statement).encode_into(out);
+            }
+        });
+        self.dissemination = dissemination;
+    }
+
+    /// Sends a packet that begins with this member's own incarnation.
+    pub(crate) fn send_own_incarnation(&mut self, now: Now, to: Uuid, address: SocketAddr) {
+        let id = self.identity.id;
+        let incarnation = self.own.announced_incarnation();
+        let own = incarnation.map(|incarnation| Message::Statement(Statement::Alive { id, incarnation }));
+        self.send_packet(now, Some(to), address, own.as_ref());
+    }
+
+    /// Sends updates and broadcasts to random members, if there are any.
+    pub(crate) fn gossip(&mut self, now: Now) {
+        if self.own.incarnation.is_none() {
+            return;
+        }
+        if self.leaving.has_begun() {
+            self.announce_leave(now);
+            return;
+        }
+        for id in self.random_members(self.parameters.gossip_fanout, None) {
+            if self.dissemination.is_empty() {
+                return;
+            }
+            if let Some(address) = self.address_of(id) {
+                self.send_packet(now, Some(id), address, None);
+            }
+        }
+    }
+
+    pub(crate) fn handle_datagram(&mut self, now: Now, from: SocketAddr, bytes: Bytes) {
+        if self.leaving.is_over() {
+            return;
+        }
+        self.stats.packets_received += 1;
+        self.stats.bytes_received += bytes.len() as u64;
+        let (mut opened, messages) = self.buffers.take_incoming();
+        if let Some(fresh) = self.open_packet(&bytes, &mut opened)
+            && let Some(envelope) = self.read_envelope(now, &opened, messages)
+        {
+            self.buffers.messages = self.handle_packet(now, from, envelope, fresh);
+        }
+        opened.clear();
+        self.buffers.opened = opened;
+    }
+
+    /// Handles the messages of a packet, and returns the emptied message vector for reuse. If `fresh` is false, the
+    /// packet could be a replay, so its user messages are dropped.
+    fn handle_packet(&mut self, now: Now, from: SocketAddr, envelope: Envelope, fresh: bool) -> Vec<Message> {
+        let Envelope { sender, mut messages, implausible } = envelope;
+        self.stats.implausible_timestamps += implausible;
+        if sender == self.identity.id {
+            // Either the network returned our own packet, or there is a duplicate. Other members will report a
+            // duplicate.
+            messages.clear();
+            return messages;
+        }
+        let source = Source { id: sender, address: from };
+        let mut digest = None;
+        let mut asked = false;
+        let mut refuted = false;
+        for message in messages.drain(..) {
+            // Respond only to the first ping or ping request. Otherwise one packet could make us send dozens to
+            // arbitrary addresses (an amplification attack).
+            let asks = matches!(message, Message::Ping { .. } | Message::PingReq { .. });
+            if asks && std::mem::replace(&mut asked, true) {
+                self.stats.overloaded += 1;
+                continue;
+            }
+            match message {
+                Message::Ping { seq, target } => self.handle_ping(now, sender, from, seq, target),
+                Message::PingReq { seq, target, address } => {
+                    self.handle_ping_req(now, sender, from, seq, target, address);
+                }
+                Message::Ack { seq, subject } => {
+                    self.handle_ack(now, sender, seq, subject);
+                    // The ack may have confirmed our leave. After that, the rest of the packet is ignored.
+                    if self.leaving.is_over() {
+                        break;
+                    }
+                }
+                Message::Nack { seq, subject } => self.handle_nack(sender, seq, subject),
+                Message::Statement(statement) => {
+                    refuted |= fresh && self.accuses_old_incarnation(&statement);
+                    self.apply_statement(now, statement, Some(source));
+                }
+                Message::Broadcast { .. } | Message::Direct { .. } if !fresh => self.stats.replayed += 1,
+                Message::Broadcast { origin, boot, seq, payload } => {
+                    self.handle_broadcast(now, origin, boot, seq, payload);
+                }
+                Message::Direct { to, payload } => {
+                    if to == self.identity.id {
+                        self.emit_event(Event::Message { from: sender, payload });
+                    } else {
+                        self.stats.not_for_us += 1;
+                    }
+                }
+                Message::Digest { sum } => digest = Some(sum),
+                // Valid in frames only.
+                Message::Sync { .. }
+                | Message::Page { .. }
+                | Message::Buckets { .. }
+                | Message::Hashes { .. }
+                | Message::Want { .. } => {}
+            }
+        }
+        if self.leaving.is_over() {
+            return messages;
+        }
+        if refuted {
+            // The sender missed our refutation, and gossip no longer carries it.
+            self.send_own_incarnation(now, sender, from);
+        }
+        self.handle_contact(now, sender, from);
+        // Compare digests last, because the statements in this packet may have resolved the difference.
+        if let Some(sum) = digest {
+            self.handle_digest(now, sender, sum);
+        }
+        messages
+    }
+
+    /// Decrypts a packet into `opened`. Returns `Some(true)` if its user messages may be delivered, and `Some(false)`
+    /// if they could be a replay. If the packet is invalid, counts the error and returns `None`.
+    fn open_packet(&mut self, bytes: &[u8], opened: &mut Vec<u8>) -> Option<bool> {
+        let head = if bytes.len() > PACKET_BUDGET {
+            // No member sends such packets, and the work per packet has to be bounded.
+            Err(WireError::Malformed("length"))
+        } else {
+            check_head(bytes, self.cluster)
+        };
+        if let Err(error) = head {
+            self.count_wire_error(error);
+            return None;
+        }
+        match self.seals.open(bytes, self.identity.boot, opened) {
+            Ok(fresh) => return Some(fresh),
+            Err(OpenError::Plain) => self.stats.unsealed += 1,
+            Err(OpenError::UnknownKey) => self.stats.unknown_keys += 1,
+            Err(OpenError::BadSeal) => self.stats.bad_seals += 1,
+            Err(OpenError::Replayed) => self.stats.replayed += 1,
+            Err(OpenError::Corrupt) => self.stats.corrupt += 1,
+        }
+        None
+    }
+
+    /// Decodes a packet or frame, or counts the error.
+    pub(crate) fn read_envelope(&mut self, now: Now, bytes: &[u8], messages: Vec<Message>) -> Option<Envelope> {
+        let envelope = Envelope::open(bytes, self.cluster, HlcTimestamp::max_plausible(now.wall), messages);
+        envelope.map_err(|error| self.count_wire_error(error)).ok()
+    }
+
+    const fn count_wire_error(&mut self, error: WireError) {
+        match error {
+            WireError::OtherCluster => self.stats.foreign_cluster += 1,
+            WireError::Short | WireError::Malformed(_) | WireError::Version(_) | WireError::ImplausibleTimestamp => {
+                self.stats.malformed += 1;
+            }
+        }
+    }
+
+    /// Records contact with `sender`. Starts a state exchange if we consider the sender unknown or failed, or if we
+    /// have not synced yet.
+    fn handle_contact(&mut self, now: Now, sender: Uuid, from: SocketAddr) {
+        self.record_last_heard(now.mono, sender);
+        let exchange = match self.table.get(&sender).and_then(|row| row.state()) {
+            None | Some(MemberState::Failed) => true,
+            Some(MemberState::Alive | MemberState::Suspect) => !self.own.synced,
+            Some(MemberState::Left) => false,
+        };
+        if exchange {
+            self.exchange_with_unknown_member(now, sender, from);
+        }
+    }
+
+    pub(crate) fn record_last_heard(&mut self, now: Mono, sender: Uuid) {
+        if let Some(slot) = self.table.slot(&sender) {
+            self.peers.entry(slot).or_default().last_heard = Some(now);
+        }
+    }
+
+    /// Queues an application broadcast.
+    pub(crate) fn start_broadcast(&mut self, now: Now, payload: Bytes) -> Result<(), Refused> {
+        if payload.len() > MAX_BROADCAST {
+            return Err(Refused::TooLarge { what: "the broadcast", len: payload.len(), max: MAX_BROADCAST });
+        }
+        self.refuse_if_leaving()?;
+        let seq = self.next_broadcast;
+        self.next_broadcast += 1;
+        self.queue_broadcast(now, self.identity.id, self.identity.boot, seq, payload);
+        Ok(())
+    }
+
+    /// Delivers another member's broadcast and forwards it, unless it is a duplicate.
+    fn handle_broadcast(&mut self, now: Now, origin: Uuid, boot: u64, seq: u64, payload: Bytes) {
+        if origin == self.identity.id || !self.seen.insert(origin, boot, seq) {
+            return;
+        }
+        self.queue_broadcast(now, origin, boot, seq, payload.clone());
+        self.emit_event(Event::Broadcast { from: origin, payload });
+    }
+
+    fn queue_broadcast(&mut self, now: Now, origin: Uuid, boot: u64, seq: u64, payload: Bytes) {
+        let bytes = Message::Broadcast { origin, boot, seq, payload }.encode();
+        self.stats.broadcasts_dropped += self.dissemination.broadcast((origin, boot, seq), bytes, now.mono);
+    }
+
+    /// Sends an application message to one member.
+    pub(crate) fn send_message(&mut self, now: Now, to: Uuid, payload: Bytes) -> Result<(), Refused> {
+        if payload.len() > MAX_MESSAGE {
+            return Err(Refused::TooLarge { what: "the message", len: payload.len(), max: MAX_MESSAGE });
+        }
+        self.refuse_if_leaving()?;
+        if to == self.identity.id || !self.is_live(to) {
+            return Err(Refused::UnknownMember(to));
+        }
+        let address = self.address_of(to).ok_or(Refused::UnknownMember(to))?;
+        self.send_packet(now, Some(to), address, Some(&Message::Direct { to, payload }));
+        Ok(())
+    }
+}

@@ -1,0 +1,117 @@
+//! Bounds the memory of all untrusted connections, which have not presented credentials yet.
+//!
+//! The buffers of actix, h2 and rustls cannot be measured and never shrink. Each connection is therefore charged an
+//! estimate, based on what the server read and wrote in the connection's largest exchange. When the total exceeds the
+//! budget, the server closes the oldest expensive connections, and stops reading from untrusted connections until they
+//! are gone.
+//!
+//! - A connection stops counting as soon as it is [trusted](crate::Peer::trust), usually with its first request.
+//! - An untrusted connection is read in small steps, so the budget is exceeded by at most one step.
+
+use std::cell::Cell;
+use std::rc::Rc;
+
+/// The memory budget for all untrusted connections of a server, in bytes. It is divided equally among the workers.
+const BUDGET: u64 = 16 << 20;
+/// The minimum budget of a worker, enough for a few uploads whose passwords are still being verified.
+const MIN_WORKER_BUDGET: u64 = 4 << 20;
+
+/// How many bytes are read from an untrusted connection before the task yields to other connections.
+pub(crate) const HTTP1_READ: u64 = 4 << 10;
+pub(crate) const HTTP2_READ: u64 = 1 << 10;
+
+/// The memory cost charged for each byte read or written. It is 2 because a buffer may be twice as large as its
+/// content.
+pub(crate) const BYTE: u64 = 2;
+/// The memory cost charged for each HTTP/1.1 request. actix parses all pipelined requests at once, and allocates a
+/// header table for each.
+const REQUEST: u64 = 8 << 10;
+/// The memory cost charged for each HTTP/1.1 header line, however short it is.
+const LINE: u64 = 256;
+/// The memory cost charged for each byte of HTTP/2 header data. It is high because one HPACK byte can expand into a
+/// whole header field.
+pub(crate) const HEADER_BYTE: u64 = 128;
+/// The memory cost charged for the state of each HTTP/2 stream.
+pub(crate) const STREAM: u64 = 2 << 10;
+/// The memory cost charged once when a client stops reading, for the output buffers that then fill up.
+const BLOCKED: u64 = 256 << 10;
+
+/// Estimates the memory that these HTTP/1.1 bytes take once they are parsed into requests and headers.
+pub(crate) fn cost_of_http1_heads(bytes: &[u8]) -> u64 {
+    // Count requests by the `P/1` in `HTTP/1.x`. A client could evade that by splitting the text across two reads, so
+    // also count a read that ends partway through it.
+    let is_split = bytes.ends_with(b"P") || bytes.ends_with(b"/");
+    let requests = bytes.windows(3).filter(|window| window == b"P/1").count() + usize::from(is_split);
+    let lines = bytes.iter().filter(|byte| **byte == b'\n').count();
+    requests as u64 * REQUEST + lines as u64 * LINE
+}
+
+/// The memory budget for one worker's untrusted connections.
+#[derive(Debug)]
+pub(crate) struct UntrustedBudget {
+    limit: u64,
+    used: Cell<u64>,
+}
+
+impl UntrustedBudget {
+    pub(crate) fn new(workers: usize) -> Self {
+        Self { limit: MIN_WORKER_BUDGET.max(BUDGET / workers as u64), used: Cell::new(0) }
+    }
+
+    /// Returns 0 while usage is within the budget. Otherwise returns how many bytes must be freed to get down to 7/8 of
+    /// the budget, so that the next eviction is not needed right away.
+    pub(crate) fn bytes_to_free(&self) -> u64 {
+        if self.used.get() > self.limit { self.used.get() - self.limit / 8 * 7 } else { 0 }
+    }
+}
+
+/// The estimated memory of one connection. It counts against the budget until it is released or dropped.
+#[derive(Debug)]
+pub(crate) struct Charge {
+    budget: Rc<UntrustedBudget>,
+    /// The memory cost of the current request and its response. The budget is charged for the highest such cost so far.
+    exchange: Cell<u64>,
+    peak: Cell<u64>,
+    was_blocked: Cell<bool>,
+}
+
+impl Charge {
+    pub(crate) fn new(budget: Rc<UntrustedBudget>) -> Self {
+        Self { budget, exchange: Cell::new(0), peak: Cell::new(0), was_blocked: Cell::new(false) }
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.peak.get()
+    }
+
+    pub(crate) fn add(&self, bytes: u64) {
+        self.exchange.set(self.exchange.get() + bytes);
+        let growth = self.exchange.get().saturating_sub(self.peak.get());
+        self.peak.set(self.peak.get() + growth);
+        self.budget.used.set(self.budget.used.get() + growth);
+    }
+
+    /// Charges for the output buffers that fill up when the client stops reading. This is charged only once per
+    /// connection.
+    pub(crate) fn charge_blocked_write(&self) {
+        if !self.was_blocked.replace(true) {
+            self.add(BLOCKED);
+        }
+    }
+
+    /// Records that all requests have been served, so the next ones will reuse the buffers.
+    pub(crate) fn end_exchange(&self) {
+        self.exchange.set(0);
+    }
+
+    pub(crate) fn release(&self) {
+        self.exchange.set(0);
+        self.budget.used.set(self.budget.used.get() - self.peak.take());
+    }
+}
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.release();
+    }
+}

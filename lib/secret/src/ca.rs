@@ -1,0 +1,149 @@
+//! The certificate authority (CA) derived from a secret. Every holder of the secret derives the same name and key.
+
+use std::error::Error;
+use std::time::{Duration, SystemTime};
+
+use muster_api::users::ROOT;
+use muster_cluster::keyring::{Key, KeyName};
+use muster_common::tls::{self, ANY_SERVER, CA_PREFIX};
+use p256::pkcs8::EncodePrivateKey;
+use rcgen::ExtendedKeyUsagePurpose::{self, ClientAuth, ServerAuth};
+use rcgen::{
+    BasicConstraints, Certificate, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, KeyUsagePurpose,
+};
+use ring::hkdf::{HKDF_SHA256, Salt};
+use rustls::pki_types::CertificateDer;
+use rustls::sign::CertifiedKey;
+
+use crate::SecretError;
+
+/// The prefix of the organizational unit in a profile's certificate. It is followed by the user's credential version.
+pub const GENERATION: &str = "muster generation ";
+
+/// Certificates are backdated by a day and stay valid for at least a day, to allow for clock skew.
+const DAY: Duration = Duration::from_secs(24 * 3_600);
+/// The lifetime of a server certificate. A server issues itself a new one every day.
+const SERVER_DAYS: u32 = 30;
+/// The lifetime of the client certificate in a profile. It is long because an expiry would break applications
+/// unexpectedly. To end a profile, an operator revokes it.
+const PROFILE_DAYS: u32 = 3_650;
+
+/// A CA that is derived from a cluster secret, and issues server and client certificates.
+pub struct CertificateAuthority {
+    secret: KeyName,
+    issuer: CertifiedIssuer<'static, KeyPair>,
+}
+
+/// A certificate with its private key.
+pub struct Issued {
+    certificate: Certificate,
+    key: KeyPair,
+}
+
+impl CertificateAuthority {
+    pub(crate) fn derive(secret: &Key) -> Result<Self, SecretError> {
+        let derive = || {
+            let mut params = CertificateParams::default();
+            params.distinguished_name.push(DnType::CommonName, ca_common_name(secret.name()));
+            params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+            params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+            Ok(Self { secret: secret.name(), issuer: CertifiedIssuer::self_signed(params, derive_key(secret)?)? })
+        };
+        derive().map_err(|error: Box<dyn Error>| SecretError::DeriveCa(error.to_string()))
+    }
+
+    /// Returns the CA's common name.
+    pub fn name(&self) -> String {
+        ca_common_name(self.secret)
+    }
+
+    /// Returns the CA's certificate in DER.
+    pub fn der(&self) -> CertificateDer<'static> {
+        self.issuer.der().clone()
+    }
+
+    /// Returns the CA's certificate in PEM.
+    pub fn pem(&self) -> String {
+        self.issuer.pem()
+    }
+
+    /// Issues a server certificate for the host names and addresses in `names`. It is valid from a day before `now`
+    /// until 30 days after.
+    ///
+    /// # Errors
+    /// When a name is not ASCII, or the system has no random numbers.
+    pub fn issue_to_server(&self, names: &[String], now: SystemTime) -> Result<Issued, SecretError> {
+        let params = CertificateParams::new([names, &[ANY_SERVER.to_owned()]].concat());
+        self.issue(params.map_err(SecretError::certificate)?, "Muster server", ServerAuth, now, SERVER_DAYS)
+    }
+
+    /// Issues a client certificate for `user`. Servers accept it as long as the user's credential version equals
+    /// `generation`.
+    ///
+    /// # Errors
+    /// When the system has no random numbers.
+    pub fn issue_to_user(&self, user: &str, generation: &str) -> Result<Issued, SecretError> {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::OrganizationalUnitName, format!("{GENERATION}{generation}"));
+        self.issue(params, user, ClientAuth, SystemTime::now(), PROFILE_DAYS)
+    }
+
+    pub(crate) fn issue_to_root(&self) -> Result<Issued, SecretError> {
+        self.issue(CertificateParams::default(), ROOT, ClientAuth, SystemTime::now(), 1)
+    }
+
+    fn issue(
+        &self,
+        mut params: CertificateParams,
+        name: &str,
+        purpose: ExtendedKeyUsagePurpose,
+        now: SystemTime,
+        days: u32,
+    ) -> Result<Issued, SecretError> {
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![purpose];
+        params.use_authority_key_identifier_extension = true;
+        params.not_before = (now - DAY).into();
+        params.not_after = (now + days * DAY).into();
+        let sign = |key| Ok(Issued { certificate: params.signed_by(&key, &self.issuer)?, key });
+        KeyPair::generate().and_then(sign).map_err(SecretError::certificate)
+    }
+}
+
+fn ca_common_name(secret: KeyName) -> String {
+    format!("{CA_PREFIX}{secret}")
+}
+
+/// Derives the CA's key. Uses P-256, because browsers don't accept Ed25519. Changing the derivation would invalidate
+/// all profiles.
+fn derive_key(secret: &Key) -> Result<KeyPair, Box<dyn Error>> {
+    let mut scalar = [0; 32];
+    let extracted = Salt::new(HKDF_SHA256, b"muster secret").extract(secret.secret());
+    let expanded = extracted.expand(&[b"authority"], HKDF_SHA256).and_then(|key| key.fill(&mut scalar));
+    expanded.map_err(|_| "HKDF has failed")?;
+    Ok(KeyPair::try_from(p256::SecretKey::from_slice(&scalar)?.to_pkcs8_der()?.as_bytes())?)
+}
+
+/// Omits the private key.
+impl std::fmt::Debug for CertificateAuthority {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.name())
+    }
+}
+
+impl Issued {
+    /// The certificate and the key in PEM.
+    pub fn to_pem(&self) -> (String, String) {
+        (self.certificate.pem(), self.key.serialize_pem())
+    }
+
+    /// Converts the certificate and its key for use with rustls.
+    ///
+    /// # Errors
+    /// When rustls does not support the key.
+    pub fn into_identity(self) -> Result<CertifiedKey, SecretError> {
+        CertifiedKey::from_der(vec![self.certificate.into()], self.key.into(), &tls::provider())
+            .map_err(SecretError::certificate)
+    }
+}

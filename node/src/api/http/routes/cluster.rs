@@ -1,0 +1,373 @@
+//! `/backup`, and the routes under `/cluster` except those for the ring.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix_web::web::Payload;
+use actix_web::{HttpRequest, HttpResponse};
+use futures_util::StreamExt;
+#[cfg(test)]
+use muster_api::cluster::{Activity, Config, Leader, Members, State};
+use muster_api::cluster::{ConfigValue, Revision, Status, Transfer};
+#[cfg(test)]
+use muster_api::health::Check;
+use serde::de::DeserializeOwned;
+use uuid::Uuid;
+
+use crate::api::gate::{Denial, Level};
+use crate::api::http::error::ApiError;
+#[cfg(test)]
+use crate::api::http::openapi::{params, responses::*};
+use crate::api::http::query::Query;
+use crate::api::http::{body, caller, response};
+use crate::api::{AppState, security};
+use crate::service::admin::AdminError;
+use crate::service::backup::{self, BackupOptions};
+
+/// The highest revision that `POST /cluster/revision` accepts. JavaScript and Lua clients store revisions as floats,
+/// which are exact only up to 2^53, so this leaves room for further writes.
+const MAX_REVISION: u64 = 1 << 52;
+
+/// An empty object.
+#[derive(serde::Deserialize)]
+#[cfg_attr(test, derive(utoipa::ToSchema))]
+#[serde(deny_unknown_fields)]
+struct Nothing {}
+
+/// List the members.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/members", tag = "cluster", operation_id = "members",
+    responses(
+        (status = 200, body = Members,
+            description = "The members as gossip sees them, with their roles in replication."),
+        BadRequest, Overloaded, Unavailable,
+    ),
+))]
+pub(super) async fn members(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::require_empty(request)?;
+    Ok(response::ok(&app.admin.members()))
+}
+
+/// Show the LWW element set.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/state", tag = "cluster", operation_id = "state",
+    responses(
+        (status = 200, body = State, description = "Both sets, with the keys `<id>=<address>`."),
+        BadRequest, Overloaded, Unavailable,
+    ),
+))]
+pub(super) async fn state(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::require_empty(request)?;
+    Ok(response::ok(&app.admin.state().await?))
+}
+
+/// Show the leader.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/leader", tag = "cluster", operation_id = "leader",
+    responses(
+        (status = 200, body = Leader, description = "The leader as this node knows it."),
+        BadRequest, Overloaded, Unavailable,
+    ),
+))]
+pub(super) async fn leader(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::require_empty(request)?;
+    let leader = app.admin.leader().ok_or_else(|| ApiError::no_leader(&app.admin.no_leader_reason()))?;
+    Ok(response::ok(&leader))
+}
+
+/// Describe this node.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/status", tag = "cluster", operation_id = "status",
+    responses((status = 200, body = Status, description = "This node."), BadRequest, Overloaded),
+))]
+pub(super) async fn status(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::require_empty(request)?;
+    Ok(response::ok(&own_status(app)))
+}
+
+pub(super) fn own_status(app: &AppState) -> Status {
+    Status { security: Some(security::status(app)), ..app.admin.status() }
+}
+
+/// Check whether a node can be stopped safely.
+///
+/// This node probes all members. `ok` means that both keyspaces would keep a healthy quorum after the loss of any one
+/// node with its disk.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/safe-to-stop", tag = "cluster", operation_id = "safeToStop",
+    params(("node" = Option<Uuid>, Query, description = "Ask only about this member, which may be unhealthy itself.")),
+    responses(
+        (status = 200, body = Check, description = "The result, with its reason."),
+        BadRequest, NotFound, Overloaded,
+    ),
+))]
+pub(super) async fn safe_to_stop(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let node = query.id("node")?;
+    query.finish()?;
+    if let Some(id) = node
+        && app.admin.members().members.iter().all(|member| member.id != id)
+    {
+        return Err(AdminError::NotFound(format!("there is no member {id}")).into());
+    }
+    Ok(response::ok(&app.admin.lifecycle.safe_to_stop(node).await))
+}
+
+/// Show this node's activity in the last ten minutes.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/activity", tag = "cluster", operation_id = "getActivity",
+    responses(
+        (status = 200, body = Activity, description = "The samples."),
+        BadRequest, Overloaded,
+    ),
+))]
+pub(super) async fn activity(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::require_empty(request)?;
+    Ok(response::ok(&app.activity.recent_samples()))
+}
+
+/// Show the replicated configuration.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/config", tag = "cluster", operation_id = "config",
+    responses(
+        (status = 200, body = Config, description = "All values."),
+        BadRequest, Overloaded, Unavailable,
+    ),
+))]
+pub(super) async fn config(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::require_empty(request)?;
+    Ok(response::ok(&app.admin.config()))
+}
+
+/// Set a value of the replicated configuration.
+#[cfg_attr(test, utoipa::path(
+    put, path = "/cluster/config/{name}", tag = "cluster", operation_id = "setConfig",
+    params(("name" = inline(params::Setting), Path, description = "The setting."), params::Timeout),
+    request_body(content = ConfigValue, description = JSON_BODY),
+    responses(
+        (status = 200, body = Config, description = "Set. The response has all values."),
+        BadRequest, NotFound, RequestTimeout, Conflict, TooLarge, UnsupportedEncoding, Overloaded, Internal,
+        Unavailable, Timeout, DiskFull,
+    ),
+))]
+pub(super) async fn set_config(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+    name: &str,
+) -> Result<HttpResponse, ApiError> {
+    let (timeout, wanted): (_, ConfigValue) = parse_timeout_and_body(app, request, payload, &["value"]).await?;
+    let caller = caller(request);
+    let set = app.admin.set_config(name, &wanted.value, &caller.author, timeout);
+    Ok(response::ok(&caller.audit(format!("set {name:.64} to {:?}", wanted.value), set).await?))
+}
+
+/// Transfer the leadership to another voter.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/cluster/leader/transfer", tag = "cluster", operation_id = "transfer",
+    params(params::Timeout),
+    request_body(content = Option<Transfer>, description = JSON_BODY),
+    responses(
+        (status = 200, body = Leader, description = "The new leader."),
+        BadRequest, NotFound, RequestTimeout, Conflict, TooLarge, UnsupportedEncoding, Overloaded, Internal,
+        Unavailable, Timeout,
+    ),
+))]
+pub(super) async fn transfer_leadership(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+) -> Result<HttpResponse, ApiError> {
+    let (timeout, wanted): (_, Transfer) = parse_timeout_and_body(app, request, payload, &["to"]).await?;
+    let caller = caller(request);
+    let moved = app.admin.transfer(wanted.to, &caller.author, timeout);
+    let to = wanted.to.map_or("any voter".to_owned(), Into::into);
+    Ok(response::ok(&caller.audit(format!("transfer the leadership to {to}"), moved).await?))
+}
+
+/// Raise the revision of the store.
+///
+/// This drops the history and ends all watches. `muster import` uses it. The maximum is 2^52.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/cluster/revision", tag = "cluster", operation_id = "raiseRevision",
+    params(params::Timeout),
+    request_body = Revision,
+    responses((status = 200, body = Revision, description = "Raised."), BadRequest, Unavailable, Timeout),
+))]
+pub(super) async fn raise_revision(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+) -> Result<HttpResponse, ApiError> {
+    let (timeout, Revision { revision }) = parse_timeout_and_body(app, request, payload, &["revision"]).await?;
+    if revision > MAX_REVISION {
+        return Err(ApiError::bad_request(format!("invalid `revision` {revision}: the maximum is {MAX_REVISION}")));
+    }
+    let caller = caller(request);
+    let skipped = app.keyspace.skip_to(revision, &caller.author, timeout);
+    Ok(response::ok(&Revision { revision: caller.audit(format!("raise the revision to {revision}"), skipped).await? }))
+}
+
+/// Finalize a held upgrade.
+///
+/// Raises the cluster version even though nodes run with `--hold-version`. Afterwards, the previous release can no
+/// longer open the data. Fails with 409 while a member runs an older release.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/cluster/upgrade/finalize", tag = "cluster", operation_id = "finalizeUpgrade",
+    params(params::Timeout),
+    request_body(content = Option<Nothing>, description = JSON_BODY),
+    responses(
+        (status = 200, body = Members, description = "Finalized, now or earlier. The response lists the members."),
+        BadRequest, RequestTimeout, Conflict, TooLarge, UnsupportedEncoding, Overloaded, Internal, Unavailable, Timeout,
+    ),
+))]
+pub(super) async fn finalize_upgrade(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+) -> Result<HttpResponse, ApiError> {
+    let (timeout, Nothing {}) = parse_timeout_and_body(app, request, payload, &[]).await?;
+    let caller = caller(request);
+    caller.audit("finalize the upgrade", app.admin.finalize_upgrade(&caller.author, timeout)).await?;
+    Ok(response::ok(&app.admin.members()))
+}
+
+/// Download a backup of both keyspaces.
+///
+/// If the backup fails after the response headers were sent, the connection is closed and the file has no checksum.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/backup", tag = "operation", operation_id = "backup",
+    params(
+        ("without_ring" = Option<bool>, Query, description = "Leave out the keys of the ring."),
+        ("stale" = Option<bool>, Query,
+            description = "Without a quorum, save what this node can reach, and mark the backup as possibly stale."),
+        params::Timeout,
+    ),
+    responses(
+        (status = 200,
+            description = "The backup. `Muster-Revision` names its revision. Its last 32 bytes are the SHA-256 of \
+                all others.", content((inline(Binary) = "application/octet-stream")), headers(("Muster-Revision"))),
+        BadRequest, Unavailable,
+    ),
+))]
+pub(super) async fn backup(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let caller = caller(request);
+    let mut query = Query::parse(request.query_string())?;
+    let allow_stale = query.flag("stale")?;
+    let options =
+        BackupOptions { with_ring: !query.flag("without_ring")?, allow_partial_ring: allow_stale, allow_stale };
+    let timeout = query.timeout()?;
+    query.finish()?;
+    let begun = app.admin.backup(options, timeout);
+    let (revision, pieces) = caller.audit("begin a backup", begun).await?;
+    app.gate.check_level(&caller, Level::Root)?;
+    let app = app.clone();
+    let pieces = pieces.map(move |piece| {
+        app.gate.check_level(&caller, Level::Root)?;
+        piece.map_err(Denial::Read)
+    });
+    let mut response = HttpResponse::Ok().content_type("application/octet-stream").streaming(pieces);
+    response::set_revision_header(response.headers_mut(), revision);
+    if let Some(peer) = muster_listener::peer(request) {
+        peer.allow_pauses(backup::MAX_PAUSE);
+    }
+    Ok(response)
+}
+
+/// Permanently remove a live member.
+///
+/// Fails with 409 if the remaining voters would have no quorum, or if other nodes cannot take over its ring data.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/cluster/members/{id}/leave", tag = "cluster", operation_id = "leave",
+    params(("id" = Uuid, Path, description = "The member."), params::Timeout),
+    request_body(content = Option<Nothing>, description = JSON_BODY),
+    responses(
+        (status = 200, body = Members,
+            description = "Removed. The response lists the remaining members."),
+        BadRequest, NotFound, RequestTimeout, Conflict, TooLarge, UnsupportedEncoding, Overloaded, Internal,
+        Unavailable, Timeout,
+    ),
+))]
+pub(super) async fn leave(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+    id: &str,
+) -> Result<HttpResponse, ApiError> {
+    remove_member(app, request, payload, id, true).await
+}
+
+/// Permanently remove a dead member.
+///
+/// Fails with 409 if the member is alive, or if the voters or a slot of the ring would have no quorum without it.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/cluster/members/{id}/remove", tag = "cluster", operation_id = "remove",
+    params(("id" = Uuid, Path, description = "The member."), params::Timeout),
+    request_body(content = Option<Nothing>, description = JSON_BODY),
+    responses(
+        (status = 200, body = Members,
+            description = "Removed. The response lists the remaining members."),
+        BadRequest, NotFound, RequestTimeout, Conflict, TooLarge, UnsupportedEncoding, Overloaded, Internal,
+        Unavailable, Timeout,
+    ),
+))]
+pub(super) async fn remove(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+    id: &str,
+) -> Result<HttpResponse, ApiError> {
+    remove_member(app, request, payload, id, false).await
+}
+
+/// Removes a member. `is_live` says whether the caller expects it to be alive.
+async fn remove_member(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+    id: &str,
+    is_live: bool,
+) -> Result<HttpResponse, ApiError> {
+    let id = parse_member_id(id)?;
+    let (timeout, Nothing {}) = parse_timeout_and_body(app, request, payload, &[]).await?;
+    let caller = caller(request);
+    let removed = app.admin.remove(id, is_live, &caller.author, timeout);
+    caller.audit(format!("remove the member {id}"), removed).await?;
+    Ok(response::ok(&app.admin.members()))
+}
+
+/// Parses the `timeout` parameter and the JSON body of an administrative call. `known` lists the fields that the body
+/// may have.
+pub(super) async fn parse_timeout_and_body<T: DeserializeOwned>(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+    known: &[&str],
+) -> Result<(Duration, T), ApiError> {
+    let timeout = Query::only_timeout(request)?;
+    Ok((timeout, read_strict_json(app, request, payload, known).await?))
+}
+
+pub(super) fn parse_member_id(raw: &str) -> Result<Uuid, ApiError> {
+    let shown: String = raw.chars().take(64).collect();
+    raw.parse().map_err(|_| {
+        ApiError::bad_request(format!("`{shown}` is not the id of a member; /cluster/members lists the ids"))
+    })
+}
+
+/// Reads a JSON body, treating an empty one as `{}`. Unknown fields are rejected, so that a typo like `{"too": id}`
+/// does not mean "any member".
+async fn read_strict_json<T: DeserializeOwned>(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+    known: &[&str],
+) -> Result<T, ApiError> {
+    let (object, _share): (serde_json::Map<String, serde_json::Value>, _) =
+        body::read_json(app, request, payload, body::SHORT).await?;
+    if let Some(unknown) = object.keys().find(|name| !known.contains(&name.as_str())) {
+        let shown: String = unknown.chars().take(64).collect();
+        return Err(ApiError::bad_request(format!("the body of this call has no field `{shown}`")));
+    }
+    serde_json::from_value(object.into()).map_err(body::invalid_json)
+}

@@ -1,0 +1,125 @@
+//! The history: `/history/{key}`, `/revision`, `/compact` and `/retention/pause`.
+
+use actix_web::web::Payload;
+use actix_web::{HttpRequest, HttpResponse};
+use muster_api::Key;
+use muster_api::cluster::Revision;
+use muster_api::kv::{Compact, Compacted, PauseRetention, RETENTION_PAUSE};
+use muster_api::users::{Access, Space};
+use muster_api::watch::{Event, History};
+use tokio::time::Instant;
+
+use super::kv::permit_for_revision_wait;
+use crate::api::AppState;
+use crate::api::http::error::ApiError;
+#[cfg(test)]
+use crate::api::http::openapi::{params, responses::*};
+use crate::api::http::query::Query;
+use crate::api::http::{body, caller, response};
+use crate::model::{Keys, Rejection, WriteError};
+
+/// List the changes of a key.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/history/{key}", tag = "kv", operation_id = "getHistory",
+    params(
+        ("limit" = Option<u64>, Query, minimum = 1, maximum = 1000, description = "1 to 1,000 changes."),
+        params::KeyPath, params::Freshness, params::Timeout, params::Revision,
+    ),
+    responses(
+        (status = 200, body = History, description = "The changes, newest first."),
+        BadRequest, Gone, TooLarge, Overloaded, Unavailable,
+    ),
+))]
+pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
+    let key: bytes::Bytes = Key::from_path(raw_key)?.into();
+    let mut query = Query::parse(request.query_string())?;
+    let revision = query.number("revision")?;
+    let limit = query.page_limit()?;
+    let freshness = query.freshness()?;
+    let timeout = query.timeout()?;
+    query.finish()?;
+    let allow = || app.gate.check_read_access(&caller(request), &Keys::One(key.clone()));
+    allow()?;
+    let permit = permit_for_revision_wait(app, request, freshness)?;
+    let reading = app.keyspace.versions(key.clone(), revision, limit, freshness, timeout).await?;
+    drop(permit);
+    allow()?;
+    let (versions, more) = &reading.data;
+    let events = versions.iter().map(|((revision, found), time)| Event {
+        time: time.map(|time| time.to_string()),
+        ..response::event_to_json(&key, *revision, found.as_ref(), None)
+    });
+    let next = match versions.last() {
+        Some(((revision, _), _)) if *more => Some(revision - 1),
+        Some(_) | None => None,
+    };
+    let mut response = response::ok(&History { events: events.collect(), next });
+    response::set_freshness_headers(response.headers_mut(), &reading);
+    Ok(response::charge_to_budget(response, request, &app.outgoing)?)
+}
+
+/// Drop the history before a revision.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/compact", tag = "kv", operation_id = "compact",
+    params(params::Timeout),
+    request_body = Compact,
+    responses(
+        (status = 200, body = Compacted, description = "Compacted."),
+        BadRequest, Overloaded, Unavailable, Timeout,
+    ),
+))]
+pub(super) async fn compact(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
+    let timeout = Query::only_timeout(request)?;
+    let (Compact { revision }, _share) = body::read_json(app, request, payload, body::SHORT).await?;
+    let caller = caller(request);
+    let compacted = app.keyspace.compact(revision, &caller.author, timeout);
+    let oldest_revision = match caller.audit(format!("compact the history before revision {revision}"), compacted).await
+    {
+        Ok(()) => revision,
+        Err(WriteError::Rejected(Rejection::Compacted { oldest })) => oldest,
+        Err(error) => return Err(error.into()),
+    };
+    Ok(response::ok(&Compacted { oldest_revision }))
+}
+
+/// Find the latest revision, or the revision at a time.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/revision", tag = "kv", operation_id = "getRevision",
+    params(params::Time, params::Timeout),
+    responses((status = 200, body = Revision, description = "The revision."), BadRequest, Overloaded, Unavailable),
+))]
+pub(super) async fn revision(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let time = query.time()?;
+    let timeout = query.timeout()?;
+    query.finish()?;
+    let revision = match time {
+        Some(time) => app.keyspace.revision_at(time, timeout).await?,
+        None => app.keyspace.linearize(Instant::now() + timeout).await.map(|()| app.keyspace.revision())?,
+    };
+    Ok(response::ok(&Revision { revision }))
+}
+
+/// Pause history retention for an hour.
+///
+/// During the pause, the history may grow to four times its size limit, and explicit compactions still apply. `muster
+/// revert` uses this call.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/retention/pause", tag = "kv", operation_id = "pauseRetention",
+    params(params::Timeout),
+    request_body = PauseRetention,
+    responses((status = 204, description = "Paused."), BadRequest, Overloaded, Unavailable, Timeout),
+))]
+pub(super) async fn pause_retention(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+) -> Result<HttpResponse, ApiError> {
+    let timeout = Query::only_timeout(request)?;
+    let (PauseRetention { prefix }, _share) = body::read_json(app, request, payload, body::SHORT).await?;
+    let caller = caller(request);
+    app.gate.check_key_access(&caller, Access::ReadWrite, Space::Kv, || Keys::Prefix(prefix.clone().into()))?;
+    let paused = app.keyspace.pause_retention(RETENTION_PAUSE, timeout);
+    caller.audit(format!("keep the history for a revert of {prefix:?}"), paused).await?;
+    Ok(HttpResponse::NoContent().finish())
+}

@@ -1,0 +1,121 @@
+//! `/usage`, and the lists of leases and locks.
+
+use actix_web::{HttpRequest, HttpResponse};
+use muster_api::users::Space;
+use serde::Serialize;
+
+use super::lease;
+use crate::api::AppState;
+use crate::api::http::error::ApiError;
+#[cfg(test)]
+use crate::api::http::openapi::{params, responses::*};
+use crate::api::http::query::{Query, invalid_parameter};
+use crate::api::http::{caller, response, unless_disconnected};
+use crate::model::ReadError;
+use crate::model::keys::KeySet;
+use crate::service::inventory::{self, UsageCounter};
+
+const MAX_DEPTH: usize = 32;
+
+/// Count keys and bytes by prefix.
+///
+/// The call takes as long as its scan. For the ring, the node reads all records from their owners.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/usage", tag = "operation", operation_id = "usage",
+    params(
+        ("prefix" = Option<String>, Query, description = "Count only the keys with this prefix."),
+        ("depth" = Option<u64>, Query, minimum = 1, maximum = 32, description = "Directory levels below the prefix; 1 by default."),
+        ("keyspace" = inline(Option<Space>), Query, description = "`kv` by default."),
+    ),
+    responses(
+        (status = 200, body = muster_api::usage::Usage, description = "The largest groups, and the total."),
+        BadRequest, Overloaded, Internal, Unavailable,
+    ),
+))]
+pub(super) async fn usage(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let counter = UsageCounter::new(query.key("prefix")?.unwrap_or_default(), query.depth(MAX_DEPTH)?.unwrap_or(1));
+    let keyspace = query.text("keyspace");
+    query.finish()?;
+    match keyspace.as_deref() {
+        None | Some("kv") => {
+            respond_with_overview(app, request, Space::Kv, |keys| counter.count_kv(&app.keyspace, keys)).await
+        }
+        Some("ring") => {
+            respond_with_overview(app, request, Space::Ring, |keys| counter.count_ring(&app.ring, keys)).await
+        }
+        Some(other) => Err(invalid_parameter("keyspace", other, "write kv or ring")),
+    }
+}
+
+/// List leases.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/leases", tag = "leases", operation_id = "listLeases",
+    params(
+        ("start_after" = Option<String>, Query, description = "The `next` of the previous page."),
+        ("limit" = Option<u64>, Query, minimum = 1, maximum = 1000, description = "1 to 1,000 leases."),
+        params::Timeout,
+    ),
+    responses(
+        (status = 200, body = muster_api::lease::LeasePage, description = "One page."),
+        BadRequest, Overloaded, Internal, Unavailable,
+    ),
+))]
+pub(super) async fn leases(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let after = query.text("start_after").map(|id| lease::parse_lease_id(&id)).transpose()?;
+    let limit = query.page_limit()?;
+    let timeout = query.timeout()?;
+    query.finish()?;
+    // Wait for a leader first. Otherwise this request would occupy one of the few scan permits while it waits, and
+    // block scans that need no leader.
+    app.keyspace.linearize(tokio::time::Instant::now() + timeout).await?;
+    respond_with_overview(app, request, Space::Kv, |keys| inventory::leases(&app.keyspace, keys, after, limit, timeout))
+        .await
+}
+
+/// List locks and elections.
+///
+/// The node responds from its local copy, which may be stale.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/locks", tag = "leases", operation_id = "listLocks",
+    params(
+        ("start_after" = Option<String>, Query, description = "The `next` of the previous page."),
+        ("limit" = Option<u64>, Query, minimum = 1, maximum = 1000, description = "1 to 1,000 locks."),
+    ),
+    responses(
+        (status = 200, body = muster_api::lease::LockPage, description = "One page."),
+        BadRequest, Overloaded, Internal, Unavailable,
+    ),
+))]
+pub(super) async fn locks(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let after = query.key("start_after")?.unwrap_or_default();
+    let limit = query.page_limit()?;
+    query.finish()?;
+    respond_with_overview(app, request, Space::Kv, |keys| inventory::locks(&app.keyspace, keys, after, limit)).await
+}
+
+/// Responds with the summary that `make` computes from the keys that the caller may read. Such scans are expensive, so
+/// this first waits for one of a few permits. Stops if the client disconnects.
+async fn respond_with_overview<T: Serialize, E: Into<ApiError>, F: Future<Output = Result<T, E>>>(
+    app: &AppState,
+    request: &HttpRequest,
+    space: Space,
+    make: impl FnOnce(KeySet) -> F,
+) -> Result<HttpResponse, ApiError> {
+    app.keyspace.has_data()?;
+    let readable = app.gate.readable_keys(&caller(request), space)?;
+    let _permit = app.load.begin_long_wait(request.peer_addr())?;
+    muster_listener::lift_response_timeout(request);
+    let made = async {
+        let semaphore = if space == Space::Ring { &app.ring_overviews } else { &app.kv_overviews };
+        let _overview_permit = semaphore.acquire().await;
+        make(readable.clone()).await.map_err(Into::into)
+    };
+    let overview = unless_disconnected(request, made).await??;
+    if app.gate.readable_keys(&caller(request), space)? != readable {
+        return Err(ReadError::NotReady("the permissions changed during the request; try again".to_owned()).into());
+    }
+    Ok(response::charge_to_budget(response::ok(&overview), request, &app.outgoing)?)
+}

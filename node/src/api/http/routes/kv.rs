@@ -1,0 +1,385 @@
+//! `/kv/{key}` and `/kv`: translates between HTTP and the keyspace.
+
+use std::time::Duration;
+
+use actix_web::http::StatusCode;
+use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use actix_web::web::Payload;
+use actix_web::{HttpRequest, HttpResponse};
+use muster_api::Key;
+use muster_api::kv::{DeleteAnswer, PrefixDeleteAnswer, PutAnswer};
+use muster_api::session::WriteId;
+use muster_api::users::{Access, Space};
+use tokio::time::Instant;
+
+use super::Route;
+use super::lease;
+use crate::api::AppState;
+use crate::api::http::condition::{self, OfRead, Verdict};
+use crate::api::http::error::ApiError;
+#[cfg(test)]
+use crate::api::http::openapi::{params, responses::*};
+use crate::api::http::query::Query;
+use crate::api::http::{authenticate, body, caller, idempotency, response};
+use crate::api::limits::WaitPermit;
+use crate::model::{
+    Freshness, Keys, Operation, Origin, PageQuery, Put, Reading, RetryMark, Versioned, WriteError, Written,
+};
+use crate::trace;
+
+const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
+const NOSNIFF: HeaderValue = HeaderValue::from_static("nosniff");
+const SANDBOX: HeaderValue = HeaderValue::from_static("sandbox");
+const CONTENT_TYPE_OPTIONS: HeaderName = header::X_CONTENT_TYPE_OPTIONS;
+
+/// Read a key.
+///
+/// 404 carries the same `Muster-` headers as 200.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/kv/{key}", tag = "kv", operation_id = "getKey",
+    params(
+        ("wait" = Option<String>, Query,
+            description = "A long poll: wait up to this long (1m at most) until the key differs from \
+                `If-None-Match`. Without that header, wait until it exists."),
+        params::KeyPath, params::Conditions, params::Freshness, params::Timeout, params::Revision, params::Time,
+    ),
+    responses(
+        (status = 200,
+            description = "The value, with the `Content-Type` of its write, or as `application/octet-stream`.",
+            content((inline(Binary) = "application/octet-stream"), ("*/*")),
+            headers(("ETag"), ("Muster-Create-Revision"), ("Muster-Revision"), ("Muster-Staleness-Ms"),
+                ("Muster-Leader"), ("X-Content-Type-Options"), ("Content-Security-Policy"), ("Muster-Key-Version"),
+                ("Muster-Lease"), ("Muster-Read-Revision"))),
+        (status = 304, description = "`If-None-Match` names the current revision.",
+            headers(("ETag"), ("Muster-Create-Revision"), ("Muster-Revision"), ("Muster-Staleness-Ms"),
+                ("Muster-Leader"))),
+        BadRequest, NotFound, Gone, ConditionFailed, TooLarge, Overloaded, Internal, Unavailable,
+    ),
+))]
+pub(in crate::api::http) async fn get(
+    app: &AppState,
+    request: &HttpRequest,
+    raw_key: &str,
+) -> Result<HttpResponse, ApiError> {
+    let key = Key::from_path(raw_key)?;
+    let mut query = Query::parse(request.query_string())?;
+    let freshness = query.freshness()?;
+    let (mut revision, time) = query.revision_or_time()?;
+    let wait = query.wait_duration("wait")?;
+    let timeout = query.timeout()?;
+    query.finish()?;
+    let conditions = condition::parse_for_read(request.headers())?;
+    let allow =
+        || app.gate.check_key_access(&caller(request), Access::Read, Space::Kv, || Keys::One(key.clone().into()));
+    allow()?;
+    if let Some(time) = time {
+        revision = Some(Box::pin(app.keyspace.revision_at(time, timeout)).await?);
+    }
+    let reading = match (revision, wait) {
+        (Some(_), Some(_)) => return Err(ApiError::bad_request("`wait` cannot be combined with `revision`")),
+        (None, Some(wait)) => Box::pin(long_poll(app, request, &key, &conditions, freshness, wait, timeout)).await?,
+        (_, None) => {
+            let _permit = permit_for_revision_wait(app, request, freshness)?;
+            app.keyspace.get(key.as_bytes(), revision, freshness, timeout).await?
+        }
+    };
+    allow()?;
+    let current = reading.data.as_ref().map(|found| found.modify_revision);
+    let mut response = match (conditions.check(current), &reading.data) {
+        (Verdict::Failed, _) => ApiError::condition_failed(current).into_response(),
+        (Verdict::Go | Verdict::NotModified, None) => ApiError::no_such_key().into_response(),
+        (Verdict::NotModified, Some(found)) => with_version_headers(HttpResponse::NotModified().finish(), found),
+        (Verdict::Go, Some(found)) => value_response(app, request, found)?,
+    };
+    if let Some(revision) = revision {
+        response.headers_mut().insert(response::READ_REVISION, revision.into());
+    }
+    response::set_freshness_headers(response.headers_mut(), &reading);
+    Ok(response)
+}
+
+/// Reads a key as soon as it differs from the client's copy, or after `wait`. Without `If-None-Match`, it waits for the
+/// key to exist.
+async fn long_poll(
+    app: &AppState,
+    request: &HttpRequest,
+    key: &Key,
+    conditions: &OfRead,
+    freshness: Freshness,
+    wait: Duration,
+    timeout: Duration,
+) -> Result<Reading<Option<Versioned>>, ApiError> {
+    let until = Instant::now() + wait;
+    let _permit = app.load.begin_long_wait(request.peer_addr())?;
+    // First catch up with the revision that the client already has. Otherwise a lagging node would report its older
+    // value as a change.
+    app.keyspace.catch_up(conditions.newest_client_revision(), Instant::now() + timeout).await?;
+    let mut is_over = false;
+    loop {
+        let reading = app.keyspace.get(key.as_bytes(), None, freshness, timeout).await?;
+        if is_over || !conditions.matches_client_copy(reading.data.as_ref().map(|found| found.modify_revision)) {
+            return Ok(reading);
+        }
+        is_over = !app.keyspace.changed(key.clone().into(), reading.revision, until, timeout).await?;
+    }
+}
+
+/// Responds with a stored value. Values are untrusted, so a browser must neither sniff their type nor run them.
+fn value_response(app: &AppState, request: &HttpRequest, found: &Versioned) -> Result<HttpResponse, ApiError> {
+    let mut response = HttpResponse::Ok().body(app.outgoing.body(request.peer_addr(), found.value.clone())?);
+    set_value_headers(response.headers_mut(), found.content_type.as_deref());
+    Ok(with_version_headers(response, found))
+}
+
+/// Sets the headers for a value, including the `Content-Type` that it was written with.
+pub(super) fn set_value_headers(headers: &mut HeaderMap, content_type: Option<&[u8]>) {
+    let kept = content_type.and_then(|text| HeaderValue::from_bytes(text).ok());
+    headers.insert(header::CONTENT_TYPE, kept.unwrap_or(OCTETS));
+    headers.insert(CONTENT_TYPE_OPTIONS, NOSNIFF);
+    headers.insert(header::CONTENT_SECURITY_POLICY, SANDBOX);
+}
+
+fn with_version_headers(mut response: HttpResponse, found: &Versioned) -> HttpResponse {
+    response::set_version_headers(response.headers_mut(), found);
+    response
+}
+
+/// Write a key.
+#[cfg_attr(test, utoipa::path(
+    method(put, post), path = "/kv/{key}", tag = "kv", operation_id = "putKey",
+    params(
+        ("ttl" = Option<String>, Query, description = "Delete the key this long after the write, such as 30s."),
+        ("lease" = Option<String>, Query, description = "Delete the key when this lease ends."),
+        params::KeyPath, params::Conditions, params::IdempotencyKey, params::Session, params::Timeout,
+    ),
+    request_body(
+        description = "The value: any bytes. The node takes any `Content-Type`, and returns it to readers.",
+        content((inline(Binary) = "application/octet-stream")),
+    ),
+    responses(
+        (status = 200, body = PutAnswer, description = "Written. The key had a value before.",
+            headers(("ETag"), ("Muster-Revision"))),
+        (status = 201, body = PutAnswer, description = "Written. The key is new.",
+            headers(("ETag"), ("Muster-Revision"))),
+        BadRequest, NotFound, RequestTimeout, Conflict, ConditionFailed, TooLarge, UnsupportedEncoding, Overloaded,
+        Internal, Unavailable, Timeout, DiskFull,
+    ),
+))]
+pub(super) async fn put(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+    raw_key: &str,
+) -> Result<HttpResponse, ApiError> {
+    let key = Key::from_path(raw_key)?;
+    let mut query = Query::parse(request.query_string())?;
+    let options = Options::take(&mut query)?;
+    let lifetime = lease::validate_lifetime(
+        query.duration("ttl")?,
+        query.text("lease").map(|id| lease::parse_lease_id(&id)).transpose()?,
+    )?;
+    query.finish()?;
+    let condition = condition::parse_for_write(request.headers())?;
+    let content_type = content_type(request)?.map(Into::into);
+    // The slow request log needs the key even if the body never arrives.
+    trace::note_target(|| Some((Access::Write, Space::Kv, Keys::One(key.clone().into()))));
+    // Keep the body's memory reservation (`_share`) until the write completes, because the bytes stay in memory until
+    // then.
+    let (value, _share) = body::read(app, request, payload, app.limits.value_size).await?;
+    let operation = Operation::Put(Put { content_type, lifetime, ..Put::new(key.clone(), value) }, condition);
+    let Written { revision, existed } = write(app, request, operation, options).await?;
+    let created = existed == 0;
+    let status = if created { StatusCode::CREATED } else { StatusCode::OK };
+    let mut response = response::json(status, &PutAnswer { key, revision, created });
+    response.headers_mut().insert(header::ETAG, response::etag(revision));
+    response::set_revision_header(response.headers_mut(), revision);
+    Ok(response)
+}
+
+pub(super) fn content_type(request: &HttpRequest) -> Result<Option<String>, ApiError> {
+    request.headers().get(header::CONTENT_TYPE).map(|given| checked_content_type(given.as_bytes())).transpose()
+}
+
+pub(super) fn checked_content_type(given: &[u8]) -> Result<String, ApiError> {
+    muster_api::kv::checked_content_type(given).map_err(|error| ApiError::bad_request(error.to_string()))
+}
+
+/// Delete a key.
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/kv/{key}", tag = "kv", operation_id = "deleteKey",
+    params(params::KeyPath, params::Conditions, params::IdempotencyKey, params::Session, params::Timeout),
+    responses(
+        (status = 200, body = DeleteAnswer, description = "Deleted, or absent already.", headers(("Muster-Revision"))),
+        BadRequest, Conflict, ConditionFailed, TooLarge, Overloaded, Internal, Unavailable, Timeout, DiskFull,
+    ),
+))]
+pub(super) async fn delete(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
+    let key = Key::from_path(raw_key)?;
+    let options = Options::parse_sole_parameters(request)?;
+    let condition = condition::parse_for_write(request.headers())?;
+    let operation = Operation::Delete(key.clone().into(), condition);
+    let Written { revision, existed } = write(app, request, operation, options).await?;
+    let mut response = response::json(StatusCode::OK, &DeleteAnswer { key, revision, existed: existed > 0 });
+    response::set_revision_header(response.headers_mut(), revision);
+    Ok(response)
+}
+
+/// List keys.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/kv", tag = "kv", operation_id = "listKeys",
+    params(params::Freshness, params::Timeout, params::Revision, params::Time, params::Listing),
+    responses(
+        (status = 200, body = muster_api::kv::Page,
+            description = "One page of keys in byte order, all read at one revision.",
+            headers(("Muster-Revision"), ("Muster-Staleness-Ms"), ("Muster-Leader"), ("Muster-Oldest-Revision"))),
+        BadRequest, Gone, Overloaded, Internal, Unavailable,
+    ),
+))]
+pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let keys_only = query.flag("keys_only")?;
+    let (revision, time) = query.revision_or_time()?;
+    let mut wanted = PageQuery {
+        keys: Keys::Prefix(query.key("prefix")?.unwrap_or_default().into()),
+        start_after: query.key("start_after")?.map(Into::into),
+        limit: query.page_limit()?,
+        keys_only,
+        revision,
+    };
+    let freshness = query.freshness()?;
+    let timeout = query.timeout()?;
+    query.finish()?;
+    let keys = wanted.keys.clone();
+    let allow = || app.gate.check_read_access(&caller(request), &keys);
+    allow()?;
+    if let Some(time) = time {
+        wanted.revision = Some(app.keyspace.revision_at(time, timeout).await?);
+    }
+    // Get the history's bounds before reading the page. If history recording began in between, the response would
+    // wrongly suggest that later pages can be read at this page's revision.
+    let history = app.keyspace.history();
+    let permit = permit_for_revision_wait(app, request, freshness)?;
+    let reading = app.keyspace.list(wanted, freshness, timeout).await?;
+    drop(permit);
+    allow()?;
+    // Check the budget before encoding the page, which costs much more than reading it.
+    app.outgoing.has_room(request.peer_addr(), reading.data.size() / 3 * 4)?;
+    let mut response = response::ok(&response::page_to_json(&reading.data, keys_only));
+    response::set_freshness_headers(response.headers_mut(), &reading);
+    if let Some(history) = history {
+        response.headers_mut().insert(response::OLDEST_REVISION, history.oldest_revision().into());
+    }
+    Ok(response::charge_to_budget(response, request, &app.outgoing)?)
+}
+
+/// Returns a wait permit if the read must wait for a revision that this node does not have yet. Such a read may wait
+/// for a minute, and the permit excludes it from the limit on in-flight requests.
+pub(super) fn permit_for_revision_wait<'a>(
+    app: &'a AppState,
+    request: &HttpRequest,
+    freshness: Freshness,
+) -> Result<Option<WaitPermit<'a>>, ApiError> {
+    match freshness.min_revision {
+        Some(revision) if revision > app.keyspace.revision() => {
+            Ok(Some(app.load.begin_long_wait(request.peer_addr())?))
+        }
+        _ => Ok(None),
+    }
+}
+
+/// Delete every key with a prefix.
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/kv", tag = "kv", operation_id = "deletePrefix",
+    params(params::IdempotencyKey, params::Session, params::Timeout, params::PrefixDelete),
+    responses(
+        (status = 200, body = PrefixDeleteAnswer, description = "Deleted.", headers(("Muster-Revision"))),
+        BadRequest, Conflict, Overloaded, Internal, Unavailable, Timeout, DiskFull,
+    ),
+))]
+pub(super) async fn delete_prefix(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let prefix = query.key("prefix")?.unwrap_or_default();
+    let all = query.flag("all")?;
+    let options = Options::take(&mut query)?;
+    query.finish()?;
+    for header in [header::IF_MATCH, header::IF_NONE_MATCH] {
+        if request.headers().contains_key(&header) {
+            return Err(ApiError::bad_request(format!("{header} cannot be combined with a prefix")));
+        }
+    }
+    let operation = Operation::DeletePrefix(validate_delete_prefix(prefix.clone(), all)?);
+    let Written { revision, existed } = write(app, request, operation, options).await?;
+    if existed > 0 {
+        log::info!("audit: {} deleted the prefix {prefix:?} at revision {revision}; keys: {existed}", caller(request));
+    }
+    let mut response = response::json(StatusCode::OK, &PrefixDeleteAnswer { revision, deleted: existed });
+    response::set_revision_header(response.headers_mut(), revision);
+    Ok(response)
+}
+
+/// Validates the prefix of a delete. An empty prefix would delete every key, so it requires `all`.
+pub(super) fn validate_delete_prefix(prefix: Key, all: bool) -> Result<bytes::Bytes, ApiError> {
+    if prefix.as_bytes().is_empty() && !all {
+        let message = "an empty prefix deletes every key; add all=true if you mean that. Nothing was deleted";
+        return Err(ApiError::bad_request(message));
+    }
+    Ok(prefix.into())
+}
+
+/// The query parameters common to all writes.
+pub(super) struct Options {
+    pub(super) timeout: Duration,
+    session: Option<WriteId>,
+}
+
+impl Options {
+    fn take(query: &mut Query<'_>) -> Result<Self, ApiError> {
+        Ok(Self { timeout: query.timeout()?, session: idempotency::take_session(query)? })
+    }
+
+    /// Parses the options of a request that takes no other parameters.
+    pub(super) fn parse_sole_parameters(request: &HttpRequest) -> Result<Self, ApiError> {
+        let mut query = Query::parse(request.query_string())?;
+        let options = Self::take(&mut query)?;
+        query.finish()?;
+        Ok(options)
+    }
+
+    /// Returns the write's author, and the identifier by which retries of the write are recognized.
+    pub(super) fn origin(&self, request: &HttpRequest, operation: &Operation) -> Result<Origin, ApiError> {
+        let mut mark = idempotency::retry_mark(request.headers(), self.session, operation)?;
+        let author = caller(request).author;
+        if let Some(RetryMark::Key(mark)) = &mut mark
+            && let Some(user) = author.name()
+        {
+            // Prefix the idempotency key with the user name, so that the keys of different users cannot collide.
+            // Clients cannot forge the prefix, because their keys cannot contain `\u{2}`.
+            mark.key = format!("\u{2}{user}\u{2}{}", mark.key);
+        }
+        Ok(Origin { author, mark })
+    }
+}
+
+pub(super) async fn write(
+    app: &AppState,
+    request: &HttpRequest,
+    operation: Operation,
+    options: Options,
+) -> Result<Written, ApiError> {
+    // If the node has lost contact with the leader, its users may be outdated. Wait for a leader, and then authenticate
+    // the client again.
+    if !app.keyspace.is_in_touch() {
+        Box::pin(app.keyspace.await_leader_contact(options.timeout)).await?;
+        if let Some((route, _)) = Route::of(request.uri().path()) {
+            Box::pin(authenticate(app, request, route)).await?;
+        }
+    }
+    let origin = options.origin(request, &operation)?;
+    app.gate.check_operation_access(&caller(request), &operation)?;
+    app.keyspace.write(operation, origin, options.timeout).await.map_err(|error| match error {
+        // Add a revision that the client can wait for before it reads the key again. `ETag` is not enough, because a
+        // deleted key has none. This node has applied the failed write, so its revision is recent enough.
+        WriteError::ConditionFailed { .. } => ApiError::from(error).at_revision(app.keyspace.revision()),
+        error => error.into(),
+    })
+}

@@ -1,0 +1,249 @@
+//! `/leases` and `/locks/{name}`.
+
+use std::time::Duration;
+
+use actix_web::web::Payload;
+use actix_web::{HttpRequest, HttpResponse};
+use muster_api::key::MAX_KEY;
+use muster_api::kv::{DeleteAnswer, MAX_PAGE, Value};
+use muster_api::lease::{self, Acquire, Grant, Granted, LeaseInfo, MAX_TTL, MIN_TTL, Revoked};
+use muster_api::quantity::Span;
+use muster_api::users::{Access, Space};
+use muster_api::{ErrorCode, Key};
+
+use super::kv::{self, Options};
+use super::txn;
+use crate::api::AppState;
+use crate::api::http::error::ApiError;
+#[cfg(test)]
+use crate::api::http::openapi::{params, responses::*};
+use crate::api::http::query::{self, Query};
+use crate::api::http::{body, caller, idempotency, response, unless_disconnected};
+use crate::model::{Keys, LeaseId, Lifetime, Operation, Written};
+use crate::service::lock::{Contender, LockLease, LockName, LockRequest};
+
+/// Grant a lease.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/leases", tag = "leases", operation_id = "grantLease",
+    params(params::IdempotencyKey, params::Session, params::Timeout),
+    request_body = Grant,
+    responses(
+        (status = 200, body = Granted, description = "Granted."),
+        BadRequest, Conflict, Overloaded, Unavailable, Timeout, DiskFull,
+    ),
+))]
+pub(super) async fn grant(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
+    let options = Options::parse_sole_parameters(request)?;
+    let (Grant { ttl }, _share) = body::read_json(app, request, payload, body::SHORT).await?;
+    let origin = options.origin(request, &Operation::Grant { id: None, ttl_ms: validate_ttl_ms(ttl.0)? })?;
+    Ok(response::ok(&Granted { id: app.keyspace.grant(None, ttl.0, origin, options.timeout).await?, ttl }))
+}
+
+/// Renew a lease.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/leases/{id}/renew", tag = "leases", operation_id = "renewLease",
+    params(("id" = String, Path, description = "The lease."), params::Timeout),
+    responses((status = 200, body = Granted, description = "Renewed."), BadRequest, NotFound, Overloaded, Unavailable),
+))]
+pub(super) async fn renew(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
+    let id = parse_lease_id(raw_id)?;
+    let timeout = Query::only_timeout(request)?;
+    app.gate.check_lease_access(&caller(request), Access::Write, vec![id], timeout).await?;
+    Ok(response::ok(&Granted { id, ttl: Span(app.keyspace.renew(id, timeout).await?) }))
+}
+
+/// Read a lease.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/leases/{id}", tag = "leases", operation_id = "getLease",
+    params(
+        ("id" = String, Path, description = "The lease."),
+        ("start_after" = Option<String>, Query, description = "List only keys after this one."),
+        params::Timeout,
+    ),
+    responses(
+        (status = 200, body = LeaseInfo, description = "The lease and its keys."),
+        BadRequest, NotFound, Overloaded, Unavailable,
+    ),
+))]
+pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let id = parse_lease_id(raw_id)?;
+    let after = query.key("start_after")?;
+    let timeout = query.timeout()?;
+    query.finish()?;
+    let (time, keys) = app.keyspace.lease(id, after.map(Into::into), MAX_PAGE + 1, timeout).await?;
+    app.gate.check_lease_access(&caller(request), Access::Read, vec![id], timeout).await?;
+    // Also check the keys that will be returned. The check above read the lease again, so it misses keys that were
+    // detached in between.
+    app.gate.check_leased_keys_readable(&caller(request), id, &keys)?;
+    let more = keys.len() > MAX_PAGE;
+    let keys: Vec<Key> = keys.into_iter().take(MAX_PAGE).map(Into::into).collect();
+    let next = if more { keys.last().cloned() } else { None };
+    let remaining_ms = time.remaining.as_millis() as u64;
+    let response = response::ok(&LeaseInfo { id, ttl: Span(time.ttl), remaining_ms, keys, next });
+    Ok(response::charge_to_budget(response, request, &app.outgoing)?)
+}
+
+/// Revoke a lease and delete its keys.
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/leases/{id}", tag = "leases", operation_id = "revokeLease",
+    params(("id" = String, Path, description = "The lease."), params::IdempotencyKey, params::Session, params::Timeout),
+    responses(
+        (status = 200, body = Revoked, description = "Revoked."),
+        BadRequest, NotFound, Conflict, Overloaded, Unavailable, Timeout,
+    ),
+))]
+pub(super) async fn revoke(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
+    let revoke = Operation::Revoke(parse_lease_id(raw_id)?);
+    let options = Options::parse_sole_parameters(request)?;
+    let Written { revision, existed } = kv::write(app, request, revoke, options).await?;
+    let mut response = response::ok(&Revoked { revision, deleted: existed });
+    response::set_revision_header(response.headers_mut(), revision);
+    Ok(response)
+}
+
+/// Acquire a lock.
+///
+/// To retry safely, send a `lease`. With `ttl`, the call refuses an Idempotency-Key.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/locks/{name}", tag = "leases", operation_id = "lock",
+    params(("name" = String, Path, description = "1 to 256 bytes."), params::Timeout),
+    request_body = Acquire,
+    responses(
+        (status = 200, body = lease::Holder, description = "Acquired."),
+        BadRequest, NotFound, Conflict, Overloaded, Unavailable, Timeout, DiskFull,
+    ),
+))]
+pub(super) async fn lock(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+    raw_name: &str,
+) -> Result<HttpResponse, ApiError> {
+    let name = parse_lock_name(raw_name)?;
+    let timeout = Query::only_timeout(request)?;
+    let (Acquire { ttl, lease, wait, value, text }, _) = body::read_json(app, request, payload, body::SHORT).await?;
+    let lease = match validate_lifetime(ttl.map(|ttl| ttl.0), lease)? {
+        Lifetime::Ttl(_) if idempotency::parse_key_header(request.headers())?.is_some() => {
+            let message = "Idempotency-Key cannot be used with `ttl`; to retry safely, send `lease` instead";
+            return Err(ApiError::bad_request(message));
+        }
+        Lifetime::Ttl(ms) => LockLease::New(Duration::from_millis(ms)),
+        Lifetime::Lease(id) => LockLease::Given(id),
+        _ => return Err(ApiError::bad_request(r#"a lock needs `ttl` or `lease`, such as {"ttl":"10s"}"#)),
+    };
+    let value = txn::bytes_from_value_or_text(value, text)?;
+    let wait = query::validate_wait("wait", wait.map_or(Duration::ZERO, |wait| wait.0))?;
+    if value.as_ref().is_some_and(|value| value.len() > app.limits.value_size) {
+        return Err(ApiError::too_large(app.limits.value_size));
+    }
+    let lock = authorize_lock(app, request, &name, Access::ReadWrite)?;
+    if let LockLease::Given(id) = lease {
+        app.gate.check_lease_access(&caller(request), Access::Write, vec![id], timeout).await?;
+    }
+    let _permit = app.load.begin_long_wait(request.peer_addr())?;
+    let caller = caller(request);
+    let wanted = LockRequest { name: lock, author: caller.author.clone(), lease, value, wait: Some(wait), timeout };
+    let allow = || {
+        app.gate.check_key_access(&caller, Access::ReadWrite, Space::Kv, || Keys::Prefix(wanted.name.prefix.clone()))
+    };
+    let locked = unless_disconnected(request, app.gate.while_allowed(allow, app.keyspace.lock(&wanted))).await?;
+    match locked?? {
+        Some(holder) => Ok(holder_response(holder)),
+        None => Err(ApiError::new(ErrorCode::Conflict, format!("another client holds the lock `{name}`"))),
+    }
+}
+
+/// Read the holder of a lock.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/locks/{name}", tag = "leases", operation_id = "getHolder",
+    params(("name" = String, Path, description = "1 to 256 bytes."), params::Timeout),
+    responses(
+        (status = 200, body = lease::Holder, description = "The holder."),
+        BadRequest, NotFound, Overloaded, Unavailable,
+    ),
+))]
+pub(super) async fn holder(app: &AppState, request: &HttpRequest, raw_name: &str) -> Result<HttpResponse, ApiError> {
+    let name = parse_lock_name(raw_name)?;
+    let timeout = Query::only_timeout(request)?;
+    let holder = app.keyspace.holder(&authorize_lock(app, request, &name, Access::Read)?, timeout).await?;
+    authorize_lock(app, request, &name, Access::Read)?;
+    holder.map(holder_response).ok_or_else(|| ApiError::new(ErrorCode::NotFound, "no client holds this lock"))
+}
+
+/// Release a lock.
+#[cfg_attr(test, utoipa::path(
+    delete, path = "/locks/{name}", tag = "leases", operation_id = "unlock",
+    params(
+        ("name" = String, Path, description = "1 to 256 bytes."),
+        ("token" = u64, Query, description = "The fencing token."),
+        params::Timeout,
+    ),
+    responses(
+        (status = 200, body = DeleteAnswer, description = "Released."),
+        BadRequest, NotFound, Overloaded, Unavailable, Timeout,
+    ),
+))]
+pub(super) async fn unlock(app: &AppState, request: &HttpRequest, raw_name: &str) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let name = parse_lock_name(raw_name)?;
+    let token = query.number("token")?;
+    let timeout = query.timeout()?;
+    query.finish()?;
+    let token = token.ok_or_else(|| ApiError::bad_request("the query parameter `token` is missing"))?;
+    let lock = authorize_lock(app, request, &name, Access::ReadWrite)?;
+    match app.keyspace.unlock(&lock, token, &caller(request).author, timeout).await? {
+        Some(revision) => Ok(response::ok(&DeleteAnswer { key: name, revision, existed: true })),
+        None => {
+            let message =
+                format!("no client holds the lock with the token {token}: it was released, or its lease has ended");
+            Err(ApiError::new(ErrorCode::NotFound, message))
+        }
+    }
+}
+
+/// Returns the lock with this name if the client may access its keys.
+fn authorize_lock(app: &AppState, request: &HttpRequest, name: &Key, access: Access) -> Result<LockName, ApiError> {
+    let lock = LockName::new(name);
+    app.gate.check_key_access(&caller(request), access, Space::Kv, || Keys::Prefix(lock.prefix.clone()))?;
+    Ok(lock)
+}
+
+fn holder_response(Contender { token, lease, key, value, .. }: Contender) -> HttpResponse {
+    response::ok(&lease::Holder { token, lease, key: key.into(), value: Value(value) })
+}
+
+/// Parses a lock name, which must be short enough to fit in the lock's keys.
+fn parse_lock_name(raw: &str) -> Result<Key, ApiError> {
+    /// The maximum length of a lock name. Escaping can triple it, and the last quarter of the key length is needed for
+    /// the prefix and the lease id.
+    const MAX_NAME: usize = MAX_KEY / 4;
+    let name = Key::from_path(raw).ok().filter(|name| name.as_bytes().len() <= MAX_NAME);
+    name.ok_or_else(|| ApiError::bad_request(format!("a lock name must be a valid key of 1 to {MAX_NAME} bytes")))
+}
+
+/// Parses the id of a lease.
+pub(super) fn parse_lease_id(raw: &str) -> Result<LeaseId, ApiError> {
+    raw.parse().map_err(|error| ApiError::bad_request(format!("{error}")))
+}
+
+/// Validates the `ttl` and `lease` parameters of a key.
+pub(super) fn validate_lifetime(ttl: Option<Duration>, lease: Option<LeaseId>) -> Result<Lifetime, ApiError> {
+    match (ttl, lease) {
+        (None, None) => Ok(Lifetime::Unlimited),
+        (Some(ttl), None) => validate_ttl_ms(ttl).map(Lifetime::Ttl),
+        (None, Some(id)) => Ok(Lifetime::Lease(id)),
+        (Some(_), Some(_)) => Err(ApiError::bad_request("`ttl` and `lease` cannot be combined")),
+    }
+}
+
+/// Checks a `ttl`, and returns it in milliseconds.
+pub(super) fn validate_ttl_ms(ttl: Duration) -> Result<u64, ApiError> {
+    if !(MIN_TTL..=MAX_TTL).contains(&ttl) {
+        let given = Span(ttl);
+        let least = Span(MIN_TTL);
+        let most = Span(MAX_TTL);
+        return Err(ApiError::bad_request(format!("invalid `ttl` {given}: it must be {least} to {most}")));
+    }
+    Ok(ttl.as_millis() as u64)
+}

@@ -1,0 +1,283 @@
+//! The route table, with the handlers in its submodules. Routing, admission, privileges, the `Allow` header, metrics
+//! and `/openapi.json` are all derived from this table.
+//!
+//! To add a call:
+//!
+//! 1. Write its handler, with a `utoipa::path` attribute like its neighbours. The tests do not compile without it.
+//! 2. Add a row to the table, and one to `docs/reference/http.md`.
+//! 3. Run `UPDATE=1 cargo test --lib openapi`, and review the change of `node/openapi.json`.
+
+mod cluster;
+mod gateway;
+pub(super) mod health;
+mod history;
+mod inventory;
+pub(super) mod kv;
+mod layout;
+mod lease;
+pub(super) mod metrics;
+mod ring;
+pub(super) mod survey;
+pub(super) mod txn;
+mod users;
+mod watch;
+
+use std::sync::Arc;
+
+use actix_web::http::Method;
+use actix_web::web::Payload;
+use actix_web::{HttpRequest, HttpResponse};
+use futures_util::future::LocalBoxFuture;
+
+use super::error::ApiError;
+use super::{dashboard, openapi};
+use crate::api::AppState;
+use crate::api::admission::CallClass;
+use crate::api::gate::Level;
+
+macro_rules! routes {
+    (
+        |$app:ident, $request:ident, $payload:ident, $part:ident|
+        $($route:ident $path:literal $(with $slashes:ident)? {
+            $($($method:ident)|+ by $level:ident as $class:ident => $module:ident::$handler:ident($($argument:ident),*),)+
+        })+
+    ) => {
+        /// A route of the HTTP API. There is one variant for each path in the route table.
+        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+        pub(super) enum Route {
+            $($route,)+
+        }
+
+        impl Route {
+            pub(super) const ALL: &[Self] = &[$(Self::$route),+];
+
+            /// The path, with the name of its variable part in braces.
+            pub(super) fn template(self) -> &'static str {
+                match self {
+                    $(Self::$route => $path,)+
+                }
+            }
+
+            fn takes_slashes(self) -> bool {
+                match self {
+                    $(Self::$route => stringify!($($slashes)?) == "slashes",)+
+                }
+            }
+
+            /// The methods, each with the privilege that it requires.
+            pub(super) fn methods(self) -> &'static [(&'static str, Level)] {
+                match self {
+                    $(Self::$route => &[$($((stringify!($method), Level::$level)),+),+],)+
+                }
+            }
+
+            /// Returns the admission class for `method` on this route. An unsupported method gets a class that never
+            /// waits, because it only produces a 405 error.
+            pub(super) fn class(self, method: &Method) -> CallClass {
+                match (self, method) {
+                    $($((Self::$route, $(&Method::$method)|+) => CallClass::$class,)+)+
+                    _ if self.level(method) == Level::Anyone => CallClass::Health,
+                    _ => CallClass::Local,
+                }
+            }
+
+            /// Calls the handler for the method of the request.
+            pub(super) fn call<'a>(
+                self,
+                $app: &'a Arc<AppState>,
+                $request: &'a HttpRequest,
+                $payload: Payload,
+                $part: &'a str,
+            ) -> LocalBoxFuture<'a, Result<HttpResponse, ApiError>> {
+                match (self, $request.method()) {
+                    $($((Self::$route, $(&Method::$method)|+) => Box::pin($module::$handler($($argument),*)),)+)+
+                    _ => Box::pin(async move { Err(ApiError::method_not_allowed(self.allow_header())) }),
+                }
+            }
+        }
+
+        /// The descriptions of all handlers.
+        #[cfg(test)]
+        #[derive(utoipa::OpenApi)]
+        #[openapi(paths($($($module::$handler),+),+))]
+        pub(super) struct Operations;
+    };
+}
+
+// The first path that matches wins, so the most frequent paths come first. `part` is the variable part of the raw path.
+// It is one segment, or any text `with slashes`. The server omits the body of a response to HEAD.
+routes! {
+    |app, request, payload, part|
+
+    // For speed, `http/mod.rs` calls `kv::get` directly. Writes are `Local` here and wait for a leader inside
+    // `kv::write` instead, so that their bodies count against the memory budget during that wait.
+    Key "/kv/{key}" with slashes {
+        GET | HEAD by User as Local => kv::get(app, request, part),
+        PUT | POST by User as Local => kv::put(app, request, payload, part),
+        DELETE by User as Local => kv::delete(app, request, part),
+    }
+    RingKey "/d/{key}" with slashes {
+        GET | HEAD by User as Ring => ring::get(app, request, part),
+        PUT | POST by User as Ring => ring::put(app, request, payload, part),
+        DELETE by User as Ring => ring::delete(app, request, part),
+    }
+    // These calls are open at this level, because `etcd::handle` does its own admission and privilege checks.
+    Gateway "/v3/{call}" with slashes { POST by Anyone as Health => gateway::post(app, request, payload, part), }
+    Keys "/kv" {
+        GET | HEAD by User as Local => kv::list(app, request),
+        DELETE by User as Write => kv::delete_prefix(app, request),
+    }
+    RingKeys "/d" { GET | HEAD by User as Ring => ring::list(app, request), }
+    History "/history/{key}" with slashes { GET | HEAD by User as Local => history::get(app, request, part), }
+    Watch "/watch" { GET by User as Local => watch::get(app, request), }
+    Txn "/txn" { POST by User as Write => txn::post(app, request, payload), }
+    Compact "/compact" { POST by Root as Write => history::compact(app, request, payload), }
+    RevisionAt "/revision" { GET | HEAD by User as Local => history::revision(app, request), }
+    PauseRetention "/retention/pause" { POST by User as Write => history::pause_retention(app, request, payload), }
+
+    Usage "/usage" {
+        GET | HEAD by User as Local => inventory::usage(app, request),
+    }
+    Locks "/locks" {
+        GET | HEAD by User as Local => inventory::locks(app, request),
+    }
+    Leases "/leases" {
+        GET | HEAD by User as Local => inventory::leases(app, request),
+        POST by User as Write => lease::grant(app, request, payload),
+    }
+    Renew "/leases/{id}/renew" with slashes { POST by User as Write => lease::renew(app, request, part), }
+    Lease "/leases/{id}" with slashes {
+        GET | HEAD by User as Local => lease::get(app, request, part),
+        DELETE by User as Write => lease::revoke(app, request, part),
+    }
+    Lock "/locks/{name}" with slashes {
+        GET | HEAD by User as Local => lease::holder(app, request, part),
+        POST by User as Write => lease::lock(app, request, payload, part),
+        DELETE by User as Write => lease::unlock(app, request, part),
+    }
+
+    Members "/cluster/members" { GET | HEAD by User as Members => cluster::members(app, request), }
+    Leave "/cluster/members/{id}/leave" { POST by Root as Write => cluster::leave(app, request, payload, part), }
+    Remove "/cluster/members/{id}/remove" { POST by Root as Write => cluster::remove(app, request, payload, part), }
+    State "/cluster/state" { GET | HEAD by User as Members => cluster::state(app, request), }
+    Leader "/cluster/leader" { GET | HEAD by User as Local => cluster::leader(app, request), }
+    Transfer "/cluster/leader/transfer" { POST by Root as Write => cluster::transfer_leadership(app, request, payload), }
+    Status "/cluster/status" { GET | HEAD by User as Local => cluster::status(app, request), }
+    ClusterHealth "/cluster/health" {
+        GET | HEAD by User as Members => survey::health(app, request),
+    }
+    Traffic "/cluster/traffic" {
+        GET | HEAD by User as Local => survey::traffic(app, request),
+    }
+    SafeToStop "/cluster/safe-to-stop" { GET | HEAD by User as Local => cluster::safe_to_stop(app, request), }
+    Activity "/cluster/activity" { GET | HEAD by User as Local => cluster::activity(app, request), }
+    Config "/cluster/config" { GET | HEAD by User as Local => cluster::config(app, request), }
+    ConfigValue "/cluster/config/{name}" { PUT by Root as Write => cluster::set_config(app, request, payload, part), }
+    Revision "/cluster/revision" { POST by Root as Write => cluster::raise_revision(app, request, payload), }
+    Finalize "/cluster/upgrade/finalize" { POST by Root as Write => cluster::finalize_upgrade(app, request, payload), }
+    Ring "/cluster/ring" { GET | HEAD by User as Local => layout::get(app, request), }
+    Forget "/cluster/ring/{id}/forget" with slashes { POST by Root as Write => layout::forget(app, request, payload, part), }
+    Backup "/backup" { GET by Root as Local => cluster::backup(app, request), }
+
+    Users "/users" {
+        GET | HEAD by User as Local => users::get(app, request),
+        POST by Root as Write => users::post(app, request, payload),
+    }
+    Login "/login" { POST by User as Local => users::login(app, request, payload), }
+
+    Version "/version" { GET | HEAD by Anyone as Health => gateway::version(request), }
+    Health "/health" { GET | HEAD by Anyone as Health => gateway::health(app, request), }
+    Live "/livez" { GET | HEAD by Anyone as Health => health::live(request), }
+    LiveCheck "/livez/{check}" { GET | HEAD by Anyone as Health => health::live_check(request), }
+    Ready "/readyz" { GET | HEAD by Anyone as Health => health::ready(app, request), }
+    ReadyCheck "/readyz/{check}" { GET | HEAD by Anyone as Health => health::ready_check(app, request), }
+    Metrics "/metrics" { GET | HEAD by Anyone as Health => metrics::get(app, request), }
+    OpenApi "/openapi.json" { GET | HEAD by Anyone as Health => openapi::get(request), }
+    Dashboard "/" { GET | HEAD by User as Local => dashboard::get(request), }
+    DashboardFile "/dashboard/{file}" with slashes { GET by User as Local => dashboard::file(request, part), }
+}
+
+impl Route {
+    /// Finds the route of a raw path, and the variable part of that path.
+    pub(super) fn of(path: &str) -> Option<(Self, &str)> {
+        let listed = Self::ALL.iter().find_map(|route| Some((*route, route.variable_part(path)?)));
+        // Older clients of etcd use this prefix.
+        listed.or_else(|| Some((Self::Gateway, path.strip_prefix("/v3beta/")?)))
+    }
+
+    /// Returns the part of `path` that matches this route's placeholder (empty if there is no placeholder), or `None`
+    /// if `path` does not match this route.
+    fn variable_part(self, path: &str) -> Option<&str> {
+        let Some((prefix, rest)) = self.template().split_once('{') else {
+            return (path == self.template()).then_some("");
+        };
+        let (_, suffix) = rest.split_once('}')?;
+        let part = path.strip_prefix(prefix)?.strip_suffix(suffix)?;
+        (self.takes_slashes() || (!part.is_empty() && !part.contains('/'))).then_some(part)
+    }
+
+    /// The privilege that a method requires. An unlisted method requires the privilege of the route's last row.
+    pub(super) fn level(self, method: &Method) -> Level {
+        let listed = self.methods().iter().find(|(name, _)| *name == method.as_str());
+        listed.or(self.methods().last()).map_or(Level::Root, |(_, level)| *level)
+    }
+
+    /// Whether this is a monitoring route. Such requests are admitted under any load.
+    pub(super) fn is_monitoring(self) -> bool {
+        matches!(self, Self::Live | Self::LiveCheck | Self::Ready | Self::ReadyCheck | Self::Health | Self::Metrics)
+    }
+
+    /// Whether this route is expected to respond promptly. Gateway calls are timed by etcd's API instead.
+    pub(super) fn is_timed(self) -> bool {
+        use Route::*;
+        matches!(self, Key | Keys | RingKey | RingKeys | Txn | History | Compact | Leases | Lease | Renew)
+    }
+
+    /// The value of the `Allow` header.
+    fn allow_header(self) -> String {
+        let names: Vec<&str> = self.methods().iter().map(|(name, _)| *name).collect();
+        names.join(", ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_route_hides_a_later_one() {
+        for route in Route::ALL {
+            assert_eq!(Route::of(route.template()).unwrap().0, *route);
+        }
+    }
+
+    #[test]
+    fn paths_are_not_decoded() {
+        assert_eq!(Route::of("/kv/a//b"), Some((Route::Key, "a//b")));
+        assert_eq!(Route::of("/kv/a/../b"), Some((Route::Key, "a/../b")));
+        assert_eq!(Route::of("/kv/"), Some((Route::Key, "")));
+        assert_eq!(Route::of("/kv/%2F"), Some((Route::Key, "%2F")));
+        assert_eq!(Route::of("/kv"), Some((Route::Keys, "")));
+        assert_eq!(Route::of("/"), Some((Route::Dashboard, "")));
+        assert_eq!(Route::of("/cluster/members/x/leave"), Some((Route::Leave, "x")));
+        assert_eq!(Route::of("/cluster/ring/x/forget"), Some((Route::Forget, "x")));
+        assert_eq!(Route::of("/cluster/config/voters"), Some((Route::ConfigValue, "voters")));
+        for nowhere in
+            ["", "*", "//kv", "/KV", "/kvx", "/kv{key}", "/livez/", "/cluster/config/", "/cluster/ring/x", "/%6bv/a"]
+        {
+            assert_eq!(Route::of(nowhere), None, "{nowhere}");
+        }
+        assert_eq!(Route::of("/cluster/members/{id}/leave"), Some((Route::Leave, "{id}")));
+    }
+
+    #[test]
+    fn the_reference_names_every_call() {
+        let text = include_str!("../../../../../docs/reference/http.md");
+        for route in Route::ALL {
+            let path = route.template();
+            for (method, _) in route.methods().iter().filter(|(method, _)| *method != "HEAD") {
+                assert!(text.contains(&format!("| `{method} {path}`")), "{method} {path}");
+            }
+        }
+    }
+}

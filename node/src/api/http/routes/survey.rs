@@ -1,0 +1,166 @@
+//! `/cluster/health` and `/cluster/traffic`, for which a node queries all members.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix_web::{HttpRequest, HttpResponse};
+use futures_util::future::{BoxFuture, join_all};
+use muster_api::cluster::Member;
+use muster_api::health::{ClusterHealth, Health};
+use muster_api::usage::MAX_TRAFFIC_DEPTH;
+use muster_doctor::views::{NodeView, current_members};
+use muster_doctor::{Evidence, diagnose};
+use serde::de::DeserializeOwned;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
+
+use super::{cluster, layout};
+use crate::api::AppState;
+use crate::api::http::error::ApiError;
+#[cfg(test)]
+use crate::api::http::openapi::responses::*;
+use crate::api::http::query::Query;
+use crate::api::http::{caller, recheck_level, response};
+use crate::api::traffic::{TrafficCounter, TrafficRows};
+use crate::service::inspector::{InspectError, Question, Respondent};
+
+/// How long a result is cached, so that clients cannot make a node flood its peers.
+const SHARED_FOR: Duration = Duration::from_secs(1);
+
+/// The time limit for adding the ring's status to this node's report. That reads the disk, and a node with a hung disk
+/// must still respond.
+const RING_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The cached results of the latest cluster-wide health and traffic queries.
+#[derive(Debug)]
+pub(in crate::api) struct Surveys {
+    cluster_name: String,
+    health: Latest<ClusterHealth>,
+    /// The combined traffic of all nodes, and the names of the nodes that did not respond.
+    traffic: Latest<(TrafficRows, Vec<String>)>,
+}
+
+type Latest<T> = Mutex<Option<(Instant, Arc<T>)>>;
+
+impl Surveys {
+    pub(in crate::api) fn new(cluster_name: String) -> Self {
+        Self { cluster_name, health: Mutex::default(), traffic: Mutex::default() }
+    }
+}
+
+/// Diagnose the cluster.
+///
+/// This node queries all members, which takes two seconds if one does not respond.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/health", tag = "cluster", operation_id = "clusterHealth",
+    responses((status = 200, body = ClusterHealth, description = "The findings."), BadRequest, Overloaded, Unavailable),
+))]
+pub(super) async fn health(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    Query::require_empty(request)?;
+    let _permit = app.load.begin_long_wait(request.peer_addr())?;
+    let health = cached_or_run(&app.surveys.health, survey_health(app)).await;
+    recheck_level(app, request)?;
+    Ok(response::charge_to_budget(response::ok(&*health), request, &app.outgoing)?)
+}
+
+/// Count the recent requests by prefix and by client.
+#[cfg_attr(test, utoipa::path(
+    method(get, head), path = "/cluster/traffic", tag = "cluster", operation_id = "traffic",
+    params(("depth" = Option<u64>, Query, minimum = 1, maximum = 3, description = "Directory levels per prefix; 2 by default.")),
+    responses(
+        (status = 200, body = muster_api::usage::Traffic, description = "The busiest prefixes and clients."),
+        BadRequest, Overloaded, Unavailable,
+    ),
+))]
+pub(super) async fn traffic(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let depth = query.depth(MAX_TRAFFIC_DEPTH)?.unwrap_or(2);
+    query.finish()?;
+    app.keyspace.has_data()?;
+    let _permit = app.load.begin_long_wait(request.peer_addr())?;
+    let (rows, silent) = &*cached_or_run(&app.surveys.traffic, survey_traffic(app)).await;
+    let traffic = rows.visible_traffic(&caller(request).rights(&app.gate.users())?, depth, silent.clone());
+    Ok(response::charge_to_budget(response::ok(&traffic), request, &app.outgoing)?)
+}
+
+/// Returns the cached result, or runs `survey` if that result is too old.
+async fn cached_or_run<T>(latest: &Latest<T>, survey: impl Future<Output = T>) -> Arc<T> {
+    let mut latest = latest.lock().await;
+    if let Some((_, result)) = latest.as_ref().filter(|(made, _)| made.elapsed() < SHARED_FOR) {
+        return result.clone();
+    }
+    let result = Arc::new(survey.await);
+    *latest = Some((Instant::now(), result.clone()));
+    result
+}
+
+async fn survey_health(app: &AppState) -> ClusterHealth {
+    let mut evidence = Evidence { cluster: app.surveys.cluster_name.clone(), ..Evidence::default() };
+    let mut members = Vec::new();
+    let mut unasked = Vec::new();
+    for (member, result) in query_all_members(app, Question::View).await {
+        // Skip members whose release is too old for this query. Members without a known address are also left out of
+        // the diagnosis, as in `muster doctor`.
+        if app.admin.inspector.is_too_old(member.id) {
+            unasked.push(member.id);
+        } else if !member.http.is_empty() {
+            if result.is_err() && member.role.is_some() {
+                evidence.silent_peers.insert(member.id);
+            }
+            let view = result.unwrap_or_else(|why| NodeView::silent(String::new(), why.to_string()));
+            evidence.nodes.push(NodeView { address: member.http.clone(), ..view });
+        }
+        members.push(member);
+    }
+    let findings = diagnose(&evidence);
+    let statuses = evidence.nodes.into_iter().filter_map(|node| node.status.ok()).collect();
+    ClusterHealth { local: app.admin.view.me(), findings, members, statuses, unasked }
+}
+
+async fn survey_traffic(app: &AppState) -> (TrafficRows, Vec<String>) {
+    let mut sum = TrafficCounter::default();
+    let mut silent = Vec::new();
+    for (member, result) in query_all_members(app, Question::Traffic).await {
+        match result {
+            Ok(rows) => sum.add(&rows, 1.0),
+            Err(_) => silent.push(member.name),
+        }
+    }
+    (sum.into_rows(), silent)
+}
+
+async fn query_all_members<T: DeserializeOwned>(
+    app: &AppState,
+    question: Question,
+) -> Vec<(Member, Result<T, InspectError>)> {
+    let members = app.admin.members().members;
+    join_all(
+        current_members(&members)
+            .map(async |member| (member.clone(), app.admin.inspector.ask(member.id, question).await)),
+    )
+    .await
+}
+
+impl Respondent for AppState {
+    fn respond(&self, question: Question) -> BoxFuture<'_, Option<String>> {
+        Box::pin(async move {
+            match question {
+                Question::Ping => None,
+                Question::View => serde_json::to_string(&own_view(self).await).ok(),
+                Question::Traffic => serde_json::to_string(&self.activity.mean_traffic()).ok(),
+            }
+        })
+    }
+}
+
+/// Returns this node's status report for a cluster-wide health query. The requesting node fills in the address.
+async fn own_view(app: &AppState) -> NodeView {
+    let ring = timeout(RING_TIMEOUT, layout::overview(app)).await.ok().and_then(Result::ok);
+    NodeView {
+        address: String::new(),
+        status: Ok(cluster::own_status(app)),
+        members: Ok(app.admin.members()),
+        health: Some(Health::of(app.admin.health_checks())),
+        ring: ring.filter(|ring| ring.version > 0),
+    }
+}

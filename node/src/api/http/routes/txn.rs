@@ -1,0 +1,162 @@
+//! `/txn`: validates a JSON transaction and translates it for the keyspace.
+
+use std::sync::Arc;
+
+use actix_web::web::Payload;
+use actix_web::{HttpRequest, HttpResponse};
+use bytes::Bytes;
+use muster_api::Key;
+use muster_api::kv::Value;
+use muster_api::txn::{
+    OperationResult, Relation, TxnAnswer, {self as json},
+};
+
+use super::kv::{self, Options};
+use super::lease;
+use crate::api::http::error::ApiError;
+#[cfg(test)]
+use crate::api::http::openapi::{params, responses::*};
+use crate::api::http::{body, caller, query, response};
+use crate::api::state::WriteLimits;
+use crate::api::{AppState, complexity};
+use crate::model::transaction::TxnError;
+use crate::model::{Compare, Field, Keys, Operation, PageQuery, Put, ReadError, Step, StepResult, Txn, WriteError};
+
+/// Run a transaction.
+#[cfg_attr(test, utoipa::path(
+    post, path = "/txn", tag = "kv", operation_id = "txn",
+    params(params::IdempotencyKey, params::Session, params::Timeout),
+    request_body = muster_api::txn::Txn,
+    responses(
+        (status = 200, body = TxnAnswer, description = "One of the branches ran."),
+        BadRequest, NotFound, Conflict, Gone, TooLarge, Overloaded, Unavailable, Timeout, DiskFull,
+    ),
+))]
+pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
+    let options = Options::parse_sole_parameters(request)?;
+    let longest = app.gate.request_size_limit(&caller(request), app.max_request_size() / 3 * 4);
+    let (body, _share) = body::read(app, request, payload, longest).await?;
+    if complexity::count_json_elements(&body) > app.etcd_limits.max_json_elements() {
+        return Err(ApiError::bad_request(TxnError::TooMany(app.etcd_limits.txn_operations).to_string()));
+    }
+    // Reject an empty body instead of running an empty transaction, because the client's shell pipeline may have
+    // failed.
+    let given = serde_json::from_slice(&body).map_err(body::invalid_json)?;
+    // Use etcd's limits, because a revert must be able to restore anything that was written through etcd's API.
+    let txn = Arc::new(validate_txn(given, app.etcd_limits)?);
+    let operation = Operation::Txn(txn.clone());
+    app.gate.check_operation_access(&caller(request), &operation)?;
+    let origin = options.origin(request, &operation)?;
+    let done = app.keyspace.txn(txn.clone(), origin, options.timeout).await?;
+    if txn.only_reads() {
+        app.gate.check_operation_access(&caller(request), &operation)?;
+    }
+    let results = txn.steps(&done.path).into_iter().zip(&done.results).map(|(step, result)| match (step, result) {
+        (Step::Put(_), StepResult::Existed(count)) => OperationResult::Put { created: *count == 0 },
+        (Step::Delete(Keys::One(_)), StepResult::Existed(count)) => OperationResult::Delete { existed: *count > 0 },
+        (_, StepResult::Existed(count)) => OperationResult::DeletePrefix { deleted: *count },
+        (Step::Read(PageQuery { keys: Keys::One(_), .. }), StepResult::Read(page)) => {
+            OperationResult::Get(page.items.first().map(|(key, found)| response::item_to_json(key, found)))
+        }
+        (step, StepResult::Read(page)) => {
+            OperationResult::List(response::page_to_json(page, matches!(step, Step::Read(query) if query.keys_only)))
+        }
+    });
+    let succeeded = done.path.first() == Some(&true);
+    let mut response = response::ok(&TxnAnswer { succeeded, revision: done.revision, results: results.collect() });
+    response::set_revision_header(response.headers_mut(), done.revision);
+    response::charge_to_budget(response, request, &app.outgoing).map_err(|unread| {
+        if txn.only_reads() {
+            unread.into()
+        } else {
+            WriteError::NoResults(done.revision, ReadError::Overloaded).into()
+        }
+    })
+}
+
+/// Validates a transaction and translates it for the keyspace.
+pub(in crate::api::http) fn validate_txn(given: json::Txn, limits: WriteLimits) -> Result<Txn, ApiError> {
+    let steps = |branch: Vec<_>| {
+        branch.into_iter().map(|operation| translate_operation(operation, limits.value_size)).collect::<Result<_, _>>()
+    };
+    let compares = given.conditions.into_iter().map(translate_condition).collect::<Result<_, _>>()?;
+    let txn = Txn { compares, then: steps(given.then)?, otherwise: steps(given.otherwise)? };
+    txn.check(limits.txn_operations).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    Ok(txn)
+}
+
+fn translate_condition(condition: json::Condition) -> Result<Compare, ApiError> {
+    let json::Condition { key, prefix, exists, revision, create_revision, version, lease, value: bytes, text, is } =
+        condition;
+    let keys = match (key, prefix) {
+        (Some(key), None) => single_key(key)?,
+        (None, Some(prefix)) => Keys::Prefix(query::validate_key_bound("prefix", prefix)?.into()),
+        _ => return Err(ApiError::bad_request("a condition needs either `key` or `prefix`")),
+    };
+    let relation = match (exists, is) {
+        (None, _) | (Some(false), Relation::Equal) => is,
+        (Some(true), Relation::Equal) => Relation::Greater,
+        (Some(_), _) => return Err(ApiError::bad_request("`exists` cannot be combined with `is`")),
+    };
+    let fields = [
+        exists.map(|_| Field::Create(0)),
+        revision.map(Field::Modify),
+        create_revision.map(Field::Create),
+        version.map(Field::Version),
+        lease.map(|id| Field::Lease(id.0.get())),
+        bytes_from_value_or_text(bytes, text)?.map(Field::Value),
+    ];
+    let mut fields = fields.into_iter().flatten();
+    match (fields.next(), fields.next()) {
+        (Some(field), None) => Ok(Compare { keys, relation, field }),
+        _ => Err(ApiError::bad_request(
+            "a condition needs exactly one of `exists`, `revision`, `create_revision`, `version`, `lease`, `value` and `text`",
+        )),
+    }
+}
+
+fn translate_operation(operation: json::Operation, max_value: usize) -> Result<Step, ApiError> {
+    Ok(match operation {
+        json::Operation::Put(json::Put { key, value: bytes, text, content_type, ttl, lease }) => {
+            let value = bytes_from_value_or_text(bytes, text)?
+                .ok_or_else(|| ApiError::bad_request("a put needs `value` or `text`"))?;
+            if value.len() > max_value {
+                return Err(ApiError::too_large(max_value));
+            }
+            let content_type = content_type.map(|text| kv::checked_content_type(text.as_bytes())).transpose()?;
+            let lifetime = lease::validate_lifetime(ttl.map(|ttl| ttl.0), lease)?;
+            Step::Put(Put {
+                content_type: content_type.map(Into::into),
+                lifetime,
+                ..Put::new(Key::stored(key)?, value)
+            })
+        }
+        json::Operation::Delete { key } => Step::Delete(single_key(key)?),
+        json::Operation::DeletePrefix { prefix, all } => {
+            Step::Delete(Keys::Prefix(kv::validate_delete_prefix(query::validate_key_bound("prefix", prefix)?, all)?))
+        }
+        json::Operation::Get { key } => Step::Read(single_key(key)?.into()),
+        json::Operation::List(json::List { prefix, start_after, limit, keys_only }) => Step::Read(PageQuery {
+            keys: Keys::Prefix(query::validate_key_bound("prefix", prefix)?.into()),
+            start_after: start_after
+                .map(|key| query::validate_key_bound("start_after", key))
+                .transpose()?
+                .map(Into::into),
+            limit: query::validate_page_limit(limit)?,
+            keys_only,
+            revision: None,
+        }),
+    })
+}
+
+fn single_key(key: Key) -> Result<Keys, ApiError> {
+    Ok(Keys::One(Key::stored(key)?.into()))
+}
+
+/// Returns the bytes from either the `value` or the `text` field of a body.
+pub(super) fn bytes_from_value_or_text(value: Option<Value>, text: Option<String>) -> Result<Option<Bytes>, ApiError> {
+    match (value, text) {
+        (Some(_), Some(_)) => Err(ApiError::bad_request("`value` and `text` cannot be combined")),
+        (value, text) => Ok(value.map(|value| value.0).or(text.map(Into::into))),
+    }
+}

@@ -1,0 +1,320 @@
+//! `/watch`: Server-Sent Events, or a long poll with `wait`.
+//!
+//! ```text
+//! event: progress                          always the first, so that a client knows where the watch begins
+//! data: {"revision":6,"leader":"...","cluster_id":"..."}
+//! id: 6
+//!
+//! event: delete                            no id: another event of revision 7 follows
+//! data: {"type":"delete","key":"a",...}
+//!
+//! event: put
+//! data: {"type":"put","key":"b",...}
+//! id: 7
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use actix_web::http::{StatusCode, header};
+use actix_web::{HttpRequest, HttpResponse};
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use muster_api::watch::{
+    Events, Progress, {self as json},
+};
+use muster_api::{ErrorCode, Key};
+use muster_listener::{Parts, Remote};
+use serde::Serialize;
+use tokio::time::{Instant, sleep_until};
+
+use super::kv;
+use crate::api::AppState;
+use crate::api::gate::Caller;
+use crate::api::http::error::ApiError;
+#[cfg(test)]
+use crate::api::http::openapi::{params, responses::*};
+use crate::api::http::query::{self, Query};
+use crate::api::http::{caller, response};
+use crate::model::{Event, Keys, ReadError, Rejection};
+use crate::service::watch::Watcher;
+
+/// The default interval between `progress` events. It is short enough to stop proxies from closing the connection as
+/// idle, which some do after 30 s.
+const DEFAULT_PROGRESS: Duration = Duration::from_secs(10);
+const MIN_PROGRESS: Duration = Duration::from_millis(100);
+/// The target size of a long poll's response. The response ends at the first revision boundary after this many bytes.
+const POLL_BYTES: usize = 1 << 20;
+/// How much longer than its `wait` a long poll may take to read past events from the history.
+const CATCH_UP: Duration = Duration::from_secs(1);
+/// The maximum size of a long poll's response. A revision with more event data can only be watched as a stream.
+const MAX_POLL: usize = 32 << 20;
+/// The initial buffer size, enough for an event with a 256-byte value.
+const USUAL_EVENT: usize = 512;
+const EVENT_STREAM: (header::HeaderName, &str) = (header::CONTENT_TYPE, "text/event-stream");
+const LAST_EVENT_ID: &str = "last-event-id";
+
+/// Watch a key, a prefix or a range.
+///
+/// Server-Sent Events: `put` and `delete` carry an Event, and `progress` carries `revision`, `leader` and
+/// `cluster_id`. `id` is a revision whose events are complete. The stream ends after `compacted` or `error`, which
+/// carry an ErrorBody.
+#[cfg_attr(test, utoipa::path(
+    get, path = "/watch", tag = "kv", operation_id = "watch",
+    params(
+        ("key" = Option<String>, Query, description = "One key."),
+        ("prefix" = Option<String>, Query, description = "The keys with this prefix."),
+        ("start" = Option<String>, Query, description = "The keys from this one on."),
+        ("end" = Option<String>, Query, description = "The keys before this one."),
+        ("from" = Option<u64>, Query,
+            description = "The first revision, at most the latest plus one. Default: the next write."),
+        ("Last-Event-ID" = Option<u64>, Header, nullable = false,
+            description = "Resume after this revision. It overrides `from`."),
+        ("previous" = Option<bool>, Query, description = "Include the key before each change."),
+        ("progress" = Option<String>, Query,
+            description = "The time between two `progress` events, 100ms to 1m. Default: 10s."),
+        ("wait" = Option<String>, Query,
+            description = "A long poll: return JSON after the first events, or after this time (1m at most)."),
+        params::Freshness, params::Timeout,
+    ),
+    responses(
+        (status = 200, description = "A stream of events. With `wait`, the first events as JSON.",
+            content((Events = "application/json"), (String = "text/event-stream"))),
+        BadRequest, Gone, TooLarge, Overloaded, Unavailable,
+    ),
+))]
+pub(super) async fn get(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    match start_watch(app, request).await {
+        // A browser is reconnecting, so send the error as an event with status 200. On any other status, `EventSource`
+        // would stop reconnecting and hide the error from the page.
+        Err(error) if request.headers().contains_key(LAST_EVENT_ID) && is_reported_as_event(&error) => {
+            Ok(HttpResponse::Ok().insert_header(EVENT_STREAM).body(final_event(&error)))
+        }
+        started => started,
+    }
+}
+
+fn is_reported_as_event(error: &ApiError) -> bool {
+    matches!(error.status(), StatusCode::GONE | StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
+}
+
+async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let mut query = Query::parse(request.query_string())?;
+    let keys = take_watched_keys(&mut query)?;
+    let previous = query.flag("previous")?;
+    let wait = query.wait_duration("wait")?;
+    let from = resume_revision(request)?.or(query.number("from")?);
+    let every = query.wait_duration("progress")?.unwrap_or(DEFAULT_PROGRESS);
+    let freshness = query.freshness()?;
+    let timeout = query.timeout()?;
+    query.finish()?;
+    if every < MIN_PROGRESS {
+        return Err(query::invalid_parameter("progress", &format!("{every:?}"), "the minimum is 100ms"));
+    }
+    let began = Instant::now();
+    let permit = kv::permit_for_revision_wait(app, request, freshness)?;
+    let caller = caller(request);
+    app.gate.check_read_access(&caller, &keys)?;
+    let watcher = app.keyspace.watch(keys, from, freshness, timeout).await?;
+    drop(permit);
+    if let Some(from) = from.filter(|from| from.saturating_sub(1) > app.keyspace.revision()) {
+        reject_future_revision(app, request, from - 1, began + timeout).await?;
+    }
+    if let Some(wait) = wait {
+        let keys = watcher.keys().clone();
+        let polled = long_poll(app, request, watcher, previous, began + wait).await;
+        app.gate.check_read_access(&caller, &keys)?;
+        return polled;
+    }
+    let watch =
+        Stream { app: app.clone(), caller, watcher, previous, every, progress_at: began, client: request.peer_addr() };
+    let pieces = stream::unfold(Some(watch), async |watch| {
+        let mut watch = watch?;
+        Some(match watch.next().await {
+            Ok(piece) => (piece, Some(watch)),
+            Err(error) => (vec![final_event(&error)], None),
+        })
+    });
+    let mut head = HttpResponse::Ok();
+    // Otherwise nginx would buffer the events.
+    head.insert_header(EVENT_STREAM).insert_header(("x-accel-buffering", "no"));
+    Ok(muster_listener::endless(request, head, &app.events, pieces.boxed_local())?)
+}
+
+/// Waits until this node has reached `seen`, the last revision that the client claims to have seen, and fails if the
+/// store does not have it. Such a revision may come from another cluster, and the watch would silently skip every
+/// change up to it.
+async fn reject_future_revision(
+    app: &AppState,
+    request: &HttpRequest,
+    seen: u64,
+    deadline: Instant,
+) -> Result<(), ApiError> {
+    let _permit = app.load.begin_long_wait(request.peer_addr())?;
+    app.keyspace.catch_up(seen, deadline).await?;
+    match app.keyspace.revision() {
+        latest if latest >= seen => Ok(()),
+        // A browser is reconnecting. Report a compaction, which makes the web page list the keys again and start a new
+        // watch.
+        _ if request.headers().contains_key(LAST_EVENT_ID) => {
+            Err(Rejection::Compacted { oldest: app.keyspace.history().unwrap_or_default().oldest_event() }.into())
+        }
+        latest => Err(ApiError::bad_request(format!(
+            "the watch cannot start after revision {seen}: the store is at revision {latest}. If you have seen that \
+             revision, this is another cluster"
+        ))),
+    }
+}
+
+fn take_watched_keys(query: &mut Query<'_>) -> Result<Keys, ApiError> {
+    match (query.key("key")?, query.key("prefix")?, query.key("start")?, query.key("end")?) {
+        (Some(key), None, None, None) => Ok(Keys::One(Key::new(key)?.into())),
+        (None, prefix, None, None) => Ok(Keys::Prefix(prefix.unwrap_or_default().into())),
+        (None, None, start, end) => match (start.unwrap_or_default(), end) {
+            (start, Some(end)) if end <= start => {
+                Err(ApiError::bad_request("the range is empty: `end` must be after `start`"))
+            }
+            (start, end) => Ok(Keys::Range { start: start.into(), end: end.map(Into::into) }),
+        },
+        _ => Err(ApiError::bad_request("a watch takes only one of `key`, `prefix`, or a range of `start` and `end`")),
+    }
+}
+
+/// Returns the revision at which a reconnecting client resumes: its `Last-Event-ID` plus one.
+fn resume_revision(request: &HttpRequest) -> Result<Option<u64>, ApiError> {
+    let Some(id) = request.headers().get(LAST_EVENT_ID) else { return Ok(None) };
+    match id.to_str().unwrap_or_default().parse::<u64>() {
+        Ok(revision) if revision < u64::MAX => Ok(Some(revision + 1)),
+        _ => Err(ApiError::bad_request("Last-Event-ID must be the `id` of an event, which is a revision")),
+    }
+}
+
+/// Serves a long poll: waits for events and responds with whole revisions.
+async fn long_poll(
+    app: &AppState,
+    request: &HttpRequest,
+    mut watcher: Watcher,
+    previous: bool,
+    until: Instant,
+) -> Result<HttpResponse, ApiError> {
+    let _permit = app.load.begin_long_wait(request.peer_addr())?;
+    let mut events = Vec::<json::Event>::new();
+    let mut bytes = 0;
+    let latest = app.keyspace.revision();
+    loop {
+        let progress = watcher.progress();
+        // Decide how long to wait: without a deadline for the rest of a revision, a little longer than `wait` to read
+        // the history (even if `wait` is zero), and otherwise until `wait` ends.
+        let until = match events.last().map(json::Event::revision) {
+            Some(last) if last > progress => None,
+            None if progress < latest && Instant::now() < until + CATCH_UP => Some(until + CATCH_UP),
+            None if Instant::now() < until => Some(until),
+            _ => return long_poll_response(app, request, Events { next: progress + 1, events }),
+        };
+        let next = tokio::select! {
+            next = watcher.step() => next?,
+            () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => Vec::new(),
+            stopping = app.keyspace.stopped() => return Err(stopping.into()),
+        };
+        // Collect the events, stopping at a revision boundary once the response is large enough.
+        for event in next {
+            if bytes > POLL_BYTES && events.last().is_some_and(|last| last.item.modify_revision < event.at.revision) {
+                return long_poll_response(app, request, Events { next: event.at.revision, events });
+            }
+            bytes += encode_event_cached(app, request.peer_addr(), &event, previous).len();
+            events.push(to_json(&event, previous));
+        }
+        // If the last revision is too large, return the earlier ones, or fail if there are none.
+        if bytes > MAX_POLL
+            && let Some(next) = events.last().map(json::Event::revision)
+        {
+            events.retain(|event| event.revision() < next);
+            if !events.is_empty() {
+                return long_poll_response(app, request, Events { next, events });
+            }
+            let message = "the next revision is too large for a long poll; watch without `wait`";
+            return Err(ReadError::TooLarge(message.to_owned()).into());
+        }
+    }
+}
+
+fn long_poll_response(app: &AppState, request: &HttpRequest, events: Events) -> Result<HttpResponse, ApiError> {
+    Ok(response::charge_to_budget(response::ok(&events), request, &app.outgoing)?)
+}
+
+/// An open stream of events.
+struct Stream {
+    app: Arc<AppState>,
+    caller: Caller,
+    watcher: Watcher,
+    previous: bool,
+    /// The time between two `progress` events.
+    every: Duration,
+    progress_at: Instant,
+    client: Remote,
+}
+
+impl Stream {
+    /// Returns the next message: either events or a progress report.
+    async fn next(&mut self) -> Result<Parts, ApiError> {
+        let keyspace = &self.app.keyspace;
+        // Check the deadline first, because the timer would never fire on a watch that always has events.
+        let events = if Instant::now() >= self.progress_at {
+            None
+        } else {
+            tokio::select! {
+                biased;
+                stopping = keyspace.stopped() => return Err(stopping.into()),
+                events = self.app.events.run_when_capacity_allows(self.client, async || self.watcher.next().await) => Some(events?),
+                () = sleep_until(self.progress_at) => None,
+            }
+        };
+        self.app.gate.check_read_access(&self.caller, self.watcher.keys())?;
+        let progress = self.watcher.progress();
+        let end = |id: Option<u64>| id.map_or(Bytes::from_static(b"\n"), |id| format!("id: {id}\n\n").into());
+        let Some(events) = events else {
+            self.progress_at = Instant::now() + self.every;
+            let cluster_id = self.app.admin.view.cluster_id();
+            let lines =
+                encode_sse_lines("progress", &Progress { revision: progress, leader: keyspace.leader(), cluster_id });
+            return Ok(self.app.events.assemble_message(self.client, &[lines.into(), end(Some(progress))]));
+        };
+        let mut parts = Vec::with_capacity(2 * events.len());
+        for (at, event) in events.iter().enumerate() {
+            let revision = event.at.revision;
+            let is_last = events.get(at + 1).map_or(revision <= progress, |next| next.at.revision > revision);
+            parts.push(encode_event_cached(&self.app, self.client, event, self.previous).clone());
+            parts.push(end(is_last.then_some(revision)));
+        }
+        Ok(self.app.events.assemble_message(self.client, &parts))
+    }
+}
+
+fn to_json(event: &Event, previous: bool) -> json::Event {
+    let previous = if previous { event.previous.as_ref() } else { None };
+    response::event_to_json(&event.key, event.at.revision, event.current.as_ref(), previous)
+}
+
+/// Encodes the `event` and `data` lines of an event. The result is cached and shared by all watches.
+fn encode_event_cached<'a>(app: &AppState, client: Remote, event: &'a Event, previous: bool) -> &'a Bytes {
+    event.as_text[usize::from(previous)].get_or_init(|| {
+        let name = if event.current.is_some() { "put" } else { "delete" };
+        app.events.charge_shared(client, encode_sse_lines(name, &to_json(event, previous)).into())
+    })
+}
+
+/// Encodes the error event that ends a stream.
+fn final_event(error: &ApiError) -> Bytes {
+    let body = error.body();
+    let name = if body.error.code == ErrorCode::Compacted { "compacted" } else { "error" };
+    [&encode_sse_lines(name, &body)[..], b"retry: 1000\n\n"].concat().into()
+}
+
+fn encode_sse_lines(name: &str, data: &impl Serialize) -> Vec<u8> {
+    let mut lines = Vec::with_capacity(USUAL_EVENT);
+    lines.extend_from_slice(["event: ", name, "\ndata: "].concat().as_bytes());
+    // This cannot fail: our types have only string keys, and writing to a vector always succeeds.
+    let _: Result<_, _> = serde_json::to_writer(&mut lines, data);
+    lines.push(b'\n');
+    lines
+}

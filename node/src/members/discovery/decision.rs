@@ -1,0 +1,280 @@
+//! Decides whether this node bootstraps a cluster or joins one.
+//!
+//! The bootstrap node saves the new cluster's id on its own disk (its *claim*), and then records the id in the first
+//! registry. A registry keeps one bootstrap record per name, so two nodes that use the same registries never both
+//! bootstrap.
+//!
+//! Nodes that know a registry by different names may disagree about which registry is first. The bootstrap node
+//! therefore also records its cluster in every other reachable registry. If two bootstrap nodes collide there, the
+//! lower id wins.
+
+use std::time::Duration;
+
+use log::{info, warn};
+use muster_api::registry::{self, BootstrapRecord};
+use muster_client::http::{Recorded, Registry};
+use uuid::Uuid;
+
+use super::agent::{Discovery, DiscoveryState};
+use super::status::ClusterStatus;
+
+/// The delay before asking a registry again to record a bootstrap.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// How long to wait for the published state to reflect a registry's response. A node without a cluster polls each
+/// registry several times within this period.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Persists the bootstrap claim: the id of the cluster that this node has started to bootstrap. Every change is fsynced
+/// before its future resolves.
+pub trait Claims {
+    /// A disk error, which aborts [`Discovery::decide`].
+    type Error: Send;
+
+    /// Returns the id of the cluster that this node started to bootstrap, possibly before a restart.
+    fn unconfirmed(&self) -> impl Future<Output = Option<Uuid>> + Send;
+
+    /// Whether this node may accept a registry's offer to bootstrap now. The node may know of an existing cluster that
+    /// the registries do not.
+    fn may_claim(&self) -> impl Future<Output = bool> + Send;
+
+    /// Generates a new cluster id, saves it, and returns it.
+    fn write_claim(&self) -> impl Future<Output = Result<Uuid, Self::Error>> + Send;
+
+    /// Deletes the saved id, which must never be used again.
+    fn drop_claim(&self) -> impl Future<Output = Result<(), Self::Error>> + Send;
+}
+
+/// The result of [`Discovery::decide`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Decision {
+    /// This node bootstraps the cluster. Its claim stays on disk until the caller deletes it.
+    Bootstrap {
+        /// The cluster.
+        cluster_id: Uuid,
+    },
+    /// A cluster exists. This node may only save the id after that cluster has admitted it. Until then, watch
+    /// [`Discovery::state`], because even the id may change.
+    Join {
+        /// The cluster.
+        cluster_id: Uuid,
+    },
+}
+
+/// What to do after a registry refuses to record a bootstrap.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NextStep {
+    /// Join the other cluster, which already exists or whose bootstrap node wins.
+    Join(Uuid),
+    /// Retry later: the competing bootstrap node will abandon its cluster, or an operator must resolve the conflict.
+    Again,
+}
+
+/// Chooses the next step after a registry has refused to record this node's bootstrap. `decides` is true if that
+/// registry is the first one, which chooses the bootstrap node.
+fn next_step_after_refusal(me: Uuid, recorded: Option<registry::ExistingCluster>, decides: bool) -> NextStep {
+    match recorded {
+        Some(registry::ExistingCluster { bootstrap_node: Some(bootstrap_node), .. })
+            if !decides && bootstrap_node >= me =>
+        {
+            NextStep::Again
+        }
+        Some(registry::ExistingCluster { cluster_id, .. }) => NextStep::Join(cluster_id),
+        None => NextStep::Again,
+    }
+}
+
+impl Discovery {
+    /// Waits, without a timeout, until it is decided whether this node bootstraps or joins. Only a node without a
+    /// cluster calls this, and never concurrently. It is cancel safe, because the claim is saved on disk.
+    ///
+    /// If the cluster to join [disappears](Discovery::wait_until_gone) before it admits this node, call this again.
+    /// Once the node is a member, tell the registries with [`Discovery::update`].
+    pub async fn decide<C: Claims>(&self, claims: &C) -> Result<Decision, C::Error> {
+        let mut states = self.state();
+        let mut logged = String::new();
+        loop {
+            let state = states.borrow_and_update().clone();
+            let claim = claims.unconfirmed().await;
+
+            // Find the clusters that the registries know, apart from the one that this node has claimed.
+            let known = match &state.status {
+                ClusterStatus::Cluster(id) => std::slice::from_ref(id),
+                ClusterStatus::Conflict(ids) => ids,
+                ClusterStatus::Pending
+                | ClusterStatus::Unreachable(_)
+                | ClusterStatus::Waiting(_)
+                | ClusterStatus::Offered => &[],
+            };
+            let others: Vec<Uuid> = known.iter().copied().filter(|id| Some(*id) != claim).collect();
+            let join = match (others.as_slice(), claim) {
+                // Exactly one other cluster exists: join it.
+                ([other], _) => Some(*other),
+                // This node has a claim and no competitor: try to record the claim.
+                ([], Some(id)) if state.status != ClusterStatus::Pending => match self.record_bootstrap(id).await {
+                    Ok(()) => {
+                        info!("bootstrapping cluster {id}, as recorded in the registry");
+                        return Ok(Decision::Bootstrap { cluster_id: id });
+                    }
+                    Err((NextStep::Join(other), _)) => Some(other),
+                    Err((NextStep::Again, why)) => {
+                        if logged != why {
+                            info!("the bootstrap of cluster {id} is not recorded yet: {why}");
+                            logged = why;
+                        }
+                        let _: Result<_, _> = tokio::time::timeout(RETRY_DELAY, states.changed()).await;
+                        continue;
+                    }
+                },
+                // The registry offers the bootstrap: save a claim, which the next iteration records.
+                ([], None) if state.status == ClusterStatus::Offered => {
+                    if claims.may_claim().await {
+                        claims.write_claim().await?;
+                    } else {
+                        let _: Result<_, _> = tokio::time::timeout(RETRY_DELAY, states.changed()).await;
+                    }
+                    continue;
+                }
+                // There is no offer yet, or there is a conflict: wait for a change.
+                _ => None,
+            };
+
+            // Give up any claim before joining another cluster.
+            if let Some(other) = join {
+                if let Some(id) = claim {
+                    info!("cluster {other} was bootstrapped first; abandoning cluster {id} to join it");
+                    claims.drop_claim().await?;
+                    self.delete_bootstrap_record(id).await;
+                }
+                return Ok(Decision::Join { cluster_id: other });
+            }
+            if states.changed().await.is_err() {
+                // The agent was stopped, so there will never be a decision, and the caller is about to be dropped.
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    /// Waits until an operator has deleted this cluster's record, or the registries know a different cluster. The
+    /// caller must then call [`Discovery::decide`] again.
+    ///
+    /// An unreachable registry or a conflict does not end the wait. Neither does a registry that knows no cluster,
+    /// because it may have lost its data while all members are down.
+    pub async fn wait_until_gone(&self, cluster_id: Uuid) {
+        let is_unknown =
+            |state: &DiscoveryState| matches!(state.status, ClusterStatus::Waiting(_) | ClusterStatus::Offered);
+        let is_gone = |state: &DiscoveryState| match state.status {
+            ClusterStatus::Waiting(_) | ClusterStatus::Offered => {
+                state.forgotten || state.replaced.contains(&cluster_id)
+            }
+            ClusterStatus::Cluster(id) => id != cluster_id,
+            ClusterStatus::Pending | ClusterStatus::Unreachable(_) | ClusterStatus::Conflict(_) => false,
+        };
+        let mut states = self.state();
+        // The caller may have learned the id from a refused bootstrap, which the published state only reflects a little
+        // later.
+        let is_known = |state: &DiscoveryState| state.status == ClusterStatus::Cluster(cluster_id);
+        let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, states.wait_for(is_known)).await;
+        let mut warned = false;
+        loop {
+            let news = states.wait_for(|state| is_gone(state) || (!warned && is_unknown(state))).await;
+            match news.map(|state| is_gone(&state)) {
+                Ok(true) => return,
+                Ok(false) => {
+                    warn!(
+                        "the registry no longer knows cluster {cluster_id}; this node keeps waiting for it. \
+                         If that cluster is permanently lost, run `muster registry {} --forget`",
+                        self.state().borrow().command_flags
+                    );
+                    warned = true;
+                }
+                // The agent was stopped, as in `decide`.
+                Err(_) => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Records the bootstrap in the first registry, and then in all other reachable registries.
+    async fn record_bootstrap(&self, cluster_id: Uuid) -> Result<(), (NextStep, String)> {
+        let Some((first, others)) = self.shared.registries.split_first() else { return Ok(()) };
+        self.record_bootstrap_at(first, cluster_id, true).await?;
+        let others = others.iter().map(|registry| self.record_bootstrap_at(registry, cluster_id, false));
+        futures_util::future::join_all(others).await.into_iter().collect()
+    }
+
+    async fn record_bootstrap_at(
+        &self,
+        registry: &Registry,
+        cluster_id: Uuid,
+        decides: bool,
+    ) -> Result<(), (NextStep, String)> {
+        let me = self.shared.id;
+        match registry.record(&self.cluster(), &BootstrapRecord { cluster_id, bootstrap_node: me }).await {
+            Ok(Recorded::No(recorded)) => {
+                let other = recorded
+                    .map_or_else(|| "several clusters".to_owned(), |other| format!("cluster {}", other.cluster_id));
+                let why = format!("registry {} knows {other} under this name", registry.endpoint());
+                Err((next_step_after_refusal(me, recorded, decides), why))
+            }
+            Err(error) if decides => Err((NextStep::Again, error.to_string())),
+            Ok(Recorded::Yes) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Deletes the bootstrap record of a cluster that this node has abandoned.
+    async fn delete_bootstrap_record(&self, cluster_id: Uuid) {
+        let cluster = self.cluster();
+        let released = self.shared.registries.iter().map(|registry| async {
+            if let Err(error) = registry.release(&cluster, cluster_id).await {
+                warn!(
+                    "registry {} may still have a record of cluster {cluster_id}, which was never bootstrapped \
+                     ({error})",
+                    registry.endpoint()
+                );
+            }
+        });
+        futures_util::future::join_all(released).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    /// Two bootstrap nodes and two registries. Each node has a first registry of its own, as when they know the
+    /// registries by different names. A digit of `order` says which node takes its next step; a step is one request.
+    #[test]
+    fn never_two_clusters_in_any_order_of_requests() {
+        for order in 0..1_u32 << 16 {
+            let mut held: [Option<usize>; 2] = [None; 2];
+            let mut step = [0; 2];
+            let mut bootstrapped = BTreeSet::new();
+            let mut wait_until_gone = [false; 2];
+            let steps = (0..16).map(|digit| (order >> digit & 1) as usize).chain((0..16).map(|digit| digit % 2));
+            for bootstrap_node in steps {
+                if wait_until_gone[bootstrap_node] || bootstrapped.contains(&bootstrap_node) {
+                    continue;
+                }
+                let registry = (bootstrap_node + step[bootstrap_node]) % 2;
+                let holder = *held[registry].get_or_insert(bootstrap_node);
+                let id = |n: usize| Uuid::from_u128(n as u128 + 1);
+                let other = registry::ExistingCluster { cluster_id: id(holder + 10), bootstrap_node: Some(id(holder)) };
+                if holder == bootstrap_node {
+                    step[bootstrap_node] += 1;
+                } else if next_step_after_refusal(id(bootstrap_node), Some(other), step[bootstrap_node] == 0)
+                    == NextStep::Again
+                {
+                    step[bootstrap_node] = 0;
+                } else {
+                    wait_until_gone[bootstrap_node] = true;
+                    held.iter_mut().filter(|holder| **holder == Some(bootstrap_node)).for_each(|holder| *holder = None);
+                }
+                if step[bootstrap_node] == 2 {
+                    bootstrapped.insert(bootstrap_node);
+                }
+            }
+            assert_eq!(bootstrapped.len(), 1, "order {order:b}: {bootstrapped:?}, {wait_until_gone:?}");
+        }
+    }
+}

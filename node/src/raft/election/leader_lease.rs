@@ -1,0 +1,98 @@
+//! The leader lease: while a voter hears from its leader, it neither campaigns nor votes for another node (Ongaro's
+//! dissertation, section 4.2.3). The lease only keeps a working leader in place. Reads do not rely on it.
+//!
+//! A voter that has just granted its vote gives the candidate a similar grace period. Otherwise it could depose the
+//! winner before the first heartbeat arrives.
+//!
+//! # Workaround for openraft 0.10.2
+//!
+//! openraft has such a lease, but its length is fixed, and only a leadership transfer ends it early. Ours grows with
+//! fsync and round-trip times, and ends immediately when the leader's process is dead. We know of no upstream issue. An
+//! API that ends the lease would make the synthetic transfer request below unnecessary.
+//!
+//! We therefore give openraft a long lease (`options.rs`), and end it here when ours has expired. Without this, a
+//! failover takes five seconds, and `testing/sim/tests/lost_majority.rs` fails.
+
+use openraft::Instant as _;
+use openraft::errors::{Fatal, RaftError};
+use openraft::raft::{TransferLeaderRequest, VoteResponse};
+
+use super::tally::Round;
+use crate::raft::types::{NodeId, TypeConfig};
+use crate::raft::view::ClusterView;
+use crate::raft::wire::VoteRequest;
+
+/// Handles a vote or pre-vote request.
+pub(in crate::raft) async fn handle_vote(
+    view: &ClusterView,
+    round: Round,
+    request: VoteRequest,
+) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
+    let VoteRequest { vote, last_log_id, leadership_transfer } = request;
+    let mut request = openraft::raft::VoteRequest::new(vote, last_log_id);
+    if leadership_transfer {
+        // The lease doesn't apply to a successor that the leader has chosen. openraft needs that leader's vote in the
+        // request.
+        request.leadership_transfer_from = Some(view.raft.with_raft_state(|state| *state.vote_ref()).await?);
+    } else if let Lease::Holds { refusal } = end_lease_if_expired(view, round, vote.leader_id.voted_for).await? {
+        return Ok(refusal);
+    }
+    if round == Round::PreVote {
+        return view.raft.pre_vote(request).await;
+    }
+    // Start the candidate's grace period before the vote is fsynced, and restart it afterwards.
+    view.contact.note_candidate(vote);
+    let response = view.raft.vote(request).await;
+    view.contact.note_candidate(vote);
+    response
+}
+
+/// Starts a pre-vote, unless the current leader's lease is still valid.
+pub(in crate::raft) async fn campaign(view: &ClusterView) -> Result<(), Fatal<TypeConfig>> {
+    match end_lease_if_expired(view, Round::PreVote, NodeId(view.me())).await? {
+        Lease::Holds { .. } => Ok(()),
+        Lease::Over => view.raft.trigger().elect(true).await,
+    }
+}
+
+enum Lease {
+    Holds { refusal: VoteResponse<TypeConfig> },
+    Over,
+}
+
+/// Checks whether the leader lease is still valid, in which case `candidate` must be refused. Also ends openraft's own
+/// lease if the leader is silent, is dead, or is transferring the leadership.
+async fn end_lease_if_expired(view: &ClusterView, round: Round, candidate: NodeId) -> Result<Lease, Fatal<TypeConfig>> {
+    let state = view
+        .raft
+        .with_raft_state(|state| (*state.vote_ref(), state.vote_last_modified(), state.log_ids.last().copied()));
+    let (vote, received, last_entry) = state.await?;
+    let leader = vote.leader_id.voted_for;
+    let holds = Lease::Holds { refusal: VoteResponse::new(vote, last_entry, false) };
+    if leader.0 == view.me() {
+        return Ok(Lease::Over);
+    }
+    if !vote.committed {
+        // This node has voted for a candidate that has not won yet. Only reject the pre-votes of rivals: a rival that
+        // asks for a real vote has already raised its term, and would depose the winner anyway.
+        let is_rival = round == Round::PreVote && candidate != leader;
+        let is_recent =
+            view.contact.candidate_age(vote).is_some_and(|age| view.is_silence_tolerable(age, view.quorum_timeout));
+        return Ok(if is_rival && is_recent { holds } else { Lease::Over });
+    }
+    if let Some(since_answer) = view.contact.time_since_heard()
+        && !view.contact.has_ended_leader_lease(vote.leader_id.term)
+    {
+        // On a slow disk, the response to a heartbeat is sent long after the heartbeat arrived. Both events renew the
+        // lease.
+        let silence = received.map_or(since_answer, |received| received.elapsed().min(since_answer));
+        if view.is_silence_tolerable(silence, view.election_timeout) {
+            return Ok(holds);
+        }
+    }
+    // openraft drops its lease when the leader requests a transfer. This request names the leader as its own successor,
+    // so it does not make any node campaign.
+    let _: Result<_, _> =
+        view.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, leader, last_entry)).await?;
+    Ok(Lease::Over)
+}

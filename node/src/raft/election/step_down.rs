@@ -1,0 +1,79 @@
+//! Transfers the leadership away from a leader that is unfit for it: its disk is full or stalled, it was removed from
+//! the cluster, or its data is corrupt, so that it could not send a snapshot to a new node.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::transfer::Transfer;
+use crate::raft::health::NodeReport;
+use crate::storage::DiskSpace;
+
+/// How often a removed node, or a node with a bad disk, checks whether it is the leader.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The minimum time between two transfer attempts. Without it, the leadership would move constantly when every disk is
+/// bad, and each transfer pauses writes for a few milliseconds.
+const PAUSE: Duration = Duration::from_secs(15);
+
+/// Transfers the leadership away whenever this node is the leader and is unfit for it. Runs until the task is aborted.
+pub(in crate::raft) async fn run(transfer: Transfer) {
+    let view = &transfer.view;
+    let mut tried: Option<Instant> = None;
+    let mut hung = false;
+    let mut space = view.disk.clone();
+    let mut configuration = view.configuration();
+    let mut pause = POLL_INTERVAL;
+    loop {
+        tokio::select! {
+            () = tokio::time::sleep(pause) => {}
+            Ok(()) = space.changed() => {}
+            Ok(()) = configuration.changed() => {}
+        }
+        pause = POLL_INTERVAL;
+
+        // Log when the disk stalls or recovers.
+        let disk = *view.disk.borrow();
+        let stalled = disk.stalled();
+        if hung != stalled.is_some() {
+            hung = stalled.is_some();
+            match stalled {
+                Some(since) => {
+                    log::error!("the disk has been stalled for {since:?}; not campaigning until it recovers")
+                }
+                None => log::info!("the disk is responding again"),
+            }
+        }
+
+        // Find a reason to step down. If there is none, sleep until the earliest time at which the disk could count as
+        // stalled.
+        let why = match (stalled, disk.space) {
+            (Some(_), _) => "its disk does not answer",
+            (None, DiskSpace::Low | DiskSpace::Critical) => "its disk is full",
+            (None, DiskSpace::Ok) if view.is_removed(view.me()) => "it was removed from the cluster",
+            (None, DiskSpace::Ok) if view.leads() && is_corrupt_with_healthy_successor(&transfer) => {
+                "it has corrupt data"
+            }
+            (None, DiskSpace::Ok) => {
+                pause = disk.until_stalled();
+                continue;
+            }
+        };
+        if tried.is_some_and(|at| at.elapsed() < PAUSE) || !view.leads() {
+            continue;
+        }
+        tried = Some(Instant::now());
+        log::warn!("this node is transferring the leadership to another voter because {why}");
+        if let Err(refusal) = transfer.to_best_successor().await {
+            log::warn!("could not transfer the leadership ({refusal}); retrying in {PAUSE:?}");
+        }
+    }
+}
+
+/// Whether this node's copy of `/kv` is corrupt, and another voter is healthy.
+fn is_corrupt_with_healthy_successor(transfer: &Transfer) -> bool {
+    if transfer.health.own_report(None).kv_corruption.is_none() {
+        return false;
+    }
+    let health = transfer.health.current();
+    transfer.view.voters().into_iter().any(|voter| health.report(voter).is_some_and(NodeReport::counts_for_kv))
+}

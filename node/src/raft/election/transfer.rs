@@ -1,0 +1,254 @@
+//! Leadership transfer: the leader picks a successor and waits until another node has been elected.
+//!
+//! # Workaround for openraft 0.10.2
+//!
+//! A transfer cannot be cancelled. After `Trigger::transfer_leader`, the leader accepts no writes and sends no
+//! heartbeats, even if the successor never campaigns (<https://github.com/databendlabs/openraft/issues/1747>,
+//! <https://github.com/databendlabs/openraft/issues/2088>). So we try one voter after another, and finally make the
+//! leader step down so that the others can hold an election. A transfer with a timeout would replace `try_successors`.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_cluster::election::{ROUND_TRIPS_PER_VOTE, SYNCS_PER_VOTE};
+use muster_cluster::swim::MemberState;
+use openraft::raft::VoteRequest;
+use tokio::time::{Instant, timeout, timeout_at};
+use uuid::Uuid;
+
+use crate::raft::health::{HealthMonitor, NodeReport};
+use crate::raft::types::{LogId, NodeId, Vote};
+use crate::raft::view::ClusterView;
+use crate::raft::wire::AdminRefusal;
+
+/// The timeout for a leadership transfer, which normally takes a few milliseconds. If a vote is expected to take longer
+/// than this, that duration is used instead.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for a requested successor to become eligible. A newly elected leader has not heard from all voters
+/// yet.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+
+/// Transfers this node's leadership. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Transfer {
+    pub(in crate::raft) view: Arc<ClusterView>,
+    pub(in crate::raft) health: Arc<HealthMonitor>,
+}
+
+fn raft_stopped_error() -> AdminRefusal {
+    AdminRefusal::Conflict("Raft has stopped".to_owned())
+}
+
+impl Transfer {
+    /// Transfers the leadership to the best successor, and waits until another node is the leader.
+    pub(in crate::raft) async fn to_best_successor(&self) -> Result<(), AdminRefusal> {
+        self.hand_over(None, Instant::now() + TRANSFER_TIMEOUT.max(self.expected_election_time())).await
+    }
+
+    /// Transfers the leadership to `to`, or else to the best successor, and waits until another node is the leader.
+    /// [`AdminRefusal::Timeout`] means that the transfer has started and continues in the background.
+    pub(in crate::raft) async fn hand_over(&self, to: Option<Uuid>, deadline: Instant) -> Result<(), AdminRefusal> {
+        let voters = self.view.voters();
+        let successor = match to {
+            Some(to) if to == self.view.me() => return Ok(()),
+            Some(to) => self.check_requested_successor(to, &voters, deadline).await?,
+            None => self
+                .best_successor(&voters)
+                .ok_or_else(|| AdminRefusal::Conflict("no other voter is alive and has room on its disk".to_owned()))?,
+        };
+        let name = self.view.name(successor);
+        // Spawn a task, because a transfer that has started must be completed even if the caller gives up.
+        let passing = tokio::spawn(self.clone().try_successors(successor, voters));
+        let deadline = deadline.min(Instant::now() + TRANSFER_TIMEOUT.max(self.expected_election_time()));
+        match timeout_at(deadline, passing).await.map(|ended| ended.unwrap_or_else(|_| Err(raft_stopped_error()))) {
+            Ok(Ok(leader)) if to.is_none_or(|wanted| wanted == leader) => {
+                log::info!("handed the leadership over to {}", self.view.name(leader));
+                Ok(())
+            }
+            Ok(Ok(leader)) => Err(AdminRefusal::Conflict(format!(
+                "{name} did not take over in time; {} leads now",
+                self.view.name(leader)
+            ))),
+            Ok(Err(refusal)) => Err(refusal),
+            Err(_) => Err(AdminRefusal::Timeout(format!(
+                "{name} did not take over in time; check the member list to see which node is the leader"
+            ))),
+        }
+    }
+
+    /// Checks that the requested node can take over, waiting briefly for it to become eligible.
+    async fn check_requested_successor(
+        &self,
+        to: Uuid,
+        voters: &BTreeSet<Uuid>,
+        deadline: Instant,
+    ) -> Result<Uuid, AdminRefusal> {
+        let name = self.view.name(to);
+        if !voters.contains(&to) {
+            return Err(if self.view.member_list().members.contains_key(&to) {
+                AdminRefusal::Conflict(format!("{name} does not vote, and only a voter can lead"))
+            } else {
+                AdminRefusal::NotFound(format!("there is no member {to}"))
+            });
+        }
+        let deadline = deadline.min(Instant::now() + SUCCESSOR_TIMEOUT);
+        while let Err(why) = self.check_can_take_over(to) {
+            if Instant::now() >= deadline {
+                return Err(AdminRefusal::Conflict(format!("{name} {why}; this node remains the leader")));
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        Ok(to)
+    }
+
+    /// Tries one successor after another until another node is the leader, and returns that node. Each successor gets
+    /// the time for one vote. None is asked twice, because that would restart a slow node's campaign.
+    async fn try_successors(self, first: Uuid, mut untried: BTreeSet<Uuid>) -> Result<Uuid, AdminRefusal> {
+        let another = || self.view.wait_for_other_leader(self.view.me());
+        let Some((mut term, _)) = self.term_if_leader().await? else {
+            return Err(AdminRefusal::NotLeader(self.view.leader()));
+        };
+        let mut next = Some(first);
+        while let Some(to) = next {
+            untried.remove(&to);
+            self.view.raft.trigger().transfer_leader(NodeId(to)).await.map_err(|_| raft_stopped_error())?;
+            // Update `term`, because this node may have been re-elected since the first attempt, and openraft transfers
+            // the leadership of the current term.
+            if let Some((led_term, _)) = self.term_if_leader().await? {
+                term = led_term;
+            }
+            if let Ok(leader) = timeout(self.expected_election_time(), another()).await {
+                return leader.ok_or_else(raft_stopped_error);
+            }
+            next = self.best_successor(&untried);
+            if let Some(next) = next {
+                log::info!("the successor did not take over; handing over to {next} instead");
+            }
+        }
+        // No successor took over, so step down. A leader that has started a transfer accepts no writes, but the
+        // heartbeats that it sends for reads would keep the followers from electing a new leader.
+        self.step_down(Some(first), term, "no node took the leadership over in time").await?;
+        // Wait for another leader, but with a timeout, because this node may be elected again.
+        match timeout(TRANSFER_TIMEOUT, another()).await {
+            Ok(leader) => leader.ok_or_else(raft_stopped_error),
+            Err(_) => {
+                Err(AdminRefusal::Timeout("no other node has been elected yet; check the member list".to_owned()))
+            }
+        }
+    }
+
+    /// Returns how long a successor may need to win the election and notify this node.
+    fn expected_election_time(&self) -> Duration {
+        let needed = self.view.sync_time() * SYNCS_PER_VOTE + self.view.round_trips.longest() * ROUND_TRIPS_PER_VOTE;
+        needed.max(self.view.election_timeout / 2)
+    }
+
+    /// Returns the term and the last log entry if this node is the leader.
+    async fn term_if_leader(&self) -> Result<Option<(u64, Option<LogId>)>, AdminRefusal> {
+        let me = NodeId(self.view.me());
+        let led_term = self.view.raft.with_raft_state(move |state| {
+            let vote = *state.vote_ref();
+            let is_leader = vote.committed && vote.leader_id.voted_for == me;
+            if is_leader { Some((vote.leader_id.term, state.log_ids.last().copied())) } else { None }
+        });
+        led_term.await.map_err(|_| raft_stopped_error())
+    }
+
+    /// Gives up the leadership of `term`, and logs the reason.
+    ///
+    /// openraft only steps down for a candidate with a later term, and ignores its lease if the leader has chosen that
+    /// candidate. So this node votes for the successor, which may never have asked, or for an id that no node has.
+    pub(in crate::raft) async fn step_down(
+        &self,
+        successor: Option<Uuid>,
+        term: u64,
+        why: &str,
+    ) -> Result<(), AdminRefusal> {
+        // Do nothing if this node has been re-elected in a later term.
+        if let Some((led_term, last)) = self.term_if_leader().await?
+            && led_term == term
+        {
+            log::warn!("{why}: this node steps down");
+            let candidate = NodeId(successor.unwrap_or_default());
+            let mut request = VoteRequest::new(Vote::new(term + 1, candidate), last);
+            request.leadership_transfer_from = Some(Vote::new_committed(term, NodeId(self.view.me())));
+            self.view.raft.vote(request).await.map_err(|_| raft_stopped_error())?;
+        }
+        Ok(())
+    }
+
+    /// Checks that a voter could accept writes soon. The error completes a sentence that starts with the voter's name.
+    fn check_can_take_over(&self, to: Uuid) -> Result<(), String> {
+        if !self.view.acked_recently(to) {
+            return Err("does not answer".to_owned());
+        }
+        if self.view.full_disks.is_full(to) {
+            return Err("has a full disk".to_owned());
+        }
+        match self.health.lag_of(to) {
+            Some(lag) if lag.is_caught_up() => Ok(()),
+            Some(lag) => Err(format!("is {} s and {} MiB behind", lag.time.as_secs(), lag.bytes >> 20)),
+            None => Err("has not been sent the log yet".to_owned()),
+        }
+    }
+
+    /// Picks the best live voter, by health, then log length, then priority. Voters with a full disk are skipped,
+    /// because they could not append writes.
+    fn best_successor(&self, voters: &BTreeSet<Uuid>) -> Option<Uuid> {
+        let member_list = self.view.member_list();
+        let matched = self.view.matched();
+        let health = self.health.current();
+        let live = |id: &&Uuid| {
+            member_list.members.get(*id).is_some_and(|entry| entry.state == MemberState::Alive)
+                || self.view.acked_recently(**id)
+        };
+        let rank = |id: &Uuid| {
+            let index = matched.get(id).copied().flatten();
+            let is_healthy = health.report(*id).is_some_and(NodeReport::counts_for_kv);
+            (is_healthy, index, member_list.members.get(id).map(|entry| entry.metadata.priority), *id)
+        };
+        let others = voters.iter().filter(|id| **id != self.view.me() && !self.view.full_disks.is_full(**id));
+        others.filter(live).copied().max_by_key(rank)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::ClusterOperation;
+    use crate::raft::testing::{DEADLINE, bootstrap, id};
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_leadership_won_during_a_failing_transfer_is_given_up() {
+        // Gossip sees them alive, but this node never reaches them.
+        let silent: BTreeSet<Uuid> = (2..12).map(id).collect();
+        let node = bootstrap(silent.iter().copied(), Duration::from_millis(500)).await;
+        let me = node.view.me();
+        let mut leadership = node.view.leadership();
+        let mut leads = async |after: u64| {
+            let elected = leadership.wait_for(|now| now.leader == Some(me) && now.term > after);
+            timeout(DEADLINE, elected).await.expect("it is elected").unwrap().term
+        };
+        let write = || {
+            let operation = ClusterOperation::Configure { name: "n".to_owned(), value: "v".to_owned() };
+            node.proposer.propose(vec![operation.into()], Instant::now() + DEADLINE)
+        };
+        let first = leads(0).await;
+        let passing = tokio::spawn(node.transfer.clone().try_successors(id(2), silent));
+        while write().await.is_ok() {}
+        // Deposed for another reason, it is elected again while the transfer goes on.
+        node.transfer.step_down(Some(id(2)), first, "a test").await.unwrap();
+        leads(first).await;
+        assert!(!passing.is_finished(), "the next successors are asked in a later term");
+        assert!(matches!(passing.await.unwrap(), Err(AdminRefusal::Timeout(_))), "no node took over");
+
+        let deadline = Instant::now() + DEADLINE;
+        while let Err(refusal) = write().await {
+            assert!(Instant::now() < deadline, "writes stay refused: {refusal:?}");
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+        node.shutdown().await;
+    }
+}

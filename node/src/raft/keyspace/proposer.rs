@@ -1,0 +1,665 @@
+//! Batches client writes into Raft log entries and proposes them.
+//!
+//! Writes that arrive while a batch is in flight go into the next batch, and share one entry, one fsync and one message
+//! to each follower. While nothing is queued, a caller on the leader proposes its write directly, without going through
+//! another task. A follower forwards its batches to the leader.
+//!
+//! When the CPU is the bottleneck, each batch waits for the previous one, which makes batches large. When commits wait
+//! for a distant voter or a slow disk, batches are pipelined instead. They may then overtake each other on their way to
+//! the log. This is safe because all their writes are concurrent, and because log times and sessions tolerate any
+//! order.
+//!
+//! A [costly write](super::costly_writes) is never batched, so that its refusal affects no other write.
+//!
+//! A write only returns its outcome after this node has applied it. Local reads therefore see every write that this
+//! node has acknowledged, without having to wait.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ClientWriteError, ForwardToLeader, RaftError};
+use openraft::raft::AppendEntriesRequest;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, oneshot, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use uuid::Uuid;
+
+use super::costly_writes::{Admission, CostlyWrites, is_costly};
+use super::log_clock::LogClock;
+use crate::memory;
+use crate::model::{ClusterOperation, ClusterVersion, Command, Envelope, Outcome, Rejection, Write};
+use crate::peers::rpc::RpcError;
+use crate::raft::types::Batch;
+use crate::raft::view::ClusterView;
+use crate::raft::wire::{Call, Calls, Commit, Refusal, Response};
+use crate::storage::Storage;
+use crate::storage::state::Progress;
+
+/// How many requests may wait for a batch. Additional requests are refused as overloaded.
+const QUEUE: usize = 16 * 1024;
+/// The number of permits that limit concurrent proposals. A single write takes one permit, so that two writers don't
+/// wait for each other. A batch takes all permits, because most of the cost is per batch rather than per write, and two
+/// concurrent batches would each be half as large.
+const IN_FLIGHT: u32 = 2;
+/// If a round trip plus an fsync take this long, commits are limited by latency rather than by the CPU.
+const SLOW_COMMIT: Duration = Duration::from_millis(2);
+/// How long a batch waits for in-flight permits before it proceeds without them: `SHORT_WAIT` when commits are slow, so
+/// that batches are pipelined, and `LONG_WAIT` when they are fast, so that batches grow.
+const SHORT_WAIT: Duration = Duration::from_micros(500);
+const LONG_WAIT: Duration = Duration::from_millis(20);
+/// The size of the window that limits the bytes of all batches in flight, in units of 64 KiB (16 MiB in total). It also
+/// applies to batches without in-flight permits. When the window is full, requests wait in the queue.
+const WINDOW: u32 = 256;
+const WINDOW_UNIT: usize = 64 << 10;
+/// The most writes and bytes in a batch, not counting its first request, which may be of any size. A batch is applied
+/// in one step and should not delay the next batches. It must also fit into a frame
+/// ([`crate::peers::frame::MAX_BODY`]), or it could never be replicated.
+const BATCH_WRITES: usize = 1024;
+const BATCH_BYTES: usize = 1024 * 1024;
+/// A forwarded batch without a response after this time has an unknown outcome. It exceeds the usual request timeout.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The writes of one request.
+#[derive(Debug)]
+struct Job {
+    writes: Vec<Write>,
+    /// Whether the writes must be proposed on this node, usually because another node has already forwarded them.
+    forwarded: bool,
+    /// Set either by the batcher when it proposes the job, or by a caller that times out first. Whoever sets the flag
+    /// first decides whether the job is proposed.
+    claimed: Arc<AtomicBool>,
+    response: oneshot::Sender<Result<Vec<Outcome>, Refusal>>,
+}
+
+impl Job {
+    fn size(&self) -> usize {
+        self.writes.iter().map(|write| write.command.size()).sum()
+    }
+}
+
+/// Proposes writes. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct Proposer {
+    queue: mpsc::Sender<Job>,
+    context: Arc<Context>,
+    in_flight: Arc<Semaphore>,
+}
+
+#[derive(Debug)]
+struct Context {
+    view: Arc<ClusterView>,
+    calls: Calls,
+    progress: watch::Receiver<Progress>,
+    costly_writes: CostlyWrites,
+    log_clock: Mutex<LogClock>,
+    /// The term and the wall-clock second of the last `NoteTime` that this node has committed.
+    noted_time: Mutex<(u64, u64)>,
+}
+
+impl Proposer {
+    pub(in crate::raft) fn start(view: Arc<ClusterView>, calls: Calls, storage: Arc<Storage>) -> Self {
+        let (queue, jobs) = mpsc::channel(QUEUE);
+        let context = Arc::new(Context {
+            view,
+            calls,
+            progress: storage.state().progress(),
+            costly_writes: CostlyWrites::new(storage),
+            log_clock: Mutex::default(),
+            noted_time: Mutex::default(),
+        });
+        let in_flight = Arc::new(Semaphore::new(IN_FLIGHT as usize));
+        tokio::spawn(run_batcher(context.clone(), in_flight.clone(), jobs));
+        Self { queue, context, in_flight }
+    }
+
+    /// Proposes writes, forwarding them to the leader if necessary, and returns one outcome for each. Does not retry.
+    /// Of all errors, only [`Refusal::Unknown`] means that the writes may have been applied: a write that is still
+    /// queued at the deadline is withdrawn.
+    pub(crate) async fn propose(&self, writes: Vec<Write>, deadline: Instant) -> Result<Vec<Outcome>, Refusal> {
+        self.propose_once(writes, false, deadline).await
+    }
+
+    /// Like [`Self::propose`], but fails unless this node is the leader.
+    pub(crate) async fn propose_as_leader(
+        &self,
+        writes: Vec<Write>,
+        deadline: Instant,
+    ) -> Result<Vec<Outcome>, Refusal> {
+        self.propose_once(writes, true, deadline).await
+    }
+
+    /// Proposes writes that another node has forwarded. That node enforces the client's timeout.
+    pub(in crate::raft) async fn propose_forwarded(&self, writes: Vec<Write>) -> Result<Vec<Outcome>, Refusal> {
+        self.propose_as_leader(writes, Instant::now() + FORWARD_TIMEOUT).await
+    }
+
+    async fn propose_once(
+        &self,
+        writes: Vec<Write>,
+        forwarded: bool,
+        deadline: Instant,
+    ) -> Result<Vec<Outcome>, Refusal> {
+        if writes.iter().any(|write| is_costly(&write.command)) {
+            // Box this rare path, so that it doesn't enlarge the future of every request.
+            return Box::pin(self.propose_costly_separately(writes, forwarded, deadline)).await;
+        }
+        self.propose_batched(writes, forwarded, deadline).await
+    }
+
+    /// Proposes the ordinary writes together, and then each costly write by itself. Only followers of release 3.8
+    /// forward a costly write together with other writes.
+    async fn propose_costly_separately(
+        &self,
+        writes: Vec<Write>,
+        forwarded: bool,
+        deadline: Instant,
+    ) -> Result<Vec<Outcome>, Refusal> {
+        let mut ordinary = Vec::new();
+        let mut costly = Vec::new();
+        for (position, write) in writes.into_iter().enumerate() {
+            if is_costly(&write.command) {
+                costly.push((position, write));
+            } else {
+                ordinary.push(write);
+            }
+        }
+        let mut outcomes = Vec::new();
+        if !ordinary.is_empty() {
+            outcomes = self.propose_batched(ordinary, forwarded, deadline).await?;
+        }
+        for (position, write) in costly {
+            match self.propose_costly(write, forwarded, deadline).await {
+                Ok(outcome) => outcomes.insert(position.min(outcomes.len()), outcome),
+                Err(refusal) if outcomes.is_empty() => return Err(refusal),
+                // Some writes were already applied, and every refusal except `Unknown` would claim that nothing was
+                // written. When the follower retries, the applied writes return their original outcomes.
+                Err(_) => return Err(Refusal::Unknown),
+            }
+        }
+        Ok(outcomes)
+    }
+
+    async fn propose_costly(&self, write: Write, forwarded: bool, deadline: Instant) -> Result<Outcome, Refusal> {
+        let leader = self.context.view.leadership.borrow().leader;
+        let is_leader = leader == Some(self.context.view.me());
+        if leader.is_none() || (forwarded && !is_leader) {
+            return Err(Refusal::NotLeader(leader));
+        }
+        let admission = timeout_at(deadline, self.context.costly_writes.admit(&write.command, is_leader)).await;
+        let permit = match admission {
+            Ok(Ok(Admission::Granted(permit))) => permit,
+            Ok(Ok(Admission::TooManyValues)) => return Ok(Outcome::Rejected(Rejection::TooManyKeys)),
+            Ok(Ok(Admission::NoRoom)) => return Err(Refusal::DiskFull),
+            Ok(Err(error)) => {
+                log::warn!("a write was refused, because its cost could not be measured: {error}");
+                return Err(Refusal::Overloaded);
+            }
+            Err(_) => return Err(Refusal::Overloaded),
+        };
+        // The task keeps the permit until the write is applied, even if the client disconnects.
+        let context = self.context.clone();
+        let submitted =
+            tokio::spawn(async move { append_or_forward(&context, leader, vec![write], permit, None).await });
+        match timeout_at(deadline, submitted).await {
+            Ok(Ok(outcomes)) => outcomes?.pop().ok_or(Refusal::Unknown),
+            Ok(Err(_)) | Err(_) => Err(Refusal::Unknown),
+        }
+    }
+
+    async fn propose_batched(
+        &self,
+        writes: Vec<Write>,
+        forwarded: bool,
+        deadline: Instant,
+    ) -> Result<Vec<Outcome>, Refusal> {
+        let leader = self.context.view.leadership.borrow().leader;
+        // Fast path: propose directly. A follower always uses the queue, whose task runs on the same runtime as Raft,
+        // which saves two thread switches.
+        let is_forwarding = !forwarded && leader.is_some_and(|leader| leader != self.context.view.me());
+        if !is_forwarding && let Some(permit) = self.try_acquire_direct_permit(&writes) {
+            if forwarded && leader != Some(self.context.view.me()) {
+                return Err(Refusal::NotLeader(leader));
+            }
+            return append_or_forward(&self.context, leader, writes, permit, Some(deadline)).await;
+        }
+
+        // Queue the job. On a timeout, `claimed` tells whether a batch has already taken it.
+        let (response, receiver) = oneshot::channel();
+        let claimed = Arc::new(AtomicBool::new(false));
+        let job = Job { writes, forwarded, claimed: claimed.clone(), response };
+        self.queue.try_send(job).map_err(|_| Refusal::Overloaded)?;
+        match timeout_at(deadline, receiver).await {
+            Ok(response) => response.unwrap_or(Err(Refusal::Unknown)),
+            Err(_) if claimed.swap(true, Ordering::AcqRel) => Err(Refusal::Unknown),
+            Err(_) => Err(Refusal::Overloaded),
+        }
+    }
+
+    /// Returns a permit to propose directly if nothing is queued. Going through the queue's task would add 10 % to the
+    /// latency of a single writer.
+    fn try_acquire_direct_permit(&self, writes: &[Write]) -> Option<SemaphorePermit<'_>> {
+        if self.queue.capacity() < QUEUE {
+            return None;
+        }
+        self.in_flight.try_acquire_many(if writes.len() > 1 { IN_FLIGHT } else { 1 }).ok()
+    }
+}
+
+/// Turns queued jobs into batches, and spawns a task to propose each batch.
+async fn run_batcher(context: Arc<Context>, in_flight: Arc<Semaphore>, mut jobs: mpsc::Receiver<Job>) {
+    let window = Arc::new(Semaphore::new(WINDOW as usize));
+    let mut next = None;
+    loop {
+        // Start with the job that did not fit into the previous batch, or wait for a new job.
+        let waited = match next.take() {
+            Some(job) => Some(job),
+            None => jobs.recv().await,
+        };
+        let Some(first) = waited else { return };
+
+        // Wait briefly for the batches in flight. More jobs arrive in the meantime, which makes this batch larger.
+        let is_slow = context.view.round_trips.longest() + context.view.sync_time() >= SLOW_COMMIT;
+        let permit = acquire_in_flight(&in_flight, || !jobs.is_empty() || first.writes.len() > 1);
+        let permit = timeout(if is_slow { SHORT_WAIT } else { LONG_WAIT }, permit).await.unwrap_or(None);
+        let (batch, leftover) = collect_batch(first, &mut jobs);
+        next = leftover;
+
+        // Apply backpressure: wait until the batch fits into the window.
+        let bytes: usize = batch.iter().map(Job::size).sum();
+        let units = WINDOW.min(1 + (bytes / memory::fit(WINDOW_UNIT)) as u32);
+        let Ok(window_permit) = window.clone().acquire_many_owned(units).await else { return };
+        tokio::spawn(propose_batch(context.clone(), batch, (permit, window_permit)));
+    }
+}
+
+/// Acquires one in-flight permit for a single write, or all permits for several writes.
+async fn acquire_in_flight(
+    in_flight: &Arc<Semaphore>,
+    has_several_writes: impl Fn() -> bool,
+) -> Option<OwnedSemaphorePermit> {
+    let mut permit = in_flight.clone().acquire_owned().await.ok()?;
+    if has_several_writes() {
+        permit.merge(in_flight.clone().acquire_many_owned(IN_FLIGHT - 1).await.ok()?);
+    }
+    Some(permit)
+}
+
+/// Collects a batch from `first` and the queued jobs that fit. Also returns the first job that didn't fit, which starts
+/// the next batch.
+fn collect_batch(first: Job, jobs: &mut mpsc::Receiver<Job>) -> (Vec<Job>, Option<Job>) {
+    let mut batch = vec![first];
+    let mut writes = 0;
+    let mut bytes = 0;
+    while let Ok(job) = jobs.try_recv() {
+        writes += job.writes.len();
+        bytes += job.size();
+        if writes > BATCH_WRITES || bytes > BATCH_BYTES {
+            return (batch, Some(job));
+        }
+        batch.push(job);
+    }
+    (batch, None)
+}
+
+/// Proposes a batch, and sends each job its result.
+async fn propose_batch<P>(context: Arc<Context>, mut batch: Vec<Job>, permit: P) {
+    let leader = context.view.leadership.borrow().leader;
+    if leader != Some(context.view.me()) {
+        for job in batch.extract_if(.., |job| job.forwarded) {
+            let _: Result<_, _> = job.response.send(Err(Refusal::NotLeader(leader)));
+        }
+    }
+    // A leader with a full disk refuses a whole batch if any write in it needs space. Propose the other jobs
+    // separately, so that deletes still succeed.
+    if leader.is_some_and(|leader| context.view.leader_refuses_values(leader)) {
+        let (values, others) = batch.into_iter().partition(|job| job.writes.iter().any(needs_space));
+        let permit = Arc::new(permit);
+        tokio::join!(
+            propose_jobs(&context, leader, others, permit.clone()),
+            propose_jobs(&context, leader, values, permit)
+        );
+        return;
+    }
+    propose_jobs(&context, leader, batch, permit).await;
+}
+
+/// Returns whether a write is refused on a full disk. Deletes free space, and settings are small.
+fn needs_space(write: &Write) -> bool {
+    matches!(&write.command, Command::Kv(operation) if operation.needs_space())
+}
+
+/// Proposes the writes of several jobs as one entry, and distributes the outcomes.
+async fn propose_jobs<P>(context: &Context, leader: Option<Uuid>, mut batch: Vec<Job>, permit: P) {
+    // Skip the jobs whose callers have given up. They were told that nothing was written.
+    batch.retain(|job| !job.response.is_closed() && !job.claimed.swap(true, Ordering::AcqRel));
+    if batch.is_empty() {
+        return;
+    }
+    let counts: Vec<usize> = batch.iter().map(|job| job.writes.len()).collect();
+    let writes: Vec<Write> = batch.iter_mut().flat_map(|job| std::mem::take(&mut job.writes)).collect();
+    match append_or_forward(context, leader, writes, permit, None).await {
+        Ok(outcomes) => {
+            let mut outcomes = outcomes.into_iter();
+            for (job, count) in batch.into_iter().zip(counts) {
+                let own: Vec<Outcome> = outcomes.by_ref().take(count).collect();
+                let complete = own.len() == count;
+                let _: Result<_, _> = job.response.send(if complete { Ok(own) } else { Err(Refusal::Unknown) });
+            }
+        }
+        Err(refusal) => {
+            for job in batch {
+                let _: Result<_, _> = job.response.send(Err(refusal.clone()));
+            }
+        }
+    }
+}
+
+/// Appends the writes if this node is the leader, and otherwise forwards them. Does not retry. Releases `permit` early
+/// if the leader loses its quorum, because openraft may then never respond.
+async fn append_or_forward<P>(
+    context: &Context,
+    leader: Option<Uuid>,
+    writes: Vec<Write>,
+    permit: P,
+    deadline: Option<Instant>,
+) -> Result<Vec<Outcome>, Refusal> {
+    match leader {
+        Some(leader) if leader == context.view.me() => {
+            let proposed = append_as_leader(context, writes);
+            tokio::pin!(proposed);
+            let mut permit = Some(permit);
+            loop {
+                tokio::select! {
+                    biased;
+                    proposed = &mut proposed => return proposed,
+                    () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
+                        return Err(Refusal::Unknown);
+                    }
+                    // Without a quorum, openraft never responds. Release the permit, so that the next writes are
+                    // refused instead of waiting in the queue.
+                    () = sleep(context.view.quorum_timeout), if permit.is_some() => {
+                        if !context.view.has_quorum() {
+                            drop(permit.take());
+                        }
+                    }
+                }
+            }
+        }
+        Some(leader) => {
+            let latest = Instant::now() + FORWARD_TIMEOUT;
+            let deadline = deadline.map_or(latest, |deadline| deadline.min(latest));
+            let (outcomes, commit) = forward_to_leader(context, leader, writes, deadline).await?;
+            drop(permit);
+            timeout_at(deadline, wait_until_applied(context, commit)).await.map_err(|_| Refusal::Unknown)??;
+            Ok(outcomes)
+        }
+        None => Err(Refusal::NotLeader(None)),
+    }
+}
+
+/// Prepends the one-time upgrade commands that must be applied before any write of this release, and returns how many
+/// were added. If this node is behind, a command may be proposed twice, which is harmless.
+fn prepend_upgrades(context: &Context, writes: &mut Vec<Write>) -> Result<usize, Refusal> {
+    if context.view.why_writes_are_blocked().is_some() {
+        // A replica with an outdated release appeared while the writes were queued. `NotLeader` makes the caller retry,
+        // and the retry reports the real reason to the client.
+        let needs_upgrade = writes.iter().any(|write| matches!(write.envelope, Envelope::Authored(_)));
+        return if needs_upgrade { Err(Refusal::NotLeader(None)) } else { Ok(0) };
+    }
+    let mut upgrades = Vec::new();
+    if context.progress.borrow().history.is_none() {
+        upgrades.push(ClusterOperation::BeginHistory);
+    }
+    if context.view.version() < ClusterVersion::OLDEST {
+        upgrades.push(ClusterOperation::RaiseVersion(ClusterVersion::OLDEST));
+    }
+    let count = upgrades.len();
+    writes.splice(..0, upgrades.into_iter().map(Write::from));
+    Ok(count)
+}
+
+/// Appends the writes to the leader's log as one entry, and waits until it is applied.
+async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<Vec<Outcome>, Refusal> {
+    let view = &context.view;
+    if view.cannot_apply() || (context.view.leader_refuses_values(view.me()) && writes.iter().any(needs_space)) {
+        return Err(Refusal::DiskFull);
+    }
+    let term = view.leadership.borrow().term;
+    if !view.has_quorum() {
+        return Err(Refusal::NoMajority);
+    }
+
+    // Prepend the node's own commands: pending upgrades, and the wall-clock time once per second.
+    let applied = context.progress.borrow().log_time_ms;
+    let upgrades = prepend_upgrades(context, &mut writes)?;
+    let time = view.clock.now();
+    let notes_time = *context.noted_time.lock() != (term, time.as_secs()) && view.version() >= ClusterVersion::V3_8;
+    if notes_time {
+        writes.insert(upgrades, ClusterOperation::NoteTime(time.as_secs()).into());
+    }
+    let log_time_ms = context.log_clock.lock().next(Instant::now(), term, applied, time);
+
+    // Propose the entry, and return only the outcomes of the caller's writes.
+    match view.raft.client_write(Batch::new(log_time_ms, writes)).await {
+        Ok(response) => {
+            if notes_time {
+                *context.noted_time.lock() = (term, time.as_secs());
+            }
+            Ok(response.data.outcomes.into_iter().skip(upgrades + usize::from(notes_time)).collect())
+        }
+        Err(RaftError::APIError(ClientWriteError::ForwardToLeader(ForwardToLeader { leader_id, .. }))) => {
+            Err(Refusal::NotLeader(leader_id.map(Uuid::from)))
+        }
+        // The entry is in the log, and another leader may commit it.
+        Err(error) => {
+            log::warn!("a batch of writes has an unknown outcome: {error}");
+            Err(Refusal::Unknown)
+        }
+    }
+}
+
+/// Sends the writes to the leader. Returns their outcomes, and a committed log entry at or after the entry that
+/// contains them.
+async fn forward_to_leader(
+    context: &Context,
+    leader: Uuid,
+    mut writes: Vec<Write>,
+    deadline: Instant,
+) -> Result<(Vec<Outcome>, Commit), Refusal> {
+    // Add the upgrade commands on the follower too, because a leader of release 3.4 omits them while it lacks the
+    // metadata of any replica.
+    let upgrades = prepend_upgrades(context, &mut writes)?;
+    let left = deadline.saturating_duration_since(Instant::now());
+    let response = tokio::select! {
+        response = context.calls.call(leader, Call::Write(writes), left) => response,
+        // A leader that was deposed while it was paused or partitioned may never respond. Don't let its batches delay
+        // the batches for the new leader.
+        _ = context.view.wait_for_other_leader(leader) => Err(RpcError::Lost("another node leads now".to_owned())),
+    };
+    match response {
+        Ok(Response::Write(outcomes, commit)) => {
+            let outcomes = outcomes?.into_iter().skip(upgrades).collect();
+            Ok((outcomes, commit.ok_or(Refusal::Unknown)?))
+        }
+        Ok(other) => {
+            log::warn!("unexpected response from {leader} to a batch of writes: {other:?}");
+            Err(Refusal::Unknown)
+        }
+        Err(RpcError::Unsent(_)) => Err(Refusal::NotLeader(None)),
+        Err(RpcError::Overloaded) => Err(Refusal::Overloaded),
+        Err(RpcError::Lost(_)) => Err(Refusal::Unknown),
+    }
+}
+
+/// Waits until this node has applied the writes that the leader has just acknowledged.
+async fn wait_until_applied(context: &Context, commit: Commit) -> Result<(), Refusal> {
+    announce_commit(&context.view, commit);
+    let index = commit.entry.index;
+    let mut progress = context.progress.clone();
+    let applied = progress.wait_for(|now| now.applied.is_some_and(|applied| applied.index >= index)).await;
+    applied.map(drop).map_err(|_| Refusal::Unknown)
+}
+
+/// Passes the leader's commit index to openraft as a synthetic heartbeat. The replication stream delivers the same
+/// index later (see `transport/commit_delay.rs`), so this only saves a millisecond per forwarded write
+/// (`testing/sim/tests/distance.rs`).
+fn announce_commit(view: &ClusterView, Commit { entry, vote }: Commit) {
+    let own_vote = view.raft.server_metrics().borrow_watched().vote;
+    let follows = vote == own_vote && vote.committed && vote.leader_id.voted_for.0 != view.me();
+    if follows && view.may_vote() {
+        let heartbeat =
+            AppendEntriesRequest { vote, prev_log_id: None, leader_commit: Some(entry), entries: Vec::new() };
+        // The first poll enqueues the heartbeat, and we don't need the response.
+        let _: Option<_> = view.raft.append_entries(heartbeat).now_or_never();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+    use muster_api::header::MAX_IDEMPOTENCY_KEY;
+    use muster_api::key::MAX_KEY;
+    use muster_cluster::swim::MemberState;
+
+    use super::*;
+    use crate::flags::MAX_VALUE;
+    use crate::model::{Command, Condition, Envelope, Idempotency, Operation, Put, Step, Txn};
+    use crate::peers::frame;
+    use crate::raft::testing::{DEADLINE, bootstrap, id};
+
+    /// The longest write that a client may send with a value of this length.
+    fn write(value: usize) -> Write {
+        let put = Put { content_type: Some("t".repeat(256).into()), ..Put::new("k".repeat(MAX_KEY), vec![0; value]) };
+        let operation = Operation::Put(put, Condition::ModifiedAt(vec![u64::MAX; 64]));
+        Write {
+            command: Command::Kv(operation),
+            envelope: Envelope::keyed(Idempotency { key: "i".repeat(MAX_IDEMPOTENCY_KEY), digest: u64::MAX }),
+        }
+    }
+
+    fn job(writes: Vec<Write>) -> Job {
+        Job { writes, forwarded: false, claimed: Arc::default(), response: oneshot::channel().0 }
+    }
+
+    /// The number of jobs in each batch that is made of these.
+    fn batches(waiting: impl IntoIterator<Item = Vec<Write>>) -> Vec<usize> {
+        let (queue, mut jobs) = mpsc::channel(QUEUE);
+        waiting.into_iter().for_each(|writes| queue.try_send(job(writes)).unwrap());
+        let mut next = jobs.try_recv().ok();
+        let mut lengths = Vec::new();
+        while let Some(first) = next {
+            let (batch, leftover) = collect_batch(first, &mut jobs);
+            lengths.push(batch.len());
+            next = leftover.or_else(|| jobs.try_recv().ok());
+        }
+        lengths
+    }
+
+    #[test]
+    fn a_job_that_does_not_fit_begins_the_next_batch() {
+        let largest = MAX_VALUE as usize;
+        assert_eq!(batches([vec![write(largest)], vec![write(largest)], vec![write(1)], vec![write(1)]]), [1, 3]);
+        assert_eq!(batches([vec![write(1)], vec![write(1)], vec![write(BATCH_BYTES)], vec![write(1)]]), [2, 2]);
+        assert_eq!(batches((0..BATCH_WRITES + 3).map(|_| vec![write(0)])), [BATCH_WRITES + 1, 2]);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+    async fn a_batch_that_lost_its_majority_makes_room_on_full_disks_too() {
+        let others = [2, 3].map(id);
+        let node = bootstrap(others, Duration::from_millis(500)).await;
+        let _changing = node.let_vote(others).await;
+        for id in others {
+            node.view.full_disks.note(id, true);
+        }
+        node.view.full_disks.recount(node.view.me(), false, &node.view.voters());
+        assert!(node.proposer.context.view.leader_refuses_values(node.view.me()));
+        // From now on openraft never responds, as if it were waiting for a quorum.
+        let (pausing, paused) = oneshot::channel();
+        let (resume, resumed) = std::sync::mpsc::channel::<()>();
+        let raft = node.view.raft.clone();
+        let pause = move |_: &_| {
+            let _: Result<_, _> = pausing.send(());
+            let _: Result<_, _> = resumed.recv();
+        };
+        tokio::spawn(async move { raft.with_raft_state(pause).await.is_ok() });
+        paused.await.unwrap();
+        let places = Arc::new(Semaphore::new(1));
+        let permit = places.clone().acquire_owned().await.unwrap();
+        let (response, _answered) = oneshot::channel();
+        let delete = Operation::DeletePrefix("k".into()).into();
+        let batch = vec![Job { response, ..job(vec![delete]) }];
+        let settling = tokio::spawn(propose_batch(node.proposer.context.clone(), batch, permit));
+        drop(timeout(DEADLINE, places.acquire()).await.expect("later writes have no place").unwrap());
+        drop(resume);
+        settling.abort();
+        node.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_write_raises_the_version_once_no_old_replica_lives() {
+        let node = bootstrap([id(2)], Duration::from_millis(500)).await;
+        let admitted = async {
+            while !node.view.is_replica(id(2)) {
+                sleep(Duration::from_millis(5)).await;
+            }
+        };
+        timeout(DEADLINE, admitted).await.unwrap();
+        let put = || node.proposer.propose(vec![Operation::from(Put::new("k", "v")).into()], Instant::now() + DEADLINE);
+
+        node.change_member(id(2), |member| member.metadata.version = ClusterVersion(0));
+        put().await.unwrap();
+        assert_eq!(node.view.version(), ClusterVersion(0));
+        assert!(node.view.why_writes_are_blocked().unwrap().ends_with("upgrade it to 3.4 first"));
+
+        node.change_member(id(2), |member| member.state = MemberState::Left);
+        assert_eq!(put().await.unwrap(), [Outcome::Put { revision: 2, created: false }]);
+        assert_eq!(node.view.version(), ClusterVersion::OLDEST);
+        assert!(node.proposer.context.progress.borrow().history.is_some());
+        node.shutdown().await;
+    }
+
+    #[test]
+    fn the_longest_entry_fits_into_a_frame() {
+        // A log of release 2.3.0 may have two of the largest values in one entry.
+        let small = || write(BATCH_BYTES / BATCH_WRITES - MAX_KEY);
+        let mut forwarded = vec![write(MAX_VALUE as usize), write(MAX_VALUE as usize)];
+        forwarded.extend((0..BATCH_WRITES).map(|_| small()));
+        let (queue, mut jobs) = mpsc::channel(QUEUE);
+        (0..=BATCH_WRITES).for_each(|_| queue.try_send(job(vec![small()])).unwrap());
+        let (batch, leftover) = collect_batch(job(forwarded), &mut jobs);
+        assert!(batch.len() == BATCH_WRITES + 1 && leftover.is_some(), "this is the longest batch");
+        let writes = batch.into_iter().flat_map(|job| job.writes).collect();
+        frame::put(&mut BytesMut::new(), 1, &Batch::new(u64::MAX, writes)).unwrap();
+    }
+
+    /// A transaction that keeps the values of these keys.
+    fn keep(keys: std::ops::Range<u8>) -> Write {
+        let then = keys.map(|key| Step::Put(Put { value: None, ..Put::new(vec![key], "") })).collect();
+        Operation::Txn(Txn { then, ..Txn::default() }.into()).into()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_forwarded_batch_loses_only_the_write_that_copies_too_much() {
+        let node = bootstrap([], Duration::from_millis(500)).await;
+        for key in 0..17 {
+            let put = Operation::from(Put::new(vec![key], vec![key; 1 << 20])).into();
+            node.proposer.propose(vec![put], Instant::now() + DEADLINE).await.unwrap();
+        }
+        let applied = || node.proposer.context.progress.borrow().applied;
+        let before = applied();
+        let rejected = node.proposer.propose_forwarded(vec![keep(0..17)]).await.unwrap();
+        assert_eq!(rejected, [Outcome::Rejected(Rejection::TooManyKeys)]);
+        assert_eq!(applied(), before, "the write has reached the log");
+
+        let delete = Operation::Delete("absent".into(), Condition::Always).into();
+        let outcomes = node.proposer.propose_forwarded(vec![keep(0..17), delete, keep(0..16)]).await.unwrap();
+        assert!(
+            matches!(outcomes[..], [Outcome::Rejected(_), Outcome::Deleted { .. }, Outcome::Txn { .. }]),
+            "{outcomes:?}"
+        );
+        node.shutdown().await;
+    }
+}

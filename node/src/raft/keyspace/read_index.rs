@@ -1,0 +1,264 @@
+//! Read indexes, which serve linearizable reads and bound the staleness of local reads.
+//!
+//! A read index is the commit index of a leader whose leadership a quorum has confirmed after the read started. It
+//! covers every write that was acknowledged before the read (Ongaro's dissertation, section 6.4). All waiting readers
+//! on a node share one request to the leader, and all requests share one round of heartbeats. A retry always asks for a
+//! new index.
+//!
+//! With up to three voters, a follower's read needs no round of heartbeats. The request carries the follower's term. If
+//! that is also the leader's term, the two nodes form a quorum that knew of no later leader when the read started.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use openraft::ReadPolicy;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep_until, timeout};
+use uuid::Uuid;
+
+use super::rounds::{Question, Rounds, question};
+use crate::peers::rpc::RpcError;
+use crate::raft::store::Raft;
+use crate::raft::store::log_store::LogStore;
+use crate::raft::types::NodeId;
+use crate::raft::view::ClusterView;
+use crate::raft::wire::{Call, Calls, FollowerState, Refusal, Response};
+use crate::storage::state::Progress;
+use crate::uptime::Uptime;
+
+/// The timeout for a quorum to confirm a round. Readers with a later deadline retry.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
+/// How often this node confirms that its data is fresh, as long as readers ask about it. Each confirmation costs one
+/// round trip to the leader.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Provides read indexes, and tracks when this node's data was last confirmed to be fresh. Cheap to clone.
+#[derive(Debug, Clone)]
+pub(crate) struct ReadIndex {
+    /// The queue through which this node's readers request a read index from the leader.
+    point: Question<Point>,
+    /// The queue for read index requests that this node serves as the leader, for itself or for followers.
+    here: Question<u64>,
+    proof: Arc<FreshnessProof>,
+}
+
+/// A read index, and the time `asked` at which it was requested. Once a node has applied `index`, it has every write
+/// that was acknowledged before `asked`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Point {
+    pub(crate) index: u64,
+    pub(crate) asked: Uptime,
+}
+
+#[derive(Debug, Default)]
+struct FreshnessProof {
+    /// The uptime in microseconds when the data was last confirmed fresh. Stored plus 1, so that 0 means never.
+    fresh_at: AtomicU64,
+    /// Whether a reader has asked for `fresh_at` since it was last updated.
+    wanted: AtomicBool,
+    /// Wakes the [`ReadIndex::refresh`] task. Only the first reader after an update notifies, so that readers do not
+    /// contend.
+    renew: Notify,
+}
+
+impl ReadIndex {
+    pub(in crate::raft) fn start(view: Arc<ClusterView>, calls: Calls, log: LogStore) -> Self {
+        let (point, points) = question();
+        let (here, asked_here) = question();
+        let this = Self { point, here: here.clone(), proof: Arc::default() };
+        tokio::spawn(run_leadership_checks(view.raft.clone(), asked_here));
+        tokio::spawn(fetch_read_indexes(view, calls, log, here, points));
+        this
+    }
+
+    /// Returns a read index that was confirmed after this call started. Does not retry.
+    pub(crate) async fn confirm(&self) -> Result<Point, Refusal> {
+        self.point.ask().await
+    }
+
+    /// Like [`Self::confirm`], but fails unless this node is the leader.
+    pub(crate) async fn confirm_as_leader(&self) -> Result<u64, Refusal> {
+        self.here.ask().await
+    }
+
+    /// Returns a read index for the follower `from`. Skips the round of heartbeats if that follower and this leader
+    /// form a quorum.
+    pub(in crate::raft) async fn confirm_for(
+        &self,
+        view: &ClusterView,
+        from: Uuid,
+        follower: Option<FollowerState>,
+    ) -> Result<u64, Refusal> {
+        if let Some(follower) = follower
+            && let Ok(Some(index)) =
+                timeout(ROUND_TIMEOUT, read_index_if_pair_is_quorum(view, NodeId(from), follower.term)).await
+        {
+            if follower.applied < index {
+                // The follower's readers must wait until the follower learns the commit index. Start a round of
+                // heartbeats, which delivers the index immediately.
+                let _: Option<_> = self.confirm_as_leader().now_or_never();
+            }
+            return Ok(index);
+        }
+        self.confirm_as_leader().await
+    }
+
+    /// Records that this node has applied the log up to `point.index`, so that its data is fresh as of `point.asked`.
+    pub(crate) fn applied(&self, point: Point) {
+        let asked = point.asked.since_start().as_micros();
+        self.proof.fresh_at.fetch_max(u64::try_from(asked).unwrap_or(u64::MAX - 1) + 1, Ordering::Release);
+    }
+
+    /// Returns a time such that this node has applied all writes acknowledged before it, or `None` if freshness was
+    /// never confirmed. Also triggers a new confirmation in the background. Call this before reading the data, because
+    /// a later confirmation says nothing about what was read.
+    pub(crate) fn fresh_at(&self) -> Option<Uptime> {
+        if !self.proof.wanted.load(Ordering::Relaxed) && !self.proof.wanted.swap(true, Ordering::Relaxed) {
+            self.proof.renew.notify_one();
+        }
+        self.last_fresh_at()
+    }
+
+    fn last_fresh_at(&self) -> Option<Uptime> {
+        // `Acquire` ensures that a reader that sees this timestamp also sees the writes that were applied before it was
+        // stored.
+        let fresh_at = self.proof.fresh_at.load(Ordering::Acquire).checked_sub(1)?;
+        Some(Uptime::new(Duration::from_micros(fresh_at)))
+    }
+
+    /// Returns whether this node is the leader, or has caught up once and has heard from a leader ever since. Does not
+    /// contact other nodes.
+    pub(crate) fn is_in_touch(&self, view: &ClusterView) -> bool {
+        view.leads()
+            || view
+                .contact
+                .continuous_contact_time()
+                .zip(self.last_fresh_at())
+                .is_some_and(|(time, proof)| proof.elapsed() <= time)
+    }
+
+    /// Returns whether this node has caught up with the cluster since it started.
+    pub(crate) fn has_caught_up(&self) -> bool {
+        // `Acquire` ensures that a reader that sees this timestamp also sees the writes that were applied before it was
+        // stored.
+        self.proof.fresh_at.load(Ordering::Acquire) != 0
+    }
+
+    /// Returns an upper bound on the staleness of the data, or `None` if its freshness was never confirmed.
+    pub(crate) fn staleness(&self) -> Option<Duration> {
+        self.fresh_at().map(Uptime::elapsed)
+    }
+
+    /// Confirms once that this node has caught up with the leader, and then repeats the confirmation while readers ask
+    /// how fresh the data is. Runs until the future is dropped.
+    pub(in crate::raft) async fn refresh(self, mut progress: watch::Receiver<Progress>) {
+        loop {
+            let first = !self.has_caught_up();
+            if !first {
+                self.proof.renew.notified().await;
+                self.proof.wanted.store(false, Ordering::Relaxed);
+            }
+            let next = Instant::now() + REFRESH_INTERVAL;
+            if let Ok(point) = self.confirm().await {
+                let reached = |now: &Progress| now.applied.is_some_and(|applied| applied.index >= point.index);
+                // The first time, wait without a timeout. Each new index would lie further ahead, so a slow node would
+                // never reach one.
+                let limit = if first { Duration::MAX } else { ROUND_TIMEOUT };
+                if matches!(timeout(limit, progress.wait_for(reached)).await, Ok(Ok(_))) {
+                    self.applied(point);
+                }
+            }
+            sleep_until(next).await;
+        }
+    }
+}
+
+/// Confirms this node's leadership with a quorum, once for all waiting requests.
+async fn run_leadership_checks(raft: Raft, mut rounds: Rounds<u64>) {
+    while let Some(round) = rounds.next().await {
+        let index = match timeout(ROUND_TIMEOUT, raft.get_read_linearizer(ReadPolicy::ReadIndex)).await {
+            Ok(Ok(linearizer)) => Ok(linearizer.read_log_id().index()),
+            Ok(Err(error)) => match error.forward_to_leader() {
+                Some(forward) => Err(Refusal::NotLeader(forward.leader_id.map(Uuid::from))),
+                None => Err(Refusal::NoMajority),
+            },
+            Err(_) => Err(Refusal::NoMajority),
+        };
+        round.end(&index);
+    }
+}
+
+/// Returns the read index if this node leads in `term`, and forms a quorum with a follower that was in that term.
+async fn read_index_if_pair_is_quorum(view: &ClusterView, follower: NodeId, term: u64) -> Option<u64> {
+    let me = NodeId(view.me());
+    let pair = BTreeSet::from([me, follower]);
+    let confirmed = view.raft.with_raft_state(move |state| {
+        let vote = state.vote_ref();
+        let leads = vote.committed && vote.leader_id.voted_for == me && vote.leader_id.term == term;
+        // Until a leader has committed an entry of its own term, it may not know all that earlier leaders committed.
+        let committed = state.local_committed().filter(|last| last.leader_id.term == term)?;
+        let electorates = state.membership_state.effective().get_joint_config();
+        let is_quorum = electorates.iter().all(|voters| voters.intersection(&pair).count() * 2 > voters.len());
+        if leads && is_quorum { Some(committed.index) } else { None }
+    });
+    confirmed.await.ok().flatten()
+}
+
+/// Fetches a read index from the leader, once for all waiting readers.
+async fn fetch_read_indexes(
+    view: Arc<ClusterView>,
+    calls: Calls,
+    log: LogStore,
+    here: Question<u64>,
+    mut rounds: Rounds<Point>,
+) {
+    while let Some(round) = rounds.next().await {
+        let asked = Uptime::now();
+        let index = timeout(ROUND_TIMEOUT, request_read_index(&view, &calls, &log, &here))
+            .await
+            .unwrap_or(Err(Refusal::NoMajority));
+        round.end(&index.map(|index| Point { index, asked }));
+    }
+}
+
+async fn request_read_index(
+    view: &ClusterView,
+    calls: &Calls,
+    log: &LogStore,
+    here: &Question<u64>,
+) -> Result<u64, Refusal> {
+    let leader = view.leadership.borrow().leader.ok_or(Refusal::NotLeader(None))?;
+    if leader == view.me() {
+        return here.ask().await;
+    }
+    // Only send this node's term if it may vote. Until the rollback guard has cleared the disk, the node may have
+    // forgotten a later vote, so its term cannot confirm the leader.
+    let state = log.follower_state();
+    let follower = if view.may_vote() { state } else { None };
+    match call_leader(view, calls, leader, Call::ReadIndex(follower), ROUND_TIMEOUT).await? {
+        Response::ReadIndex(result) => result,
+        _ => Err(Refusal::NotLeader(None)),
+    }
+}
+
+/// Sends an idempotent call to the leader.
+pub(in crate::raft) async fn call_leader(
+    view: &ClusterView,
+    calls: &Calls,
+    leader: Uuid,
+    call: Call,
+    timeout: Duration,
+) -> Result<Response, Refusal> {
+    let response = tokio::select! {
+        response = calls.call(leader, call, timeout) => response,
+        // Don't wait for the old leader, which may be paused. The caller retries with the new leader.
+        _ = view.wait_for_other_leader(leader) => return Err(Refusal::NotLeader(None)),
+    };
+    response.map_err(|error| match error {
+        RpcError::Unsent(_) | RpcError::Lost(_) => Refusal::NotLeader(None),
+        RpcError::Overloaded => Refusal::Overloaded,
+    })
+}

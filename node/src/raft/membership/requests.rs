@@ -1,0 +1,216 @@
+//! Handles requests to transfer the leadership or to remove a member. Only the leader executes them, and other nodes
+//! forward them to it.
+//!
+//! [`AdminRefusal::Timeout`] is the only error after which something may have changed. A request that was never sent,
+//! or that no leader accepted, fails with [`AdminRefusal::NotLeader`], however short its timeout is.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout_at};
+use uuid::Uuid;
+
+use crate::model::users::Users;
+use crate::model::{
+    AccessError, Author, ClusterOperation, Command, Envelope, Outcome, Rejection, Rights, Write, settings,
+};
+use crate::peers::rpc::RpcError;
+use crate::raft::election::transfer::Transfer;
+use crate::raft::health::HealthMonitor;
+use crate::raft::keyspace::proposer::Proposer;
+use crate::raft::types::NodeId;
+use crate::raft::view::ClusterView;
+use crate::raft::wire::{AdminCall, AdminRefusal, Call, Calls, Refusal, Response};
+
+/// How long the leader works on a forwarded request.
+const FORWARDED_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the forwarding node waits for the response.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(13);
+/// How long a request waits for a leader. This is longer than an election takes.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+const RETRY: Duration = Duration::from_millis(50);
+
+/// Executes membership requests, or forwards them to the leader.
+pub struct Requests {
+    pub(in crate::raft) view: Arc<ClusterView>,
+    pub(in crate::raft) calls: Calls,
+    pub(in crate::raft) proposer: Proposer,
+    pub(in crate::raft) transfer: Transfer,
+    pub(in crate::raft) health: Arc<HealthMonitor>,
+    pub(in crate::raft) users: watch::Receiver<Arc<Users>>,
+}
+
+impl Requests {
+    /// Transfers the leadership to `to`, or else to the best successor.
+    ///
+    /// # Errors
+    /// Fails if the request is refused, or does not finish by the deadline.
+    pub async fn transfer(&self, to: Option<Uuid>, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
+        self.execute_on_leader(AdminCall::TransferLeader(to), author, deadline).await
+    }
+
+    /// Removes a live member once it has handed off its data. Fails like [`Self::transfer`].
+    pub async fn leave(&self, id: Uuid, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
+        let result = self.execute_on_leader(AdminCall::Leave(id), author, deadline).await;
+        while result.is_err() && self.view.is_removed(id) && Instant::now() < deadline {
+            if !self.view.is_replica(id) {
+                return Ok(());
+            }
+            sleep_until(deadline.min(Instant::now() + RETRY)).await;
+        }
+        result
+    }
+
+    /// Removes a dead member. Fails like [`Self::transfer`].
+    pub async fn remove(&self, id: Uuid, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
+        self.execute_on_leader(AdminCall::Remove(id), author, deadline).await
+    }
+
+    /// Retries until a leader accepts the request.
+    async fn execute_on_leader(&self, call: AdminCall, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
+        let last_try = deadline.min(Instant::now() + LEADER_TIMEOUT);
+        loop {
+            // Try the last known leader even if it has been silent recently, because it may still be reachable.
+            let leader = self.view.leadership().borrow().leader;
+            let result = match leader {
+                Some(leader) if leader == self.view.me() => self.execute(call.clone(), author, deadline).await,
+                Some(leader) => self.forward_to_leader(leader, call.clone(), author, deadline).await,
+                None => Err(AdminRefusal::NotLeader(None)),
+            };
+            match result {
+                Err(AdminRefusal::NotLeader(_)) if Instant::now() < last_try => {
+                    sleep_until(last_try.min(Instant::now() + RETRY)).await;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    async fn forward_to_leader(
+        &self,
+        leader: Uuid,
+        call: AdminCall,
+        author: &Author,
+        deadline: Instant,
+    ) -> Result<(), AdminRefusal> {
+        let limit = FORWARD_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
+        let call = Call::AuthoredAdmin(call, author.clone());
+        match self.calls.call(leader, call, limit).await {
+            Ok(Response::Admin(result)) => result,
+            Ok(_) | Err(RpcError::Unsent(_) | RpcError::Overloaded) => Err(AdminRefusal::NotLeader(None)),
+            Err(RpcError::Lost(why)) => Err(AdminRefusal::Timeout(format!(
+                "the leader did not respond ({why}); check the member list to see whether the request took effect"
+            ))),
+        }
+    }
+
+    /// Executes a forwarded request. The forwarding node enforces the client's timeout.
+    pub(in crate::raft) async fn execute_forwarded(
+        &self,
+        call: AdminCall,
+        author: &Author,
+    ) -> Result<(), AdminRefusal> {
+        self.execute(call, author, Instant::now() + FORWARDED_TIMEOUT).await
+    }
+
+    async fn execute(&self, call: AdminCall, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
+        if !self.view.leads() || Instant::now() >= deadline {
+            return Err(AdminRefusal::NotLeader(self.view.leader()));
+        }
+        if author.rights(&self.users.borrow()).map_err(AdminRefusal::Denied)? != Rights::All {
+            return Err(AdminRefusal::Denied(AccessError::NotRoot));
+        }
+        match call {
+            AdminCall::TransferLeader(to) => self.transfer.hand_over(to, deadline).await,
+            AdminCall::Leave(id) => self.remove_member(id, true, author, deadline).await,
+            AdminCall::Remove(id) => self.remove_member(id, false, author, deadline).await,
+            AdminCall::YouHaveLeft => Ok(()),
+        }
+    }
+
+    /// Records the removal in the replicated configuration. The [controller](super::controller) then changes the
+    /// membership.
+    async fn remove_member(
+        &self,
+        id: Uuid,
+        wants_live: bool,
+        author: &Author,
+        deadline: Instant,
+    ) -> Result<(), AdminRefusal> {
+        let late = |_| AdminRefusal::Conflict("not all members responded in time; nothing was changed".to_owned());
+        timeout_at(deadline, self.check_removal(id, wants_live)).await.map_err(late)??;
+        let name = self.view.name(id);
+        // A leader cannot remove itself. It transfers the leadership, and the caller retries with the new leader.
+        if id == self.view.me() {
+            self.transfer.hand_over(None, deadline).await?;
+            return Err(AdminRefusal::NotLeader(self.view.leader()));
+        }
+        let operation = ClusterOperation::Configure { name: settings::removed(id), value: name.clone() };
+        let envelope = Envelope::Authored(author.into());
+        let write = Write { command: Command::Cluster(operation), envelope };
+        match self.proposer.propose_as_leader(vec![write], deadline).await.as_deref() {
+            Ok([Outcome::Rejected(Rejection::Denied(error))]) => Err(AdminRefusal::Denied(*error)),
+            Ok(_) => self.wait_until_removed(id, &name, deadline).await,
+            // Another leader may find the entry in its log.
+            Err(Refusal::Unknown) => Err(AdminRefusal::Timeout(format!(
+                "no quorum confirmed the removal of {name} in time; check the member list to see if it was removed"
+            ))),
+            Err(Refusal::NotLeader(_) | Refusal::NoMajority | Refusal::Overloaded | Refusal::DiskFull) => {
+                Err(AdminRefusal::NotLeader(self.view.leader()))
+            }
+        }
+    }
+
+    /// Probes all members, and checks that the cluster can do without this one.
+    pub(crate) async fn check_removal(&self, id: Uuid, wants_live: bool) -> Result<(), AdminRefusal> {
+        if let Some(why) = self.view.why_writes_are_blocked() {
+            return Err(AdminRefusal::Conflict(why));
+        }
+        if !self.view.is_replica(id) && !self.view.member_list().members.contains_key(&id) {
+            return Err(AdminRefusal::NotFound(format!("there is no member {id}")));
+        }
+        let name = self.view.name(id);
+        let health = self.health.probe_all().await;
+        let why = match (health.is_up(id), wants_live, health.why_must_not_leave(id)) {
+            (true, false, _) => format!("{name} is alive; `muster leave` removes a live node"),
+            (false, true, _) => format!("{name} does not answer; `muster remove` removes a dead node"),
+            (_, _, Some(blocker)) => {
+                format!("the cluster needs {name}: {}", blocker.describe(|id| self.view.label(id)))
+            }
+            (_, _, None) => return Ok(()),
+        };
+        Err(AdminRefusal::Conflict(format!("{why}. Nothing was changed")))
+    }
+
+    async fn wait_until_removed(&self, id: Uuid, name: &str, deadline: Instant) -> Result<(), AdminRefusal> {
+        let waiting = self.view.raft.wait(Some(deadline.saturating_duration_since(Instant::now())));
+        let gone = waiting.metrics(
+            |metrics| metrics.committed_membership_config.membership().get_node(&NodeId(id)).is_none(),
+            "a member to be gone",
+        );
+        gone.await.map(|_| ()).map_err(|_| {
+            AdminRefusal::Timeout(format!(
+                "the removal of {name} is recorded, but the membership has not changed yet; it will as soon as a \
+                 quorum agrees and other nodes have its ring data (`muster ring`)"
+            ))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::testing::{DEADLINE, follow, id};
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn without_a_leader_nothing_was_done_whatever_the_time_out() {
+        let node = follow(id(2), [id(2), id(3)]).await;
+        for time_out in [Duration::ZERO, Duration::from_millis(100), DEADLINE * 100] {
+            let removal = node.requests.remove(id(3), &Author::Node, Instant::now() + time_out);
+            let refused = tokio::time::timeout(DEADLINE, removal).await.expect("the node gives up without a leader");
+            assert!(matches!(refused, Err(AdminRefusal::NotLeader(_))), "{time_out:?}: {refused:?}");
+        }
+        node.shutdown().await;
+    }
+}

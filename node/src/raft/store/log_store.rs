@@ -1,0 +1,453 @@
+//! Implements openraft's log storage on top of the segmented write-ahead log.
+//!
+//! Decoded entries are cached in memory until they are applied. By then, the leader has sent them to every follower
+//! that keeps up. For slower followers, entries are read from disk in bounded chunks.
+
+use std::fmt::Debug;
+use std::io;
+use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, Stream, TryStreamExt};
+use muster_cluster::world::spawn_blocking;
+use openraft::OptionalSend;
+use openraft::entry::RaftEntry;
+use openraft::errors::LeaderChanged;
+use openraft::storage::{
+    IOFlushed, LeaderBoundedStreamError, LeaderBoundedStreamResult, LogState, RaftLogReader, RaftLogStorage,
+};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::memory;
+use crate::raft::types::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote, log_id, position};
+use crate::raft::wire::{Commit, FollowerState};
+use crate::storage::Position;
+use crate::storage::log::recent::Recent;
+use crate::storage::log::{Callback, Log, LogError, Record};
+use crate::storage::state::State;
+
+/// The limit for entries in memory, by encoded size. Decoded entries take two or three times as much.
+const RECENT_BYTES: u64 = if cfg!(test) { 1 << 20 } else { 4 << 20 };
+
+/// The most bytes that are read, or passed to a follower, at a time.
+const CHUNK_BYTES: u64 = 1 << 20;
+
+/// The most bytes that may wait to be written. Beyond that, openraft's core blocks, which applies backpressure to the
+/// senders. Only a stalled disk reaches this limit, because openraft normally has far fewer bytes in flight.
+const WAITING_BYTES: usize = 64 << 20;
+
+/// The log as openraft sees it. Clones share it.
+#[derive(Debug, Clone)]
+pub(crate) struct LogStore {
+    log: Arc<Log>,
+    /// The state machine's storage. Log entries are only purged once it has persisted them.
+    state: Option<Arc<State>>,
+    recent: Arc<Mutex<Recent<Entry>>>,
+}
+
+impl LogStore {
+    /// Creates a store that only purges entries once `state` has persisted them.
+    pub(crate) fn new(log: Arc<Log>, state: Arc<State>) -> Self {
+        Self { log, state: Some(state), recent: Arc::new(Mutex::new(Recent::new(RECENT_BYTES))) }
+    }
+
+    /// Creates a store that purges entries without checking the state. openraft's tests purge entries that were never
+    /// applied.
+    #[cfg(test)]
+    pub(in crate::raft) fn unguarded(log: Arc<Log>) -> Self {
+        Self { log, state: None, recent: Arc::new(Mutex::new(Recent::new(RECENT_BYTES))) }
+    }
+
+    /// Returns the first entries of `from..to`, up to [`CHUNK_BYTES`], from the cache or else from disk.
+    async fn read_chunk(&self, from: u64, to: u64) -> io::Result<Vec<Entry>> {
+        let to = to.min(self.log.bounds().last.map_or(0, |last| last.index + 1));
+        if from >= to {
+            return Ok(Vec::new());
+        }
+        {
+            let recent = self.recent.lock();
+            let mut left = CHUNK_BYTES;
+            let fits = |size: &u64| {
+                let fits = left >= *size;
+                left = left.saturating_sub(*size);
+                fits
+            };
+            let some = from + recent.sizes(from).take_while(fits).count().max(1) as u64;
+            if let Some(entries) = recent.range(from, some.min(to)) {
+                return Ok(entries);
+            }
+        }
+        let log = self.log.clone();
+        let read = move || log.read(from, to, CHUNK_BYTES)?.into_iter().map(decode).collect::<Result<Vec<_>, _>>();
+        spawn_blocking(read).await.map_err(io::Error::other)?.map_err(io::Error::other)
+    }
+
+    /// Streams the entries of a range. If `leader` is given, the stream fails as soon as the leader changes.
+    fn stream(
+        &self,
+        range: &impl RangeBounds<u64>,
+        leader: Option<LeaderId>,
+    ) -> BoxStream<'static, LeaderBoundedStreamResult<TypeConfig>> {
+        let (from, to) = index_bounds(range);
+        let chunks = Chunks { store: self.clone(), from, to, leader, chunk: Vec::new().into_iter() };
+        let next =
+            |mut chunks: Chunks| async move { chunks.next().await.map(|next| next.map(|entry| (entry, chunks))) };
+        Box::pin(stream::try_unfold(chunks, next))
+    }
+
+    /// Returns this node's state for a read index request. The saved vote is sufficient, because openraft saves a vote
+    /// before it grants it or acknowledges a leader.
+    pub(in crate::raft) fn follower_state(&self) -> Option<FollowerState> {
+        Some(FollowerState { term: self.vote().ok()??.leader_id.term, applied: self.state.as_ref()?.applied()?.index })
+    }
+
+    /// Returns the last entry that this node has applied, for a follower that waits for its forwarded writes.
+    pub(in crate::raft) fn commit(&self) -> Option<Commit> {
+        let entry = log_id(self.state.as_ref()?.applied()?);
+        let vote = self.vote().ok()??;
+        Some(Commit { entry, vote })
+    }
+
+    fn vote(&self) -> io::Result<Option<Vote>> {
+        let decode = |vote: Bytes| postcard::from_bytes(&vote).map_err(|error| decode_error("the vote", &error));
+        self.log.vote().map(decode).transpose()
+    }
+
+    /// Fails unless `leader` is still the leader according to this node's saved vote.
+    fn check_leader(&self, leader: &LeaderId) -> Result<(), LeaderBoundedStreamError<TypeConfig>> {
+        match self.vote()? {
+            Some(vote) if vote.leader_id == *leader && vote.committed => Ok(()),
+            other => Err(LeaderChanged::new(*leader, other).into()),
+        }
+    }
+
+    /// Persists the state up to `purged`. Returns false if the disk has no space for that.
+    async fn persist_state(&self, purged: LogId) -> io::Result<bool> {
+        let Some(state) = self.state.clone() else { return Ok(true) };
+        let reached = |persisted: Option<Position>| persisted.is_some_and(|persisted| persisted.index >= purged.index);
+        if reached(state.persisted_position()) {
+            return Ok(true);
+        }
+        let persisting = state.clone();
+        let persisted = spawn_blocking(move || persisting.persist()).await.map_err(io::Error::other)?;
+        match persisted {
+            Ok(persisted) if reached(persisted) => Ok(true),
+            Ok(_) => Err(io::Error::other(format!("entry {} was to be purged, but is not applied", purged.index))),
+            Err(_) if state.ran_out_of_space() => Ok(false),
+            Err(error) => Err(io::Error::other(error)),
+        }
+    }
+}
+
+/// Sends a request to the log and waits until it completes.
+async fn wait_for_log(ask: impl FnOnce(Callback)) -> io::Result<()> {
+    let (sender, wait_for_log) = oneshot::channel();
+    // The receiver is gone if openraft is shutting down.
+    ask(Box::new(move |result| drop(sender.send(result))));
+    match wait_for_log.await {
+        Ok(result) => result.map_err(io::Error::other),
+        Err(_) => Err(io::Error::other(LogError::Closed)),
+    }
+}
+
+fn decode(record: Record) -> Result<Entry, LogError> {
+    let index = record.position.index;
+    let payload: Payload = postcard::from_bytes(&record.payload)
+        .map_err(|error| LogError::Corrupt(format!("entry {index} cannot be decoded: {error}")))?;
+    Ok(Entry::new(log_id(record.position), payload))
+}
+
+fn decode_error(what: &str, error: &postcard::Error) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("{what} cannot be decoded: {error}"))
+}
+
+/// Converts a range to a half-open pair of indexes.
+fn index_bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
+    let from = match range.start_bound() {
+        Bound::Included(from) => *from,
+        Bound::Excluded(before) => before.saturating_add(1),
+        Bound::Unbounded => 0,
+    };
+    let to = match range.end_bound() {
+        Bound::Included(last) => last.saturating_add(1),
+        Bound::Excluded(to) => *to,
+        Bound::Unbounded => u64::MAX,
+    };
+    (from, to)
+}
+
+impl RaftLogReader<TypeConfig> for LogStore {
+    async fn try_get_log_entries<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
+        &mut self,
+        range: RB,
+    ) -> Result<Vec<Entry>, io::Error> {
+        let (mut from, to) = index_bounds(&range);
+        let mut entries: Vec<Entry> = Vec::new();
+        loop {
+            let chunk = self.read_chunk(from, to).await?;
+            let Some(last) = chunk.last() else { return Ok(entries) };
+            from = last.log_id.index + 1;
+            entries.extend(chunk);
+        }
+    }
+
+    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
+        self.read_chunk(start, end).await
+    }
+
+    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        self.stream(&range, None).map_err(|error| match error {
+            LeaderBoundedStreamError::IoError(error) => error,
+            LeaderBoundedStreamError::LeaderChanged(changed) => io::Error::other(changed),
+        })
+    }
+
+    async fn leader_bounded_stream<RB>(
+        &mut self,
+        leader: LeaderId,
+        range: RB,
+    ) -> impl Stream<Item = LeaderBoundedStreamResult<TypeConfig>> + OptionalSend
+    where
+        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
+    {
+        self.stream(&range, Some(leader))
+    }
+
+    async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
+        self.vote()
+    }
+}
+
+/// A range of entries that is read in chunks.
+struct Chunks {
+    store: LogStore,
+    from: u64,
+    to: u64,
+    /// The stream ends with an error if another node leads.
+    leader: Option<LeaderId>,
+    chunk: std::vec::IntoIter<Entry>,
+}
+
+impl Chunks {
+    /// Returns the next entry, or `None` at the end of the range.
+    async fn next(&mut self) -> Result<Option<Entry>, LeaderBoundedStreamError<TypeConfig>> {
+        // Checked before every entry, because this leader's entries may be replaced as soon as another node leads.
+        if let Some(leader) = &self.leader {
+            self.store.check_leader(leader)?;
+        }
+        if let Some(entry) = self.chunk.next() {
+            return Ok(Some(entry));
+        }
+        let chunk = self.store.read_chunk(self.from, self.to).await?;
+        // The next leader may have replaced these entries before they were read.
+        if let Some(leader) = &self.leader {
+            self.store.check_leader(leader)?;
+        }
+        if let Some(last) = chunk.last() {
+            self.from = last.log_id.index + 1;
+        }
+        self.chunk = chunk.into_iter();
+        Ok(self.chunk.next())
+    }
+}
+
+impl RaftLogStorage<TypeConfig> for LogStore {
+    type LogReader = Self;
+
+    async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
+        let bounds = self.log.bounds();
+        Ok(LogState { last_purged_log_id: bounds.purged.map(log_id), last_log_id: bounds.last.map(log_id) })
+    }
+
+    async fn get_log_reader(&mut self) -> Self::LogReader {
+        self.clone()
+    }
+
+    async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
+        let vote = postcard::to_stdvec(vote).map_err(|error| decode_error("the vote", &error))?;
+        wait_for_log(|done| self.log.save_vote(vote.into(), done)).await
+    }
+
+    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
+        let committed = committed.map(position);
+        // A snapshot may commit entries that were never in this log. Don't save such an index, because the next start
+        // would look for those entries.
+        if committed.map(|committed| committed.index) <= self.log.bounds().last.map(|last| last.index) {
+            self.log.save_committed(committed);
+        }
+        Ok(())
+    }
+
+    async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
+        Ok(self.log.committed().map(log_id))
+    }
+
+    async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
+    where
+        I: IntoIterator<Item = Entry> + OptionalSend,
+        I::IntoIter: OptionalSend,
+    {
+        if self.log.waiting_bytes() > memory::fit(WAITING_BYTES) as u64 {
+            wait_for_log(|done| self.log.barrier(done)).await?;
+        }
+        let mut records = Vec::new();
+        let mut decoded = Vec::new();
+        for entry in entries {
+            let payload = postcard::to_stdvec(&entry.payload).map_err(|error| decode_error("an entry", &error))?;
+            records.push(Record { position: position(entry.log_id), payload: payload.into() });
+            decoded.push(entry);
+        }
+        let sizes: Vec<u64> = records.iter().map(|record| record.payload.len() as u64).collect();
+        let done = move |result: Result<(), LogError>| callback.io_completed(result.map_err(io::Error::other));
+        self.log.append(records, Box::new(done)).map_err(io::Error::other)?;
+        let applied = self.state.as_ref().and_then(|state| state.applied());
+        let mut recent = self.recent.lock();
+        if let Some(applied) = applied {
+            recent.purge(applied.index);
+        }
+        for (entry, size) in decoded.into_iter().zip(sizes) {
+            recent.push(entry.log_id.index, entry, size);
+        }
+        Ok(())
+    }
+
+    async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
+        let last = last_log_id.map(|last| last.index);
+        self.recent.lock().truncate_after(last);
+        wait_for_log(|done| self.log.truncate_after(last, done)).await
+    }
+
+    async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
+        if !self.persist_state(log_id).await? {
+            // Keep the entries for now. openraft finds them at the next start, and purges them again.
+            return Ok(());
+        }
+        self.recent.lock().purge(log_id.index);
+        // openraft sends no heartbeats while it waits for a purge, so only wait if the purge empties the log: the next
+        // append must then follow the purged entries. openraft's tests, which have no state, also need to wait.
+        let keeps_entries = self.log.bounds().last.is_some_and(|last| last.index > log_id.index);
+        if keeps_entries && self.state.is_some() {
+            // The result can be ignored, because after a failure the log rejects the next request.
+            self.log.purge(position(log_id), Box::new(drop));
+            return Ok(());
+        }
+        wait_for_log(|done| self.log.purge(position(log_id), done)).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::StreamExt;
+    use openraft::testing::log_id as test_log_id;
+    use openraft::type_config::TypeConfigExt;
+
+    use super::*;
+    use crate::model::ClusterOperation;
+    use crate::raft::types::{Batch, NodeId};
+    use crate::storage::{Storage, StorageOptions, state};
+
+    fn open(dir: &tempfile::TempDir) -> Storage {
+        let options = StorageOptions { cache_bytes: 1 << 20, reserve_bytes: 0, ..StorageOptions::default() };
+        Storage::open(dir.path(), &options).unwrap()
+    }
+
+    fn entry(term: u64, index: u64) -> Entry {
+        let operation = ClusterOperation::Configure { name: "name".into(), value: "x".repeat(100_000) };
+        let payload = Payload::Normal(Batch::new(index, vec![operation.into()]));
+        Entry::new(test_log_id::<TypeConfig>(term, NodeId::default(), index), payload)
+    }
+
+    async fn append(store: &mut LogStore, entries: Vec<Entry>) {
+        let (sender, done) = TypeConfig::oneshot();
+        store.append(entries, IOFlushed::signal(sender)).await.unwrap();
+        done.await.unwrap().unwrap();
+    }
+
+    fn indices(entries: &[Entry]) -> Vec<u64> {
+        entries.iter().map(|entry| entry.log_id.index).collect()
+    }
+
+    #[tokio::test]
+    async fn old_entries_are_read_from_the_disk_in_pieces() {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = open(&dir);
+        let mut store = LogStore::new(storage.log().clone(), storage.state().clone());
+        let entries: Vec<_> = (0..100).map(|index| entry(1, index)).collect();
+        append(&mut store, entries.clone()).await;
+        assert!(store.recent.lock().range(90, 100).is_some() && store.recent.lock().range(0, 10).is_none());
+        for from in [0, 90] {
+            let chunk = store.limited_get_log_entries(from, 100).await.unwrap();
+            assert!((5..12).contains(&chunk.len()), "{} entries of 100 kB are about a piece", chunk.len());
+            assert_eq!(chunk, entries[from as usize..][..chunk.len()]);
+        }
+        assert_eq!(store.try_get_log_entries(..).await.unwrap(), entries);
+        let streamed: Vec<_> = store.entries_stream(3..77).await.map(Result::unwrap).collect().await;
+        assert_eq!(indices(&streamed), (3..77).collect::<Vec<_>>());
+    }
+
+    #[tokio::test]
+    async fn applied_entries_leave_the_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = open(&dir);
+        let mut store = LogStore::new(storage.log().clone(), storage.state().clone());
+        let entries: Vec<_> = (0..3).map(|index| entry(1, index)).collect();
+        append(&mut store, entries[..2].to_vec()).await;
+        let first = state::StateEntry { position: position(entries[0].log_id), change: state::StateChange::Nothing };
+        storage.state().apply(&[first]).unwrap();
+        append(&mut store, entries[2..].to_vec()).await;
+        assert!(store.recent.lock().range(0, 3).is_none() && store.recent.lock().range(1, 3).is_some());
+        assert_eq!(store.try_get_log_entries(..).await.unwrap(), entries);
+    }
+
+    #[tokio::test]
+    async fn a_stream_ends_as_soon_as_another_node_leads() {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = open(&dir);
+        let mut store = LogStore::new(storage.log().clone(), storage.state().clone());
+        append(&mut store, (0..20).map(|index| entry(1, index)).collect()).await;
+        let leader = Vote::new_committed(1, NodeId::default());
+        store.save_vote(&leader).await.unwrap();
+        let mut reader = store.clone();
+        let mut stream = Box::pin(reader.leader_bounded_stream(leader.leader_id, 0..20).await);
+        assert_eq!(stream.next().await.unwrap().unwrap().log_id.index, 0);
+        store.save_vote(&Vote::new(2, NodeId::from(9))).await.unwrap();
+        assert!(matches!(stream.next().await, Some(Err(LeaderBoundedStreamError::LeaderChanged(_)))));
+        assert!(stream.next().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn entries_that_the_state_lacks_are_not_purged() {
+        let dir = tempfile::tempdir().unwrap();
+        let storage = open(&dir);
+        let mut store = LogStore::new(storage.log().clone(), storage.state().clone());
+        append(&mut store, vec![entry(1, 0), entry(1, 1)]).await;
+        let refused = store.purge(test_log_id::<TypeConfig>(1, NodeId::default(), 0)).await.unwrap_err();
+        assert!(refused.to_string().contains("not applied"), "{refused}");
+        let change = state::StateChange::Nothing;
+        let applied = state::StateEntry { position: Position { term: 1, index: 0 }, change };
+        storage.state().apply(&[applied]).unwrap();
+        assert_eq!(storage.state().persisted_position(), None);
+        store.purge(test_log_id::<TypeConfig>(1, NodeId::default(), 0)).await.unwrap();
+        assert_eq!(storage.state().persisted_position(), Some(Position { term: 1, index: 0 }));
+        wait_for_log(|done| storage.log().barrier(done)).await.unwrap();
+        assert_eq!(indices(&store.try_get_log_entries(..).await.unwrap()), [1]);
+    }
+
+    #[tokio::test]
+    async fn a_commit_index_from_a_snapshot_is_not_saved() {
+        let dir = tempfile::tempdir().unwrap();
+        {
+            let storage = open(&dir);
+            let mut store = LogStore::new(storage.log().clone(), storage.state().clone());
+            append(&mut store, vec![entry(1, 0)]).await;
+            store.save_committed(Some(test_log_id::<TypeConfig>(1, NodeId::default(), 70))).await.unwrap();
+            assert_eq!(store.read_committed().await.unwrap(), None);
+        }
+        open(&dir);
+    }
+}

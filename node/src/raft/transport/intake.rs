@@ -1,0 +1,166 @@
+//! Passes the leader's append requests to openraft, dropping the entries that do not fit on the disk.
+//!
+//! # Workaround for openraft 0.10.2
+//!
+//! A follower cannot refuse entries for lack of space. `RaftCore` accepts them, and then handles nothing else until the
+//! log storage has written them: no votes, no heartbeats and no reads of its state. On a full disk, it is stuck until
+//! space is freed. A storage error stops openraft permanently. We know of no upstream issue. A storage error that only
+//! rejects one request, or votes that do not wait for appends, would make this file unnecessary.
+//!
+//! So we drop the entries and respond with a partial success, and the leader sends them again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use openraft::errors::RaftError;
+use openraft::raft::{AppendEntriesRequest, AppendError};
+use postcard::ser_flavors::Size;
+
+use crate::raft::store::Raft;
+use crate::raft::types::TypeConfig;
+use crate::raft::wire::AppendResponse;
+use crate::storage::log::Log;
+use crate::storage::state::State;
+
+/// The delay before a partial success is sent, because the leader resends the entries immediately. It is well below the
+/// leader's response timeout.
+const PAUSE: Duration = Duration::from_secs(1);
+const DISK_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Passes the leader's append requests to openraft.
+pub(crate) struct Intake {
+    pub(crate) raft: Raft,
+    pub(crate) log: Arc<Log>,
+    pub(crate) state: Arc<State>,
+}
+
+impl Intake {
+    /// Whether each append request must wait until the previous ones are on disk. This is needed on a full disk,
+    /// because the remaining space is only known once they are written.
+    pub(crate) fn must_append_serially(&self) -> bool {
+        self.is_full() || self.log.appendable_bytes() == 0
+    }
+
+    fn is_full(&self) -> bool {
+        self.log.disk().borrow().is_full()
+    }
+
+    /// Appends the entries. If they don't all fit, only acknowledges the entries that the log already has.
+    pub(crate) async fn append(
+        &self,
+        mut request: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendResponse, RaftError<TypeConfig>> {
+        if self.state.is_dropped() {
+            return self.demand_snapshot(request).await;
+        }
+        let sent = request.entries.len();
+        if self.is_full() && !self.entries_fit_on_disk(&request) {
+            let last = self.log.bounds().last.map(|last| last.index);
+            request.entries.retain(|entry| Some(entry.log_id.index) <= last);
+        }
+        let is_whole = request.entries.len() == sent;
+        let reached = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+        let result = self.raft.append_entries(request).await?;
+        self.wait_while_disk_hangs().await;
+        Ok(match result {
+            Ok(_) if is_whole => AppendResponse::Success,
+            Ok(_) => {
+                tokio::time::sleep(PAUSE).await;
+                AppendResponse::PartialSuccess(reached)
+            }
+            Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
+            Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
+        })
+    }
+
+    /// Waits while the disk is stalled. openraft responds to heartbeats without touching the disk, but the leader takes
+    /// each response as a sign that this node could store a write.
+    async fn wait_while_disk_hangs(&self) {
+        while self.log.disk().borrow().stalled().is_some() {
+            tokio::time::sleep(DISK_POLL_INTERVAL).await;
+        }
+    }
+
+    /// Accepts the leader, but claims to have no entries, because entries cannot restore a dropped state. The leader
+    /// then backtracks to the start of its log and sends a snapshot.
+    async fn demand_snapshot(
+        &self,
+        request: AppendEntriesRequest<TypeConfig>,
+    ) -> Result<AppendResponse, RaftError<TypeConfig>> {
+        let heartbeat =
+            AppendEntriesRequest { vote: request.vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+        Ok(match self.raft.append_entries(heartbeat).await? {
+            Err(AppendError::HigherVote(vote)) => AppendResponse::HigherVote(vote),
+            Ok(_) if request.prev_log_id.is_none() && request.entries.is_empty() => AppendResponse::Success,
+            // The leader has never purged its log, so it cannot send a snapshot yet. It purges once its health probe
+            // shows that this node has dropped its state.
+            Ok(_) if request.prev_log_id.is_none() => {
+                tokio::time::sleep(PAUSE).await;
+                AppendResponse::PartialSuccess(None)
+            }
+            Ok(_) | Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
+        })
+    }
+
+    fn entries_fit_on_disk(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+        let bytes = postcard::serialize_with_flavor::<_, _, usize>(&request.entries, Size::default());
+        request.entries.is_empty() || bytes.is_ok_and(|bytes| bytes as u64 <= self.log.appendable_bytes())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+    use tokio::time::timeout;
+
+    use super::*;
+    use crate::raft::testing::{DEADLINE, start};
+    use crate::raft::types::{Entry, NodeId, Payload, Vote, log_id};
+    use crate::storage::{Position, Storage, StorageOptions};
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_follower_without_room_still_follows_the_next_leader() {
+        let dir = TempDir::new().unwrap();
+        // No disk has that much free.
+        let storage = StorageOptions { cache_bytes: 1 << 20, reserve_bytes: 1 << 60, ..StorageOptions::default() };
+        let storage = Arc::new(Storage::open(dir.path(), &storage).unwrap());
+        let this = start(dir, storage.clone(), [], Duration::from_millis(500)).await;
+        let intake =
+            Intake { raft: this.view.raft.clone(), log: storage.log().clone(), state: storage.state().clone() };
+        let entry = Entry { log_id: log_id(Position { term: 1, index: 0 }), payload: Payload::Blank };
+        let says = async |leader: u64, entries| {
+            let vote = Vote::new_committed(leader, NodeId::from(leader));
+            let request = AppendEntriesRequest { vote, prev_log_id: None, leader_commit: None, entries };
+            timeout(DEADLINE, intake.append(request)).await.expect("an answer").unwrap()
+        };
+        assert_eq!(says(2, vec![entry]).await, AppendResponse::PartialSuccess(None));
+        assert_eq!(says(3, Vec::new()).await, AppendResponse::Success);
+        this.shutdown().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_follower_with_a_dropped_state_takes_no_entries() {
+        let dir = TempDir::new().unwrap();
+        let options = StorageOptions { cache_bytes: 1 << 20, reserve_bytes: 0, ..StorageOptions::default() };
+        let storage = Arc::new(Storage::open(dir.path(), &options).unwrap());
+        let this = start(dir, storage.clone(), [], Duration::from_millis(500)).await;
+        let intake =
+            Intake { raft: this.view.raft.clone(), log: storage.log().clone(), state: storage.state().clone() };
+        let at = |index| Position { term: 1, index };
+        let append = async |term: u64, index: u64| {
+            let request = AppendEntriesRequest {
+                vote: Vote::new_committed(term, NodeId::from(term)),
+                prev_log_id: index.checked_sub(1).map(|previous| log_id(at(previous))),
+                leader_commit: None,
+                entries: vec![Entry { log_id: log_id(at(index)), payload: Payload::Blank }],
+            };
+            timeout(DEADLINE, intake.append(request)).await.expect("a response").unwrap()
+        };
+        assert_eq!(append(2, 0).await, AppendResponse::Success);
+        storage.state().drop_keys(at(9)).unwrap();
+        assert_eq!(append(3, 1).await, AppendResponse::Conflict);
+        assert!(matches!(append(2, 1).await, AppendResponse::HigherVote(_)), "it follows the new leader");
+        assert_eq!(storage.log().bounds().last, Some(at(0)));
+        this.shutdown().await;
+    }
+}

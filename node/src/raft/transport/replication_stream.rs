@@ -1,0 +1,384 @@
+//! The replication stream: entries and heartbeats on an ordered, pipelined connection from the leader to a follower.
+//!
+//! openraft opens a new *session* for each burst of entries and for each heartbeat. The connection belongs to the
+//! [`ReplicationStream`] and outlives the sessions. The upper half of a frame's number identifies the session, and the
+//! lower half counts its requests, so a late response to an earlier session is recognized and dropped. A request
+//! without entries is delayed briefly ([`CommitDelay`]). There is no task between openraft and the socket, because each
+//! thread switch adds to the latency of a write.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use futures_util::future::{FutureExt, MaybeDone, maybe_done};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{Stream, StreamExt};
+use openraft::errors::{NetworkError, RPCError};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::commit_delay::CommitDelay;
+use super::compaction::MinLogIndex;
+use super::intake::Intake;
+use super::network::unreachable;
+use crate::memory;
+use crate::peers::frame::{self, FrameReader};
+use crate::peers::{PeerReader, PeerStream, PeerWriter, Peers};
+use crate::raft::types::{LogId, NodeId, TypeConfig};
+use crate::raft::view::leadership::Contact;
+use crate::raft::wire::{APPEND_STREAM, AppendResponse};
+
+/// The most requests in flight: enough to keep a disk busy, and few enough that a conflict wastes little.
+const PIPELINE: usize = 64;
+/// The most bytes in flight, all of which a follower with a slow disk holds in memory. A single request may exceed
+/// this.
+const PIPELINE_BYTES: usize = 32 << 20;
+/// The leader reconnects if a peer does not respond for this long. This is far longer than a heartbeat, because a disk
+/// may stall briefly.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// If the follower cannot respond for this long, it closes the connection, because the leader has given up on it by
+/// then. The follower needs its own timeout, because it cannot see the connection close while it isn't reading.
+const ABANDONED_AFTER: Duration = Duration::from_secs(4);
+/// The leader also reconnects if a write makes no progress for this long. TCP may need a while on a lossy link, but
+/// openraft cannot purge its log in the meantime.
+const STALL_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// The leader's end of the connection to one peer.
+pub(crate) struct ReplicationStream {
+    peers: Peers,
+    target: NodeId,
+    purpose: Purpose,
+    connection: Option<Connection>,
+    session: u32,
+}
+
+/// The purpose of a stream.
+#[derive(Debug)]
+pub(crate) enum Purpose {
+    /// Replicates log entries. Sending fails if the follower's log ends before the given index, so that it gets a
+    /// snapshot instead.
+    Entries(MinLogIndex),
+    /// Sends heartbeats, which are append requests without entries.
+    Heartbeats,
+}
+
+struct Connection<R = PeerReader, W = PeerWriter> {
+    reader: FrameReader<R>,
+    writer: W,
+    buffer: BytesMut,
+    /// Whether a frame is partly written. If the session is dropped in this state, the connection cannot be reused.
+    torn: bool,
+}
+
+impl<R: AsyncRead + Unpin, W> Connection<R, W> {
+    fn new((reader, writer): (R, W)) -> Self {
+        let reader = FrameReader::new(reader);
+        let buffer = BytesMut::new();
+        Self { reader, writer, buffer, torn: false }
+    }
+}
+
+struct Pending {
+    number: u64,
+    bytes: usize,
+    before: Option<LogId>,
+    last: Option<LogId>,
+    deadline: Instant,
+}
+
+struct Session<'s, S, R = PeerReader, W = PeerWriter> {
+    connection: &'s mut Option<Connection<R, W>>,
+    /// The session's id, which forms the upper 32 bits of the frame number of each of its requests.
+    number: u32,
+    purpose: &'s Purpose,
+    /// A request that was already taken from `input`, but has not been sent yet.
+    first: Option<AppendEntriesRequest<TypeConfig>>,
+    input: Option<S>,
+    commit_delay: CommitDelay,
+    pending: VecDeque<Pending>,
+    sent: u32,
+}
+
+type Appended = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
+
+impl ReplicationStream {
+    pub(crate) fn new(peers: Peers, target: NodeId, purpose: Purpose) -> Self {
+        Self { peers, target, purpose, connection: None, session: 0 }
+    }
+
+    /// Sends the requests from `input`, and yields the responses in order. The stream ends after the last response or
+    /// the first error.
+    pub(crate) async fn stream<'s, S>(
+        &'s mut self,
+        mut input: S,
+    ) -> Result<BoxStream<'s, Appended>, RPCError<TypeConfig>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
+    {
+        let mut first = None;
+        if self.connection.as_ref().is_none_or(|connection| connection.torn) {
+            self.connection = None;
+            // openraft implements its backoff by withholding the first request. Wait for that request before dialing,
+            // or we would dial a dead peer in a tight loop.
+            first = input.next().await;
+            if first.is_none() {
+                return Ok(Box::pin(stream::empty()));
+            }
+            let opened = self.peers.connect(self.target.0, APPEND_STREAM).await.map_err(unreachable)?;
+            self.connection = Some(Connection::new(opened.into_split()));
+        }
+        self.session = self.session.wrapping_add(1);
+        let session = Session { first, ..Session::new(&mut self.connection, self.session, &self.purpose, input) };
+        Ok(Box::pin(stream::unfold(Some(session), |session| async move {
+            let mut session = session?;
+            match session.next_response().await {
+                Ok(None) => None,
+                Ok(Some(Ok(matched))) => Some((Ok(Ok(matched)), Some(session))),
+                Ok(Some(Err(refused))) => Some((Ok(Err(refused)), None)),
+                Err(error) => {
+                    *session.connection = None;
+                    Some((Err(RPCError::Network(NetworkError::new(&error))), None))
+                }
+            }
+        })))
+    }
+}
+
+impl<'s, S, R, W> Session<'s, S, R, W>
+where
+    S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
+    R: AsyncRead + Unpin,
+    W: AsyncWrite + Unpin,
+{
+    fn new(connection: &'s mut Option<Connection<R, W>>, number: u32, purpose: &'s Purpose, input: S) -> Self {
+        let commit_delay = CommitDelay::default();
+        let pending = VecDeque::new();
+        Self { connection, number, purpose, first: None, input: Some(input), commit_delay, pending, sent: 0 }
+    }
+
+    /// Sends requests until the next response arrives, and returns that response. Returns `None` after the last one.
+    async fn next_response(&mut self) -> io::Result<Option<AppendResult<TypeConfig>>> {
+        let lost = || io::Error::new(io::ErrorKind::NotConnected, "the stream was closed");
+        if let Some(first) = self.first.take() {
+            self.send(&first).await?;
+        }
+        loop {
+            let connection = self.connection.as_mut().ok_or_else(lost)?;
+            let deadline = self.pending.front().map(|first| first.deadline);
+            let bytes: usize = self.pending.iter().map(|pending| pending.bytes).sum();
+            let has_capacity = self.pending.len() < PIPELINE && bytes < memory::fit(PIPELINE_BYTES);
+            if self.input.is_none() && deadline.is_none() {
+                return Ok(None);
+            }
+            let next_request = async {
+                match &mut self.input {
+                    Some(input) if has_capacity => input.next().await,
+                    _ => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                // Check for responses first. They are not read while a large request is being sent, so their deadline
+                // may have passed although they have arrived.
+                biased;
+                response = connection.reader.next::<AppendResponse>() => match response? {
+                    Some((number, response)) => {
+                        if let Some(result) = self.handle_response(number, response)? {
+                            return Ok(Some(result));
+                        }
+                    }
+                    None => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed the stream")),
+                },
+                request = next_request => match request {
+                    Some(request) => if let Some(request) = self.commit_delay.pass(request, Instant::now()) {
+                        self.send(&request).await?;
+                    },
+                    None => {
+                        self.input = None;
+                        self.send_delayed().await?;
+                    }
+                },
+                () = self.commit_delay.expired() => self.send_delayed().await?,
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
+                    let why = format!("no response for {RESPONSE_TIMEOUT:?}");
+                    return Err(io::Error::new(io::ErrorKind::TimedOut, why));
+                }
+            }
+        }
+    }
+
+    async fn send_delayed(&mut self) -> io::Result<()> {
+        match self.commit_delay.take() {
+            Some(request) => self.send(&request).await,
+            None => Ok(()),
+        }
+    }
+
+    async fn send(&mut self, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
+        let Some(connection) = self.connection.as_mut() else { return Ok(()) };
+        let has = self.pending.front().map_or(request.prev_log_id, |first| first.before);
+        // Fail if the follower needs entries that compaction wants to purge. openraft does not purge entries that are
+        // in flight, so this error lets it purge them and send a snapshot instead.
+        if let Purpose::Entries(min_log_index) = self.purpose
+            && !request.entries.is_empty()
+            && has.map_or(0, |has| has.index) < min_log_index.load(Ordering::Relaxed)
+        {
+            return Err(io::Error::other("the peer is too slow: the entries that it needs are no longer retained"));
+        }
+        let number = u64::from(self.number) << 32 | u64::from(self.sent);
+        self.sent = self.sent.wrapping_add(1);
+        frame::clear(&mut connection.buffer);
+        frame::put(&mut connection.buffer, number, request)?;
+        connection.torn = true;
+        frame::write(&mut connection.writer, &connection.buffer, STALL_TIMEOUT).await?;
+        connection.torn = false;
+        let now = Instant::now();
+        let bytes = connection.buffer.len();
+        let before = request.prev_log_id;
+        let last = request.entries.last().map(|entry| entry.log_id).or(before);
+        self.pending.push_back(Pending { number, bytes, before, last, deadline: now + RESPONSE_TIMEOUT });
+        Ok(())
+    }
+
+    /// Matches a response with its request. Returns `None` for a response to an earlier session.
+    fn handle_response(
+        &mut self,
+        number: u64,
+        response: AppendResponse,
+    ) -> io::Result<Option<AppendResult<TypeConfig>>> {
+        let Some(asked) = self.pending.pop_front_if(|first| first.number == number) else { return Ok(None) };
+        let partial = matches!(&response, AppendResponse::PartialSuccess(reached) if *reached != asked.last);
+        if partial {
+            // The later requests in the pipeline cannot match. End the session, so that openraft resumes from the last
+            // entry that the follower has.
+            self.input = None;
+            self.commit_delay.take();
+            self.pending.clear();
+        }
+        match response.into_result(asked.before, asked.last) {
+            Some(result) => Ok(Some(result)),
+            None => Err(io::Error::new(io::ErrorKind::InvalidData, "the peer reports a conflict with an empty log")),
+        }
+    }
+}
+
+/// Serves the follower's end of the stream until the peer closes it. Passes the requests to openraft in the order of
+/// arrival, and responds in the same order.
+pub(crate) async fn serve(intake: &Intake, stream: PeerStream, contact: &Contact) -> io::Result<()> {
+    let (reader, mut writer) = stream.into_split();
+    let mut reader = FrameReader::new(reader);
+    let mut pending = VecDeque::new();
+    let mut buffer = BytesMut::new();
+    // While this node's disk hangs, the leader reconnects and sends the same entries again, although openraft's queue
+    // still holds the first copy. Wait here until the queue is empty, or the copies would fill the memory.
+    timeout(ABANDONED_AFTER, intake.raft.with_raft_state(|_| ())).await?.map_err(io::Error::other)?;
+    loop {
+        let has_capacity = pending.is_empty() || (pending.len() < PIPELINE && !intake.must_append_serially());
+        tokio::select! {
+            request = reader.next::<AppendEntriesRequest<TypeConfig>>(), if has_capacity => {
+                let Some((number, request)) = request? else { return Ok(()) };
+                let commit = request.leader_commit.map_or(0, |commit| commit.index);
+                let mut append = Box::pin(maybe_done(intake.append(request).map(move |response| (response, commit))));
+                // The first poll enqueues the request in openraft. Polling here preserves the order.
+                let _ = append.as_mut().now_or_never();
+                pending.push_back((number, append));
+            }
+            handle_response = timeout(ABANDONED_AFTER, pop_first_when_done(&mut pending)), if !pending.is_empty() => {
+                let (number, (response, commit)) = handle_response?;
+                let response = response.map_err(io::Error::other)?;
+                if !matches!(response, AppendResponse::HigherVote(_)) {
+                    contact.note_commit(commit);
+                    contact.record_heard();
+                }
+                buffer.clear();
+                frame::put(&mut buffer, number, &response)?;
+                writer.write_all(&buffer).await?;
+            }
+        }
+    }
+}
+
+type Waiting<F> = VecDeque<(u64, std::pin::Pin<Box<MaybeDone<F>>>)>;
+
+/// Removes and returns the first pending request, once it is done. Cancel-safe.
+async fn pop_first_when_done<F: Future>(pending: &mut Waiting<F>) -> (u64, F::Output) {
+    loop {
+        if let Some((_, append)) = pending.front_mut() {
+            append.as_mut().await;
+        }
+        if let Some((number, mut append)) = pending.pop_front()
+            && let Some(output) = append.as_mut().take_output()
+        {
+            return (number, output);
+        }
+        if pending.is_empty() {
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, duplex, split};
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::model::Operation;
+    use crate::raft::types::{Batch, Entry, Payload, Vote, log_id};
+    use crate::storage::Position;
+
+    fn request(index: u64, bytes: usize) -> AppendEntriesRequest<TypeConfig> {
+        let at = |index| log_id(Position { term: 1, index });
+        let write = Operation::DeletePrefix("k".repeat(bytes).into()).into();
+        let payload = Payload::Normal(Batch::new(7, vec![write]));
+        AppendEntriesRequest {
+            vote: Vote::new(1, NodeId::default()),
+            prev_log_id: Some(at(index - 1)),
+            leader_commit: None,
+            entries: vec![Entry { log_id: at(index), payload }],
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_answer_during_a_long_request_counts_however_late() {
+        // Repeated, because with a random choice between the branches a single round would pass half of the time.
+        for _ in 0..20 {
+            let (near, far) = duplex(1024);
+            let mut connection = Some(Connection::new(split(near)));
+            let input = stream::iter([request(1, 10), request(2, 100_000)]).chain(stream::pending());
+            let mut session = Session::new(&mut connection, 0, &Purpose::Heartbeats, input);
+            let began = Instant::now();
+            let peer = async {
+                let (mut reader, mut writer) = split(far);
+                let mut response = BytesMut::new();
+                frame::put(&mut response, 0, &AppendResponse::Success).unwrap();
+                let mut part = [0; 1024];
+                for number in 0.. {
+                    sleep(RESPONSE_TIMEOUT / 80).await;
+                    reader.read_exact(&mut part).await.unwrap();
+                    if number == 0 {
+                        writer.write_all(&response).await.unwrap();
+                    }
+                }
+            };
+            tokio::select! {
+                () = peer => {}
+                response = session.next_response() => assert!(matches!(response, Ok(Some(Ok(_)))), "{response:?}"),
+            }
+            assert!(began.elapsed() > RESPONSE_TIMEOUT, "{:?}: it was sent too fast to tell", began.elapsed());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn long_requests_under_way_are_bounded() {
+        let (near, far) = duplex(PIPELINE_BYTES * 2);
+        let mut connection = Some(Connection::new(split(near)));
+        let input = stream::iter((1..).map(|index| request(index, PIPELINE_BYTES / 4)));
+        let mut session = Session::new(&mut connection, 0, &Purpose::Heartbeats, input);
+        timeout(RESPONSE_TIMEOUT / 2, session.next_response()).await.unwrap_err();
+        assert_eq!(session.pending.len(), 4, "each is a little longer than a quarter");
+        drop(far);
+    }
+}

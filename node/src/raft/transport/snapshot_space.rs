@@ -1,0 +1,252 @@
+//! Frees disk space on a follower for an incoming snapshot, which is stored next to the current state until it is
+//! installed.
+//!
+//! The leader offers a snapshot with its size, and repeats the offer every few seconds. For each offer, the follower
+//! takes the first of these steps that applies:
+//!
+//! ```text
+//! 1. it fits                           accept it
+//! 2. this node has a history or a log  drop the history, purge the log, and decline
+//! 3. it fits without its history       accept it without the history
+//! 4. it fits in place of the state     drop the state if a healthy quorum exists without this node, and decline
+//! 5. otherwise                         decline
+//! ```
+//!
+//! - A node drops its state only for a snapshot that ends after its log. So a majority without this node has committed
+//!   everything that this node has, and two followers of three can never both drop their state.
+//! - The vote, the end of the log, the identity, the ring and quarantined data are never touched.
+//! - Before cluster version 4.0 there are no offers, and only step 2 follows a transfer that ran out of room.
+
+use std::sync::Arc;
+
+use muster_cluster::world::spawn_blocking;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
+
+use super::compaction::take_snapshot;
+use crate::raft::health::HealthMonitor;
+use crate::raft::view::{ClusterView, SnapshotShortage};
+use crate::storage::snapshot::SnapshotSize;
+use crate::storage::{DiskSpace, Position, Storage};
+
+/// Each time a transfer runs out of space, the margin that is added to the next offer grows by at least this much.
+const MIN_MARGIN: u64 = 16 << 20;
+
+/// The response to the offer of a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::raft) enum OfferResponse {
+    Accept,
+    AcceptWithoutHistory,
+    NoRoom,
+}
+
+/// What to do about an offered snapshot. The module documentation lists the steps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Accept,
+    DropHistory,
+    AcceptWithoutHistory,
+    DropState,
+    Wait,
+}
+
+/// The inputs of [`next_step`].
+#[derive(Debug, Clone, Copy, Default)]
+struct Room {
+    /// The disk space in bytes that is available for a snapshot now.
+    available: u64,
+    /// The disk space in bytes that would be available after dropping the state, or `None` if the state is already
+    /// dropped.
+    available_without_state: Option<u64>,
+    can_drop_history: bool,
+    /// Bytes by which a snapshot is expected to exceed its offer.
+    margin: u64,
+}
+
+fn next_step(size: SnapshotSize, room: Room) -> Step {
+    let with_margin = size.state_bytes.saturating_add(room.margin);
+    if with_margin.saturating_add(size.history_bytes) <= room.available {
+        return Step::Accept;
+    }
+    if room.can_drop_history {
+        return Step::DropHistory;
+    }
+    match room.available_without_state {
+        Some(_) if with_margin <= room.available => Step::AcceptWithoutHistory,
+        Some(available) if size.state_bytes <= available => Step::DropState,
+        // There is nothing left to drop, so even a tight fit is worth a try.
+        None if size.state_bytes <= room.available => Step::AcceptWithoutHistory,
+        Some(_) | None => Step::Wait,
+    }
+}
+
+/// Decides whether this node has enough disk space for a snapshot, and frees space if it does not.
+pub(in crate::raft) struct SnapshotSpace {
+    view: Arc<ClusterView>,
+    storage: Arc<Storage>,
+    health: Arc<HealthMonitor>,
+    /// The steps that were already tried. Locked while disk space is being freed.
+    attempts: Mutex<Attempts>,
+}
+
+/// What this node has tried since its state last changed.
+#[derive(Debug, Default)]
+struct Attempts {
+    applied: Option<Position>,
+    has_dropped_history: bool,
+    margin: u64,
+}
+
+impl SnapshotSpace {
+    pub(in crate::raft) fn new(view: Arc<ClusterView>, storage: Arc<Storage>, health: Arc<HealthMonitor>) -> Self {
+        Self { view, storage, health, attempts: Mutex::default() }
+    }
+
+    /// Decides whether to accept a snapshot that ends at `last`. After [`OfferResponse::NoRoom`], call
+    /// [`Self::make_room`].
+    pub(in crate::raft) async fn handle_offer(&self, last: Option<Position>, size: SnapshotSize) -> OfferResponse {
+        let Ok(mut attempts) = self.attempts.try_lock() else { return OfferResponse::NoRoom };
+        let (room, free_bytes) = self.measure_free_space(&mut attempts).await;
+        let response = match next_step(size, room) {
+            Step::Accept => OfferResponse::Accept,
+            Step::AcceptWithoutHistory => OfferResponse::AcceptWithoutHistory,
+            Step::DropHistory => {
+                let bytes = size.state_bytes.saturating_add(size.history_bytes).saturating_add(room.margin);
+                self.record_shortage(last, bytes, free_bytes);
+                return OfferResponse::NoRoom;
+            }
+            Step::DropState | Step::Wait => {
+                self.record_shortage(last, size.state_bytes.saturating_add(room.margin), free_bytes);
+                return OfferResponse::NoRoom;
+            }
+        };
+        *self.view.snapshot_shortage.lock() = None;
+        response
+    }
+
+    /// Takes the next step that frees space for an offered snapshot. That may take minutes.
+    pub(in crate::raft) async fn make_room(&self, last: Option<Position>, size: SnapshotSize) {
+        let Ok(mut attempts) = self.attempts.try_lock() else { return };
+        // Free nothing for a snapshot that is no newer than this node's state, such as a delayed offer from a former
+        // leader.
+        if last <= self.storage.state().applied() && !self.view.has_dropped_state() {
+            return;
+        }
+        let (room, _) = self.measure_free_space(&mut attempts).await;
+        match next_step(size, room) {
+            Step::DropHistory => self.drop_history(&mut attempts).await,
+            Step::DropState => self.drop_state(last).await,
+            Step::Accept | Step::AcceptWithoutHistory | Step::Wait => {}
+        }
+    }
+
+    /// Handles a transfer that ran out of disk space after `received` bytes. This can happen because the size in an
+    /// offer is only an estimate, and the ring or another program may have used the space.
+    pub(in crate::raft) async fn handle_overflow(&self, last: Option<Position>, received: u64, was_offered: bool) {
+        let Ok(mut attempts) = self.attempts.try_lock() else { return };
+        // The partial snapshot is deleted in the background, so the measurement may or may not include its space.
+        let (room, free_bytes) = self.measure_free_space(&mut attempts).await;
+        self.record_shortage(last, received, free_bytes);
+        if was_offered {
+            attempts.margin += (received / 4).max(MIN_MARGIN);
+        }
+        if room.can_drop_history {
+            self.drop_history(&mut attempts).await;
+        }
+    }
+
+    /// Returns the disk space that is available for a snapshot, and the total free bytes of the disk.
+    async fn measure_free_space(&self, attempts: &mut Attempts) -> (Room, u64) {
+        let state = self.storage.state();
+        if attempts.applied != state.applied() {
+            *attempts = Attempts { applied: state.applied(), ..Attempts::default() };
+        }
+        let storage = self.storage.clone();
+        // If the operating system does not report the free space, assume that the snapshot fits. The transfer fails if
+        // it doesn't.
+        let free = spawn_blocking(move || storage.free_bytes()).await.ok().flatten().unwrap_or(u64::MAX);
+        let is_dropped = state.is_dropped();
+        let without_state = free.saturating_add(state.bytes() + state.history_bytes());
+        // Dropping the history begins with a flush, and a flush that finds no space stops the LSM tree.
+        let can_flush = self.view.disk.borrow().space != DiskSpace::Critical;
+        let has_history = state.applied().is_some() && !is_dropped && !attempts.has_dropped_history;
+        let room = Room {
+            available: free.saturating_sub(SnapshotSize::reserve(is_dropped)),
+            available_without_state: (!is_dropped).then(|| without_state.saturating_sub(SnapshotSize::reserve(true))),
+            can_drop_history: has_history && can_flush,
+            margin: attempts.margin,
+        };
+        (room, free)
+    }
+
+    fn record_shortage(&self, last: Option<Position>, snapshot_bytes: u64, free_bytes: u64) {
+        let needed_bytes = snapshot_bytes.saturating_add(SnapshotSize::reserve(self.storage.state().is_dropped()));
+        let shortage = SnapshotShortage { needed_bytes, free_bytes };
+        if self.view.snapshot_shortage().is_none() {
+            let (needed, free) = (needed_bytes >> 20, free_bytes >> 20);
+            log::warn!(
+                "this node needs a snapshot and has no room for it: {free} MiB are free, {needed} MiB are needed"
+            );
+        }
+        *self.view.snapshot_shortage.lock() = Some((last, shortage));
+    }
+
+    async fn drop_history(&self, attempts: &mut Attempts) {
+        attempts.has_dropped_history = true;
+        let disk = *self.view.disk.borrow();
+        log::warn!("dropping this node's history and its applied log entries to make room for a snapshot");
+        if let Some(applied) = take_snapshot(&self.view.raft).await
+            && let Err(error) = self.view.raft.trigger().purge_log(applied).await
+        {
+            log::warn!("cannot purge the log: {error}");
+        }
+        let state = self.storage.state().clone();
+        if let Ok(Err(error)) = spawn_blocking(move || state.drop_history(disk)).await {
+            log::warn!("cannot drop the history: {error}");
+        }
+    }
+
+    async fn drop_state(&self, last: Option<Position>) {
+        if !self.has_healthy_quorum_without_this_node().await {
+            log::warn!("keeping the outdated /kv data for now: there is no healthy quorum without this node");
+            return;
+        }
+        let Some(last) = last.filter(|last| Some(*last) > self.storage.log().bounds().last) else { return };
+        log::warn!("dropping the outdated /kv data to make room for a snapshot; this node serves no reads until then");
+        let state = self.storage.state().clone();
+        if let Ok(Err(error)) = spawn_blocking(move || state.drop_keys(last)).await {
+            log::warn!("cannot drop the outdated /kv data: {error}");
+        }
+    }
+
+    async fn has_healthy_quorum_without_this_node(&self) -> bool {
+        self.health.probe_all().await.has_kv_quorum_without(self.view.me())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_least_destructive_step_comes_first() {
+        let size = SnapshotSize { state_bytes: 100, history_bytes: 50 };
+        for (available, available_without_state, has_dropped_history, margin, expected) in [
+            (150, Some(250), false, 0, Step::Accept),
+            (149, Some(250), false, 0, Step::DropHistory),
+            (149, Some(250), true, 0, Step::AcceptWithoutHistory),
+            (99, Some(250), false, 0, Step::DropHistory),
+            (99, Some(100), true, 0, Step::DropState),
+            // Dropping the state would not help.
+            (10, Some(99), true, 0, Step::Wait),
+            // A transfer has shown that the offer is too low.
+            (110, Some(250), true, 20, Step::DropState),
+            (110, None, true, 20, Step::AcceptWithoutHistory),
+            (150, None, true, 0, Step::Accept),
+            (99, None, true, 0, Step::Wait),
+        ] {
+            let room = Room { available, available_without_state, can_drop_history: !has_dropped_history, margin };
+            assert_eq!(next_step(size, room), expected, "{room:?}");
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! Reasons why a node must not vote.
+
+use std::fmt;
+
+/// A reason why a node must not vote. Each variant carries a human-readable explanation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Disqualification {
+    /// Two nodes are running with the same id. Neither votes while both are running.
+    Duplicate(String),
+    /// The node's disk was rolled back to an earlier state.
+    RolledBack(String),
+    /// The node's cluster was replaced by another cluster in a recovery or a restore.
+    Replaced(String),
+}
+
+impl fmt::Display for Disqualification {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Duplicate(why) => write!(
+                f,
+                "two nodes run under this node's identity ({why}): stop the one whose data directory is a copy; \
+                 neither votes while both run"
+            ),
+            Self::RolledBack(why) => write!(
+                f,
+                // The doctor of release 3.8 looks for these first words.
+                "the data dir is an old copy ({why}): this node does not vote. Once another node leads, it \
+                 quarantines the data and rejoins as a new node"
+            ),
+            Self::Replaced(why) => write!(
+                f,
+                "{why}. This disk does not belong to the new cluster, so this node does not vote. Start this machine \
+                 with an empty data directory, and keep the old directory until you are sure that you need nothing in \
+                 it. If replacing the cluster was a mistake, stop the nodes of the new cluster, then restart the \
+                 nodes of the old one"
+            ),
+        }
+    }
+}

@@ -1,0 +1,40 @@
+//! Replication lag, in time and bytes. A number of entries says little, because an entry may hold a byte or a megabyte.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// A replica within this lag may vote or lead. It allows for two slow fsyncs, and for all writes in flight.
+const CAUGHT_UP: Lag = Lag { time: Duration::from_secs(2), bytes: 64 << 20 };
+/// A replica beyond this lag is unhealthy. If a quorum depended on it, writes would run into their default timeout.
+const FAR_BEHIND: Lag = Lag { time: Duration::from_secs(5), bytes: 256 << 20 };
+
+/// How far a replica is behind the leader.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Lag {
+    /// The time since the replica last had all committed writes.
+    pub(crate) time: Duration,
+    /// The total size of the log entries that the replica lacks.
+    pub(crate) bytes: u64,
+}
+
+impl Lag {
+    /// Whether the replica is close enough to the leader to vote or to lead.
+    pub(crate) fn is_caught_up(self) -> bool {
+        self.is_within(CAUGHT_UP)
+    }
+
+    /// Whether the replica is too far behind to count toward a quorum.
+    pub(crate) fn is_far(self) -> bool {
+        !self.is_within(FAR_BEHIND)
+    }
+
+    /// Combines two measurements of the same replica by taking the larger value of each field.
+    pub(in crate::raft) fn max(self, other: Self) -> Self {
+        Self { time: self.time.max(other.time), bytes: self.bytes.max(other.bytes) }
+    }
+
+    fn is_within(self, limit: Self) -> bool {
+        self.time <= limit.time && self.bytes <= limit.bytes
+    }
+}

@@ -1,0 +1,135 @@
+//! What a node reports about itself, and the faults that follow from it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use muster_api::health::{Fault, FaultKind};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::lag::Lag;
+use crate::clock::Skew;
+
+/// The state of one node. The default is a healthy node that does not serve clients.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct NodeReport {
+    /// The node passes the checks of `/readyz`, apart from those for lag, corruption and its clock.
+    pub(crate) can_serve: bool,
+    /// Whether the node was removed from the cluster, or is about to leave.
+    pub(crate) is_departing: bool,
+    /// Whether the node's disk is too full for new values.
+    pub(crate) is_full: bool,
+    /// Whether the node knows no leader, has not caught up since it started, or has not applied the log entry that the
+    /// probe asked for.
+    pub(crate) is_catching_up: bool,
+    /// Whether the node has deleted its `/kv` data to free disk space for a snapshot.
+    pub(crate) has_dropped_state: bool,
+    pub(crate) lag: Lag,
+    /// The likely reason why the node is far behind the leader, or an empty string if it is not known.
+    pub(crate) lag_cause: String,
+    /// A corrupt file of `/kv`, with what is wrong with it.
+    pub(crate) kv_corruption: Option<String>,
+    /// A corrupt file of the ring, with what is wrong with it.
+    pub(crate) ring_corruption: Option<String>,
+    /// How many milliseconds the node's clock is ahead of the majority of the voters, or `None` if that is not known.
+    pub(crate) clock_offset_ms: Option<i64>,
+    /// The number of replicas that the cluster had before this node joined. Only set if the node has recently joined a
+    /// cluster that already had data.
+    pub(crate) joined_cluster_of: Option<usize>,
+}
+
+/// The response to a probe.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ProbeResponse {
+    /// The report, or `None` if the node is starting or stopping, or its disk is stalled.
+    pub(in crate::raft) report: Option<NodeReport>,
+    /// The node's wall-clock time since the Unix epoch. Release 3.8 does not report it.
+    pub(in crate::raft) wall_clock: Option<Duration>,
+    /// The lag of each replica that has not caught up. Only the leader fills this in.
+    pub(in crate::raft) lags: BTreeMap<Uuid, Lag>,
+    /// The members that are down, unready or unhealthy. Only the leader fills this in, and the other nodes then probe
+    /// these members too.
+    pub(in crate::raft) suspects: BTreeSet<Uuid>,
+}
+
+/// The response to a probe of release 3.8.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Presence {
+    pub(in crate::raft) is_full: bool,
+    pub(in crate::raft) is_departing: bool,
+}
+
+impl NodeReport {
+    /// Lists what is wrong with the node, causes before their consequences.
+    pub(crate) fn faults(&self) -> Vec<Fault> {
+        let mut faults = Vec::new();
+        let mut add = |kind, message| faults.push(Fault { kind, message });
+        if self.is_full {
+            add(FaultKind::DiskFull, "has a full disk".to_owned());
+        }
+        if let Some(file) = self.kv_corruption.as_ref().or(self.ring_corruption.as_ref()) {
+            add(FaultKind::Corruption, format!("has corrupt data in {file}"));
+        }
+        if self.lag.is_far() {
+            add(FaultKind::Lag, self.describe_lag());
+        }
+        if let Some(skew) = self.skew() {
+            add(FaultKind::Clock, format!("has a clock that is {skew} the majority's"));
+        }
+        faults
+    }
+
+    /// Whether the node has no fault.
+    pub(crate) fn is_healthy(&self) -> bool {
+        !self.is_full && self.severity() == Severity::default()
+    }
+
+    /// Whether a quorum of `/kv` may rely on the node.
+    pub(crate) fn counts_for_kv(&self) -> bool {
+        self.counts() && !self.is_catching_up && self.kv_corruption.is_none()
+    }
+
+    /// Whether a quorum of the ring may rely on the node.
+    pub(in crate::raft) fn counts_for_ring(&self) -> bool {
+        self.counts() && self.ring_corruption.is_none()
+    }
+
+    /// Ranks the faults that take a node out of the load balancer. A full disk is not among them: all replicas fill up
+    /// together, and they must still get the deletes that free the space.
+    pub(in crate::raft) fn severity(&self) -> Severity {
+        Severity {
+            lags: self.lag.is_far(),
+            is_corrupt: self.kv_corruption.is_some() || self.ring_corruption.is_some(),
+            has_wrong_clock: self.skew().is_some(),
+        }
+    }
+
+    fn counts(&self) -> bool {
+        !self.is_full && !self.lag.is_far() && self.skew().is_none()
+    }
+
+    fn skew(&self) -> Option<Skew> {
+        Skew::if_far(self.clock_offset_ms?)
+    }
+
+    fn describe_lag(&self) -> String {
+        let mut text = format!("is {} s", self.lag.time.as_secs());
+        if self.lag.bytes >= 1 << 20 {
+            text += &format!(" and {} MiB", self.lag.bytes >> 20);
+        }
+        text += " behind the leader";
+        if !self.lag_cause.is_empty() {
+            text += &format!(", because {}", self.lag_cause);
+        }
+        text
+    }
+}
+
+/// How badly a node serves clients. Earlier fields weigh more: lag affects every request, corruption affects some
+/// keys, and a wrong clock affects only writes with a TTL.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::raft) struct Severity {
+    lags: bool,
+    is_corrupt: bool,
+    has_wrong_clock: bool,
+}

@@ -1,0 +1,428 @@
+//! Bootstraps the cluster, or waits until another node has done so and admits this node.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use log::{info, warn};
+use muster_cluster::world;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use super::Joining;
+use super::election::{Electorate, Next};
+use crate::members::discovery::{Claims, Decision, Discovery};
+use crate::members::member_list::{BootstrapVote, MemberList};
+use crate::members::restored::Restored;
+use crate::model::{Author, settings};
+use crate::startup::StartError;
+use crate::storage::in_place;
+
+/// The timeout for writing one of the bootstrap node's flags to the new cluster's configuration.
+const CONFIGURE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a node waits for gossip to find a member of an existing cluster before it relies on the registries. Gossip
+/// needs a few round trips.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often a waiting node checks whether the other nodes are up.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The delay before retrying a write to a full disk.
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
+
+impl Joining {
+    /// Bootstraps or joins the cluster. Returns `Ok` only if this node must restart to bootstrap from its restored
+    /// data.
+    pub(super) async fn bootstrap_or_join(&self) -> Result<(), StartError> {
+        let dir = self.context.flags.data_dir.clone();
+        let failed = |cause| StartError::Restored { dir: dir.clone(), cause };
+        match (self.decide_bootstrap_unless_conflict().await?, &self.context.restored) {
+            (Some(id), Some(restored)) => {
+                info!("bootstrapping cluster {id} with the restored data; the node restarts to open it");
+                return in_place(|| Restored { cluster_id: Some(id), ..restored.clone() }.write(&dir)).map_err(failed);
+            }
+            (Some(id), None) => self.bootstrap(id).await?,
+            (None, Some(_)) => {
+                info!(
+                    "another node has bootstrapped the cluster from the same backup; deleting the data that this node restored"
+                );
+                in_place(|| Restored::discard(&dir)).map_err(failed)?;
+            }
+            (None, None) => {}
+        }
+        self.waits_for.send_replace(None);
+        std::future::pending().await
+    }
+
+    /// Like [`Self::cluster_to_bootstrap`], but a restored node suspends its part in the bootstrap while another
+    /// cluster or backup conflicts with its data.
+    async fn decide_bootstrap_unless_conflict(&self) -> Result<Option<Uuid>, StartError> {
+        let mut joined = self.storage.follow_cluster_id();
+        loop {
+            let conflict = tokio::select! {
+                biased;
+                conflict = self.wait_for_conflict() => conflict,
+                cluster = self.cluster_to_bootstrap() => {
+                    let Some(id) = cluster? else { return Ok(None) };
+                    // Check for a conflict again, because a bootstrap that resumes after a crash has skipped the
+                    // earlier checks.
+                    let Some(conflict) = self.find_conflict().await else { return Ok(Some(id)) };
+                    conflict
+                }
+            };
+            warn!("{conflict}");
+            self.waits_for.send_replace(Some(conflict.to_string()));
+            self.gossip.own.send_modify(|own| own.bootstrap_vote = None);
+            tokio::select! {
+                _ = joined.wait_for(Option::is_some) => return Ok(None),
+                () = self.wait_until_conflict_changes(conflict) => self.waits_for.send_replace(None),
+            };
+        }
+    }
+
+    /// Returns the id of the cluster that this node must bootstrap, or `None` once it has joined a cluster.
+    async fn cluster_to_bootstrap(&self) -> Result<Option<Uuid>, StartError> {
+        let claimed = self.unconfirmed().await;
+        if let Some(id) = self.storage.cluster_id() {
+            // Resume a bootstrap that was interrupted halfway.
+            return Ok(if claimed == Some(id) { claimed } else { None });
+        }
+        let was_member = self.context.with_identity(|identity| identity.joins()).await;
+        let Some(discovery) = &self.context.discovery else {
+            return self.cluster_to_bootstrap_without_registry(claimed, was_member).await;
+        };
+        let has_peers = was_member || !self.context.flags.join.is_empty();
+        // A leader may admit this node before the registries have chosen a bootstrap node.
+        let mut joined = self.storage.follow_cluster_id();
+        tokio::select! {
+            _ = joined.wait_for(Option::is_some) => Ok(None),
+            chosen = self.wait_until_chosen(discovery, has_peers) => chosen.map(Some),
+        }
+    }
+
+    /// Waits until the registries choose this node to bootstrap, and returns the id of the new cluster.
+    async fn wait_until_chosen(&self, discovery: &Discovery, has_peers: bool) -> Result<Uuid, StartError> {
+        let mut member_list = self.gossip.members.clone();
+
+        // The cluster may be older than the registries, so give gossip a moment to find its members.
+        if has_peers && timeout(PEER_TIMEOUT, member_list.wait_for(|list| has_live_member(list, None))).await.is_ok() {
+            info!("waiting for a peer's cluster to admit this node, although the registries may not know that cluster");
+            wait_until_no_live_member(&mut member_list, None).await;
+        }
+
+        loop {
+            let cluster_id = match discovery.decide(self).await? {
+                Decision::Bootstrap { cluster_id } => return Ok(cluster_id),
+                Decision::Join { cluster_id } => cluster_id,
+            };
+            info!("waiting for cluster {cluster_id} to admit this node");
+
+            // That cluster may never admit this node: its bootstrap node can lose its disk before any other node has
+            // joined. An operator then deletes the bootstrap record, and this node starts over.
+            discovery.wait_until_gone(cluster_id).await;
+
+            // Keep waiting while gossip sees live members. The registries may have lost their data and be unreachable
+            // for those members.
+            wait_until_no_live_member(&mut member_list, Some(cluster_id)).await;
+            info!("the registries no longer know cluster {cluster_id}; looking for a cluster to bootstrap or join");
+        }
+    }
+
+    /// Like [`Self::cluster_to_bootstrap`], for a node without a registry.
+    async fn cluster_to_bootstrap_without_registry(
+        &self,
+        claimed: Option<Uuid>,
+        was_member: bool,
+    ) -> Result<Option<Uuid>, StartError> {
+        let names_peers = !self.context.flags.join.is_empty();
+        let supports = self.context.with_identity(|identity| identity.supports()).await;
+        // True if this node won the election before it restarted.
+        let was_chosen = claimed.is_some() && supports == Some(self.gossip.cluster.id());
+        let may_bootstrap = async {
+            // A former member never bootstraps. It can only be admitted again.
+            if was_member {
+                let seeds = self.context.seeds().await.join(", ");
+                self.report_wait_reason(format!("waiting for a peer of {seeds} that has a cluster"));
+                std::future::pending::<()>().await;
+            }
+            if names_peers && !was_chosen {
+                self.wait_until_elected().await?;
+            } else if claimed.is_none() {
+                while !self.may_claim().await {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+            }
+            Ok::<(), StartError>(())
+        };
+        let mut joined = self.storage.follow_cluster_id();
+        tokio::select! {
+            _ = joined.wait_for(Option::is_some) => return Ok(None),
+            may = may_bootstrap => may?,
+        }
+        let id = match claimed {
+            Some(claimed) => claimed,
+            None => self.write_claim().await?,
+        };
+        let why = if names_peers { "as agreed with the other nodes" } else { "because no other node was specified" };
+        info!("bootstrapping cluster {id}, {why}");
+        Ok(Some(id))
+    }
+
+    /// Takes part in the election of the bootstrap node, and returns once this node has won it.
+    async fn wait_until_elected(&self) -> Result<(), StartError> {
+        let me = self.gossip.cluster.id();
+        let flags = &self.context.flags;
+        let mut supports = self.context.with_identity(|identity| identity.supports()).await;
+        let mut members = self.gossip.members.clone();
+        let mut named = vec![None; flags.join.len()];
+        loop {
+            // Find out which node is at each address in `--join`.
+            let member_list = members.borrow_and_update().clone();
+            self.identify_join_nodes(&mut named, &member_list).await;
+            if flags.bootstrap_expect.is_none() && named.iter().all(|id| *id == Some(me)) {
+                return Err(StartError::Flag(format!(
+                    "--join {} names no other node than this one; omit it to bootstrap a single-node cluster, or add \
+                     --bootstrap-expect with the number of nodes to wait for",
+                    flags.join.join(",")
+                )));
+            }
+
+            // Publish this node's vote.
+            let electorate = self.build_electorate(&member_list, &named, supports);
+            self.gossip
+                .own
+                .send_if_modified(|own| own.bootstrap_vote.replace(electorate.vote) != Some(electorate.vote));
+
+            // Join an existing cluster if there is one. Otherwise take the next step in the election.
+            if has_live_member(&member_list, None) {
+                self.report_wait_reason("waiting for a peer's cluster to admit this node".to_owned());
+            } else {
+                match electorate.next() {
+                    Next::Bootstrap if self.may_claim().await => return Ok(()),
+                    Next::Support(bootstrap_node) if self.check_no_obstacle(self.find_obstacle().await) => {
+                        // Persist the vote before the next iteration publishes it.
+                        self.context.with_identity(move |identity| identity.set_supports(bootstrap_node)).await?;
+                        supports = Some(bootstrap_node);
+                        continue;
+                    }
+                    Next::Bootstrap | Next::Support(_) => {}
+                    Next::Wait => {
+                        self.report_wait_reason(
+                            self.find_restored_peer().unwrap_or_else(|| electorate.wait_reason(&flags.join)),
+                        );
+                    }
+                }
+            }
+            let _: Result<_, _> = timeout(POLL_INTERVAL, members.changed()).await;
+        }
+    }
+
+    /// Collects the votes that gossip currently knows, together with this node's vote.
+    fn build_electorate(&self, member_list: &MemberList, named: &[Option<Uuid>], supports: Option<Uuid>) -> Electorate {
+        let me = self.gossip.cluster.id();
+        let bootstrap_expect = self.context.flags.bootstrap_expect;
+
+        // Without `--bootstrap-expect`, expect this node and all nodes in `--join`. An address that has not responded
+        // counts as one node.
+        let identified: BTreeSet<Uuid> = named.iter().flatten().copied().chain([me]).collect();
+        let unidentified = named.iter().filter(|id| id.is_none()).count();
+        let total = u32::try_from(identified.len() + unidentified).unwrap_or(u32::MAX);
+        let vote = BootstrapVote { expects: bootstrap_expect.map_or(total, NonZeroU32::get), supports };
+
+        let mut others = BTreeMap::new();
+        let mut restored = BTreeSet::new();
+        for (id, member) in &member_list.members {
+            if *id != me
+                && member.state.is_live()
+                && let Some(vote) = member.metadata.bootstrap_vote
+            {
+                others.insert(*id, vote);
+            }
+            if member.metadata.restore.is_some() {
+                restored.insert(*id);
+            }
+        }
+        Electorate { me, vote, others, restored, named: named.to_vec(), needs_all: bootstrap_expect.is_none() }
+    }
+
+    /// Updates the ids of the nodes at the addresses in `--join`. A node's id changes when it loses its disk.
+    async fn identify_join_nodes(&self, named: &mut [Option<Uuid>], member_list: &MemberList) {
+        let me = self.gossip.cluster.id();
+        let lives = |id: Uuid| id == me || member_list.members.get(&id).is_some_and(|member| member.state.is_live());
+        let found = join_all(self.context.flags.join.iter().map(|address| self.contact_nodes_at(address))).await;
+        let alone = found.iter().filter(|contacts| contacts.len() == 1);
+        let named_alone: BTreeSet<Uuid> = alone.map(|contacts| contacts[0].id).collect();
+        for (id, contacts) in named.iter_mut().zip(&found) {
+            // The name of a headless Kubernetes Service resolves to many nodes, and every node must pick the same one.
+            let best = contacts.iter().map(|contact| contact.id).min_by_key(|id| (!named_alone.contains(id), *id));
+            *id = best.or(id.filter(|id| lives(*id)));
+        }
+    }
+
+    /// Returns `true` if `obstacle`, a reason not to bootstrap, is `None`. Otherwise reports it as the reason for
+    /// waiting, and returns `false`.
+    fn check_no_obstacle(&self, obstacle: Option<String>) -> bool {
+        let Some(why) = obstacle else { return true };
+        self.report_wait_reason(why);
+        false
+    }
+
+    /// Reports in the log and in `/readyz` why this node is waiting.
+    fn report_wait_reason(&self, what: String) {
+        if self.waits_for.borrow().as_ref() != Some(&what) {
+            info!("{what}");
+            self.waits_for.send_replace(Some(what));
+        }
+    }
+
+    /// Bootstraps the cluster `id` with this node as its only member. The id must already be saved on disk and in the
+    /// registries.
+    async fn bootstrap(&self, id: Uuid) -> Result<(), StartError> {
+        if self.storage.cluster_id().is_some_and(|other| other != id) {
+            info!("another cluster admitted this node in the meantime");
+            return self.save_claim(None).await;
+        }
+        self.waits_for.send_replace(Some("the cluster is being bootstrapped".to_owned()));
+        self.storage.set_cluster_id(id)?;
+        self.replication.bootstrap().await?;
+        self.write_initial_configuration().await;
+        self.waits_for.send_replace(None);
+        // Clear the claim last, so that a crash makes the node repeat the steps above.
+        self.save_claim(None).await
+    }
+
+    /// Initializes the new cluster's configuration from this node's flags.
+    async fn write_initial_configuration(&self) {
+        let values = [
+            (settings::VOTERS, self.context.flags.voters.to_string()),
+            (settings::REPLACE_AFTER, self.context.flags.replace_after.to_string()),
+            (settings::CREATED, self.replication.view.clock.now().as_secs().to_string()),
+        ];
+        for (name, value) in values {
+            // The setting was written before a crash and may have been changed since, so don't overwrite it.
+            if self.replication.view.is_configured(name) {
+                continue;
+            }
+            while let Err(error) = self.keyspace.configure(name, &value, &Author::Node, CONFIGURE_TIMEOUT).await {
+                warn!("failed to write the new cluster's configuration, retrying: {error}");
+                // A full disk rejects the write immediately, so avoid a busy loop.
+                tokio::time::sleep(DISK_FULL_RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+/// Whether a live member belongs to `cluster`, or to any cluster if it is `None`.
+fn has_live_member(member_list: &MemberList, cluster: Option<Uuid>) -> bool {
+    member_list.members.values().any(|member| match member.metadata.cluster_id {
+        Some(id) => member.state.is_live() && (cluster.is_none() || cluster == Some(id)),
+        None => false,
+    })
+}
+
+/// Waits until no live member belongs to `cluster`, or to any cluster if it is `None`.
+async fn wait_until_no_live_member(member_list: &mut watch::Receiver<Arc<MemberList>>, cluster: Option<Uuid>) {
+    // An error means that gossip has ended.
+    let _: Result<_, _> = member_list.wait_for(|member_list| !has_live_member(member_list, cluster)).await;
+}
+
+impl Claims for Joining {
+    type Error = StartError;
+
+    async fn unconfirmed(&self) -> Option<Uuid> {
+        self.context.with_identity(|identity| identity.bootstrap_claim()).await
+    }
+
+    async fn may_claim(&self) -> bool {
+        // Former members must not bootstrap an empty cluster just because a registry has lost its record.
+        if let Some(discovery) = &self.context.discovery
+            && !discovery.state().borrow().forgotten
+            && self.context.with_identity(|identity| identity.joins()).await
+        {
+            self.report_wait_reason(format!(
+                "waiting for the cluster that this node belonged to, although the registry does not know it. Start its \
+                 nodes. Only if their data is permanently lost, run `muster registry {} --forget`",
+                discovery.state().borrow().command_flags
+            ));
+            return false;
+        }
+        self.check_no_obstacle(self.find_obstacle().await.or_else(|| self.find_restored_peer()))
+    }
+
+    async fn write_claim(&self) -> Result<Uuid, StartError> {
+        let id = world::uuid();
+        self.save_claim(Some(id)).await?;
+        Ok(id)
+    }
+
+    async fn drop_claim(&self) -> Result<(), StartError> {
+        self.save_claim(None).await
+    }
+}
+
+impl Joining {
+    /// Saves or clears the bootstrap claim. Retries while the disk is full, because a node that exited would only be
+    /// restarted.
+    async fn save_claim(&self, bootstrap_claim: Option<Uuid>) -> Result<(), StartError> {
+        let mut warned = false;
+        loop {
+            match self.context.with_identity(move |identity| identity.set_bootstrap_claim(bootstrap_claim)).await {
+                Err(error) if error.is_disk_full() => {
+                    if !warned {
+                        warn!("the bootstrap is waiting for free disk space: {error}");
+                        warned = true;
+                    }
+                    tokio::time::sleep(DISK_FULL_RETRY_DELAY).await;
+                }
+                noted => return Ok(noted?),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::net::{Ipv4Addr, SocketAddr};
+    use std::time::Duration;
+
+    use muster_cluster::swim::MemberState;
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::members::member_list::{MemberEntry, NodeMetadata};
+
+    fn member_list(of: Uuid, state: MemberState) -> Arc<MemberList> {
+        let entry = MemberEntry {
+            metadata: NodeMetadata { cluster_id: Some(of), ..NodeMetadata::default() },
+            peer: SocketAddr::from((Ipv4Addr::LOCALHOST, 1)),
+            state,
+            incarnation: 1,
+            last_heard: None,
+            round_trip: None,
+            suspected_by: Vec::new(),
+            duplicate: false,
+        };
+        Arc::new(MemberList { members: BTreeMap::from([(Uuid::from_u128(1), entry)]) })
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_cluster_without_live_members_is_deserted() {
+        let one = Uuid::from_u128(7);
+        let other = Uuid::from_u128(8);
+        let (says, mut seen) = watch::channel(member_list(one, MemberState::Alive));
+        let waited = timeout(Duration::from_secs(60), wait_until_no_live_member(&mut seen, Some(one))).await;
+        assert!(waited.is_err(), "one member is alive");
+        let changes = async {
+            sleep(Duration::from_secs(60)).await;
+            says.send_replace(member_list(one, MemberState::Failed));
+        };
+        let since = tokio::time::Instant::now();
+        tokio::join!(wait_until_no_live_member(&mut seen, Some(one)), changes);
+        assert_eq!(since.elapsed().as_secs(), 60);
+        says.send_replace(member_list(other, MemberState::Alive));
+        wait_until_no_live_member(&mut seen, Some(one)).await;
+        assert!(has_live_member(&seen.borrow(), None) && !has_live_member(&seen.borrow(), Some(one)));
+    }
+}

@@ -1,0 +1,187 @@
+//! Tracks the addresses of other nodes, and tells the rollback guard which nodes may exist.
+
+use std::fmt::Display;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use log::warn;
+use muster_api::registry::Seed;
+use muster_cluster::runtime::View;
+use muster_cluster::swim::MemberState;
+use tokio::net::lookup_host;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use uuid::Uuid;
+
+use super::Joining;
+use crate::members::discovery::DiscoveryState;
+use crate::members::route;
+use crate::raft::{Others, Registries};
+
+/// The number of peer addresses saved for a restart without a registry. At least one of these peers must be up then.
+const MAX_SAVED_PEERS: usize = 32;
+/// The timeout for a DNS lookup. The resolver itself waits half a minute for an unresponsive server.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// The delay before retrying to save the peers. A disk can stay full for a long time.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+impl Joining {
+    pub(super) async fn forward_seeds_to_gossip(&self) {
+        let Some(discovery) = &self.context.discovery else { return };
+        let mut state = discovery.state();
+        loop {
+            let seeds: Vec<String> = state.borrow_and_update().seeds.iter().map(|seed| seed.peer.clone()).collect();
+            if let Err(error) = self.gossip.cluster.add_seeds(seeds) {
+                warn!("a registry returned an invalid seed address: {error}");
+            }
+            if state.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Saves the addresses of live members, for a restart without a registry.
+    pub(super) async fn remember_peers(&self) {
+        let remembered = self.context.saved_peer_addresses().await;
+        let keep = |peers| self.context.with_identity(move |identity| identity.set_peers(peers));
+        save_latest_peers(self.gossip.cluster.members(), live_peer_addresses, remembered, keep).await;
+    }
+
+    /// Tells the registries which clusters this node's cluster has replaced through a restore or a recovery.
+    pub(super) async fn announce_replaced_clusters(&self) {
+        let Some(discovery) = &self.context.discovery else { return };
+        let mut configuration = self.replication.view.configuration();
+        let mut told = Vec::new();
+        loop {
+            configuration.borrow_and_update();
+            let replaced = self.replication.view.replaced();
+            if replaced != told {
+                discovery.update(|registration| registration.replaces.clone_from(&replaced));
+                told = replaced;
+            }
+            if configuration.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Resolves the addresses in `--join`, leaving out this node's own address.
+    async fn resolve_join_addresses(&self) -> Vec<String> {
+        // This node appears in the gossip view only a moment after startup.
+        let me = self.gossip.cluster.id();
+        let mut views = self.gossip.cluster.members();
+        let view = views.wait_for(|view| view.member(me).is_some()).await.map(|view| view.clone());
+        let own = view.ok().and_then(|view| Some(view.member(me)?.address));
+        let is_own = |address: &SocketAddr| {
+            own.is_some_and(|own| *address == own || (address.port() == own.port() && route::is_local_ip(address.ip())))
+        };
+        let named = self.context.flags.join.iter().map(|name| async move {
+            match timeout(LOOKUP_TIMEOUT, lookup_host(name)).await {
+                Ok(Ok(found)) => found.filter(|address| !is_own(address)).map(|address| address.to_string()).collect(),
+                Ok(Err(_)) | Err(_) => vec![name.clone()],
+            }
+        });
+        join_all(named).await.concat()
+    }
+
+    /// Tells the rollback guard which other nodes may exist.
+    pub(super) async fn inform_rollback_guard(&self) {
+        let mut remembered = self.context.saved_peer_addresses().await;
+        remembered.extend(self.resolve_join_addresses().await);
+        let tell =
+            |registries| self.replication.guard.handle_others(Others { remembered: remembered.clone(), registries });
+        let Some(discovery) = &self.context.discovery else { return tell(Registries::Unnamed) };
+        let mut state = discovery.state();
+        loop {
+            tell(registry_listing_status(&state.borrow_and_update(), self.replication.view.cluster_id()));
+            if state.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+fn live_peer_addresses(view: &Arc<View>) -> Vec<String> {
+    let others = view.members.iter().filter(|member| member.id != view.local);
+    let live = others.filter(|member| member.state == MemberState::Alive);
+    live.map(|member| member.address.to_string()).take(MAX_SAVED_PEERS).collect()
+}
+
+/// Saves the peers whenever the view changes, and retries after a failure.
+async fn save_latest_peers<V, E: Display, F: Future<Output = Result<(), E>>>(
+    mut views: watch::Receiver<V>,
+    peers: impl Fn(&V) -> Vec<String>,
+    mut kept: Vec<String>,
+    keep: impl Fn(Vec<String>) -> F,
+) {
+    let mut failing = false;
+    loop {
+        if failing {
+            sleep(RETRY_DELAY).await;
+        } else if views.changed().await.is_err() {
+            return;
+        }
+        let newest = peers(&views.borrow_and_update());
+        // A node that sees no peers keeps the last addresses it saved.
+        if newest.is_empty() || newest == kept {
+            failing = false;
+            continue;
+        }
+        match keep(newest.clone()).await {
+            Ok(()) => {
+                kept = newest;
+                failing = false;
+            }
+            Err(error) => {
+                if !failing {
+                    warn!("failed to save the peer addresses for the next start, retrying: {error}");
+                }
+                failing = true;
+            }
+        }
+    }
+}
+
+/// Checks whether the registries list another member of this cluster. Stale responses from an unreachable registry
+/// don't count.
+fn registry_listing_status(state: &DiscoveryState, own: Option<Uuid>) -> Registries {
+    let ours = |seed: &Seed| seed.cluster_id.is_some() && seed.cluster_id == own;
+    match state.responding {
+        0 => Registries::Silent,
+        _ if state.seeds.iter().any(ours) => Registries::Listed,
+        _ => Registries::Nobody,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn members_that_could_not_be_written_are_written_later() {
+        let (seen, views) = watch::channel(vec!["a".to_owned()]);
+        let tries = RefCell::new(Vec::new());
+        let full = RefCell::new(true);
+        let keep = async |peers: Vec<String>| {
+            tries.borrow_mut().push((peers.join(","), *full.borrow()));
+            if *full.borrow() { Err("no room") } else { Ok(()) }
+        };
+        let story = async {
+            for (peers, is_full) in [("b", true), ("b", false), ("b", false), ("", false), ("c", false)] {
+                full.replace(is_full);
+                seen.send_replace(peers.split_terminator(',').map(str::to_owned).collect());
+                sleep(RETRY_DELAY + RETRY_DELAY / 2).await;
+            }
+        };
+        tokio::select! {
+            () = save_latest_peers(views, Clone::clone, vec!["a".to_owned()], keep) => {}
+            () = story => {}
+        }
+        let expected = [("b", true), ("b", true), ("b", false), ("c", false)];
+        assert_eq!(tries.into_inner(), expected.map(|(peers, full)| (peers.to_owned(), full)));
+    }
+}

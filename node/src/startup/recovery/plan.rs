@@ -1,0 +1,124 @@
+//! The plan of a recovery. It is written before anything changes and removed once all changes are durable, so that a
+//! recovery can resume after a crash.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use crate::model::settings;
+use crate::raft::offline::{Continuation, SKIPPED_REVISIONS};
+use crate::storage::{Position, json_file};
+
+const FILE: &str = "recovering";
+/// The format version that this release writes. Plans with a higher version are rejected.
+pub(super) const VERSION: u32 = 1;
+
+/// The plan of a recovery.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Plan {
+    pub(super) version: u32,
+    /// The old cluster.
+    pub(super) from: Uuid,
+    /// The id of the new cluster, which replaces `from`.
+    pub(super) to: Uuid,
+    /// The new id of the node.
+    pub(super) node: Uuid,
+    /// The name of the node.
+    pub(super) name: String,
+    /// The Raft term of the log entries that the recovery appends.
+    pub(super) term: u64,
+    /// The index of the first log entry that the recovery appends.
+    pub(super) index: u64,
+    /// The revision that was applied before the recovery.
+    pub(super) revision: u64,
+    /// The time of the recovery, in seconds since 1970 by this machine's clock.
+    pub(super) began: u64,
+}
+
+impl Plan {
+    /// Reads the plan in a data directory.
+    pub(super) fn read(dir: &Path) -> io::Result<Self> {
+        #[derive(Deserialize)]
+        struct FormatVersion {
+            version: u32,
+        }
+        let (object, _) = json_file::parse(&fs::read(dir.join(FILE))?)?;
+        let FormatVersion { version } = FormatVersion::deserialize(&object)?;
+        if version > VERSION {
+            let why = format!("it has format {version}, but this release reads up to {VERSION}; use the newer release");
+            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+        }
+        Ok(serde_json::from_value(object)?)
+    }
+
+    /// Writes the plan durably.
+    pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
+        json_file::replace(&dir.join(FILE), self)
+    }
+
+    /// Removes the plan after the recovery has completed.
+    pub(super) fn remove(dir: &Path) -> io::Result<()> {
+        fs::remove_file(dir.join(FILE))?;
+        File::open(dir)?.sync_all()
+    }
+
+    /// Whether a plan exists. Returns `true` on an I/O error, because a node must not start in the middle of a
+    /// recovery.
+    pub(super) fn exists(dir: &Path) -> bool {
+        dir.join(FILE).try_exists().unwrap_or(true)
+    }
+
+    /// Describes the log entries that make this node the only voter of the new cluster.
+    pub(super) fn continuation(&self) -> Continuation {
+        let plan = format!("{} {} {}", self.began, self.revision, self.index);
+        Continuation {
+            node: self.node,
+            name: self.name.clone(),
+            at: Position { term: self.term, index: self.index },
+            skipped: SKIPPED_REVISIONS,
+            settings: vec![(settings::replaced(self.from), plan)],
+        }
+    }
+}
+
+/// Fuzz target: parses arbitrary bytes as a plan, both unchanged and with a valid checksum.
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) fn take_any(dir: &Path, bytes: &[u8]) {
+    let read = |bytes: &[u8]| {
+        fs::write(dir.join(FILE), bytes).unwrap();
+        assert!(Plan::exists(dir));
+        let plan = Plan::read(dir).ok()?;
+        assert!(plan.version <= VERSION);
+        plan.write(dir).unwrap();
+        assert_eq!(Plan::read(dir).unwrap(), plan, "it changed when it was written again");
+        Some(plan)
+    };
+    let as_it_is = read(bytes);
+    // The checksum would reject almost every mutated plan.
+    if let Ok(mut object) = serde_json::from_slice::<serde_json::Map<String, serde_json::Value>>(bytes)
+        && object.remove("sum").is_some()
+    {
+        json_file::replace(&dir.join(FILE), &object).unwrap();
+        let summed = fs::read(dir.join(FILE)).unwrap();
+        let summed = read(&summed);
+        assert!(as_it_is.is_none() || summed == as_it_is, "{as_it_is:?} and {summed:?}");
+    }
+}
+
+/// Returns a valid plan file as a seed for fuzzing.
+#[cfg(any(test, feature = "fuzzing"))]
+pub(super) fn a_file() -> Vec<u8> {
+    let dir = tempfile::tempdir().unwrap();
+    let [from, to, node] = [1, 2, 3].map(Uuid::from_u128);
+    let name = "näme \"1\"".to_owned();
+    let term = 7;
+    let index = u64::MAX;
+    let revision = 500;
+    let began = 1_700_000_000;
+    let plan = Plan { version: VERSION, from, to, node, name, term, index, revision, began };
+    plan.write(dir.path()).unwrap();
+    fs::read(dir.path().join(FILE)).unwrap()
+}

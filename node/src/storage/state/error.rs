@@ -1,0 +1,128 @@
+//! The errors of the state, and of the ring's store, which uses the same engine.
+
+use std::fmt::Display;
+use std::path::PathBuf;
+
+use crate::model::{ClusterVersion, ReadError};
+use crate::storage::OpenError;
+use crate::storage::corruption::ASK_DOCTOR;
+
+/// Why stored data could not be read or written. Each error is displayed as a single line.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum StateError {
+    /// A file is missing, truncated or does not match its checksum. Retrying does not help.
+    #[error("{} is corrupt: {reason}; {ASK_DOCTOR}", path.display())]
+    CorruptFile {
+        /// The file, or its directory if the exact file is not known.
+        path: PathBuf,
+        /// What is wrong with the file.
+        reason: String,
+    },
+    /// A row was read from disk, but cannot be decoded.
+    #[error("{}: the row `{}` cannot be read; {ASK_DOCTOR}", dir.display(), row.escape_ascii())]
+    CorruptRow {
+        /// The directory of the engine.
+        dir: PathBuf,
+        /// The name of the row.
+        row: Vec<u8>,
+    },
+    /// The history contradicts itself or the keys.
+    #[error("the history of this node is inconsistent; {ASK_DOCTOR}")]
+    CorruptHistory,
+    /// A file or directory has content that cannot be used.
+    #[error("{}: {reason}", path.display())]
+    InvalidData {
+        /// The file or directory.
+        path: PathBuf,
+        /// What is wrong with its content.
+        reason: String,
+    },
+    /// The value of a key could not be read from the value log.
+    #[error("cannot read the value of the key {}: {cause}", key.escape_ascii())]
+    Value {
+        /// The key.
+        key: Vec<u8>,
+        /// The error of the value log.
+        cause: Box<Self>,
+    },
+    /// The storage engine reported an error. After a failed flush or merge, it accepts no writes until it is reopened.
+    #[error("{}: the state engine failed: {details}", dir.display())]
+    Engine {
+        /// The directory of the engine.
+        dir: PathBuf,
+        /// The engine's error, followed by advice for the operator.
+        details: String,
+    },
+    /// A file or directory could not be opened, created or upgraded.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// Any other I/O error, with its message.
+    #[error("{0}")]
+    Io(String),
+    /// A row or log entry could not be encoded. Nothing was written.
+    #[error(transparent)]
+    Encode(postcard::Error),
+    /// A background task panicked or was cancelled, so its outcome is unknown.
+    #[error("{0}")]
+    TaskFailed(String),
+    /// The engine has been closed.
+    #[error("the state is closed")]
+    Closed,
+    /// An earlier batch failed halfway, so the in-memory state of the engine in this directory cannot be trusted.
+    #[error(
+        "{}: entries could not be applied (see the earlier log messages); restart the node to apply them again",
+        .0.display()
+    )]
+    Poisoned(PathBuf),
+    /// The cluster version is newer than this release supports. Nothing was changed.
+    #[error("the cluster version {} needs a newer release; upgrade this node", (.0).0)]
+    UnsupportedVersion(ClusterVersion),
+    /// The state cannot serve a read, for example because it was dropped to make room for a snapshot.
+    #[error(transparent)]
+    Read(ReadError),
+
+    /// A received snapshot is invalid. The state is unchanged.
+    #[error("the snapshot is refused, and the state is unchanged: {0}")]
+    InvalidSnapshot(String),
+    /// The sender of a snapshot stopped early. The state is unchanged.
+    #[error("the sender stopped before the end")]
+    IncompleteSnapshot,
+
+    /// The ring's store has been closed.
+    #[error("the ring's data is closed")]
+    RingClosed,
+    /// This node is not in the ring's layout yet. Retry later.
+    #[error("the node is not a member of the ring yet")]
+    NotInRing,
+    /// This node has not caught up with the layout that a request refers to. Retry later.
+    #[error("it does not know the current layout of the ring")]
+    StaleLayout,
+    /// A record of the ring was in transit for so long that storing it could undo a delete. Nothing was written.
+    #[error("the record may have been deleted since it was sent")]
+    StaleRecord,
+    /// Backpressure: too many of the ring's writes are waiting for the disk. Nothing was written; retry later.
+    #[error("{} MiB of ring writes are waiting for the disk", queued_bytes >> 20)]
+    Overloaded {
+        /// The size of the waiting writes.
+        queued_bytes: usize,
+    },
+    /// The disk has no room for a write to the ring. Nothing was written.
+    #[error("its disk is full")]
+    DiskFull,
+    /// A read of the ring's store timed out.
+    #[error("its disk is not responding")]
+    DiskTimeout,
+}
+
+impl StateError {
+    /// Wraps an error that has no variant of its own in [`Self::Io`].
+    pub(crate) fn io(error: impl Display) -> Self {
+        Self::Io(error.to_string())
+    }
+}
+
+impl From<StateError> for ReadError {
+    fn from(error: StateError) -> Self {
+        Self::Storage(error.to_string())
+    }
+}

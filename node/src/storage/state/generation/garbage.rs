@@ -1,0 +1,169 @@
+//! Frees the space of replaced and deleted rows while the state is idle.
+//!
+//! The engine normally merges tables only when new tables arrive. After deleting 200 values of 1 MB, the tombstones
+//! would sit in a small table above 200 MB of dead values for as long as the cluster stays idle.
+//!
+//! ```text
+//! level 0   tombstones         ─┐ merge
+//! level 5   values             ─┴> level 5 ─┐ merge
+//! level 6   older values                   ─┴> level 6: live rows only
+//! ```
+//!
+//! Two levels are merged at a time, and only if that writes at most [`MAX_MERGE_BYTES`], like the engine's own merges.
+
+use std::sync::Arc;
+
+use lsm_tree::AbstractTree;
+use lsm_tree::compaction::PullDown;
+
+use super::Generation;
+use crate::storage::DiskState;
+use crate::storage::state::StateError;
+use crate::storage::state::engine::MAX_MERGE_BYTES;
+
+/// The minimum amount of written data for which an idle engine flushes its memtable. Smaller flushes would create many
+/// tiny tables to merge later.
+const MIN_FLUSH_BYTES: usize = 256 << 10;
+
+/// The minimum amount of garbage that justifies a merge.
+const MIN_GARBAGE_BYTES: u64 = if cfg!(test) { 64 << 10 } else { 16 << 20 };
+
+/// The deepest level of the LSM tree. Only a merge into this level removes tombstones.
+const LAST_LEVEL: u8 = 6;
+
+/// The amount of pending maintenance work for [`Generation::flush_and_collect_garbage`].
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(in crate::storage) struct Backlog {
+    /// Bytes written since the last idle flush.
+    pub(in crate::storage) written: usize,
+    /// Bytes of rows that were replaced or deleted.
+    pub(in crate::storage) replaced: u64,
+}
+
+/// Statistics about the tables in one level of the LSM tree.
+#[derive(Debug, Clone, Copy)]
+struct Level {
+    number: u8,
+    bytes: u64,
+    rows: u64,
+    tombstones: u64,
+}
+
+/// Returns whether a merge would free enough: at least [`MIN_GARBAGE_BYTES`] and, unless the disk is full, a quarter of
+/// all tables. `replaced` is the size of the rows that this process has replaced or deleted since the last merge. To
+/// account for garbage from before a restart, each tombstone is assumed to hide an average row.
+fn is_merge_worthwhile(levels: &[Level], replaced: u64, is_full: bool) -> bool {
+    let sum = |of: fn(&Level) -> u64| levels.iter().map(of).sum::<u64>();
+    let bytes = sum(|level| level.bytes);
+    let tombstones = sum(|level| level.tombstones);
+    let values = sum(|level| level.rows).saturating_sub(tombstones).max(1);
+    let garbage = replaced.max(tombstones.saturating_mul(bytes / values)).min(bytes);
+    garbage >= MIN_GARBAGE_BYTES && (is_full || garbage >= bytes / 4)
+}
+
+/// Pairs each non-empty level with the level to merge it into.
+fn level_pairs_to_merge(levels: &[Level]) -> Vec<(u8, u8)> {
+    let numbers: Vec<u8> = levels.iter().map(|level| level.number).chain([LAST_LEVEL]).collect();
+    numbers.windows(2).map(|pair| (pair[0], pair[1])).filter(|(from, to)| from != to).collect()
+}
+
+impl Generation {
+    /// Flushes the memtable if it is large enough, and merges tables that contain enough garbage. Returns the part of
+    /// the backlog that it has cleared. Blocks.
+    pub(in crate::storage) fn flush_and_collect_garbage(
+        &self,
+        backlog: Backlog,
+        disk: DiskState,
+    ) -> Result<Backlog, StateError> {
+        let has_garbage = self.has_garbage(backlog.replaced, disk.is_full())?;
+        if backlog.written < MIN_FLUSH_BYTES && !has_garbage {
+            return Ok(Backlog::default());
+        }
+        self.engine()?.flush()?;
+        let collected = has_garbage && self.collect_garbage(disk.free_bytes)?;
+        Ok(if collected { backlog } else { Backlog { replaced: 0, ..backlog } })
+    }
+
+    fn levels(&self) -> Result<Vec<Level>, StateError> {
+        let version = self.engine()?.tree().current_version();
+        let mut levels = Vec::new();
+        for (number, tables) in (0..).zip(version.iter_levels()) {
+            let mut level = Level { number, bytes: tables.size(), rows: 0, tombstones: 0 };
+            for table in tables.iter().flat_map(|run| run.iter()) {
+                level.rows += table.metadata.item_count;
+                level.tombstones += table.metadata.tombstone_count;
+            }
+            if level.bytes > 0 {
+                levels.push(level);
+            }
+        }
+        Ok(levels)
+    }
+
+    pub(in crate::storage::state) fn has_garbage(&self, replaced: u64, is_full: bool) -> Result<bool, StateError> {
+        Ok(is_merge_worthwhile(&self.levels()?, replaced, is_full))
+    }
+
+    /// Returns whether the live rows need at most half of `free` bytes. If so, a merge fits on the disk however large
+    /// its input is, because it writes little besides live rows.
+    fn live_rows_fit(&self, free: u64) -> Result<bool, StateError> {
+        // Count only flushed data, because a merge does not see the deletes that are still in the memtable.
+        let snapshot = self.engine()?.flushed_snapshot();
+        let mut bytes = 0;
+        for row in snapshot.range(&[][..]..&[u8::MAX][..]) {
+            let (key, value) = row?;
+            bytes += (key.len() + value.len()) as u64;
+            if bytes > free / 2 {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Merges each level into the next one. Returns false if it had to stop because a merge needs more than `free`
+    /// bytes. Blocks.
+    pub(in crate::storage::state) fn collect_garbage(&self, free: u64) -> Result<bool, StateError> {
+        let engine = self.engine()?;
+        for (from, to) in level_pairs_to_merge(&self.levels()?) {
+            let merged = self.levels()?.into_iter().filter(|level| [from, to].contains(&level.number));
+            let bytes: u64 = merged.map(|level| level.bytes).sum();
+            let room = free.min(MAX_MERGE_BYTES);
+            if bytes > room && !self.live_rows_fit(room)? {
+                return Ok(false);
+            }
+            engine.merge(Arc::new(PullDown(from, to)))?;
+        }
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn level(number: u8, bytes: u64, rows: u64, tombstones: u64) -> Level {
+        Level { number, bytes, rows, tombstones }
+    }
+
+    #[test]
+    fn a_quarter_of_garbage_is_worth_a_merge() {
+        const MIB: u64 = 1 << 20;
+        let values = level(6, 100 * MIB, 100, 0);
+        let case = |replaced, tombstones, is_full| {
+            is_merge_worthwhile(&[level(0, 1, tombstones, tombstones), values], replaced, is_full)
+        };
+        assert!(!case(0, 0, false) && !case(0, 0, true));
+        assert!(!case(20 * MIB, 20, false) && case(20 * MIB, 20, true));
+        assert!(case(30 * MIB, 0, false), "known to this process");
+        assert!(case(0, 30, false), "from before its start");
+    }
+
+    #[test]
+    fn each_level_is_merged_into_the_next_with_tables() {
+        let levels = |numbers: &[u8]| numbers.iter().map(|number| level(*number, 1, 1, 0)).collect::<Vec<_>>();
+        assert_eq!(level_pairs_to_merge(&levels(&[0, 4, 6])), [(0, 4), (4, 6)]);
+        assert_eq!(level_pairs_to_merge(&levels(&[0])), [(0, 6)]);
+        assert_eq!(level_pairs_to_merge(&levels(&[6])), []);
+        assert_eq!(level_pairs_to_merge(&[]), []);
+    }
+}

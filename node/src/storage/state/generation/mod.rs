@@ -1,0 +1,289 @@
+//! A generation is one copy of the state engine's directory. The file `current` names the generation in use.
+//!
+//! ```text
+//! state/current = 4     state/4/   in use
+//!                       state/5/   receives a snapshot; becomes the state when `current` is replaced and says 5
+//! ```
+//!
+//! After a crash, either the old or the new generation is current, and the next start removes the other.
+
+mod garbage;
+pub(super) mod precheck;
+
+use std::cell::Cell;
+use std::fmt;
+use std::fs::File;
+use std::io::{ErrorKind, Write};
+use std::panic::{self, AssertUnwindSafe, catch_unwind};
+use std::path::{Path, PathBuf};
+use std::sync::Once;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use muster_cluster::world;
+
+pub(in crate::storage) use self::garbage::Backlog;
+use super::engine::Engine;
+use super::key_count::KeyCount;
+use super::reclaim::WAITING_FOR_SNAPSHOT;
+use super::rows::{APPLIED, DROPPED};
+use super::{StateError, applied};
+use crate::model::ReadError;
+use crate::storage::log::{create_dir, sync_dir};
+use crate::storage::{OpenError, Position, exists, lock};
+
+/// An engine and its directory.
+pub(in crate::storage) struct Generation {
+    pub(super) number: u64,
+    pub(in crate::storage) dir: PathBuf,
+    engine: Option<Engine>,
+    pub(super) key_count: KeyCount,
+    /// Whether this generation's keys were discarded to make room for a snapshot. The [`DROPPED`] row persists this
+    /// flag.
+    pub(in crate::storage) is_dropped: bool,
+    /// Whether to delete the directory when this value is dropped.
+    delete_on_drop: AtomicBool,
+    /// Held until the engine is closed, because `lsm-tree` does not lock its directory itself.
+    _lock: File,
+}
+
+impl Generation {
+    /// Opens the current generation, or creates the first one. Removes all other generations.
+    pub(in crate::storage) fn open_current(state_dir: &Path, cache_bytes: u64) -> Result<Self, OpenError> {
+        create_dir(state_dir).map_err(|error| OpenError::io("create", state_dir, error))?;
+        let path = state_dir.join("current");
+        let number = match std::fs::read_to_string(&path) {
+            Ok(text) => Some(
+                text.trim()
+                    .parse::<u64>()
+                    .map_err(|_| OpenError::corrupt(&path, 0, "the file does not hold a number"))?,
+            ),
+            Err(error) if error.kind() == ErrorKind::NotFound => None,
+            Err(error) => return Err(OpenError::io("read", &path, error)),
+        };
+        let Some(number) = number else {
+            // The first start may have crashed before writing `current`, leaving an empty and possibly incomplete
+            // generation. If any generation has data, however, `current` has been lost.
+            for (other, dir) in list_generations(state_dir)? {
+                let old = dir.join(OLD_TABLES);
+                let tables = if exists(&old)? { old } else { dir };
+                if exists(&tables.join("current"))? && !is_empty(&Self::open(tables, other, cache_bytes)?)? {
+                    return Err(OpenError::corrupt(&path, 0, "the file is missing, but a state exists"));
+                }
+            }
+            remove_generations_except(state_dir, None)?;
+            let first = Self::open(state_dir.join("1"), 1, cache_bytes)?;
+            first.make_current(state_dir).map_err(|error| OpenError::io("write", &path, error))?;
+            return Ok(first);
+        };
+        let number = migrate_old_tables(state_dir, number)?;
+        let dir = state_dir.join(number.to_string());
+        if !exists(&dir)? {
+            return Err(OpenError::corrupt(&dir, 0, "the directory is missing"));
+        }
+        // Remove the other generations only after this one has opened, because `current` may be corrupt.
+        let current = Self::open(dir, number, cache_bytes)?;
+        remove_generations_except(state_dir, Some(number))?;
+        Ok(current)
+    }
+
+    /// Creates an empty generation, which is deleted when dropped unless it has been made current.
+    pub(super) fn stage(state_dir: &Path, number: u64, cache_bytes: u64) -> Result<Self, OpenError> {
+        let dir = state_dir.join(number.to_string());
+        if dir.exists() {
+            std::fs::remove_dir_all(&dir).map_err(|error| OpenError::io("remove", &dir, error))?;
+        }
+        let generation = Self::open(dir, number, cache_bytes)?;
+        generation.delete_on_drop();
+        Ok(generation)
+    }
+
+    fn open(dir: PathBuf, number: u64, cache_bytes: u64) -> Result<Self, OpenError> {
+        create_dir(&dir).map_err(|error| OpenError::io("create", &dir, error))?;
+        let lock = lock(&dir)?;
+        precheck::check_engine_files(&dir)?;
+        // `lsm-tree` panics on some corrupt files.
+        let engine = catch_panic_silently(|| Engine::open(&dir, cache_bytes)).map_err(|error| match error {
+            lsm_tree::Error::InvalidVersion(version) => OpenError::newer(&dir, version.into()),
+            lsm_tree::Error::Io(error) => OpenError::io("open", &dir, error),
+            other => OpenError::corrupt(&dir, 0, &format!("the state engine cannot read it ({other:?})")),
+        })?;
+        engine.open_values()?;
+        let is_dropped = engine.get(DROPPED).map_err(|error| OpenError::Corrupt(error.to_string()))?.is_some();
+        Ok(Self {
+            number,
+            dir,
+            engine: Some(engine),
+            key_count: KeyCount::default(),
+            is_dropped,
+            delete_on_drop: AtomicBool::new(false),
+            _lock: lock,
+        })
+    }
+
+    /// Durably makes this the current generation.
+    pub(super) fn make_current(&self, state_dir: &Path) -> std::io::Result<()> {
+        // Clear the flag first, because the directory that `current` names must never be deleted.
+        self.delete_on_drop.store(false, Ordering::SeqCst);
+        // Even a failed write may have replaced the file, so the flag stays clear. The next start removes any
+        // leftovers.
+        write_current_file(state_dir, self.number)
+    }
+
+    /// Marks the directory for deletion when the generation is dropped.
+    pub(super) fn delete_on_drop(&self) {
+        self.delete_on_drop.store(true, Ordering::SeqCst);
+    }
+
+    pub(in crate::storage) fn engine(&self) -> Result<&Engine, StateError> {
+        self.engine.as_ref().ok_or(StateError::Closed)
+    }
+
+    /// Fails if this generation's keys were discarded to make room for a snapshot, because a read would wrongly find
+    /// every key absent.
+    pub(in crate::storage) fn check_not_dropped(&self) -> Result<(), ReadError> {
+        if self.is_dropped { Err(ReadError::NotReady(WAITING_FOR_SNAPSHOT.to_owned())) } else { Ok(()) }
+    }
+
+    /// Returns the error for a row that cannot be parsed.
+    pub(super) fn unreadable(&self, row: &[u8]) -> StateError {
+        StateError::CorruptRow { dir: self.dir.clone(), row: row.to_vec() }
+    }
+
+    /// Fsyncs the engine's directories. Some file systems free the space of deleted files only then.
+    pub(in crate::storage) fn sync_directories(&self) -> Result<(), StateError> {
+        let engine = self.engine()?;
+        let synced = sync_dir(&self.dir.join("tables")).and_then(|()| sync_dir(&self.dir));
+        synced.and_then(|()| engine.values().sync_directory()).map_err(|error| engine.error(error))
+    }
+}
+
+thread_local! {
+    /// Whether a panic on this thread will be turned into an error and should not be printed.
+    static EXPECTED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Turns a panic in `open` into an error, without printing the panic message or a backtrace.
+fn catch_panic_silently<T>(open: impl FnOnce() -> lsm_tree::Result<T>) -> lsm_tree::Result<T> {
+    static HOOK: Once = Once::new();
+    HOOK.call_once(|| {
+        let others = panic::take_hook();
+        panic::set_hook(Box::new(move |panic| {
+            if !EXPECTED.get() {
+                others(panic);
+            }
+        }));
+    });
+    EXPECTED.set(true);
+    let opened = catch_unwind(AssertUnwindSafe(open));
+    EXPECTED.set(false);
+    opened.unwrap_or(Err(lsm_tree::Error::Unrecoverable))
+}
+
+/// Atomically replaces the file that names the current generation.
+fn write_current_file(state_dir: &Path, number: u64) -> std::io::Result<()> {
+    sync_dir(state_dir)?;
+    let temporary = state_dir.join("current.new");
+    let mut file = File::create(&temporary)?;
+    writeln!(file, "{number}")?;
+    file.sync_all()?;
+    std::fs::rename(&temporary, state_dir.join("current"))?;
+    sync_dir(state_dir)
+}
+
+/// The subdirectory in which release 2.5.0 stored an engine's tables.
+const OLD_TABLES: &str = "keyspaces/1";
+
+/// Checks that tables written by 2.5.0 contain all entries that were purged from the log, since 2.4.0 kept some entries
+/// only in its journal. Changes nothing.
+pub(in crate::storage) fn check_old_tables(state_dir: &Path, purged: Option<Position>) -> Result<(), OpenError> {
+    let Ok(number) = std::fs::read_to_string(state_dir.join("current")) else { return Ok(()) };
+    let tables = state_dir.join(number.trim()).join(OLD_TABLES);
+    if !exists(&tables)? {
+        return Ok(());
+    }
+    let generation = Generation::open(tables, 0, 0)?;
+    match applied(&generation) {
+        Ok(applied) if applied.position >= purged => Ok(()),
+        Ok(_) => Err(OpenError::Io(format!(
+            "{}: it has entries that only 2.5.0 can read; start 2.5.0 on this data directory, stop it with SIGTERM, \
+             and then start this release",
+            state_dir.display()
+        ))),
+        Err(error) => Err(OpenError::Corrupt(error.to_string())),
+    }
+}
+
+/// Migrates a state written by 2.5.0 to the current directory layout, and returns the current generation's number. The
+/// log has all entries that are not in the tables.
+fn migrate_old_tables(state_dir: &Path, number: u64) -> Result<u64, OpenError> {
+    let old = state_dir.join(number.to_string());
+    if !exists(&old.join("keyspaces"))? {
+        return Ok(number);
+    }
+    let tables = old.join(OLD_TABLES);
+    let next = state_dir.join((number + 1).to_string());
+    let adopt = || {
+        // If the tables are gone, an earlier start was interrupted after the rename.
+        if tables.try_exists()? {
+            if next.try_exists()? {
+                std::fs::remove_dir_all(&next)?;
+            }
+            std::fs::rename(&tables, &next)?;
+        }
+        write_current_file(state_dir, number + 1)
+    };
+    adopt().map_err(|error| OpenError::io("move", &tables, error))?;
+    Ok(number + 1)
+}
+
+/// Returns whether no entry was ever applied to an engine.
+fn is_empty(generation: &Generation) -> Result<bool, OpenError> {
+    let applied = generation.engine().and_then(|engine| engine.get(APPLIED));
+    applied.map(|applied| applied.is_none()).map_err(|error| OpenError::Io(error.to_string()))
+}
+
+fn remove_generations_except(state_dir: &Path, number: Option<u64>) -> Result<(), OpenError> {
+    for (other, dir) in list_generations(state_dir)? {
+        if Some(other) != number {
+            remove_generation_dir(&dir).map_err(|error| OpenError::io("remove", &dir, error))?;
+        }
+    }
+    Ok(())
+}
+
+/// Deletes a generation's directory. Some file systems free its space only after an fsync of the parent, and a snapshot
+/// may be waiting for that space.
+fn remove_generation_dir(dir: &Path) -> std::io::Result<()> {
+    std::fs::remove_dir_all(dir)?;
+    dir.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+}
+
+/// Lists the numbers and directories of all generations.
+fn list_generations(state_dir: &Path) -> Result<Vec<(u64, PathBuf)>, OpenError> {
+    let listed = std::fs::read_dir(state_dir).and_then(Iterator::collect::<std::io::Result<Vec<_>>>);
+    let entries = listed.map_err(|error| OpenError::io("list", state_dir, error))?;
+    let numbered = |entry: std::fs::DirEntry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path()));
+    Ok(entries.into_iter().filter_map(numbered).collect())
+}
+
+impl Drop for Generation {
+    fn drop(&mut self) {
+        let engine = self.engine.take();
+        if self.delete_on_drop.load(Ordering::SeqCst) {
+            let dir = self.dir.clone();
+            // Close and delete in the background, because that is slow and a reader may be dropping the last reference.
+            world::detach(move || {
+                drop(engine);
+                if let Err(error) = remove_generation_dir(&dir) {
+                    log::warn!("{}: cannot remove: {error}; will retry at the next start", dir.display());
+                }
+            });
+        }
+    }
+}
+
+impl fmt::Debug for Generation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Generation({})", self.number)
+    }
+}

@@ -1,0 +1,533 @@
+//! The event log: every change of a key, in order, with the row that it replaced.
+//!
+//! ```text
+//! address   0 ────── 4 MiB ────── 8 MiB ─── written ── end
+//!           deleted  │ segment    │ segment │
+//!                                       └─ recent chunks, in memory ─┘
+//! ```
+//!
+//! A record's address is its offset from the start of the log, including deleted segments. Each row stores the address
+//! of its event, so the log needs no index.
+//!
+//! - The applier appends chunks of records to memory. They are written in groups, and an engine thread fsyncs them.
+//! - The engine fsyncs the event log before it writes a table, so after a crash the event log may be ahead of the state
+//!   but never behind it. [`EventLog::open`] truncates the excess, and the Raft log replays it.
+//! - A compaction deletes whole segments.
+//! - A record *pins* the large value that it replaced, which the value log must then keep. All sizes here include the
+//!   pinned bytes.
+
+use std::collections::VecDeque;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use super::record;
+use crate::storage::OpenError;
+use crate::storage::corruption::{self, CorruptionMarks, Subject, Verdict, data_loss_reason};
+use crate::storage::log::{create_dir, sync_dir};
+use crate::storage::state::StateError;
+use crate::storage::state::rows::History;
+use crate::storage::state::values::len_in_value_log;
+
+/// The target size of a segment. A watch that starts in the past reads half a segment on average before its first
+/// event, and a compaction may leave up to one segment of old events.
+pub(in crate::storage::state) const SEGMENT: u64 = if cfg!(any(test, simulated)) { 16 << 10 } else { 4 << 20 };
+/// Buffered chunks are written to disk once they reach this size (512 KiB). The same amount then stays in memory for
+/// watches that lag slightly.
+const WRITE_THRESHOLD: u64 = SEGMENT / 8;
+/// The number of unsynced segment files that forces an fsync. Files stay open until they are fsynced, so this bounds
+/// the number of file descriptors.
+const MAX_UNSYNCED_FILES: usize = 16;
+
+/// The event log of one engine.
+#[derive(Debug)]
+pub(in crate::storage) struct EventLog {
+    dir: PathBuf,
+    marks: Arc<CorruptionMarks>,
+    contents: Mutex<Contents>,
+    /// The files that have not been fsynced, each with the address of its segment. The lock is held while chunks are
+    /// written.
+    writer: Mutex<Vec<(u64, File)>>,
+    /// The address up to which the log is durable. The lock is held during an fsync.
+    synced: Mutex<u64>,
+    /// Set after a failed write or fsync. The kernel may have dropped the data, so the log never retries.
+    failed: Mutex<Option<ErrorKind>>,
+    /// Events before this revision may be deleted.
+    pub(in crate::storage::state) retired: Arc<AtomicU64>,
+}
+
+/// A point-in-time view of the log's records. Its files are not deleted while it exists.
+#[derive(Debug, Clone, Default)]
+pub(in crate::storage) struct Contents {
+    segments: VecDeque<Arc<Segment>>,
+    recent: VecDeque<(Start, Bytes)>,
+    written: u64,
+    end: u64,
+    /// The total size of the large values that the records before `written` keep alive (pin) in the value log. The
+    /// total is cumulative, so it includes deleted records.
+    pinned_by_written: u64,
+    /// Like `pinned_by_written`, but also including the records that are only in memory.
+    pinned: u64,
+    /// The last revision with an event that refers to the value log.
+    last_with_stub: u64,
+}
+
+/// The start of a segment or a chunk.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::storage) struct Start {
+    pub(in crate::storage) address: u64,
+    /// The events of all revisions after this one are at `address` or later.
+    pub(in crate::storage) after: u64,
+}
+
+/// A file of the event log. Its name encodes `start` and `pinned_before`.
+#[derive(Debug)]
+struct Segment {
+    start: Start,
+    /// The cumulative size of the large values that the records of all earlier segments have pinned in the value log.
+    pinned_before: u64,
+    path: PathBuf,
+    marks: Arc<CorruptionMarks>,
+    /// Whether to delete the file once its last reader is gone.
+    delete_on_drop: AtomicBool,
+}
+
+/// Where the records at an address are stored.
+enum Location {
+    Memory(Bytes),
+    /// A segment, and the address of its end.
+    File(Arc<Segment>, u64),
+    Deleted,
+}
+
+impl EventLog {
+    /// Creates an empty log. Its directory is created along with the first segment.
+    pub(in crate::storage::state) fn new(dir: PathBuf, marks: Arc<CorruptionMarks>) -> Self {
+        Self {
+            dir,
+            marks,
+            contents: Mutex::default(),
+            writer: Mutex::default(),
+            synced: Mutex::default(),
+            failed: Mutex::default(),
+            retired: Arc::default(),
+        }
+    }
+
+    /// Loads the segments from disk, removes the data outside the range that `history` describes, and checks that
+    /// nothing inside that range is missing.
+    pub(in crate::storage) fn open(&self, history: History) -> Result<(), OpenError> {
+        let io = |error| OpenError::io("open", &self.dir, error);
+        // Split off the segments that are ahead of the state after a crash, and those that were already compacted.
+        let mut segments = list_segments(self).map_err(io)?;
+        let uncommitted = segments.split_off(segments.partition_point(|segment| segment.start.address < history.end));
+        let mut contents = Contents { segments, written: history.end, end: history.end, ..Contents::default() };
+        let compacted = contents.split_before(history.oldest_event());
+        if contents.find(history.oldest_event()).is_none() {
+            return Err(OpenError::corrupt(&self.dir, 0, "the oldest segment of the history is missing"));
+        }
+        // Each remaining segment must reach the start of the next one. Truncate anything beyond that.
+        for (at, segment) in contents.segments.iter().enumerate() {
+            let length = fs::metadata(&segment.path).map_err(io)?.len();
+            let expected = contents.segment_end_address(at) - segment.start.address;
+            if length < expected {
+                return Err(OpenError::corrupt(
+                    &segment.path,
+                    length,
+                    "the file is truncated, or the next segment is missing",
+                ));
+            } else if length > expected {
+                File::options().write(true).open(&segment.path).and_then(|file| file.set_len(expected)).map_err(io)?;
+            }
+        }
+        if !uncommitted.is_empty() {
+            // New segments may begin at other addresses, so the removal must survive a power failure.
+            let removed = uncommitted.iter().try_for_each(|segment| fs::remove_file(&segment.path));
+            removed.and_then(|()| sync_dir(&self.dir)).map_err(io)?;
+        }
+        // File names give the pinned bytes before each segment, so only the last segment has to be read.
+        if let Some(last) = contents.segments.back().cloned() {
+            contents.pinned = last.pinned_before;
+            contents.count_pinned_bytes(&fs::read(&last.path).map_err(io)?);
+            contents.pinned_by_written = contents.pinned;
+        }
+        delete_when_unreferenced(compacted);
+        *self.contents.lock() = contents;
+        *self.synced.lock() = history.end;
+        self.retired.store(history.oldest_event(), Ordering::SeqCst);
+        Ok(())
+    }
+
+    /// Appends whole records. Blocks if [`Self::will_not_block`] was false.
+    pub(in crate::storage) fn append(&self, start: Start, records: Bytes) -> io::Result<()> {
+        if !self.will_not_block() {
+            self.write_pending_chunks()?;
+        }
+        let mut contents = self.contents.lock();
+        if contents.end == 0 {
+            // The log is empty. A history that is received in a snapshot may start at an address other than 0.
+            contents.written = start.address;
+        }
+        contents.end = start.address + records.len() as u64;
+        contents.count_pinned_bytes(&records);
+        contents.recent.push_back((if start.address == 0 { Start::default() } else { start }, records));
+        Ok(())
+    }
+
+    /// Returns whether [`Self::append`] will not touch the disk.
+    pub(in crate::storage::state) fn will_not_block(&self) -> bool {
+        let contents = self.contents.lock();
+        (contents.end - contents.written) + (contents.pinned - contents.pinned_by_written) < WRITE_THRESHOLD
+    }
+
+    /// Writes all chunks to the last segment, or to a new one.
+    fn write_pending_chunks(&self) -> io::Result<()> {
+        let mut unsynced = self.writer.lock();
+        // Collect the unwritten chunks, without holding the lock on the contents during I/O.
+        let (chunks, last, pinned): (Vec<_>, _, _) = {
+            let contents = self.contents.lock();
+            let chunks = contents.recent.iter().filter(|(start, _)| start.address >= contents.written);
+            (chunks.cloned().collect(), contents.segments.back().cloned(), contents.pinned_by_written..contents.pinned)
+        };
+        let Some((start, _)) = chunks.first() else { return Ok(()) };
+        let bytes = chunks.iter().map(|(_, records)| &records[..]).collect::<Vec<_>>().concat();
+        // Append to the last segment, or start a new segment if it is full.
+        let last = last.filter(|last| last.size_until(start.address, pinned.start) < SEGMENT);
+        let segment = last.unwrap_or_else(|| Segment::new(self, *start, pinned.start));
+        self.run_unless_failed(|| {
+            if unsynced.last().is_none_or(|(address, _)| *address != segment.start.address) {
+                // Fail instead of recreating part of a data directory that has been deleted.
+                if let Some(parent) = self.dir.parent() {
+                    fs::metadata(parent)?;
+                }
+                create_dir(&self.dir)?;
+                let file = File::options().write(true).create(true).truncate(false).open(&segment.path)?;
+                unsynced.push((segment.start.address, file));
+            }
+            unsynced.last().map_or(Ok(()), |(address, file)| file.write_all_at(&bytes, start.address - address))
+        })?;
+        let mut contents = self.contents.lock();
+        // Publish the result, and drop the chunks that no longer need to stay in memory.
+        if segment.start == *start {
+            contents.segments.push_back(segment);
+        }
+        contents.written += bytes.len() as u64;
+        contents.pinned_by_written = pinned.end;
+        let keep_from = contents.written.saturating_sub(WRITE_THRESHOLD);
+        while contents.recent.pop_front_if(|(start, _)| start.address < keep_from).is_some() {}
+        Ok(())
+    }
+
+    /// Writes and fsyncs all records. Blocks.
+    pub(in crate::storage) fn sync(&self) -> io::Result<()> {
+        self.write_pending_chunks()?;
+        self.sync_beyond(0)
+    }
+
+    /// Fsyncs the files if more than `bytes` are unsynced or too many files are open. Frequent, short fsyncs avoid
+    /// delaying the Raft log. Blocks.
+    pub(in crate::storage) fn sync_beyond(&self, bytes: u64) -> io::Result<()> {
+        let mut synced = self.synced.lock();
+        let (files, end) = {
+            let mut unsynced = self.writer.lock();
+            let end = self.contents.lock().written;
+            if end - *synced <= bytes && unsynced.len() <= MAX_UNSYNCED_FILES {
+                return Ok(());
+            }
+            (std::mem::take(&mut *unsynced), end)
+        };
+        self.run_unless_failed(|| {
+            // Skip the fsync in simulations, where the disk persists the whole directory once the engine has written a
+            // table.
+            if cfg!(not(simulated)) {
+                files.iter().try_for_each(|(_, file)| file.sync_data())?;
+            }
+            let has_new_files = files.iter().any(|(address, _)| *address >= *synced);
+            if has_new_files { sync_dir(&self.dir) } else { Ok(()) }
+        })?;
+        *synced = end;
+        Ok(())
+    }
+
+    /// Runs a write or an fsync, unless an earlier one has failed.
+    fn run_unless_failed(&self, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        if let Some(kind) = *self.failed.lock() {
+            return Err(io::Error::new(kind, "an earlier write of the history has failed"));
+        }
+        change().inspect_err(|error| *self.failed.lock() = Some(error.kind()))
+    }
+
+    /// Reads about `bytes` of whole records from `address` on, but at least one record. Returns an empty buffer at the
+    /// end of the log, and `None` if the records were deleted.
+    pub(in crate::storage::state) fn read(&self, address: u64, bytes: usize) -> Result<Option<Bytes>, StateError> {
+        let location = self.contents.lock().locate(address);
+        location.read(address, bytes)
+    }
+
+    /// Returns the position from which to read in order to get all events of `revision` and later, or `None` if some of
+    /// them were deleted.
+    pub(in crate::storage::state) fn find(&self, revision: u64) -> Option<Start> {
+        self.contents.lock().find(revision)
+    }
+
+    /// Returns whether the events of `revision` and later can be read without the disk.
+    pub(in crate::storage::state) fn is_in_memory(&self, revision: u64) -> bool {
+        let contents = self.contents.lock();
+        contents.last_with_stub < revision && contents.recent.front().is_some_and(|(start, _)| start.after < revision)
+    }
+
+    /// Returns a point-in-time view of the records.
+    pub(in crate::storage::state) fn contents(&self) -> Contents {
+        self.contents.lock().clone()
+    }
+
+    /// Returns whether [`Self::delete_segments_before`] would delete a segment.
+    pub(in crate::storage::state) fn has_segments_before(&self, revision: u64) -> bool {
+        self.contents.lock().segments.get(1).is_some_and(|second| second.start.after < revision)
+    }
+
+    /// Deletes the segments that only have events before `revision`. Blocks.
+    pub(in crate::storage::state) fn delete_segments_before(&self, revision: u64) {
+        self.retired.fetch_max(revision, Ordering::SeqCst);
+        let compacted = self.contents.lock().split_before(revision);
+        delete_when_unreferenced(compacted);
+    }
+
+    /// Returns the revision before which events may have been deleted.
+    pub(in crate::storage::state) fn retired(&self) -> u64 {
+        self.retired.load(Ordering::SeqCst)
+    }
+
+    /// Returns the oldest revision to keep in order to shrink the log to about `bytes`, or `None` if no segment needs
+    /// to be deleted.
+    pub(in crate::storage::state) fn oldest_revision_within_size(&self, bytes: u64) -> Option<u64> {
+        let contents = self.contents.lock();
+        let too_old =
+            contents.segments.partition_point(|segment| segment.size_until(contents.end, contents.pinned) > bytes);
+        let first = too_old.min(contents.segments.len().saturating_sub(1));
+        (first > 0).then(|| contents.segments[first].start.after + 1)
+    }
+
+    /// Returns the size of all records and the values that they pin.
+    pub(in crate::storage::state) fn bytes(&self) -> u64 {
+        let contents = self.contents.lock();
+        contents.end - contents.start() + contents.pinned_bytes()
+    }
+
+    /// Returns the size of the values that the records pin.
+    pub(in crate::storage::state) fn pinned_bytes(&self) -> u64 {
+        self.contents.lock().pinned_bytes()
+    }
+
+    /// Returns the error for an invalid record.
+    pub(in crate::storage::state) fn corrupt(&self, address: u64) -> StateError {
+        corruption::error(&self.dir, &format!("there is no event at address {address}"))
+    }
+}
+
+impl Contents {
+    /// See [`EventLog::find`].
+    pub(in crate::storage) fn find(&self, revision: u64) -> Option<Start> {
+        let chunks = self.recent.partition_point(|(start, _)| start.after < revision);
+        let segments = self.segments.partition_point(|segment| segment.start.after < revision);
+        match (chunks, segments) {
+            (1.., _) => Some(self.recent[chunks - 1].0),
+            (0, 1..) => Some(self.segments[segments - 1].start),
+            (0, 0) => (self.end == 0).then(Start::default),
+        }
+    }
+
+    /// Returns the address of the first record.
+    pub(in crate::storage::state) fn start(&self) -> u64 {
+        self.segments.front().map_or(self.written, |first| first.start.address)
+    }
+
+    fn pinned_bytes(&self) -> u64 {
+        self.pinned.saturating_sub(self.segments.front().map_or(0, |first| first.pinned_before))
+    }
+
+    fn count_pinned_bytes(&mut self, records: &[u8]) {
+        for record in record::unchecked(records).filter(|record| record.len_in_value_log() > 0) {
+            self.pinned += len_in_value_log(record.previous) as u64;
+            self.last_with_stub = record.at.revision;
+        }
+    }
+
+    /// Returns the size of the records and their pinned values, starting at the segment that contains `revision`.
+    pub(in crate::storage) fn bytes_from(&self, revision: u64) -> u64 {
+        let at = self.segments.partition_point(|segment| segment.start.after < revision).saturating_sub(1);
+        match self.segments.get(at) {
+            Some(segment) => segment.size_until(self.end, self.pinned),
+            None => self.end - self.written + self.pinned,
+        }
+    }
+
+    /// Returns the address after the last record.
+    pub(in crate::storage) fn end(&self) -> u64 {
+        self.end
+    }
+
+    /// See [`EventLog::read`].
+    pub(in crate::storage) fn read(&self, address: u64, bytes: usize) -> Result<Option<Bytes>, StateError> {
+        self.locate(address).read(address, bytes)
+    }
+
+    /// Rereads all records of the segment at `address`, which was found corrupt earlier, and returns whether it still
+    /// is. Blocks.
+    pub(in crate::storage::state) fn recheck(&self, mut address: u64) -> Verdict {
+        let Some(at) = self.segments.iter().position(|segment| segment.start.address == address) else {
+            return Verdict::Clear;
+        };
+        let end = self.segment_end_address(at);
+        while address < end {
+            match self.segments[at].read(address, end, SEGMENT as usize) {
+                Ok(records) => address += records.len() as u64,
+                Err(_) => return Verdict::Keep,
+            }
+        }
+        Verdict::Clear
+    }
+
+    fn locate(&self, address: u64) -> Location {
+        let chunks = self.recent.partition_point(|(start, _)| start.address <= address);
+        let segments = self.segments.partition_point(|segment| segment.start.address <= address);
+        match (chunks, segments) {
+            _ if address >= self.end => Location::Memory(Bytes::new()),
+            (1.., _) => {
+                let (start, records) = &self.recent[chunks - 1];
+                Location::Memory(records.slice((address - start.address) as usize..))
+            }
+            (0, 1..) => Location::File(self.segments[segments - 1].clone(), self.segment_end_address(segments - 1)),
+            (0, 0) => Location::Deleted,
+        }
+    }
+
+    fn segment_end_address(&self, segment: usize) -> u64 {
+        self.segments.get(segment + 1).map_or(self.written, |next| next.start.address)
+    }
+
+    /// Removes and returns the segments that contain only events before `revision`.
+    fn split_before(&mut self, revision: u64) -> Vec<Arc<Segment>> {
+        let needed = self.segments.partition_point(|segment| segment.start.after < revision).saturating_sub(1);
+        let taken = self.segments.drain(..needed).collect();
+        // Also drop these records from memory, because the collector may now free their values.
+        let first = self.start();
+        self.recent.retain(|(start, _)| start.address >= first);
+        taken
+    }
+}
+
+impl Location {
+    fn read(self, address: u64, wanted: usize) -> Result<Option<Bytes>, StateError> {
+        match self {
+            Self::Deleted => Ok(None),
+            Self::Memory(records) => Ok(Some(records.slice(..whole_records_len(&records, wanted)))),
+            Self::File(segment, end) => segment.read(address, end, wanted).map(Some),
+        }
+    }
+}
+
+/// Returns the length of the whole records at the start of `bytes`, stopping once it reaches `wanted`.
+fn whole_records_len(bytes: &[u8], wanted: usize) -> usize {
+    let mut end = 0;
+    while let Some(length) = record::length(&bytes[end..]).filter(|length| end < wanted && end + length <= bytes.len())
+    {
+        end += length;
+    }
+    end
+}
+
+impl Segment {
+    fn new(log: &EventLog, start: Start, pinned_before: u64) -> Arc<Self> {
+        let name = match pinned_before {
+            0 => format!("{:020}-{}", start.address, start.after),
+            _ => format!("{:020}-{}-{pinned_before}", start.address, start.after),
+        };
+        Arc::new(Self {
+            start,
+            pinned_before,
+            path: log.dir.join(name),
+            marks: log.marks.clone(),
+            delete_on_drop: AtomicBool::new(false),
+        })
+    }
+
+    /// Reads about `wanted` bytes of whole, verified records from `address` on, and stops before a corrupt record. If
+    /// the first record is corrupt, reports the file as corrupt and fails.
+    fn read(&self, address: u64, end: u64, wanted: usize) -> Result<Bytes, StateError> {
+        let offset = address - self.start.address;
+        let left = (end - address) as usize;
+        let mut bytes = self.read_bytes(offset, wanted.min(left))?;
+        if let Some(first) = record::length(&bytes).filter(|first| *first > bytes.len()) {
+            bytes = self.read_bytes(offset, first.min(left))?;
+        }
+        let whole = &bytes[..whole_records_len(&bytes, wanted)];
+        let verified = record::records(whole, address).flatten().map(|record| record.size()).sum();
+        if verified == 0 {
+            return Err(self.report_corruption(&format!("the event at byte {offset} does not match its checksum")));
+        }
+        bytes.truncate(verified);
+        Ok(bytes.into())
+    }
+
+    fn read_bytes(&self, offset: u64, length: usize) -> Result<Vec<u8>, StateError> {
+        let mut bytes = vec![0; length];
+        match File::open(&self.path).and_then(|file| file.read_exact_at(&mut bytes, offset)) {
+            Ok(()) => Ok(bytes),
+            Err(error) => match data_loss_reason(&error) {
+                Some(reason) => Err(self.report_corruption(reason)),
+                None => Err(OpenError::io("read", &self.path, error).into()),
+            },
+        }
+    }
+
+    fn report_corruption(&self, reason: &str) -> StateError {
+        self.marks.report(Subject::HistorySegment { address: self.start.address }, &self.path, reason)
+    }
+
+    /// Returns the size of the history from this segment up to `address`, including the large values that it keeps
+    /// alive. `pinned` is the cumulative size of such values before `address`.
+    fn size_until(&self, address: u64, pinned: u64) -> u64 {
+        address - self.start.address + pinned.saturating_sub(self.pinned_before)
+    }
+}
+
+impl Drop for Segment {
+    fn drop(&mut self) {
+        if *self.delete_on_drop.get_mut()
+            && let Err(error) = fs::remove_file(&self.path)
+        {
+            log::warn!("{}: cannot remove: {error}; will retry at the next start", self.path.display());
+        }
+    }
+}
+
+fn delete_when_unreferenced(segments: Vec<Arc<Segment>>) {
+    for segment in segments {
+        segment.delete_on_drop.store(true, Ordering::SeqCst);
+    }
+}
+
+/// Lists the segments in the directory of a log, in order.
+fn list_segments(log: &EventLog) -> io::Result<VecDeque<Arc<Segment>>> {
+    let entries = match fs::read_dir(&log.dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        entries => entries?.collect::<io::Result<_>>()?,
+    };
+    let parse = |entry: &fs::DirEntry| {
+        let name = entry.file_name();
+        let (address, rest) = name.to_str()?.split_once('-')?;
+        let (after, pinned) = rest.split_once('-').unwrap_or((rest, "0"));
+        let start = Start { address: address.parse().ok()?, after: after.parse().ok()? };
+        Some(Segment::new(log, start, pinned.parse().ok()?))
+    };
+    let mut segments: Vec<_> = entries.iter().filter_map(parse).collect();
+    segments.sort_by_key(|segment| segment.start);
+    Ok(segments.into())
+}

@@ -1,0 +1,99 @@
+//! Frees disk space for a snapshot that does not fit next to the current state.
+//!
+//! ```text
+//! drop_history   all events, and the old values that they pin
+//! drop_keys      the whole engine, for one that has only the applied position, the membership, the settings, the
+//!                layout of the ring, the users, and the row `DROPPED`
+//! ```
+//!
+//! - A dropped state refuses all reads of keys and events, and cannot be sent as a snapshot.
+//! - It keeps its position in the log, so the node votes exactly as it did before.
+//! - It replaces the old state atomically, as a snapshot does, and can itself be replaced only by a snapshot.
+
+use bytes::Bytes;
+
+use super::apply::Applier;
+use super::engine::Rows;
+use super::rows::{self, APPLIED, Applied, CONFIGURATION, DROPPED, History, LAYOUT, MEMBERSHIP, USERS};
+use super::{State, StateError, progress_of};
+use crate::model::{ClusterVersion, ReadError};
+use crate::storage::{DiskSpace, DiskState, Position};
+
+/// The error message for reads of a dropped state.
+pub(super) const WAITING_FOR_SNAPSHOT: &str =
+    "this node has dropped its outdated data to make room for a snapshot, and is waiting for it; use another node";
+
+impl State {
+    /// Returns whether [`Self::drop_keys`] has dropped the state, and no snapshot has been installed since.
+    pub fn is_dropped(&self) -> bool {
+        self.progress.borrow().is_dropped
+    }
+
+    /// Refuses a read if the state [is dropped](Self::is_dropped).
+    pub fn check_not_dropped(&self) -> Result<(), ReadError> {
+        if self.is_dropped() { Err(ReadError::NotReady(WAITING_FOR_SNAPSHOT.to_owned())) } else { Ok(()) }
+    }
+
+    pub(in crate::storage) fn sync_directories(&self) -> Result<(), StateError> {
+        self.generation().sync_directories()
+    }
+
+    /// Deletes this node's history, except for its last segment, and collects the garbage of the value log. Blocks.
+    pub fn drop_history(&self, disk: DiskState) -> Result<(), StateError> {
+        let mut applier = self.applier()?;
+        let generation = self.generation();
+        let next_revision = applier.applied.revision + 1;
+        applier.poisoned = true;
+        let mut batch = Applier::new(self, &generation, &mut applier);
+        batch.advance_history_start(next_revision);
+        batch.commit()?;
+        applier.poisoned = false;
+        self.progress.send_replace(progress_of(&applier.applied, generation.is_dropped));
+        drop(applier);
+        // Flush before deleting files, so that a crash cannot roll the state back to a history whose files are gone.
+        let engine = generation.engine()?;
+        engine.flush()?;
+        engine.events().delete_segments_before(next_revision);
+        // Report the disk as full, so that the collector frees as much as it can.
+        engine.collect_value_garbage(DiskState { space: DiskSpace::Low, ..disk })
+    }
+
+    /// Drops the keys, the leases and the history, unless the state has already reached the position of the `snapshot`
+    /// that needs the space. The cluster must be at [`ClusterVersion::V4_0`]. Blocks.
+    pub fn drop_keys(&self, snapshot: Position) -> Result<(), StateError> {
+        let mut applier = self.applier()?;
+        let old = self.generation();
+        if old.is_dropped || applier.applied.position >= Some(snapshot) {
+            return Ok(());
+        }
+        // Release 3.8 would mistake a dropped state for an empty store. Raise the format here, because this node may
+        // have missed the entry that raised the cluster version.
+        self.raise_format(ClusterVersion::V4_0)?;
+
+        // Copy the rows that the node needs in order to remain a member of the cluster.
+        let mut kept = Rows::new();
+        let rows = old.engine()?.snapshot();
+        for row in rows.prefix(&[CONFIGURATION]) {
+            let (name, value) = row?;
+            kept.insert(name.to_vec(), Some(Bytes::copy_from_slice(&value)));
+        }
+        for name in [LAYOUT, MEMBERSHIP, USERS] {
+            kept.insert(name.to_vec(), rows.get(name)?);
+        }
+        let complete_from = applier.applied.revision + 1;
+        let history = applier.applied.history.map(|history| History { complete_from, end: 0, ..history });
+        let applied = Applied { history, part: None, ..applier.applied.clone() };
+        kept.insert(APPLIED.to_vec(), Some(rows::encode_applied(&applied)?));
+        kept.insert(DROPPED.to_vec(), Some(Bytes::new()));
+        // Release our references, because the old files are deleted only after their last reader is gone.
+        drop((rows, old));
+
+        // Write the copied rows to a new generation, and switch to it.
+        let mut generation = self.stage()?;
+        generation.is_dropped = true;
+        let engine = generation.engine()?;
+        engine.commit(&kept, applied.position)?;
+        engine.flush()?;
+        self.replace_generation(&mut applier, generation)
+    }
+}
