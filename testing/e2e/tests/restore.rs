@@ -189,7 +189,8 @@ async fn a_client_reports_a_replaced_cluster_and_then_follows() {
     let file = back_up(&cluster, "saved").await;
     let clients = [cluster.client(), Client::builder().registries([cluster.registry.url()]).build().unwrap()];
     let old = cluster.status(0).await.cluster_id.unwrap();
-    for client in &clients {
+    // The first client writes last, so that its watch begins after both writes.
+    for client in clients.iter().rev() {
         client.put("k", "lost").await.unwrap();
         assert_eq!(client.cluster_id(), Some(old));
     }

@@ -398,6 +398,7 @@ async fn an_upgrade_that_forgets_the_secret_is_refused() {
     let node = &mut cluster.nodes[0];
     node.start().await;
     muster(&["-e", &node.http().to_string(), "--secret", &secret, "put", "k", "v"]).await.exits(0);
+    eventually("the node requires users", SOON, async || node.process.has_logged("needs a user").then_some(())).await;
     assert!(node.stop().await.success());
     let args = node.process.args_mut();
     args.truncate(args.len() - 2);

@@ -86,7 +86,8 @@ fn a_new_node_stays_unready_while_slots_have_no_quorum() {
     run_for(&mut cluster, 50_000);
     let why_not_ready = |cluster: &Cluster| cluster.look_at_parts(5, |parts| parts.why_not_ready()).unwrap();
     let failed = why_not_ready(&cluster);
-    assert!(matches!(&failed[..], [(_, why)] if why.contains("no quorum without the disks of n3, n4")), "{failed:?}");
+    let [(_, why)] = &failed[..] else { panic!("{failed:?}") };
+    assert!(why.contains("no quorum without the disks of n3 (") && why.contains("), n4 ("), "{why}");
     cluster.start(3);
     until(&mut cluster, "its readiness", |cluster| why_not_ready(cluster).is_empty().then_some(()));
 }
