@@ -187,13 +187,14 @@ async fn saturating_writes_raise_no_false_alarm() {
     );
     load.spawn();
     let began = Instant::now();
-    while load.is_running() {
+    // The benchmark runs once for each of its rows, so it outlasts the ten minutes.
+    while began.elapsed() < Duration::from_secs(600) {
+        assert!(load.is_running(), "{}", load.whole_log());
         for node in &cluster.nodes {
             cluster.http.get(node.url("/readyz")).ok().await;
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    assert!(began.elapsed() >= Duration::from_secs(600), "{}", load.whole_log());
 }
 
 #[tokio::test(flavor = "multi_thread")]
