@@ -49,8 +49,7 @@ impl Leases {
         Self { etcd, muster, granted: Rc::default() }
     }
 
-    /// Grants in Muster those of the leases `ids` that have not been copied yet. The id 0 means no lease, and is
-    /// skipped.
+    /// Copies each lease in `ids` to Muster, unless it has been copied already. Skips the id 0, which means no lease.
     pub(super) async fn copy_missing(&mut self, ids: impl Iterator<Item = i64>) -> Result<(), Failure> {
         let granted = self.granted.lock().await;
         let new: BTreeSet<i64> = ids.filter(|id| *id != 0 && !granted.contains_key(id)).collect();
