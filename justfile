@@ -9,8 +9,8 @@ list:
 # Build the programs, and start a cluster on this machine
 [group('use')]
 up *args:
-    cargo build --release
-    target/release/muster up "$@"
+    cargo build
+    target/debug/muster up "$@"
 
 # Install the three programs, fully optimized
 [group('use')]

@@ -27,6 +27,7 @@ use crate::survey::survey;
 const MAX_VALUE_SIZE: u64 = 16 << 20;
 /// The number of connections that write the keys before a read benchmark.
 const FILLERS: usize = 32;
+const BUILD_ADVICE: &str = "for meaningful results, use `cargo build --profile dist`";
 
 /// Measure the cluster's throughput and latency
 ///
@@ -140,6 +141,11 @@ impl Bench {
         let reached: Vec<_> = reached.filter(|(_, status)| status.cluster_id.is_some()).collect();
         if reached.is_empty() {
             return Err(Failure::new(Status::NoNode, "no node with a cluster can be reached; see `muster doctor`"));
+        }
+        if reached.iter().any(|(_, status)| status.debug_build) {
+            log::warn!("the nodes run an unoptimized build, which is about five times slower; {BUILD_ADVICE}");
+        } else if cfg!(debug_assertions) {
+            log::warn!("this is an unoptimized build of muster, which may not keep the nodes busy; {BUILD_ADVICE}");
         }
         let leader = reached.iter().find(|(_, status)| status.leader == Some(status.id) && !self.spread);
         Ok(Plan {

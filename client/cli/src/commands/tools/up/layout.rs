@@ -150,7 +150,7 @@ pub(crate) fn find_program(name: &str) -> Result<PathBuf, Failure> {
     let directories = beside.into_iter().chain(std::env::split_paths(&path));
     directories.map(|directory| directory.join(name)).find(|candidate| candidate.is_file()).ok_or_else(|| {
         let what = format!("there is no {name} in this program's directory or on the PATH");
-        Failure::new(Status::Failed, format!("{what}\nBuild it with `cargo build --release`, or install it."))
+        Failure::new(Status::Failed, format!("{what}\nBuild it with `cargo build`, or install it."))
     })
 }
 
