@@ -1,9 +1,24 @@
 //! Logging setup for the servers and the CLI.
+//!
+//! ```
+//! # let (leader, term) = ("n2", 7);
+//! log::info!(event = "leader_elected", leader, term; "{leader} is the leader in term {term}");
+//! ```
+//!
+//! - The text format shows only the message, so the message must be complete without the fields.
+//! - The JSON format adds each key-value as a top-level field. Numbers and booleans keep their type, and `None` is
+//!   omitted.
+//! - A field has the same meaning and type in every line. `docs/reference/logs.md` lists the fields and the events.
+//! - Neither a message nor a field may contain a secret or the value of a key.
 
+use std::fmt::Display;
 use std::io::Write;
+use std::sync::{PoisonError, RwLock};
 
 use env_logger::Builder;
-use log::LevelFilter;
+use log::kv::{self, VisitSource, VisitValue};
+use log::{LevelFilter, Record};
+use serde_json::Value;
 
 /// Libraries that log more than an operator can use, and their log levels unless `RUST_LOG` names them.
 const QUIET: [(&str, LevelFilter); 5] = [
@@ -20,28 +35,49 @@ const QUIET: [(&str, LevelFilter); 5] = [
 /// The format of a log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum LogFormat {
-    /// Lines for people.
+    /// Human-readable lines.
     #[default]
     Text,
-    /// One object in each line, with time, level, target and message.
+    /// One JSON object per line, with fields such as node, peer, term and user.
     Json,
 }
+
+/// The fields that identify this process in every JSON line, as far as they are known.
+#[derive(Debug, Default)]
+struct NodeFields {
+    name: Option<String>,
+    id: Option<String>,
+    cluster: Option<String>,
+}
+
+static NODE: RwLock<NodeFields> = RwLock::new(NodeFields { name: None, id: None, cluster: None });
 
 /// Starts logging to standard error at `level`, unless `RUST_LOG` overrides it.
 pub fn start(level: LevelFilter, format: LogFormat) {
     let mut builder = logger_builder(level, &std::env::var("RUST_LOG").unwrap_or_default());
     if format == LogFormat::Json {
         builder.format(|out, record| {
-            let line = serde_json::json!({
-                "time": out.timestamp_millis().to_string(),
-                "level": record.level().as_str().to_lowercase(),
-                "target": record.target(),
-                "message": record.args().to_string(),
-            });
+            let node = NODE.read().unwrap_or_else(PoisonError::into_inner);
+            let line = format_json(out.timestamp_millis(), &node, record);
             writeln!(out, "{line}")
         });
     }
     builder.init();
+}
+
+/// Sets the field `node` of all later lines.
+pub fn set_node_name(name: &str) {
+    NODE.write().unwrap_or_else(PoisonError::into_inner).name = Some(name.to_owned());
+}
+
+/// Sets the field `node_id` of all later lines.
+pub fn set_node_id(id: impl Display) {
+    NODE.write().unwrap_or_else(PoisonError::into_inner).id = Some(id.to_string());
+}
+
+/// Sets the field `cluster` of all later lines, or removes it if the node belongs to no cluster.
+pub fn set_cluster_id(id: Option<impl Display>) {
+    NODE.write().unwrap_or_else(PoisonError::into_inner).cluster = id.map(|id| id.to_string());
 }
 
 fn logger_builder(level: LevelFilter, wanted: &str) -> Builder {
@@ -57,11 +93,117 @@ fn logger_builder(level: LevelFilter, wanted: &str) -> Builder {
     builder
 }
 
+/// Formats a record as a JSON object: the four standard fields, then the node's fields, then the record's key-values.
+fn format_json(time: impl Display, node: &NodeFields, record: &Record<'_>) -> String {
+    let mut line = JsonLine::default();
+    line.add_field("time", time.to_string());
+    line.add_field("level", record.level().as_str().to_lowercase());
+    line.add_field("target", record.target());
+    line.add_field("message", record.args().to_string());
+    line.add_field("node", node.name.as_deref());
+    line.add_field("node_id", node.id.as_deref());
+    line.add_field("cluster", node.cluster.as_deref());
+    // If a key-value cannot be read, still write the rest of the line.
+    let _: Result<_, _> = record.key_values().visit(&mut line);
+    let fields: Vec<String> =
+        line.fields.into_iter().map(|(name, value)| format!("{}:{value}", Value::String(name))).collect();
+    format!("{{{}}}", fields.join(","))
+}
+
+/// The fields of a line, in order. A `serde_json::Map` would sort them by name.
+#[derive(Debug, Default)]
+struct JsonLine {
+    fields: Vec<(String, Value)>,
+}
+
+impl JsonLine {
+    /// Appends a field, unless its value is null or its name is already taken.
+    fn add_field(&mut self, name: &str, value: impl Into<Value>) {
+        let value = value.into();
+        if !value.is_null() && self.fields.iter().all(|(taken, _)| taken != name) {
+            self.fields.push((name.to_owned(), value));
+        }
+    }
+}
+
+impl<'kvs> VisitSource<'kvs> for JsonLine {
+    fn visit_pair(&mut self, key: kv::Key<'kvs>, value: kv::Value<'kvs>) -> Result<(), kv::Error> {
+        let mut json = JsonValue(Value::Null);
+        value.visit(&mut json)?;
+        self.add_field(key.as_str(), json.0);
+        Ok(())
+    }
+}
+
+/// Converts the value of a key-value to JSON. Anything but a number, a boolean or `None` becomes a string.
+struct JsonValue(Value);
+
+impl VisitValue<'_> for JsonValue {
+    fn visit_any(&mut self, value: kv::Value<'_>) -> Result<(), kv::Error> {
+        self.0 = if let Some(boolean) = value.to_bool() {
+            boolean.into()
+        } else if let Some(number) = value.to_u64() {
+            number.into()
+        } else if let Some(number) = value.to_i64() {
+            number.into()
+        } else if let Some(number) = value.to_f64() {
+            number.into()
+        } else {
+            value.to_string().into()
+        };
+        Ok(())
+    }
+
+    fn visit_null(&mut self) -> Result<(), kv::Error> {
+        self.0 = Value::Null;
+        Ok(())
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use log::kv::ToValue;
     use log::{Level, Log, Metadata};
 
     use super::*;
+
+    /// Formats a warning with these key-values, and returns what follows the four standard fields.
+    fn format_fields(node: &NodeFields, fields: &[(&str, kv::Value<'_>)]) -> String {
+        let message = format_args!("a \"quoted\"\nline");
+        let record = Record::builder().level(Level::Warn).target("raft").args(message).key_values(&fields).build();
+        let line = format_json("noon", node, &record);
+        serde_json::from_str::<Value>(&line).expect(&line);
+        let standard = r#"{"time":"noon","level":"warn","target":"raft","message":"a \"quoted\"\nline""#;
+        line.strip_prefix(standard).expect(&line).to_owned()
+    }
+
+    #[test]
+    fn fields_keep_their_order_and_type() {
+        let fields = [
+            ("term", 7_u64.into()),
+            ("offset", (-3).into()),
+            ("duration_ms", Duration::from_secs(2).as_millis().into()),
+            ("ratio", 0.5.into()),
+            ("stale", true.into()),
+            ("user", "7".into()),
+            ("peer", None::<&str>.to_value()),
+            ("key", kv::Value::from_display(&"a\"b")),
+        ];
+        assert_eq!(
+            format_fields(&NodeFields::default(), &fields),
+            r#","term":7,"offset":-3,"duration_ms":2000,"ratio":0.5,"stale":true,"user":"7","key":"a\"b"}"#
+        );
+    }
+
+    #[test]
+    fn key_values_never_replace_the_standard_fields_or_those_of_the_node() {
+        let node = NodeFields { name: Some("n1".to_owned()), id: Some("1".to_owned()), cluster: None };
+        let fields =
+            ["time", "level", "target", "message", "node", "node_id", "cluster"].map(|name| (name, "x".into()));
+        assert_eq!(format_fields(&node, &fields), r#","node":"n1","node_id":"1","cluster":"x"}"#);
+    }
 
     #[test]
     fn libraries_are_quiet_unless_they_are_named() {

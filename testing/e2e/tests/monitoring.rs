@@ -1,6 +1,7 @@
 //! Tests of `du`, `top`, the lists of leases and locks, the log, and the port for metrics.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use muster_api::cluster::Activity;
@@ -125,6 +126,75 @@ async fn top_and_the_slow_log_cover_both_apis_on_all_nodes() {
     assert!(!node.process.has_logged("awaited"));
 }
 
+/// Parses everything that `server` has logged, and panics if a line is not JSON.
+fn json_log(server: &Process) -> Vec<Value> {
+    let log = server.whole_log();
+    // The harness prefixes each line with a time, and adds lines of its own that start with `---`.
+    let lines = log.lines().map(|line| line.split_once("s ").unwrap().1).filter(|line| !line.starts_with("---"));
+    lines.map(|line| serde_json::from_str(line).expect(line)).collect()
+}
+
+/// Waits until `server` has logged a line with all of these `fields`, and returns that line.
+async fn wait_for_line(server: &Process, fields: Value) -> Value {
+    let has_fields = |line: &Value| fields.as_object().unwrap().iter().all(|(name, value)| line[name] == *value);
+    eventually(&format!("{} logs {fields}", server.name()), SOON, async || {
+        json_log(server).into_iter().find(has_fields)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn json_logs_identify_the_node_peer_term_and_user() {
+    let json = "--log-format=json";
+    let mut cluster = Plan::new(3).args(&[json]).registry_args(&[json]).start().await;
+    let leader = cluster.leader().await;
+    let status = cluster.status(leader).await;
+    let mut ids = Vec::new();
+    for node in &cluster.nodes {
+        ids.push(node.id(&cluster.http).await);
+    }
+
+    // Every node logs the election, and the registry logs every node.
+    for (node, id) in cluster.nodes.iter().zip(&ids) {
+        let elected = json!({
+            "event": "leader_elected", "leader": cluster.nodes[leader].name(), "leader_id": ids[leader],
+            "term": status.term, "node_id": id, "cluster": status.cluster_id,
+        });
+        wait_for_line(&node.process, elected).await;
+        let registered = json!({"event": "registered", "peer": node.name(), "peer_id": id});
+        wait_for_line(&cluster.registry.process, registered).await;
+    }
+
+    // Audit lines name the user.
+    run_as(&cluster, "root", "user add root").await;
+    run_as(&cluster, "root", "user add ann").await;
+    let first = &cluster.nodes[0].process;
+    let added = json!({"event": "audit", "user": "root", "action": "add_user", "subject": "ann", "outcome": "ok"});
+    wait_for_line(first, added).await["client"].as_str().unwrap().parse::<SocketAddr>().unwrap();
+    muster(&["-e", &cluster.endpoint(0), "--no-discovery", "-u", "ann:hunter2", "get", "k"]).await;
+    let denied = json!({"event": "audit", "user": null, "action": "login", "subject": "ann", "outcome": "denied"});
+    wait_for_line(first, denied).await;
+
+    cluster.nodes[2].stop().await;
+    let stopped = json!({"event": "member_stopped", "peer": cluster.nodes[2].name(), "peer_id": ids[2]});
+    wait_for_line(&cluster.nodes[0].process, stopped).await;
+
+    // Without a quorum, a linearizable read waits until its timeout.
+    cluster.nodes[1].process.pause();
+    let read = cluster.http.get(cluster.nodes[0].url("/kv/stuck?consistency=linearizable&timeout=1s"));
+    read.header("Authorization", "Basic cm9vdDpzZWNyZXQ=").expect(503).await;
+    let slow = json!({"event": "slow_request", "method": "GET /kv/{key}", "key": "stuck", "user": "root"});
+    let slow = wait_for_line(&cluster.nodes[0].process, slow).await;
+    assert!(slow["duration_ms"].as_u64().unwrap() >= 1000, "{slow}");
+
+    for node in &cluster.nodes {
+        for line in json_log(&node.process) {
+            assert_eq!(line["node"], node.name(), "{line}");
+        }
+        assert!(!node.process.has_logged("hunter2"), "a password was logged");
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn secure_servers_log_json_and_have_a_plain_port() {
     let directory = tempfile::tempdir().unwrap();
@@ -145,9 +215,9 @@ async fn secure_servers_log_json_and_have_a_plain_port() {
             Process::new(program, binaries::program(program), flags.iter().chain(more).map(|flag| flag.to_string()));
         server.spawn();
         let address = eventually("the server names the port", SOON, async || {
-            let log = server.whole_log();
-            let mut lines = log.lines().filter_map(|line| serde_json::from_str::<Value>(&line[line.find('{')?..]).ok());
-            lines.find_map(|line| Some(line["message"].as_str()?.split_once("also served on ")?.1.to_owned()))
+            let mut lines = json_log(&server).into_iter();
+            let line = lines.find(|line| line["message"].as_str().unwrap().contains("also served on"))?;
+            Some(line["address"].as_str().unwrap().to_owned())
         })
         .await;
         for (path, status) in [("livez", 200), ("metrics", 200), ("kv", 404), ("nodes", 404), ("", 404)] {

@@ -1,0 +1,182 @@
+//! The audit log: administrative operations, denied administrative calls and failed logins.
+//!
+//! ```text
+//! audit: the user "root" at 10.0.0.7 asked to add the role "web": done
+//! ```
+//!
+//! - Every line has the fields `event = "audit"`, `client` and `outcome`, and `user` if the client is authenticated.
+//! - No line contains a password, a token or the value of a key.
+//! - Lines that a client without permissions can cause are rate limited.
+
+use std::fmt::{self, Display};
+
+use muster_api::Key;
+use muster_common::rate_limit::LogRateLimit;
+use muster_listener::Remote;
+use uuid::Uuid;
+
+use super::gate::{Caller, Denial};
+use crate::model::Author;
+use crate::model::auth::users::UserChange;
+
+static FAILED_LOGINS: LogRateLimit = LogRateLimit::new();
+/// Known users have their own rate limit, so that a flood of unauthenticated requests cannot suppress their lines.
+static DENIED_USERS: LogRateLimit = LogRateLimit::new();
+static DENIED_UNAUTHENTICATED: LogRateLimit = LogRateLimit::new();
+
+/// An administrative operation that a client requests through either API.
+#[derive(Debug)]
+pub(super) enum Action<'a> {
+    Backup,
+    /// The changes of one request, the first of which determines `action` and `subject`.
+    ChangeUsers(&'a [UserChange]),
+    Compact(u64),
+    FinalizeUpgrade,
+    ForgetRingData(Uuid),
+    /// Pauses the deletion of old history while this prefix is reverted.
+    PauseRetention(&'a Key),
+    RaiseRevision(u64),
+    RemoveMember(Uuid),
+    SetConfig {
+        name: &'a str,
+        value: &'a str,
+    },
+    /// Transfers the leadership to this voter, or to any voter.
+    TransferLeadership(Option<Uuid>),
+}
+
+impl Action<'_> {
+    /// Returns the values of the fields `action` and `subject`.
+    fn name_and_subject(&self) -> (&'static str, Option<String>) {
+        match self {
+            Self::Backup => ("backup", None),
+            Self::ChangeUsers(changes) => match changes.first() {
+                Some(change) => user_change_name_and_subject(change),
+                None => ("change_users", None),
+            },
+            Self::Compact(revision) => ("compact", Some(revision.to_string())),
+            Self::FinalizeUpgrade => ("finalize_upgrade", None),
+            Self::ForgetRingData(id) => ("forget_ring_data", Some(id.to_string())),
+            Self::PauseRetention(prefix) => ("pause_retention", Some(prefix.to_string())),
+            Self::RaiseRevision(revision) => ("raise_revision", Some(revision.to_string())),
+            Self::RemoveMember(id) => ("remove_member", Some(id.to_string())),
+            Self::SetConfig { name, .. } => ("set_config", Some(name.to_string())),
+            Self::TransferLeadership(to) => ("transfer_leadership", to.map(String::from)),
+        }
+    }
+}
+
+impl Display for Action<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Backup => write!(f, "start a backup"),
+            Self::ChangeUsers(changes) => {
+                f.write_str(&changes.iter().map(UserChange::to_string).collect::<Vec<_>>().join(", and to "))
+            }
+            Self::Compact(revision) => write!(f, "compact the history before revision {revision}"),
+            Self::FinalizeUpgrade => write!(f, "finalize the upgrade"),
+            Self::ForgetRingData(id) => write!(f, "forget the ring data of {id}"),
+            Self::PauseRetention(prefix) => write!(f, "keep the history for a revert of {prefix:?}"),
+            Self::RaiseRevision(revision) => write!(f, "raise the revision to {revision}"),
+            Self::RemoveMember(id) => write!(f, "remove the member {id}"),
+            Self::SetConfig { name, value } => write!(f, "set {name:.64} to {value:?}"),
+            Self::TransferLeadership(Some(to)) => write!(f, "transfer the leadership to {to}"),
+            Self::TransferLeadership(None) => write!(f, "transfer the leadership to any voter"),
+        }
+    }
+}
+
+fn user_change_name_and_subject(change: &UserChange) -> (&'static str, Option<String>) {
+    let (name, subject) = match change {
+        UserChange::Enable(true) => return ("enable_auth", None),
+        UserChange::Enable(false) => return ("disable_auth", None),
+        UserChange::AddUser(user, _) => ("add_user", user),
+        UserChange::DeleteUser(user) => ("delete_user", user),
+        UserChange::SetPassword(user, _) => ("set_password", user),
+        UserChange::GrantRole(user, _) => ("grant_role", user),
+        UserChange::RevokeRole(user, _) => ("revoke_role", user),
+        UserChange::LogOut(user, _) => ("revoke_credentials", user),
+        UserChange::AddRole(role) => ("add_role", role),
+        UserChange::DeleteRole(role) => ("delete_role", role),
+        UserChange::Allow(role, _) => ("grant_permission", role),
+        UserChange::Disallow(role, ..) => ("revoke_permission", role),
+    };
+    (name, Some(subject.clone()))
+}
+
+impl Caller {
+    /// Awaits `operation`, which carries out `action`, and logs the caller, the action and its outcome.
+    pub(super) async fn audit<T, E: Display>(
+        &self,
+        action: Action<'_>,
+        operation: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        let mut line = AuditLine { caller: self, action, result: None };
+        let result = operation.await;
+        line.result = Some(result.as_ref().map(|_| ()).map_err(E::to_string));
+        result
+    }
+}
+
+/// The line for an [`Action`]. It is written on drop, so a client cannot avoid it by disconnecting.
+struct AuditLine<'a> {
+    caller: &'a Caller,
+    action: Action<'a>,
+    /// `None` while the operation is running.
+    result: Option<Result<(), String>>,
+}
+
+impl Drop for AuditLine<'_> {
+    fn drop(&mut self) {
+        let (outcome, error, summary) = match &self.result {
+            Some(Ok(())) => ("ok", None, "done"),
+            Some(Err(error)) => ("error", Some(error), error.as_str()),
+            None => ("unknown", None, "the client disconnected, and the outcome is unknown"),
+        };
+        let caller = self.caller;
+        let (action, subject) = self.action.name_and_subject();
+        // The client chooses the names in a request, so limit their length.
+        let subject = subject.map(|subject| format!("{subject:.200}"));
+        log::info!(
+            event = "audit", user = caller.name(), client = caller.address, action, subject, outcome, error;
+            "audit: {caller} asked to {:.1000}: {summary}",
+            self.action.to_string()
+        );
+    }
+}
+
+/// Logs that `caller` has deleted `count` keys under `prefix`.
+pub(super) fn log_prefix_deletion(caller: &Caller, prefix: &Key, revision: u64, count: u64) {
+    log::info!(
+        event = "audit", user = caller.name(), client = caller.address, action = "delete_prefix", subject:% = prefix,
+        outcome = "ok", revision, count;
+        "audit: {caller} deleted the prefix {prefix:?} at revision {revision}; keys: {count}"
+    );
+}
+
+/// Logs that `caller` was denied `method`, which requires root.
+pub(super) fn log_denial(caller: &Caller, method: impl Display, denial: &Denial) {
+    let limit = if caller.author == Author::Unproven { &DENIED_UNAUTHENTICATED } else { &DENIED_USERS };
+    let Some(suppressed) = limit.admit() else { return };
+    log::warn!(
+        event = "audit", user = caller.name(), client = caller.address, method:%, outcome = "denied", error:% = denial,
+        suppressed;
+        "audit: {caller} was denied {method}: {denial}{suppressed}"
+    );
+}
+
+/// Logs a wrong password for the user `name`, or an invalid token if there is no name.
+pub(super) fn log_failed_login(client: Remote, name: Option<&str>) {
+    let Some(suppressed) = FAILED_LOGINS.admit() else { return };
+    // The client has not proven this name, so it is logged as `subject` instead of `user`.
+    let subject = name.map(|name| format!("{name:.64}"));
+    let (error, sent) = match &subject {
+        Some(name) => ("wrong password", format!("a wrong password for {name:?}")),
+        None => ("invalid token", "an invalid token".to_owned()),
+    };
+    log::warn!(
+        event = "audit", client, action = "login", subject, outcome = "denied", error, suppressed;
+        "audit: {} sent {sent}{suppressed}",
+        Caller::anonymous(client)
+    );
+}
