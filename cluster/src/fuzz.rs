@@ -20,8 +20,6 @@ pub const TARGETS: &[Target] = &[
     ("election_message", election::fuzz::message),
     ("election_core", election::fuzz::core),
     #[cfg(feature = "runtime")]
-    ("key_request", runtime::fuzz::key_request),
-    #[cfg(feature = "runtime")]
     ("stream_head", runtime::fuzz::stream_head),
     #[cfg(feature = "runtime")]
     ("stream_records", runtime::fuzz::stream_records),

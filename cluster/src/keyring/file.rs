@@ -9,12 +9,6 @@ use super::{Entry, KEY_LEN, Key, Keyring, MAX_KEYS};
 /// The name of [`Entry::Plain`].
 pub(super) const PLAIN: &str = "plain";
 
-/// The comment at the beginning of every key file.
-const KEY_FILE_HEAD: &str = "\
-# The keys of a Muster cluster, one per line. The first one encrypts, all decrypt. `plain` allows unencrypted traffic.
-# Keep this file secret. `muster keys` and the node rewrite it.
-";
-
 /// Why a key file is invalid. The message names the line but never shows it, because it may be a mistyped key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -34,7 +28,7 @@ pub enum KeyFileError {
         before: usize,
     },
     /// All bytes of a key are equal, so it is a placeholder.
-    #[error("line {line} is a key that is easy to guess; create one with `muster keys generate`")]
+    #[error("line {line} is a key that is easy to guess; create one with `openssl rand -base64 32`")]
     Weak {
         /// The number of the line, from 1.
         line: usize,
@@ -43,7 +37,7 @@ pub enum KeyFileError {
     #[error("too many keys: the maximum is {MAX_KEYS}")]
     TooMany,
     /// There is no entry.
-    #[error("it contains no key; create one with `muster keys generate`")]
+    #[error("it contains no key; create one with `openssl rand -base64 32`")]
     Empty,
 }
 
@@ -87,7 +81,7 @@ impl Keyring {
     /// Returns the content of the key file. Keep it secret.
     #[must_use]
     pub fn to_text(&self) -> String {
-        let mut text = KEY_FILE_HEAD.to_owned();
+        let mut text = String::new();
         for entry in self.entries() {
             let _ = match entry {
                 Entry::Key(key) => writeln!(text, "{} # {}", encode_key(key), key.name()),
@@ -104,7 +98,7 @@ fn parse_key(text: &str) -> Option<Key> {
     (decode_hex(text, &mut bytes) || decode_base64(text, &mut bytes)).then(|| Key::new(bytes))
 }
 
-/// Returns a key in base64, as `muster keys generate` prints it. Keep it secret.
+/// Returns a key in base64. Keep it secret.
 #[must_use]
 pub fn encode_key(key: &Key) -> String {
     let mut out = String::with_capacity(44);
@@ -123,7 +117,7 @@ pub fn encode_key(key: &Key) -> String {
 const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
 
 /// Decodes hex digits that fill `into` exactly. Returns whether the text is valid.
-pub(super) fn decode_hex(text: &str, into: &mut [u8]) -> bool {
+fn decode_hex(text: &str, into: &mut [u8]) -> bool {
     let digits = text.as_bytes();
     digits.len() == 2 * into.len()
         && into.iter_mut().zip(digits.chunks_exact(2)).all(|(byte, pair)| {

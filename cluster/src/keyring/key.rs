@@ -18,13 +18,6 @@ pub struct KeyName(pub(crate) [u8; KeyName::LEN]);
 impl KeyName {
     /// The length on the wire.
     pub const LEN: usize = 8;
-
-    /// Parses 16 hex digits.
-    #[must_use]
-    pub fn parse(text: &str) -> Option<Self> {
-        let mut name = [0; Self::LEN];
-        super::file::decode_hex(text, &mut name).then_some(Self(name))
-    }
 }
 
 impl fmt::Display for KeyName {
@@ -73,7 +66,7 @@ impl Key {
         self.0.name
     }
 
-    /// The secret bytes. Write them only to the key file or to an encrypted stream.
+    /// The secret bytes. Write them only to the key file.
     #[must_use]
     pub fn secret(&self) -> &[u8; KEY_LEN] {
         &self.0.bytes
@@ -121,12 +114,8 @@ mod tests {
         let b = Key::new([2; 32]);
         assert_ne!(a.name(), b.name());
         assert_eq!(a, Key::new([1; 32]));
-        assert_eq!(KeyName::parse(&a.name().to_string()), Some(a.name()));
         assert_eq!(format!("{a:?}"), format!("Key({})", a.name()));
         #[cfg(feature = "runtime")]
         assert_ne!(a.stream_key()[..8], a.name().0, "each purpose has its own key");
-        for bad in ["", "12", "g123456789abcdef", "0123456789abcdef0"] {
-            assert_eq!(KeyName::parse(bad), None, "{bad}");
-        }
     }
 }

@@ -56,14 +56,6 @@ pub enum EntryName {
     Plain,
 }
 
-impl EntryName {
-    /// Parses the output of [`Display`](fmt::Display).
-    #[must_use]
-    pub fn parse(text: &str) -> Option<Self> {
-        if text == file::PLAIN { Some(Self::Plain) } else { KeyName::parse(text).map(Self::Key) }
-    }
-}
-
 impl fmt::Display for EntryName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -123,6 +115,12 @@ impl Keyring {
     #[must_use]
     pub fn entries(&self) -> &[Entry] {
         &self.entries
+    }
+
+    /// The names of the entries in order. They reveal nothing about the keys, so they are safe to show.
+    #[must_use]
+    pub fn names(&self) -> Vec<String> {
+        self.entries.iter().map(|entry| entry.name().to_string()).collect()
     }
 
     /// Whether the keyring contains no key, so that nothing is encrypted.

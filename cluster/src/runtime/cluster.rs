@@ -12,17 +12,16 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::accept::{self, Acceptor, Handshakes, IncomingStream, PROBES, PROOFS_PER_PREFACE};
 use super::clock::Clock;
 use super::counters::{Counters, Metrics};
-use super::dial::{Dialler, OpenError, Peer};
 use super::driver::{self, Command, Driver, INCOMING, Pending, TIMESTAMPS};
-use super::key_request::KeyService;
-use super::keys::SharedKeyring;
 use super::options::Options;
 use super::reporter::Reporter;
 use super::seeds::{self, BadSeed, Resolver};
-use super::stream::PeerStream;
+use super::streams::accept::{self, Acceptor, Handshakes, IncomingStream, PROBES, PROOFS_PER_PREFACE};
+use super::streams::dial::{Dialler, OpenError, Peer};
+use super::streams::keys::SharedKeyring;
+use super::streams::stream::PeerStream;
 use crate::keyring::Keyring;
 use crate::swim::wire::StreamKind;
 use crate::swim::{ConfigError, Event, Identity, Input, Member, Refused, Report, State, Stats, Swim};
@@ -153,9 +152,8 @@ impl Cluster {
         udp: UdpSocket,
         tcp: TcpListener,
     ) -> Result<(Self, mpsc::Receiver<IncomingStream>), StartError> {
-        let Options { config, id, boot, address, metadata, seeds: mut names, keys, key_store, mut timestamps, limits } =
-            options;
-        let keys = Arc::new(SharedKeyring::new(keys, key_store));
+        let Options { config, id, boot, address, metadata, seeds: mut names, keys, mut timestamps, limits } = options;
+        let keys = Arc::new(SharedKeyring::new(keys));
         // Validate the sockets and the seeds.
         let udp_address = udp.local_addr().map_err(StartError::Socket)?;
         let tcp_address = tcp.local_addr().map_err(StartError::Socket)?;
@@ -222,7 +220,7 @@ impl Cluster {
             streams: stream_sender,
             stopping: Arc::clone(&stopping),
             counters: Arc::clone(&counters),
-            keys: KeyService { dialler: dialler.clone(), view: view.clone() },
+            keys: Arc::clone(&keys),
         });
         // The driver owns the helper tasks, so they stop when it does.
         let mut tasks = JoinSet::new();
@@ -388,8 +386,8 @@ impl Cluster {
         self.inner.dialler.keys.ring()
     }
 
-    /// Replaces the keys of this member only. The caller is responsible for persisting them. Streams that use a removed
-    /// key are closed.
+    /// Replaces the keys of this member only. Streams that use a removed key are closed. [`crate::keyring`] describes
+    /// how to rotate the keys of a whole cluster.
     pub fn replace_keys(&self, keys: &Keyring) {
         self.inner.dialler.keys.replace(keys);
     }

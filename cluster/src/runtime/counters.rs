@@ -85,8 +85,6 @@ counters! {
     streams_bad_seal,
     /// Streams that ended because of a wrong checksum.
     streams_corrupt,
-    /// Key management requests.
-    key_requests,
     /// Streams refused because they belong to another cluster.
     refused_other_cluster,
     /// Streams refused because they were for another member.
@@ -116,7 +114,7 @@ impl Counters {
         match kind {
             StreamKind::Exchange => self.exchanges_dialled.add(1),
             StreamKind::Probe => self.probe_streams_dialled.add(1),
-            StreamKind::Keys | StreamKind::Reserved(_) | StreamKind::Application(_) => {}
+            StreamKind::Reserved(_) | StreamKind::Application(_) => {}
         }
     }
 
@@ -124,7 +122,7 @@ impl Counters {
         match kind {
             StreamKind::Exchange => self.exchanges_failed.add(1),
             StreamKind::Probe => self.probe_streams_failed.add(1),
-            StreamKind::Keys | StreamKind::Reserved(_) | StreamKind::Application(_) => {}
+            StreamKind::Reserved(_) | StreamKind::Application(_) => {}
         }
     }
 

@@ -17,9 +17,9 @@ use uuid::Uuid;
 use super::clock::Clock;
 use super::cluster::View;
 use super::counters::Counters;
-use super::dial::Dialler;
-use super::exchange::{self, Incoming, OUTGOING, Outgoing};
 use super::reporter::Reporter;
+use super::streams::dial::Dialler;
+use super::streams::exchange::{self, Incoming, OUTGOING, Outgoing};
 use super::timestamp::TimestampStore;
 use crate::keyring::Keyring;
 use crate::swim::wire::StreamKind;
@@ -195,7 +195,7 @@ impl Driver {
 
     fn handle_input(&mut self, input: Input) {
         if let Err(refused) = self.swim.handle(self.clock.now(), input) {
-            log::debug!("the membership refused an input of the driver: {refused}");
+            log::debug!(error:% = refused; "gossip rejected an input: {refused}");
         }
     }
 
@@ -319,12 +319,16 @@ impl Driver {
             }
             Event::RolledBack { heard, held } => {
                 log::error!(
+                    event = "disk_rolled_back";
                     "this member's disk was rolled back: its last gossip timestamp is {held}, but the cluster has \
                      seen {heard}"
                 );
             }
             Event::Duplicate { id, boots: [one, other] } => {
-                log::error!("two running members have the id {id} (boot numbers {one:x} and {other:x})");
+                log::error!(
+                    event = "duplicate_id", peer_id:% = id;
+                    "two running members have the id {id} (boot numbers {one:x} and {other:x})"
+                );
             }
             Event::Joined(_)
             | Event::Updated(_)
@@ -382,7 +386,7 @@ impl Driver {
                 }
                 Err(error) => {
                     counters.count_failed_dial(kind);
-                    log::debug!("failed to open a stream of kind {kind:?}: {error}");
+                    log::debug!(error:%; "failed to open a stream of kind {kind:?}: {error}");
                     let _ = driver.send(Incoming::Closed { stream }).await;
                 }
             }
@@ -424,7 +428,7 @@ pub(super) async fn store_timestamps(
             let Err(error) = result else { break };
             counters.timestamp_errors.add(1);
             if !logged {
-                log::error!("failed to save gossip timestamp {timestamp}, retrying: {error}");
+                log::error!(error:%; "failed to save gossip timestamp {timestamp}, retrying: {error}");
                 logged = true;
             }
             sleep(STORE_RETRY).await;

@@ -13,41 +13,31 @@
 //! identities, the purpose and the protocol version. Streams of kinds 0 to 15 belong to the membership. Kinds 16 to 255
 //! are for the application.
 //!
-//! The caller binds the two sockets. If the cluster has keys, the core encrypts datagrams, and `sealed` encrypts
-//! streams.
+//! The caller binds the two sockets. If the cluster has keys, the core encrypts datagrams, and
+//! `streams::sealed` encrypts streams.
 
-mod accept;
 mod clock;
 mod cluster;
 mod counters;
-mod dial;
 mod driver;
-mod exchange;
-mod guard;
-mod key_request;
-mod keys;
 mod options;
 mod reporter;
-mod sealed;
 mod seeds;
-mod stream;
+mod streams;
 mod timestamp;
 
 /// The fuzzers' entry points, see [`crate::fuzz`].
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz {
-    pub(crate) use super::key_request::fuzz as key_request;
-    pub(crate) use super::sealed::fuzz::{head as stream_head, records as stream_records};
+    pub(crate) use super::streams::sealed::fuzz::{head as stream_head, records as stream_records};
     pub(crate) use super::timestamp::fuzz as timestamp;
 }
 
-pub use accept::IncomingStream;
 pub use cluster::{Cluster, LeaveError, RequestError, StartError, Stopped, View};
 pub use counters::Metrics;
-pub use dial::{OpenError, Peer, Step};
-pub use key_request::{AskError, KeyReport, KeyRequest, ask};
-pub use keys::{KeyFile, KeyStore, ReadKeysError};
 pub use options::{Limits, Options};
 pub use seeds::BadSeed;
-pub use stream::{PeerReader, PeerStream, PeerWriter};
+pub use streams::accept::IncomingStream;
+pub use streams::dial::{OpenError, Peer, Step};
+pub use streams::stream::{PeerReader, PeerStream, PeerWriter};
 pub use timestamp::{TimestampFile, TimestampStore};

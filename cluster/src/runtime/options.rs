@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::keys::KeyStore;
 use super::timestamp::TimestampStore;
 use crate::keyring::Keyring;
 use crate::{swim, world};
@@ -27,8 +26,6 @@ pub struct Options {
     pub seeds: Vec<String>,
     /// The cluster's keys. By default there are none, and nothing is encrypted.
     pub keys: Keyring,
-    /// Saves the keys when they change. Without a store, the next start needs the new keys from the caller.
-    pub key_store: Option<Box<dyn KeyStore>>,
     /// Saves this member's last timestamp.
     pub timestamps: Box<dyn TimestampStore>,
     /// Bounds for the streams of other members.
@@ -46,7 +43,6 @@ impl Options {
             metadata: Bytes::new(),
             seeds: Vec::new(),
             keys: Keyring::default(),
-            key_store: None,
             timestamps: Box::new(timestamps),
             limits: Limits::default(),
         }

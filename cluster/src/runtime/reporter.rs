@@ -71,6 +71,7 @@ impl Reporter {
             self.by_stream = stats.probes_stream;
             self.next_warning = now + WARNING_PAUSE;
             log::warn!(
+                event = "udp_blocked", peer_id:% = last, count;
                 "{count} probes succeeded over TCP but not over UDP, most recently for member {last}. A firewall may \
                  be blocking UDP. Such members stay in the cluster, but learn of changes late"
             );
@@ -83,11 +84,12 @@ impl Reporter {
             self.other_keys = seen;
             self.next_key_warning = now + WARNING_PAUSE;
             log::warn!(
+                event = "peer_key_rejected";
                 "dropped datagrams and connections without a valid key: {} were not encrypted, {} had an unknown key, \
                  {} did not decrypt. The sender is not a cluster member, or missed a key rotation",
                 seen.unsealed - before.unsealed,
                 seen.unknown - before.unknown,
-                seen.broken - before.broken,
+                seen.broken - before.broken
             );
         }
     }

@@ -104,7 +104,7 @@ impl<'a> Script<'a> {
                 Message::Statement(Statement::Removed { id, removal, age_secs: self.u16().into() })
             }
             6 => Message::Nack { seq, subject: self.id() },
-            7 => Message::Sync { response_wanted: self.u8() < 128 },
+            7 => Message::Sync,
             8 => Message::Direct { to: self.id(), payload: Bytes::new() },
             _ => {
                 let origin = self.id();

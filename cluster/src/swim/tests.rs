@@ -307,7 +307,7 @@ fn hostile() -> impl Strategy<Value = Message> {
         ),
         prop::collection::vec(1..5_u8, 0..8)
             .prop_map(|ids| Message::Want { ids: ids.into_iter().map(|number| id(number.into())).collect() }),
-        any::<bool>().prop_map(|response_wanted| Message::Sync { response_wanted }),
+        Just(Message::Sync),
     ]
 }
 
@@ -326,7 +326,7 @@ proptest! {
                 0 => datagram(sender, &bytes),
                 1 => Input::Frame { stream: StreamId::Dialled(number as u64), bytes },
                 _ => {
-                    let mut frame = packet(sender.into(), &[Message::Sync { response_wanted: true }]).to_vec();
+                    let mut frame = packet(sender.into(), &[Message::Sync]).to_vec();
                     frame.extend_from_slice(&bytes[wire::ENVELOPE_HEAD..]);
                     Input::Frame { stream: StreamId::Accepted(number as u64), bytes: frame.into() }
                 }

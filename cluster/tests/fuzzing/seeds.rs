@@ -111,20 +111,6 @@ fn keyrings() -> Vec<Vec<u8>> {
         .to_vec()
 }
 
-/// Requests about keys, and an answer.
-fn key_requests() -> Vec<Vec<u8>> {
-    let request = |operation: u8, pass_on: u8, tag: u8| [&[operation, pass_on, tag, 0][..], &[9; 32]].concat();
-    let of = |member: u8, ring: &[u8], reason: &str| {
-        let entries = ring.iter().flat_map(|tag| [&[*tag][..], &[tag * 7; 8]].concat());
-        let len = u16::try_from(reason.len()).unwrap_or_default().to_le_bytes();
-        let head = [member; 16].into_iter().chain([u8::try_from(ring.len()).unwrap_or_default()]);
-        head.chain(entries).chain(len).chain(reason.bytes()).collect::<Vec<u8>>()
-    };
-    let reports = [of(1, &[1, 0], ""), of(2, &[], "it did not answer in time"), of(3, &[1; 16], "")];
-    let requests = [(0, 1, 0), (1, 1, 0), (1, 0, 1), (2, 1, 1), (2, 0, 0), (3, 1, 1)];
-    requests.map(|(operation, pass_on, tag)| request(operation, pass_on, tag)).into_iter().chain(reports).collect()
-}
-
 /// The heads of encrypted streams, with a known and an unknown key, and in another format.
 fn stream_heads() -> Vec<Vec<u8>> {
     let name = |byte: u8| Key::new([byte; 32]).name().to_string();
@@ -204,7 +190,6 @@ fn initial_inputs_can_be_created() {
             vec![scripted, vec![0, 0, 255, 0, 255, 7, 2, 0, 255], vec![1, 10, 1, 10, 2, 0, 255, 9, 3, 11, 5]],
         ),
         ("core", scripts),
-        ("key_request", key_requests()),
         ("stream_head", stream_heads()),
         ("stream_records", stream_records()),
         #[cfg(feature = "runtime")]

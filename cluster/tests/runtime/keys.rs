@@ -1,9 +1,9 @@
 //! Members with keys: they refuse others without an answer, and can change their keys while they run.
 
 use muster_cluster::keyring::{Change, Entry, EntryName, Key, Keyring};
-use muster_cluster::runtime::{AskError, KeyReport, KeyRequest, Limits, Metrics, OpenError, Peer, ask};
+use muster_cluster::runtime::{Limits, Metrics, OpenError, Peer};
 use muster_cluster::swim::MemberState;
-use muster_cluster::swim::wire::{ClusterHash, Preface, PrefaceResponse, StreamKind};
+use muster_cluster::swim::wire::{ClusterHash, Preface, PrefaceResponse, Refusal, StreamKind};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use uuid::Uuid;
@@ -32,6 +32,14 @@ async fn exchange_datagrams(nodes: &[Node; 2]) {
     for node in nodes {
         let before = node.metrics().await.datagrams_received;
         node.counts("more datagrams", |metrics| metrics.datagrams_received > before + 5).await;
+    }
+}
+
+/// Changes the keys of one member after the other, so that they gossip with different keyrings in between.
+async fn change_keys(nodes: &[Node; 2], change: Change) {
+    for node in nodes {
+        node.cluster.replace_keys(&node.cluster.keys().after(&change).expect("a valid change"));
+        exchange_datagrams(nodes).await;
     }
 }
 
@@ -118,10 +126,15 @@ async fn streams_without_a_key_get_no_answer() {
     assert_eq!(answer_to(&sealed, &head(&[0; 8])).await, b"");
     let metrics = sealed.metrics().await;
     assert_eq!((metrics.streams_bad_seal, metrics.streams_unknown_key), (1, 1), "{metrics:?}");
-    let keys = Preface::new(StreamKind::Keys, cluster, Uuid::from_u128(9), None);
-    let refused =
-        PrefaceResponse::decode(answer_to(&open, &keys.encode()).await.as_slice().try_into().expect("one answer"));
-    assert!(refused.expect("a valid answer").verdict.is_err(), "a request about keys needs a key");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_request_of_release_3_8_is_refused() {
+    let node = Plan::new(1).start().await;
+    let request = Preface::new(StreamKind::from_byte(2), ClusterHash::of("test"), Uuid::from_u128(9), None);
+    let response = answer_to(&node, &request.encode()).await;
+    let response = PrefaceResponse::decode(response.as_slice().try_into().expect("one response"));
+    assert_eq!(response.expect("a valid response").verdict, Err(Refusal::Kind));
 }
 
 /// The length of the first message of an encrypted stream: head, ephemeral key, preface and tag.
@@ -165,40 +178,25 @@ async fn keys_change_while_members_run() {
     let old = key(1);
     let new = key(2);
     let mut nodes = two_with(&Keyring::sealed(old.clone())).await;
-    let to = nodes[0].cluster.local_address();
-    let request = async |with: &Key, change: Change| {
-        ask(to, "test", &Keyring::sealed(with.clone()), &KeyRequest::Change(change), DEADLINE).await
-    };
-    let has = |reports: Vec<KeyReport>, names: &[EntryName]| {
-        assert_eq!(reports.len(), 2, "{reports:?}");
-        assert!(reports.iter().all(|report| report.failure.is_none() && report.ring == names), "{reports:?}");
-    };
     let mut on_old = nodes[1].cluster.open_stream(nodes[0].id(), 16).await.expect("it opens");
     let mut far = within("the stream", nodes[0].streams.recv()).await.expect("it arrives").stream;
-    let added = request(&old, Change::Add(Entry::Key(new.clone()))).await.expect("the key is valid");
-    has(added, &[name(&old), name(&new)]);
-    exchange_datagrams(&nodes).await;
-    has(request(&old, Change::Use(name(&new))).await.expect("the key is valid"), &[name(&new), name(&old)]);
-    exchange_datagrams(&nodes).await;
+    change_keys(&nodes, Change::Add(Entry::Key(new.clone()))).await;
+    change_keys(&nodes, Change::Use(name(&new))).await;
     on_old.write_all(b"on").await.expect("the old key is still valid");
     let mut two = [0; 2];
     within("the written bytes", far.read_exact(&mut two)).await.expect("the old key is still valid");
 
-    // The request uses the key that it removes.
-    let removed = request(&old, Change::Remove(name(&old))).await.expect("an answer");
-    has(removed, &[name(&new)]);
+    change_keys(&nodes, Change::Remove(name(&old))).await;
     within("its end", far.read(&mut two)).await.expect_err("the key was removed");
     within("its end", on_old.read(&mut two)).await.expect_err("the key was removed");
     on_old.write_all(b"off").await.expect_err("the key was removed");
     nodes[1].cluster.open_stream(nodes[0].id(), 16).await.expect("the new key is valid");
-    let late = request(&old, Change::Add(Entry::Key(old.clone()))).await;
-    assert!(matches!(late, Err(AskError::Open(OpenError::Closed { .. }))), "{late:?}");
 
     exchange_datagrams(&nodes).await;
-    for (node, unknown) in nodes.iter().zip([1, 0]) {
+    for node in &nodes {
         node.sees(2, MemberState::Alive).await;
         let metrics = node.metrics().await;
         assert_eq!(broken(&metrics), [0; 3], "{metrics:?}");
-        assert_eq!((metrics.swim.unknown_keys, metrics.streams_unknown_key), (0, unknown), "{metrics:?}");
+        assert_eq!((metrics.swim.unknown_keys, metrics.streams_unknown_key), (0, 0), "{metrics:?}");
     }
 }

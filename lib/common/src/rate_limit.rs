@@ -1,38 +1,48 @@
 //! Rate limiting for warnings that clients can trigger.
+//!
+//! ```
+//! use muster_common::rate_limit::LogRateLimit;
+//!
+//! static FAILED_LOGINS: LogRateLimit = LogRateLimit::new();
+//!
+//! if let Some(suppressed) = FAILED_LOGINS.admit() {
+//!     log::warn!(suppressed; "a login failed{suppressed}");
+//! }
+//! ```
 
-use std::fmt::Display;
+use std::fmt::{self, Display};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use log::kv::{ToValue, Value};
 
 const PERIOD: Duration = Duration::from_secs(10);
 const LINES: u64 = 10;
 
-/// One kind of warning. It is logged at most ten times in ten seconds.
-#[derive(Debug)]
-pub struct RateLimitedWarning {
-    target: &'static str,
+/// Limits one kind of warning to ten lines in ten seconds.
+#[derive(Debug, Default)]
+pub struct LogRateLimit {
     /// When the current period began, and how many warnings have occurred in it.
     period: Mutex<Option<(Instant, u64)>>,
 }
 
-impl RateLimitedWarning {
-    /// Creates a rate-limited warning. `target` is the module name shown in the log.
-    pub const fn new(target: &'static str) -> Self {
-        Self { target, period: Mutex::new(None) }
+/// The number of warnings that were suppressed since the previous line. It is displayed as a suffix for the message.
+/// If it is zero, both the suffix and the log field are omitted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Suppressed(u64);
+
+impl LogRateLimit {
+    /// Creates a rate limit.
+    pub const fn new() -> Self {
+        Self { period: Mutex::new(None) }
     }
 
-    /// Logs `message` as a warning, unless the rate limit is reached. Suppressed warnings are counted.
-    pub fn log(&self, message: impl Display) {
-        match self.check_rate_limit(Instant::now()) {
-            None => {}
-            Some(0) => log::warn!(target: self.target, "{message}"),
-            Some(omitted) => log::warn!(target: self.target, "{message} ({omitted} similar warnings were suppressed)"),
-        }
+    /// Counts a warning. Returns `None` if it must be suppressed, and otherwise the count to report with it.
+    pub fn admit(&self) -> Option<Suppressed> {
+        self.admit_at(Instant::now())
     }
 
-    /// Counts a warning. Returns `None` if it must be suppressed, and otherwise the number of suppressed warnings to
-    /// report with it.
-    fn check_rate_limit(&self, now: Instant) -> Option<u64> {
+    fn admit_at(&self, now: Instant) -> Option<Suppressed> {
         let mut period = self.period.lock().unwrap_or_else(PoisonError::into_inner);
         let ended = period.take_if(|(began, _)| now - *began >= PERIOD);
         let (_, count) = period.get_or_insert((now, 0));
@@ -40,7 +50,25 @@ impl RateLimitedWarning {
         if *count > LINES {
             return None;
         }
-        Some(ended.map_or(0, |(_, count)| count.saturating_sub(LINES)))
+        Some(Suppressed(ended.map_or(0, |(_, count)| count.saturating_sub(LINES))))
+    }
+}
+
+impl Display for Suppressed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            0 => Ok(()),
+            count => write!(f, " ({count} similar warnings were suppressed)"),
+        }
+    }
+}
+
+impl ToValue for Suppressed {
+    fn to_value(&self) -> Value<'_> {
+        match self.0 {
+            0 => Value::null(),
+            count => Value::from(count),
+        }
     }
 }
 
@@ -49,10 +77,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_next_line_counts_the_omitted_ones() {
-        let warning = RateLimitedWarning::new("");
+    fn the_next_line_counts_the_suppressed_warnings() {
+        let limit = LogRateLimit::new();
         let now = Instant::now();
-        assert_eq!((0..25).filter_map(|_| warning.check_rate_limit(now)).count(), 10);
-        assert_eq!(warning.check_rate_limit(now + PERIOD), Some(15));
+        assert_eq!(Vec::from_iter((0..25).filter_map(|_| limit.admit_at(now))), [Suppressed(0); 10]);
+        assert_eq!(limit.admit_at(now + PERIOD), Some(Suppressed(15)));
     }
 }

@@ -1,8 +1,9 @@
-//! Certificates, keys and tokens from files. A file that changes takes effect without a restart.
+//! Certificates, keys and tokens from files or from memory. A file that changes takes effect without a restart.
 
+use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use std::{fmt, thread};
 
 use rustls::RootCertStore;
@@ -13,6 +14,8 @@ use rustls::sign::CertifiedKey;
 
 /// How often the files are checked for changes.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a check of the files may take before it counts as hanging.
+const HANG_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A name in the certificate of every server that uses a cluster secret. No public CA signs such a name, so Muster's
 /// clients accept it for any address, even one that a proxy or a published port has changed.
@@ -58,9 +61,85 @@ pub fn with_advice(error: &str) -> String {
 }
 
 /// The error for a certificate, key or token file that cannot be used. The message names the file and the reason.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct FileError(pub String);
+#[derive(Debug, Clone, thiserror::Error)]
+#[error("cannot use {origin}: {source}")]
+pub struct FileError {
+    /// The path of the file, or a description of the value in memory.
+    origin: String,
+    source: Arc<dyn Error + Send + Sync>,
+}
+
+/// Why a [`Reloading`] value may not match its files. The previous value stays in use.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum ReloadError {
+    /// A file is missing or invalid.
+    #[error(transparent)]
+    Invalid(FileError),
+    /// A read of the named files does not return, as on an unreachable network file system.
+    #[error("reading {0} has been hanging for more than {HANG_TIMEOUT:?}")]
+    Hanging(String),
+}
+
+/// Where a certificate, a private key or a token comes from.
+#[derive(Clone)]
+#[non_exhaustive]
+pub enum Source {
+    /// A file. If it changes, new connections use the new content.
+    File(PathBuf),
+    /// The content itself, for example from an environment variable or a secrets manager.
+    Memory(Vec<u8>),
+}
+
+impl Source {
+    /// Returns the source for the file at `path`.
+    pub fn file(path: impl Into<PathBuf>) -> Self {
+        Self::File(path.into())
+    }
+
+    /// Returns the source for `content`, which has the same format as a file.
+    pub fn memory(content: impl Into<Vec<u8>>) -> Self {
+        Self::Memory(content.into())
+    }
+
+    /// Returns the files to watch for changes: one, or none for content in memory.
+    pub fn paths(&self) -> Vec<PathBuf> {
+        match self {
+            Self::File(path) => vec![path.clone()],
+            Self::Memory(_) => Vec::new(),
+        }
+    }
+
+    /// Returns the current content.
+    ///
+    /// # Errors
+    /// When the file cannot be read.
+    pub fn read(&self) -> Result<Vec<u8>, FileError> {
+        match self {
+            Self::File(path) => std::fs::read(path).map_err(|error| self.unusable(error)),
+            Self::Memory(content) => Ok(content.clone()),
+        }
+    }
+
+    fn unusable(&self, why: impl Into<Box<dyn Error + Send + Sync>>) -> FileError {
+        FileError { origin: self.to_string(), source: why.into().into() }
+    }
+}
+
+/// Never prints the content, which may be a private key.
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(path) => write!(f, "{}", path.display()),
+            Self::Memory(content) => write!(f, "the value in memory ({} bytes)", content.len()),
+        }
+    }
+}
+
+impl fmt::Debug for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
 
 /// A value that is loaded from files and reloaded when they change. If the new files are invalid, the old value stays
 /// in use.
@@ -69,7 +148,16 @@ pub struct FileError(pub String);
 /// values.
 pub struct Reloading<T> {
     paths: Vec<PathBuf>,
-    value: Arc<RwLock<Arc<T>>>,
+    state: Arc<RwLock<ReloadState<T>>>,
+}
+
+/// What a [`Reloading`] shares with its thread. The lock is never held during I/O.
+struct ReloadState<T> {
+    value: Arc<T>,
+    /// Why the latest change of the files was rejected.
+    error: Option<FileError>,
+    /// When the check that is in progress began.
+    checking_since: Option<Instant>,
 }
 
 impl<T: Send + Sync + 'static> Reloading<T> {
@@ -82,12 +170,16 @@ impl<T: Send + Sync + 'static> Reloading<T> {
         make: impl Fn() -> Result<T, FileError> + Send + Sync + 'static,
     ) -> Result<Self, FileError> {
         let first_contents = read_regular_files(&paths);
-        let this = Self { paths: paths.clone(), value: Arc::new(RwLock::new(Arc::new(make()?))) };
+        let state = ReloadState { value: Arc::new(make()?), error: None, checking_since: None };
+        let this = Self { paths: paths.clone(), state: Arc::new(RwLock::new(state)) };
         if !paths.is_empty() {
-            let value = Arc::downgrade(&this.value);
+            let state = Arc::downgrade(&this.state);
             let thread = thread::Builder::new().name("reload".to_owned());
-            if let Err(error) = thread.spawn(move || reload_on_change(&paths, first_contents, make, &value)) {
-                log::warn!("a change of {this:?} takes effect only after a restart: {error}");
+            if let Err(error) = thread.spawn(move || reload_on_change(&paths, first_contents, make, &state)) {
+                log::warn!(
+                    event = "reload_failed", path:% = format_paths(&this.paths), error:%;
+                    "cannot watch {this:?} for changes, so they take effect only after a restart: {error}"
+                );
             }
         }
         Ok(this)
@@ -97,7 +189,16 @@ impl<T: Send + Sync + 'static> Reloading<T> {
 impl<T> Reloading<T> {
     /// Returns the value. Never touches the disk.
     pub fn current(&self) -> Arc<T> {
-        self.value.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.state.read().unwrap_or_else(PoisonError::into_inner).value.clone()
+    }
+
+    /// Returns why the files cannot be reloaded at the moment, if there is a reason. Never touches the disk.
+    pub fn reload_error(&self) -> Option<ReloadError> {
+        let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
+        if state.checking_since.is_some_and(|since| since.elapsed() > HANG_TIMEOUT) {
+            return Some(ReloadError::Hanging(format_paths(&self.paths)));
+        }
+        state.error.clone().map(ReloadError::Invalid)
     }
 }
 
@@ -112,27 +213,33 @@ fn reload_on_change<T>(
     paths: &[PathBuf],
     mut known: Vec<Option<Vec<u8>>>,
     make: impl Fn() -> Result<T, FileError>,
-    value: &Weak<RwLock<Arc<T>>>,
+    state: &Weak<RwLock<ReloadState<T>>>,
 ) {
     loop {
         thread::sleep(CHECK_INTERVAL);
-        let Some(value) = value.upgrade() else { return };
+        let Some(state) = state.upgrade() else { return };
+        let lock = || state.write().unwrap_or_else(PoisonError::into_inner);
+        lock().checking_since = Some(Instant::now());
         let current = read_regular_files(paths);
-        if current == known {
-            continue;
-        }
-        known = current;
-        if let Some(path) = paths.iter().find(|path| !path.is_file()) {
-            log::warn!("{} is missing or not a regular file; the earlier content stays in use", path.display());
-            continue;
-        }
-        match make() {
-            Ok(new) => {
-                *value.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
-                log::info!("{} changed, and the new content is in use", format_paths(paths));
+        if current != known {
+            known = current;
+            let loaded = match paths.iter().find(|path| !path.is_file()) {
+                Some(path) => Err(FileError::of(path, "it is missing or not a regular file")),
+                None => make(),
+            };
+            lock().error = loaded.as_ref().err().cloned();
+            match loaded {
+                Ok(new) => {
+                    lock().value = Arc::new(new);
+                    log::info!(event = "reloaded", path:% = format_paths(paths); "reloaded {}", format_paths(paths));
+                }
+                Err(error) => log::warn!(
+                    event = "reload_failed", path:% = format_paths(paths), error:%;
+                    "reload failed: {error}; still using the previous content"
+                ),
             }
-            Err(error) => log::warn!("{error}; the earlier content stays in use"),
         }
+        lock().checking_since = None;
     }
 }
 
@@ -156,14 +263,14 @@ pub fn provider() -> Arc<CryptoProvider> {
 ///
 /// # Errors
 /// When a file cannot be read, or the two do not belong together.
-pub fn identity(cert: &Path, key: &Path) -> Result<CertifiedKey, FileError> {
+pub fn identity(cert: &Source, key: &Source) -> Result<CertifiedKey, FileError> {
     let chain = read_certificates(cert)?;
-    let private = PrivateKeyDer::from_pem_slice(&read_file(key)?)
-        .map_err(|_| FileError::of(key, "it contains no unencrypted private key in PEM format"))?;
+    let private = PrivateKeyDer::from_pem_slice(&key.read()?)
+        .map_err(|_| key.unusable("it contains no unencrypted private key in PEM format"))?;
     CertifiedKey::from_der(chain, private, &provider()).map_err(|error| match error {
-        rustls::Error::InconsistentKeys(_) => FileError::of(key, format!("it is not the key of {}", cert.display())),
-        error @ rustls::Error::InvalidCertificate(_) => FileError::of(cert, with_advice(&error.to_string())),
-        error => FileError::of(key, with_advice(&error.to_string())),
+        rustls::Error::InconsistentKeys(_) => key.unusable(format!("it is not the key of {cert}")),
+        error @ rustls::Error::InvalidCertificate(_) => cert.unusable(with_advice(&error.to_string())),
+        error => key.unusable(with_advice(&error.to_string())),
     })
 }
 
@@ -171,12 +278,12 @@ pub fn identity(cert: &Path, key: &Path) -> Result<CertifiedKey, FileError> {
 ///
 /// # Errors
 /// When the file cannot be read or contains no certificate.
-pub fn ca_certificates(path: &Path) -> Result<Arc<RootCertStore>, FileError> {
+pub fn ca_certificates(source: &Source) -> Result<Arc<RootCertStore>, FileError> {
     let mut roots = RootCertStore::empty();
-    read_certificates(path)?
+    read_certificates(source)?
         .into_iter()
         .try_for_each(|one| roots.add(one))
-        .map_err(|error| FileError::of(path, error))?;
+        .map_err(|error| source.unusable(error))?;
     Ok(Arc::new(roots))
 }
 
@@ -184,29 +291,39 @@ pub fn ca_certificates(path: &Path) -> Result<Arc<RootCertStore>, FileError> {
 ///
 /// # Errors
 /// When the file cannot be read or does not contain a valid token.
-pub fn token(path: &Path) -> Result<String, FileError> {
-    match read_file(path)?.trim_ascii() {
+pub fn token(source: &Source) -> Result<String, FileError> {
+    match source.read()?.trim_ascii() {
         word if word.len() >= 16 && word.iter().all(u8::is_ascii_graphic) => Ok(String::from_utf8_lossy(word).into()),
-        _ => {
-            Err(FileError::of(path, "a token is one word of at least 16 characters; `openssl rand -hex 16` makes one"))
-        }
+        _ => Err(source.unusable("a token is one word of at least 16 characters; `openssl rand -hex 16` makes one")),
     }
 }
 
-fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, FileError> {
-    match CertificateDer::pem_slice_iter(&read_file(path)?).collect::<Result<Vec<_>, _>>() {
+fn read_certificates(source: &Source) -> Result<Vec<CertificateDer<'static>>, FileError> {
+    match CertificateDer::pem_slice_iter(&source.read()?).collect::<Result<Vec<_>, _>>() {
         Ok(all) if !all.is_empty() => Ok(all),
-        _ => Err(FileError::of(path, "it contains no certificate in PEM format")),
+        _ => Err(source.unusable("it contains no certificate in PEM format")),
     }
-}
-
-fn read_file(path: &Path) -> Result<Vec<u8>, FileError> {
-    std::fs::read(path).map_err(|error| FileError::of(path, error))
 }
 
 impl FileError {
     /// Creates an error that says why the file at `path` cannot be used.
-    pub fn of(path: &Path, why: impl fmt::Display) -> Self {
-        Self(format!("cannot use {}: {why}", path.display()))
+    pub fn of(path: &Path, why: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self { origin: path.display().to_string(), source: Arc::from(why.into()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_check_that_does_not_return_is_reported() {
+        // Without paths there is no thread, so the test takes its place.
+        let file = Reloading::new(Vec::new(), || Ok("old")).unwrap();
+        file.state.write().unwrap().checking_since = Some(Instant::now());
+        assert!(file.reload_error().is_none());
+        file.state.write().unwrap().checking_since = Instant::now().checked_sub(2 * HANG_TIMEOUT);
+        assert!(matches!(file.reload_error(), Some(ReloadError::Hanging(_))));
+        assert_eq!(*file.current(), "old");
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use muster_api::cluster::{Member, MemberState};
-use muster_api::ring::KeptDeletes;
+use muster_api::ring::Tombstones;
 use uuid::Uuid;
 
 /// The first eight digits of an id, which suffice to tell a cluster's nodes apart.
@@ -44,6 +44,6 @@ pub fn ago(duration: Duration) -> String {
 }
 
 /// Describes how long the ring's oldest tombstone has existed, and why it cannot be removed yet.
-pub fn describe_tombstones(kept: &KeptDeletes) -> String {
+pub fn describe_tombstones(kept: &Tombstones) -> String {
     format!("deletes have been kept for {}, because {}", ago(Duration::from_millis(kept.oldest_ms)), kept.reason)
 }

@@ -49,7 +49,7 @@ impl CertificateAuthority {
             params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
             Ok(Self { secret: secret.name(), issuer: CertifiedIssuer::self_signed(params, derive_key(secret)?)? })
         };
-        derive().map_err(|error: Box<dyn Error>| SecretError::DeriveCa(error.to_string()))
+        derive().map_err(SecretError::DeriveCa)
     }
 
     /// Returns the CA's common name.
@@ -117,7 +117,7 @@ fn ca_common_name(secret: KeyName) -> String {
 
 /// Derives the CA's key. Uses P-256, because browsers don't accept Ed25519. Changing the derivation would invalidate
 /// all profiles.
-fn derive_key(secret: &Key) -> Result<KeyPair, Box<dyn Error>> {
+fn derive_key(secret: &Key) -> Result<KeyPair, Box<dyn Error + Send + Sync>> {
     let mut scalar = [0; 32];
     let extracted = Salt::new(HKDF_SHA256, b"muster secret").extract(secret.secret());
     let expanded = extracted.expand(&[b"authority"], HKDF_SHA256).and_then(|key| key.fill(&mut scalar));

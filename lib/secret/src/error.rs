@@ -1,50 +1,41 @@
 //! The error type of this crate.
 
-use std::fmt;
+use std::error::Error;
+
+use muster_cluster::keyring::{ChangeError, KeyFileError};
 
 /// Why a secret cannot be parsed, rotated or used. The messages never contain key material.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SecretError {
-    /// The keyring is malformed, or rejects the change.
-    Keyring(String),
+    /// The file is not a valid keyring.
+    #[error(transparent)]
+    Malformed(#[from] KeyFileError),
+    /// The keyring rejects a step of the rotation.
+    #[error(transparent)]
+    Rotation(#[from] ChangeError),
     /// The file has no secret, or more than two.
+    #[error("it must hold one secret, or two in a rotation; `muster secret new` makes one")]
     SecretCount,
     /// The file has two secrets, but no line that says which one is new.
+    #[error(
+        "the file has two secrets, but does not say which is new. If the first is new, as after step 2 with release \
+         3.8, delete the second to finish the rotation. Otherwise add the line `stage = added`"
+    )]
     UnknownStage,
     /// The operating system's random number generator failed.
+    #[error("the system's random number generator failed")]
     NoRandomness,
     /// No CA can be derived from the secret.
-    DeriveCa(String),
+    #[error("cannot derive a CA from this secret: {0}")]
+    DeriveCa(#[source] Box<dyn Error + Send + Sync>),
     /// A certificate cannot be issued or loaded.
-    Certificate(String),
+    #[error(transparent)]
+    Certificate(Box<dyn Error + Send + Sync>),
 }
 
 impl SecretError {
-    pub(crate) fn keyring(cause: impl fmt::Display) -> Self {
-        Self::Keyring(cause.to_string())
-    }
-
-    pub(crate) fn certificate(cause: impl fmt::Display) -> Self {
-        Self::Certificate(cause.to_string())
+    pub(crate) fn certificate(cause: impl Error + Send + Sync + 'static) -> Self {
+        Self::Certificate(Box::new(cause))
     }
 }
-
-impl fmt::Display for SecretError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Keyring(cause) | Self::Certificate(cause) => f.write_str(cause),
-            Self::SecretCount => {
-                f.write_str("it must hold one secret, or two in a rotation; `muster secret new` makes one")
-            }
-            Self::UnknownStage => f.write_str(
-                "the file has two secrets, but does not say which is new. If the first is new, as after step 2 with \
-                 release 3.8, delete the second to finish the rotation. Otherwise add the line `stage = added`",
-            ),
-            Self::NoRandomness => f.write_str("the system's random number generator failed"),
-            Self::DeriveCa(cause) => write!(f, "cannot derive a CA from this secret: {cause}"),
-        }
-    }
-}
-
-impl std::error::Error for SecretError {}

@@ -19,7 +19,7 @@ use std::sync::Arc;
 pub use ca::{CertificateAuthority, GENERATION, Issued};
 pub use error::SecretError;
 use muster_cluster::keyring::{Change, Entry, Key, Keyring};
-use muster_common::tls::{FileError, Issuer, Reloading};
+use muster_common::tls::{FileError, Issuer, ReloadError, Reloading};
 use ring::rand::SystemRandom;
 use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
@@ -86,11 +86,11 @@ impl Secrets {
             }
             keys += "\n";
         }
-        Self::new(Keyring::parse(&keys).map_err(SecretError::keyring)?, stage)
+        Self::new(Keyring::parse(&keys)?, stage)
     }
 
     fn with_new_secret_added(keyring: &Keyring) -> Result<Self, SecretError> {
-        Self::new(keyring.after(&Change::Add(Entry::Key(random_key()?))).map_err(SecretError::keyring)?, Stage::Added)
+        Self::new(keyring.after(&Change::Add(Entry::Key(random_key()?)))?, Stage::Added)
     }
 
     /// Derives a CA from each key in `keyring`. `stage` is used only if there are two keys; otherwise the keyring
@@ -119,14 +119,13 @@ impl Secrets {
             (Stage::Unknown, _) => return Err(SecretError::UnknownStage),
             _ => return Self::with_new_secret_added(&self.keyring),
         };
-        Self::new(self.keyring.after(&change).map_err(SecretError::keyring)?, Stage::Switched)
+        Self::new(self.keyring.after(&change)?, Stage::Switched)
     }
 
     /// Formats the secrets as the contents of a secret file.
     pub fn to_text(&self) -> String {
         let keys = self.keyring.to_text();
-        let secrets = keys.lines().filter(|line| !line.starts_with('#'));
-        secrets.chain(self.stage_line()).flat_map(|line| [line, "\n"]).collect()
+        keys.lines().chain(self.stage_line()).flat_map(|line| [line, "\n"]).collect()
     }
 
     /// Whether [`Self::to_text`] writes a `stage` line, which release 3.8 cannot parse.
@@ -151,7 +150,7 @@ impl Secrets {
 
     /// Returns the names of the secrets in file order. A name reveals nothing about its secret, so it is safe to show.
     pub fn names(&self) -> Vec<String> {
-        self.keyring.entries().iter().map(|entry| entry.name().to_string()).collect()
+        self.keyring.names()
     }
 
     /// Whether clients need TLS and a user. False while an open cluster is being secured.
@@ -200,6 +199,11 @@ impl SecretFile {
     /// Returns the most recently loaded contents of the file, without any disk I/O.
     pub fn current(&self) -> Arc<Secrets> {
         self.0.current()
+    }
+
+    /// Returns why the file cannot be reloaded at the moment, if there is a reason.
+    pub fn reload_error(&self) -> Option<ReloadError> {
+        self.0.reload_error()
     }
 
     /// Converts the file into an [`Issuer`], from which a client gets certificates for the user `root`.

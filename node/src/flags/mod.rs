@@ -122,9 +122,8 @@ pub struct Flags {
 
     /// File with the keys that encrypt and authenticate peer traffic.
     ///
-    /// It holds one key per line; `muster keys generate` creates a key. None by default, which suits a first try on a
-    /// private network. The node rewrites the file when `muster keys` changes the keys. See
-    /// docs/operations/peer-keys.md.
+    /// It holds one key per line; `openssl rand -base64 32` creates a key. None by default, which suits a first try on
+    /// a private network. The node reloads the file when it changes. See docs/operations/peer-keys.md.
     #[arg(long, env = "MUSTER_KEYS_FILE", value_name = "FILE")]
     #[arg(help_heading = "Security")]
     pub keys_file: Option<PathBuf>,

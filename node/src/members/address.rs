@@ -1,5 +1,6 @@
 //! The address at which other nodes reach this one. It may change while the node runs.
 
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
@@ -10,7 +11,6 @@ use tokio::time::{sleep, timeout};
 
 use super::context::Context;
 use super::discovery::Discovery;
-use super::gossip::GossipError;
 use crate::members::route;
 
 /// How often a node checks its address. This is about the time that other nodes take to declare it failed.
@@ -27,6 +27,14 @@ const FIRST_RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A documentation address (RFC 5737), used to find the source address of the default route. Nothing is sent to it.
 const DEFAULT_ROUTE_PROBE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
 
+/// The name in `--advertise` does not resolve.
+#[derive(Debug, thiserror::Error)]
+#[error("--advertise {name} has no address: {source}")]
+pub struct ResolveError {
+    name: String,
+    source: io::Error,
+}
+
 /// The address of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct OwnAddress {
@@ -39,7 +47,7 @@ pub(crate) struct OwnAddress {
 
 impl Context {
     /// Determines the address to advertise at startup.
-    pub(crate) async fn own_address(&self, bound: IpAddr) -> Result<OwnAddress, GossipError> {
+    pub(crate) async fn own_address(&self, bound: IpAddr) -> Result<OwnAddress, ResolveError> {
         let kept = self.with_identity(|identity| identity.advertised().and_then(|host| host.parse().ok())).await;
         let home = kept.filter(|home: &IpAddr| !home.is_loopback());
         let last = OwnAddress { host: home.unwrap_or(Ipv4Addr::LOCALHOST.into()), home };
@@ -58,10 +66,10 @@ impl Context {
         let limit = if home.is_some() { NETWORK_TIMEOUT } else { Duration::MAX };
         let why = match timeout(limit, self.find_address(bound, last)).await {
             Ok(Ok(address)) => return Ok(address),
-            Ok(Err(why)) => why,
+            Ok(Err(error)) => error.to_string(),
             Err(_) => "the DNS lookup timed out".to_owned(),
         };
-        warn!("{why}; advertising the previous address {} for now", last.host);
+        warn!(address:% = last.host, error:% = why; "{why}; advertising the previous address {} for now", last.host);
         Ok(last)
     }
 
@@ -75,7 +83,7 @@ impl Context {
             // Treat a failed lookup as temporary, and keep the current address.
             let now = self.find_address(bound, before).await.unwrap_or(before);
             if now.host != before.host {
-                info!("the advertised address is now {} (was {})", now.host, before.host);
+                info!(address:% = now.host; "the advertised address is now {} (was {})", now.host, before.host);
             }
             if now != before {
                 return now;
@@ -98,7 +106,7 @@ impl Context {
         if let Some(home) = home
             && let Err(error) = self.with_identity(move |identity| identity.set_advertised(home.to_string())).await
         {
-            warn!("failed to save this node's address for the next start: {error}");
+            warn!(error:%; "failed to save this node's address for the next start: {error}");
         }
     }
 
@@ -111,7 +119,7 @@ impl Context {
         }
     }
 
-    async fn find_address(&self, bound: IpAddr, before: OwnAddress) -> Result<OwnAddress, String> {
+    async fn find_address(&self, bound: IpAddr, before: OwnAddress) -> Result<OwnAddress, ResolveError> {
         let others = async {
             // Try the registries first. A seed may be in a container network whose address range means something else
             // on this host.
@@ -129,7 +137,7 @@ async fn find_address(
     bound: IpAddr,
     before: OwnAddress,
     others: impl Future<Output = Vec<String>>,
-) -> Result<OwnAddress, String> {
+) -> Result<OwnAddress, ResolveError> {
     let preferred = |host| OwnAddress { host, home: Some(host) };
 
     // An explicit `--advertise` wins, followed by an explicit bind address.
@@ -190,23 +198,21 @@ fn accepts_ip_family(bound: IpAddr, host: IpAddr) -> bool {
 }
 
 /// Waits up to [`FIRST_RESOLVE_TIMEOUT`] for a name to resolve.
-async fn wait_until_resolves(name: &str, bound: IpAddr) -> Result<(), GossipError> {
+async fn wait_until_resolves(name: &str, bound: IpAddr) -> Result<(), ResolveError> {
     let Err(why) = resolve_advertised_name(name, bound).await else { return Ok(()) };
-    warn!("{why}; retrying for {} s", FIRST_RESOLVE_TIMEOUT.as_secs());
+    warn!(address = name, error:% = why; "{why}; retrying for {} s", FIRST_RESOLVE_TIMEOUT.as_secs());
     let again = async {
         while resolve_advertised_name(name, bound).await.is_err() {
             sleep(POLL_INTERVAL).await;
         }
     };
-    timeout(FIRST_RESOLVE_TIMEOUT, again)
-        .await
-        .map_err(|_| GossipError::Advertise(format!("{why}; specify an address that other nodes can reach")))
+    timeout(FIRST_RESOLVE_TIMEOUT, again).await.map_err(|_| why)
 }
 
 /// Resolves a name to addresses that other nodes can reach. Skips loopback addresses, because many systems resolve
 /// their own name to 127.0.1.1.
-async fn resolve_advertised_name(name: &str, bound: IpAddr) -> Result<Vec<IpAddr>, String> {
-    let found = lookup_host((name, 0)).await.map_err(|error| format!("--advertise {name} has no address: {error}"))?;
+async fn resolve_advertised_name(name: &str, bound: IpAddr) -> Result<Vec<IpAddr>, ResolveError> {
+    let found = lookup_host((name, 0)).await.map_err(|source| ResolveError { name: name.to_owned(), source })?;
     let is_address = name.parse::<IpAddr>().is_ok();
     let found = found.map(|address| address.ip()).filter(|host| is_address || !host.is_loopback());
     let (fitting, others): (Vec<_>, Vec<_>) = found.partition(|host| accepts_ip_family(bound, *host));
@@ -253,6 +259,6 @@ mod tests {
     #[tokio::test]
     async fn an_address_is_a_guess_until_another_machine_is_known() {
         let beside = ready(vec!["127.0.0.1:9".to_owned()]);
-        assert_eq!(find_address(None, ANY, FIRST, beside).await, Ok(FIRST));
+        assert_eq!(find_address(None, ANY, FIRST, beside).await.unwrap(), FIRST);
     }
 }

@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use muster_cluster::world::spawn_blocking;
-use muster_secret::SecretFile;
 use parking_lot::Mutex;
 
 use super::discovery::Discovery;
 use super::identity::Identity;
+use super::peer_keys::PeerKeys;
 use super::restored::Restored;
 use crate::flags::Flags;
 
@@ -18,8 +18,8 @@ pub struct Context {
     pub(crate) flags: Arc<Flags>,
     pub(crate) identity: Arc<Mutex<Identity>>,
     pub(crate) discovery: Option<Discovery>,
-    /// The file of `--secret`.
-    pub(crate) secret: Option<SecretFile>,
+    /// The file of `--secret` or `--keys-file`.
+    pub(crate) peer_keys: Option<PeerKeys>,
     /// The data from `muster restore`, if this node started with such data and without a cluster.
     pub(crate) restored: Option<Restored>,
 }

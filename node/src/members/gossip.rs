@@ -4,17 +4,16 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use muster_cluster::runtime::{Cluster, IncomingStream, KeyFile, Metrics, Options, TimestampFile, View};
+use muster_cluster::runtime::{Cluster, IncomingStream, Metrics, Options, TimestampFile, View};
 use muster_cluster::swim::{self, Report};
 use muster_cluster::world::net::{TcpListener, UdpSocket};
 use muster_common::metrics::Page;
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
-use super::address::OwnAddress;
+use super::address::{OwnAddress, ResolveError};
 use super::context::Context;
 use super::member_list::{MemberList, NodeMetadata, Phase};
-use crate::members::secret;
 use crate::model::ClusterVersion;
 
 /// The file in the data directory that stores this node's last gossip incarnation (an HLC timestamp).
@@ -24,14 +23,11 @@ pub(crate) const INCARNATION_FILE: &str = "stamp";
 #[derive(Debug, thiserror::Error)]
 pub enum GossipError {
     /// The name in `--advertise` does not resolve.
-    #[error("{0}")]
-    Advertise(String),
+    #[error(transparent)]
+    Advertise(#[from] ResolveError),
     /// The local address of the peer port cannot be read.
     #[error(transparent)]
     Socket(#[from] io::Error),
-    /// The file with the keys cannot be used.
-    #[error(transparent)]
-    Keys(#[from] muster_cluster::runtime::ReadKeysError),
     /// The gossip runtime failed to start.
     #[error(transparent)]
     Protocol(#[from] muster_cluster::runtime::StartError),
@@ -57,7 +53,7 @@ impl Gossip {
     /// Determines this node's address and starts gossip. The returned receiver yields incoming peer connections.
     ///
     /// # Errors
-    /// Fails if `--advertise` does not resolve, or if the keys or the last incarnation cannot be read.
+    /// Fails if `--advertise` does not resolve, or if the last incarnation cannot be read.
     pub async fn start(
         context: &Context,
         cluster_id: Option<Uuid>,
@@ -92,19 +88,12 @@ impl Gossip {
         let mut options = Options::new(config, id, SocketAddr::new(own_address.host, peer_at.port()), stamps);
         options.metadata = own.encode();
         options.seeds = context.seeds().await;
-        if let Some(path) = &flags.keys_file {
-            let file = KeyFile::new(path);
-            options.keys = file.read()?;
-            options.key_store = Some(Box::new(file));
-        }
-        let secret = context.secret.clone();
-        if let Some(file) = &secret {
-            options.keys = file.current().keyring().clone();
-            options.key_store = Some(Box::new(secret::ReadOnly));
+        if let Some(file) = &context.peer_keys {
+            options.keys = file.current();
         }
         let (cluster, incoming) = Cluster::start(options, udp, tcp).await?;
-        if let Some(file) = secret {
-            tokio::spawn(secret::sync_keys_from_file(file, cluster.clone()));
+        if let Some(file) = context.peer_keys.clone() {
+            tokio::spawn(file.apply_changes(cluster.clone()));
         }
         let members = spawn_member_list_updater(&cluster);
         let (own, published) = watch::channel(own);

@@ -148,13 +148,17 @@ impl Identity {
         content.peers.retain(|peer| {
             let is_valid = peer.parse::<SocketAddr>().is_ok_and(|address| address.port() != 0);
             if !is_valid {
-                log::warn!("{}: ignoring invalid peer address `{peer}`", path.display());
+                log::warn!(
+                    path:% = path.display(), address:% = peer;
+                    "{}: ignoring invalid peer address `{peer}`",
+                    path.display()
+                );
             }
             is_valid
         });
         let this = Self { path, content };
         if !has_checksum && let Err(why) = this.save() {
-            log::info!("{why}; the file will get its checksum on the next write");
+            log::info!(error:% = why; "{why}; the file will get its checksum on the next write");
         }
         Ok(this)
     }

@@ -42,7 +42,7 @@ pub struct NodeMetadata {
     /// Whether the node is joining, serving or leaving.
     #[serde(skip)]
     pub phase: Phase,
-    /// Whether authentication is enabled in the node's data. Releases before 3.8 don't report this.
+    /// Whether authentication is enabled in the node's data.
     #[serde(skip)]
     pub has_users: bool,
     /// Whether the node runs with `--hold-version`.
@@ -57,7 +57,7 @@ pub struct NodeMetadata {
 /// A node's lifecycle phase, which the leader uses to plan slot moves in the ring.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
-    /// The node has been ready at least once. This is the only phase in releases before 3.6.
+    /// The node has been ready at least once.
     #[default]
     Serving,
     /// The node is new, and waits until live nodes have taken over the votes and slots of nodes that are down.
@@ -75,11 +75,9 @@ pub struct BootstrapVote {
     pub supports: Option<Uuid>,
 }
 
-/// A legacy feature flag, encoded before the bootstrap vote. It tells nodes of release 3.4 that this node supports the
-/// ring, because that release enables a feature only if all nodes support it.
+/// Former feature flags, encoded before the bootstrap vote and before the version. Their values no longer matter, but
+/// release 3.8 expects the later fields behind them.
 const BEFORE_VOTE: [u8; 1] = [2];
-/// Legacy feature flags, encoded before the version. They tell nodes of release 3.4 that this node supports the history
-/// and users.
 const BEFORE_VERSION: [u8; 2] = [1, 1];
 /// Encoded instead of a [`BootstrapVote`]. No release can decode these bytes as a vote.
 const NO_VOTE: [u8; 2] = [0, 2];
@@ -132,13 +130,12 @@ impl NodeMetadata {
     pub fn outdated_warning(&self) -> Option<String> {
         let Self { name, http, .. } = self;
         self.is_outdated().then(|| {
-            format!(
-                "{name} at {http} runs a release before 3.4, which releases after 3.4 refuse; upgrade it to 3.4 first"
-            )
+            format!("{name} at {http} runs a release before 3.8, which this release refuses; upgrade it to 3.8 first")
         })
     }
 
-    /// Decodes metadata, or returns `None` if it is malformed. An outdated node only sends the fields up to `priority`.
+    /// Decodes metadata, or returns `None` if it is malformed. Outdated nodes send fewer fields, and their metadata
+    /// is decoded so that the refusal can name them.
     pub fn decode(metadata: &[u8]) -> Option<Self> {
         let (metadata, rest) = postcard::take_from_bytes::<Self>(metadata).ok()?;
         Some(metadata.clone().with_trailing_fields(rest).unwrap_or(metadata))
@@ -231,6 +228,12 @@ impl MemberList {
         !was_member && self.restore_of(cluster).is_some_and(is_same_restore)
     }
 
+    /// Returns a warning if a live member of `cluster` [is outdated](NodeMetadata::is_outdated).
+    pub fn outdated_member_warning(&self, cluster: Uuid) -> Option<String> {
+        let mut live = self.members_of(cluster).filter(|member| member.state.is_live());
+        live.find_map(|member| member.metadata.outdated_warning())
+    }
+
     /// The restore that a cluster was bootstrapped from, if a member has announced one.
     pub fn restore_of(&self, cluster: Uuid) -> Option<RestoreId> {
         self.members_of(cluster).find_map(|member| member.metadata.restore)
@@ -293,26 +296,26 @@ mod tests {
     }
 
     #[test]
-    fn a_card_is_encoded_as_in_release_3_4() {
+    fn metadata_is_encoded_as_in_release_3_8() {
         let metadata = NodeMetadata {
             name: "n1".into(),
             zone: "z".into(),
-            version: ClusterVersion::V3_4,
+            version: ClusterVersion::V3_8,
             ..NodeMetadata::default()
         };
-        let of_3_4 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x01";
-        assert!(metadata.encode().starts_with(of_3_4));
-        assert_eq!(NodeMetadata::decode(of_3_4).as_ref(), Some(&metadata));
+        let of_3_8 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x04\0\0";
+        assert!(metadata.encode().starts_with(of_3_8));
+        assert_eq!(NodeMetadata::decode(of_3_8).as_ref(), Some(&metadata));
         assert_eq!(metadata.outdated_warning(), None);
     }
 
     #[test]
-    fn a_card_without_a_version_is_outdated() {
-        let of_3_3 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01";
+    fn a_node_before_release_3_8_is_outdated() {
+        let of_3_7 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x03\0";
         // Earlier releases end earlier.
-        for length in 6..=of_3_3.len() {
-            let warning = NodeMetadata::decode(&of_3_3[..length]).unwrap().outdated_warning().unwrap();
-            assert!(warning.starts_with("n1 ") && warning.ends_with("upgrade it to 3.4 first"), "{warning}");
+        for length in 6..=of_3_7.len() {
+            let warning = NodeMetadata::decode(&of_3_7[..length]).unwrap().outdated_warning().unwrap();
+            assert!(warning.starts_with("n1 ") && warning.ends_with("upgrade it to 3.8 first"), "{warning}");
         }
     }
 

@@ -71,7 +71,11 @@ pub fn finish(dir: &Path) -> io::Result<()> {
     Identity::succeed(&into, dir).map_err(io::Error::other)?;
     fs::remove_file(dir.join(MARKER))?;
     fsync_dir(dir)?;
-    log::warn!("the old data is in {}; delete it when you are sure that you do not need it", into.display());
+    log::warn!(
+        event = "quarantined", path:% = into.display();
+        "quarantined the old data in {}; delete it when you are sure that you do not need it",
+        into.display()
+    );
     Ok(())
 }
 

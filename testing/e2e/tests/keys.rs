@@ -5,52 +5,73 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream};
-use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use muster_api::cluster::MemberState;
-use muster_cluster::keyring::{Change, EntryName};
-use muster_cluster::runtime::{KeyFile, KeyRequest, ask};
+use muster_api::cluster::{MemberState, Security};
+use muster_cluster::keyring::Keyring;
 use muster_cluster::swim::wire::{ClusterHash, Preface, StreamKind};
-use muster_e2e::cli::muster;
+use muster_e2e::cli::{muster, system};
 use muster_e2e::cluster::SOON;
 use muster_e2e::history::Fate;
+use muster_e2e::keys::{new_key, write_keys_file};
 use muster_e2e::load::Load;
 use muster_e2e::{Cluster, Plan, Tap, eventually};
-use serde_json::Value;
 use uuid::Uuid;
 
 /// The beginning of the warning about foreign keys.
 const OTHER_KEYS: &str = "dropped datagrams and connections without a valid key";
 /// Number of consecutive key changes under load.
 const CHANGES: usize = 4;
+const ALL: &[usize] = &[0, 1, 2];
 
-async fn new_key() -> String {
-    muster(&["keys", "generate"]).await.exits(0).line().to_owned()
+fn keys_file(cluster: &Cluster, node: usize) -> PathBuf {
+    cluster.directory(&format!("keys-{node}"))
 }
 
-fn write(path: &Path, lines: &[&str]) -> PathBuf {
-    fs::write(path, lines.join("\n")).unwrap();
-    fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
-    path.to_owned()
+/// The names under which a node reports these lines of a keys file.
+fn key_names(lines: &[&str]) -> Vec<String> {
+    Keyring::parse(&lines.join("\n")).unwrap().names()
+}
+
+async fn security(cluster: &Cluster, node: usize) -> Security {
+    cluster.status(node).await.security.unwrap()
+}
+
+/// Replaces the keys file of one node after the other, and waits until each node reports the new keys.
+async fn change_keys(cluster: &Cluster, nodes: &[usize], lines: &[&str]) {
+    for &node in nodes {
+        write_keys_file(&keys_file(cluster, node), lines);
+        eventually("the node uses the new keys", SOON, async || {
+            (security(cluster, node).await.peer_keys == key_names(lines)).then_some(())
+        })
+        .await;
+    }
+}
+
+/// Waits until the output of `muster doctor` contains `finding`.
+async fn doctor_reports(cluster: &Cluster, finding: &str) {
+    eventually(finding, SOON, async || {
+        let output = muster(&["doctor", "-o", "json", "--endpoint", &cluster.nodes[0].endpoint()]).await;
+        output.json().to_string().contains(finding).then_some(())
+    })
+    .await;
 }
 
 /// Starts three nodes. Each has its own key file with these lines, and its peers reach it only through a tap.
-async fn cluster(lines: &[&str]) -> (Cluster, PathBuf, Vec<Tap>) {
+async fn cluster(lines: &[&str]) -> (Cluster, Vec<Tap>) {
     let mut cluster = Plan::new(0).expect(3).lay();
     cluster.registry.start().await;
     let mut taps = Vec::new();
-    for number in 1..=3 {
-        let file = write(&cluster.directory(&format!("keys-{number}")), lines);
+    for node in 0..3 {
+        let file = write_keys_file(&keys_file(&cluster, node), lines);
         taps.push(cluster.add_behind_tap(Duration::ZERO, &["--keys-file", file.to_str().unwrap()]).await);
     }
-    let mine = write(&cluster.directory("keys-mine"), lines);
     cluster.start_all().await;
     let members = cluster.nodes[0].members(&cluster.http).await.unwrap().members;
     let tapped = |peer: &str| peer.parse::<SocketAddr>().is_ok_and(|peer| peer.ip() != IpAddr::V4(cluster.ip));
     assert!(members.iter().all(|member| tapped(&member.peer)), "{members:?}");
-    (cluster, mine, taps)
+    (cluster, taps)
 }
 
 /// Number of packets and connections that a node has dropped because of their encryption, by reason.
@@ -68,16 +89,6 @@ fn heard(taps: &[Tap], what: &str) -> (bool, usize) {
     let all: Vec<Vec<u8>> = taps.iter().map(Tap::take).collect();
     let found = all.iter().any(|bytes| bytes.windows(what.len()).any(|window| window == what.as_bytes()));
     (found, all.iter().map(Vec::len).sum())
-}
-
-/// Runs `muster keys ...` with the first node. Returns the keys of each member by name.
-async fn keys(cluster: &Cluster, mine: &Path, args: &[&str]) -> Vec<(String, Vec<String>)> {
-    let endpoint = cluster.nodes[0].endpoint();
-    let more = ["-o", "json", "--endpoint", &endpoint, "--keys-file", mine.to_str().unwrap()];
-    let said = muster(&[&["keys"], args, &more].concat()).await.exits(0).json();
-    let names =
-        |row: &Value| row["keys"].as_array().unwrap().iter().map(|key| key.as_str().unwrap().to_owned()).collect();
-    said.as_array().unwrap().iter().map(|row| (row["name"].as_str().unwrap().to_owned(), names(row))).collect()
 }
 
 /// Sends bytes to a peer port as an outsider and returns the response until the node closes the connection.
@@ -101,8 +112,8 @@ fn open_preface() -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
 async fn an_outsider_without_the_key_learns_nothing() {
-    let key = new_key().await;
-    let (mut cluster, mine, taps) = cluster(&[&key]).await;
+    let key = new_key();
+    let (mut cluster, taps) = cluster(&[&key]).await;
     for node in 0..3 {
         // The members must never reject each other's packets, not even the first ones.
         assert!(dropped(&cluster, node).await.values().all(|count| *count == 0), "{:?}", dropped(&cluster, node).await);
@@ -113,7 +124,7 @@ async fn an_outsider_without_the_key_learns_nothing() {
     assert_eq!(probe(&cluster, &[0; 200]), b"");
 
     let peer = cluster.nodes[0].peer().to_string();
-    let other = write(&cluster.directory("keys-other"), &[&new_key().await]);
+    let other = write_keys_file(&cluster.directory("keys-other"), &[&new_key()]);
     let without = cluster.add(&["--join", &peer]);
     let wrong = cluster.add(&["--join", &peer, "--keys-file", other.to_str().unwrap()]);
     for outsider in [without, wrong] {
@@ -133,10 +144,6 @@ async fn an_outsider_without_the_key_learns_nothing() {
     assert_eq!(members.iter().filter(|member| member.state == MemberState::Alive).count(), 3);
     assert_eq!(members.len(), 3);
 
-    let endpoint = cluster.nodes[0].endpoint();
-    let asked = muster(&["keys", "list", "--endpoint", &endpoint, "--keys-file", other.to_str().unwrap()]).await;
-    asked.exits(5);
-    assert_eq!(keys(&cluster, &mine, &["list"]).await.len(), 3);
     let metrics = cluster.http.get(cluster.nodes[0].url("/metrics")).ok().await.text();
     assert!(!metrics.contains(&key));
     assert!(cluster.nodes[0].process.has_logged(OTHER_KEYS), "{}", cluster.nodes[0].process.run_log());
@@ -195,18 +202,15 @@ impl Writers {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
 async fn encryption_is_enabled_and_keys_change_under_load() {
-    let key = new_key().await;
-    let (cluster, mine, taps) = cluster(&["plain", &key]).await;
+    let key = new_key();
+    let (cluster, taps) = cluster(&["plain", &key]).await;
     let load = Writers::start(&cluster);
     load.go_on().await;
 
-    let before = keys(&cluster, &mine, &["list"]).await;
-    assert!(before.len() == 3 && before.iter().all(|(_, ring)| ring[0] == "plain" && ring.len() == 2), "{before:?}");
-    let first = before[0].1[1].clone();
     assert!(!probe(&cluster, &open_preface()).is_empty(), "members without encryption get an answer");
     assert!(heard(&taps, "rotate/").0, "without encryption, the traffic is readable");
-    for step in [["use", &first], ["remove", "plain"]] {
-        keys(&cluster, &mine, &step).await;
+    for lines in [&[&key, "plain"][..], &[&key]] {
+        change_keys(&cluster, ALL, lines).await;
         load.go_on().await;
     }
     heard(&taps, "rotate/");
@@ -214,25 +218,15 @@ async fn encryption_is_enabled_and_keys_change_under_load() {
     let (readable, bytes) = heard(&taps, "rotate/");
     assert!(!readable && bytes > 10_000, "{bytes} bytes");
 
-    let mut old = first;
-    let mut file = mine;
+    let mut old = key;
     // Each key change closes all connections between the members, while writes are in flight.
-    for round in 0..CHANGES {
-        let fresh = write(&cluster.directory(&format!("keys-new-{round}")), &[&new_key().await]);
-        let added = keys(&cluster, &file, &["add", fresh.to_str().unwrap()]).await;
-        assert!(added.iter().all(|(_, ring)| ring.len() == 2), "{added:?}");
-        let name = added[0].1[1].clone();
-        keys(&cluster, &file, &["use", &name]).await;
-        load.go_on().await;
-        let now = keys(&cluster, &fresh, &["remove", &old]).await;
-        assert!(now.iter().all(|(_, ring)| *ring == [name.clone()]), "{now:?}");
-        load.go_on().await;
-        old = name;
-        file = fresh;
-    }
-    for node in 0..3 {
-        let st = cluster.status(node).await;
-        eprintln!("{node} term {} {:?}", st.term, st.role);
+    for _ in 0..CHANGES {
+        let new = new_key();
+        for lines in [&[old.as_str(), &new][..], &[&new, &old], &[&new]] {
+            change_keys(&cluster, ALL, lines).await;
+            load.go_on().await;
+        }
+        old = new;
     }
     load.all_were_acked().await;
     assert!(!heard(&taps, "rotate/").0, "the traffic stays unreadable during key changes");
@@ -241,30 +235,18 @@ async fn encryption_is_enabled_and_keys_change_under_load() {
         assert!(dropped.values().all(|count| *count == 0), "n{}: {dropped:?}", node + 1);
     }
     assert_eq!(probe(&cluster, &open_preface()), b"");
-
-    // Each node must use the keys that are on its disk.
-    for number in 1..=3 {
-        let path = cluster.directory(&format!("keys-{number}"));
-        let text = fs::read_to_string(&path).unwrap();
-        assert!(text.contains(&old) && !text.contains(&key) && !text.contains("\nplain"), "node {number}");
-        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-    }
-    let endpoint = cluster.nodes[0].endpoint();
-    let more = ["--endpoint", &endpoint, "--keys-file", file.to_str().unwrap()];
-    muster(&[["keys", "remove", &old].as_slice(), &more].concat()).await.exits(4);
 }
 
 /// The rolling change from an unencrypted to an encrypted cluster, and back (`docs/operations/peer-keys.md`).
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
 async fn encryption_is_enabled_by_a_rolling_restart() {
-    let key = new_key().await;
+    let key = new_key();
     let mut cluster = Cluster::start(3).await;
-    let mine = write(&cluster.directory("keys-mine"), &[&key]);
     let load = Writers::start(&cluster);
     load.go_on().await;
     for node in 0..3 {
-        let file = write(&cluster.directory(&format!("keys-{node}")), &["plain", &key]);
+        let file = write_keys_file(&keys_file(&cluster, node), &["plain", &key]);
         assert!(cluster.nodes[node].stop().await.success());
         let file = ["--keys-file", file.to_str().unwrap()].map(str::to_owned);
         cluster.nodes[node].process.args_mut().extend(file);
@@ -272,35 +254,17 @@ async fn encryption_is_enabled_by_a_rolling_restart() {
         cluster.settled().await;
         load.go_on().await;
     }
-    let rings = keys(&cluster, &mine, &["list"]).await;
-    assert!(rings.len() == 3 && rings.iter().all(|(_, ring)| ring[0] == "plain" && ring.len() == 2), "{rings:?}");
     load.lost_no_more_than_restarts_cost().await;
 
     // From here on, no step may cause a failed write.
     let load = Writers::start(&cluster);
     load.go_on().await;
-    let name = rings[0].1[1].clone();
-    for (step, ring) in [
-        (["use", name.as_str()], vec![name.as_str(), "plain"]),
-        (["remove", "plain"], vec![&name]),
-        (["add", "plain"], vec![&name, "plain"]),
-        (["use", "plain"], vec!["plain", &name]),
-        (["use", &name], vec![&name, "plain"]),
-        (["remove", "plain"], vec![&name]),
-    ] {
-        let now = keys(&cluster, &mine, &step).await;
-        assert!(now.len() == 3 && now.iter().all(|(_, now)| *now == ring), "{step:?}: {now:?}");
+    for lines in [&[&key, "plain"][..], &[&key], &[&key, "plain"], &["plain", &key], &[&key, "plain"], &[&key]] {
+        change_keys(&cluster, ALL, lines).await;
         load.go_on().await;
     }
     assert_eq!(probe(&cluster, &open_preface()), b"");
     load.all_were_acked().await;
-
-    // From now on, the node keeps its keys in its own file.
-    assert!(cluster.nodes[1].stop().await.success());
-    cluster.nodes[1].start().await;
-    cluster.settled().await;
-    let now = keys(&cluster, &mine, &["list"]).await;
-    assert!(now.len() == 3 && now.iter().all(|(_, ring)| *ring == [name.clone()]), "{now:?}");
 }
 
 /// Writes are being forwarded to the leader when the connection closes. The follower must forward them again, and the
@@ -308,21 +272,18 @@ async fn encryption_is_enabled_by_a_rolling_restart() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
 async fn forwarded_writes_survive_the_removal_of_a_key() {
-    let texts = [new_key().await, new_key().await];
+    let texts = [new_key(), new_key()];
     let mut cluster = Plan::new(0).expect(3).lay();
     cluster.registry.start().await;
-    for number in 1..=3 {
-        let file = write(&cluster.directory(&format!("keys-{number}")), &[&texts[0], &texts[1]]);
+    for node in 0..3 {
+        let file = write_keys_file(&keys_file(&cluster, node), &[&texts[0], &texts[1]]);
         // A long election timeout, so that the short pause of the leader causes no election.
         cluster.add(&["--keys-file", file.to_str().unwrap(), "--election-timeout", "10s"]);
     }
     let leader = cluster.start_all().await;
     let term = cluster.status(leader).await.term;
-    let file = cluster.directory("keys-mine");
-    let ring = KeyFile::new(write(&file, &[&texts[0], &texts[1]])).read().unwrap();
-    let names: Vec<EntryName> = ring.keys().map(|key| EntryName::Key(key.name())).collect();
     // The open connections still use the first key.
-    keys(&cluster, &file, &["use", &names[1].to_string()]).await;
+    change_keys(&cluster, ALL, &[&texts[1], &texts[0]]).await;
 
     let followers: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
     cluster.nodes[leader].process.pause();
@@ -339,14 +300,8 @@ async fn forwarded_writes_survive_the_removal_of_a_key() {
         })
         .await;
     }
-    let peer = cluster.nodes[followers[0]].peer();
-    let request = KeyRequest::Change(Change::Remove(names[0]));
-    let removal = tokio::spawn(async move { ask(peer, "muster", &ring, &request, SOON).await });
-    let only = format!("the keys are now {};", names[1]);
-    eventually("both followers have closed their connections", SOON, async || {
-        followers.iter().all(|node| cluster.nodes[*node].process.has_logged(&only)).then_some(())
-    })
-    .await;
+    // The followers close their connections to the leader.
+    change_keys(&cluster, &followers, &[&texts[1]]).await;
     cluster.nodes[leader].process.resume();
     let mut revisions = BTreeSet::new();
     for written in under_way {
@@ -355,8 +310,6 @@ async fn forwarded_writes_survive_the_removal_of_a_key() {
         revisions.insert(answer.revision());
     }
     assert_eq!(revisions.len(), 40);
-    let reports = removal.await.unwrap().unwrap();
-    assert!(reports.iter().all(|report| report.ring == names[1..]), "{reports:?}");
     assert_eq!(cluster.everything(followers[1], "under-way/").await.len(), 40);
     let first = revisions.first().unwrap();
     let last = revisions.last().unwrap();
@@ -367,21 +320,18 @@ async fn forwarded_writes_survive_the_removal_of_a_key() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
 async fn a_member_that_missed_a_key_change_needs_the_new_key() {
-    let (mut cluster, mine, _taps) = cluster(&[&new_key().await]).await;
-    let old = keys(&cluster, &mine, &["list"]).await[0].1[0].clone();
+    let old = new_key();
+    let (mut cluster, _taps) = cluster(&[&old]).await;
     cluster.nodes[2].stop().await;
     eventually("the others have noticed the stopped member", SOON, async || {
         let members = cluster.nodes[0].members(&cluster.http).await?.members;
         (members.iter().filter(|member| member.state == MemberState::Alive).count() == 2).then_some(())
     })
     .await;
-    let text = new_key().await;
-    let second = write(&cluster.directory("keys-new"), &[&text]);
-    let added = keys(&cluster, &mine, &["add", second.to_str().unwrap()]).await;
-    let name = added[0].1[1].clone();
-    keys(&cluster, &mine, &["use", &name]).await;
-    let now = keys(&cluster, &mine, &["remove", &old]).await;
-    assert!(now.len() == 2 && now.iter().all(|(_, ring)| *ring == [name.clone()]), "{now:?}");
+    let new = new_key();
+    for lines in [&[old.as_str(), &new][..], &[&new, &old], &[&new]] {
+        change_keys(&cluster, &[0, 1], lines).await;
+    }
 
     cluster.nodes[2].spawn();
     let seen = eventually("the member is rejected repeatedly", SOON, async || {
@@ -398,9 +348,58 @@ async fn a_member_that_missed_a_key_change_needs_the_new_key() {
     let members = cluster.nodes[0].members(&cluster.http).await.unwrap().members;
     assert_eq!(members.iter().filter(|member| member.state == MemberState::Alive).count(), 2);
 
-    cluster.nodes[2].stop().await;
-    write(&cluster.directory("keys-3"), &[&text]);
-    cluster.nodes[2].start().await;
+    // The member needs no restart.
+    write_keys_file(&keys_file(&cluster, 2), &[&new]);
+    cluster.nodes[2].ready().await;
     cluster.settled().await;
-    assert_eq!(keys(&cluster, &second, &["list"]).await.len(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn doctor_shows_which_nodes_have_loaded_the_keys_file() {
+    let (old, new) = (new_key(), new_key());
+    let mut cluster = Plan::new(0).expect(3).lay();
+    cluster.registry.start().await;
+    for node in 0..3 {
+        let file = write_keys_file(&keys_file(&cluster, node), &[&old]);
+        cluster.add(&["--keys-file", file.to_str().unwrap()]);
+    }
+    cluster.start_all().await;
+    let both = key_names(&[&old, &new]).join(", ");
+
+    change_keys(&cluster, &[0, 1], &[&old, &new]).await;
+    doctor_reports(&cluster, &format!("the same peer keys: [{}] at n3; [{both}] at ", key_names(&[&old])[0])).await;
+    change_keys(&cluster, &[2], &[&old, &new]).await;
+    doctor_reports(&cluster, &format!("the rotation of the peer keys is not finished: [{both}] at ")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unusable_keys_file_leaves_the_keys_unchanged() {
+    let key = new_key();
+    let mut cluster = Plan::new(0).expect(1).lay();
+    cluster.registry.start().await;
+    let file = write_keys_file(&keys_file(&cluster, 0), &[&key]);
+    cluster.add(&["--keys-file", file.to_str().unwrap()]);
+    cluster.start_all().await;
+    let is_rejected = async |reason: &str| {
+        eventually(reason, SOON, async || {
+            let error = security(&cluster, 0).await.reload_error?;
+            (error.contains(reason) && cluster.nodes[0].process.has_logged(&error)).then_some(())
+        })
+        .await;
+        assert_eq!(security(&cluster, 0).await.peer_keys, key_names(&[&key]));
+    };
+
+    for (content, reason) in [("", "contains no key"), (&key[1..], "line 1 is neither"), ("plain", "only `plain`")] {
+        write_keys_file(&file, &[content]);
+        is_rejected(reason).await;
+    }
+    fs::remove_file(&file).unwrap();
+    is_rejected("missing or not a regular file").await;
+    // Reading a pipe would block the reload forever.
+    system("mkfifo", &[file.to_str().unwrap()]).await.exits(0);
+    doctor_reports(&cluster, "n1 cannot reload its keys").await;
+    assert_eq!(probe(&cluster, &open_preface()), b"");
+
+    change_keys(&cluster, &[0], &[&key, &new_key()]).await;
+    assert_eq!(security(&cluster, 0).await.reload_error, None);
 }

@@ -135,7 +135,7 @@ impl Swim {
         }
         // If nothing differs, an empty `Sync` ends the exchange.
         if rows.iter().all(Option::is_none) {
-            let frame = self.encode_frame([Message::Sync { response_wanted: false }], &[]);
+            let frame = self.encode_frame([Message::Sync], &[]);
             return self.send_frame(stream, frame, true);
         }
         // Hash the rows of the selected buckets.

@@ -17,7 +17,6 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use rand::RngExt;
 use uuid::Uuid;
 
 use super::merge::{AfterMerge, Frame};
@@ -25,7 +24,7 @@ use crate::swim::Swim;
 use crate::swim::io::{Output, StreamId};
 use crate::swim::membership::member::is_usable_address;
 use crate::swim::timer::Timer;
-use crate::swim::wire::{Envelope, MAX_FRAME, Message, Statement, head};
+use crate::swim::wire::{Envelope, Message, Statement, head};
 use crate::time::{Mono, Now};
 
 /// The maximum number of concurrent exchanges started by this member. Further exchanges are skipped and counted.
@@ -179,24 +178,6 @@ impl Swim {
         }
     }
 
-    /// Encodes the full state as a single frame, which release 3.4 requests if it knows only this member's removal. If
-    /// the state might not fit, the frame starts at a random member, so that every member is sent eventually.
-    fn encode_full_state(&mut self, now: Now) -> Bytes {
-        let mut out = head(self.cluster, self.identity.id);
-        Message::Sync { response_wanted: false }.encode_into(&mut out);
-        let len = self.table.len();
-        let start = if len > MAX_FRAME / MAX_ROW { self.rng.random_range(0..len) } else { 0 };
-        for (id, row) in self.table.iter().skip(start).chain(self.table.iter().take(start)) {
-            if out.len() + MAX_ROW > MAX_FRAME {
-                break;
-            }
-            for statement in self.statements_about(now.mono, id, row) {
-                Message::Statement(statement).encode_into(&mut out);
-            }
-        }
-        out.into()
-    }
-
     /// Encodes the page that follows `after`. Also returns where the page ends.
     fn encode_page_after(&self, now: Now, after: Uuid) -> (Vec<u8>, Sent) {
         let mut out = Vec::with_capacity(PAGE.min(self.table.len() * 96) + MAX_ROW);
@@ -318,11 +299,6 @@ impl Swim {
             return None;
         }
         match (stream, first) {
-            (StreamId::Accepted(_), Message::Sync { response_wanted: true }) => {
-                let frame = self.encode_full_state(now);
-                self.send_frame(stream, frame, true);
-                Some(AfterMerge::Finish { full: true })
-            }
             (StreamId::Accepted(_), Message::Page { after, complete }) => {
                 Some(self.handle_page_request(now, stream, *after, *complete))
             }
@@ -331,7 +307,7 @@ impl Swim {
                 Some(AfterMerge::Skip)
             }
             (StreamId::Accepted(_), Message::Want { ids }) => {
-                let frame = self.encode_statements_frame(now, Message::Sync { response_wanted: false }, ids);
+                let frame = self.encode_statements_frame(now, Message::Sync, ids);
                 self.send_frame(stream, frame, true);
                 Some(AfterMerge::Finish { full: false })
             }
@@ -346,7 +322,7 @@ impl Swim {
                 self.handle_hashes(now, number, &envelope.messages);
                 Some(AfterMerge::Skip)
             }
-            (_, Message::Sync { .. }) => {
+            (_, Message::Sync) => {
                 self.abort_stream(stream);
                 Some(AfterMerge::Finish { full: true })
             }

@@ -153,7 +153,7 @@ impl Swim {
                 }
                 Message::Digest { sum } => digest = Some(sum),
                 // Valid in frames only.
-                Message::Sync { .. }
+                Message::Sync
                 | Message::Page { .. }
                 | Message::Buckets { .. }
                 | Message::Hashes { .. }

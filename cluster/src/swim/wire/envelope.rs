@@ -75,7 +75,8 @@ pub(crate) fn check_head(bytes: &[u8], cluster: ClusterHash) -> Result<u8, WireE
         return Err(WireError::Malformed("magic"));
     }
     let version = reader.u8()?;
-    // Release 3.4 speaks version 3, but writes 1 or 2 into frames and into packets for unknown members.
+    // Release 3.4 speaks version 3, but writes 1 or 2 into frames and into packets for unknown members. Accept them, so
+    // that the application sees such a member and can tell the operator to upgrade it.
     if !(1..=VERSIONS.max).contains(&version) {
         return Err(WireError::Version(version));
     }

@@ -124,10 +124,8 @@ pub(crate) enum Message {
     Want {
         ids: Vec<Uuid>,
     },
-    /// The statements that follow are the full state. First message of a frame.
-    Sync {
-        response_wanted: bool,
-    },
+    /// Ends an exchange of differences. First message of a frame, before the statements that were wanted.
+    Sync,
     /// The statements that follow are a page of the full state, in order of the ids. First message of a frame.
     ///
     /// The dialler asks for the members after `after`. In the response, `after` is the last member of the page.
@@ -156,8 +154,6 @@ const PAGE: u8 = 15;
 
 const REASON_FAILED: u8 = 1;
 const REASON_LEFT: u8 = 2;
-
-const RESPONSE_WANTED: u8 = 1;
 
 const COMPLETE: u8 = 1;
 
@@ -276,8 +272,9 @@ impl Message {
                 }
                 WANT
             }
-            Self::Sync { response_wanted } => {
-                out.u8(if *response_wanted { RESPONSE_WANTED } else { 0 });
+            Self::Sync => {
+                // No flag is defined, but release 3.8 expects this byte.
+                out.u8(0);
                 SYNC
             }
             Self::Page { after, complete } => {
@@ -317,7 +314,7 @@ impl Message {
                 rows: read_until_end(&mut body, |body| Ok((body.id()?, body.u64()?)))?,
             },
             WANT => Self::Want { ids: read_until_end(&mut body, |body| body.id())? },
-            SYNC => Self::Sync { response_wanted: body.u8()? & RESPONSE_WANTED != 0 },
+            SYNC => Self::Sync,
             PAGE => Self::Page { complete: body.u8()? & COMPLETE != 0, after: body.id_or_nil()? },
             _ => return Ok(None),
         };

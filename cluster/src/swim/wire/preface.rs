@@ -19,9 +19,7 @@ pub enum StreamKind {
     Exchange,
     /// A probe of a member that does not respond to datagrams (1).
     Probe,
-    /// A request to list or change the keys (2). Only on encrypted streams.
-    Keys,
-    /// Reserved for later versions of the protocol (3 to 15).
+    /// Reserved (2 to 15). Release 3.8 sends key management requests as kind 2, so that number must not be reused.
     Reserved(u8),
     /// For the application (16 to 255).
     Application(u8),
@@ -34,8 +32,7 @@ impl StreamKind {
         match byte {
             0 => Self::Exchange,
             1 => Self::Probe,
-            2 => Self::Keys,
-            3..16 => Self::Reserved(byte),
+            2..16 => Self::Reserved(byte),
             16.. => Self::Application(byte),
         }
     }
@@ -46,7 +43,6 @@ impl StreamKind {
         match self {
             Self::Exchange => 0,
             Self::Probe => 1,
-            Self::Keys => 2,
             Self::Reserved(byte) | Self::Application(byte) => byte,
         }
     }

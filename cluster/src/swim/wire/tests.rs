@@ -77,7 +77,7 @@ fn message() -> impl Strategy<Value = Message> {
         (any::<u16>(), any::<u16>(), prop::collection::vec((id(), any::<u64>()), 0..40))
             .prop_map(|(buckets, bucket, rows)| Message::Hashes { buckets, bucket, rows }),
         prop::collection::vec(id(), 0..40).prop_map(|ids| Message::Want { ids }),
-        any::<bool>().prop_map(|response_wanted| Message::Sync { response_wanted }),
+        Just(Message::Sync),
         (any::<u128>(), any::<bool>())
             .prop_map(|(after, complete)| Message::Page { after: Uuid::from_u128(after), complete }),
     ]

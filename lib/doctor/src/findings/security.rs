@@ -1,6 +1,6 @@
-//! Findings about half-secured clusters, and about certificates that expire.
+//! Findings about half-secured clusters, unfinished key rotations, and certificates that expire.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use muster_api::cluster::Security;
 
@@ -17,7 +17,8 @@ impl Report<'_> {
         let nodes: Vec<(&str, &Security)> =
             statuses(evidence).filter_map(|status| Some((&*status.name, status.security.as_ref()?))).collect();
         let has_begun = |node: &Security| {
-            node.authenticates || node.encrypts_clients || node.encrypts_peers || !node.secrets.is_empty()
+            let has_keys = !node.secrets.is_empty() || !node.peer_keys.is_empty();
+            node.authenticates || node.encrypts_clients || node.encrypts_peers || has_keys
         };
         if nodes.iter().any(|(_, node)| has_begun(node)) {
             self.check_security_gaps(&nodes, evidence);
@@ -38,7 +39,15 @@ impl Report<'_> {
                 "Continue with `muster secret rotate`.",
             );
         }
+        self.check_peer_keys(&nodes);
         for (name, node) in nodes {
+            if let Some(error) = &node.reload_error {
+                self.add_finding(
+                    Level::Warning,
+                    format!("{name} cannot reload its keys: {error}"),
+                    "Repair the file. The node keeps its current keys, but cannot restart until then.",
+                );
+            }
             let (level, what) = match node.certificate_seconds_left {
                 Some(..=0) => (Level::Critical, "has expired".to_owned()),
                 Some(left @ ..SOON) => (Level::Warning, format!("expires within {} days", left / DAY + 1)),
@@ -48,6 +57,35 @@ impl Report<'_> {
                 level,
                 format!("the certificate of {name} {what}"),
                 "Replace the files of --tls-cert and --tls-key.",
+            );
+        }
+    }
+
+    /// Reports how far each node is in a rotation of the keys in `--keys-file`.
+    fn check_peer_keys(&mut self, nodes: &[(&str, &Security)]) {
+        let mut nodes_by_keys: BTreeMap<&[String], Vec<&str>> = BTreeMap::new();
+        for (name, node) in nodes {
+            if !node.peer_keys.is_empty() {
+                nodes_by_keys.entry(&node.peer_keys).or_default().push(name);
+            }
+        }
+        let groups: Vec<String> = nodes_by_keys
+            .iter()
+            .map(|(keys, names)| format!("[{}] at {}", keys.join(", "), names.join(", ")))
+            .collect();
+        let groups = groups.join("; ");
+        if nodes_by_keys.len() > 1 {
+            self.add_finding(
+                Level::Warning,
+                format!("the nodes do not all have the same peer keys: {groups}"),
+                "Copy the newest keys file to all nodes before you change it again.",
+            );
+        } else if nodes_by_keys.keys().any(|keys| keys.len() > 1) {
+            self.add_finding(
+                Level::Warning,
+                format!("the rotation of the peer keys is not finished: {groups}"),
+                "If every node is listed here, do the next step on all of them: move the new key to the first line \
+                 of the keys file or, if it is already there, remove the old key.",
             );
         }
     }

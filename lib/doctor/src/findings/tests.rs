@@ -3,7 +3,7 @@
 use muster_api::cluster::{Disk, Link, MemberState, Replica, Security};
 use muster_api::health::{Fault, FaultKind, Health, MemberHealth};
 use muster_api::registry::Cluster;
-use muster_api::ring::KeptDeletes;
+use muster_api::ring::Tombstones;
 
 use super::*;
 use crate::views::{NodeView, Registered, RegistryView};
@@ -49,6 +49,7 @@ fn status(n: u128, leader: Option<u128>) -> Status {
         cluster_age_ms: None,
         cluster_version: None,
         holds_upgrade: false,
+        debug_build: false,
         keys: None,
         disk: Disk { free_bytes: 1 << 40, ..Disk::default() },
         network: (1..=3).filter(|other| *other != n).map(link).collect(),
@@ -212,7 +213,7 @@ fn a_fault_gives_one_finding_and_its_advice_never_costs_the_quorum() {
                     vec![MemberHealth { id: id(3), faults: faults.clone(), may_stop, ..MemberHealth::default() }];
             });
         }
-        evidence.nodes[2].health = Some(Health::of(BTreeMap::from([("lag".to_owned(), Check::failed("a fault"))])));
+        evidence.nodes[2].health = Some(Health::new(BTreeMap::from([("lag".to_owned(), Check::failed("a fault"))])));
         let findings = diagnose(&evidence);
         let [finding] = &findings[..] else { panic!("{findings:?}") };
         assert_eq!(finding.what, "n3 (00000003) has a fault; no further failure is tolerated");
@@ -255,7 +256,7 @@ fn a_hanging_leader_is_critical_while_its_followers_still_name_it() {
 fn a_node_that_has_left_says_so_itself() {
     let mut evidence = well();
     let check = Check { ok: false, message: "this node has left".to_owned() };
-    let health = Health::of(BTreeMap::from([("cluster".to_owned(), check)]));
+    let health = Health::new(BTreeMap::from([("cluster".to_owned(), check)]));
     let silent = || Err("no answer within 2 s".to_owned());
     let left = NodeView {
         address: "h:4".to_owned(),
@@ -308,7 +309,7 @@ fn the_ring_has_findings_of_its_own() {
     let stuck = found(&|ring| (ring.moving, ring.waiting, ring.unchanged_ms) = (1, 1, 200_000));
     let what = "2 slots of the ring are still to move, but none has moved for 3 min";
     assert_eq!(stuck, [(Level::Warning, what.to_owned())]);
-    let kept = |hours: u64| KeptDeletes { oldest_ms: hours * 3_600_000, reason: "n3 is away".to_owned() };
+    let kept = |hours: u64| Tombstones { oldest_ms: hours * 3_600_000, reason: "n3 is away".to_owned() };
     assert_eq!(found(&|ring| ring.kept_deletes = Some(kept(23))), []);
     let what = "in the ring, deletes have been kept for 3d, because n3 is away";
     assert_eq!(found(&|ring| ring.kept_deletes = Some(kept(72))), [(Level::Warning, what.to_owned())]);
@@ -444,7 +445,7 @@ fn another_cluster_that_a_node_has_met_is_critical() {
     let mut evidence = well();
     let health = |message: &str| {
         let check = Check { ok: true, message: message.to_owned() };
-        Some(Health::of(BTreeMap::from([("cluster".to_owned(), check)])))
+        Some(Health::new(BTreeMap::from([("cluster".to_owned(), check)])))
     };
     evidence.nodes[0].health = health("part of cluster 5");
     assert_eq!(found(&evidence).len(), 1);
@@ -476,7 +477,7 @@ fn old_disks_of_a_majority_need_a_decision() {
         let why = if n == 3 { "no majority" } else { old };
         change(&mut evidence, n, |status| (status.leader, status.no_leader_reason) = (None, Some(why.to_owned())));
         let check = Check { ok: false, message: why.to_owned() };
-        evidence.nodes[n - 1].health = Some(Health::of(BTreeMap::from([("leader".to_owned(), check)])));
+        evidence.nodes[n - 1].health = Some(Health::new(BTreeMap::from([("leader".to_owned(), check)])));
     }
     change(&mut evidence, 3, |status| {
         status.network[0].connected = false;
@@ -519,6 +520,31 @@ fn a_cluster_without_nodes_is_critical() {
     let first = &diagnose(&Evidence { registries: vec![silent], ..nothing })[0];
     assert_eq!(first.what, "no node is known, because the registry does not respond");
     assert!(first.advice.starts_with("The nodes may be running"), "{}", first.advice);
+}
+
+#[test]
+fn each_step_of_a_key_rotation_is_reported() {
+    let warnings = |keys_of_nodes: [&[&str]; 3]| {
+        let mut evidence = well();
+        for (node, keys) in evidence.nodes.iter_mut().zip(keys_of_nodes) {
+            node.status.as_mut().unwrap().security = Some(Security {
+                authenticates: true,
+                encrypts_clients: true,
+                encrypts_peers: true,
+                peer_keys: keys.iter().map(ToString::to_string).collect(),
+                ..Security::default()
+            });
+        }
+        let findings = diagnose(&evidence).into_iter().filter(|finding| finding.level > Level::Note);
+        findings.map(|finding| finding.what).collect::<Vec<_>>()
+    };
+    assert_eq!(
+        warnings([&["b", "a"], &["a", "b"], &["b", "a"]]),
+        ["the nodes do not all have the same peer keys: [a, b] at n2; [b, a] at n1, n3"]
+    );
+    assert_eq!(warnings([&["b", "a"]; 3]), ["the rotation of the peer keys is not finished: [b, a] at n1, n2, n3"]);
+    assert!(warnings([&["b"]; 3]).is_empty());
+    assert!(warnings([&["b"], &["b"], &[]]).is_empty(), "release 3.8 does not report its keys");
 }
 
 #[test]

@@ -212,6 +212,7 @@ impl Discovery {
         let goodbyes = self.shared.registries.iter().map(|registry| async move {
             if let Err(error) = registry.forget(self.shared.id).await {
                 debug!(
+                    registry = registry.endpoint(), error:%;
                     "failed to deregister from registry {}, so the registration will expire instead: {error}",
                     registry.endpoint()
                 );
@@ -286,6 +287,7 @@ impl Agent {
         {
             self.warned_about_address = true;
             warn!(
+                registry = self.registry.endpoint(), address:% = own;
                 "registry {} sees this node at {observed}, which is not an address of this machine (is there a proxy \
                  or gateway in between?); advertising {own} instead. Set --advertise if that is wrong",
                 self.registry.endpoint()
@@ -299,20 +301,33 @@ impl Agent {
         let url = self.registry.endpoint();
         match (&responses.registries[self.at].1, &last) {
             (LastResponse::Pending | LastResponse::Failed(_), LastResponse::Received(response)) => {
-                info!("registered with {url}, which sees this node at {}", response.observed_ip);
+                info!(
+                    registry = url, address:% = response.observed_ip;
+                    "registered with {url}, which sees this node at {}",
+                    response.observed_ip
+                );
             }
             // Retrying will not fix this, so log a warning.
             (before, LastResponse::Failed(reason)) if *before != last && is_credentials_error(reason) => {
-                warn!("registry {url} and this node do not accept each other's credentials ({reason}); retrying");
+                warn!(
+                    event = "registry_unreachable", registry = url, error:% = reason;
+                    "registry {url} and this node do not accept each other's credentials ({reason}); retrying"
+                );
             }
             (LastResponse::Pending, LastResponse::Failed(reason)) => {
-                info!("registry {url} is not responding yet ({reason}); retrying")
+                info!(
+                    event = "registry_unreachable", registry = url, error:% = reason;
+                    "registry {url} is not responding yet ({reason}); retrying"
+                )
             }
             (LastResponse::Received(_), LastResponse::Failed(reason)) => {
-                info!("registry {url} stopped responding ({reason}); retrying")
+                info!(
+                    event = "registry_unreachable", registry = url, error:% = reason;
+                    "registry {url} stopped responding ({reason}); retrying"
+                )
             }
             (LastResponse::Failed(before), LastResponse::Failed(reason)) if before != reason => {
-                debug!("{url}: {reason}")
+                debug!(registry = url, error:% = reason; "registry {url} is still failing: {reason}")
             }
             (LastResponse::Pending | LastResponse::Received(_) | LastResponse::Failed(_), _) => {}
         }
@@ -335,7 +350,7 @@ impl Agent {
             }
             if current.summary() != state.summary() && state.status != ClusterStatus::Pending {
                 match state.problem() {
-                    Some(problem) => warn!("{problem}"),
+                    Some(problem) => warn!(event = "cluster_conflict"; "{problem}"),
                     None => info!("{}", state.summary()),
                 }
             }
@@ -360,7 +375,7 @@ fn registry_host_port(registry: &Registry) -> String {
 /// Describes an error without the registry's address, which the surrounding messages already include.
 fn describe_error(error: &Error) -> String {
     match error {
-        Error::NoAnswer { tried, .. } if !tried.is_empty() => {
+        Error::NoResponse { tried, .. } if !tried.is_empty() => {
             tried.iter().map(|tried| tried.reason.as_str()).collect::<Vec<_>>().join("; ")
         }
         error => error.to_string(),

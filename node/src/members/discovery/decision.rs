@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use log::{info, warn};
 use muster_api::registry::{self, BootstrapRecord};
-use muster_client::http::{Recorded, Registry};
+use muster_client::http::{RecordOutcome, Registry};
 use uuid::Uuid;
 
 use super::agent::{Discovery, DiscoveryState};
@@ -112,13 +112,16 @@ impl Discovery {
                 // This node has a claim and no competitor: try to record the claim.
                 ([], Some(id)) if state.status != ClusterStatus::Pending => match self.record_bootstrap(id).await {
                     Ok(()) => {
-                        info!("bootstrapping cluster {id}, as recorded in the registry");
+                        info!(
+                            event = "bootstrap", cluster:% = id;
+                            "bootstrapping cluster {id}, as recorded in the registry"
+                        );
                         return Ok(Decision::Bootstrap { cluster_id: id });
                     }
                     Err((NextStep::Join(other), _)) => Some(other),
                     Err((NextStep::Again, why)) => {
                         if logged != why {
-                            info!("the bootstrap of cluster {id} is not recorded yet: {why}");
+                            info!(reason:% = why; "the bootstrap of cluster {id} is not recorded yet: {why}");
                             logged = why;
                         }
                         let _: Result<_, _> = tokio::time::timeout(RETRY_DELAY, states.changed()).await;
@@ -141,7 +144,10 @@ impl Discovery {
             // Give up any claim before joining another cluster.
             if let Some(other) = join {
                 if let Some(id) = claim {
-                    info!("cluster {other} was bootstrapped first; abandoning cluster {id} to join it");
+                    info!(
+                        peer_cluster:% = other;
+                        "cluster {other} was bootstrapped first; abandoning cluster {id} to join it"
+                    );
                     claims.drop_claim().await?;
                     self.delete_bootstrap_record(id).await;
                 }
@@ -181,8 +187,9 @@ impl Discovery {
                 Ok(true) => return,
                 Ok(false) => {
                     warn!(
-                        "the registry no longer knows cluster {cluster_id}; this node keeps waiting for it. \
-                         If that cluster is permanently lost, run `muster registry {} --forget`",
+                        peer_cluster:% = cluster_id;
+                        "the registry no longer knows cluster {cluster_id}; this node keeps waiting for it. If that \
+                         cluster is permanently lost, run `muster registry {} --forget`",
                         self.state().borrow().command_flags
                     );
                     warned = true;
@@ -209,14 +216,14 @@ impl Discovery {
     ) -> Result<(), (NextStep, String)> {
         let me = self.shared.id;
         match registry.record(&self.cluster(), &BootstrapRecord { cluster_id, bootstrap_node: me }).await {
-            Ok(Recorded::No(recorded)) => {
+            Ok(RecordOutcome::Conflict(recorded)) => {
                 let other = recorded
                     .map_or_else(|| "several clusters".to_owned(), |other| format!("cluster {}", other.cluster_id));
                 let why = format!("registry {} knows {other} under this name", registry.endpoint());
                 Err((next_step_after_refusal(me, recorded, decides), why))
             }
             Err(error) if decides => Err((NextStep::Again, error.to_string())),
-            Ok(Recorded::Yes) | Err(_) => Ok(()),
+            Ok(RecordOutcome::Stored) | Err(_) => Ok(()),
         }
     }
 
@@ -226,6 +233,7 @@ impl Discovery {
         let released = self.shared.registries.iter().map(|registry| async {
             if let Err(error) = registry.release(&cluster, cluster_id).await {
                 warn!(
+                    registry = registry.endpoint(), error:%;
                     "registry {} may still have a record of cluster {cluster_id}, which was never bootstrapped \
                      ({error})",
                     registry.endpoint()

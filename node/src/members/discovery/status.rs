@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use muster_api::registry::Registered;
+use muster_api::registry::RegistrationResponse;
 use uuid::Uuid;
 
 /// The result of the latest request to one registry.
@@ -16,7 +16,7 @@ pub(super) enum LastResponse {
     #[default]
     Pending,
     /// The registry responded.
-    Received(Registered),
+    Received(RegistrationResponse),
     /// The request failed for this reason.
     Failed(String),
 }
@@ -43,7 +43,7 @@ pub enum ClusterStatus {
 }
 
 /// Returns the URL and the response of each registry whose latest request succeeded.
-pub(super) fn successful_responses(registries: &[RegistryResponse]) -> Vec<(&str, &Registered)> {
+pub(super) fn successful_responses(registries: &[RegistryResponse]) -> Vec<(&str, &RegistrationResponse)> {
     let mut responses = Vec::new();
     for (url, last) in registries {
         if let LastResponse::Received(response) = last {
@@ -54,7 +54,7 @@ pub(super) fn successful_responses(registries: &[RegistryResponse]) -> Vec<(&str
 }
 
 /// Returns the clusters that a registry knows, except those in `ignored`.
-fn known_clusters(response: &Registered, ignored: &[Uuid]) -> impl Iterator<Item = Uuid> {
+fn known_clusters(response: &RegistrationResponse, ignored: &[Uuid]) -> impl Iterator<Item = Uuid> {
     response.conflict.iter().copied().chain(response.cluster_id).filter(|id| !ignored.contains(id))
 }
 
@@ -129,8 +129,8 @@ mod tests {
         Uuid::from_u128(n)
     }
 
-    fn response() -> Registered {
-        Registered {
+    fn response() -> RegistrationResponse {
+        RegistrationResponse {
             lease_ms: 5_000,
             renew_ms: 700,
             observed_ip: "10.0.0.1".parse().unwrap(),
@@ -148,16 +148,16 @@ mod tests {
     }
 
     fn offer() -> LastResponse {
-        LastResponse::Received(Registered { may_bootstrap: true, ..response() })
+        LastResponse::Received(RegistrationResponse { may_bootstrap: true, ..response() })
     }
 
     fn knows(n: u128) -> LastResponse {
-        LastResponse::Received(Registered { cluster_id: Some(id(n)), ..response() })
+        LastResponse::Received(RegistrationResponse { cluster_id: Some(id(n)), ..response() })
     }
 
     fn lists(n: u128) -> LastResponse {
         let seed = Seed { id: id(1), http: "h:1".into(), peer: "h:2".into(), cluster_id: Some(id(n)) };
-        LastResponse::Received(Registered { seeds: vec![seed], ..response() })
+        LastResponse::Received(RegistrationResponse { seeds: vec![seed], ..response() })
     }
 
     fn silent() -> LastResponse {
@@ -210,7 +210,7 @@ mod tests {
 
     #[test]
     fn two_clusters_are_a_conflict_and_a_leftover_record_is_none() {
-        let both = |a, b| LastResponse::Received(Registered { conflict: vec![id(a), id(b)], ..response() });
+        let both = |a, b| LastResponse::Received(RegistrationResponse { conflict: vec![id(a), id(b)], ..response() });
         assert_eq!(weighed([both(7, 8)]), ClusterStatus::Conflict(vec![id(7), id(8)]));
         assert_eq!(weighed([lists(8), lists(7), nothing()]), ClusterStatus::Conflict(vec![id(7), id(8)]));
         assert_eq!(weighed([knows(7), both(7, 8)]), ClusterStatus::Cluster(id(7)));

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
 use muster_api::registry::{BootstrapRecord, Registration};
-use muster_client::http::{Recorded, Registry};
+use muster_client::http::{RecordOutcome, Registry};
 use muster_registry::flags::Flags;
 use muster_registry::startup::{Serving, StartError};
 use muster_registry::store::StoreError;
@@ -272,7 +272,7 @@ async fn a_node_bootstraps_once_a_person_has_the_old_record_deleted() {
     let dir = TempDir::new().unwrap();
     let registry = Running::start(dir.path());
     let lost = BootstrapRecord { cluster_id: Uuid::from_u128(100), bootstrap_node: Uuid::from_u128(9) };
-    while registry.client().record("muster", &lost).await != Ok(Recorded::Yes) {
+    while registry.client().record("muster", &lost).await != Ok(RecordOutcome::Stored) {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let node = node(1, &[&registry], 1);
@@ -298,7 +298,7 @@ async fn a_node_goes_on_waiting_when_the_registry_loses_its_data() {
     let dir = TempDir::new().unwrap();
     let registry = Running::start(dir.path());
     let down = BootstrapRecord { cluster_id: Uuid::from_u128(100), bootstrap_node: Uuid::from_u128(9) };
-    while registry.client().record("muster", &down).await != Ok(Recorded::Yes) {
+    while registry.client().record("muster", &down).await != Ok(RecordOutcome::Stored) {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let node = node(1, &[&registry], 1);

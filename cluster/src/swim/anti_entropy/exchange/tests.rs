@@ -143,21 +143,6 @@ fn both_sides_send_their_full_state() {
 }
 
 #[test]
-fn a_request_of_release_3_4_gets_one_frame() {
-    let mut acceptor = member(1, 1, 3_000);
-    let mut request = member(2, 2, 2).encode_frame([Message::Sync { response_wanted: true }], &[]).to_vec();
-    // The version in the header.
-    request[2] = 1;
-    let input = Input::Frame { stream: StreamId::Accepted(1), bytes: request.into() };
-    let frames = step(&mut acceptor, now(1), input, &mut Seen::default());
-    let [(_, frame)] = &frames[..] else { panic!("{} frames", frames.len()) };
-    let envelope =
-        Envelope::open(frame, acceptor.cluster, HlcTimestamp::from_bits(u64::MAX), Vec::new()).expect("sound");
-    assert_eq!(envelope.messages.len(), 3_001);
-    assert_eq!(envelope.messages[0], Message::Sync { response_wanted: false });
-}
-
-#[test]
 fn differences_do_not_sync_a_new_member() {
     let mut a = newcomer(20_000, 1);
     let mut b = member(1, 1, 3_000);

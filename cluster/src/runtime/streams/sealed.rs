@@ -24,9 +24,9 @@ use std::task::{Context, Poll, ready};
 use snow::{Builder, HandshakeState};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 
-use super::counters::Counters;
 use super::guard::Guard;
 use crate::keyring::{Key, KeyName};
+use crate::runtime::counters::Counters;
 use crate::swim::wire::{ClusterHash, Preface, PrefaceResponse};
 
 /// The first bytes of an encrypted stream. Unencrypted streams begin with `MSTR` instead.

@@ -19,9 +19,9 @@ use socket2::TcpKeepalive;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use uuid::Uuid;
 
-use super::counters::Counters;
 use super::sealed::{Channel, Opener, Sealer};
 use crate::keyring::EntryName;
+use crate::runtime::counters::Counters;
 use crate::world::net::{OwnedReadHalf, OwnedWriteHalf, TcpStream};
 
 /// How long a connection may be idle before the kernel sends a TCP keep-alive probe.

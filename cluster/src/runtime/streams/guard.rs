@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use snow::StatelessTransportState;
 
-use super::counters::Counters;
 use super::sealed::HandshakeError;
+use crate::runtime::counters::Counters;
 
 const TAG: usize = 16;
 const CHECKSUM: usize = 4;

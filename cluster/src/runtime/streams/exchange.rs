@@ -9,13 +9,13 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio::{pin, select};
 
-use super::counters::Counters;
 use super::stream::{PeerReader, PeerStream, PeerWriter};
+use crate::runtime::counters::Counters;
 use crate::swim::{StreamId, wire};
 
 /// The capacity of a stream's outgoing frame queue. An exchange has only a few frames, so a full queue means that the
 /// peer is not reading, and the stream is closed.
-pub(super) const OUTGOING: usize = 4;
+pub(in crate::runtime) const OUTGOING: usize = 4;
 
 /// How long to keep a connection open after writing the last frame, so that the peer can read the frame.
 const LINGER: Duration = Duration::from_secs(1);
@@ -25,14 +25,14 @@ const FIRST_CHUNK: usize = 16 * 1024;
 
 /// A frame that is queued to be written to a stream.
 #[derive(Debug)]
-pub(super) struct Outgoing {
-    pub(super) frame: Bytes,
-    pub(super) last: bool,
+pub(in crate::runtime) struct Outgoing {
+    pub(in crate::runtime) frame: Bytes,
+    pub(in crate::runtime) last: bool,
 }
 
 /// An event on a stream, reported to the driver.
 #[derive(Debug)]
-pub(super) enum Incoming {
+pub(in crate::runtime) enum Incoming {
     /// A member opened a stream. The driver sends frames for it to `frames`.
     Opened { stream: StreamId, frames: mpsc::Sender<Outgoing> },
     /// A frame arrived.
@@ -42,7 +42,7 @@ pub(super) enum Incoming {
 }
 
 /// Relays frames between `peer` and the driver until either side has finished or `limit` has passed.
-pub(super) async fn relay_frames(
+pub(in crate::runtime) async fn relay_frames(
     peer: PeerStream,
     stream: StreamId,
     limit: Duration,

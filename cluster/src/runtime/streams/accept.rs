@@ -15,13 +15,13 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use super::counters::Counters;
 use super::exchange::{self, Incoming, OUTGOING};
-use super::key_request::KeyService;
-use super::options::Limits;
+use super::keys::SharedKeyring;
 use super::sealed::{self, Channel, HandshakeError, Responder};
-use super::stream::{PeerStream, Revocation, set_socket_options};
+use super::stream::{PeerStream, set_socket_options};
 use crate::keyring::EntryName;
+use crate::runtime::counters::Counters;
+use crate::runtime::options::Limits;
 use crate::swim::StreamId;
 use crate::swim::wire::{ClusterHash, Preface, PrefaceResponse, Refusal, StreamKind};
 use crate::world::net::{TcpListener, TcpStream};
@@ -31,12 +31,12 @@ use crate::world::net::{TcpListener, TcpStream};
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The maximum number of concurrent incoming TCP probes. Further ones are refused as busy.
-pub(super) const PROBES: usize = 64;
+pub(in crate::runtime) const PROBES: usize = 64;
 
 /// How many connections may be waiting to prove that they have the cluster key, as a multiple of the limit on
 /// connections waiting to send their preface. The factor is high because after an election, a hundred members behind
 /// one address may connect to the new leader at once.
-pub(super) const PROOFS_PER_PREFACE: usize = 16;
+pub(in crate::runtime) const PROOFS_PER_PREFACE: usize = 16;
 
 /// A stream that another member opened for the application.
 #[derive(Debug)]
@@ -52,21 +52,21 @@ pub struct IncomingStream {
 }
 
 /// The state that all connections share.
-pub(super) struct Acceptor {
-    pub(super) cluster: ClusterHash,
-    pub(super) me: Uuid,
-    pub(super) handshake_timeout: Duration,
-    pub(super) exchange_timeout: Duration,
-    pub(super) exchanges: Semaphore,
-    pub(super) probes: Semaphore,
-    pub(super) driver: mpsc::Sender<Incoming>,
-    pub(super) streams: mpsc::Sender<IncomingStream>,
-    pub(super) stopping: Arc<AtomicBool>,
-    pub(super) counters: Arc<Counters>,
-    pub(super) awaiting_preface: Handshakes,
+pub(in crate::runtime) struct Acceptor {
+    pub(in crate::runtime) cluster: ClusterHash,
+    pub(in crate::runtime) me: Uuid,
+    pub(in crate::runtime) handshake_timeout: Duration,
+    pub(in crate::runtime) exchange_timeout: Duration,
+    pub(in crate::runtime) exchanges: Semaphore,
+    pub(in crate::runtime) probes: Semaphore,
+    pub(in crate::runtime) driver: mpsc::Sender<Incoming>,
+    pub(in crate::runtime) streams: mpsc::Sender<IncomingStream>,
+    pub(in crate::runtime) stopping: Arc<AtomicBool>,
+    pub(in crate::runtime) counters: Arc<Counters>,
+    pub(in crate::runtime) awaiting_preface: Handshakes,
     /// Encrypted connections that have sent a preface, but have not yet proved that it is not a replay.
-    pub(super) awaiting_proof: Handshakes,
-    pub(super) keys: KeyService,
+    pub(in crate::runtime) awaiting_proof: Handshakes,
+    pub(in crate::runtime) keys: Arc<SharedKeyring>,
 }
 
 /// Connections that are waiting for the next handshake message, in order of arrival.
@@ -74,7 +74,7 @@ pub(super) struct Acceptor {
 /// If there are too many, a new connection replaces the oldest one, preferably of the same address. A member sends its
 /// message at once, so the oldest connection is probably not from a member. Refusing the new one instead would let a
 /// few dozen silent connections lock all members out.
-pub(super) struct Handshakes {
+pub(in crate::runtime) struct Handshakes {
     limit: usize,
     limit_per_address: usize,
     waiting: Mutex<BTreeMap<u64, Handshake>>,
@@ -87,7 +87,7 @@ struct Handshake {
 
 impl Handshakes {
     /// Creates a set that allows `factor` times the configured number of handshakes.
-    pub(super) fn new(limits: &Limits, factor: usize) -> Self {
+    pub(in crate::runtime) fn new(limits: &Limits, factor: usize) -> Self {
         let limit = limits.handshakes.saturating_mul(factor);
         let limit_per_address = limits.handshakes_per_address.saturating_mul(factor);
         Self { limit, limit_per_address, waiting: Mutex::default() }
@@ -134,7 +134,7 @@ impl Handshakes {
 }
 
 /// Accepts connections until the task is aborted.
-pub(super) async fn accept_connections(acceptor: Arc<Acceptor>, listener: TcpListener) {
+pub(in crate::runtime) async fn accept_connections(acceptor: Arc<Acceptor>, listener: TcpListener) {
     // Dropping the set aborts the connection tasks when this task ends.
     let mut tasks = JoinSet::new();
     for number in 0.. {
@@ -239,17 +239,6 @@ impl Acceptor {
                     self.exchange_frames(number, stream, self.handshake_timeout).await;
                 }
             }
-            // Key requests are only accepted on encrypted streams.
-            StreamKind::Keys if accepted.responder.is_none() => self.refuse_stream(accepted, Refusal::Kind).await,
-            StreamKind::Keys => {
-                let admitted = self.admit_stream_with_semaphore(&self.exchanges, number, accepted, &response);
-                if let Some((stream, _permit)) = admitted.await {
-                    self.counters.key_requests.add(1);
-                    if let Err(error) = self.keys.clone().serve(stream).await {
-                        log::debug!("failed to serve a key request: {error}");
-                    }
-                }
-            }
         }
     }
 
@@ -324,7 +313,7 @@ impl Acceptor {
         let mut first = [0; sealed::FIRST];
         let (plain, rest) = first.split_at_mut(Preface::LEN);
         tcp.read_exact(plain).await?;
-        let ring = self.keys.dialler.keys.ring();
+        let ring = self.keys.ring();
         if !plain.starts_with(&sealed::MAGIC) {
             let mut bytes = [0; Preface::LEN];
             bytes.copy_from_slice(plain);
@@ -365,13 +354,7 @@ impl Acceptor {
         });
         match (answered.await, response.verdict) {
             (Ok(Ok(channel)), Ok(version)) => {
-                let revocation = match preface.kind {
-                    // The request may remove the key of this stream, but still needs a response.
-                    StreamKind::Keys => Arc::new(Revocation::new(entry)),
-                    StreamKind::Exchange | StreamKind::Probe | StreamKind::Reserved(_) | StreamKind::Application(_) => {
-                        self.keys.dialler.keys.register(entry)
-                    }
-                };
+                let revocation = self.keys.register(entry);
                 let channel = channel.unwrap_or_else(|| Channel::with_checksums(&self.counters));
                 Some(PeerStream::new(tcp, channel, revocation, &self.counters, preface.sender, from, version))
             }

@@ -9,11 +9,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::counters::Counters;
 use super::keys::SharedKeyring;
 use super::sealed::{self, Channel};
 use super::stream::{PeerStream, set_socket_options};
-use crate::keyring::{EntryName, Key};
+use crate::keyring::EntryName;
+use crate::runtime::counters::Counters;
 use crate::swim::wire::{ClusterHash, Preface, PrefaceError, PrefaceResponse, Refusal, StreamKind};
 use crate::world::net::TcpStream;
 
@@ -145,33 +145,21 @@ pub enum OpenError {
 
 /// Opens streams on behalf of this member.
 #[derive(Debug, Clone)]
-pub(super) struct Dialler {
-    pub(super) cluster: ClusterHash,
-    pub(super) me: Uuid,
-    pub(super) handshake_timeout: Duration,
-    pub(super) keys: Arc<SharedKeyring>,
-    pub(super) counters: Arc<Counters>,
+pub(in crate::runtime) struct Dialler {
+    pub(in crate::runtime) cluster: ClusterHash,
+    pub(in crate::runtime) me: Uuid,
+    pub(in crate::runtime) handshake_timeout: Duration,
+    pub(in crate::runtime) keys: Arc<SharedKeyring>,
+    pub(in crate::runtime) counters: Arc<Counters>,
 }
 
 impl Dialler {
     /// Connects and exchanges prefaces. If there is a `target`, only that member may accept the stream.
-    pub(super) async fn open(
+    pub(in crate::runtime) async fn open(
         &self,
         address: SocketAddr,
         target: Option<Uuid>,
         kind: StreamKind,
-    ) -> Result<PeerStream, OpenError> {
-        let key = self.keys.ring().sealing().cloned();
-        self.open_with_key(address, target, kind, key).await
-    }
-
-    /// Like [`Self::open`], but encrypts with `key` instead of the keyring's current key.
-    pub(super) async fn open_with_key(
-        &self,
-        address: SocketAddr,
-        target: Option<Uuid>,
-        kind: StreamKind,
-        key: Option<Key>,
     ) -> Result<PeerStream, OpenError> {
         // Connect. Callers treat a refused connection as a sign that the process is gone, so keep the errors apart.
         let mut tcp = match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
@@ -186,6 +174,7 @@ impl Dialler {
             Err(_) => return Err(OpenError::TimedOut { address, step: Step::Connect }),
         };
         // Send the preface and read the response, inside a Noise handshake if there is a key.
+        let key = self.keys.ring().sealing().cloned();
         let preface = Preface::new(kind, self.cluster, self.me, target);
         let closed = |source| OpenError::Closed { address, source };
         set_socket_options(&tcp).map_err(closed)?;
