@@ -87,7 +87,7 @@ impl Canary {
                 match attempt() {
                     Ok(true) => missed = 0,
                     Ok(false) => missed += 1,
-                    Err(error) => log::debug!("the canary cannot write: {error}"),
+                    Err(error) => log::debug!(error:%; "the periodic disk check failed to write: {error}"),
                 }
                 let took = began.elapsed();
                 monitor.update(|measured| {
@@ -125,7 +125,7 @@ impl Drop for Canary {
             && let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            log::error!("the thread that watches the disk panicked");
+            log::error!("the disk monitoring thread panicked");
         }
     }
 }

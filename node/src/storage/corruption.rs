@@ -122,7 +122,11 @@ impl CorruptionMarks {
         let path = dir.join(MARKS_FILE);
         let marks = match std::fs::read(&path) {
             Ok(text) => parse_marks_file(&text).unwrap_or_else(|error| {
-                log::warn!("{}: ignoring the list of corrupt files: {error}", path.display());
+                log::warn!(
+                    path:% = path.display(), error:%;
+                    "{}: ignoring the list of corrupt files: {error}",
+                    path.display()
+                );
                 Vec::new()
             }),
             Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
@@ -130,7 +134,11 @@ impl CorruptionMarks {
         };
         let this = Self { dir: dir.to_owned(), marks: Mutex::new(marks.clone()), saved: Mutex::new(Some(marks)) };
         for (path, reason) in this.files() {
-            log::error!("{} was found corrupt before this start: {reason}", path.display());
+            log::error!(
+                event = "corruption", path:% = path.display(), error:% = reason;
+                "{} was found corrupt before this start: {reason}",
+                path.display()
+            );
         }
         Ok(this)
     }
@@ -148,7 +156,7 @@ impl CorruptionMarks {
         marks.push(Mark { subject, file, reason: reason.to_owned() });
         drop(marks);
         if of_this_file == 0 {
-            log::error!("{error}");
+            log::error!(event = "corruption", path:% = path.display(), error:% = reason; "{error}");
         }
         self.save();
         error
@@ -186,7 +194,11 @@ impl CorruptionMarks {
         let after = self.files();
         for (path, _) in before {
             if !after.iter().any(|(marked, _)| *marked == path) {
-                log::info!("{} is no longer marked as corrupt", path.display());
+                log::info!(
+                    event = "corruption_cleared", path:% = path.display();
+                    "{} is no longer marked as corrupt",
+                    path.display()
+                );
             }
         }
         self.save();
@@ -213,7 +225,11 @@ impl CorruptionMarks {
             written.and_then(|()| muster_cluster::world::disk::synced(self.dir.parent().unwrap_or(&self.dir)));
         match written {
             Ok(()) => *saved = file.marks,
-            Err(error) => log::warn!("{}: cannot save the list of corrupt files: {error}", path.display()),
+            Err(error) => log::warn!(
+                path:% = path.display(), error:%;
+                "{}: cannot save the list of corrupt files: {error}",
+                path.display()
+            ),
         }
     }
 

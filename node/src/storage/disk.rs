@@ -184,18 +184,30 @@ impl DiskMonitor {
             return;
         }
         drop(measured);
-        let free = state.free_bytes >> 20;
-        let needed = state.needed_bytes >> 20;
+        let DiskState { free_bytes, needed_bytes, .. } = state;
+        let (free, needed) = (free_bytes >> 20, needed_bytes >> 20);
         match state.space {
-            DiskSpace::Ok => log::info!("the disk has enough free space again: {free} MiB"),
+            DiskSpace::Ok => log::info!(
+                event = "disk_recovered", free_bytes;
+                "the disk has enough free space again: {free} MiB"
+            ),
             DiskSpace::Low if free >= needed => {
-                log::error!("the log cannot grow (see the previous error); only deletes are accepted");
+                log::error!(
+                    event = "disk_full", free_bytes, needed_bytes;
+                    "the write-ahead log cannot grow (see the previous error); accepting only deletes"
+                );
             }
             DiskSpace::Low => {
-                log::error!("the disk is full: {free} MiB are free, {needed} MiB are needed; accepting only deletes");
+                log::error!(
+                    event = "disk_full", free_bytes, needed_bytes;
+                    "the disk is full: {free} MiB are free, {needed} MiB are needed; accepting only deletes"
+                );
             }
             DiskSpace::Critical => {
-                log::error!("the disk is full: {free} MiB are free, {needed} MiB are needed; nothing is applied");
+                log::error!(
+                    event = "disk_full", free_bytes, needed_bytes;
+                    "the disk is full: {free} MiB are free, {needed} MiB are needed; nothing is applied"
+                );
             }
         }
     }

@@ -13,16 +13,21 @@ use crate::model::ClusterVersion;
 /// The name of the format file, which is created on a node's first start.
 pub(super) const FORMAT_FILE: &str = "format";
 
-/// The data directory's format at cluster version 0. Release 3.3 can still open it.
-pub(super) const FORMAT: u16 = 4;
-/// Each cluster version raises the format by one, so that older releases refuse data that they cannot read.
-const NEWEST_FORMAT: u16 = FORMAT + ClusterVersion::NEWEST.0;
+/// The format at cluster version 0. Each cluster version raises the format by one, so that older releases refuse data
+/// that they cannot read.
+const FIRST_FORMAT: u16 = 4;
+/// The format of a new data directory, and the oldest one in which this release accepts data.
+pub(super) const OLDEST_FORMAT: u16 = format_at(ClusterVersion::OLDEST);
+const NEWEST_FORMAT: u16 = format_at(ClusterVersion::NEWEST);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct FormatFile {
     pub(super) format: u16,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) cluster_id: Option<Uuid>,
+    /// Whether the file lacks its checksum, because an operator has edited it.
+    #[serde(skip)]
+    pub(super) lacks_checksum: bool,
 }
 
 /// The `format` file of an open data directory.
@@ -36,7 +41,7 @@ pub(super) struct Format {
 impl Format {
     /// Upgrades to the format of a cluster version. The change is durable when this returns.
     pub(super) fn raise(&self, version: ClusterVersion) -> Result<(), OpenError> {
-        let format = FORMAT + version.0;
+        let format = format_at(version);
         let mut file = self.file.lock();
         if file.format < format {
             in_place(|| write_format(&self.dir, format, file.cluster_id))?;
@@ -46,6 +51,12 @@ impl Format {
     }
 }
 
+/// Returns the format of a data directory at a cluster version.
+pub(super) const fn format_at(version: ClusterVersion) -> u16 {
+    FIRST_FORMAT + version.0
+}
+
+/// Reads the `format` file, and checks that this release supports the format. Changes nothing.
 pub(super) fn read_format(dir: &Path) -> Result<Option<FormatFile>, OpenError> {
     #[derive(Deserialize)]
     struct Version {
@@ -66,17 +77,17 @@ pub(super) fn read_format(dir: &Path) -> Result<Option<FormatFile>, OpenError> {
     if version.format > NEWEST_FORMAT {
         return Err(OpenError::newer(&path, version.format));
     }
-    let format: FormatFile = serde_json::from_value(object).map_err(corrupt)?;
-    if !has_checksum
-        && format.format >= FORMAT
-        && let Err(why) = write_format(dir, format.format, format.cluster_id)
-    {
-        log::info!("{why}; it has no checksum yet, and gets one with the next start");
+    let FormatFile { format, cluster_id, .. } = serde_json::from_value(object).map_err(corrupt)?;
+    // Release 3.8 creates a directory in the first format. It holds no data until its node joins a cluster.
+    let is_unused = format == FIRST_FORMAT && cluster_id.is_none();
+    if format < OLDEST_FORMAT && !is_unused {
+        return Err(OpenError::Older { dir: dir.to_owned(), format });
     }
-    Ok(Some(format))
+    Ok(Some(FormatFile { format: format.max(OLDEST_FORMAT), cluster_id, lacks_checksum: !has_checksum }))
 }
 
 pub(super) fn write_format(dir: &Path, format: u16, cluster_id: Option<Uuid>) -> Result<(), OpenError> {
     let path = dir.join(FORMAT_FILE);
-    json_file::replace(&path, &FormatFile { format, cluster_id }).map_err(|error| OpenError::io("write", &path, error))
+    let file = FormatFile { format, cluster_id, lacks_checksum: false };
+    json_file::replace(&path, &file).map_err(|error| OpenError::io("write", &path, error))
 }

@@ -13,8 +13,7 @@ use serde_json::{Error, Map, Value};
 
 use super::log::sync_dir;
 
-/// The checksum field: the CRC-32 (IEEE) of all other fields as compact JSON, in eight hexadecimal digits. Releases
-/// before 2.4 ignore it.
+/// The checksum field: the CRC-32 (IEEE) of all other fields as compact JSON, in eight hexadecimal digits.
 const SUM: &str = "sum";
 
 /// Parses a file. Returns the object, and whether it had a checksum.
@@ -83,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn files_of_earlier_releases_and_edited_ones_read() {
+    fn an_edited_file_is_read_once_its_checksum_is_removed() {
         assert_eq!(parse(br#"{"format": 1}"#).unwrap(), (json!({"format": 1}), false));
         let edited = parse(br#"{"format": 1, "sum": "00000000"}"#).unwrap_err().to_string();
         assert!(edited.contains("remove `sum`"), "{edited}");

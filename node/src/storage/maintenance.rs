@@ -68,7 +68,7 @@ impl Keyspaces {
 
     fn count_keys(&self) {
         if let Err(error) = self.state.count_keys(|| self.is_closing.load(Ordering::SeqCst)) {
-            log::warn!("the number of keys is unknown until this node restarts: {error}");
+            log::warn!(error:%; "failed to count the keys: {error}; the count is unknown until this node restarts");
         }
     }
 
@@ -81,15 +81,14 @@ impl Keyspaces {
         if self.disk.state().space == DiskSpace::Critical || self.state.ran_out_of_space() {
             return;
         }
-        self.ring.enable_formats_for_version(self.state.version());
         let results = [
             self.state.maintain_when_idle(self.disk.state()),
-            self.state.maintain_values(self.disk.state()),
+            self.state.collect_value_garbage(self.disk.state()),
             self.ring.reclaim_space_if_idle(self.disk.state()),
-            self.ring.maintain_values(self.disk.state()),
+            self.ring.collect_value_garbage(self.disk.state()),
         ];
         for error in results.into_iter().filter_map(Result::err) {
-            log::warn!("{error}");
+            log::warn!(error:%; "storage maintenance failed: {error}");
         }
     }
 }
@@ -102,7 +101,7 @@ impl Drop for Maintenance {
         for thread in self.threads.drain(..) {
             thread.thread().unpark();
             if thread.join().is_err() {
-                log::error!("a thread that maintains the storage panicked");
+                log::error!("a storage maintenance thread panicked");
             }
         }
     }

@@ -49,11 +49,12 @@ pub use disk::{DiskSpace, DiskState};
 pub use position::Position;
 
 use self::canary::Canary;
-use self::format::{FORMAT, FORMAT_FILE, Format, FormatFile, read_format, write_format};
+use self::format::{FORMAT_FILE, Format, FormatFile, OLDEST_FORMAT, format_at, read_format, write_format};
 use self::log::{Log, LogOptions};
 use self::maintenance::Maintenance;
 use self::ring::{Failure, RingMember, RingSpace, RingStore};
 use self::state::{State, StateError};
+use crate::model::ClusterVersion;
 
 /// The disk space reserved for the state engine's tables and for deletes.
 const RESERVE: u64 = 64 << 20;
@@ -114,6 +115,18 @@ pub enum OpenError {
     /// A newer release has written the data directory. Nothing was changed.
     #[error("{0}")]
     Newer(String),
+    /// The data directory has not reached the cluster version of release 3.8. Nothing was changed.
+    #[error(
+        "{dir}: this data directory (format {format}) must be upgraded by release 3.8 first; nothing was changed. Run \
+         3.8 on this node and all others until this node's /metrics shows `muster_cluster_version 4`, and then start \
+         this release. If the node cannot rejoin its cluster with 3.8, {KEEP_DATA_DIR}"
+    )]
+    Older {
+        /// The data directory.
+        dir: PathBuf,
+        /// Its format.
+        format: u16,
+    },
     /// The data directory belongs to another cluster. Nothing was changed.
     #[error("{0}")]
     OtherCluster(String),
@@ -184,23 +197,11 @@ impl Storage {
     /// Opens or creates the data directory, and locks it.
     pub fn open(dir: &Path, options: &StorageOptions) -> Result<Self, OpenError> {
         log::create_dir(dir).map_err(|error| OpenError::io("create", dir, error))?;
+        // Check the format before taking the lock, which may create a file.
+        check_format(dir)?;
         let lock = lock(dir)?;
-        let format = read_format(dir)?;
-        let cluster_id = format.as_ref().and_then(|format| format.cluster_id);
-        // Without a format file, the directory must be new.
-        if format.is_none() {
-            for part in ["log", "state"] {
-                let path = dir.join(part);
-                if exists(&path)? {
-                    return Err(OpenError::corrupt(
-                        &dir.join(FORMAT_FILE),
-                        0,
-                        &format!("it is missing, but {part}/ exists"),
-                    ));
-                }
-            }
-            write_format(dir, FORMAT, None)?;
-        }
+        let file = read_or_create_format(dir)?;
+        let cluster_id = file.cluster_id;
         // A killed process may have left directory entries that are not durable yet. Fsync them, because the node is
         // about to rely on them and to delete the files that they replaced.
         for names in [dir.to_owned(), dir.join("log"), dir.join("state")].into_iter().filter(|names| names.is_dir()) {
@@ -216,12 +217,6 @@ impl Storage {
         // Open the log and the state, and check that there is no gap between them.
         let log_options = LogOptions { segment_bytes: options.segment_bytes, reserve_bytes: options.reserve_bytes };
         let log = Log::open(&dir.join("log"), &log_options)?;
-        if format.as_ref().is_some_and(|format| format.format < FORMAT) {
-            state::check_old_tables(&dir.join("state"), log.bounds().purged)?;
-            // Upgrade the format now, so that no older release opens the files that this release is about to modify.
-            write_format(dir, FORMAT, cluster_id)?;
-        }
-        let file = FormatFile { format: format.map_or(FORMAT, |found| found.format.max(FORMAT)), cluster_id };
         let format = Arc::new(Format { dir: dir.to_owned(), file: Mutex::new(file) });
         let mut state = State::open(&dir.join("state"), options.cache_bytes)?;
         state.format = Some(format.clone());
@@ -257,6 +252,11 @@ impl Storage {
     /// Returns the state.
     pub fn state(&self) -> &Arc<State> {
         &self.state
+    }
+
+    /// Returns whether a release that supports cluster versions up to `version` can open this data directory.
+    pub(crate) fn is_readable_at(&self, version: ClusterVersion) -> bool {
+        self.format.file.lock().format <= format_at(version)
     }
 
     /// Returns the member of the ring that the records on this disk belong to, or `None` if there are none.
@@ -304,7 +304,6 @@ impl Storage {
         let opened = spawn_blocking(open).await.map_err(|error| StateError::TaskFailed(error.to_string()))?;
         let store = opened.map_err(StateError::Open)?;
         self.ring_space.track_store(&store);
-        self.ring_space.enable_formats_for_version(self.state.version());
         Ok(store)
     }
 
@@ -326,7 +325,7 @@ impl Storage {
             if !self.corrupt_files().is_empty() {
                 let storage = self.clone();
                 if let Err(error) = spawn_blocking(move || storage.recheck_corrupt_files()).await {
-                    ::log::error!("cannot recheck the corrupt files: {error}");
+                    ::log::error!(error:%; "cannot recheck the corrupt files: {error}");
                 }
             }
             tokio::time::sleep(RECHECK_INTERVAL).await;
@@ -391,7 +390,8 @@ impl Storage {
                 write_format(&self.dir, file.format, Some(to))?;
                 file.cluster_id = Some(to);
                 self.cluster_id.send_replace(Some(to));
-                ::log::info!("this data directory now belongs to cluster {to}");
+                muster_common::logging::set_cluster_id(Some(to));
+                ::log::info!(event = "cluster_joined"; "this data directory now belongs to cluster {to}");
                 Ok(())
             }
             own => Err(OpenError::OtherCluster(format!(
@@ -425,7 +425,7 @@ impl Storage {
         match self.state.persist() {
             Ok(Some(applied)) => self.log.purge(applied, Box::new(|_| ())),
             Ok(None) => {}
-            Err(error) => ::log::warn!("the log cannot be shortened: {error}"),
+            Err(error) => ::log::warn!(error:%; "failed to purge the log: {error}"),
         }
     }
 
@@ -484,6 +484,30 @@ fn lower_thread_priority() {
     // Only Linux applies `nice` to a single thread. Elsewhere it would slow down the whole process.
     #[cfg(target_os = "linux")]
     let _: Result<_, _> = rustix::process::nice(10);
+}
+
+/// Checks that this release supports the format of a data directory, if it has one yet. Changes nothing.
+pub(crate) fn check_format(dir: &Path) -> Result<(), OpenError> {
+    read_format(dir).map(drop)
+}
+
+/// Reads the `format` file of a locked data directory, or creates it if the directory is new.
+fn read_or_create_format(dir: &Path) -> Result<FormatFile, OpenError> {
+    if let Some(file) = read_format(dir)? {
+        if file.lacks_checksum
+            && let Err(why) = write_format(dir, file.format, file.cluster_id)
+        {
+            ::log::info!(error:% = why; "{why}; the file will get its checksum at the next start");
+        }
+        return Ok(file);
+    }
+    for part in ["log", "state"] {
+        if exists(&dir.join(part))? {
+            return Err(OpenError::corrupt(&dir.join(FORMAT_FILE), 0, &format!("it is missing, but {part}/ exists")));
+        }
+    }
+    write_format(dir, OLDEST_FORMAT, None)?;
+    Ok(FormatFile { format: OLDEST_FORMAT, cluster_id: None, lacks_checksum: false })
 }
 
 /// Reads which cluster a data directory belongs to, without opening it.

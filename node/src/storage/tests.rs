@@ -100,22 +100,22 @@ fn damaged_engine_files_cause_no_panic() {
 }
 
 #[test]
-fn a_state_that_only_the_release_before_can_read_is_refused_and_left_alone() {
-    let dir = tempfile::tempdir().unwrap();
-    purge_unapplied(dir.path());
-    // As 2.4.0 leaves it: the entry was in the engine's journal.
-    let state = dir.path().join("state/1");
-    let aside = dir.path().join("aside");
-    std::fs::rename(&state, &aside).unwrap();
-    std::fs::create_dir_all(state.join("keyspaces")).unwrap();
-    std::fs::rename(&aside, state.join("keyspaces/1")).unwrap();
-    std::fs::write(dir.path().join("format"), r#"{"format":1}"#).unwrap();
-    for _ in 0..2 {
-        let why = refusal(dir.path()).to_string();
-        assert!(why.contains("start 2.5.0 on this data dir"), "{why}");
+fn a_directory_that_release_3_8_has_not_upgraded_is_refused() {
+    let cluster = Some(Uuid::from_u128(1));
+    for (format, cluster_id) in [(1, None), (3, cluster), (4, cluster), (7, None), (7, cluster)] {
+        let dir = tempfile::tempdir().unwrap();
+        write_format(dir.path(), format, cluster_id).unwrap();
+        assert_eq!(refusal(dir.path()), OpenError::Older { dir: dir.path().to_owned(), format });
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1, "not even the lock file was created");
     }
-    assert!(state.join("keyspaces/1/current").exists());
-    assert_eq!(std::fs::read_to_string(dir.path().join("format")).unwrap(), r#"{"format":1}"#);
+}
+
+#[test]
+fn a_directory_of_release_3_8_without_a_cluster_can_join_one() {
+    let dir = tempfile::tempdir().unwrap();
+    write_format(dir.path(), 4, None).unwrap();
+    Storage::open(dir.path(), &options()).unwrap().set_cluster_id(Uuid::from_u128(1)).unwrap();
+    assert!(Storage::open(dir.path(), &options()).unwrap().is_readable_at(ClusterVersion::V3_8));
 }
 
 fn flip(path: &Path, offset: usize) {
@@ -160,7 +160,6 @@ async fn a_corrupt_value_of_the_ring_is_marked_across_restarts() {
     let member = RingMember { ring: Uuid::nil(), number: muster_ring_core::NodeNumber(1), succeeds: None, promised: 0 };
     let open = async || storage.open_ring(member, tokio::time::Instant::now(), Arc::default()).await.unwrap();
     let store = open().await;
-    storage.ring_space.enable_formats_for_version(crate::model::ClusterVersion::NEWEST);
     let record = ring::tests::record(1, &"v".repeat(300_000));
     store.merge(ring::RingKey::new(1, b"k"), &record).unwrap().await.unwrap();
     // The ring flushes once it has been idle for one call.

@@ -2,6 +2,7 @@
 //! and log the repair.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::PermissionsExt;
@@ -167,6 +168,42 @@ async fn a_data_dir_of_a_newer_format() {
     assert_eq!(cluster.everything(0, "kept/").await.len(), 20);
 }
 
+/// Returns the content of every file below `dir`, and `None` for every subdirectory.
+fn read_tree(dir: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
+    let mut tree = BTreeMap::new();
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
+        if path.is_dir() {
+            tree.extend(read_tree(&path));
+            tree.insert(path, None);
+        } else {
+            let content = fs::read(&path).unwrap();
+            tree.insert(path, Some(content));
+        }
+    }
+    tree
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_data_dir_from_before_release_3_8_is_left_untouched() {
+    let mut cluster = lone().await;
+    cluster.nodes[0].kill();
+    let dir = cluster.nodes[0].dir();
+    // A start would also add the missing checksums, create the lock file, and replay the log into new tables.
+    edit(&dir.join("format"), |format| drop(format.insert("format".to_owned(), 7.into()))).unwrap();
+    edit(&dir.join("identity.json"), |_| {}).unwrap();
+    fs::remove_file(dir.join("lock")).unwrap();
+    let before = read_tree(dir);
+
+    let started = start(dir, &[]).await.exits(1);
+    let recovered = run("muster-node", &["recover", "--data-dir", &dir.display().to_string()], b"").await.exits(1);
+    for said in [complaint(&started), complaint(&recovered)] {
+        names(&said, &["release 3.8", "muster_cluster_version 4", "nothing was changed"]);
+        assert!(!said.contains("corrupt"), "{said}");
+    }
+    assert!(read_tree(dir) == before, "the data directory has changed");
+}
+
 /// Log segments of a node that contain records, oldest first.
 fn segments(dir: &Path) -> Vec<PathBuf> {
     let mut found: Vec<(u64, PathBuf)> = fs::read_dir(dir.join("log"))
@@ -255,7 +292,7 @@ async fn small_files_with_a_flipped_bit() {
         names(&complaint(&said), &[file, "checksum"]);
         fs::write(&path, before).unwrap();
     }
-    // Releases before 2.4 wrote no checksums.
+    // A file that was edited by hand has no checksum, and gets it back.
     for file in ["identity.json", "format"] {
         edit(&cluster.nodes[0].dir().join(file), |_| {}).unwrap();
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use muster_api::users::Token;
 use muster_client::Client;
-use muster_client::http::{Credentials, Login};
+use muster_client::http::{Credentials, Login, Source};
 use muster_e2e::browser::Browser;
 use muster_e2e::cli::{CommandOutput, muster, muster_reading, system};
 use muster_e2e::cluster::SOON;
@@ -65,7 +65,7 @@ impl Secured {
         self.as_root(&["user", "add", "app"]).await.exits(0);
         self.as_root(&["user", "grant", "app", "root"]).await.exits(0);
         self.as_root(&["user", "profile", "app", &self.file("app")]).await.exits(0);
-        Credentials::of_profile(self.file("app"))
+        Credentials::from_profile(self.file("app"))
     }
 }
 
@@ -73,7 +73,7 @@ impl Secured {
 async fn a_secret_closes_nodes_and_the_registry_from_the_start() {
     let mut site = Secured::new(Plan::new(2).lay(), &[]).await;
     std::fs::write(site.file("ca"), muster(&["secret", "ca", &site.file("secret")]).await.exits(0).out).unwrap();
-    let trusting = Credentials { ca: Some(site.file("ca").into()), ..Credentials::default() };
+    let trusting = Credentials::default().with_ca(Source::file(site.file("ca")));
     let anonymous = Http::with(&trusting);
     site.cluster.registry.start().await;
     site.cluster.nodes[0].start().await;
@@ -92,6 +92,16 @@ async fn a_secret_closes_nodes_and_the_registry_from_the_start() {
     let forget = async |id: &[&str]| site.as_root(&[&["registry", "-r", &registry, "--forget"], id].concat()).await;
     assert!(forget(&[&uuid::Uuid::max().to_string()]).await.exits(0).out.contains("no such record"));
     assert!(forget(&[]).await.exits(0).out.contains("has deleted"));
+
+    // The same profile works from memory.
+    let in_memory = |name: &str| Source::memory(std::fs::read(site.file(&format!("app/{name}.pem"))).unwrap());
+    let builder = Client::builder().endpoint(site.url("")).discovery(false);
+    let credentials = trusting.clone().with_ca(in_memory("ca")).with_identity(in_memory("cert"), in_memory("key"));
+    let client = builder.clone().credentials(credentials).build().unwrap();
+    assert_eq!(client.get("k").linearizable().await.unwrap().unwrap().value, "v");
+    let without_key = trusting.with_identity(in_memory("cert"), in_memory("ca"));
+    let error = builder.credentials(without_key).build().unwrap_err().to_string();
+    assert!(error.contains("in memory") && error.contains("no unencrypted private key"), "{error}");
 
     profile.get(site.url("/kv/k")).ok().await;
     site.as_root(&["--no-discovery", "user", "logout", "app"]).await.exits(0);
@@ -143,7 +153,7 @@ async fn an_open_cluster_is_secured_and_rotated_under_load() {
     .await;
 
     site.as_root(&["user", "profile", "app", &site.file("old")]).await.exits(0);
-    let old = Http::with(&Credentials::of_profile(site.file("old")));
+    let old = Http::with(&Credentials::from_profile(site.file("old")));
     old.get(site.url("/kv")).ok().await;
     rotate().await;
     site.as_root(&["user", "profile", "app", &site.file("app")]).await.exits(0);
@@ -184,6 +194,27 @@ async fn a_server_that_was_secured_does_not_start_open() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_needs_allow_insecure_only_once() {
+    let mut site = Secured::start(1).await;
+    let node = &mut site.cluster.nodes[0];
+    let format = node.dir().join("format");
+    let is_upgraded = async || std::fs::read_to_string(&format).unwrap().contains(r#""format": 9"#).then_some(());
+    eventually("release 3.8 can no longer open the data", SOON, is_upgraded).await;
+    node.kill();
+    let args = node.process.args_mut();
+    args.truncate(args.len() - 2);
+    args.push("--allow-insecure".to_owned());
+    node.process.spawn();
+    node.process.ready().await;
+
+    // Root still has no password, which would identify secured data of release 3.8.
+    node.kill();
+    node.process.args_mut().pop();
+    node.process.spawn();
+    node.process.ready().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs before a release"]
 async fn a_secret_file_that_hangs_blocks_no_request() {
     let site = Secured::start(1).await;
@@ -203,7 +234,7 @@ async fn a_rotation_needs_no_comments_and_ends_old_tokens() {
     let site = Secured::start(1).await;
     let login = Login::Password("app".to_owned(), "password".to_owned());
     let profile = site.add_app().await;
-    let with_password = Http::with(&Credentials { ca: profile.ca, ..Credentials::default() });
+    let with_password = Http::with(&Credentials::default().with_ca(profile.ca.unwrap()));
     let Token { token, .. } = with_password
         .post(site.url("/login"), &json!({}))
         .header("Authorization", login.authorization())
@@ -221,7 +252,7 @@ async fn a_rotation_needs_no_comments_and_ends_old_tokens() {
     assert!(!std::fs::read_to_string(&secret).unwrap().contains(old.lines().find(is_setting).unwrap()));
 
     std::fs::write(site.file("ca"), muster(&["secret", "ca", &secret]).await.exits(0).out).unwrap();
-    let anonymous = Http::with(&Credentials { ca: Some(site.file("ca").into()), ..Credentials::default() });
+    let anonymous = Http::with(&Credentials::default().with_ca(Source::file(site.file("ca"))));
     let range = json!({"key": "aw=="});
     eventually("both APIs refuse the token", SOON, async || {
         let http = anonymous.get(site.url("/kv")).header("Authorization", format!("Bearer {token}"));

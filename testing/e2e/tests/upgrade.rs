@@ -54,7 +54,7 @@ fn login(user: &str) -> Login {
 async fn replaced(cluster: &mut Cluster, node: usize, program: PathBuf, step: &str) -> [History; 2] {
     let others: Vec<String> = (0..3).filter(|n| *n != node).map(|n| cluster.endpoint(n)).collect();
     let plain = Load::plain_within(&Http::logged_in(&login("writer")), &others, &format!("{step}/plain"), 3, STOP);
-    let credentials = Credentials { login: Some(login("writer")), ..Credentials::default() };
+    let credentials = Credentials::default().with_login(login("writer"));
     let client = Client::builder().endpoints(cluster.endpoints()).credentials(credentials).build().unwrap();
     let client = Load::client(&client, &format!("{step}/client"), 2);
     plain.more_acks(50, SOON).await;
@@ -222,39 +222,6 @@ async fn users_retries_and_locks_survive_a_rolling_upgrade() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the previous release"]
-async fn large_values_are_converted_despite_kills() {
-    const KEYS: u64 = 600;
-    const SIZE: u64 = 80_000;
-    let value = |number: u64| format!("{number:08}").repeat(SIZE as usize / 8);
-    let paths = || (0..KEYS).flat_map(|number| ["kv", "d"].map(|space| (format!("/{space}/{number}"), number)));
-    let mut cluster = Plan::new(1).lay();
-    cluster.run_as(old);
-    cluster.registry.start().await;
-    cluster.start_all().await;
-    for (path, number) in paths() {
-        cluster.http.put(cluster.nodes[0].url(&path), value(number)).ok().await;
-    }
-    assert!(cluster.nodes[0].stop().await.success());
-    cluster.nodes[0].process.run_as(binaries::program("muster-node"));
-    let directories = ["state", "ring/state"].map(|state| cluster.nodes[0].dir().join(state).join("1/values"));
-    let converted = || -> u64 {
-        let files = directories.iter().flat_map(std::fs::read_dir).flatten();
-        files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum()
-    };
-    for quarters in 1..=4 {
-        cluster.nodes[0].start().await;
-        let wanted = 2 * KEYS * SIZE * quarters / 4;
-        eventually("the conversion goes on", SOON, async || (converted() >= wanted).then_some(())).await;
-        cluster.nodes[0].kill();
-    }
-    cluster.start_all().await;
-    for (path, number) in paths() {
-        assert!(cluster.http.get(cluster.nodes[0].url(&path)).ok().await.text() == value(number), "{path}");
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the previous release"]
 async fn the_previous_release_gets_no_vote_in_a_new_cluster() {
     let mut cluster = Plan::new(2).args(&PATIENT).start().await;
     has_new_version(&cluster).await;
@@ -266,11 +233,12 @@ async fn the_previous_release_gets_no_vote_in_a_new_cluster() {
     assert_eq!(cluster.status(0).await.voters.len(), 2);
 }
 
-/// A member of gossip with the metadata of release 3.3 plays the old node, so this test needs no old binaries.
+/// A member of gossip with the metadata of release 3.7 plays the old node, so this test needs no old binaries.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_before_3_4_is_refused_and_told_why() {
-    const ADVICE: &str = "upgrade it to 3.4 first";
-    let cluster = Cluster::start(1).await;
+async fn a_node_before_3_8_is_refused_and_told_why() {
+    const ADVICE: &str = "upgrade it to 3.8 first";
+    let mut cluster = Cluster::start(1).await;
+    let cluster_id = cluster.status(0).await.cluster_id.unwrap();
     let node = &cluster.nodes[0];
     let tcp = TcpListener::bind((own_loopback(), 0)).await.unwrap();
     let address = tcp.local_addr().unwrap();
@@ -278,7 +246,8 @@ async fn a_node_before_3_4_is_refused_and_told_why() {
     let stamps = TimestampFile::new(cluster.directory("stamp"));
     let mut options = Options::new(Config::lan("muster"), Uuid::new_v4(), address, stamps);
     options.seeds = vec![node.peer().to_string()];
-    options.metadata = b"\x03old\x03h:1\0\0\x02\0\x02\0\x01\x01".to_vec().into();
+    options.metadata =
+        [&b"\x03old\x03h:1\x01\x10"[..], cluster_id.as_bytes(), b"\0\x02\0\x02\0\x01\x01\x03\0"].concat().into();
     let (old_node, _incoming) = runtime::Cluster::start(options, udp, tcp).await.unwrap();
 
     eventually("the node warns", SOON, async || node.process.has_logged(ADVICE).then_some(())).await;
@@ -296,6 +265,21 @@ async fn a_node_before_3_4_is_refused_and_told_why() {
 
     cluster.http.put(node.url("/kv/later"), "").ok().await;
     assert!(cluster.status(0).await.learners.is_empty());
+
+    // A new node does not join a cluster that has such a member.
+    let late = cluster.add(&[]);
+    cluster.nodes[late].start().await;
+    eventually("the new node declines to join", SOON, async || {
+        let links = cluster.status(0).await.network;
+        let refused = links.iter().filter(|link| link.last_error.as_ref().is_some_and(|why| why.contains(ADVICE)));
+        (refused.count() == 2).then_some(())
+    })
+    .await;
+    old_node.leave(SOON).await.unwrap();
+    eventually("the new node joins", SOON, async || {
+        cluster.copy_of(late, "later").await.contains_key("later").then_some(())
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -135,7 +135,8 @@ impl Control {
             // a full disk.
             Err(error) if is_no_space(&error) => {
                 log::warn!(
-                    "{}: there is no space to write both copies of its content: {error}",
+                    path:% = self.file.path.display(), error:%;
+                    "{}: no space to rewrite both copies of the control record: {error}",
                     self.file.path.display()
                 );
                 Ok(())
@@ -210,7 +211,8 @@ fn newest_valid_slot(path: &Path, bytes: &[u8], slots: [u64; 2], what: &str) -> 
             Slot::Newer(version) => return Err(OpenError::newer(path, version)),
             Slot::Bad => {
                 log::warn!(
-                    "{}: one of two copies of {what}, at byte {}, is corrupt; using the other",
+                    event = "corruption", path:% = path.display();
+                    "{}: the copy of {what} at byte {} is corrupt; using the other copy",
                     path.display(),
                     slot * SLOT
                 );

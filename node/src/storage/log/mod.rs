@@ -455,7 +455,7 @@ impl Drop for Log {
         // need a new segment.
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {
-                log::error!("a thread of the log panicked");
+                log::error!("a write-ahead log thread panicked");
             }
             self.shared.spares.stop();
         }

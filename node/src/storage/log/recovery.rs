@@ -214,12 +214,16 @@ fn repair_tail(candidate: &Candidate, bytes: &[u8], unproven: Range<usize>, torn
     let path = file.path.display();
     match rewrite_header_and_records(file, bytes, unproven) {
         // Only copy-on-write file systems can run out of space on an overwrite. The node starts anyway.
-        Err(error) if is_no_space(&error) => log::warn!("{path}: no space to rewrite the last records: {error}"),
+        Err(error) if is_no_space(&error) => log::warn!(
+            path:%, error:%;
+            "{path}: no space to rewrite the last records: {error}"
+        ),
         written => written?,
     }
     if torn {
         log::warn!(
-            "{path}: the last write was torn by a crash at byte {at}; it had not been acknowledged and is removed"
+            path:%;
+            "{path}: discarding a write that a crash left incomplete at byte {at}; it was never acknowledged"
         );
     }
     if torn || (bytes.len() as u64) < header.size {

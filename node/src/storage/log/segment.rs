@@ -27,8 +27,8 @@ pub(super) const START: u64 = 4096;
 /// The format that this release writes.
 const VERSION: u16 = 2;
 
-/// The format version without a salt, written by releases up to 2.3. If the newest segment has this version, appends to
-/// that segment keep using it.
+/// The format version without a salt, written by releases up to 2.3. Later releases keep appending to such a segment
+/// until it is full, so the log of a quiet cluster can have one indefinitely.
 const UNSALTED: u16 = 1;
 
 const MAGIC: &[u8; 8] = b"MUSTRLOG";

@@ -104,7 +104,11 @@ impl Spares {
             match self.create_segment_file(size) {
                 Ok(file) => return Some(Arc::new(file)),
                 Err(error) => {
-                    log::error!("{}: cannot create a segment of {size} bytes: {error}", self.dir.display());
+                    log::error!(
+                        path:% = self.dir.display(), bytes = size, error:%;
+                        "{}: cannot create a segment of {size} bytes: {error}",
+                        self.dir.display()
+                    );
                     self.note_failed_write();
                 }
             }
@@ -143,7 +147,7 @@ impl Spares {
         drop(file);
         // Some file systems free the space only after an fsync of the directory.
         if is_last && let Err(error) = sync_dir(&self.dir) {
-            log::warn!("{}: cannot sync: {error}", self.dir.display());
+            log::warn!(path:% = self.dir.display(), error:%; "{}: fsync failed: {error}", self.dir.display());
         }
         true
     }
@@ -204,7 +208,11 @@ impl Spares {
         match created {
             Ok(file) => pool.ready.extend(file.map(Arc::new)),
             Err(error) if !was_blocked => {
-                log::error!("{}: cannot create the next segment of the log: {error}", self.dir.display());
+                log::error!(
+                    path:% = self.dir.display(), error:%;
+                    "{}: cannot create the next segment of the log: {error}",
+                    self.dir.display()
+                );
             }
             Err(_) => {}
         }
@@ -261,7 +269,7 @@ impl Spares {
 
 fn delete_segment_file(file: &LogFile) {
     if let Err(error) = std::fs::remove_file(&file.path) {
-        log::warn!("{}: cannot delete: {error}", file.path.display());
+        log::warn!(path:% = file.path.display(), error:%; "{}: cannot delete: {error}", file.path.display());
     }
 }
 

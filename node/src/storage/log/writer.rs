@@ -318,7 +318,10 @@ impl Writer {
                     Some(current) => format!("{}: {reason}", current.file.path.display()),
                     None => reason,
                 };
-                log::error!("the log failed: {reason}; check the disk and restart the node");
+                log::error!(
+                    event = "disk_failed", error:% = reason;
+                    "the log failed: {reason}; check the disk and restart the node"
+                );
                 state.failure = Some(reason.clone());
                 LogError::Poisoned(reason)
             }

@@ -193,7 +193,7 @@ impl StoreShared {
         let shared = self.clone();
         spawn_blocking(move || {
             if let Err(error) = shared.purge_log() {
-                log::warn!("the log of the ring cannot be shortened: {error}");
+                log::warn!(keyspace = "ring", error:%; "failed to purge the ring's log: {error}");
             }
             shared.publish_merge_space_needed();
             shared.is_purging.store(false, Ordering::Relaxed);

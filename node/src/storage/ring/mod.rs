@@ -52,6 +52,7 @@ use super::log::Log;
 use super::state::{Backlog, Cache, Engine, Generation, StateError};
 use super::{OpenError, StorageOptions, in_place};
 use crate::memory;
+use crate::model::ClusterVersion;
 use crate::model::ReadError;
 use crate::storage::disk_reads::{DiskReads, OnDisk};
 
@@ -183,6 +184,8 @@ impl RingStore {
         }
         let log = Log::open_on(&dir.join("log"), options.segment_bytes, disk, DiskUser::Ring)?;
         let generation = Generation::open_current(&dir.join("state"), options.cache_bytes)?;
+        let engine = generation.engine().map_err(|error| OpenError::Io(error.to_string()))?;
+        engine.values().enable_formats_for_version(ClusterVersion::OLDEST);
         let is_new = log.bounds().last.is_none();
         let shared = StoreShared {
             dir: dir.to_owned(),

@@ -6,9 +6,7 @@ use std::sync::{Arc, Weak};
 use muster_ring_core::Record;
 use parking_lot::Mutex;
 
-use super::rows::KEY;
 use super::{RingStore, StoreShared, Waiting};
-use crate::model::ClusterVersion;
 use crate::storage::disk::DiskUser;
 use crate::storage::state::{Engine, StateError};
 use crate::storage::{DiskSpace, DiskState};
@@ -58,26 +56,10 @@ impl RingSpace {
         Ok(())
     }
 
-    /// Lets the engine write the storage formats that all nodes can read at cluster version `version`.
-    pub(in crate::storage) fn enable_formats_for_version(&self, version: ClusterVersion) {
-        if let Some(store) = self.store()
-            && let Ok(engine) = store.generation.engine()
-        {
-            engine.values().enable_formats_for_version(version);
-        }
-    }
-
-    /// Frees the space of dead values, and moves some large records written by older releases into the value log.
-    /// Blocks.
-    pub(in crate::storage) fn maintain_values(&self, disk: DiskState) -> Result<(), StateError> {
+    /// Frees the space of dead values. Blocks.
+    pub(in crate::storage) fn collect_value_garbage(&self, disk: DiskState) -> Result<(), StateError> {
         let Some(store) = self.store().filter(|store| store.failure.get().is_none()) else { return Ok(()) };
-        store.generation.engine()?.collect_value_garbage(disk)?;
-        store.generation.convert_values(
-            disk,
-            KEY,
-            |name, row| store.stub_summary(name, row),
-            || Ok(store.committing.lock()),
-        )
+        store.generation.engine()?.collect_value_garbage(disk)
     }
 
     /// Lists the ring's corrupt files. Only the engine can have any, because the ring's log is read only at startup.

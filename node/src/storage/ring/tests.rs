@@ -27,7 +27,7 @@ pub(in crate::storage) fn record(id: u64, value: &str) -> Record {
 }
 
 #[tokio::test]
-async fn large_records_are_converted_compared_and_collected() {
+async fn large_records_are_compared_and_collected() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let space = RingSpace::default();
@@ -37,12 +37,12 @@ async fn large_records_are_converted_compared_and_collected() {
     let keys: Vec<RingKey> = (0..40).map(|hash| RingKey::new(hash, b"k")).collect();
     let mut large = record(1, &"v".repeat(1_000));
     for key in &keys {
-        if key.hash() == 20 {
-            space.enable_formats_for_version(crate::model::ClusterVersion::NEWEST);
-        }
         store.merge(key.clone(), &large).unwrap().await.unwrap();
     }
-    (0..10).for_each(|_| space.maintain_values(disk).unwrap());
+    // Move half of the records into the tree, where releases before 3.7 stored them.
+    let engine = store.shared.generation.engine().unwrap();
+    let inline = keys[20..].iter().map(|key| (key.0.to_vec(), engine.get(&key.0).unwrap()));
+    engine.commit_without_log_entry(&inline.collect()).unwrap();
     assert!(value_bytes() > 40_000);
     let digests = keys.iter().map(|key| (key.clone(), key.digest(&large))).collect();
     assert_eq!(store.versions(HashRange::of(0, 4096)).await, Ok(digests));
@@ -52,7 +52,7 @@ async fn large_records_are_converted_compared_and_collected() {
     large.write(write(2, 50, None)).unwrap();
     join_all(keys[1..].iter().map(|key| store.merge(key.clone(), &large).unwrap())).await;
     store.shared.purge_log().unwrap();
-    space.maintain_values(disk).unwrap();
+    space.collect_value_garbage(disk).unwrap();
     assert!(value_bytes() < 10_000);
     store.close().await;
     assert_eq!(open(dir.path()).get(&keys[0]).unwrap(), all[0].1);

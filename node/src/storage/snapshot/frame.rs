@@ -17,11 +17,10 @@
 use crate::storage::log::{u32_at, u64_at};
 use crate::storage::state::Start;
 
-/// The current version of the snapshot format. At cluster version 0, release 3.4 sends identical frames with a lower
-/// version number.
+/// The current version of the snapshot format.
 pub(super) const VERSION: u16 = 5;
-/// The format of a snapshot without a value log, which release 3.6 can read.
-pub(super) const WITHOUT_VALUES: u16 = 4;
+/// The version that release 3.8 sends if its value log is empty. The frames are the same.
+pub(super) const OLDEST_VERSION: u16 = 4;
 
 const MAGIC: &[u8; 8] = b"MUSTRSNP";
 const PREFIX: usize = 17;

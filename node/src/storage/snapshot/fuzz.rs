@@ -26,5 +26,10 @@ pub(crate) fn snapshot_samples() -> Vec<Vec<u8>> {
     let mut rows = frame::begin(1, 100);
     frame::add_row(&mut rows, b"\x00a", b"value");
     frame::add_row(&mut rows, b"\x01", &[]);
-    vec![frame::head(2), frame::events(2, Default::default(), b"record"), frame::seal(rows), frame::end(2, 2)]
+    vec![
+        frame::head(frame::VERSION),
+        frame::events(2, Default::default(), b"record"),
+        frame::seal(rows),
+        frame::end(2, 2),
+    ]
 }

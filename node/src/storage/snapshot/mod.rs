@@ -207,7 +207,7 @@ impl SnapshotReader {
         let frame = match self.stage {
             Stage::Head => {
                 self.stage = Stage::Rows;
-                frame::head(if self.values.is_some() { frame::VERSION } else { frame::WITHOUT_VALUES })
+                frame::head(frame::VERSION)
             }
             Stage::Rows => match self.data_frame()? {
                 Some(frame) => frame,
@@ -379,9 +379,9 @@ impl SnapshotWriter {
         self.frames += 1;
         match frame::parse(bytes, number).map_err(|error| invalid_snapshot_error(&error.to_string()))? {
             _ if self.ended => Err(invalid_snapshot_error("a frame came after its end")),
-            Frame::Head(1..=frame::VERSION) if number == 0 => Ok(()),
+            Frame::Head(frame::OLDEST_VERSION..=frame::VERSION) if number == 0 => Ok(()),
             Frame::Head(version) if number == 0 => Err(invalid_snapshot_error(&format!(
-                "its format {version} is newer than this release; upgrade this node"
+                "this release cannot read its format {version}; upgrade the node with the older release"
             ))),
             Frame::Rows(content) if number > 0 => {
                 for row in frame::rows(content) {

@@ -23,9 +23,9 @@ use tokio::sync::watch;
 
 use super::snapshot::{SnapshotSize, SnapshotView, SnapshotWriter, StagedSnapshot};
 use super::{DiskSpace, DiskState, Format, OpenError, Position};
+use crate::model::auth::users::Users;
 use crate::model::backup::Item;
 use crate::model::lessor::Lessor;
-use crate::model::users::Users;
 use crate::model::{ClusterVersion, Outcome, ReadError, Versioned, Write};
 
 mod apply;
@@ -50,7 +50,7 @@ use apply::{Applier, ApplierState, Sessions};
 pub(super) use cache::Cache;
 pub(super) use engine::{Engine, RowIter, Snapshot};
 pub use error::StateError;
-pub(super) use generation::{Backlog, Generation, check_old_tables};
+pub(super) use generation::{Backlog, Generation};
 pub(super) use history::event_log::{Contents, EventLog, Start};
 pub(super) use history::record::records;
 pub use history::{Bookmark, Hold, Piece};
@@ -255,7 +255,7 @@ impl State {
     }
 
     /// Returns the cluster version.
-    pub(super) fn version(&self) -> ClusterVersion {
+    fn version(&self) -> ClusterVersion {
         ClusterVersion::of(&self.configuration.borrow())
     }
 
@@ -479,13 +479,9 @@ impl State {
         Ok(())
     }
 
-    /// Frees the space of dead values, and moves some large values written by older releases into the value log. Call
-    /// it every few seconds.
-    pub fn maintain_values(&self, disk: DiskState) -> Result<(), StateError> {
-        let generation = self.generation();
-        let summarize = |name: &[u8], row: &Bytes| rows::summary(row).ok_or_else(|| generation.unreadable(name));
-        generation.engine()?.collect_value_garbage(disk)?;
-        generation.convert_values(disk, rows::KEY, summarize, || self.applier())
+    /// Frees the space of dead values. Call it every few seconds.
+    pub fn collect_value_garbage(&self, disk: DiskState) -> Result<(), StateError> {
+        self.generation().engine()?.collect_value_garbage(disk)
     }
 
     /// Aborts any running merge and prevents new ones, so that the state can be closed quickly.
@@ -555,7 +551,10 @@ impl Drop for State {
         if !self.ran_out_of_space()
             && let Err(error) = self.persist()
         {
-            log::warn!("cannot flush the state on close; the missing entries will be replayed from the log: {error}");
+            log::warn!(
+                error:%;
+                "cannot flush the state on close; the missing entries will be replayed from the log: {error}"
+            );
         }
     }
 }

@@ -10,8 +10,8 @@ use super::generation::Generation;
 use super::rows::{self, APPLIED, Applied, CONFIGURATION, LAYOUT, LEASE, Lease, USERS};
 use super::{Snapshot, StateError};
 use crate::model::LeaseId;
+use crate::model::auth::users::Users;
 use crate::model::lessor::Lessor;
-use crate::model::users::Users;
 
 /// Reads one row without decoding it.
 pub(super) fn row(generation: &Generation, row: &[u8]) -> Result<Option<Bytes>, StateError> {

@@ -12,10 +12,9 @@
 
 use bytes::Bytes;
 
-use super::apply::Applier;
 use super::engine::Rows;
 use super::rows::{self, APPLIED, Applied, CONFIGURATION, DROPPED, History, LAYOUT, MEMBERSHIP, USERS};
-use super::{State, StateError, progress_of};
+use super::{State, StateError};
 use crate::model::{ClusterVersion, ReadError};
 use crate::storage::{DiskSpace, DiskState, Position};
 
@@ -40,22 +39,12 @@ impl State {
 
     /// Deletes this node's history, except for its last segment, and collects the garbage of the value log. Blocks.
     pub fn drop_history(&self, disk: DiskState) -> Result<(), StateError> {
-        let mut applier = self.applier()?;
+        let applier = self.applier()?;
         let generation = self.generation();
         let next_revision = applier.applied.revision + 1;
-        applier.poisoned = true;
-        let mut batch = Applier::new(self, &generation, &mut applier);
-        batch.advance_history_start(next_revision);
-        batch.commit()?;
-        applier.poisoned = false;
-        self.progress.send_replace(progress_of(&applier.applied, generation.is_dropped));
-        drop(applier);
-        // Flush before deleting files, so that a crash cannot roll the state back to a history whose files are gone.
-        let engine = generation.engine()?;
-        engine.flush()?;
-        engine.events().delete_segments_before(next_revision);
+        self.truncate_history(applier, Some(next_revision), None)?;
         // Report the disk as full, so that the collector frees as much as it can.
-        engine.collect_value_garbage(DiskState { space: DiskSpace::Low, ..disk })
+        generation.engine()?.collect_value_garbage(DiskState { space: DiskSpace::Low, ..disk })
     }
 
     /// Drops the keys, the leases and the history, unless the state has already reached the position of the `snapshot`

@@ -76,8 +76,8 @@ pub(in crate::storage) struct Applied {
     pub(super) log_time_ms: u64,
     /// The progress within the next entry, if that entry is partially applied.
     pub(super) part: Option<Part>,
-    /// The extent of the history, or `None` until a `BeginHistory` entry has been applied. Entries before that change
-    /// the state exactly as they did in release 3.0.
+    /// The extent of the history, or `None` until a `BeginHistory` entry has been applied. That is the case
+    /// in a new or restored cluster, and while a node replays log entries of release 3.0 or older.
     pub(in crate::storage) history: Option<History>,
 }
 
@@ -168,7 +168,8 @@ pub(super) fn encode_applied(applied: &Applied) -> Result<Bytes, StateError> {
 
 /// Parses the row with the applied position.
 pub(super) fn parse_applied(row: &[u8]) -> Option<Applied> {
-    /// The format up to release 3.0, in which only a prefix delete could be partially applied.
+    /// The format up to release 3.0, in which only a prefix delete could be partially applied. The tables still have it
+    /// if release 3.8 took over such a data directory, and crashed before its first flush.
     type Old = (Option<Position>, u64, u64, Option<(u64, u64, u64)>);
     postcard::from_bytes(row).ok().or_else(|| {
         let (position, revision, log_time_ms, part): Old = postcard::from_bytes(row).ok()?;
@@ -276,7 +277,7 @@ fn row_after_all(prefix: &[u8], key: &[u8]) -> Vec<u8> {
 /// Returns the name of the row that indexes an idempotency key by the log time of its write. The key expires
 /// [`RETRY_WINDOW_MS`] later.
 ///
-/// [`RETRY_WINDOW_MS`]: crate::model::idempotency::RETRY_WINDOW_MS
+/// [`RETRY_WINDOW_MS`]: crate::model::retry::idempotency::RETRY_WINDOW_MS
 pub(super) fn expiry_row(log_time_ms: u64, key: &str) -> Vec<u8> {
     let mut row = Vec::with_capacity(9 + key.len());
     row.push(EXPIRY);
@@ -332,7 +333,8 @@ impl RowHeader {
     }
 }
 
-/// Encodes a key's row. A row at version 1 without a lease or an address uses the short format of releases up to 3.0.
+/// Encodes a key's row. A row at version 1 without a lease or an address uses a short format.
+/// Releases up to 3.0 wrote only such rows, and each stays until its key is written again.
 ///
 /// ```text
 /// u64 create revision, u64 modify revision

@@ -1,14 +1,14 @@
-//! Checks the [permissions](crate::model::access) of a write against the users and leases at its position in the log.
+//! Checks the [permissions](crate::model::auth::access) of a write against the users and leases at its position in the log.
 //!
 //! If a node crashes in the middle of a write, the check runs again after the restart and reaches the same result,
 //! because a write that spans several batches changes no users, and attaches to leases only keys that its author may
 //! write.
 
-use muster_api::users::{Access, Space};
+use muster_api::users::{Access, KeyspaceKind};
 
 use super::Applier;
-use crate::model::access::Needs;
-use crate::model::users::Users;
+use crate::model::auth::access::Needs;
+use crate::model::auth::users::Users;
 use crate::model::{AccessError, Author, Command, Envelope, Keys, LeaseId, Outcome, Rejection, Rights, Write};
 use crate::storage::state::StateError;
 use crate::storage::state::rows::{self, Leased};
@@ -49,7 +49,8 @@ impl Applier<'_> {
     /// Returns whether the user `name` may write every key attached to `lease`. Reads at most one key per permission,
     /// because all other writes wait for this check.
     fn may_write_keys_of(&self, lease: LeaseId, users: &Users, name: &str) -> Result<bool, StateError> {
-        let covering = |key: &[u8]| users.granted(name, Access::Write, Space::Kv).find(|keys| keys.contains(key));
+        let covering =
+            |key: &[u8]| users.granted(name, Access::Write, KeyspaceKind::Kv).find(|keys| keys.contains(key));
         match self.lease(lease)?.map(|lease| lease.keys) {
             None | Some(Leased::None) => return Ok(true),
             Some(Leased::One(key)) => return Ok(covering(&key).is_some()),

@@ -30,9 +30,9 @@ use super::rows::{
     self, APPLIED, Applied, CLUSTER_VERSION, CONFIGURATION, History, KEY, LAYOUT, MEMBERSHIP, Part, USERS,
 };
 use super::{State, StateChange, StateEntry, StateError};
+use crate::model::auth::users::Users;
 use crate::model::backup::Item;
 use crate::model::lessor::Timer;
-use crate::model::users::Users;
 use crate::model::{ClusterOperation, ClusterVersion, Command, LeaseId, Outcome, Rejection, Write, settings};
 use crate::storage::Position;
 

@@ -6,9 +6,9 @@
 use bytes::Bytes;
 
 use super::{Applier, encode};
-use crate::model::idempotency::RETRY_WINDOW_MS;
 use crate::model::legacy::{LegacyMark, LegacyRetry};
-use crate::model::session::{RetryStatus, SessionOwner, SessionWrite, WriteId};
+use crate::model::retry::idempotency::RETRY_WINDOW_MS;
+use crate::model::retry::session::{RetryStatus, SessionOwner, SessionWrite, WriteId};
 use crate::model::{Author, Envelope, Idempotency, IdempotencyRecord, Keys, Origin, Outcome, RetryMark, Write};
 use crate::storage::state::StateError;
 use crate::storage::state::rows::{self, EXPIRY, IDEMPOTENCY};

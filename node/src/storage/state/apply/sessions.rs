@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use bytes::Bytes;
 
 use crate::model::Outcome;
-use crate::model::idempotency::RETRY_WINDOW_MS;
-use crate::model::session::{RetryStatus, SessionOutcomes, SessionOwner, SessionWrite, WriteId};
+use crate::model::retry::idempotency::RETRY_WINDOW_MS;
+use crate::model::retry::session::{RetryStatus, SessionOutcomes, SessionOwner, SessionWrite, WriteId};
 use crate::storage::state::StateError;
 use crate::storage::state::generation::Generation;
 use crate::storage::state::rows::{self, SESSION};
@@ -39,7 +39,8 @@ pub(in crate::storage::state) type RowChange = (Vec<u8>, Option<Bytes>);
 /// The first part of a session row: the lowest write number that the client may still retry, the log time of the
 /// session's last write, and the outcomes with their offsets in the row.
 type RowStart = (u64, u64, Vec<(u8, Outcome)>);
-/// The rest of a row: the owner, and a digest for each outcome. Rows written by release 3.3 lack this part.
+/// The rest of a row: the owner, and a digest for each outcome. Rows of releases up to 3.3 lack this part,
+/// and an idle cluster keeps them, because only a later write expires a session.
 type RowEnd = (SessionOwner, Vec<Option<u64>>);
 
 /// A session, and its rows on disk.

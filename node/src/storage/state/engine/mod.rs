@@ -345,7 +345,7 @@ impl Engine {
         self.table_bytes() + self.values().bytes()
     }
 
-    pub(super) fn table_bytes(&self) -> u64 {
+    fn table_bytes(&self) -> u64 {
         self.shared.status.lock().view.tables.bytes
     }
 
@@ -391,7 +391,11 @@ impl Drop for Engine {
         self.shared.changed.notify_all();
         for thread in self.threads.drain(..) {
             if thread.join().is_err() {
-                log::error!("{}: a thread of the state engine panicked", self.shared.dir.display());
+                log::error!(
+                    path:% = self.shared.dir.display();
+                    "{}: an LSM tree thread panicked",
+                    self.shared.dir.display()
+                );
             }
         }
         self.shared.marks.close();

@@ -100,7 +100,7 @@ impl Generation {
         Ok(levels)
     }
 
-    pub(in crate::storage::state) fn has_garbage(&self, replaced: u64, is_full: bool) -> Result<bool, StateError> {
+    fn has_garbage(&self, replaced: u64, is_full: bool) -> Result<bool, StateError> {
         Ok(is_merge_worthwhile(&self.levels()?, replaced, is_full))
     }
 

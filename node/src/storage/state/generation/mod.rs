@@ -22,14 +22,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use muster_cluster::world;
 
 pub(in crate::storage) use self::garbage::Backlog;
+use super::StateError;
 use super::engine::Engine;
 use super::key_count::KeyCount;
 use super::reclaim::WAITING_FOR_SNAPSHOT;
 use super::rows::{APPLIED, DROPPED};
-use super::{StateError, applied};
 use crate::model::ReadError;
 use crate::storage::log::{create_dir, sync_dir};
-use crate::storage::{OpenError, Position, exists, lock};
+use crate::storage::{OpenError, exists, lock};
 
 /// An engine and its directory.
 pub(in crate::storage) struct Generation {
@@ -64,9 +64,7 @@ impl Generation {
             // The first start may have crashed before writing `current`, leaving an empty and possibly incomplete
             // generation. If any generation has data, however, `current` has been lost.
             for (other, dir) in list_generations(state_dir)? {
-                let old = dir.join(OLD_TABLES);
-                let tables = if exists(&old)? { old } else { dir };
-                if exists(&tables.join("current"))? && !is_empty(&Self::open(tables, other, cache_bytes)?)? {
+                if exists(&dir.join("current"))? && !is_empty(&Self::open(dir, other, cache_bytes)?)? {
                     return Err(OpenError::corrupt(&path, 0, "the file is missing, but a state exists"));
                 }
             }
@@ -75,7 +73,6 @@ impl Generation {
             first.make_current(state_dir).map_err(|error| OpenError::io("write", &path, error))?;
             return Ok(first);
         };
-        let number = migrate_old_tables(state_dir, number)?;
         let dir = state_dir.join(number.to_string());
         if !exists(&dir)? {
             return Err(OpenError::corrupt(&dir, 0, "the directory is missing"));
@@ -190,52 +187,6 @@ fn write_current_file(state_dir: &Path, number: u64) -> std::io::Result<()> {
     sync_dir(state_dir)
 }
 
-/// The subdirectory in which release 2.5.0 stored an engine's tables.
-const OLD_TABLES: &str = "keyspaces/1";
-
-/// Checks that tables written by 2.5.0 contain all entries that were purged from the log, since 2.4.0 kept some entries
-/// only in its journal. Changes nothing.
-pub(in crate::storage) fn check_old_tables(state_dir: &Path, purged: Option<Position>) -> Result<(), OpenError> {
-    let Ok(number) = std::fs::read_to_string(state_dir.join("current")) else { return Ok(()) };
-    let tables = state_dir.join(number.trim()).join(OLD_TABLES);
-    if !exists(&tables)? {
-        return Ok(());
-    }
-    let generation = Generation::open(tables, 0, 0)?;
-    match applied(&generation) {
-        Ok(applied) if applied.position >= purged => Ok(()),
-        Ok(_) => Err(OpenError::Io(format!(
-            "{}: it has entries that only 2.5.0 can read; start 2.5.0 on this data directory, stop it with SIGTERM, \
-             and then start this release",
-            state_dir.display()
-        ))),
-        Err(error) => Err(OpenError::Corrupt(error.to_string())),
-    }
-}
-
-/// Migrates a state written by 2.5.0 to the current directory layout, and returns the current generation's number. The
-/// log has all entries that are not in the tables.
-fn migrate_old_tables(state_dir: &Path, number: u64) -> Result<u64, OpenError> {
-    let old = state_dir.join(number.to_string());
-    if !exists(&old.join("keyspaces"))? {
-        return Ok(number);
-    }
-    let tables = old.join(OLD_TABLES);
-    let next = state_dir.join((number + 1).to_string());
-    let adopt = || {
-        // If the tables are gone, an earlier start was interrupted after the rename.
-        if tables.try_exists()? {
-            if next.try_exists()? {
-                std::fs::remove_dir_all(&next)?;
-            }
-            std::fs::rename(&tables, &next)?;
-        }
-        write_current_file(state_dir, number + 1)
-    };
-    adopt().map_err(|error| OpenError::io("move", &tables, error))?;
-    Ok(number + 1)
-}
-
 /// Returns whether no entry was ever applied to an engine.
 fn is_empty(generation: &Generation) -> Result<bool, OpenError> {
     let applied = generation.engine().and_then(|engine| engine.get(APPLIED));
@@ -275,7 +226,11 @@ impl Drop for Generation {
             world::detach(move || {
                 drop(engine);
                 if let Err(error) = remove_generation_dir(&dir) {
-                    log::warn!("{}: cannot remove: {error}; will retry at the next start", dir.display());
+                    log::warn!(
+                        path:% = dir.display(), error:%;
+                        "{}: cannot remove: {error}; will retry at the next start",
+                        dir.display()
+                    );
                 }
             });
         }

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 
 use self::event_log::SEGMENT;
 use self::record::records;
-use super::apply::Applier;
+use super::apply::{Applier, ApplierState};
 use super::{Progress, State, StateError, progress_of};
 use crate::model::{Cursor, Event, Keys, ReadError, Rejection};
 
@@ -196,10 +196,21 @@ impl State {
     /// Deletes the events that were already compacted in `earlier`, a previous state of this node. If the history
     /// exceeds its size limit, deletes newer events too, but none after `earlier.revision`. Blocks.
     pub fn delete_history(&self, earlier: &Progress) -> Result<(), StateError> {
-        let mut applier = self.applier()?;
-        let generation = self.generation();
+        let applier = self.applier()?;
         let by_size = self.size_cutoff(0).map(|first| first.min(earlier.revision + 1));
-        if let Some(revision) = by_size {
+        self.truncate_history(applier, by_size, Some(earlier))
+    }
+
+    /// Deletes the events before `new_start`, even if a reader holds them, and the events that were already compacted
+    /// in `earlier`, unless a reader holds them. Releases the `applier` before it waits for the disk.
+    pub(super) fn truncate_history(
+        &self,
+        mut applier: MutexGuard<'_, ApplierState>,
+        new_start: Option<u64>,
+        earlier: Option<&Progress>,
+    ) -> Result<(), StateError> {
+        let generation = self.generation();
+        if let Some(revision) = new_start {
             applier.poisoned = true;
             let mut batch = Applier::new(self, &generation, &mut applier);
             batch.advance_history_start(revision);
@@ -211,7 +222,8 @@ impl State {
         // Flush before deleting files, so that a crash cannot roll the state back to a history whose files are gone.
         let engine = generation.engine()?;
         engine.flush()?;
-        engine.events().delete_segments_before(self.oldest_needed_revision(earlier).max(by_size.unwrap_or(0)));
+        let oldest_needed = earlier.map_or(0, |earlier| self.oldest_needed_revision(earlier));
+        engine.events().delete_segments_before(oldest_needed.max(new_start.unwrap_or(0)));
         Ok(())
     }
 }

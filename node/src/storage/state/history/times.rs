@@ -5,7 +5,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 
 use crate::model::ReadError;
-use crate::model::times::TimeSearch;
+use crate::model::kv::times::TimeSearch;
 use crate::storage::state::rows::{self, TIME};
 use crate::storage::state::{Snapshot, StateError};
 

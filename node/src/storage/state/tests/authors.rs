@@ -2,13 +2,13 @@
 
 use std::num::NonZeroU64;
 
-use muster_api::users::{Access, ROOT, Space};
+use muster_api::users::{Access, KeyspaceKind, ROOT};
 
 use super::*;
-use crate::model::idempotency::RETRY_WINDOW_MS;
+use crate::model::auth::users::{Permission, Secrets, UserChange};
 use crate::model::legacy::LegacyMark;
-use crate::model::session::{MAX_SESSIONS, WriteId};
-use crate::model::users::{Permission, Secrets, UserChange};
+use crate::model::retry::idempotency::RETRY_WINDOW_MS;
+use crate::model::retry::session::{MAX_SESSIONS, WriteId};
 use crate::model::{AccessError, Author, LeaseId, Lifetime, Origin, Rejection, RetryMark};
 
 /// A state with the users root, ann and bob. Ann may write `a/` and `c/`.
@@ -30,7 +30,8 @@ impl Replica {
             UserChange::Enable(true),
         ]);
         for prefix in ["a/", "c/"] {
-            let permission = Permission { access: Access::Write, space: Space::Kv, keys: Keys::Prefix(prefix.into()) };
+            let permission =
+                Permission { access: Access::Write, space: KeyspaceKind::Kv, keys: Keys::Prefix(prefix.into()) };
             changes.push(UserChange::Allow("r".into(), permission));
         }
         assert_eq!(replica.apply([change(changes)]), Outcome::Configured);

@@ -152,14 +152,14 @@ fn a_mark_follows_a_value_through_the_collector_until_the_value_is_garbage() {
     compact(&state);
     let file = first_file(&dir, "values");
     flip(&file, 100);
-    state.maintain_values(roomy_disk()).unwrap();
+    state.collect_value_garbage(roomy_disk()).unwrap();
     let packed = first_file(&dir, "values");
     assert_ne!(packed, file);
     assert_eq!(marked_after_recheck(&state), [packed], "only the collector has read the value");
 
     fill(&state, [0].into_iter().chain(100..400));
     compact(&state);
-    state.maintain_values(roomy_disk()).unwrap();
+    state.collect_value_garbage(roomy_disk()).unwrap();
     assert!(marked_after_recheck(&state).is_empty());
 }
 
@@ -173,7 +173,7 @@ fn a_compaction_clears_the_marks_of_data_that_only_the_history_needs() {
         assert!(read_everything(&state).is_err());
         fill(&state, 100..400);
         compact(&state);
-        state.maintain_values(roomy_disk()).unwrap();
+        state.collect_value_garbage(roomy_disk()).unwrap();
         assert!(marked_after_recheck(&state).is_empty(), "{kind}");
         read_everything(&state).unwrap();
     }
@@ -199,7 +199,7 @@ fn a_reader_that_races_with_compaction_and_collection_sets_no_mark() {
         fill(&state, 0..100);
         compact(&state);
     }
-    state.maintain_values(roomy_disk()).unwrap();
+    state.collect_value_garbage(roomy_disk()).unwrap();
     assert!(state.generation().collect_garbage(u64::MAX).unwrap());
     while reader.next_frame().unwrap().is_some() {}
     assert!(marked(&state).is_empty());

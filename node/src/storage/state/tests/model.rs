@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use muster_api::txn::Relation;
 
 use super::*;
-use crate::model::idempotency::RETRY_WINDOW_MS;
+use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 use crate::model::{
     Compare, Cursor, Event, Field, LeaseId, Lifetime, Origin, Rejection, RetryMark, Step, StepResult, Txn,
 };

@@ -1,5 +1,5 @@
 //! The state and its watches beside the [model](super::model), on random sequences of writes, transactions, historical
-//! reads, compactions, conversions, crashes and snapshots. `SEEDS=1000` runs more of them.
+//! reads, compactions, crashes and snapshots. `SEEDS=1000` runs more of them.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::model::{Model, OF_A_KEY};
 use super::*;
-use crate::model::idempotency::RETRY_WINDOW_MS;
+use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 use crate::model::{Compare, Event, Field, LeaseId, Lifetime, Rejection, Step, StepResult, Txn};
 use crate::service::watch::{Watcher, Watches};
 
@@ -360,11 +360,9 @@ impl Run {
             32..36 => {
                 let value_bytes = |state: &State| state.generation().engine().unwrap().values().bytes();
                 let before = value_bytes(&self.state);
-                self.state.maintain_values(roomy_disk()).unwrap();
-                match value_bytes(&self.state).cmp(&before) {
-                    std::cmp::Ordering::Less => self.note("collected values"),
-                    std::cmp::Ordering::Greater => self.note("converted values"),
-                    std::cmp::Ordering::Equal => {}
+                self.state.collect_value_garbage(roomy_disk()).unwrap();
+                if value_bytes(&self.state) < before {
+                    self.note("collected values");
                 }
             }
             _ => {}
@@ -389,5 +387,5 @@ async fn the_state_agrees_with_the_model() {
         seen = std::mem::take(&mut run.seen);
     }
     eprintln!("{seen:?}");
-    assert_eq!(seen.len(), 8, "a situation did not occur: {seen:?}");
+    assert_eq!(seen.len(), 7, "a situation did not occur: {seen:?}");
 }

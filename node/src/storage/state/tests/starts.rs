@@ -102,30 +102,3 @@ fn an_interrupted_first_start_is_continued() {
         apply(&open(&again), 1, 1, plain(put("k", "v")));
     }
 }
-
-#[test]
-fn the_tables_of_the_release_before_are_taken_over() {
-    let dir = tempfile::tempdir().unwrap();
-    {
-        let state = open(&dir);
-        apply(&state, 1, 1, plain(put("k", "v")));
-    }
-    // As 2.5.0 leaves them.
-    let old = dir.path().join("old");
-    fs::rename(dir.path().join("1"), &old).unwrap();
-    fs::create_dir_all(dir.path().join("1/keyspaces/0")).unwrap();
-    fs::write(dir.path().join("1/0.jnl"), "a journal").unwrap();
-    fs::rename(&old, dir.path().join("1/keyspaces/1")).unwrap();
-    let interrupted = crashed_copy(&dir);
-    fs::rename(interrupted.path().join("1/keyspaces/1"), interrupted.path().join("2")).unwrap();
-    // A snapshot was being received.
-    fs::create_dir_all(dir.path().join("2/tables")).unwrap();
-    for dir in [dir, interrupted] {
-        let state = open(&dir);
-        assert_eq!(keys(&state, &everything()), ["k"]);
-        assert_eq!(state.persisted_position(), Some(Position { term: 1, index: 1 }));
-        assert!(!dir.path().join("1").exists());
-        drop(state);
-        assert_eq!(keys(&open(&dir), &everything()), ["k"]);
-    }
-}

@@ -72,7 +72,7 @@ fn a_value_is_stored_once_and_goes_with_its_history() {
     let early_reader = state.reader().unwrap();
     fill(&state, (0..KEYS).chain(0..KEYS));
     state.persist().unwrap();
-    state.maintain_values(roomy_disk()).unwrap();
+    state.collect_value_garbage(roomy_disk()).unwrap();
     assert_eq!(stored(&dir), 3 * KEYS);
     assert_eq!(page(&state, &PageQuery { revision: Some(first.revision), ..everything() }), first);
     assert!(state.history_bytes() > 2 * KEYS * SIZE as u64, "the replaced values count for the history");
@@ -80,7 +80,7 @@ fn a_value_is_stored_once_and_goes_with_its_history() {
 
     state.limit_history(0);
     compact(&state);
-    state.maintain_values(roomy_disk()).unwrap();
+    state.collect_value_garbage(roomy_disk()).unwrap();
     assert_eq!(early_reader.page(&everything()).unwrap(), first);
     drop(early_reader);
     assert!(stored(&dir) < KEYS * 5 / 4, "{}", stored(&dir));
@@ -95,10 +95,10 @@ fn a_long_reader_does_not_let_the_collector_fill_the_disk() {
     let reader = state.reader().unwrap();
     let full =
         DiskState { space: DiskSpace::Low, free_bytes: 40 * SIZE as u64, needed_bytes: u64::MAX, ..roomy_disk() };
-    state.maintain_values(full).unwrap();
+    state.collect_value_garbage(full).unwrap();
     assert!(stored(&dir) < before + 20);
     drop(reader);
-    state.maintain_values(full).unwrap();
+    state.collect_value_garbage(full).unwrap();
     assert!(stored(&dir) < before - 15, "{} of {before}", stored(&dir));
 }
 
@@ -111,7 +111,7 @@ fn a_crash_amid_a_collection_loses_nothing() {
     let before = crashed_copy(&dir);
     // The crash loses this delete, so the collector must not rely on it.
     write(&state, delete_prefix("k"));
-    state.maintain_values(roomy_disk()).unwrap();
+    state.collect_value_garbage(roomy_disk()).unwrap();
     assert!(stored(&dir) < stored(&before));
     let amid = crashed_copy(&dir);
     copy(&directory(&before), &directory(&amid));
@@ -125,7 +125,7 @@ fn a_start_refuses_a_missing_or_short_file() {
     let (dir, state) = filled();
     fill(&state, (0..KEYS / 2).filter(|key| key % 4 > 0));
     compact(&state);
-    state.maintain_values(roomy_disk()).unwrap();
+    state.collect_value_garbage(roomy_disk()).unwrap();
     drop(state);
     for file in files(&directory(&dir)) {
         let bytes = fs::read(&file).unwrap();
@@ -139,24 +139,17 @@ fn a_start_refuses_a_missing_or_short_file() {
 }
 
 #[test]
-fn a_conversion_continues_after_crashes() {
-    let mut dir = tempfile::tempdir().unwrap();
-    let mut state = with_history(&dir);
+fn a_large_row_from_before_the_value_log_stays_in_the_tree_until_it_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let state = with_history(&dir);
     fill(&state, 0..KEYS);
     let expected = page(&state, &everything());
-    state.maintain_values(roomy_disk()).unwrap();
-    assert!(!directory(&dir).exists(), "the previous release can still open the data dir");
     upgrade(&state);
-    for _ in 0..KEYS / 4 + 1 {
-        state.maintain_values(roomy_disk()).unwrap();
-        state.persist().unwrap();
-        state.maintain_values(roomy_disk()).unwrap();
-        state.applier.lock().poisoned = true;
-        drop(state);
-        dir = crashed_copy(&dir);
-        state = open(&dir);
-        assert_eq!(page(&state, &everything()), expected);
-    }
+    drop(state);
+    let state = open(&dir);
+    assert_eq!(page(&state, &everything()), expected);
+    assert!(!directory(&dir).exists());
+    fill(&state, 0..KEYS);
     assert_eq!(stored(&dir), KEYS);
 }
 

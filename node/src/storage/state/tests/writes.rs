@@ -1,7 +1,7 @@
 //! Writes and their outcomes.
 
 use super::*;
-use crate::model::idempotency::RETRY_WINDOW_MS;
+use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 
 #[test]
 fn before_the_history_writes_count_as_in_release_3_0() {

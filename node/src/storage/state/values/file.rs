@@ -124,7 +124,11 @@ impl Drop for ValueFile {
         if *self.delete_on_drop.get_mut()
             && let Err(error) = fs::remove_file(&self.path)
         {
-            log::warn!("{}: cannot remove: {error}; will retry at the next start", self.path.display());
+            log::warn!(
+                path:% = self.path.display(), error:%;
+                "{}: cannot remove: {error}; will retry at the next start",
+                self.path.display()
+            );
         }
     }
 }

@@ -15,9 +15,10 @@
 //! - The engine fsyncs the value log before it writes a table. The row [`END`] records the durable end, and anything
 //!   beyond it is truncated at startup.
 //! - One writer at a time appends values and commits their stubs.
+//! - Readers must not assume that a large row is a stub. A row from before release 3.7 can stay in the tree until its
+//!   key is written again.
 
 mod collector;
-mod conversion;
 mod file;
 mod live;
 mod reader;
@@ -74,8 +75,8 @@ const MAX_UNSYNCED: u64 = 64 << 20;
 #[derive(Debug)]
 pub(in crate::storage) struct ValueLog {
     dir: Arc<Path>,
-    /// Whether large rows are moved to the value log. False while release 3.6 may still have to read this data
-    /// directory or a snapshot of it.
+    /// Whether large rows are moved to the value log. False while the state is below cluster version 3, as it is when a
+    /// node replays the start of an old log.
     is_enabled: AtomicBool,
     /// The current files. This lock is never held during disk I/O.
     current: Mutex<Values>,
