@@ -11,6 +11,7 @@ use std::process::{Command, ExitCode};
 
 use clap::CommandFactory;
 use log::{error, warn};
+use muster_common::logging;
 use muster_node::flags::{Flags, NodeCommand};
 
 /// Use mimalloc, because the C library's allocator retains the memory freed after short bursts and causes lock
@@ -36,9 +37,14 @@ fn main() -> ExitCode {
     // default.
     muster_listener::raise_file_limit();
     muster_listener::make_new_files_private();
-    muster_common::logging::start(log::LevelFilter::Info, flags.log_format);
+    logging::set_node_name(&flags.name);
+    logging::start(log::LevelFilter::Info, flags.log_format);
     if let Err(error) = restarted {
-        warn!("this node cannot restart itself: {error}; set {PURGE_DELAY}=0, or it may exceed its memory limit");
+        warn!(
+            error:%;
+            "failed to re-execute with {PURGE_DELAY}=0: {error}; set that variable, or this node may exceed its \
+             memory limit"
+        );
     }
     match &flags.command {
         Some(NodeCommand::Recover(how)) => {
@@ -60,7 +66,7 @@ fn to_exit_code(result: Result<(), impl Display>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            error!("{failure}");
+            error!(event = "fatal", error:% = failure; "{failure}");
             ExitCode::FAILURE
         }
     }

@@ -11,7 +11,7 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use muster_api::users::{Access, Space};
+use muster_api::users::{Access, KeyspaceKind};
 
 use crate::model::Keys;
 
@@ -33,28 +33,59 @@ pub(crate) enum Phase {
     Owners,
 }
 
-/// The description of each phase in the log. Every phase needs a row.
-const PHASES: [(Phase, &str); 9] = [
-    (Phase::Processing, "using the processor, or waiting for it"),
-    (Phase::Receiving, "receiving the request from the client"),
-    (Phase::Login, "checking the credentials"),
-    (Phase::Leaderless, "waiting for a leader with a quorum"),
-    (Phase::Commit, "waiting for a quorum to store and apply the write"),
-    (Phase::Confirmation, "waiting for a quorum to confirm the leader"),
-    (Phase::CatchUp, "waiting for this node to catch up"),
-    (Phase::DiskRead, "reading the keys on this node"),
-    (Phase::Owners, "waiting for the owners in the ring"),
-];
+impl Phase {
+    const ALL: [Self; 9] = [
+        Self::Processing,
+        Self::Receiving,
+        Self::Login,
+        Self::Leaderless,
+        Self::Commit,
+        Self::Confirmation,
+        Self::CatchUp,
+        Self::DiskRead,
+        Self::Owners,
+    ];
+
+    /// Returns the value of the log field `phase`.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Processing => "processing",
+            Self::Receiving => "receiving",
+            Self::Login => "login",
+            Self::Leaderless => "no_leader",
+            Self::Commit => "commit",
+            Self::Confirmation => "read_index",
+            Self::CatchUp => "catch_up",
+            Self::DiskRead => "disk_read",
+            Self::Owners => "ring_owners",
+        }
+    }
+
+    /// Returns the description for a log message.
+    pub(crate) fn description(self) -> &'static str {
+        match self {
+            Self::Processing => "using the processor, or waiting for it",
+            Self::Receiving => "receiving the request from the client",
+            Self::Login => "checking the credentials",
+            Self::Leaderless => "waiting for a leader with a quorum",
+            Self::Commit => "waiting for a quorum to store and apply the write",
+            Self::Confirmation => "waiting for a quorum to confirm the leader",
+            Self::CatchUp => "waiting for this node to catch up",
+            Self::DiskRead => "reading the keys on this node",
+            Self::Owners => "waiting for the owners in the ring",
+        }
+    }
+}
 
 /// The trace of one request.
 #[derive(Debug)]
 pub(crate) struct Trace {
     pub(crate) user: Option<String>,
     /// The first keys that the request accessed.
-    pub(crate) target: Option<(Access, Space, Keys)>,
+    pub(crate) target: Option<(Access, KeyspaceKind, Keys)>,
     phase: Phase,
     since: Instant,
-    spent: [Duration; PHASES.len()],
+    spent: [Duration; Phase::ALL.len()],
 }
 
 /// Restores the previous phase when dropped.
@@ -66,10 +97,11 @@ impl Trace {
         Self { user: None, target: None, phase: Phase::Processing, since: began, spent: Default::default() }
     }
 
-    /// Returns the duration and the description of the phase in which the request has spent the most time so far.
-    pub(crate) fn longest_phase(&mut self) -> (Duration, &'static str) {
+    /// Returns the phase in which the request has spent the most time so far, and that time.
+    pub(crate) fn longest_phase(&mut self) -> (Phase, Duration) {
         self.switch(self.phase);
-        PHASES.iter().map(|(phase, text)| (self.spent[*phase as usize], *text)).max().unwrap_or_default()
+        let phases = Phase::ALL.into_iter().map(|phase| (phase, self.spent[phase as usize]));
+        phases.max_by_key(|(_, spent)| *spent).unwrap_or((self.phase, Duration::ZERO))
     }
 
     /// Switches to the `next` phase, and returns the previous phase.
@@ -107,7 +139,7 @@ pub(crate) fn note_user(name: &str) {
 }
 
 /// Records the keys of the request, unless keys were already recorded.
-pub(crate) fn note_target(target: impl FnOnce() -> Option<(Access, Space, Keys)>) {
+pub(crate) fn note_target(target: impl FnOnce() -> Option<(Access, KeyspaceKind, Keys)>) {
     with_current_trace(|trace| {
         if trace.target.is_none() {
             trace.target = target();

@@ -18,7 +18,7 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, LocalBoxStream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::tls::{self, Socket};
+use crate::connection::tls::{self, Socket};
 use crate::{Outgoing, Parts};
 
 /// The body of an endless response.

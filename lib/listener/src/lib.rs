@@ -3,27 +3,19 @@
 //! same routes.
 //!
 //! actix-web's `HttpServer` does not accept a custom stream, so this crate assembles a server from actix's parts. The
-//! `idle` module explains why the wrapper is needed.
+//! `connection::idle` module explains why the wrapper is needed.
 //!
 //! actix responds to an unparsable request with a 400, 408 or 431 without a body. No route sees such a request.
 
-mod authority;
-mod bridge;
 mod budget;
+mod connection;
 mod cors;
 mod endless;
-mod files;
+mod error;
 mod guard;
 mod http2;
-mod idle;
-mod io_cause;
 mod outgoing;
-mod peer;
-mod private;
-mod secured;
-mod stream;
-mod tls;
-mod untrusted;
+mod system;
 
 use std::future::poll_fn;
 use std::io;
@@ -43,23 +35,25 @@ use actix_web::http::header::{CACHE_CONTROL, HeaderMap, HeaderValue};
 use actix_web::web::ServiceConfig;
 use actix_web::{App, HttpMessage, HttpRequest};
 pub use budget::{Budget, Consumer, Guarded, NoRoom, Remote, Share};
+use connection::idle::{IdleMonitor, Progress, Watched};
+pub use connection::peer::Peer;
+use connection::stream::WatchedStream;
+pub use connection::tls::{Tls, TlsFlags};
+use connection::{tls, untrusted};
 pub use cors::origin;
 pub use endless::{TooManyStreams, endless};
-pub use files::{check_file_limit, raise_file_limit};
+pub use error::SecurityError;
 use futures_util::FutureExt;
 use guard::Guard;
 pub use guard::host_name;
 pub use http2::{Grpc, send, unless_reset};
-use idle::{IdleMonitor, Progress, Watched};
-pub use io_cause::IoCause;
 use muster_common::tls::Reloading;
 pub use outgoing::{Outgoing, Parts, TooMuchUnread};
-pub use peer::Peer;
-pub use private::{make_new_files_private, warn_unless_private};
-pub use secured::{mark_secured, stay_secured};
 use socket2::{SockRef, TcpKeepalive};
-use stream::WatchedStream;
-pub use tls::{Tls, TlsFlags};
+pub use system::files::{check_file_limit, raise_file_limit};
+pub use system::io_cause::IoCause;
+pub use system::private::{make_new_files_private, warn_unless_private};
+pub use system::secured::{mark_secured, stay_secured};
 use tokio::net::TcpStream;
 
 /// The kernel's send buffer for each connection, which the kernel may double. The default of 4 MiB would take 40 GiB
@@ -141,7 +135,7 @@ where
     limits.workers = Some(workers);
     raise_file_limit();
     limits.connections_per_worker =
-        files::connections_per_worker(limits.connections_per_worker, workers, limits.own_files);
+        system::files::connections_per_worker(limits.connections_per_worker, workers, limits.own_files);
     check_file_limit(workers)?;
     let mut server = Server::build()
         .disable_signals()
@@ -163,7 +157,8 @@ where
 /// When the system refuses the address.
 pub fn bind_metrics(address: SocketAddr) -> io::Result<Arc<TcpListener>> {
     let socket = TcpListener::bind(address)?;
-    log::info!("health checks and metrics are also served on {}", socket.local_addr()?);
+    let address = socket.local_addr()?;
+    log::info!(address:%; "health checks and metrics are also served on {address}");
     Ok(Arc::new(socket))
 }
 
@@ -304,7 +299,7 @@ impl<S: Service<Request, Response = ServiceResponse, Error = actix_web::Error>> 
     async fn serve_http2(&self, stream: WatchedStream, stopping: impl Future<Output = ()>) -> io::Result<()> {
         let handler = |request, respond, peer| match &self.site.grpc {
             Some(grpc) if http2::is_grpc(&request) => grpc(request, respond, peer),
-            _ => bridge::handle(&self.routes, &self.limits, request, respond, peer).map(drop).boxed_local(),
+            _ => http2::bridge::handle(&self.routes, &self.limits, request, respond, peer).map(drop).boxed_local(),
         };
         http2::serve(stream, handler, &self.call_budgets, self.limits.head, stopping).await.map_err(io::Error::other)
     }

@@ -34,7 +34,7 @@ const CHECKSUM: usize = 4;
 /// just below it would make all later contexts of the key invalid.
 const MAX_AHEAD_MS: u64 = 100 * 365 * 24 * 3_600 * 1_000;
 
-/// The versions that a write replaces. Releases before 3.6 can decode only the first two variants.
+/// The versions that a write replaces.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Seen {
     /// All current versions: the client has sent no context.

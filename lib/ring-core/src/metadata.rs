@@ -12,8 +12,8 @@ pub struct Metadata {
     pub expires: Option<u64>,
 }
 
-/// The serialized form of [`Metadata`]. Releases before 3.6 stored an `Option` with the content type instead, so the
-/// first two variants must encode exactly like `None` and `Some`.
+/// The serialized form of [`Metadata`]. Releases before 3.6 stored an `Option` with the content type instead. Such a
+/// record stays until its key is written again, so the first two variants must encode exactly like `None` and `Some`.
 #[derive(Serialize, Deserialize)]
 enum Encoded<S> {
     Plain,

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::users::Users;
+use super::auth::users::Users;
 use super::{LeaseId, Versioned};
 
 /// A part of a backup. Leases come before their keys. New variants go at the end.

@@ -13,9 +13,9 @@ use bytes::Bytes;
 use muster_ring_core::LayoutChange;
 use serde::{Deserialize, Serialize, Serializer};
 
+use super::auth::users::UserChange;
 use super::legacy::LegacyMark;
-use super::session::WriteId;
-use super::users::UserChange;
+use super::retry::session::WriteId;
 use super::{Author, ClusterVersion, Condition, Idempotency, LeaseId, Lifetime, Operation, Put, StoredReads, Txn};
 
 /// One command as it is stored in the replicated log.

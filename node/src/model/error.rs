@@ -54,7 +54,7 @@ pub enum ReadError {
     Rejected(#[from] Rejection),
     /// The requested time does not map to exactly one revision.
     #[error(transparent)]
-    Time(#[from] super::times::UnknownTime),
+    Time(#[from] super::kv::times::UnknownTime),
     /// The result does not fit into one response.
     #[error("{0}")]
     TooLarge(String),

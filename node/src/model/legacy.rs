@@ -5,12 +5,13 @@
 //! key "\u{1}<32 hex digits>-1f"  digest 30  write 31 of a session; the writes below 30 are settled
 //! ```
 //!
-//! This release never creates ids in this format, but it finds them in old logs and replicates them unchanged.
+//! This release never creates ids in this format. But the log is only purged as it grows, so a quiet cluster can keep
+//! such entries indefinitely, and a new node replays them.
 
 use serde::{Deserialize, Serialize};
 
 use super::Idempotency;
-use super::session::WriteId;
+use super::retry::session::WriteId;
 
 /// The first character of a session write's key. It cannot clash with the keys that callers choose, which are
 /// printable.

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use muster_api::quantity::{Size, Span};
+use muster_api::quantity::{QuantityError, Size, Span};
 use uuid::Uuid;
 
 use super::backup::RestoreId;
@@ -79,14 +79,25 @@ pub fn replace_after(configuration: &BTreeMap<String, String>) -> Duration {
     span.map_or(DEFAULT_REPLACE_AFTER, |span| span.0.max(MIN_REPLACE_AFTER))
 }
 
-/// Parses the value of `replace_after`. The error names the minimum.
-pub fn parse_replace_after(text: &str) -> Result<Span, String> {
-    let span: Span = text.parse().map_err(|error| format!("{error}"))?;
+/// Why a text is not a valid value for `replace_after`.
+#[derive(Debug, thiserror::Error)]
+pub enum ReplaceAfterError {
+    /// The text is not a duration.
+    #[error(transparent)]
+    Syntax(#[from] QuantityError),
+    /// The duration is below the minimum.
+    #[error("must be at least {}, so that a voter that restarts is not replaced", Span(MIN_REPLACE_AFTER))]
+    TooShort,
+}
+
+/// Parses the value of `replace_after`.
+///
+/// # Errors
+/// When the text is not a duration, or the duration is too short.
+pub fn parse_replace_after(text: &str) -> Result<Span, ReplaceAfterError> {
+    let span: Span = text.parse()?;
     if span.0 < MIN_REPLACE_AFTER {
-        return Err(format!(
-            "must be at least {}, so that a voter that restarts is not replaced",
-            Span(MIN_REPLACE_AFTER)
-        ));
+        return Err(ReplaceAfterError::TooShort);
     }
     Ok(span)
 }

@@ -12,7 +12,7 @@ use std::cmp::Ordering;
 use std::hash::Hash;
 
 use foldhash::HashMap;
-use muster_api::usage::{MAX_ROWS, Requests, Stored};
+use muster_api::usage::{DataSize, MAX_ROWS, Requests};
 
 const CAPACITY: usize = 4 * MAX_ROWS;
 
@@ -79,7 +79,7 @@ impl<T: Ord + Hash> Group for Option<T> {
     }
 }
 
-impl Amount for Stored {
+impl Amount for DataSize {
     fn add(&mut self, other: Self) {
         self.keys += other.keys;
         self.bytes += other.bytes;
@@ -116,7 +116,7 @@ mod tests {
         let bytes = |group: u64| group * 7_919 % 10_000;
         let mut tally = Tally::default();
         for group in (0..10_000).flat_map(|group| [group; 2]) {
-            tally.add(Some(group), Stored { keys: 1, bytes: bytes(group) });
+            tally.add(Some(group), DataSize { keys: 1, bytes: bytes(group) });
             assert!(tally.0.len() <= CAPACITY);
         }
         let rows = tally.into_rows();

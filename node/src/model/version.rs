@@ -1,10 +1,8 @@
 //! The cluster version, which selects the newest log format and rules that all nodes support.
 //!
 //! ```text
-//! version 0   a new cluster, or data directories of release 3.3
-//! version 1   the rules of release 3.4; the first write of this release raises the version
-//! version 2   release 3.6: values of the ring can expire, and contexts can name single versions
-//! version 3   release 3.7: data directories and snapshots store large values in a value log
+//! version 0   a new cluster, until its first write
+//! version 1-3 releases 3.4 to 3.7, whose entries may still be in the log
 //! version 4   release 3.8: the log records wall-clock times, and backups can include the ring
 //! version 5   release 4.0: the setting `min_voters`, and peers that report their health
 //! ```
@@ -15,21 +13,18 @@
 //!   finalizes the upgrade.
 //! - Writes that need a version appear in the log only after the command that raises the version.
 //! - From then on, older releases refuse to open the data directories.
-//! - A node refuses every peer that does not support [`ClusterVersion::OLDEST`].
+//! - A node refuses every peer that does not support [`ClusterVersion::OLDEST`], and every data directory that has not
+//!   reached it.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-/// A cluster version. Releases up to 3.3 support only the default, 0.
+/// A cluster version.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ClusterVersion(pub u16);
 
 impl ClusterVersion {
-    /// Release 3.4: writes carry their author, sessions have an owner, and a skip of revisions names its target.
-    pub const V3_4: Self = Self(1);
-    /// Release 3.6: values of the ring can expire, contexts can name single versions, and nodes answer health probes.
-    pub const V3_6: Self = Self(2);
     /// Release 3.7: data directories and snapshots store large values in a value log.
     pub const V3_7: Self = Self(3);
     /// Release 3.8: the log records wall-clock times, and backups can include the ring.
@@ -37,7 +32,7 @@ impl ClusterVersion {
     /// Release 4.0: the setting `min_voters`, and peers that report their health.
     pub const V4_0: Self = Self(5);
     /// The version that every peer must support. This release cannot write entries for an older version.
-    pub const OLDEST: Self = Self::V3_4;
+    pub const OLDEST: Self = Self::V3_8;
     /// The newest version that this release supports.
     pub const NEWEST: Self = Self::V4_0;
     /// The newest version that the previous release supports. `--hold-version` keeps the cluster at this version.

@@ -38,7 +38,10 @@ impl ConnectionLimits {
             push_evicting_oldest(self.members.entry((from, kind)).or_default(), serving.clone(), PER_MEMBER);
         let from_address = push_evicting_oldest(self.addresses.entry(address).or_default(), serving, PER_ADDRESS);
         if of_member || from_address {
-            log::debug!("{from} at {address} has too many open streams of kind {kind}; closed the oldest");
+            log::debug!(
+                peer_id:% = from;
+                "peer {from} at {address} has too many open streams of kind {kind}; closed the oldest"
+            );
         }
     }
 

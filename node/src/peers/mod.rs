@@ -9,6 +9,7 @@
 //!
 //! A peer's address is always resolved from its id through gossip, never configured.
 
+mod error;
 pub(crate) mod frame;
 pub(crate) mod greeting;
 pub(crate) mod limits;
@@ -21,14 +22,16 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) use error::ConnectError;
+use error::{DeclineReason, TransportError};
 use greeting::{Hello, Welcome};
+use muster_cluster::runtime::Cluster;
 /// The read half of a connection.
 pub(crate) use muster_cluster::runtime::PeerReader;
 /// A connection to or from a peer, on which the cluster library has completed its own handshake.
 pub use muster_cluster::runtime::PeerStream;
 /// The write half of a connection.
 pub(crate) use muster_cluster::runtime::PeerWriter;
-use muster_cluster::runtime::{Cluster, OpenError};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use uuid::Uuid;
@@ -39,29 +42,15 @@ const WELCOME_TIMEOUT: Duration = Duration::from_secs(1);
 /// The stream kind for a connection that only identifies a node, and is closed right after the handshake.
 const NO_PROTOCOL: u8 = 255;
 
-/// The reason why a connection to a peer could not be opened. No request has been sent.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ConnectError {
-    /// Gossip has no address for this id.
-    #[error("the peer's address is unknown")]
-    Unknown,
-    /// The host refused the connection: the peer's process is gone.
-    #[error("connection refused: {0}")]
-    Refused(String),
-    /// The peer did not respond in time. The host, the network or the process may be down or slow.
-    #[error("unreachable: {0}")]
-    Unreachable(String),
-    /// The peer responded, but one of the two nodes declined the connection.
-    #[error("declined: {0}")]
-    Declined(String),
-    /// The peer is part of the cluster that replaced this node's.
-    #[error("its cluster {by} took the place of this one")]
-    Replaced {
-        /// The peer's cluster.
-        by: Uuid,
-        /// How many seconds ago this node's cluster was replaced.
-        ago: u64,
-    },
+/// What a node reported about its cluster, see [`Peers::identify`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ReportedCluster {
+    /// The node belongs to this cluster.
+    Member(Uuid),
+    /// The node named no cluster.
+    NoCluster,
+    /// The node accepted the connection, but did not respond in time.
+    TimedOut,
 }
 
 /// The result of the last attempt to reach a peer.
@@ -95,16 +84,15 @@ impl Peers {
     }
 
     /// Asks the node at `address` for its node id and its cluster id, even if gossip does not know that node. Returns
-    /// `None` if the connection fails. The cluster id is `Ok(None)` if the node names no cluster, and `Err` if the node
-    /// accepts the connection but does not respond in time.
-    pub(crate) async fn identify(&self, address: SocketAddr) -> Option<(Uuid, Result<Option<Uuid>, ()>)> {
+    /// `None` if the connection fails.
+    pub(crate) async fn identify(&self, address: SocketAddr) -> Option<(Uuid, ReportedCluster)> {
         let mut stream = self.gossip.open_stream(address, NO_PROTOCOL).await.ok()?;
         let hello = Hello { cluster_id: None };
         let welcome = tokio::time::timeout(WELCOME_TIMEOUT, greeting::greet(&mut stream, &hello)).await;
         let cluster = match welcome {
-            Ok(Ok(Some(Welcome::OtherCluster(cluster)))) => Ok(Some(cluster)),
-            Ok(_) => Ok(None),
-            Err(_) => Err(()),
+            Ok(Ok(Some(Welcome::OtherCluster(cluster)))) => ReportedCluster::Member(cluster),
+            Ok(_) => ReportedCluster::NoCluster,
+            Err(_) => ReportedCluster::TimedOut,
         };
         Some((stream.peer(), cluster))
     }
@@ -122,7 +110,10 @@ impl Peers {
                 let why = error.to_string();
                 // Only log a new error, because a peer that stays down would otherwise flood the log.
                 if entry.last_error.as_ref() != Some(&why) {
-                    log::info!("cannot connect to {peer}: {why}");
+                    log::info!(
+                        event = "peer_unreachable", peer_id:% = peer, error = why;
+                        "cannot connect to peer {peer}: {why}"
+                    );
                 }
                 *entry = Reach { connected: false, last_error: Some(why), version: entry.version };
             }
@@ -131,32 +122,21 @@ impl Peers {
     }
 
     async fn dial(&self, peer: Uuid, kind: u8) -> Result<PeerStream, ConnectError> {
-        let mut stream = self.gossip.open_stream(peer, kind).await.map_err(|error| match error {
-            OpenError::UnknownMember(_) => ConnectError::Unknown,
-            OpenError::ConnectionRefused { .. } => ConnectError::Refused(error.to_string()),
-            OpenError::WrongMember { .. } | OpenError::Refused { .. } | OpenError::NotAMember { .. } => {
-                ConnectError::Declined(error.to_string())
-            }
-            other => ConnectError::Unreachable(other.to_string()),
-        })?;
+        let mut stream = self.gossip.open_stream(peer, kind).await?;
         if let Some(why) = self.gossip.view().member(peer).and_then(|member| (self.why_refused)(&member.metadata)) {
-            return Err(ConnectError::Declined(why));
+            return Err(DeclineReason::Filtered(why).into());
         }
         let hello = Hello { cluster_id: *self.cluster_id.borrow() };
         let welcome = match tokio::time::timeout(WELCOME_TIMEOUT, greeting::greet(&mut stream, &hello)).await {
-            Ok(welcome) => welcome.map_err(|error| ConnectError::Unreachable(error.to_string()))?,
-            Err(_) => {
-                return Err(ConnectError::Unreachable(format!(
-                    "no response to the greeting within {WELCOME_TIMEOUT:?}"
-                )));
-            }
+            Ok(welcome) => welcome.map_err(TransportError::from)?,
+            Err(_) => return Err(TransportError::GreetingTimeout(WELCOME_TIMEOUT).into()),
         };
         match welcome {
             Some(Welcome::Granted) => Ok(stream),
-            Some(Welcome::OtherCluster(id)) => Err(ConnectError::Declined(format!("it is part of cluster {id}"))),
-            Some(Welcome::NotReady(why)) => Err(ConnectError::Declined(why)),
+            Some(Welcome::OtherCluster(id)) => Err(DeclineReason::OtherCluster(id).into()),
+            Some(Welcome::NotReady(why)) => Err(DeclineReason::NotReady(why).into()),
             Some(Welcome::Replaced { by, ago }) => Err(ConnectError::Replaced { by, ago }),
-            None => Err(ConnectError::Unreachable("it closed the stream".to_owned())),
+            None => Err(TransportError::ClosedDuringGreeting.into()),
         }
     }
 

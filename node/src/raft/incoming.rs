@@ -11,7 +11,6 @@ use super::election::tally::Round;
 use super::transport::intake::Intake;
 use super::transport::{replication_stream, snapshot_stream};
 use super::wire::{APPEND_STREAM, AdminCall, AdminRefusal, CALL_STREAM, Call, Refusal, Response, SNAPSHOT_STREAM};
-use crate::model::Author;
 use crate::peers::greeting::{Hello, Welcome};
 use crate::peers::{PeerStream, rpc};
 
@@ -123,11 +122,11 @@ async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
             this.guard.check_removal(from).await;
             Response::Admin(Ok(()))
         }
+        Call::Admin(_) => Response::Admin(Err(AdminRefusal::Conflict("the request has no author".to_owned()))),
         // Any node that knows the cluster id could send these, so only accept them from replicas.
-        Call::Admin(_) | Call::AuthoredAdmin(..) if !this.view.is_replica(from) => Response::Admin(Err(
-            AdminRefusal::Conflict("only voters and learners may send membership requests".to_owned()),
-        )),
-        Call::Admin(call) => Response::Admin(this.requests.execute_forwarded(call, &Author::Node).await),
+        Call::AuthoredAdmin(..) if !this.view.is_replica(from) => Response::Admin(Err(AdminRefusal::Conflict(
+            "only voters and learners may send membership requests".to_owned(),
+        ))),
         Call::AuthoredAdmin(call, author) => Response::Admin(this.requests.execute_forwarded(call, &author).await),
     }
 }

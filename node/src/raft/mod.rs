@@ -25,6 +25,7 @@
 //! serves the connections of peers. Callers use the parts directly. [`offline`] works on the log of a stopped node.
 
 mod election;
+mod error;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 pub(crate) mod health;
@@ -51,6 +52,7 @@ use std::time::Duration;
 
 use election::transfer::Transfer;
 use election::{campaign, check_quorum, step_down, tally};
+pub use error::{RaftError, StartError};
 pub(crate) use health::HealthMonitor;
 pub(crate) use keyspace::leases::Leases;
 pub(crate) use keyspace::proposer::Proposer;
@@ -84,31 +86,11 @@ pub(crate) use wire::{CALL_STREAM, LeaseCall, Refusal};
 use crate::members::member_list::MemberList;
 use crate::peers::Peers;
 use crate::peers::rpc::RpcClient;
-use crate::storage::{OpenError, Storage};
+use crate::storage::Storage;
 
 /// How long a leader that is shutting down waits for its successor. A transfer takes a few milliseconds, and some hosts
 /// give a container only a second to stop.
 const SHUTDOWN_TRANSFER_TIMEOUT: Duration = Duration::from_millis(300);
-
-/// The reason why replication could not start. The data on disk is unchanged.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The heartbeat interval and the timeouts contradict each other.
-    #[error("invalid heartbeat interval or election timeout: {0}")]
-    Timing(String),
-    /// The `witness` file, which holds the reports of other voters, cannot be used.
-    #[error(transparent)]
-    Data(#[from] OpenError),
-    /// Raft rejected the log or the state on disk.
-    #[error("the log or the state cannot be used: {0}")]
-    Raft(String),
-}
-
-impl StartError {
-    fn raft(error: impl std::fmt::Display) -> Self {
-        Self::Raft(error.to_string())
-    }
-}
 
 /// The replicated log keyspace of this node.
 pub struct Replication {
@@ -165,8 +147,7 @@ impl Replication {
         let heartbeat = options.heartbeat;
         let lease = options.election_timeout;
         let timing = Config { heartbeat, lease, seed: world::random() };
-        let election = Election::new(options.id, timing.clone());
-        let election = election.map_err(|error| StartError::Timing(error.to_string()))?;
+        let election = Election::new(options.id, timing.clone())?;
         let witness = rollback::Witness::open(&options.data_dir)?;
         // Read the stored term and log index for the rollback guard first, because starting Raft may write to the log.
         let on_disk = rollback::read_disk_progress(&storage, options.incarnation);
@@ -191,17 +172,17 @@ impl Replication {
         let machine = state_machine::StateMachine::new(storage.state().clone(), disk);
         let config = Arc::new(options::openraft_config(&options)?);
         let raft = Raft::new(NodeId(options.id), config, network, log_store.clone(), machine).await;
-        let raft = raft.map_err(StartError::raft)?;
+        let raft = raft.map_err(RaftError::fatal)?;
         waits_for_space.store(true, Ordering::Relaxed);
         // This call returns once Raft has read the disk, so the membership is known from here on.
-        raft.is_initialized().await.map_err(StartError::raft)?;
+        raft.is_initialized().await.map_err(RaftError::fatal)?;
 
         // Create the parts, starting with the view on which all others depend.
         let (eligibility, eligible) = watch::channel(Eligibility::default());
         let (activity, activity_seen) = watch::channel(Activity::Idle);
         let view = Arc::new(ClusterView {
             me: options.id,
-            leadership: leadership::watch(&raft),
+            leadership: leadership::watch(&raft, member_list.clone()),
             raft,
             started,
             cluster_id,
@@ -315,9 +296,9 @@ impl Replication {
     /// # Errors
     /// Fails if the log cannot be written.
     pub async fn bootstrap(&self) -> Result<(), StartError> {
-        if !self.view.raft.is_initialized().await.map_err(StartError::raft)? {
+        if !self.view.raft.is_initialized().await.map_err(RaftError::fatal)? {
             let bootstrap_node = (NodeId(self.view.me()), Node { name: self.name.clone() });
-            self.view.raft.initialize(BTreeMap::from([bootstrap_node])).await.map_err(StartError::raft)?;
+            self.view.raft.initialize(BTreeMap::from([bootstrap_node])).await.map_err(RaftError::fatal)?;
             self.guard.handle_bootstrap();
         }
         Ok(())
@@ -343,8 +324,11 @@ impl Replication {
         };
         match timeout(SHUTDOWN_TRANSFER_TIMEOUT, self.transfer.to_best_successor()).await {
             Ok(Ok(())) => {}
-            Ok(Err(refusal)) => log::info!("could not transfer the leadership: {refusal}; {writes}"),
-            Err(_) => log::info!("no node took over the leadership within {SHUTDOWN_TRANSFER_TIMEOUT:?}; {writes}"),
+            Ok(Err(refusal)) => log::info!(error:% = refusal; "failed to transfer the leadership: {refusal}; {writes}"),
+            Err(_) => log::info!(
+                duration_ms = SHUTDOWN_TRANSFER_TIMEOUT.as_millis();
+                "no node took over the leadership within {SHUTDOWN_TRANSFER_TIMEOUT:?}; {writes}"
+            ),
         }
     }
 
@@ -354,7 +338,7 @@ impl Replication {
         self.storage.log().stop_waiting();
         self.guard.save_witness_file().await;
         if let Err(error) = self.view.raft.shutdown().await {
-            log::warn!("Raft did not shut down cleanly: {error}");
+            log::warn!(error:%; "Raft did not shut down cleanly: {error}");
         }
         for task in &self.tasks {
             task.abort();
@@ -362,14 +346,14 @@ impl Replication {
     }
 
     /// Waits until Raft stops on its own, and returns the reason, which is usually a disk failure.
-    pub async fn failed(&self) -> String {
+    pub async fn failed(&self) -> RaftError {
         // Wait on the server metrics, which change only with the membership and the term. The full metrics change with
         // every write.
         let mut server = self.view.raft.server_metrics();
         while server.changed().await.is_ok() {}
         match &self.view.raft.metrics().borrow_watched().running_state {
-            Err(error) => error.to_string(),
-            Ok(()) => "Raft was shut down".to_owned(),
+            Err(error) => RaftError::fatal(error.clone()),
+            Ok(()) => RaftError::ShutDown,
         }
     }
 }

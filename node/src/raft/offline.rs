@@ -16,7 +16,7 @@ use std::sync::mpsc;
 use uuid::Uuid;
 
 use super::types::{Batch, Membership, Node, NodeId, Payload, StoredMembership, Vote};
-use crate::model::users::Users;
+use crate::model::auth::users::Users;
 use crate::model::{ClusterOperation, Command, Operation, Write, settings};
 use crate::storage::log::{Callback, LogError, Record};
 use crate::storage::{Position, Storage};

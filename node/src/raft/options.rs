@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::view::ClusterView;
-use super::{Compaction, StartError};
+use super::{Compaction, RaftError, StartError};
 
 /// The upper limit for the heartbeat interval while all followers respond. A longer interval would save little, and
 /// other parts of the node treat half a second of silence as a fault.
@@ -89,7 +89,7 @@ pub(super) fn openraft_config(options: &Options) -> Result<Config, StartError> {
         state_machine_channel_size: Some(1 << 20),
         ..Config::default()
     };
-    config.validate().map_err(|error| StartError::Timing(error.to_string()))
+    config.validate().map_err(|error| StartError::RaftTiming(RaftError::fatal(error)))
 }
 
 /// Triggers heartbeats while this node is the leader. Runs until Raft stops.

@@ -26,7 +26,7 @@ pub(super) const DEADLINE: Duration = Duration::from_secs(20);
 pub(super) struct TestNode {
     pub(super) replication: Arc<Replication>,
     cluster_id: watch::Sender<Option<Uuid>>,
-    gossip: watch::Sender<Arc<MemberList>>,
+    _gossip: watch::Sender<Arc<MemberList>>,
     _dir: TempDir,
 }
 
@@ -39,11 +39,6 @@ impl std::ops::Deref for TestNode {
 }
 
 impl TestNode {
-    /// Changes a member as gossip reports it.
-    pub(super) fn change_member(&self, id: Uuid, change: impl FnOnce(&mut MemberEntry)) {
-        self.gossip.send_modify(|member_list| change(Arc::make_mut(member_list).members.get_mut(&id).unwrap()));
-    }
-
     /// Begins to let these nodes vote. It never reaches them, so the change is never committed, and from now on this
     /// node has no majority.
     pub(super) async fn let_vote(&self, others: [Uuid; 2]) -> AbortOnDropHandle<()> {
@@ -116,7 +111,7 @@ pub(super) async fn start(
     let (belongs, cluster_id) = watch::channel(storage.cluster_id());
     let peers = peers::none(id(1), cluster_id.clone()).await;
     let replication = Replication::start(options, storage, peers, cluster_id, member_list).await.unwrap();
-    TestNode { replication, cluster_id: belongs, gossip, _dir: dir }
+    TestNode { replication, cluster_id: belongs, _gossip: gossip, _dir: dir }
 }
 
 /// Starts the node with an empty disk, and bootstraps a single-node cluster.

@@ -17,6 +17,7 @@ use uuid::Uuid;
 use crate::flags::Flags;
 use crate::members::discovery::DiscoveryState;
 use crate::members::member_list::MemberList;
+use crate::members::peer_keys::PeerKeys;
 use crate::model::{Author, ClusterVersion, Rejection, WriteError, settings};
 use crate::raft::health::{ClusterHealth, NodeReport};
 use crate::raft::{AdminRefusal, ClusterView, RaftRole, Replication};
@@ -42,6 +43,8 @@ pub(crate) struct Admin {
     pub(crate) storage: Arc<Storage>,
     pub(crate) member_list: watch::Receiver<Arc<MemberList>>,
     pub(crate) gossip: Cluster,
+    /// The file of `--secret` or `--keys-file`.
+    pub(crate) peer_keys: Option<PeerKeys>,
     pub(crate) registries: Option<watch::Receiver<DiscoveryState>>,
     /// A human-readable reason why this node has not joined a cluster yet.
     pub(crate) waits_for: watch::Receiver<Option<String>>,
@@ -199,6 +202,7 @@ impl Admin {
             id: self.view.me(),
             name: self.flags.name.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            debug_build: cfg!(debug_assertions),
             cluster_id: self.view.cluster_id(),
             cluster_age_ms: created.map(|created| milliseconds(self.view.clock.now().saturating_sub(created))),
             cluster_version: Some(self.view.version().0),
@@ -315,7 +319,9 @@ impl Admin {
                 self.check_voter_count(name, count.get(), Instant::now() + timeout).await?;
                 count.to_string()
             }
-            settings::REPLACE_AFTER => settings::parse_replace_after(value).map_err(invalid)?.to_string(),
+            settings::REPLACE_AFTER => {
+                settings::parse_replace_after(value).map_err(|error| invalid(error.to_string()))?.to_string()
+            }
             settings::HISTORY_KEEP => match value.parse::<Span>().map_err(|error| invalid(error.to_string()))? {
                 Span(keep) if keep < Duration::from_secs(1) => return Err(invalid("must be at least 1s".to_owned())),
                 keep => keep.to_string(),

@@ -88,7 +88,7 @@ impl Admin {
             Err(error) => return Err(error),
         };
         if stale {
-            log::warn!("making a backup without a quorum, so it may lack recent writes");
+            log::warn!(event = "backup_stale"; "making a backup without a quorum, so it may lack recent writes");
         }
         let ring = if with_ring {
             Some(self.ring.scan(stale || allow_partial_ring).await.map_err(to_backup_error)?)
@@ -114,7 +114,7 @@ impl Admin {
             if let Err(error) = write_backup(reader, ring, summary, pieces.clone()).await
                 && !pieces.is_closed()
             {
-                log::warn!("a backup has failed: {error}");
+                log::warn!(event = "backup_failed", error:%; "backup failed: {error}");
                 let _: Result<_, _> = pieces.send(Err(error)).await;
             }
         });

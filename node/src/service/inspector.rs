@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use crate::model::ClusterVersion;
 use crate::peers::rpc::{self, Request, RpcClient, RpcError};
 use crate::peers::{ConnectError, PeerStream};
 use crate::raft::{ClusterView, Replication};
@@ -51,8 +50,6 @@ pub(crate) enum InspectError {
     UnknownAddress,
     #[error("it is in no cluster yet")]
     NoCluster,
-    #[error("it runs a release before 3.8")]
-    TooOld,
     #[error("connection refused")]
     Refused,
     #[error("{0}")]
@@ -91,15 +88,6 @@ impl Inspector {
         Ok(serde_json::from_str(&response.ok_or(InspectError::NotServing)?)?)
     }
 
-    /// Returns whether a node is alive, but runs a release that does not support inspection.
-    pub(crate) fn is_too_old(&self, id: Uuid) -> bool {
-        self.view
-            .member_list()
-            .members
-            .get(&id)
-            .is_some_and(|entry| entry.state.is_live() && entry.metadata.version < ClusterVersion::V3_8)
-    }
-
     /// Serves a connection of a peer, until it ends.
     pub(crate) async fn serve(&self, stream: PeerStream) -> io::Result<()> {
         rpc::serve(stream.into_split(), |question| self.respond(question)).await
@@ -111,9 +99,6 @@ impl Inspector {
         // Connecting to a node that has no cluster would admit it to ours, which only the leader may do.
         if metadata.cluster_id.is_none() {
             return Err(InspectError::NoCluster);
-        }
-        if metadata.version < ClusterVersion::V3_8 {
-            return Err(InspectError::TooOld);
         }
         self.calls.send(id, question).await.map_err(|error| match error {
             RpcError::Unsent(ConnectError::Refused(_)) => InspectError::Refused,

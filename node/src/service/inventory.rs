@@ -9,11 +9,11 @@ use muster_api::Key;
 use muster_api::kv::MAX_PAGE;
 use muster_api::lease::{HeldLock, LOCKS, LeaseInfo, LeasePage, LockPage, lock_of};
 use muster_api::quantity::Span;
-use muster_api::usage::{KeyGroup, MAX_ROWS, Stored, Usage};
+use muster_api::usage::{DataSize, KeyGroup, MAX_ROWS, Usage};
 
 use super::kv::Keyspace;
 use super::ring::{Ring, RingError};
-use crate::model::keys::KeySet;
+use crate::model::kv::keys::KeySet;
 use crate::model::tally::{Amount, Tally, directory_ends};
 use crate::model::{Freshness, Keys, LeaseId, ReadError, Rejection};
 use crate::storage::state::{KeyRow, Reader};
@@ -32,14 +32,14 @@ const MAX_GROUP_NAME: usize = 1_024;
 pub(crate) struct UsageCounter {
     prefix: Key,
     depth: usize,
-    groups: Tally<Option<Vec<u8>>, Stored>,
-    total: Stored,
+    groups: Tally<Option<Vec<u8>>, DataSize>,
+    total: DataSize,
 }
 
 impl UsageCounter {
     /// Creates a counter that groups the keys `depth` levels below `prefix`. `depth` must be at least 1.
     pub(crate) fn new(prefix: Key, depth: usize) -> Self {
-        Self { prefix, depth, groups: Tally::default(), total: Stored::default() }
+        Self { prefix, depth, groups: Tally::default(), total: DataSize::default() }
     }
 
     /// Counts the keys and bytes in this node's copy of `/kv`, without loading large values.
@@ -75,7 +75,7 @@ impl UsageCounter {
     fn add(&mut self, key: &[u8], value_len: usize) {
         let start = self.prefix.as_bytes().len();
         let end = directory_ends(key).filter(|end| *end > start).nth(self.depth - 1).unwrap_or(key.len());
-        let stored = Stored { keys: 1, bytes: (key.len() + value_len) as u64 };
+        let stored = DataSize { keys: 1, bytes: (key.len() + value_len) as u64 };
         self.groups.add(Some(key[..end.min(start + MAX_GROUP_NAME)].to_vec()), stored);
         self.total.add(stored);
     }

@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use crate::members::context::Context;
 use crate::members::member_list::{NodeMetadata, Phase};
-use crate::model::{Author, ClusterVersion, ReadError};
+use crate::model::{Author, ReadError};
 use crate::raft::health::Blocker;
 use crate::raft::{AdminRefusal, Replication};
 use crate::service::kv::Keyspace;
@@ -46,9 +46,6 @@ pub enum LeaveError {
     /// This node could not catch up with the leader.
     #[error(transparent)]
     NotCaughtUp(#[from] ReadError),
-    /// Some nodes are too old to support leaving.
-    #[error("not all nodes run release 3.6 or later")]
-    OldRelease,
     /// The leader refused the removal, or did not confirm it in time.
     #[error(transparent)]
     Refused(#[from] AdminRefusal),
@@ -128,11 +125,15 @@ impl Lifecycle {
             sleep(pause).await;
             pause = MAX_PAUSE.min(pause * 2);
         }
-        log::info!("this node has finished joining");
+        log::info!(event = "join_finished"; "this node has finished joining");
         *self.takeover.lock() = Check::passed("this node has finished joining");
         self.publish_phase(Phase::Serving);
         if let Err(error) = self.context.with_identity(|identity| identity.set_was_ready()).await {
-            log::warn!("{error}; after a restart, this node waits like a new one");
+            log::warn!(
+                error:%;
+                "failed to record that this node has joined: {error}; after a restart, it may take longer to become \
+                 ready"
+            );
         }
     }
 
@@ -148,7 +149,7 @@ impl Lifecycle {
                 Ok(true) => return Ok(()),
                 Ok(false) => deadline = Instant::now() + INTERRUPTION_TIMEOUT,
                 Err(why) if Instant::now() >= deadline => return Err(why),
-                Err(why) => log::debug!("this node cannot leave yet: {why}"),
+                Err(why) => log::debug!(reason:% = why; "this node cannot leave yet: {why}"),
             }
             sleep(MAX_PAUSE).await;
         }
@@ -159,9 +160,6 @@ impl Lifecycle {
         let Replication { view, requests, .. } = &*self.replication;
         let me = view.me();
         self.catch_up_with_leader().await?;
-        if view.version() < ClusterVersion::V3_6 {
-            return Err(LeaveError::OldRelease);
-        }
         requests.check_removal(me, true).await?;
         self.publish_phase(Phase::Leaving);
         if self.storage.state().layout().borrow().may_have_data(me) {

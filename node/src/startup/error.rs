@@ -2,18 +2,24 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 
-use muster_cluster::runtime::ReadKeysError;
 use muster_common::tls::FileError;
-use muster_listener::IoCause;
+use muster_listener::{IoCause, SecurityError};
 
 use super::recovery::RecoveryError;
 use super::restore;
+use crate::members::address::ResolveError;
 use crate::members::gossip::GossipError;
 use crate::members::identity::IdentityError;
 use crate::raft;
+use crate::storage::state::StateError;
 use crate::storage::{KEEP_DATA_DIR, OpenError};
+
+/// What to do after a fatal error of Raft or of the ring's storage.
+const CHECK_DISK_ADVICE: &str =
+    "all acknowledged writes are on the disks of a quorum. Check this disk, then start the node again";
 
 /// Why the node cannot run. Each message is one line that says what to do.
 #[derive(Debug, thiserror::Error)]
@@ -65,12 +71,12 @@ pub enum StartError {
     /// Gossip cannot be started.
     #[error("gossip cannot be started: {0}")]
     Gossip(#[from] muster_cluster::runtime::StartError),
-    /// The keys cannot be used.
-    #[error("{0}; {advice}", advice = keys_advice(.0))]
-    Keys(#[from] ReadKeysError),
-    /// A certificate or its key cannot be used.
+    /// A file with a certificate, a secret or keys cannot be used.
     #[error(transparent)]
-    Tls(#[from] FileError),
+    Credentials(#[from] FileError),
+    /// The security flags, or the files that they name, cannot be used.
+    #[error(transparent)]
+    Security(#[from] SecurityError),
     /// The data directory belongs to etcd.
     #[error("{0} is an etcd data directory, which Muster cannot read. {advice}", advice = restore::ETCD_ADVICE)]
     EtcdData(PathBuf),
@@ -102,33 +108,52 @@ pub enum StartError {
     /// Gossip stopped unexpectedly.
     #[error("stopped: gossip failed because of a bug; see the preceding log lines, then restart the node")]
     GossipEnded,
-    /// A flag cannot be used here.
-    #[error("{0}")]
-    Flag(String),
-    /// Raft or the ring's storage stopped after a fatal error.
+    /// The node must wait for other nodes, but has no way to find them.
     #[error(
-        "stopped: {0}; all acknowledged writes are on the disks of a quorum. Check this disk, then start the node \
-         again"
+        "--bootstrap-expect {0} needs --registry-address or --join to find the other nodes; omit it to bootstrap a \
+         single-node cluster"
     )]
-    Failed(String),
+    NoDiscovery(NonZeroU32),
+    /// All of these `--join` addresses lead to this node.
+    #[error(
+        "--join {} names no other node than this one; omit it to bootstrap a single-node cluster, or add \
+         --bootstrap-expect with the number of nodes to wait for",
+        .0.join(",")
+    )]
+    JoinsItself(Vec<String>),
+    /// The data directory belongs to a cluster with a different name.
+    #[error(
+        "the data in {dir} belongs to the cluster named `{stored}`, not `{requested}`; nothing was changed: start \
+         with --cluster {stored}, or with another --data-dir"
+    )]
+    ClusterName {
+        /// The data directory.
+        dir: PathBuf,
+        /// The name in the data directory.
+        stored: String,
+        /// The value of `--cluster`.
+        requested: String,
+    },
+    /// The name in `--advertise` does not resolve.
+    #[error("{0}; specify an address that other nodes can reach")]
+    Advertise(#[source] ResolveError),
+    /// A registry's URL, or the credentials for it, cannot be used.
+    #[error(transparent)]
+    Registry(muster_client::Error),
+    /// Raft stopped after a fatal error.
+    #[error("stopped: {0}; {CHECK_DISK_ADVICE}")]
+    RaftFailed(#[source] raft::RaftError),
+    /// The ring's storage stopped after a fatal error.
+    #[error("stopped: {0}; {CHECK_DISK_ADVICE}")]
+    RingFailed(#[source] StateError),
 }
 
 impl From<GossipError> for StartError {
     fn from(error: GossipError) -> Self {
         match error {
-            GossipError::Advertise(why) => Self::Flag(why),
+            GossipError::Advertise(cause) => Self::Advertise(cause),
             GossipError::Socket(cause) => Self::System(cause),
-            GossipError::Keys(cause) => Self::Keys(cause),
             GossipError::Protocol(cause) => Self::Gossip(cause),
-        }
-    }
-}
-
-fn keys_advice(error: &ReadKeysError) -> String {
-    match error {
-        ReadKeysError::Io { source, .. } if IoCause::of(source).is_temporary() => IoCause::of(source).to_string(),
-        ReadKeysError::Io { .. } | ReadKeysError::Content { .. } => {
-            "correct the file, or name another with --keys-file".to_owned()
         }
     }
 }

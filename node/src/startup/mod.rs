@@ -20,10 +20,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use log::{error, info, warn};
-use muster_client::http::Credentials;
+use muster_client::http::{Credentials, Source};
 use muster_cluster::keyring::Keyring;
-use muster_cluster::runtime::KeyFile;
 use muster_cluster::world::net::{TcpListener, UdpSocket};
+use muster_common::logging;
 use muster_listener::{IoCause, Site, Tls, warn_unless_private};
 use muster_secret::SecretFile;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -34,9 +34,11 @@ use crate::api::http::server::{self, Bound};
 use crate::flags::Flags;
 use crate::members::discovery::Discovery;
 use crate::members::identity::Identity;
+use crate::members::peer_keys::PeerKeys;
 use crate::members::quarantine;
 use crate::members::restored::Restored;
 use crate::memory;
+use crate::model::ClusterVersion;
 use crate::peers::port;
 use crate::raft::offline;
 use crate::startup::parts::{Data, End, Parts};
@@ -69,6 +71,8 @@ pub fn run(mut flags: Flags) -> Result<(), StartError> {
     if Restored::is_unfinished(&flags.data_dir) {
         return Err(StartError::Restoring(flags.data_dir));
     }
+    // Refuse the data of an unsupported release before the next steps change it.
+    storage::check_format(&flags.data_dir)?;
     if quarantine::is_unfinished(&flags.data_dir) {
         run_quarantine_step(&flags, quarantine::finish)?;
     }
@@ -77,8 +81,9 @@ pub fn run(mut flags: Flags) -> Result<(), StartError> {
     }
     if Identity::exists(&flags.data_dir) {
         let identity = Identity::open(&flags.data_dir, false)?;
+        logging::set_node_id(identity.id());
         if flags.leave_on_stop && identity.has_left() {
-            info!("this node has left its cluster, so it joins again as a new node");
+            info!("this node has left its cluster; rejoining as a new node");
             run_quarantine_step(&flags, quarantine::quarantine)?;
         }
         if identity.is_isolated() {
@@ -89,11 +94,12 @@ pub fn run(mut flags: Flags) -> Result<(), StartError> {
     // Load the credentials outside the restart loop, because the secret may come from a pipe, which can be read only
     // once.
     let tls = flags.tls.load(&[flags.names(), flags.allowed_hosts.clone()].concat())?;
+    let peer_keys = open_peer_keys(&flags, tls.as_ref())?;
     loop {
         muster_listener::check_file_limit(1)?;
         let threads = worker_thread_count();
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
-        let end = runtime.block_on(run_node_once(&flags, tls.clone()));
+        let end = runtime.block_on(run_node_once(&flags, tls.clone(), peer_keys.clone()));
         runtime.shutdown_timeout(if matches!(end, Err(_) | Ok(End::Stopped)) { STOP_TIMEOUT } else { RESTART_TIMEOUT });
         match end? {
             End::Stopped => return Ok(()),
@@ -102,7 +108,7 @@ pub fn run(mut flags: Flags) -> Result<(), StartError> {
             // The next iteration moves the restored data into place.
             End::Restored => {}
             End::RolledBack => run_quarantine_step(&flags, quarantine::quarantine)?,
-            End::Reopen => info!("the disk has space again, reopening the data directory"),
+            End::Reopen => info!(event = "disk_recovered"; "the disk has space again, reopening the data directory"),
         }
     }
 }
@@ -111,11 +117,15 @@ fn log_memory_limit(flags: &Flags) {
     let Some(limit) = memory::limit() else { return };
     let known = format!("the memory is limited to {} MiB", limit >> 20);
     if limit < memory::MIN {
-        warn!("{known}, but a node needs {} MiB: the system may kill it under load", memory::MIN >> 20);
+        warn!(bytes = limit; "{known}, but a node needs {} MiB: the system may kill it under load", memory::MIN >> 20);
     } else if flags.cache_size.0 > limit / 4 {
-        warn!("{known}: with --cache-size {}, the system may kill this node under load", flags.cache_size);
+        warn!(
+            bytes = limit;
+            "{known}: with --cache-size {}, the system may kill this node under load",
+            flags.cache_size
+        );
     } else {
-        info!("{known}, so caches and buffers are scaled down");
+        info!(bytes = limit; "{known}, so caches and buffers are scaled down");
     }
 }
 
@@ -144,7 +154,12 @@ fn check_for_etcd_data(dir: &Path) -> Result<(), StartError> {
         return Err(StartError::EtcdData(etcd_dir.to_owned()));
     }
     // Releases before 3.4 did start in such a directory, and the node must keep serving the data written since then.
-    warn!("{} also holds etcd data, which this node does not serve. {}", dir.display(), restore::ETCD_ADVICE);
+    warn!(
+        path:% = dir.display();
+        "{} also holds etcd data, which this node does not serve. {}",
+        dir.display(),
+        restore::ETCD_ADVICE
+    );
     Ok(())
 }
 
@@ -156,7 +171,7 @@ fn run_quarantine_step(flags: &Flags, how: fn(&Path) -> io::Result<()>) -> Resul
 }
 
 /// Runs the node once, from opening its data directory to shutting down, and returns why it stopped.
-async fn run_node_once(flags: &Flags, tls: Option<Tls>) -> Result<End, StartError> {
+async fn run_node_once(flags: &Flags, tls: Option<Tls>, peer_keys: Option<PeerKeys>) -> Result<End, StartError> {
     // Install the signal handlers first, because a supervisor may send a signal as soon as it reads `ready`.
     let mut stop = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
 
@@ -171,9 +186,11 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>) -> Result<End, StartErro
         ..Site::default()
     };
     let secret = site.tls.as_ref().and_then(Tls::secret).cloned();
-    let keys = load_peer_keys(flags, secret.as_ref())?;
+    let keys = peer_keys.as_ref().map(PeerKeys::current).unwrap_or_default();
     let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
     let mut data = Data::open(flags, &options)?;
+    logging::set_node_id(data.identity.id());
+    logging::set_cluster_id(data.storage.cluster_id());
     refuse_security_downgrade(flags, &keys, &data.storage)?;
 
     // Bind the ports.
@@ -188,9 +205,9 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>) -> Result<End, StartErro
 
     // Start the components. If the disk is too full to apply the log, wait for space and start over.
     let storage = data.storage.clone();
-    let discovery = start_discovery(flags, &data, secret.clone(), http_at, peer_at)?;
+    let discovery = start_discovery(flags, &data, secret, http_at, peer_at)?;
     let started = tokio::select! {
-        started = Parts::start(flags, data, peer, http_at, discovery.clone(), secret) => started,
+        started = Parts::start(flags, data, peer, http_at, discovery.clone(), peer_keys) => started,
         _ = next_stop_signal(&mut stop) => return Ok(End::Stopped),
     };
     let parts = match started {
@@ -198,6 +215,7 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>) -> Result<End, StartErro
             drop(discovery);
             let disk = *storage.disk().borrow();
             error!(
+                event = "disk_full", free_bytes = disk.free_bytes, needed_bytes = disk.needed_bytes;
                 "the disk is full: {} MiB are free, {} MiB are needed to apply the log. This node serves no requests \
                  until there is space, and then starts by itself",
                 disk.free_bytes >> 20,
@@ -219,20 +237,29 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>) -> Result<End, StartErro
     let http = http.serve(site, app)?;
     if !keyspace.users().borrow().enabled && !needs_credentials && !http_at.ip().is_loopback() {
         warn!(
-            "clients are not authenticated: any host that can reach {http_at} can read and write all data \
-             (see --secret)"
+            event = "insecure", address:% = http_at;
+            "clients are not authenticated: any host that can reach {http_at} can read and write all data (see \
+             --secret)"
         );
     }
     if keys.is_open() && !peer_at.ip().is_loopback() {
         warn!(
+            event = "insecure", address:% = peer_at;
             "peer traffic is not encrypted or authenticated: any host that can reach {peer_at} can read and write all \
              data"
         );
     } else if keys.accepts_plain() && !keys.is_open() {
-        info!("peers without a key are accepted at {peer_at} until `plain` is removed from the keyring (muster keys)");
+        info!(
+            event = "insecure", address:% = peer_at;
+            "peers without a key are accepted at {peer_at} until `plain` is removed from the keyring"
+        );
     }
     let state = if replication.view.cluster_id().is_some() { "" } else { " (but it has not joined a cluster yet)" };
-    info!("ready: {} ({id}) serves clients on {http_at} and peers on {peer_at}{state}", flags.name);
+    info!(
+        event = "ready", address:% = http_at;
+        "ready: {} ({id}) serves clients on {http_at} and peers on {peer_at}{state}",
+        flags.name
+    );
 
     // Run until the node stops on its own or receives a signal.
     let mut was_asked = false;
@@ -240,10 +267,13 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>) -> Result<End, StartErro
         let name = next_stop_signal(&mut stop).await;
         was_asked = true;
         if !flags.leave_on_stop {
-            info!("received {name}, shutting down (send it again to exit immediately)");
+            info!(event = "shutdown"; "received {name}, shutting down (send it again to exit immediately)");
             return Ok(End::Stopped);
         }
-        info!("received {name}, leaving the cluster (send it again to shut down and remain a member)");
+        info!(
+            event = "shutdown";
+            "received {name}, leaving the cluster (send it again to shut down and remain a member)"
+        );
         tokio::select! {
             end = parts.leave() => end,
             _ = next_stop_signal(&mut stop) => Ok(End::Stopped),
@@ -254,7 +284,7 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>) -> Result<End, StartErro
         end = asked => end,
     };
     if matches!(end, Ok(End::Left)) {
-        info!("this node was removed from its cluster");
+        info!(event = "removed"; "this node was removed from its cluster");
     }
 
     // Shut down gracefully, unless another signal arrives first.
@@ -284,9 +314,13 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>) -> Result<End, StartErro
     if was_asked { end.map(|_| End::Stopped) } else { end }
 }
 
-/// Whether authentication is enabled and root has no password. This identifies data that release 3.8 served with
-/// `--secret`, because that release wrote no marker file for secured data directories.
-fn root_needs_secret(storage: &Storage) -> bool {
+/// Whether release 3.8 may have served this data with `--secret`. That release wrote no marker file for secured data
+/// directories, so the only sign is that authentication is enabled and root has no password.
+fn was_secured_by_release_3_8(storage: &Storage) -> bool {
+    // Only this release raises the format beyond that of 3.8, so the marker is reliable from then on.
+    if !storage.is_readable_at(ClusterVersion::V3_8) {
+        return false;
+    }
     // Ignore an unreadable log here, because a later step of the startup reports that error.
     let Ok(users) = offline::latest_users(storage) else { return false };
     users.enabled && users.users.get(muster_api::users::ROOT).is_some_and(|root| root.secrets.hash.is_none())
@@ -294,21 +328,25 @@ fn root_needs_secret(storage: &Storage) -> bool {
 
 /// Refuses to serve a secured data directory without keys.
 fn refuse_security_downgrade(flags: &Flags, keys: &Keyring, storage: &Storage) -> Result<(), StartError> {
-    if keys.is_open() && flags.tls.tls_client_ca.is_none() && !flags.allow_insecure && root_needs_secret(storage) {
+    if keys.is_open()
+        && flags.tls.tls_client_ca.is_none()
+        && !flags.allow_insecure
+        && was_secured_by_release_3_8(storage)
+    {
         muster_listener::mark_secured(&flags.data_dir)?;
     }
     let is_secured = !keys.is_open();
     Ok(muster_listener::stay_secured(&flags.data_dir, is_secured, flags.allow_insecure, "--secret or --keys-file")?)
 }
 
-/// Loads the peer keys from `--secret` or `--keys-file`.
-fn load_peer_keys(flags: &Flags, secret: Option<&SecretFile>) -> Result<Keyring, StartError> {
-    if let Some(secret) = secret {
-        return Ok(secret.current().keyring().clone());
+/// Opens the file that provides the peer keys, if there is one.
+fn open_peer_keys(flags: &Flags, tls: Option<&Tls>) -> Result<Option<PeerKeys>, StartError> {
+    if let Some(secret) = tls.and_then(Tls::secret) {
+        return Ok(Some(PeerKeys::Secret(secret.clone())));
     }
-    let Some(path) = &flags.keys_file else { return Ok(Keyring::default()) };
+    let Some(path) = &flags.keys_file else { return Ok(None) };
     warn_unless_private("--keys-file", path);
-    Ok(KeyFile::new(path).read()?)
+    Ok(Some(PeerKeys::open_keys_file(path)?))
 }
 
 async fn bind_ports(flags: &Flags, identity: &Identity) -> Result<(Bound, (UdpSocket, TcpListener)), StartError> {
@@ -344,18 +382,16 @@ fn start_discovery(
         return Ok(None);
     }
     let registration = data.registration(flags, http_at, peer_at);
+    let mut credentials = Credentials::default();
+    credentials.ca = flags.registry_ca.clone().map(Source::File);
+    credentials.issuer = secret.map(SecretFile::into_issuer);
+    credentials.registry_token = flags.registry_token.clone().map(Source::File);
     // With `--secret`, the client certificate is issued from the secret instead.
-    let identity =
-        if flags.tls.secret.is_none() { flags.tls.tls_cert.clone().zip(flags.tls.tls_key.clone()) } else { None };
-    let credentials = Credentials {
-        ca: flags.registry_ca.clone(),
-        identity,
-        issuer: secret.map(SecretFile::into_issuer),
-        login: None,
-        registry_token: flags.registry_token.clone(),
-    };
+    if let (None, Some(cert), Some(key)) = (&flags.tls.secret, &flags.tls.tls_cert, &flags.tls.tls_key) {
+        credentials.identity = Some((Source::file(cert), Source::file(key)));
+    }
     let discovery = Discovery::start(data.identity.id(), &flags.registry_address, &credentials, registration);
-    discovery.map(Some).map_err(|error| StartError::Flag(error.to_string()))
+    discovery.map(Some).map_err(StartError::Registry)
 }
 
 /// Serves a notice that this node has left its cluster, until a stop signal arrives. If the process exited instead, a
@@ -371,10 +407,10 @@ async fn serve_left_cluster_notice(
          node with another --data-dir or remove {} (for a container, its volume)",
         flags.data_dir.display()
     );
-    warn!("{what}");
+    warn!(event = "removed", path:% = flags.data_dir.display(); "{what}");
     let http = http.serve_left(site, what)?;
     let name = next_stop_signal(stop).await;
-    info!("received {name}, shutting down");
+    info!(event = "shutdown"; "received {name}, shutting down");
     http.stop(true).await;
     Ok(())
 }
@@ -383,19 +419,5 @@ async fn next_stop_signal([terminate, interrupt]: &mut [Signal; 2]) -> &'static 
     tokio::select! {
         _ = terminate.recv() => "SIGTERM",
         _ = interrupt.recv() => "SIGINT",
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use muster_cluster::runtime::ReadKeysError;
-
-    use super::*;
-
-    #[test]
-    fn only_a_lasting_error_is_blamed_on_the_key_file() {
-        let said = |source| StartError::Keys(ReadKeysError::Io { path: "keys".into(), source }).to_string();
-        assert!(said(rustix::io::Errno::MFILE.into()).contains("ulimit -n"));
-        assert!(said(rustix::io::Errno::NOENT.into()).contains("--keys-file"));
     }
 }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use muster_api::registry::Registration;
 use muster_cluster::runtime::{Cluster, TimestampFile, TimestampStore};
 use muster_cluster::world::net::{TcpListener, UdpSocket};
-use muster_secret::SecretFile;
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use uuid::Uuid;
@@ -19,6 +18,7 @@ use crate::members::discovery::Discovery;
 use crate::members::gossip::{Gossip, INCARNATION_FILE};
 use crate::members::identity::Identity;
 use crate::members::member_list::NodeMetadata;
+use crate::members::peer_keys::PeerKeys;
 use crate::members::restored::Restored;
 use crate::model::settings;
 use crate::peers::Peers;
@@ -82,21 +82,17 @@ impl Data {
             && flags.registry_address.is_empty()
             && flags.join.is_empty()
         {
-            return Err(StartError::Flag(format!(
-                "--bootstrap-expect {expected} needs --registry-address or --join to find the other nodes; omit it \
-                 to bootstrap a single-node cluster"
-            )));
+            return Err(StartError::NoDiscovery(expected));
         }
         if let Some(name) = identity.cluster()
             && name != flags.cluster
             && storage.cluster_id().is_some()
         {
-            return Err(StartError::Flag(format!(
-                "the data in {} belongs to the cluster named `{name}`, not `{}`; nothing was changed: start with \
-                 --cluster {name}, or with another --data-dir",
-                flags.data_dir.display(),
-                flags.cluster
-            )));
+            return Err(StartError::ClusterName {
+                dir: flags.data_dir.clone(),
+                stored: name.to_owned(),
+                requested: flags.cluster.clone(),
+            });
         }
         identity.set_cluster(&flags.cluster)?;
         Ok(Self { identity, storage, restored })
@@ -152,7 +148,7 @@ impl Parts {
         sockets: (UdpSocket, TcpListener),
         http_at: SocketAddr,
         discovery: Option<Discovery>,
-        secret: Option<SecretFile>,
+        peer_keys: Option<PeerKeys>,
     ) -> Result<Self, StartError> {
         let Data { identity, storage, restored } = data;
         let options = raft::Options {
@@ -167,7 +163,7 @@ impl Parts {
             incarnation: last_incarnation(&flags.data_dir)?,
         };
         let identity = Arc::new(Mutex::new(identity));
-        let context = Context { flags: Arc::new(flags.clone()), identity, discovery, secret, restored };
+        let context = Context { flags: Arc::new(flags.clone()), identity, discovery, peer_keys, restored };
         let (gossip, incoming) = Gossip::start(&context, storage.cluster_id(), sockets, http_at).await?;
         let why_refused = |metadata: &[u8]| NodeMetadata::decode(metadata)?.outdated_warning();
         let peers = Peers::new(gossip.cluster.clone(), storage.follow_cluster_id(), why_refused);
@@ -193,6 +189,7 @@ impl Parts {
             storage: storage.clone(),
             member_list: gossip.members.clone(),
             gossip: gossip.cluster.clone(),
+            peer_keys: context.peer_keys.clone(),
             registries: context.discovery.as_ref().map(Discovery::state),
             waits_for: waiting,
             backups: Arc::new(Semaphore::new(2)),
@@ -263,7 +260,10 @@ impl Parts {
     /// Fails if the node has left but cannot record that on disk.
     pub async fn leave(&self) -> Result<End, StartError> {
         if let Err(why) = self.lifecycle.leave().await {
-            log::warn!("this node has not left its cluster, so keep its data: {why}");
+            log::warn!(
+                error:% = why;
+                "failed to leave the cluster: {why}; this node is still a member, so keep its data"
+            );
             return Ok(End::Stopped);
         }
         self.record_cluster_departure().await
@@ -296,11 +296,11 @@ impl Parts {
             dir = self.joining.storage.gone() => Err(StartError::Gone(dir.to_owned())),
             failure = self.ring.ring.failed() => match failure.is_full {
                 true => Ok(End::Reopen),
-                false => Err(StartError::Failed(failure.error.to_string())),
+                false => Err(StartError::RingFailed(failure.error.clone())),
             },
-            why = self.replication.failed() => match self.joining.storage.state().ran_out_of_space() {
+            error = self.replication.failed() => match self.joining.storage.state().ran_out_of_space() {
                 true => Ok(End::Reopen),
-                false => Err(StartError::Failed(why)),
+                false => Err(StartError::RaftFailed(error)),
             },
         }
     }

@@ -31,7 +31,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use uuid::Uuid;
 
 use super::frame::{self, FrameReader};
-use super::{ConnectError, PeerStream, Peers};
+use super::{ConnectError, PeerStream, Peers, TransportError};
 
 #[cfg(test)]
 mod tests;
@@ -115,13 +115,13 @@ type Responder<Q> = oneshot::Sender<Result<<Q as Request>::Response, RpcError>>;
 pub(crate) enum RpcError {
     /// The request was never sent, so the peer did nothing.
     #[error("not sent: {0}")]
-    Unsent(ConnectError),
+    Unsent(#[source] ConnectError),
     /// The request was never sent, because too many requests are queued.
     #[error("not sent: {QUEUE} requests are already queued for this peer")]
     Overloaded,
     /// The request was sent, but no response arrived. The peer may have executed the request.
     #[error("no answer: {0}")]
-    Lost(String),
+    Lost(#[source] TransportError),
 }
 
 impl<Q: Request> RpcClient<Q> {
@@ -176,7 +176,7 @@ impl<Q: Request> Pending<Q> {
 
     async fn within(mut self, timeout: Duration) -> Result<Q::Response, RpcError> {
         let result = tokio::time::timeout(timeout, &mut self).await;
-        result.unwrap_or_else(|_| Err(self.give_up(format!("the peer did not respond within {timeout:?}"))))
+        result.unwrap_or_else(|_| Err(self.give_up(TransportError::ResponseTimeout(timeout))))
     }
 
     /// Prevents the request from being sent. Returns false if it is too late for that.
@@ -184,8 +184,8 @@ impl<Q: Request> Pending<Q> {
         !self.claimed.swap(true, Ordering::AcqRel)
     }
 
-    fn give_up(&self, why: String) -> RpcError {
-        if self.withdraw() { RpcError::Unsent(ConnectError::Unreachable(why)) } else { RpcError::Lost(why) }
+    fn give_up(&self, cause: TransportError) -> RpcError {
+        if self.withdraw() { RpcError::Unsent(ConnectError::Unreachable(cause)) } else { RpcError::Lost(cause) }
     }
 }
 
@@ -194,7 +194,7 @@ impl<Q: Request> Future for Pending<Q> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let poll = self.receiver.poll_unpin(context);
-        poll.map(|result| result.unwrap_or_else(|_| Err(self.give_up("the stream was closed".to_owned()))))
+        poll.map(|result| result.unwrap_or_else(|_| Err(self.give_up(TransportError::Closed))))
     }
 }
 
@@ -229,14 +229,14 @@ async fn maintain_connection<Q: Request>(
             match exchange(&mut halves, requests, &mut queue, &mut in_flight, heartbeat, redial).await {
                 Ok(None) => return,
                 Ok(Some(fresh)) => {
-                    log::debug!("a stream to {peer} fell silent and was replaced");
+                    log::debug!(peer_id:% = peer; "replaced an unresponsive stream to peer {peer}");
                     let again = take_repeatable(&mut in_flight);
                     tokio::spawn(drain_responses(halves, in_flight));
                     next = Some((fresh, again));
                 }
                 Err(error) => {
                     peers.record_broken_connection(peer, &error);
-                    fail_in_flight_requests(in_flight, &error);
+                    fail_in_flight_requests(in_flight, error);
                 }
             }
         }
@@ -275,9 +275,10 @@ fn take_repeatable<Q: Request>(in_flight: &mut InFlight<Q>) -> Vec<Job<Q>> {
     repeatable.filter_map(|(_, sent)| Some(Job::new(sent.again?, sent.responder))).collect()
 }
 
-fn fail_in_flight_requests<Q: Request>(in_flight: InFlight<Q>, error: &io::Error) {
+fn fail_in_flight_requests<Q: Request>(in_flight: InFlight<Q>, error: io::Error) {
+    let error = RpcError::Lost(error.into());
     for sent in in_flight.into_values() {
-        let _: Result<_, _> = sent.responder.send(Err(RpcError::Lost(error.to_string())));
+        let _: Result<_, _> = sent.responder.send(Err(error.clone()));
     }
 }
 
@@ -304,7 +305,7 @@ async fn drain_responses<Q: Request, R: AsyncRead + Unpin, W>(mut halves: Halves
             Err(_) => break silence_timeout_error(),
         }
     };
-    fail_in_flight_requests(in_flight, &error);
+    fail_in_flight_requests(in_flight, error);
 }
 
 fn deliver_response<Q: Request>(in_flight: &mut InFlight<Q>, number: u64, response: Q::Response) {
@@ -422,7 +423,7 @@ where
                     Ok(fresh) => return Ok(Some(fresh)),
                     // The process at the other end is gone.
                     Err(refused @ ConnectError::Refused(_)) => {
-                        return Err(io::Error::new(io::ErrorKind::ConnectionReset, refused.to_string()));
+                        return Err(io::Error::new(io::ErrorKind::ConnectionReset, refused));
                     }
                     Err(_) => {}
                 }

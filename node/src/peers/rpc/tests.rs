@@ -2,6 +2,7 @@
 
 use std::cell::RefCell;
 
+use muster_cluster::runtime::OpenError;
 use serde::Deserialize;
 use tokio::io::{AsyncReadExt, DuplexStream, ReadHalf, WriteHalf, duplex, split};
 
@@ -53,7 +54,7 @@ fn long() -> Ask {
 }
 
 fn unreachable() -> Dialling {
-    Box::pin(async { Err(ConnectError::Unreachable("no answer".to_owned())) })
+    Box::pin(async { Err(ConnectError::Unreachable(TransportError::ClosedDuringGreeting)) })
 }
 
 /// For a peer that must not be dialled anew.
@@ -231,7 +232,8 @@ async fn a_host_that_refuses_ends_the_wait() {
     let (mut near, _far) = connection();
     let (asked, _answered) = job(read());
     let began = Instant::now();
-    let redial = || -> Dialling { Box::pin(async { Err(ConnectError::Refused("gone".to_owned())) }) };
+    let address = "127.0.0.1:1".parse().unwrap();
+    let redial = || -> Dialling { Box::pin(async move { Err(OpenError::ConnectionRefused { address }.into()) }) };
     let (ended, _) = run_until_end(&mut near, vec![asked], redial).await;
     assert_eq!((ended.unwrap_err().kind(), began.elapsed()), (io::ErrorKind::ConnectionReset, HEARTBEAT * 2));
 }

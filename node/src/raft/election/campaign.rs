@@ -90,7 +90,7 @@ pub(in crate::raft) async fn run(mut election: Election, mut context: Context) {
         context.activity.send_if_modified(|activity| {
             let now = election.activity();
             if *activity != now {
-                log::debug!("election: {now:?}");
+                log::debug!(term = context.view.term(); "election state: {now:?}");
             }
             std::mem::replace(activity, now) != now
         });
@@ -134,14 +134,14 @@ pub(in crate::raft) async fn run(mut election: Election, mut context: Context) {
             changed = membership.changed() => if changed.is_err() { return },
             changed = member_list.changed() => if changed.is_err() { return },
             peer = view.contact.wait_for_broken_stream() => {
-                log::debug!("a stream from {peer} broke");
+                log::debug!(peer_id:% = peer; "a stream from {peer} broke");
                 if view.leadership.borrow().leader == Some(peer) && probed_leaders.insert(peer) {
                     tokio::spawn(probe_leader(context.peers.clone(), peer, context.config.window(), results.clone()));
                 }
             }
             refused = context.refusals.recv() => {
                 let Some(refused) = refused else { return };
-                log::debug!("{} did not grant its vote ({:?})", refused.by, refused.round);
+                log::debug!(peer_id:% = refused.by; "{} did not grant its vote ({:?})", refused.by, refused.round);
                 if tally.record_refusal(refused, &observed.electorate, observed.majority) {
                     observed.update_core(&context, &mut election, clock());
                     election.handle(clock(), Input::CampaignFailed);
@@ -340,7 +340,11 @@ fn handle_output(
             if campaign.as_ref().is_some_and(|campaign| !campaign.is_finished()) {
                 return;
             }
-            log::info!("no leader: campaigning");
+            log::info!(
+                event = "campaign", term = view.term();
+                "no leader in term {}; campaigning for the leadership",
+                view.term()
+            );
             let view = view.clone();
             *campaign = Some(tokio::spawn(async move {
                 let stopped = match leader_lease::campaign(&view).await {
@@ -348,7 +352,7 @@ fn handle_output(
                     Err(stopped) => Some(stopped),
                 };
                 if let Some(error) = stopped {
-                    log::error!("Raft has stopped: {error}");
+                    log::error!(error:%; "Raft has stopped: {error}");
                 }
             }));
         }

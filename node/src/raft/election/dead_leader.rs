@@ -20,16 +20,19 @@ pub(super) async fn confirm_dead(peers: &Peers, leader: Uuid, limit: Duration) -
     loop {
         match peers.connect(leader, CALL_STREAM).await {
             Err(ConnectError::Refused(why)) => {
-                log::info!("leader {leader} is down: {why}");
+                log::info!(
+                    event = "leader_down", leader_id:% = leader, error:% = why;
+                    "leader {leader} is down: {why}"
+                );
                 return true;
             }
             // The connection was reset or timed out, so the process may still be exiting.
             Err(ConnectError::Unreachable(why)) if Instant::now() + RETRY_DELAY < deadline => {
-                log::debug!("leader {leader} may be exiting: {why}");
+                log::debug!(leader_id:% = leader, error:% = why; "leader {leader} may be exiting: {why}");
                 sleep(RETRY_DELAY).await;
             }
             Err(why) => {
-                log::debug!("the leader {leader} may be alive: {why}");
+                log::debug!(leader_id:% = leader, error:% = why; "leader {leader} may be alive: {why}");
                 return false;
             }
             Ok(_) => return false,

@@ -38,16 +38,19 @@ pub(in crate::raft) async fn run(transfer: Transfer) {
             hung = stalled.is_some();
             match stalled {
                 Some(since) => {
-                    log::error!("the disk has been stalled for {since:?}; not campaigning until it recovers")
+                    log::error!(
+                        event = "disk_stalled", duration_ms = since.as_millis();
+                        "the disk has been stalled for {since:?}; not campaigning until it recovers"
+                    )
                 }
-                None => log::info!("the disk is responding again"),
+                None => log::info!(event = "disk_recovered"; "the disk is responding again"),
             }
         }
 
         // Find a reason to step down. If there is none, sleep until the earliest time at which the disk could count as
         // stalled.
         let why = match (stalled, disk.space) {
-            (Some(_), _) => "its disk does not answer",
+            (Some(_), _) => "its disk is stalled",
             (None, DiskSpace::Low | DiskSpace::Critical) => "its disk is full",
             (None, DiskSpace::Ok) if view.is_removed(view.me()) => "it was removed from the cluster",
             (None, DiskSpace::Ok) if view.leads() && is_corrupt_with_healthy_successor(&transfer) => {
@@ -62,9 +65,15 @@ pub(in crate::raft) async fn run(transfer: Transfer) {
             continue;
         }
         tried = Some(Instant::now());
-        log::warn!("this node is transferring the leadership to another voter because {why}");
+        log::warn!(
+            term = view.term(), reason = why;
+            "this node is transferring the leadership to another voter because {why}"
+        );
         if let Err(refusal) = transfer.to_best_successor().await {
-            log::warn!("could not transfer the leadership ({refusal}); retrying in {PAUSE:?}");
+            log::warn!(
+                term = view.term(), error:% = refusal;
+                "failed to transfer the leadership: {refusal}; retrying in {PAUSE:?}"
+            );
         }
     }
 }

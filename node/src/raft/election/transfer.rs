@@ -64,7 +64,12 @@ impl Transfer {
         let deadline = deadline.min(Instant::now() + TRANSFER_TIMEOUT.max(self.expected_election_time()));
         match timeout_at(deadline, passing).await.map(|ended| ended.unwrap_or_else(|_| Err(raft_stopped_error()))) {
             Ok(Ok(leader)) if to.is_none_or(|wanted| wanted == leader) => {
-                log::info!("handed the leadership over to {}", self.view.name(leader));
+                log::info!(
+                    event = "leadership_transferred", leader = self.view.name(leader), leader_id:% = leader,
+                    term = self.view.term();
+                    "transferred the leadership to {}",
+                    self.view.name(leader)
+                );
                 Ok(())
             }
             Ok(Ok(leader)) => Err(AdminRefusal::Conflict(format!(
@@ -124,12 +129,16 @@ impl Transfer {
             }
             next = self.best_successor(&untried);
             if let Some(next) = next {
-                log::info!("the successor did not take over; handing over to {next} instead");
+                log::info!(
+                    peer = self.view.name(next), peer_id:% = next, term;
+                    "the chosen voter did not take over the leadership; trying {} instead",
+                    self.view.name(next)
+                );
             }
         }
         // No successor took over, so step down. A leader that has started a transfer accepts no writes, but the
         // heartbeats that it sends for reads would keep the followers from electing a new leader.
-        self.step_down(Some(first), term, "no node took the leadership over in time").await?;
+        self.step_down(Some(first), term, "no other voter took over in time").await?;
         // Wait for another leader, but with a timeout, because this node may be elected again.
         match timeout(TRANSFER_TIMEOUT, another()).await {
             Ok(leader) => leader.ok_or_else(raft_stopped_error),
@@ -170,7 +179,7 @@ impl Transfer {
         if let Some((led_term, last)) = self.term_if_leader().await?
             && led_term == term
         {
-            log::warn!("{why}: this node steps down");
+            log::warn!(event = "stepped_down", term, reason = why; "stepping down as the leader of term {term}: {why}");
             let candidate = NodeId(successor.unwrap_or_default());
             let mut request = VoteRequest::new(Vote::new(term + 1, candidate), last);
             request.leadership_transfer_from = Some(Vote::new_committed(term, NodeId(self.view.me())));

@@ -215,17 +215,10 @@ impl HealthMonitor {
         let Some(version) = self.view.member_list().members.get(&id).map(|entry| entry.metadata.version) else {
             return ProbeResponse::default();
         };
-        let call = if version >= ClusterVersion::V4_0 {
-            Call::Probe(wanted)
-        } else if version >= ClusterVersion::V3_6 {
-            Call::Presence
-        } else {
-            Call::Ping
-        };
+        let call = if version >= ClusterVersion::V4_0 { Call::Probe(wanted) } else { Call::Presence };
         let Presence { is_full, is_departing } = match self.calls.call(id, call, limit).await {
             Ok(Response::Probe(response)) => return *response,
             Ok(Response::Presence(Some(presence))) => presence,
-            Ok(Response::Pong) => Presence::default(),
             Ok(_) | Err(_) => return ProbeResponse::default(),
         };
         let can_serve = self.phase(id) != Phase::Joining;

@@ -52,7 +52,7 @@ impl LogClock {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::idempotency::RETRY_WINDOW_MS;
+    use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 
     const WALL: Duration = Duration::from_millis(1_700_000_000_000);
     const DAY: Duration = Duration::from_secs(86_400);

@@ -30,7 +30,7 @@ use uuid::Uuid;
 use super::costly_writes::{Admission, CostlyWrites, is_costly};
 use super::log_clock::LogClock;
 use crate::memory;
-use crate::model::{ClusterOperation, ClusterVersion, Command, Envelope, Outcome, Rejection, Write};
+use crate::model::{ClusterOperation, ClusterVersion, Command, Outcome, Rejection, Write};
 use crate::peers::rpc::RpcError;
 use crate::raft::types::Batch;
 use crate::raft::view::ClusterView;
@@ -194,7 +194,7 @@ impl Proposer {
             Ok(Ok(Admission::TooManyValues)) => return Ok(Outcome::Rejected(Rejection::TooManyKeys)),
             Ok(Ok(Admission::NoRoom)) => return Err(Refusal::DiskFull),
             Ok(Err(error)) => {
-                log::warn!("a write was refused, because its cost could not be measured: {error}");
+                log::warn!(error:%; "refused a write because its cost could not be estimated: {error}");
                 return Err(Refusal::Overloaded);
             }
             Err(_) => return Err(Refusal::Overloaded),
@@ -400,25 +400,19 @@ async fn append_or_forward<P>(
     }
 }
 
-/// Prepends the one-time upgrade commands that must be applied before any write of this release, and returns how many
-/// were added. If this node is behind, a command may be proposed twice, which is harmless.
-fn prepend_upgrades(context: &Context, writes: &mut Vec<Write>) -> Result<usize, Refusal> {
-    if context.view.why_writes_are_blocked().is_some() {
-        // A replica with an outdated release appeared while the writes were queued. `NotLeader` makes the caller retry,
-        // and the retry reports the real reason to the client.
-        let needs_upgrade = writes.iter().any(|write| matches!(write.envelope, Envelope::Authored(_)));
-        return if needs_upgrade { Err(Refusal::NotLeader(None)) } else { Ok(0) };
-    }
-    let mut upgrades = Vec::new();
+/// Prepends the commands that a new or restored cluster must apply before its first write, and returns how many were
+/// added. If this node is behind, a command may be proposed twice, which is harmless.
+fn prepend_setup_commands(context: &Context, writes: &mut Vec<Write>) -> usize {
+    let mut commands = Vec::new();
     if context.progress.borrow().history.is_none() {
-        upgrades.push(ClusterOperation::BeginHistory);
+        commands.push(ClusterOperation::BeginHistory);
     }
     if context.view.version() < ClusterVersion::OLDEST {
-        upgrades.push(ClusterOperation::RaiseVersion(ClusterVersion::OLDEST));
+        commands.push(ClusterOperation::RaiseVersion(ClusterVersion::OLDEST));
     }
-    let count = upgrades.len();
-    writes.splice(..0, upgrades.into_iter().map(Write::from));
-    Ok(count)
+    let count = commands.len();
+    writes.splice(..0, commands.into_iter().map(Write::from));
+    count
 }
 
 /// Appends the writes to the leader's log as one entry, and waits until it is applied.
@@ -432,13 +426,13 @@ async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<V
         return Err(Refusal::NoMajority);
     }
 
-    // Prepend the node's own commands: pending upgrades, and the wall-clock time once per second.
+    // Prepend the node's own commands: the setup of a new cluster, and the wall-clock time once per second.
     let applied = context.progress.borrow().log_time_ms;
-    let upgrades = prepend_upgrades(context, &mut writes)?;
+    let prepended = prepend_setup_commands(context, &mut writes);
     let time = view.clock.now();
-    let notes_time = *context.noted_time.lock() != (term, time.as_secs()) && view.version() >= ClusterVersion::V3_8;
+    let notes_time = *context.noted_time.lock() != (term, time.as_secs());
     if notes_time {
-        writes.insert(upgrades, ClusterOperation::NoteTime(time.as_secs()).into());
+        writes.insert(prepended, ClusterOperation::NoteTime(time.as_secs()).into());
     }
     let log_time_ms = context.log_clock.lock().next(Instant::now(), term, applied, time);
 
@@ -448,14 +442,14 @@ async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<V
             if notes_time {
                 *context.noted_time.lock() = (term, time.as_secs());
             }
-            Ok(response.data.outcomes.into_iter().skip(upgrades + usize::from(notes_time)).collect())
+            Ok(response.data.outcomes.into_iter().skip(prepended + usize::from(notes_time)).collect())
         }
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(ForwardToLeader { leader_id, .. }))) => {
             Err(Refusal::NotLeader(leader_id.map(Uuid::from)))
         }
         // The entry is in the log, and another leader may commit it.
         Err(error) => {
-            log::warn!("a batch of writes has an unknown outcome: {error}");
+            log::warn!(term = context.view.term(), error:%; "the outcome of a batch of writes is unknown: {error}");
             Err(Refusal::Unknown)
         }
     }
@@ -469,23 +463,24 @@ async fn forward_to_leader(
     mut writes: Vec<Write>,
     deadline: Instant,
 ) -> Result<(Vec<Outcome>, Commit), Refusal> {
-    // Add the upgrade commands on the follower too, because a leader of release 3.4 omits them while it lacks the
-    // metadata of any replica.
-    let upgrades = prepend_upgrades(context, &mut writes)?;
+    // Add the setup commands on the follower too, because a leader of release 3.8 raises the version only to 1 before a
+    // write.
+    let prepended = prepend_setup_commands(context, &mut writes);
     let left = deadline.saturating_duration_since(Instant::now());
     let response = tokio::select! {
         response = context.calls.call(leader, Call::Write(writes), left) => response,
         // A leader that was deposed while it was paused or partitioned may never respond. Don't let its batches delay
         // the batches for the new leader.
-        _ = context.view.wait_for_other_leader(leader) => Err(RpcError::Lost("another node leads now".to_owned())),
+        _ = context.view.wait_for_other_leader(leader) => return Err(Refusal::Unknown),
     };
     match response {
         Ok(Response::Write(outcomes, commit)) => {
-            let outcomes = outcomes?.into_iter().skip(upgrades).collect();
+            let outcomes = outcomes?.into_iter().skip(prepended).collect();
             Ok((outcomes, commit.ok_or(Refusal::Unknown)?))
         }
-        Ok(other) => {
-            log::warn!("unexpected response from {leader} to a batch of writes: {other:?}");
+        // Don't log the response, because it may contain stored data.
+        Ok(_) => {
+            log::warn!(leader_id:% = leader; "leader {leader} sent the wrong type of response to a batch of writes");
             Err(Refusal::Unknown)
         }
         Err(RpcError::Unsent(_)) => Err(Refusal::NotLeader(None)),
@@ -522,7 +517,6 @@ mod tests {
     use bytes::BytesMut;
     use muster_api::header::MAX_IDEMPOTENCY_KEY;
     use muster_api::key::MAX_KEY;
-    use muster_cluster::swim::MemberState;
 
     use super::*;
     use crate::flags::MAX_VALUE;
@@ -599,7 +593,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_write_raises_the_version_once_no_old_replica_lives() {
+    async fn the_first_write_raises_the_version_and_begins_the_history() {
         let node = bootstrap([id(2)], Duration::from_millis(500)).await;
         let admitted = async {
             while !node.view.is_replica(id(2)) {
@@ -607,15 +601,11 @@ mod tests {
             }
         };
         timeout(DEADLINE, admitted).await.unwrap();
-        let put = || node.proposer.propose(vec![Operation::from(Put::new("k", "v")).into()], Instant::now() + DEADLINE);
-
-        node.change_member(id(2), |member| member.metadata.version = ClusterVersion(0));
-        put().await.unwrap();
         assert_eq!(node.view.version(), ClusterVersion(0));
-        assert!(node.view.why_writes_are_blocked().unwrap().ends_with("upgrade it to 3.4 first"));
 
-        node.change_member(id(2), |member| member.state = MemberState::Left);
-        assert_eq!(put().await.unwrap(), [Outcome::Put { revision: 2, created: false }]);
+        let put = vec![Operation::from(Put::new("k", "v")).into()];
+        let outcomes = node.proposer.propose(put, Instant::now() + DEADLINE).await.unwrap();
+        assert_eq!(outcomes, [Outcome::Put { revision: 2, created: true }]);
         assert_eq!(node.view.version(), ClusterVersion::OLDEST);
         assert!(node.proposer.context.progress.borrow().history.is_some());
         node.shutdown().await;

@@ -233,14 +233,18 @@ impl Controller {
                 let expected = view.alive(voters);
                 let up = self.health.find_up(&expected, Duration::MAX).await;
                 if let Some(silent) = expected.difference(&up).next() {
-                    return Err(format!("{} does not answer", member_list.name(*silent)));
+                    return Err(format!("{} does not respond", member_list.name(*silent)));
                 }
                 ChangeMembers::ReplaceAllVoters(ids(voters))
             }
             MembershipChange::HandOver(to) => return self.hand_over(*to).await,
         };
         match timeout(CHANGE_TIMEOUT, self.cluster.raft.change_membership(members, true)).await {
-            Ok(changed) => changed.map(drop).map_err(|error| error.to_string()),
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(error)) if error.forward_to_leader().is_some() => {
+                Err("this node is no longer the leader".to_owned())
+            }
+            Ok(Err(error)) => Err(error.to_string()),
             Err(_) => Err(format!("it was not committed within {CHANGE_TIMEOUT:?}")),
         }
     }
@@ -257,10 +261,25 @@ impl Controller {
 
     fn log_change_result(&mut self, change: &MembershipChange, result: Result<(), String>) {
         let description = describe_change(change, &self.cluster.member_list());
-        let Err(why) = result else { return log::info!("{description}") };
+        let term = self.cluster.term();
+        let Err(why) = result else {
+            let event = match change {
+                MembershipChange::Finish | MembershipChange::SetVoters(_) => Some("voters_changed"),
+                MembershipChange::AddLearners(_) | MembershipChange::Forget(_) => Some("learners_changed"),
+                // The transfer logs its own event.
+                MembershipChange::HandOver(_) => None,
+            };
+            log::info!(
+                event, term, index = self.cluster.membership_index(),
+                voters = self.cluster.names(self.cluster.voters()),
+                learners = self.cluster.names(self.cluster.learners());
+                "{description}"
+            );
+            return;
+        };
         let refused = format!("membership change still pending ({description}): {why}");
         if self.refused != refused {
-            log::info!("{refused}");
+            log::info!(term, error:% = why; "{refused}");
             self.refused = refused;
         }
     }
@@ -273,7 +292,9 @@ fn describe_change(change: &MembershipChange, member_list: &MemberList) -> Strin
         MembershipChange::AddLearners(new) => format!("added as learners: {}", names(new)),
         MembershipChange::Forget(lost) => format!("removed learners: {}", names(lost)),
         MembershipChange::SetVoters(voters) => format!("the voters are now {}", names(voters)),
-        MembershipChange::HandOver(to) => format!("{} leads, as the priorities require", member_list.name(*to)),
+        MembershipChange::HandOver(to) => {
+            format!("{} takes over as the leader because of its higher priority", member_list.name(*to))
+        }
     }
 }
 

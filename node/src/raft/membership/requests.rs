@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use uuid::Uuid;
 
-use crate::model::users::Users;
+use crate::model::auth::users::Users;
 use crate::model::{
     AccessError, Author, ClusterOperation, Command, Envelope, Outcome, Rejection, Rights, Write, settings,
 };
@@ -164,9 +164,6 @@ impl Requests {
 
     /// Probes all members, and checks that the cluster can do without this one.
     pub(crate) async fn check_removal(&self, id: Uuid, wants_live: bool) -> Result<(), AdminRefusal> {
-        if let Some(why) = self.view.why_writes_are_blocked() {
-            return Err(AdminRefusal::Conflict(why));
-        }
         if !self.view.is_replica(id) && !self.view.member_list().members.contains_key(&id) {
             return Err(AdminRefusal::NotFound(format!("there is no member {id}")));
         }

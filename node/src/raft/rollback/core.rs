@@ -156,13 +156,13 @@ impl Core {
             Verdict::RolledBack(why) => self.disqualify(Disqualification::RolledBack(why)),
             Verdict::Wait(why) => {
                 if self.eligibility.waits_for != why {
-                    log::info!("not voting yet: {why}");
+                    log::info!(reason = why; "not voting yet: {why}");
                     self.eligibility.waits_for = why;
                 }
             }
             Verdict::Vote(warning) => {
                 if let Some(warning) = warning {
-                    log::warn!("{warning}");
+                    log::warn!(reason:% = warning; "{warning}");
                 }
                 self.confirmed = Some(round.incarnation);
                 // A single voter that learns of a later membership may follow a leader from it, but must not campaign.
@@ -183,7 +183,9 @@ impl Core {
         self.confirmed = None;
         self.eligibility.disqualification = None;
         "a duplicate of this node was running until a moment ago".clone_into(&mut self.eligibility.waits_for);
-        log::info!("no duplicate of this node is heard any more; this node votes once others have confirmed its disk");
+        log::info!(
+            "the duplicate of this node has stopped; this node will vote again once its peers have verified its disk"
+        );
     }
 
     /// Handles gossip about a newer incarnation of this node. If peers have confirmed that the disk is current, or if a
@@ -214,6 +216,7 @@ impl Core {
         } else if !self.contested {
             self.contested = true;
             log::error!(
+                event = "cluster_conflict", peer_cluster:% = by;
                 "{what}, while this node was running: both clusters are running independently. Stop one of them"
             );
         }
@@ -240,7 +243,12 @@ impl Core {
         if !is_changed {
             return;
         }
-        log::error!("{new}");
+        let event = match new {
+            Duplicate(_) => "duplicate_id",
+            RolledBack(_) => "disk_rolled_back",
+            Replaced(_) => "cluster_replaced",
+        };
+        log::error!(event; "{new}");
         if matches!(new, RolledBack(_)) {
             log::error!("if you restored the whole cluster from copies on purpose, {CONTINUE}");
         }

@@ -289,7 +289,12 @@ impl Guard {
         if view.is_removed(view.me()) || is_removed(&self.query_members().await) {
             self.handle(Input::Removed);
         } else {
-            log::warn!("{says} claims that this node was removed, but no majority of the voters confirms that");
+            log::warn!(
+                peer = view.name(says), peer_id:% = says;
+                "peer {} claims that this node was removed; ignoring it because a majority of the voters does not \
+                 confirm it",
+                view.name(says)
+            );
         }
     }
 
@@ -369,7 +374,10 @@ impl Guard {
             && others * 2 > voters.len()
             && let Err(refusal) = transfer.to_best_successor().await
         {
-            log::warn!("could not transfer the leadership yet: {refusal}");
+            log::warn!(
+                term = view.term(), error:% = refusal;
+                "failed to transfer the leadership, will retry: {refusal}"
+            );
         }
     }
 

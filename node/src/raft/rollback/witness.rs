@@ -82,7 +82,12 @@ impl Witness {
             Err(Unusable::Newer(version)) => return Err(OpenError::newer(&path, version)),
             Err(Unusable::Corrupt(why)) => {
                 let quarantined = path.with_extension("damaged");
-                log::error!("{} is corrupt ({why}); moving it to {}", path.display(), quarantined.display());
+                log::error!(
+                    event = "corruption", path:% = path.display(), error:% = why;
+                    "{} is corrupt ({why}); moving it to {}",
+                    path.display(),
+                    quarantined.display()
+                );
                 let _: Result<_, _> = fs::rename(&path, quarantined);
                 Marks::new()
             }
@@ -116,7 +121,7 @@ impl Witness {
         let written = spawn_blocking(move || write(&path, &bytes)).await;
         if let Err(error) = written.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
             self.unwritten.store(true, Ordering::Release);
-            log::warn!("could not write the witness file, will retry: {error}");
+            log::warn!(path:% = self.path.display(), error:%; "failed to write the witness file, will retry: {error}");
         }
     }
 }

@@ -98,7 +98,8 @@ impl StateMachine {
             && disk.log.measure_disk().space != DiskSpace::Ok
         {
             log::error!(
-                "the disk is full: nothing is applied until there is space, and reads show what was applied before"
+                event = "disk_full";
+                "the disk is full: nothing is applied until there is space, so reads on this node may be stale"
             );
             disk.wait_while(|space| space != DiskSpace::Ok).await;
         }

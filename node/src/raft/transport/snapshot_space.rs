@@ -185,7 +185,9 @@ impl SnapshotSpace {
         if self.view.snapshot_shortage().is_none() {
             let (needed, free) = (needed_bytes >> 20, free_bytes >> 20);
             log::warn!(
-                "this node needs a snapshot and has no room for it: {free} MiB are free, {needed} MiB are needed"
+                event = "snapshot_no_space", free_bytes, needed_bytes;
+                "not enough disk space for the snapshot that this node needs: {free} MiB are free, {needed} MiB are \
+                 needed"
             );
         }
         *self.view.snapshot_shortage.lock() = Some((last, shortage));
@@ -194,28 +196,39 @@ impl SnapshotSpace {
     async fn drop_history(&self, attempts: &mut Attempts) {
         attempts.has_dropped_history = true;
         let disk = *self.view.disk.borrow();
-        log::warn!("dropping this node's history and its applied log entries to make room for a snapshot");
+        log::warn!(
+            event = "snapshot_no_space", free_bytes = disk.free_bytes;
+            "dropping this node's history and its applied log entries to make room for a snapshot"
+        );
         if let Some(applied) = take_snapshot(&self.view.raft).await
             && let Err(error) = self.view.raft.trigger().purge_log(applied).await
         {
-            log::warn!("cannot purge the log: {error}");
+            log::warn!(index = applied, error:%; "cannot purge the log: {error}");
         }
         let state = self.storage.state().clone();
         if let Ok(Err(error)) = spawn_blocking(move || state.drop_history(disk)).await {
-            log::warn!("cannot drop the history: {error}");
+            log::warn!(error:%; "cannot drop the history: {error}");
         }
     }
 
     async fn drop_state(&self, last: Option<Position>) {
         if !self.has_healthy_quorum_without_this_node().await {
-            log::warn!("keeping the outdated /kv data for now: there is no healthy quorum without this node");
+            log::warn!(
+                event = "snapshot_no_space";
+                "cannot drop the outdated /kv data to make room for a snapshot: there is no healthy quorum without \
+                 this node"
+            );
             return;
         }
         let Some(last) = last.filter(|last| Some(*last) > self.storage.log().bounds().last) else { return };
-        log::warn!("dropping the outdated /kv data to make room for a snapshot; this node serves no reads until then");
+        log::warn!(
+            event = "snapshot_no_space";
+            "dropping the outdated /kv data to make room for a snapshot; this node serves no reads until it is \
+             installed"
+        );
         let state = self.storage.state().clone();
         if let Ok(Err(error)) = spawn_blocking(move || state.drop_keys(last)).await {
-            log::warn!("cannot drop the outdated /kv data: {error}");
+            log::warn!(error:%; "cannot drop the outdated /kv data: {error}");
         }
     }
 

@@ -108,7 +108,10 @@ async fn pause_on_error<T>(
     match transfer.await {
         Ok(response) => Ok(response),
         Err(error) => {
-            log::warn!("the snapshot for {target} was not delivered: {error}; it will be sent again");
+            log::warn!(
+                event = "snapshot_failed", peer_id:% = target, error:%;
+                "failed to send a snapshot to {target}, will retry: {error}"
+            );
             tokio::time::sleep(RETRY_DELAY).await;
             Err(StreamingError::Network(NetworkError::new(&error)))
         }
@@ -243,7 +246,9 @@ pub(crate) async fn serve(raft: &Raft, state: &Arc<State>, room: &SnapshotSpace,
     }
 
     // Pass the frames to a task that writes them to disk.
-    log::info!("receiving a snapshot up to {}", meta.last_log_id.map(|id| id.to_string()).unwrap_or_default());
+    let index = meta.last_log_id.map_or(0, |id| id.index);
+    let (leader_id, term) = (vote.leader_id.voted_for, vote.leader_id.term);
+    log::info!(event = "snapshot_started", leader_id:%, term, index; "receiving a snapshot up to index {index}");
     let (frames, staged) = spawn_snapshot_writer(state.clone());
     let mut received = 0;
     let sent = loop {
@@ -277,9 +282,16 @@ pub(crate) async fn serve(raft: &Raft, state: &Arc<State>, room: &SnapshotSpace,
         }
         Err(error) => Err(error),
     };
-    let staged = staged.inspect_err(|error| log::warn!("{error}")).map_err(io::Error::other)?;
+    if let Err(error) = &staged {
+        log::warn!(event = "snapshot_failed", leader_id:%, index, error:%; "failed to receive a snapshot: {error}");
+    }
+    let staged = staged.map_err(io::Error::other)?;
     let snapshot = Snapshot { meta, snapshot: SnapshotData::Staged(staged) };
     let response = raft.install_full_snapshot(vote, snapshot).await.map_err(io::Error::other)?;
+    log::info!(
+        event = "snapshot_received", leader_id:%, term, index, bytes = received;
+        "received a snapshot of {received} bytes up to index {index}"
+    );
     let mut buffer = BytesMut::new();
     frame::put(&mut buffer, 0, &response)?;
     writer.write_all(&buffer).await
@@ -310,7 +322,7 @@ fn spawn_snapshot_writer(state: Arc<State>) -> (mpsc::Sender<Bytes>, Staging) {
             let written = run_blocking(move || match writer.write_frame(&frame) {
                 Ok(()) => Ok(Some(writer)),
                 Err(error) if writer.is_out_of_room() => {
-                    log::warn!("{error}");
+                    log::warn!(event = "snapshot_no_space", error:%; "failed to receive a snapshot: {error}");
                     Ok(None)
                 }
                 Err(error) => Err(error),

@@ -1,6 +1,7 @@
 //! Tracks the leader that Raft knows, and when this node last heard from it.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -12,8 +13,9 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::commit_timeline::CommitTimeline;
+use crate::members::member_list::MemberList;
 use crate::raft::store::Raft;
-use crate::raft::types::{TypeConfig, Vote};
+use crate::raft::types::{NodeId, StoredMembership, TypeConfig, Vote};
 
 /// The leader that Raft knows. It may be down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,25 +28,49 @@ pub(crate) struct Leadership {
     pub(crate) since: Instant,
 }
 
-/// Publishes every change of leader or term until Raft stops.
-pub(crate) fn watch(raft: &Raft) -> watch::Receiver<Leadership> {
+/// Publishes every change of leader or term until Raft stops, and logs the changes of leader.
+pub(crate) fn watch(raft: &Raft, member_list: watch::Receiver<Arc<MemberList>>) -> watch::Receiver<Leadership> {
     let mut metrics = raft.server_metrics();
     let (leader, term) = leader_and_term(&metrics.borrow_watched());
     let (sender, receiver) = watch::channel(Leadership { leader, term, since: Instant::now() });
     tokio::spawn(async move {
         while metrics.changed().await.is_ok() {
             let (leader, term) = leader_and_term(&metrics.borrow_and_update());
-            sender.send_if_modified(|known| {
-                let changed = (known.leader, known.term) != (leader, term);
-                if changed {
-                    let since = if known.leader == leader { known.since } else { Instant::now() };
-                    *known = Leadership { leader, term, since };
-                }
-                changed
-            });
+            let before = *sender.borrow();
+            if (before.leader, before.term) == (leader, term) {
+                continue;
+            }
+            let since = if before.leader == leader { before.since } else { Instant::now() };
+            sender.send_replace(Leadership { leader, term, since });
+            let membership = metrics.borrow_watched().membership_config.clone();
+            let members = member_list.borrow().clone();
+            log_leader_change(before.leader, leader, term, &membership, &members);
         }
     });
     receiver
+}
+
+fn log_leader_change(
+    old: Option<Uuid>,
+    new: Option<Uuid>,
+    term: u64,
+    membership: &StoredMembership,
+    member_list: &MemberList,
+) {
+    let Some(leader_id) = new.or(old) else { return };
+    // Gossip has the current name, but it may not know the leader yet after a restart.
+    let leader = match membership.membership().get_node(&NodeId(leader_id)) {
+        Some(node) if !member_list.members.contains_key(&leader_id) => node.name.clone(),
+        Some(_) | None => member_list.name(leader_id),
+    };
+    if new.is_some() {
+        log::info!(event = "leader_elected", leader, leader_id:%, term; "{leader} is the leader in term {term}");
+    } else {
+        log::info!(
+            event = "leader_lost", leader, leader_id:%, term;
+            "{leader} is no longer the leader; no leader is known in term {term}"
+        );
+    }
 }
 
 fn leader_and_term(metrics: &RaftServerMetrics<TypeConfig>) -> (Option<Uuid>, u64) {

@@ -40,8 +40,7 @@ pub(crate) enum Call {
     ReadIndex(Option<FollowerState>),
     /// Forwards writes to the leader. Each write carries an id that makes retries safe.
     Write(Vec<Write>),
-    /// A membership request without an author: [`AdminCall::YouHaveLeft`], or any request from release 3.4 at cluster
-    /// version 0.
+    /// Carries [`AdminCall::YouHaveLeft`], the only membership request without an author.
     Admin(AdminCall),
     /// Checks that the peer is alive.
     Ping,
@@ -54,7 +53,7 @@ pub(crate) enum Call {
     Lease(LeaseCall),
     /// A membership request for the leader, with its author.
     AuthoredAdmin(AdminCall, Author),
-    /// The health probe of releases 3.6 to 3.8.
+    /// The health probe of release 3.8.
     Presence,
     /// A health probe. It may ask whether the peer has applied the entry at this index. Only for peers of release 4.0
     /// and later.

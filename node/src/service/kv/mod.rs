@@ -20,7 +20,7 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 use uuid::Uuid;
 
 use crate::clock::ClusterClock;
-use crate::model::users::Users;
+use crate::model::auth::users::Users;
 use crate::model::{ClusterOperation, ClusterVersion, ReadError, WriteError};
 use crate::raft::{ClusterView, Leases, Proposer, ReadIndex, Refusal, Replication};
 use crate::service::kv::arrivals::Arrivals;

@@ -7,7 +7,7 @@ use muster_api::time::Time;
 use tokio::time::{Instant, timeout_at};
 
 use super::Keyspace;
-use crate::model::times::UnknownTime;
+use crate::model::kv::times::UnknownTime;
 use crate::model::{Freshness, Keys, Page, PageQuery, ReadError, Reading, Rejection, Versioned};
 use crate::raft::Point;
 use crate::service::watch::Watcher;

@@ -74,7 +74,7 @@ pub(super) async fn run(
         let by_age = ages.compaction_floor(Instant::now(), now.revision, settings::history_keep(&configuration));
         let write: Option<Write> = match now.history {
             _ if !view.leads() => None,
-            None => view.why_writes_are_blocked().is_none().then(|| ClusterOperation::BeginHistory.into()),
+            None => Some(ClusterOperation::BeginHistory.into()),
             Some(_) if is_paused => None,
             Some(history) => {
                 by_age.filter(|floor| *floor > history.floor).map(|floor| Operation::Compact(floor).into())
@@ -90,7 +90,7 @@ pub(super) async fn run(
         if let Some(due) = due.filter(|due| state.has_old_history(due) && disk.space != DiskSpace::Critical) {
             let state = state.clone();
             if let Ok(Err(error)) = world::spawn_blocking(move || state.delete_history(&due)).await {
-                log::warn!("the old history was not deleted: {error}");
+                log::warn!(error:%; "failed to delete old history: {error}");
             }
         }
     }

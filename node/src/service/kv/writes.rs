@@ -8,7 +8,7 @@ use muster_ring_core::LayoutChange;
 use tokio::time::Instant;
 
 use super::{Keyspace, STOPPING};
-use crate::model::users::UserChange;
+use crate::model::auth::users::UserChange;
 use crate::model::{
     Author, ClusterOperation, ClusterVersion, Command, Envelope, Operation, Origin, Outcome, ReadError, Rejection,
     RetryMark, Step, StepResult, Txn, TxnOutcome, TxnResult, Write, WriteError, Written,
@@ -70,18 +70,9 @@ impl Keyspace {
         self.change(Operation::Compact(revision), author.into(), Instant::now() + timeout).await.map(drop)
     }
 
-    /// Fails unless all nodes run release 3.8 or later. Call this before a write that older nodes could not apply.
-    pub(crate) fn require_release_3_8(&self) -> Result<(), WriteError> {
-        if self.view.version() < ClusterVersion::V3_8 {
-            return Err(WriteError::NotReady("not all nodes run release 3.8 or later".to_owned()));
-        }
-        Ok(())
-    }
-
     /// Pauses age-based compaction for `time`, and lets the history grow to four times its size limit meanwhile. Waits
     /// like [`Self::write`].
     pub async fn pause_retention(&self, time: Duration, timeout: Duration) -> Result<(), WriteError> {
-        self.require_release_3_8()?;
         let pause = ClusterOperation::PauseRetention(time.as_millis() as u64);
         self.submit_cluster_operation(pause, &Author::Node, Instant::now() + timeout).await
     }
@@ -196,9 +187,6 @@ impl Keyspace {
                     return Err(WriteError::Unknown);
                 }
                 return Err(WriteError::NoLeader(self.view.why_leader_unavailable()));
-            }
-            if let Some(why) = self.view.why_writes_are_blocked() {
-                return Err(if uncertain { WriteError::Unknown } else { WriteError::NotReady(why) });
             }
 
             // Propose the write to the current leader.

@@ -8,38 +8,29 @@
 //!
 //! | component | role | state |
 //! |---|---|---|
-//! | `coordinator` | reads and writes keys for clients | the requests that are `running` |
-//! | `repairer` | sends other owners the records that they have missed | `hints`, the last complete comparison |
-//! | `mover` | copies and hands off slots when the layout changes | the progress of the moves |
-//! | `planner` | proposes layouts, which the log keyspace commits | the members that are silent |
+//! | `requests::coordinator` | reads and writes keys for clients | the requests that are `running` |
+//! | `background::repairer` | sends other owners the records that they have missed | `hints`, the last complete comparison |
+//! | `background::mover` | copies and hands off slots when the layout changes | the progress of the moves |
+//! | `background::planner` | proposes layouts, which the log keyspace commits | the members that are silent |
 //!
 //! They all use `shared`: the peers, the `layouts`, this node's `replica` of the records, and the `throttle`.
 //!
 //! The protocol logic is in `muster-ring-core`. This module connects it to the network, the disk and the clock.
 
-mod actors;
-mod coordinator;
+mod background;
 mod hints;
-mod layouts;
-mod list;
 mod metrics;
-mod mover;
-mod planner;
-mod repairer;
-mod replica;
-mod running;
-mod scan;
+mod requests;
 mod service;
 mod shared;
 #[cfg(simulated)]
 mod simulated;
-mod throttle;
 mod wire;
 
 use std::time::Duration;
 
-pub(crate) use list::Keys;
-pub(crate) use scan::RingScan;
+pub(crate) use requests::list::Keys;
+pub(crate) use requests::scan::RingScan;
 pub(crate) use service::{Ring, RunningRing};
 #[cfg(simulated)]
 pub use simulated::BrokenRule;

@@ -8,27 +8,26 @@ use futures_util::future::join_all;
 use muster_api::ring::Repair;
 use muster_common::metrics::Page;
 use muster_ring_core::record::{milliseconds, timestamp};
-use muster_ring_core::{Layout, NodeNumber, Record, Version};
+use muster_ring_core::{Layout, NodeNumber, Record};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
 use uuid::Uuid;
 
 use super::CALL_TIMEOUT;
-use super::coordinator::Coordinator;
-use super::layouts::Layouts;
-use super::list::{self, Keys};
+use super::background::mover::Mover;
+use super::background::planner::Planner;
+use super::background::repairer::Repairer;
 use super::metrics::RingMetrics;
-use super::mover::Mover;
-use super::planner::Planner;
-use super::repairer::Repairer;
-use super::replica::Replica;
-use super::scan::{self, RingScan};
+use super::requests::coordinator::Coordinator;
+use super::requests::list::{self, Keys};
+use super::requests::scan::{self, RingScan};
 use super::shared::RingShared;
-use super::throttle::Throttle;
+use super::shared::layouts::Layouts;
+use super::shared::replica::Replica;
+use super::shared::throttle::Throttle;
 use super::wire::{Found, RING_STREAM, RingCall, RingError, RingRequest, RingResponse};
 use crate::members::context::Context;
 use crate::members::member_list::MemberList;
-use crate::model::ClusterVersion;
 use crate::peers::rpc::RpcClient;
 use crate::peers::{PeerStream, rpc};
 use crate::raft::Replication;
@@ -148,12 +147,6 @@ impl Ring {
         }
     }
 
-    /// Returns the causal context (an encoded version vector) that covers the versions for which `knows` returns true.
-    /// Until all nodes run release 3.6, it covers all versions, because older nodes support no other kind of context.
-    pub(crate) fn context(&self, found: &Found, key: &[u8], knows: impl Fn(&Version) -> bool) -> String {
-        found.record.context(key, |version| knows(version) || self.shared.view.version() < ClusterVersion::V3_6)
-    }
-
     /// Lists keys, see [`list::list`].
     pub(crate) async fn list(&self, prefix: Bytes, after: Option<Bytes>, limit: usize) -> Result<Keys, RingError> {
         let _phase = trace::enter(Phase::Owners);
@@ -169,9 +162,6 @@ impl Ring {
             self.planner.fetch_layout_if_unknown().await?;
         }
         let layout = self.layout();
-        if !layout.slots.is_empty() && self.shared.view.version() < ClusterVersion::V3_8 {
-            return Err(RingError::NotReady("not all nodes run release 3.8 or later".to_owned()));
-        }
         let is_alive = |node| self.live_id(&layout, node).is_some();
         match layout.slots.iter().filter(|slot| slot.spare(is_alive).is_none()).count() {
             lost @ 1.. if !allow_stale => {

@@ -52,7 +52,7 @@ pub(crate) enum RingCall {
     /// Asks for the status of the node's repair, which `muster ring` shows.
     RepairStatus,
     /// Asks an owner for the records with these hashes, after a key. Unlike the number of a slot, hashes keep their
-    /// meaning when the slots are split. Since release 3.8.
+    /// meaning when the slots are split.
     Scan { epoch: u64, hashes: Hashes, after: Option<Bytes> },
 }
 
@@ -165,7 +165,7 @@ pub(crate) enum RingError {
     /// Too few owners acknowledged a write, but some may have stored it.
     #[error("{0}; the write may take effect later")]
     Unknown(String),
-    /// The key has too many concurrent values. The `context` field exists because release 3.5 expects it. It is always
+    /// The key has too many concurrent values. The `context` field exists because release 3.8 expects it. It is always
     /// empty, so that a client cannot overwrite values that it has not read.
     #[error(
         "the key has {} concurrent values or {} MiB of them; read them with `siblings=all`, and \
@@ -186,7 +186,7 @@ pub(crate) enum RingError {
     /// The disk failed.
     #[error("{0}")]
     Storage(String),
-    /// An owner's disk is too full for new values. Since release 3.6.
+    /// An owner's disk is too full for new values.
     #[error("{0}; reads and deletes still work")]
     DiskFull(String),
 }

@@ -39,14 +39,15 @@ impl Joining {
         let failed = |cause| StartError::Restored { dir: dir.clone(), cause };
         match (self.decide_bootstrap_unless_conflict().await?, &self.context.restored) {
             (Some(id), Some(restored)) => {
-                info!("bootstrapping cluster {id} with the restored data; the node restarts to open it");
+                info!(
+                    event = "bootstrap", cluster:% = id;
+                    "bootstrapping cluster {id} with the restored data; restarting to open it"
+                );
                 return in_place(|| Restored { cluster_id: Some(id), ..restored.clone() }.write(&dir)).map_err(failed);
             }
             (Some(id), None) => self.bootstrap(id).await?,
             (None, Some(_)) => {
-                info!(
-                    "another node has bootstrapped the cluster from the same backup; deleting the data that this node restored"
-                );
+                info!("another node has bootstrapped the cluster from the same backup; deleting this node's copy");
                 in_place(|| Restored::discard(&dir)).map_err(failed)?;
             }
             (None, None) => {}
@@ -71,7 +72,7 @@ impl Joining {
                     conflict
                 }
             };
-            warn!("{conflict}");
+            warn!(event = "cluster_conflict"; "{conflict}");
             self.waits_for.send_replace(Some(conflict.to_string()));
             self.gossip.own.send_modify(|own| own.bootstrap_vote = None);
             tokio::select! {
@@ -116,7 +117,7 @@ impl Joining {
                 Decision::Bootstrap { cluster_id } => return Ok(cluster_id),
                 Decision::Join { cluster_id } => cluster_id,
             };
-            info!("waiting for cluster {cluster_id} to admit this node");
+            info!(peer_cluster:% = cluster_id; "waiting for cluster {cluster_id} to admit this node");
 
             // That cluster may never admit this node: its bootstrap node can lose its disk before any other node has
             // joined. An operator then deletes the bootstrap record, and this node starts over.
@@ -125,7 +126,10 @@ impl Joining {
             // Keep waiting while gossip sees live members. The registries may have lost their data and be unreachable
             // for those members.
             wait_until_no_live_member(&mut member_list, Some(cluster_id)).await;
-            info!("the registries no longer know cluster {cluster_id}; looking for a cluster to bootstrap or join");
+            info!(
+                peer_cluster:% = cluster_id;
+                "the registries no longer know cluster {cluster_id}; looking for a cluster to bootstrap or join"
+            );
         }
     }
 
@@ -165,7 +169,7 @@ impl Joining {
             None => self.write_claim().await?,
         };
         let why = if names_peers { "as agreed with the other nodes" } else { "because no other node was specified" };
-        info!("bootstrapping cluster {id}, {why}");
+        info!(event = "bootstrap", cluster:% = id; "bootstrapping cluster {id}, {why}");
         Ok(Some(id))
     }
 
@@ -181,11 +185,7 @@ impl Joining {
             let member_list = members.borrow_and_update().clone();
             self.identify_join_nodes(&mut named, &member_list).await;
             if flags.bootstrap_expect.is_none() && named.iter().all(|id| *id == Some(me)) {
-                return Err(StartError::Flag(format!(
-                    "--join {} names no other node than this one; omit it to bootstrap a single-node cluster, or add \
-                     --bootstrap-expect with the number of nodes to wait for",
-                    flags.join.join(",")
-                )));
+                return Err(StartError::JoinsItself(flags.join.clone()));
             }
 
             // Publish this node's vote.
@@ -271,7 +271,7 @@ impl Joining {
     /// Reports in the log and in `/readyz` why this node is waiting.
     fn report_wait_reason(&self, what: String) {
         if self.waits_for.borrow().as_ref() != Some(&what) {
-            info!("{what}");
+            info!(reason = what; "{what}");
             self.waits_for.send_replace(Some(what));
         }
     }
@@ -305,7 +305,7 @@ impl Joining {
                 continue;
             }
             while let Err(error) = self.keyspace.configure(name, &value, &Author::Node, CONFIGURE_TIMEOUT).await {
-                warn!("failed to write the new cluster's configuration, retrying: {error}");
+                warn!(error:%; "failed to write the new cluster's configuration, retrying: {error}");
                 // A full disk rejects the write immediately, so avoid a busy loop.
                 tokio::time::sleep(DISK_FULL_RETRY_DELAY).await;
             }
@@ -370,7 +370,7 @@ impl Joining {
             match self.context.with_identity(move |identity| identity.set_bootstrap_claim(bootstrap_claim)).await {
                 Err(error) if error.is_disk_full() => {
                     if !warned {
-                        warn!("the bootstrap is waiting for free disk space: {error}");
+                        warn!(event = "disk_full", error:%; "the bootstrap is waiting for free disk space: {error}");
                         warned = true;
                     }
                     tokio::time::sleep(DISK_FULL_RETRY_DELAY).await;

@@ -1,6 +1,6 @@
 //! Handles gossip events. Most are only logged, but a rollback or a duplicate id stops this node from voting.
 
-use log::{info, warn};
+use log::{Level, log, warn};
 use muster_cluster::swim::{self, Event};
 use tokio::sync::broadcast;
 
@@ -12,7 +12,10 @@ impl Joining {
         loop {
             match events.recv().await {
                 Ok(event) => self.handle_event(event),
-                Err(broadcast::error::RecvError::Lagged(missed)) => warn!("missed {missed} gossip events"),
+                Err(broadcast::error::RecvError::Lagged(missed)) => warn!(
+                    count = missed;
+                    "missed {missed} gossip events"
+                ),
                 Err(broadcast::error::RecvError::Closed) => return,
             }
         }
@@ -26,7 +29,7 @@ impl Joining {
                 .other_cluster_warning(self.replication.view.cluster_id(), &self.replication.view.replaced())
                 .or_else(|| metadata.outdated_warning())
         {
-            warn!("{warning}");
+            warn!(peer = metadata.name, peer_id:% = member.id; "{warning}");
         }
         match event {
             Event::RolledBack { heard, held } => {
@@ -35,12 +38,21 @@ impl Joining {
             Event::Duplicate { id, boots: [one, other] } if id == me => {
                 self.replication.guard.handle_duplicate(format!("boot numbers {one} and {other}"));
             }
-            Event::Duplicate { id, .. } => warn!("two nodes are running with the same id {id}; neither is trusted"),
-            Event::Joined(member) => info!("node {} joined at {}", member_label(&member), member.address),
-            Event::Suspected(member) => info!("node {} is suspected to have failed", member_label(&member)),
-            Event::Refuted(member) => info!("node {} is responding to gossip again", member_label(&member)),
-            Event::Failed(member) => warn!("node {} marked as failed", member_label(&member)),
-            Event::Left(member) => info!("node {} shut down gracefully", member_label(&member)),
+            Event::Duplicate { id, .. } => warn!(
+                event = "duplicate_id", peer_id:% = id;
+                "two nodes are running with the same id {id}; neither is trusted"
+            ),
+            Event::Joined(member) => {
+                log_member_event(Level::Info, "member_joined", &member, &format!("joined at {}", member.address));
+            }
+            Event::Suspected(member) => {
+                log_member_event(Level::Info, "member_suspected", &member, "is suspected to have failed");
+            }
+            Event::Refuted(member) => {
+                log_member_event(Level::Info, "member_recovered", &member, "is responding to gossip again");
+            }
+            Event::Failed(member) => log_member_event(Level::Warn, "member_failed", &member, "marked as failed"),
+            Event::Left(member) => log_member_event(Level::Info, "member_stopped", &member, "shut down gracefully"),
             Event::Updated(_)
             | Event::Synced { .. }
             | Event::Forgotten { .. }
@@ -51,9 +63,12 @@ impl Joining {
     }
 }
 
-fn member_label(member: &swim::Member) -> String {
-    match NodeMetadata::decode(&member.metadata) {
-        Some(metadata) if !metadata.name.is_empty() => format!("{} ({})", metadata.name, member.id),
-        _ => member.id.to_string(),
-    }
+/// Logs a change in the state of `member`. The message is the member's name and id, followed by `what`.
+fn log_member_event(level: Level, event: &str, member: &swim::Member, what: &str) {
+    let peer = NodeMetadata::decode(&member.metadata).map(|metadata| metadata.name).filter(|name| !name.is_empty());
+    let label = match &peer {
+        Some(name) => format!("{name} ({})", member.id),
+        None => member.id.to_string(),
+    };
+    log!(level, event, peer, peer_id:% = member.id, address:% = member.address; "node {label} {what}");
 }

@@ -37,7 +37,7 @@ pub(super) async fn accept(services: PeerServices, mut incoming: mpsc::Receiver<
         let services = services.clone();
         let serving = tokio::spawn(async move {
             if let Err(error) = serve_peer_connection(services, from, kind, stream).await {
-                debug!("a stream of kind {kind} from {from} ended: {error}");
+                debug!(peer_id:% = from, error:%; "a stream of kind {kind} from {from} ended: {error}");
             }
         });
         limits.add(from, kind, address, serving.abort_handle());
@@ -52,6 +52,14 @@ async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut
     let refusal = why_refused(&members.borrow());
     if let Some(why) = refusal {
         return greeting::respond(&mut stream, &Welcome::NotReady(why)).await;
+    }
+    // Don't join a cluster that is still being upgraded to release 3.8. This node could not talk to its older members,
+    // and they could not read this node's writes.
+    if let (None, Some(theirs)) = (storage.cluster_id(), hello.cluster_id) {
+        let warning = members.borrow().outdated_member_warning(theirs);
+        if let Some(why) = warning {
+            return greeting::respond(&mut stream, &Welcome::NotReady(why)).await;
+        }
     }
     // The leader of a cluster admits a new node by connecting to it.
     let joined = match (storage.cluster_id(), hello.cluster_id) {

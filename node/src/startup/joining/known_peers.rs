@@ -34,7 +34,7 @@ impl Joining {
         loop {
             let seeds: Vec<String> = state.borrow_and_update().seeds.iter().map(|seed| seed.peer.clone()).collect();
             if let Err(error) = self.gossip.cluster.add_seeds(seeds) {
-                warn!("a registry returned an invalid seed address: {error}");
+                warn!(error:%; "a registry returned an invalid seed address: {error}");
             }
             if state.changed().await.is_err() {
                 return;
@@ -136,7 +136,7 @@ async fn save_latest_peers<V, E: Display, F: Future<Output = Result<(), E>>>(
             }
             Err(error) => {
                 if !failing {
-                    warn!("failed to save the peer addresses for the next start, retrying: {error}");
+                    warn!(error:%; "failed to save the peer addresses for the next start, retrying: {error}");
                 }
                 failing = true;
             }

@@ -21,6 +21,7 @@ use uuid::Uuid;
 use super::Joining;
 use crate::members::member_list::MemberList;
 use crate::members::restored::Restored;
+use crate::peers::ReportedCluster;
 
 /// How long a name may take to resolve.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -31,8 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct Contact {
     address: SocketAddr,
     pub(super) id: Uuid,
-    /// `Err` if the node did not report in time whether it has a cluster.
-    cluster_id: Result<Option<Uuid>, ()>,
+    cluster: ReportedCluster,
 }
 
 /// Why a restored node must not use its data.
@@ -69,17 +69,18 @@ impl Joining {
         {
             return Some(conflict.to_string());
         }
-        for Contact { address, id, cluster_id } in contacts {
+        for Contact { address, id, cluster } in contacts {
             if !member_list.members.contains_key(&id) {
                 let _: Result<_, _> = self.gossip.cluster.add_seeds(vec![address.to_string()]);
             }
-            let Ok(cluster_id) = cluster_id else {
-                return Some(format!("waiting for a response from the node at {address}"));
-            };
-            if let Some(cluster) = cluster_id {
-                return Some(format!(
-                    "waiting for cluster {cluster}, which has a node at {address}, to admit this node"
-                ));
+            match cluster {
+                ReportedCluster::TimedOut => return Some(format!("waiting for a response from the node at {address}")),
+                ReportedCluster::Member(cluster) => {
+                    return Some(format!(
+                        "waiting for cluster {cluster}, which has a node at {address}, to admit this node"
+                    ));
+                }
+                ReportedCluster::NoCluster => {}
             }
             if !member_list.members.contains_key(&id) {
                 return Some(format!("waiting for gossip from the node at {address}"));
@@ -148,8 +149,8 @@ impl Joining {
     pub(super) async fn contact_nodes_at(&self, name: &str) -> Vec<Contact> {
         let Ok(Ok(addresses)) = timeout(LOOKUP_TIMEOUT, lookup_host(name)).await else { return Vec::new() };
         let contacts = addresses.map(async |address| {
-            let (id, cluster_id) = self.replication.peers.identify(address).await?;
-            Some(Contact { address, id, cluster_id })
+            let (id, cluster) = self.replication.peers.identify(address).await?;
+            Some(Contact { address, id, cluster })
         });
         join_all(contacts).await.into_iter().flatten().collect()
     }
@@ -160,7 +161,7 @@ fn detect_restore_conflict(me: Uuid, own: &Restored, list: &MemberList, contacts
     // Look for the cluster that this node replaces. That conflict lasts until a restart, so trust only direct
     // responses: gossip still reports a dead node as alive for a few seconds.
     for contact in contacts {
-        let Ok(Some(cluster)) = contact.cluster_id else { continue };
+        let ReportedCluster::Member(cluster) = contact.cluster else { continue };
         let has_same_data = list.restore_of(cluster).is_some_and(|theirs| theirs.has_same_data(own.id));
         let is_of_earlier_restore = has_same_data && own_entry.is_some() && !list.may_join(me, cluster);
         if own.predecessors.contains(&cluster) || is_of_earlier_restore {

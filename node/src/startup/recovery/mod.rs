@@ -170,7 +170,7 @@ fn resume_recovery(dir: &Path) -> Result<Plan, RecoveryError> {
 /// When that fails. The next start tries again.
 pub fn finish_before_start(dir: &Path) -> Result<(), RecoveryError> {
     let plan = resume_recovery(dir)?;
-    log::warn!("a recovery was interrupted here, and is complete now: cluster {} replaces {}", plan.to, plan.from);
+    log::warn!(cluster:% = plan.to; "completed an interrupted recovery: cluster {} replaces {}", plan.to, plan.from);
     Ok(())
 }
 

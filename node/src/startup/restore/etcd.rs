@@ -19,8 +19,8 @@ use muster_etcd_wire::{Message, grpc};
 use super::bolt::Bolt;
 use crate::api::etcd::{parse_permission, versioned};
 use crate::model::LeaseId;
+use crate::model::auth::users::{Secrets, User, Users};
 use crate::model::backup::Item;
-use crate::model::users::{Secrets, User, Users};
 use crate::service::backup::BackupHeader;
 
 /// Finds the snapshot's revision. Also checks the compacted revision, because the last change may be a delete that was

@@ -13,9 +13,10 @@ mod etcd;
 pub(crate) mod fuzz;
 mod ring;
 
+use std::error::Error;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use muster_api::backup::{FORMAT, Summary, read_format};
 use muster_api::key::MAX_STORED_KEY;
@@ -27,8 +28,9 @@ use self::bolt::Bolt;
 use crate::flags::{Flags, Restore};
 use crate::members::identity::Identity;
 use crate::members::restored::{self, MARKER, Restored};
+use crate::model::auth::users;
 use crate::model::backup::{Item, RestoreId};
-use crate::model::{settings, users};
+use crate::model::settings;
 use crate::raft::offline::{self, Continuation, SKIPPED_REVISIONS};
 use crate::service::backup::{self, BackupHeader};
 use crate::storage::state::StateError;
@@ -48,8 +50,35 @@ const LOADED: Position = Position { term: 1, index: 1 };
 
 /// Why nothing was restored.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct RestoreError(String);
+pub enum RestoreError {
+    /// The file cannot be read, or is not a backup. The data directory is unchanged.
+    #[error("cannot use {file}: {source}; nothing was changed")]
+    File {
+        /// The file, or `standard input`.
+        file: PathBuf,
+        /// What is wrong with the file.
+        source: io::Error,
+    },
+    /// The data directory already holds data, and is unchanged.
+    #[error("cannot use {0}: it is not empty; nothing was changed. Move it away, or name another --data-dir")]
+    NotEmpty(PathBuf),
+    /// The data directory cannot be created, locked or cleared.
+    #[error("cannot use {dir}: {source}")]
+    DataDir {
+        /// The data directory.
+        dir: PathBuf,
+        /// The error.
+        source: io::Error,
+    },
+    /// The restore failed partway. No node starts on the data directory until a restore has succeeded.
+    #[error("{file} was not restored: {source}")]
+    Load {
+        /// The file, or `standard input`.
+        file: PathBuf,
+        /// The error of the file or of the storage.
+        source: Box<dyn Error + Send + Sync>,
+    },
+}
 
 enum Source {
     Backup { file: Box<BufReader<Verifier<Box<dyn Read>>>>, has_ring: bool },
@@ -76,14 +105,16 @@ pub(crate) fn is_etcd_data_dir(dir: &Path) -> bool {
 /// When the file is corrupt, the data directory is not empty, or the disk fails.
 pub fn run(how: &Restore, flags: &Flags) -> Result<String, RestoreError> {
     let dir = &flags.data_dir;
-    let path = if how.file == Path::new("-") { Path::new("standard input") } else { &how.file }.display();
-    let (head, source) = open_source(&how.file)
-        .map_err(|error| RestoreError(format!("cannot use {path}: {error}; nothing was changed")))?;
-    let lock =
-        lock_and_clear_data_dir(dir).map_err(|error| RestoreError(format!("cannot use {}: {error}", dir.display())))?;
+    let file = if how.file == Path::new("-") { Path::new("standard input") } else { &how.file };
+    let (head, source) = open_source(&how.file).map_err(|source| RestoreError::File { file: file.into(), source })?;
+    let lock = match lock_and_clear_data_dir(dir) {
+        Ok(Some(lock)) => lock,
+        Ok(None) => return Err(RestoreError::NotEmpty(dir.clone())),
+        Err(source) => return Err(RestoreError::DataDir { dir: dir.clone(), source }),
+    };
     let revision = first_revision(&head, world::wall_clock().as_secs());
-    let failed = |error| RestoreError(format!("{path} was not restored: {error}"));
-    let content = load_into_staging_dir(&head, source, revision, how, flags).map_err(failed)?;
+    let content = load_into_staging_dir(&head, source, revision, how, flags)
+        .map_err(|source| RestoreError::Load { file: file.into(), source })?;
     drop(lock);
     let next = match how.isolated {
         true => format!("Start a node with --data-dir {} and free ports. It contacts no other node.", dir.display()),
@@ -91,7 +122,7 @@ pub fn run(how: &Restore, flags: &Flags) -> Result<String, RestoreError> {
                   restored, or an empty data directory."
             .to_owned(),
     };
-    Ok(format!("Restored {path}: {content}.\nThe store continues at revision {revision}.\n{next}\n"))
+    Ok(format!("Restored {}: {content}.\nThe store continues at revision {revision}.\n{next}\n", file.display()))
 }
 
 /// Returns the first revision of the restored store. It grows with wall-clock time faster than writes can raise it, so
@@ -144,9 +175,9 @@ fn open_backup(stream: impl Read + 'static, size: Option<u64>) -> io::Result<(Ba
     Ok((backup::read(&mut file)?, Source::Backup { file, has_ring }))
 }
 
-/// Locks the data directory, and clears it except for an empty `restoring` marker file. Fails if the directory holds
-/// anything but an earlier restore whose node has not yet bootstrapped or joined a cluster.
-fn lock_and_clear_data_dir(dir: &Path) -> io::Result<File> {
+/// Locks the data directory, and clears it except for an empty `restoring` marker file. Returns `None` if the directory
+/// holds anything but an earlier restore whose node has not yet bootstrapped or joined a cluster.
+fn lock_and_clear_data_dir(dir: &Path) -> io::Result<Option<File>> {
     storage::log::create_dir(dir)?;
     let mut contents = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -158,13 +189,13 @@ fn lock_and_clear_data_dir(dir: &Path) -> io::Result<File> {
     }
     let is_waiting = dir.join(MARKER).exists() && matches!(storage::cluster_id_in(dir), Ok(None));
     if !contents.is_empty() && !is_waiting && !Restored::is_unfinished(dir) {
-        return Err(io::Error::other("it is not empty; nothing was changed. Move it away, or name another --data-dir"));
+        return Ok(None);
     }
     let lock = storage::lock(dir).map_err(io::Error::other)?;
     File::create(dir.join(MARKER))?.sync_all()?;
     File::open(dir)?.sync_all()?;
     contents.iter().try_for_each(|path| restored::remove(path))?;
-    Ok(lock)
+    Ok(Some(lock))
 }
 
 /// Loads the backup into the staging directory, and returns a human-readable description of it.
@@ -174,7 +205,7 @@ fn load_into_staging_dir(
     revision: u64,
     how: &Restore,
     flags: &Flags,
-) -> Result<String, Box<dyn std::error::Error>> {
+) -> Result<String, Box<dyn Error + Send + Sync>> {
     let dir = &flags.data_dir;
     let now = world::wall_clock();
     let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
@@ -287,7 +318,7 @@ mod tests {
     use muster_etcd_wire::messages::KeyValue;
 
     use super::*;
-    use crate::model::users::{Secrets, UserChange, Users};
+    use crate::model::auth::users::{Secrets, UserChange, Users};
 
     #[test]
     fn future_keys_and_costly_hashes_are_refused() {

@@ -32,7 +32,7 @@ pub(super) fn load(
     name: &str,
     made: u64,
     records: impl Iterator<Item = io::Result<RingRecord>>,
-) -> Result<(), Box<dyn Error>> {
+) -> Result<(), Box<dyn Error + Send + Sync>> {
     let planner_input = PlannerInput {
         // The cluster has no id yet. Its first leader adopts the ring, as it does after a recovery.
         cluster: Uuid::nil(),
@@ -65,7 +65,7 @@ pub(super) fn load(
     })
 }
 
-fn create_layout(storage: &Storage, planner_input: &PlannerInput) -> Result<Arc<Layout>, Box<dyn Error>> {
+fn create_layout(storage: &Storage, planner_input: &PlannerInput) -> Result<Arc<Layout>, Box<dyn Error + Send + Sync>> {
     let empty = Layout { ring: world::uuid(), ..Layout::default() };
     let change = plan::next_change(&empty, planner_input).ok_or("the new ring has no layout")?;
     let writes = [ClusterOperation::ChangeLayout { change }.into()].into();

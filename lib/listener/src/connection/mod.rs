@@ -1,0 +1,7 @@
+//! A client's connection, below HTTP: the TLS handshake, the client's identity, and the limits on time and memory.
+
+pub(crate) mod idle;
+pub(crate) mod peer;
+pub(crate) mod stream;
+pub(crate) mod tls;
+pub(crate) mod untrusted;

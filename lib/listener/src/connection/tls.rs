@@ -1,0 +1,369 @@
+//! Accepts a connection: the TLS handshake and the client's certificate.
+//!
+//! ```text
+//! first byte 0x16 ──> TLS handshake ──┐
+//! any other ──────────────────────────┴──> `PRI`: HTTP/2, else HTTP/1.1
+//! ```
+//!
+//! A client without TLS or without a required certificate may still connect. It can use health checks, and gets a clear
+//! error for everything else.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use clap::Args;
+use muster_common::rate_limit::LogRateLimit;
+use muster_common::tls::{self, CA_PREFIX, FileError, Reloading};
+use muster_secret::{CertificateAuthority, SecretFile, Secrets};
+use parking_lot::Mutex;
+use rustls::pki_types::UnixTime;
+use rustls::server::WebPkiClientVerifier;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::time_provider::TimeProvider;
+use rustls::{RootCertStore, ServerConfig};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_util::either::Either;
+use x509_cert::Certificate;
+use x509_cert::der::Decode;
+
+use crate::{Peer, SecurityError};
+
+/// The first byte of a TLS handshake.
+const HANDSHAKE: u8 = 0x16;
+/// How often a server renews the certificate that it signs for itself with the cluster secret.
+const RENEWAL: Duration = Duration::from_secs(24 * 3_600);
+/// The number of local addresses for which a certificate is cached.
+const MAX_ADDRESSES: usize = 64;
+/// How often a connection checks that the secret which signed its certificate is still valid.
+const REVOCATION_CHECK: Duration = Duration::from_secs(2);
+
+static FAILED_HANDSHAKES: LogRateLimit = LogRateLimit::new();
+
+/// The TLS flags.
+#[derive(Args, Debug, Clone, Default, PartialEq, Eq)]
+#[group(skip)]
+pub struct TlsFlags {
+    /// File with the cluster's secret, from `muster secret new`
+    ///
+    /// With a secret, all traffic is encrypted and every client needs credentials. Changes to the file take effect
+    /// without a restart. None by default, which leaves the server open.
+    #[arg(long, env = "MUSTER_SECRET", value_name = "FILE")]
+    pub secret: Option<PathBuf>,
+
+    /// Extra host name or address for the certificate that --secret generates
+    ///
+    /// Repeat the flag for several names. By default, the certificate covers the server's own names and addresses.
+    #[arg(long, env = "MUSTER_TLS_NAME", value_name = "NAME", value_delimiter = ',', value_parser = parse_server_name)]
+    pub tls_name: Vec<String>,
+
+    /// The server's certificate chain, in PEM
+    ///
+    /// Clients must then use TLS, except for health checks. Changes to the file take effect without a restart. None by
+    /// default.
+    #[arg(long, env = "MUSTER_TLS_CERT", value_name = "FILE")]
+    pub tls_cert: Option<PathBuf>,
+
+    /// The private key for --tls-cert, in PEM
+    ///
+    /// None by default.
+    #[arg(long, env = "MUSTER_TLS_KEY", value_name = "FILE")]
+    pub tls_key: Option<PathBuf>,
+
+    /// Require client certificates signed by a CA in this PEM file
+    ///
+    /// None by default.
+    #[arg(long, env = "MUSTER_TLS_CLIENT_CA", value_name = "FILE")]
+    pub tls_client_ca: Option<PathBuf>,
+}
+
+/// A server's TLS configuration. Cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Tls {
+    setup: Arc<Reloading<Setup>>,
+    secret: Option<SecretFile>,
+    /// The names for the certificates that the server signs with the secret.
+    names: Arc<[String]>,
+    needs_certificate: bool,
+    clock: Arc<Clock>,
+}
+
+/// The wall clock used to sign certificates and to validate client certificates.
+struct Clock(Mutex<Box<dyn Fn() -> SystemTime + Send>>);
+
+/// The content of the certificate files.
+struct Setup {
+    /// The certificate and key from `--tls-cert` and `--tls-key`, or `None` if the server signs its own certificates
+    /// with the cluster secret.
+    identity: Option<Arc<CertifiedKey>>,
+    client_cas: RootCertStore,
+    /// The cached TLS configurations, by the local IP address that clients connect to.
+    configs: Mutex<HashMap<IpAddr, CachedConfig>>,
+}
+
+struct CachedConfig {
+    config: Arc<ServerConfig>,
+    made: SystemTime,
+    secrets: Option<Arc<Secrets>>,
+}
+
+/// A connection, with or without TLS.
+pub(crate) type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+
+fn parse_server_name(text: &str) -> Result<String, &'static str> {
+    if text.parse::<IpAddr>().is_ok() { Ok(text.to_owned()) } else { crate::host_name(text) }
+}
+
+impl TlsFlags {
+    /// Loads the files, or returns `None` if the server has no TLS. `names` are the server's host names from other
+    /// flags.
+    ///
+    /// # Errors
+    /// When the flags are incomplete, or a file is missing or cannot be used.
+    pub fn load(&self, names: &[String]) -> Result<Option<Tls>, SecurityError> {
+        if *self == Self::default() {
+            return Ok(None);
+        }
+        for (flag, path) in [("--tls-key", &self.tls_key), ("--secret", &self.secret)] {
+            path.iter().for_each(|path| crate::warn_unless_private(flag, path));
+        }
+        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+        let mut names = [names, &self.tls_name, &[&host, "localhost", "127.0.0.1", "::1"].map(String::from)].concat();
+        names.retain(|name| parse_server_name(name).is_ok());
+        let paths = [&self.tls_cert, &self.tls_key, &self.tls_client_ca].into_iter().flatten().cloned();
+        let flags = self.clone();
+        let secret = self.secret.as_deref().map(SecretFile::open).transpose()?;
+        // Checked here because clap's `requires` does not see flags from the configuration file.
+        if !matches!((&self.tls_cert, &self.tls_key, &secret), (Some(_), Some(_), _) | (None, None, Some(_))) {
+            return Err(SecurityError::IncompleteTlsFlags);
+        }
+        let tls = Tls {
+            secret,
+            setup: Arc::new(Reloading::new(paths.collect(), move || flags.read_certificate_files())?),
+            names: names.into(),
+            needs_certificate: self.tls_client_ca.is_some(),
+            clock: Arc::default(),
+        };
+        if tls.expiry().is_some_and(|expiry| expiry < SystemTime::now()) {
+            log::warn!(
+                event = "certificate_expired";
+                "the certificate of --tls-cert has expired, so clients will refuse it; replace its file"
+            );
+        }
+        Ok(Some(tls))
+    }
+
+    fn read_certificate_files(&self) -> Result<Setup, FileError> {
+        let identity = match (&self.tls_cert, &self.tls_key) {
+            (Some(cert), Some(key)) => {
+                Some(Arc::new(tls::identity(&tls::Source::file(cert), &tls::Source::file(key))?))
+            }
+            _ => None,
+        };
+        let given =
+            self.tls_client_ca.as_ref().map(|path| tls::ca_certificates(&tls::Source::file(path))).transpose()?;
+        let client_cas = given.map_or_else(RootCertStore::empty, Arc::unwrap_or_clone);
+        Ok(Setup { identity, client_cas, configs: Mutex::default() })
+    }
+}
+
+impl Default for Clock {
+    fn default() -> Self {
+        Self(Mutex::new(Box::new(SystemTime::now)))
+    }
+}
+
+impl Clock {
+    fn now(&self) -> SystemTime {
+        self.0.lock()()
+    }
+}
+
+impl TimeProvider for Clock {
+    fn current_time(&self) -> Option<UnixTime> {
+        self.now().duration_since(SystemTime::UNIX_EPOCH).ok().map(UnixTime::since_unix_epoch)
+    }
+}
+
+impl std::fmt::Debug for Clock {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Clock").finish_non_exhaustive()
+    }
+}
+
+impl Tls {
+    /// Uses this clock instead of the system clock to sign and validate certificates. This affects all clones.
+    pub fn set_clock(&self, now: impl Fn() -> SystemTime + Send + 'static) {
+        *self.clock.0.lock() = Box::new(now);
+    }
+
+    /// The cluster's secret, if the server has it.
+    pub fn secret(&self) -> Option<&SecretFile> {
+        self.secret.as_ref()
+    }
+
+    /// Whether the secret requires credentials from every client.
+    pub fn is_secret_enforced(&self) -> bool {
+        self.secret.as_ref().is_some_and(|secret| secret.current().is_enforced())
+    }
+
+    /// Whether clients must use TLS. This is false while a cluster without security is migrating to `--secret`, and
+    /// still accepts plaintext.
+    pub fn is_required(&self) -> bool {
+        self.needs_certificate || self.is_secret_enforced() || self.setup.current().identity.is_some()
+    }
+
+    /// Whether all clients must present a certificate.
+    pub fn needs_certificate(&self) -> bool {
+        self.needs_certificate
+    }
+
+    /// Returns the earliest expiry in the `--tls-cert` chain, or `None` if the server renews its own certificate.
+    pub fn expiry(&self) -> Option<SystemTime> {
+        let identity = self.setup.current().identity.clone()?;
+        let chain = identity.cert.iter().filter_map(|der| Certificate::from_der(der).ok());
+        chain.map(|one| SystemTime::UNIX_EPOCH + one.tbs_certificate().validity().not_after.to_unix_duration()).min()
+    }
+
+    fn has_ca(&self, name: &str) -> bool {
+        self.secret.iter().any(|secret| secret.current().authorities().iter().any(|ca| ca.name() == name))
+    }
+
+    /// Returns the configuration for clients that connect to this local address.
+    fn config(&self, address: IpAddr) -> io::Result<Arc<ServerConfig>> {
+        let now = self.clock.now();
+        let setup = self.setup.current();
+        let secrets = self.secret.as_ref().map(SecretFile::current);
+        let mut configs = setup.configs.lock();
+        if let Some(cached) = configs.get(&address)
+            && now.duration_since(cached.made).is_ok_and(|age| age < RENEWAL)
+            && cached.secrets.as_ref().map(Arc::as_ptr) == secrets.as_ref().map(Arc::as_ptr)
+        {
+            return Ok(cached.config.clone());
+        }
+        if configs.len() == MAX_ADDRESSES {
+            configs.clear();
+        }
+        let config = Arc::new(self.make_config(&setup, secrets.as_deref(), address).map_err(io::Error::other)?);
+        configs.insert(address, CachedConfig { config: config.clone(), made: now, secrets });
+        Ok(config)
+    }
+
+    fn make_config(
+        &self,
+        setup: &Setup,
+        secrets: Option<&Secrets>,
+        address: IpAddr,
+    ) -> Result<ServerConfig, Box<dyn std::error::Error + Send + Sync>> {
+        let identity = match &setup.identity {
+            Some(identity) => identity.clone(),
+            None => {
+                let names = [&self.names[..], &[address.to_string()]].concat();
+                let ca = secrets.ok_or("there is neither a certificate nor a secret")?.signing_ca();
+                Arc::new(ca.issue_to_server(&names, self.clock.now())?.into_identity()?)
+            }
+        };
+        let mut client_cas = setup.client_cas.clone();
+        client_cas
+            .add_parsable_certificates(secrets.iter().flat_map(|all| all.authorities()).map(CertificateAuthority::der));
+        let clients = match client_cas {
+            none if none.is_empty() => WebPkiClientVerifier::no_client_auth(),
+            some => WebPkiClientVerifier::builder_with_provider(some.into(), tls::provider())
+                .allow_unauthenticated()
+                .build()?,
+        };
+        let mut config = ServerConfig::builder_with_details(tls::provider(), self.clock.clone())
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(clients)
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
+        // Prefer HTTP/2, because a proxy that offers both protocols may forward gRPC calls, which need it.
+        config.alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
+        Ok(config)
+    }
+}
+
+/// Performs the TLS handshake if the client starts one.
+pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<(Socket, Peer)> {
+    let mut peer = Peer::new(stream.peer_addr().ok());
+    let Some(tls) = tls else { return Ok((Either::Left(stream), peer)) };
+    let mut first = [0];
+    stream.peek(&mut first).await?;
+    if first != [HANDSHAKE] {
+        peer.missing_credential = tls.is_required().then_some(match tls.secret {
+            Some(_) => "this server needs TLS and credentials; use --secret or --profile, or https:// in other clients",
+            None => "this server needs TLS; use https://",
+        });
+        return Ok((Either::Left(stream), peer));
+    }
+    let client = stream.peer_addr()?;
+    let config = tls.config(stream.local_addr()?.ip().to_canonical())?;
+    let stream = TlsAcceptor::from(config).accept(stream).await.inspect_err(|error| {
+        if error.kind() == io::ErrorKind::InvalidData
+            && let Some(suppressed) = FAILED_HANDSHAKES.admit()
+        {
+            log::warn!(
+                event = "tls_handshake_failed", client:%, error:%, suppressed;
+                "TLS handshake with the client at {} failed: {}{suppressed}",
+                client.ip(),
+                tls::with_advice(&error.to_string())
+            );
+        }
+    })?;
+    peer.has_tls = true;
+    match stream.get_ref().1.peer_certificates().and_then(<[_]>::first) {
+        Some(certificate) => peer.read_certificate(certificate),
+        None => peer.missing_credential = tls.needs_certificate.then_some("this server needs a client certificate"),
+    }
+    Ok((Either::Right(Box::new(stream)), peer))
+}
+
+/// Completes when the secret that signed the client's certificate is rotated out, or when TLS becomes mandatory for
+/// a plaintext connection.
+pub(crate) async fn wait_until_revoked(tls: Option<&Tls>, peer: &Peer) {
+    let issuer = peer.issuer.as_deref().filter(|issuer| issuer.starts_with(CA_PREFIX));
+    let is_served_plain = !peer.has_tls && peer.missing_credential.is_none();
+    let Some(tls) = tls.filter(|tls| tls.secret.is_some() && (issuer.is_some() || is_served_plain)) else {
+        return std::future::pending().await;
+    };
+    loop {
+        tokio::time::sleep(REVOCATION_CHECK).await;
+        if issuer.map_or_else(|| tls.is_required(), |issuer| !tls.has_ca(issuer)) {
+            return;
+        }
+    }
+}
+
+/// Returns the underlying TCP stream.
+pub(crate) fn tcp(socket: &Socket) -> &TcpStream {
+    match socket {
+        Either::Left(stream) => stream,
+        Either::Right(stream) => stream.get_ref().0,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_certificate_is_renewed_daily_and_after_a_clock_reset() {
+        let secret = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&secret, Secrets::generate(false).unwrap().to_text()).unwrap();
+        let tls =
+            TlsFlags { secret: Some(secret.path().to_owned()), ..TlsFlags::default() }.load(&[]).unwrap().unwrap();
+        let address = IpAddr::from([127, 0, 0, 1]);
+        let is_renewed = |made: SystemTime| {
+            let old = tls.config(address).unwrap();
+            tls.setup.current().configs.lock().get_mut(&address).unwrap().made = made;
+            !Arc::ptr_eq(&old, &tls.config(address).unwrap())
+        };
+        assert!(!is_renewed(SystemTime::now() - RENEWAL / 2));
+        assert!(is_renewed(SystemTime::now() - RENEWAL));
+        assert!(is_renewed(SystemTime::now() + RENEWAL));
+    }
+}

@@ -1,0 +1,164 @@
+//! A workaround for programs built with etcd's Go client 3.5.0, such as CoreDNS 1.8.4.
+//!
+//! That client sends `:authority: #initially=[...]`. The value is invalid, so h2 resets the stream and has no option to
+//! allow it. gRPC does not need the field, so the server renames it to `host` before h2 reads it.
+//!
+//! In HPACK (RFC 7541), this changes a single byte. It is done only for Go's field order, in which no pseudo-header
+//! follows. The shorter name makes the server's dynamic table keep old entries longer than the client's does, but that
+//! changes no index.
+
+use crate::connection::untrusted;
+
+/// The HPACK bytes for a literal field with incremental indexing, whose name comes from the static table.
+const AUTHORITY: u8 = 0x40 | 1;
+const HOST: u8 = 0x40 | 38;
+const HEADERS: u8 = 1;
+const CONTINUATION: u8 = 9;
+/// The maximum number of header fields that h2 stores for one request: it stops at 64 KiB, and counts at least 32 bytes
+/// for each field.
+const MAX_FIELDS: u64 = 2_048;
+/// The mask for the PADDED and PRIORITY flags of a HEADERS frame. Either flag shifts the header fields within the
+/// payload, so such frames are left unchanged.
+const MOVED: u8 = 0x28;
+/// How many bytes of a HEADERS payload are searched for `:authority`. In Go's field order, it follows only the method,
+/// the scheme and the path.
+const REACH: usize = 131;
+
+/// Scans the bytes that an HTTP/2 client sends, and renames the `:authority` header to `host` in place.
+#[derive(Debug)]
+pub(crate) struct Renamer {
+    /// How many bytes of the current frame remain to be skipped without inspection.
+    skip: usize,
+    /// The bytes of the current frame that have been inspected so far.
+    frame: Vec<u8>,
+}
+
+impl Renamer {
+    /// Creates a renamer for a connection whose first frame starts after `skip` more bytes.
+    pub(crate) fn after(skip: usize) -> Self {
+        Self { skip, frame: Vec::new() }
+    }
+
+    /// Renames `:authority` within `bytes`, the next bytes read from the connection. Returns an estimate of the memory
+    /// that h2 will need for the header frames that begin in these bytes.
+    pub(crate) fn rename_authority(&mut self, mut bytes: &mut [u8]) -> u64 {
+        let mut cost = 0;
+        loop {
+            let skipped = self.skip.min(bytes.len());
+            self.skip -= skipped;
+            let Some((byte, rest)) = bytes[skipped..].split_first_mut() else { return cost };
+            bytes = rest;
+            if *byte == AUTHORITY && ends_with_path(&self.frame) {
+                *byte = HOST;
+            }
+            self.frame.push(*byte);
+            if let [high, middle, low, kind, flags, _, _, _, _, ref payload @ ..] = self.frame[..] {
+                let left = u32::from_be_bytes([0, high, middle, low]) as usize - payload.len();
+                if payload.is_empty() && matches!(kind, HEADERS | CONTINUATION) {
+                    cost += untrusted::STREAM + untrusted::HEADER_BYTE * (left as u64).min(MAX_FIELDS);
+                }
+                if left == 0 || kind != HEADERS || flags & MOVED != 0 || payload.len() > REACH {
+                    self.skip = left;
+                    self.frame.clear();
+                }
+            }
+        }
+    }
+}
+
+/// Whether the HEADERS frame so far contains exactly `:method: POST`, a scheme and a path, so that Go's client sends
+/// `:authority` next. The path is an HPACK index or a literal of up to 126 bytes.
+fn ends_with_path(frame: &[u8]) -> bool {
+    let Some([0x83, 0x86 | 0x87, path @ ..]) = frame.get(9..) else { return false };
+    match path {
+        [0x80..=0xfe] | [0xff, 0..=0x7f] => true,
+        [0x44 | 0x45, length, text @ ..] => text.len() < 0x7f && text.len() == usize::from(length & 0x7f),
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt;
+
+    use super::*;
+
+    fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
+        [&[0, 0, payload.len() as u8, kind, flags, 0, 0, 0, stream], payload].concat()
+    }
+
+    const FIRST: &[u8] = b"\x83\x86\x45\x02/A\x41\x0e#initially=[a]";
+
+    /// Three calls of Go's client.
+    fn calls() -> Vec<u8> {
+        [
+            frame(4, 0, 0, b""),
+            frame(HEADERS, 4, 1, FIRST),
+            // A body that looks like headers.
+            frame(0, 1, 1, FIRST),
+            // Both fields come from the table, and then only the path does.
+            frame(HEADERS, 5, 3, b"\x83\x86\xbf\xbe"),
+            frame(HEADERS, 5, 5, b"\x83\x86\xbf\x41\x01#"),
+        ]
+        .concat()
+    }
+
+    /// The same rule for whole frames.
+    fn renamed_slowly(bytes: &[u8]) -> Vec<u8> {
+        let mut bytes = bytes.to_vec();
+        let mut start = 0;
+        while let Some(&[high, middle, low, kind, flags]) = bytes.get(start..start + 5) {
+            let end = start + 9 + u32::from_be_bytes([0, high, middle, low]) as usize;
+            if kind == HEADERS && flags & MOVED == 0 {
+                for at in start..end.min(bytes.len()) {
+                    if bytes[at] == AUTHORITY && ends_with_path(&bytes[start..at]) {
+                        bytes[at] = HOST;
+                    }
+                }
+            }
+            start = end;
+        }
+        bytes
+    }
+
+    /// `MUSTER_FUZZ=10000000 cargo test --release -p muster-listener --lib fuzz` runs it for longer.
+    #[test]
+    fn fuzzed_frames_are_renamed_alike_in_any_pieces() {
+        let target = |sent: &[u8]| {
+            let expected = renamed_slowly(sent);
+            for piece in [1, 10, usize::MAX] {
+                let mut bytes = sent.to_vec();
+                let mut renamer = Renamer::after(0);
+                for piece in bytes.chunks_mut(piece) {
+                    renamer.rename_authority(piece);
+                    assert!(renamer.frame.len() <= 9 + REACH);
+                }
+                assert_eq!(bytes, expected);
+            }
+        };
+        let longest_path = [b"\x83\x87\x44\x7e", &[b'/'; 126][..], b"\x41\x01#", &[0x41; 20]].concat();
+        let samples = vec![calls(), [frame(HEADERS, 4, 1, &longest_path), calls()].concat()];
+        muster_test_support::fuzz::run_all(&[("frames", target)], |_| samples.clone(), |_| 10_000);
+    }
+
+    #[tokio::test]
+    async fn calls_with_an_invalid_authority_arrive_unchanged() {
+        let sent = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), calls()].concat();
+        for piece in [1, 7, sent.len()] {
+            let mut bytes = sent.clone();
+            let mut renamer = Renamer::after(24);
+            for piece in bytes.chunks_mut(piece) {
+                renamer.rename_authority(piece);
+            }
+            let (mut client, server) = tokio::io::duplex(1024);
+            client.write_all(&bytes).await.unwrap();
+            let mut connection = h2::server::handshake(server).await.unwrap();
+            for body in [FIRST, b"", b""] {
+                let accepted = tokio::time::timeout(std::time::Duration::from_secs(10), connection.accept());
+                let (mut request, _respond) = accepted.await.unwrap().unwrap().unwrap();
+                assert_eq!(request.uri().path(), "/A");
+                assert_eq!(request.body_mut().data().await.transpose().unwrap().unwrap_or_default(), body);
+            }
+        }
+    }
+}

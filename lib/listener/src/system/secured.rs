@@ -1,0 +1,59 @@
+//! Records in a data directory that its server was secured, so that one forgotten flag cannot expose it.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+
+use muster_common::tls::FileError;
+
+use crate::SecurityError;
+
+/// The name of the empty file that marks a data directory as secured. Release 3.8 ignores this file.
+const MARKER: &str = "secured";
+
+/// Marks the data directory if the server `is_secured`, and refuses to start an unsecured server on a marked directory
+/// unless `allow_insecure` is set. `flags` lists the flags that would secure this server, for the error message.
+///
+/// # Errors
+/// If the server would expose a secured directory, or the marker cannot be read or removed.
+pub fn stay_secured(
+    dir: &Path,
+    is_secured: bool,
+    allow_insecure: bool,
+    flags: &'static str,
+) -> Result<(), SecurityError> {
+    let marker = dir.join(MARKER);
+    let was_secured = marker.try_exists().map_err(|error| FileError::of(&marker, error))?;
+    match (was_secured, is_secured) {
+        (true, true) | (false, false) => Ok(()),
+        (false, true) => {
+            // A server with a full disk must still start, so that its clients can delete data.
+            if let Err(error) = mark_secured(dir) {
+                log::warn!(
+                    path:% = marker.display(), error:%;
+                    "cannot create {}: {error}; will retry at the next start",
+                    marker.display()
+                );
+            }
+            Ok(())
+        }
+        (true, false) if allow_insecure => {
+            log::warn!(
+                event = "insecure", path:% = dir.display();
+                "--allow-insecure: {} is no longer marked as secured",
+                dir.display()
+            );
+            fs::remove_file(&marker).map_err(|error| FileError::of(&marker, error).into())
+        }
+        (true, false) => Err(SecurityError::Downgrade { dir: dir.to_owned(), flags }),
+    }
+}
+
+/// Marks a data directory as secured, and fsyncs the directory.
+///
+/// # Errors
+/// When the file cannot be created.
+pub fn mark_secured(dir: &Path) -> io::Result<()> {
+    File::create(dir.join(MARKER))?;
+    File::open(dir)?.sync_all()
+}

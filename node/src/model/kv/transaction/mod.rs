@@ -1,0 +1,334 @@
+//! Transactions, which follow etcd's rules.
+//!
+//! ```text
+//! if   [stock is at revision 41]        path: [true]
+//! then [put stock, read orders/]   ──>  steps: put stock, read orders/
+//! else [read stock]
+//! ```
+//!
+//! - All conditions, including those of nested transactions, see the keys as they were before the first step.
+//! - Steps run in order, and a read sees the writes before it.
+//! - A transaction changes each key at most once, and takes one revision for all changes.
+
+use std::cell::Cell;
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use muster_api::txn::Relation;
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::model::{Keys, Page, PageQuery, Put, Versioned};
+
+/// The maximum nesting depth of a transaction. Replicas refuse to decode more, to avoid a stack overflow.
+const MAX_DEPTH: usize = 128;
+
+/// A transaction.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Txn {
+    /// The conditions.
+    pub compares: Vec<Compare>,
+    /// The steps if all conditions hold.
+    pub then: Vec<Step>,
+    /// The steps otherwise.
+    pub otherwise: Vec<Step>,
+}
+
+/// A condition that must hold for every key in `keys`. If none of them exists, it is evaluated for an absent key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Compare {
+    /// The keys.
+    pub keys: Keys,
+    /// How the key's field must relate to `field`.
+    pub relation: Relation,
+    /// The field, and what it is compared with.
+    pub field: Field,
+}
+
+/// A field of a key, with the value to compare it to. All numeric fields of an absent key are 0.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Field {
+    /// The create revision.
+    Create(u64),
+    /// The modify revision.
+    Modify(u64),
+    /// The version.
+    Version(u64),
+    /// The id of the lease, or 0.
+    Lease(u64),
+    /// The value. No relation holds for an absent key.
+    Value(Bytes),
+}
+
+/// A step of a transaction.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    /// Sets a key.
+    Put(Put),
+    /// Removes keys.
+    Delete(Keys),
+    /// Reads keys.
+    Read(PageQuery),
+    /// Runs a nested transaction.
+    Txn(#[serde(deserialize_with = "deserialize_nested_txn")] Txn),
+}
+
+/// The effects of a transaction. The results of its reads follow from them and from the history.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TxnOutcome {
+    /// The revision that the transaction created, or the revision that it read if it changed nothing.
+    pub revision: u64,
+    /// The branches that were taken; see [`Txn::choose`].
+    pub path: Vec<bool>,
+    /// The number of keys that each executed step replaced or deleted, in the order of [`Txn::steps`].
+    pub existed: Vec<u64>,
+}
+
+impl TxnOutcome {
+    /// Returns whether any of `steps`, a prefix of the transaction's steps, changed a key.
+    pub fn changes(&self, steps: &[&Step]) -> bool {
+        steps.iter().zip(&self.existed).any(|(step, existed)| matches!(step, Step::Put(_)) || *existed > 0)
+    }
+}
+
+/// The result of a transaction.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TxnResult {
+    /// The revision that the transaction created, or the revision that it read if it changed nothing.
+    pub revision: u64,
+    /// The branches that were taken; see [`Txn::choose`].
+    pub path: Vec<bool>,
+    /// One result for each of [`Txn::steps`].
+    pub results: Vec<StepResult>,
+}
+
+/// The result of a step.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StepResult {
+    /// A put or a delete replaced or deleted this many keys.
+    Existed(u64),
+    /// The keys and values that a read returned.
+    Read(Page),
+}
+
+/// Why a transaction is invalid.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum TxnError {
+    /// The transaction has more conditions or steps than this limit.
+    #[error(
+        "a transaction has at most {0} conditions, and as many operations in each branch; --max-txn-ops sets the limit"
+    )]
+    TooMany(usize),
+    /// A branch puts this key, and also puts or deletes it in another step.
+    #[error("a branch changes the key `{}` twice; remove the other put or delete that covers it", .0.escape_ascii())]
+    Duplicate(Bytes),
+}
+
+impl Compare {
+    /// Returns whether [`Self::holds`] looks at the value.
+    pub fn needs_value(&self) -> bool {
+        matches!(self.field, Field::Value(_))
+    }
+
+    /// Returns whether the condition compares values with `<` or `>`, which requires reading the value however long it
+    /// is.
+    pub fn compares_value_order(&self) -> bool {
+        self.needs_value() && matches!(self.relation, Relation::Less | Relation::Greater)
+    }
+
+    /// Evaluates the condition from the length of the value alone. Returns `None` if the length does not decide it.
+    pub fn evaluate_by_length(&self, length: usize) -> Option<bool> {
+        match &self.field {
+            Field::Value(given) if given.len() != length && !self.compares_value_order() => {
+                Some(self.relation == Relation::NotEqual)
+            }
+            _ => None,
+        }
+    }
+
+    /// Evaluates the condition for one key. `found` is `None` for an absent key.
+    pub fn holds(&self, found: Option<&Versioned>) -> bool {
+        let number = |of: fn(&Versioned) -> u64, given: &u64| found.map_or(0, of).cmp(given);
+        let order = match (&self.field, found) {
+            (Field::Create(given), _) => number(|found| found.create_revision, given),
+            (Field::Modify(given), _) => number(|found| found.modify_revision, given),
+            (Field::Version(given), _) => number(|found| found.version, given),
+            (Field::Lease(given), _) => number(|found| found.lease.map_or(0, |lease| lease.0.get()), given),
+            (Field::Value(given), Some(found)) => found.value.cmp(given),
+            (Field::Value(_), None) => return false,
+        };
+        match self.relation {
+            Relation::Equal => order == Ordering::Equal,
+            Relation::NotEqual => order != Ordering::Equal,
+            Relation::Less => order == Ordering::Less,
+            Relation::Greater => order == Ordering::Greater,
+        }
+    }
+}
+
+impl Step {
+    /// Returns whether this step puts or deletes `key`. Nested transactions are not searched.
+    pub fn writes(&self, key: &[u8]) -> bool {
+        match self {
+            Self::Put(put) => put.key == key,
+            Self::Delete(keys) => keys.contains(key),
+            Self::Read(_) | Self::Txn(_) => false,
+        }
+    }
+}
+
+impl Txn {
+    /// Returns the oldest revision that a read in any branch asks for.
+    pub fn oldest_read(&self) -> Option<u64> {
+        let oldest = |step: &Step| match step {
+            Step::Read(query) => query.revision,
+            Step::Txn(nested) => nested.oldest_read(),
+            Step::Put(_) | Step::Delete(_) => None,
+        };
+        self.then.iter().chain(&self.otherwise).filter_map(oldest).min()
+    }
+
+    /// Returns the keys of the first step or, if there are no steps, of the first condition.
+    pub fn first_keys(&self) -> Option<Keys> {
+        match self.then.first().or(self.otherwise.first()) {
+            Some(Step::Put(put)) => Some(Keys::One(put.key.clone())),
+            Some(Step::Delete(keys) | Step::Read(PageQuery { keys, .. })) => Some(keys.clone()),
+            Some(Step::Txn(nested)) => nested.first_keys(),
+            None => self.compares.first().map(|compare| compare.keys.clone()),
+        }
+    }
+
+    /// Checks that no branch exceeds `max_operations`, and that no branch changes a key twice.
+    pub fn check(&self, max_operations: usize) -> Result<(), TxnError> {
+        if !self.is_within_limits(max_operations, MAX_DEPTH) {
+            return Err(TxnError::TooMany(max_operations));
+        }
+        self.distinct_steps().map(drop)
+    }
+
+    /// Returns whether the transaction has at most `room` operations per branch, and at most `levels` levels of
+    /// nesting. The operations of a parent count against the limit of its nested transactions.
+    fn is_within_limits(&self, room: usize, levels: usize) -> bool {
+        let largest = self.compares.len().max(self.then.len()).max(self.otherwise.len());
+        let Some(room) = room.checked_sub(largest) else { return false };
+        self.then.iter().chain(&self.otherwise).all(|step| match step {
+            Step::Txn(nested) => levels > 0 && nested.is_within_limits(room, levels - 1),
+            Step::Put(_) | Step::Delete(_) | Step::Read(_) => true,
+        })
+    }
+
+    /// Returns the steps of all branches, or an error if a branch changes a key twice.
+    fn distinct_steps(&self) -> Result<Vec<&Step>, TxnError> {
+        let mut all = Vec::new();
+        for branch in [&self.then, &self.otherwise] {
+            let mut positioned = Vec::new();
+            for (position, step) in branch.iter().enumerate() {
+                match step {
+                    Step::Txn(nested) => {
+                        positioned.extend(nested.distinct_steps()?.into_iter().map(|step| (position, step)))
+                    }
+                    step => positioned.push((position, step)),
+                }
+            }
+            if let Some(key) = find_key_changed_twice(&positioned) {
+                return Err(TxnError::Duplicate(key.clone()));
+            }
+            all.extend(positioned.into_iter().map(|(_, step)| step));
+        }
+        Ok(all)
+    }
+
+    /// Evaluates the conditions with `holds`, and returns the *path*: one flag for this transaction and one for each
+    /// nested transaction that is reached. A flag is true if the `then` branch is taken.
+    pub fn choose<E>(&self, holds: &mut impl FnMut(&Compare) -> Result<bool, E>) -> Result<Vec<bool>, E> {
+        let mut succeeded = true;
+        for compare in &self.compares {
+            succeeded = succeeded && holds(compare)?;
+        }
+        let mut path = vec![succeeded];
+        for step in if succeeded { &self.then } else { &self.otherwise } {
+            if let Step::Txn(nested) = step {
+                path.extend(nested.choose(holds)?);
+            }
+        }
+        Ok(path)
+    }
+
+    /// Returns the puts, deletes and reads that run, in order, given the `path` from [`Self::choose`].
+    pub fn steps(&self, path: &[bool]) -> Vec<&Step> {
+        let mut steps = Vec::new();
+        self.collect_steps(&mut path.iter(), &mut steps);
+        steps
+    }
+
+    fn collect_steps<'a>(&'a self, path: &mut std::slice::Iter<'_, bool>, into: &mut Vec<&'a Step>) {
+        for step in if path.next() == Some(&true) { &self.then } else { &self.otherwise } {
+            match step {
+                Step::Txn(nested) => nested.collect_steps(path, into),
+                step => into.push(step),
+            }
+        }
+    }
+
+    /// Returns whether `test` holds for a step of any branch.
+    pub fn any(&self, test: &impl Fn(&Step) -> bool) -> bool {
+        let mut steps = self.then.iter().chain(&self.otherwise);
+        steps.any(|step| test(step) || matches!(step, Step::Txn(nested) if nested.any(test)))
+    }
+
+    /// Returns whether no branch writes.
+    pub fn only_reads(&self) -> bool {
+        !self.any(&|step| matches!(step, Step::Put(_) | Step::Delete(_)))
+    }
+
+    /// Returns the approximate size of the transaction in the log.
+    pub fn size(&self) -> usize {
+        /// The estimated overhead of a condition or a step, in bytes.
+        const FIXED: usize = 32;
+        let compares = self.compares.iter().map(|compare| match &compare.field {
+            Field::Value(value) => compare.keys.size() + value.len(),
+            _ => compare.keys.size(),
+        });
+        let steps = self.then.iter().chain(&self.otherwise).map(|step| match step {
+            Step::Put(put) => put.size() + put.content_type.as_ref().map_or(0, Bytes::len),
+            Step::Delete(keys) => keys.size(),
+            Step::Read(query) => query.keys.size() + query.start_after.as_ref().map_or(0, Bytes::len),
+            Step::Txn(nested) => nested.size(),
+        });
+        compares.chain(steps).map(|bytes| bytes + FIXED).sum()
+    }
+}
+
+/// Finds a key that one step of a branch puts, and another step puts or deletes. Each step comes with its position in
+/// the branch. The steps of a nested transaction share one position, so they never conflict with each other here.
+fn find_key_changed_twice<'a>(steps: &[(usize, &'a Step)]) -> Option<&'a Bytes> {
+    let mut puts = BTreeMap::new();
+    for (position, step) in steps {
+        if let Step::Put(put) = step
+            && puts.insert(&put.key, position).is_some_and(|other| other != position)
+        {
+            return Some(&put.key);
+        }
+    }
+    steps.iter().find_map(|(position, step)| {
+        let Step::Delete(keys) = step else { return None };
+        let mut covered = puts.range::<&Bytes, _>(keys.start()..).take_while(|(key, _)| keys.contains(key));
+        covered.find(|(_, other)| **other != position).map(|(key, _)| *key)
+    })
+}
+
+/// Decodes a nested transaction. Refuses more than [`MAX_DEPTH`] levels, which could overflow the stack.
+fn deserialize_nested_txn<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Txn, D::Error> {
+    thread_local!(static DEPTH: Cell<usize> = const { Cell::new(0) });
+    let depth = DEPTH.get();
+    if depth >= MAX_DEPTH {
+        return Err(serde::de::Error::custom("a transaction is nested too deeply"));
+    }
+    DEPTH.set(depth + 1);
+    let txn = Txn::deserialize(deserializer);
+    DEPTH.set(depth);
+    txn
+}
+
+#[cfg(test)]
+mod tests;

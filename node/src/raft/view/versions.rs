@@ -1,0 +1,66 @@
+//! The cluster version, and whether the releases of the nodes support it.
+
+use std::collections::BTreeSet;
+
+use tokio::time::{Instant, timeout_at};
+use uuid::Uuid;
+
+use super::ClusterView;
+use crate::members::member_list::{MemberEntry, NodeMetadata};
+use crate::model::ClusterVersion;
+
+impl ClusterView {
+    /// Returns the cluster version according to the applied state.
+    pub(crate) fn version(&self) -> ClusterVersion {
+        ClusterVersion::of(&self.configuration.borrow())
+    }
+
+    /// Returns the version to which the leader automatically raises the cluster once all nodes support it.
+    pub(crate) fn target_version(&self) -> ClusterVersion {
+        let member_list = self.member_list();
+        // Assume that a node without gossip metadata runs with `--hold-version`. Right after a start, gossip doesn't
+        // even list this node.
+        let holds = |id: &Uuid| member_list.members.get(id).is_none_or(|entry| entry.metadata.holds_version);
+        let is_held = self.current_and_joining_nodes().iter().any(holds);
+        if is_held { ClusterVersion::PREVIOUS } else { ClusterVersion::NEWEST }
+    }
+
+    /// Returns whether the cluster has reached `version`. If all nodes support that version, waits until `deadline` for
+    /// the leader to raise it.
+    pub(crate) async fn wait_for_version(&self, version: ClusterVersion, deadline: Instant) -> bool {
+        if self.version() < version && version <= self.target_version() && self.all_support(version) {
+            let mut configuration = self.configuration();
+            let raised = configuration.wait_for(|now| ClusterVersion::of(now) >= version);
+            let _: Result<_, _> = timeout_at(deadline, raised).await;
+        }
+        self.version() >= version
+    }
+
+    /// Whether all replicas and all joining nodes support a cluster version.
+    pub(crate) fn all_support(&self, version: ClusterVersion) -> bool {
+        let member_list = self.member_list();
+        let knows = |id: &Uuid| member_list.members.get(id).is_some_and(|entry| entry.metadata.version >= version);
+        self.current_and_joining_nodes().iter().all(|id| *id == self.me || knows(id))
+    }
+
+    /// Explains why a node's release is too old for this cluster, if it is. Such a node may be unable to read the log,
+    /// so it has to be told directly.
+    pub(crate) fn why_too_old(&self, id: Uuid, metadata: &NodeMetadata) -> Option<String> {
+        // All voters support the cluster version, even if their gossip metadata still shows the old version.
+        let is_behind = metadata.version < self.version() && !self.voters().contains(&id);
+        if let Some(warning) = metadata.outdated_warning() {
+            return Some(warning);
+        }
+        if !is_behind {
+            return None;
+        }
+        Some(format!("the cluster version {} needs a newer release; upgrade {}", self.version().0, metadata.name))
+    }
+
+    fn current_and_joining_nodes(&self) -> BTreeSet<Uuid> {
+        let member_list = self.member_list();
+        let is_joining = |entry: &MemberEntry| entry.state.is_live() && entry.metadata.cluster_id.is_none();
+        let joining = member_list.members.iter().filter(|(_, entry)| is_joining(entry)).map(|(id, _)| *id);
+        self.voters().into_iter().chain(self.learners()).chain(joining).collect()
+    }
+}

@@ -1,0 +1,298 @@
+//! Rebalances data: copies the slots that this node is about to own, and hands off the slots that it no longer owns.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{join_all, try_join_all};
+use futures_util::{StreamExt, stream};
+use muster_ring_core::quorum::majority;
+use muster_ring_core::{HashRange, Layout, Member, Move, NodeNumber, Slot, Step};
+use parking_lot::Mutex;
+use tokio::time::timeout;
+use uuid::Uuid;
+
+use crate::service::ring::CALL_TIMEOUT;
+use crate::service::ring::shared::RingShared;
+use crate::service::ring::shared::throttle::{MIN_COST, record_cost};
+use crate::service::ring::wire::{RingCall, RingResponse};
+use crate::storage::ring::{RingStore, Versions, range_digest};
+use crate::storage::state::StateError;
+
+/// The delay before retrying after a failure, for example while an owner is down.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The timeout for fetching one page of records. It is long because the sender's throttle may queue the page behind
+/// those for all other new owners.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(600);
+/// The number of slots moved concurrently.
+const SLOTS: usize = 16;
+/// The number of records per slot sent to an owner concurrently. A peer's queue holds only about 1,000 requests.
+const AT_ONCE: usize = 8;
+/// The size of one page of records. It is small because client requests wait while a page is being merged.
+const PAGE_BYTES: usize = 32 << 10;
+
+/// Transfers ring records to and from this node when the layout assigns slots to new owners.
+pub(crate) struct Mover {
+    shared: Arc<RingShared>,
+    filled: Mutex<BTreeSet<(usize, u64)>>,
+    handed_off: AtomicU64,
+}
+
+impl Mover {
+    pub(crate) fn new(shared: Arc<RingShared>) -> Self {
+        Self { shared, filled: Mutex::default(), handed_off: AtomicU64::new(0) }
+    }
+
+    /// Returns the slots that this node has copied, each with the epoch in which the copy began.
+    pub(crate) fn copied_slots(&self) -> BTreeSet<(usize, u64)> {
+        self.filled.lock().clone()
+    }
+
+    /// Returns the last version of the layout for which this node has handed off all records that it does not own.
+    pub(crate) fn handed_off_version(&self) -> u64 {
+        self.handed_off.load(Ordering::Relaxed)
+    }
+
+    /// Copies and hands off slots after each layout change, until the node stops.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut layout = self.shared.layouts.subscribe();
+        loop {
+            let now = layout.borrow_and_update().clone();
+            let Some(me) = now.number(self.shared.me) else {
+                if layout.changed().await.is_err() {
+                    return;
+                }
+                continue;
+            };
+            // Open the store now, so that the first client request does not have to wait for it.
+            if now.slots.iter().any(|slot| slot.is_held_by(me))
+                && let Err(error) = self.shared.replica.store().await
+            {
+                log::warn!(keyspace = "ring", error:%; "failed to open the ring's storage: {error}");
+            }
+            self.filled.lock().retain(|(at, epoch)| now.slots.get(*at).is_some_and(|slot| slot.epoch == *epoch));
+            // A member whose data the cluster has written off (`muster ring forget`) must not hand off its records,
+            // because that could resurrect deleted keys.
+            let hands_off = now.members.get(&me).is_some_and(Member::may_have_data) && self.shared.replica.has_store();
+
+            // Find the slots to copy from their owners, and the slots to hand off.
+            let mut fills = Vec::new();
+            let mut hand_offs = Vec::new();
+            for (at, slot) in now.slots.iter().enumerate() {
+                if matches!(slot.next, Some(Move { step: Step::Fill, .. })) && slot.newcomers().any(|node| node == me) {
+                    fills.push(self.copy_slot_from_quorum(&now, at, slot));
+                } else if hands_off && !slot.is_held_by(me) {
+                    hand_offs.push(self.hand_off_slot(&now, at, slot));
+                }
+            }
+            // Copy the incoming slots before handing off others, because a move cannot advance until the copy is
+            // complete.
+            let mut complete = run_slot_moves(fills).await;
+            complete &= run_slot_moves(hand_offs).await;
+            // The handoff is not complete while one of this node's slots is still moving.
+            complete &= now.slots.iter().all(|slot| slot.next.is_none() || !slot.is_held_by(me));
+            // Make the removals durable first. Otherwise a crash could resurrect records that other owners go on to
+            // delete.
+            if complete && let Err(error) = self.shared.replica.persist_removals().await {
+                log::warn!(
+                    keyspace = "ring", error:%;
+                    "cannot persist the removal of handed-off ring records: {error}"
+                );
+                complete = false;
+            }
+            if complete {
+                self.handed_off.store(now.version, Ordering::Relaxed);
+            }
+
+            // Retry soon after a failure. Otherwise there is nothing to do until the layout changes.
+            let wait = if complete { Duration::from_secs(3600) } else { RETRY_DELAY };
+            if matches!(timeout(wait, layout.changed()).await, Ok(Err(_))) {
+                return;
+            }
+        }
+    }
+
+    /// Copies a slot from a quorum of its owners. Returns false if too few of them responded in this epoch.
+    async fn copy_slot_from_quorum(&self, layout: &Layout, at: usize, slot: &Slot) -> Result<bool, StateError> {
+        if self.filled.lock().contains(&(at, slot.epoch)) {
+            return Ok(true);
+        }
+        let mut owners: Vec<Uuid> = slot.owners.iter().filter_map(|owner| layout.id(*owner)).collect();
+        // Usually only the first owner sends records, so the order rotates to spread the load.
+        let first = at % owners.len().max(1);
+        owners.rotate_left(first);
+        owners.sort_by_key(|owner| !self.shared.is_alive(*owner));
+        let mut copied = 0;
+        for owner in owners {
+            if owner == self.shared.me || self.copy_slot_from_owner(layout, owner, at, slot.epoch).await? {
+                copied += 1;
+            }
+            #[cfg(simulated)]
+            let copied = crate::service::ring::BrokenRule::FillsFromOne.replace(copied, copied * slot.owners.len());
+            if copied >= majority(slot.owners.len()) {
+                self.shared.replica.store().await?.wait_for_merges().await?;
+                self.filled.lock().insert((at, slot.epoch));
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn copy_slot_from_owner(
+        &self,
+        layout: &Layout,
+        owner: Uuid,
+        slot: usize,
+        epoch: u64,
+    ) -> Result<bool, StateError> {
+        let store = self.shared.replica.store().await?;
+        let mut after = None;
+        loop {
+            // Fetch the next page. The owner sends nothing if the digests show that the slot is already in sync.
+            let call = RingCall::Page { epoch, slot, after, digest: slot_digest(&store, layout, slot).await? };
+            let Ok(RingResponse::Page { records, more }) = self.shared.calls.call(owner, call, PAGE_TIMEOUT).await
+            else {
+                return Ok(false);
+            };
+            self.shared
+                .throttle
+                .wait_and_charge(records.iter().map(|(key, record)| record_cost(key, record)).sum())
+                .await;
+
+            // Load the local records first, so that merging does not wait for the disk.
+            let keys: Vec<_> = records.iter().map(|(key, _)| self.shared.layouts.ring_key(key)).collect();
+            try_join_all(keys.iter().map(|key| store.load(key))).await?;
+            let merge = || {
+                // Stop if the move was cancelled in the meantime, or if the disk is full and must keep its reserve for
+                // clients.
+                if !self.shared.layout().is_in_epoch(layout.hashes(slot).0, epoch)
+                    || !records.is_empty() && self.shared.replica.is_full()
+                {
+                    return Ok(None);
+                }
+                let merges = keys.into_iter().zip(&records).map(|(key, (_, record))| store.merge(key, record));
+                merges.collect::<Result<Vec<_>, _>>().map(Some)
+            };
+            let Some(mut merges) = self.shared.throttle.run(merge).await? else { return Ok(false) };
+            // Merges complete in order, so it is enough to wait for the last one.
+            if let Some(last) = merges.pop() {
+                last.await?;
+            }
+            match records.into_iter().next_back() {
+                Some((last, _)) if more => after = Some(last),
+                _ => return Ok(true),
+            }
+        }
+    }
+
+    /// Handles [`RingCall::Page`].
+    pub(crate) async fn handle_page(
+        &self,
+        epoch: u64,
+        slot: usize,
+        after: Option<Bytes>,
+        digest: u64,
+    ) -> Result<RingResponse, StateError> {
+        self.shared.layouts.catch_up(epoch).await?;
+        let store = self.shared.replica.store().await?;
+        let layout = self.shared.layout();
+        if layout.slots.get(slot).is_none_or(|known| known.epoch != epoch) {
+            return Ok(RingResponse::Later);
+        }
+        if slot_digest(&store, &layout, slot).await? == digest {
+            return Ok(RingResponse::Page { records: Vec::new(), more: false });
+        }
+        if after.is_none() {
+            // The copy must include all writes that were accepted in earlier epochs.
+            timeout(CALL_TIMEOUT, store.wait_for_merges()).await.map_err(|_| StateError::DiskTimeout)??;
+        }
+        let after = after.map(|key| self.shared.layouts.ring_key(&key));
+        let (records, more) = store.page(layout.hashes(slot), after.as_ref(), PAGE_BYTES).await?;
+        let records: Vec<_> = records.into_iter().map(|(key, record)| (key.name(), record)).collect();
+        self.shared.throttle.wait_and_charge(records.iter().map(|(key, record)| record_cost(key, record)).sum()).await;
+        Ok(RingResponse::Page { records, more })
+    }
+
+    /// Removes a slot's records once every owner has them. Returns false if the handoff has to be retried.
+    async fn hand_off_slot(&self, layout: &Layout, at: usize, slot: &Slot) -> Result<bool, StateError> {
+        let store = self.shared.replica.store().await?;
+        for range in layout.ranges(at) {
+            // A digest of 0 means that the range is empty.
+            while store.digest(range).await? != 0 {
+                // Wait for the move to finish, or the new owners would receive the records twice.
+                if slot.next.is_some() {
+                    return Ok(false);
+                }
+                store.wait_for_merges().await?;
+                let records = store.versions(range).await?;
+                self.shared.throttle.wait_and_charge(records.len() * MIN_COST).await;
+                // Make sure that every owner has the records before removing them here.
+                let given = slot.owners.iter().map(|owner| self.send_missing_records(layout, range, &records, *owner));
+                if join_all(given).await.contains(&false) {
+                    return Ok(false);
+                }
+                let remove = || {
+                    // Remove nothing if the slot's epoch has changed: an owner that has since lost the slot may be
+                    // handing its own copy to this node, and both copies could be removed.
+                    if !self.shared.layout().is_in_epoch(range.bounds().0, slot.epoch) {
+                        return Ok(false);
+                    }
+                    // The removed records may include this node's own writes. A version-vector actor must know all of
+                    // its writes, so switch to a new actor id.
+                    self.shared.replica.actors.replace(range.bounds().0);
+                    store.remove(range, range_digest(&records), records).map(|()| true)
+                };
+                if !self.shared.throttle.run(remove).await? {
+                    return Ok(false);
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    /// Sends an owner the records of a range that it is missing, which is usually none. Returns whether it now has all
+    /// of them.
+    async fn send_missing_records(
+        &self,
+        layout: &Layout,
+        range: HashRange,
+        records: &Versions,
+        owner: NodeNumber,
+    ) -> bool {
+        let Some(id) = self.shared.live_id(layout, owner) else { return false };
+        let versions = RingCall::Versions { range: range.number, digest: range_digest(records) };
+        let theirs: BTreeSet<(Bytes, u64)> = match self.shared.calls.call(id, versions, CALL_TIMEOUT).await {
+            Ok(RingResponse::Versions(Some(theirs))) => theirs.into_iter().collect(),
+            Ok(RingResponse::Versions(None)) => return true,
+            _ => return false,
+        };
+        let lacking = records.iter().filter(|(key, digest)| !theirs.contains(&(key.name(), **digest)));
+        for some in lacking.collect::<Vec<_>>().chunks(AT_ONCE) {
+            if join_all(some.iter().map(|(key, _)| self.shared.send_record(owner, key))).await.contains(&false) {
+                return false;
+            }
+        }
+        true
+    }
+}
+
+/// Runs the slot transfers in `moves`, [`SLOTS`] at a time. Returns whether all of them completed.
+async fn run_slot_moves(moves: Vec<impl Future<Output = Result<bool, StateError>>>) -> bool {
+    let mut moved = stream::iter(moves).buffer_unordered(SLOTS);
+    let mut complete = true;
+    while let Some(done) = moved.next().await {
+        complete &= done.unwrap_or_else(|error| {
+            log::warn!(keyspace = "ring", error:%; "failed to move a ring slot, will retry: {error}");
+            false
+        });
+    }
+    complete
+}
+
+/// Returns the digest of all records in a slot, which is 0 if the slot is empty.
+async fn slot_digest(store: &RingStore, layout: &Layout, slot: usize) -> Result<u64, StateError> {
+    let digests = store.digests(layout.ranges(slot).collect()).await?;
+    Ok(digests.into_iter().fold(0, |all, digest| all ^ digest))
+}

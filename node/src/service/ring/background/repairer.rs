@@ -1,0 +1,390 @@
+//! Anti-entropy: compares this node's records with the other owners' records, and exchanges the differences.
+//!
+//! ```text
+//! every 10 s, with each node that owns something together with this one:
+//! one digest of all common records ──> the same: done
+//!                                  └─> the digest of each range ──> keys and digests of a range that differs ──> records
+//! ```
+//!
+//! After a complete round, all owners have everything that this node had when the round began. Each node reports this
+//! to the leader, and once all nodes have done so, they can remove older tombstones.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use muster_cluster::world;
+use muster_ring_core::quorum::majority;
+use muster_ring_core::record::milliseconds;
+use muster_ring_core::{HashRange, Layout, NodeNumber, Record, Slot};
+use tokio::time::sleep;
+use uuid::Uuid;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::mover::Mover;
+use crate::service::ring::CALL_TIMEOUT;
+use crate::service::ring::hints::Hints;
+use crate::service::ring::metrics::RingMetrics;
+use crate::service::ring::shared::RingShared;
+use crate::service::ring::shared::throttle::{MIN_COST, record_cost};
+use crate::service::ring::wire::{RingCall, RingResponse};
+use crate::storage::ring::{RingKey, RingStore};
+use crate::storage::state::StateError;
+
+/// The interval between rounds, plus jitter so that the nodes do not all compare at the same time.
+const ROUND_MS: u64 = 7_500;
+const JITTER_MS: u64 = 5_000;
+/// The number of records exchanged concurrently. A peer's queue holds only about 1,000 requests, including client
+/// requests.
+const RECORDS: usize = 128;
+/// How long a round waits for in-flight writes to arrive.
+const ARRIVAL_DELAY: Duration = Duration::from_secs(1);
+/// How often this node checks whether an owner that has missed writes is back.
+const HINT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Keeps this node's records in sync with the other owners.
+pub(crate) struct Repairer {
+    shared: Arc<RingShared>,
+    /// Consulted because a repair round only counts as complete if no records are left to hand off.
+    mover: Arc<Mover>,
+    hints: Arc<Hints>,
+    settled: AtomicU64,
+    metrics: Arc<RingMetrics>,
+}
+
+impl Repairer {
+    pub(crate) fn new(shared: Arc<RingShared>, mover: Arc<Mover>, metrics: Arc<RingMetrics>) -> Self {
+        Self { shared, mover, hints: Arc::default(), settled: AtomicU64::new(0), metrics }
+    }
+
+    /// Returns the hints, where the coordinator records missed writes.
+    pub(crate) fn hints(&self) -> Arc<Hints> {
+        self.hints.clone()
+    }
+
+    /// Returns the timestamp at which the last complete round began, or 0 if no round has completed yet.
+    pub(crate) fn last_complete_round_start(&self) -> u64 {
+        self.settled.load(Ordering::Relaxed)
+    }
+
+    /// Runs an anti-entropy round about every 10 s, until the node stops.
+    pub(crate) async fn run(self: Arc<Self>) {
+        loop {
+            sleep(Duration::from_millis(ROUND_MS + world::random() % JITTER_MS)).await;
+            if let Err(error) = self.run_repair_round().await {
+                log::warn!(keyspace = "ring", error:%; "anti-entropy round failed: {error}");
+            }
+        }
+    }
+
+    /// Runs one round of anti-entropy with every node that shares a slot with this node.
+    async fn run_repair_round(&self) -> Result<(), StateError> {
+        let layout = self.shared.layout();
+        let Some(me) = layout.number(self.shared.me) else { return Ok(()) };
+        let shares_a_slot = |peer: &NodeNumber| {
+            layout.slots.iter().any(|slot| slot.owners.contains(peer) && slot.owners.contains(&me)) && *peer != me
+        };
+        let peers = layout.members.iter().filter(|(peer, _)| shares_a_slot(peer)).collect::<Vec<_>>();
+        if peers.is_empty() && !self.shared.replica.has_store() {
+            return Ok(());
+        }
+        let store = self.shared.replica.store().await?;
+
+        // Drop expired values and old tombstones first, so that they are not exchanged.
+        if store.next_expiry().await?.is_some_and(|expiry| expiry < self.shared.now())
+            && let Some(now) = self.majority_time(&Vec::from_iter(peers.iter().map(|(_, member)| member.id))).await
+        {
+            store.expire(now).await?;
+        }
+        store.forget_deletes(layout.horizon).await?;
+        #[cfg(simulated)]
+        store.forget_deletes(crate::service::ring::BrokenRule::NoHorizon.replace(layout.horizon, u64::MAX)).await?;
+        // Compute all digests, which also counts the records after a restart.
+        store.digests((0..layout.range(0).count).map(|number| layout.range(number)).collect()).await?;
+
+        // The round covers every write with a timestamp below `began`, so wait for those writes to arrive.
+        let began = self.shared.replica.actors.next_timestamp(&layout, self.shared.now());
+        self.shared.replica.actors.finish_writes().await;
+        sleep(ARRIVAL_DELAY).await;
+
+        // Compare with each peer in turn. Deliver its hints first, because they are cheaper than a comparison.
+        let mut is_complete = self.mover.handed_off_version() == layout.version;
+        for (peer, member) in peers {
+            self.deliver_hints_to(*peer).await;
+            let compared = Comparison {
+                shared: &self.shared,
+                metrics: &self.metrics,
+                store: &store,
+                layout: &layout,
+                me,
+                peer: *peer,
+                id: member.id,
+                began,
+            };
+            is_complete &= self.shared.is_alive(member.id) && compared.run().await?;
+        }
+
+        // Record a complete round. The leader needs one from every node before it advances the tombstone horizon.
+        if is_complete && self.shared.layout().version == layout.version {
+            self.settled.store(began, Ordering::Relaxed);
+            let previous = store.member().succeeds.and_then(|previous| layout.members.get(&previous));
+            if previous.is_some_and(|member| !member.may_have_data()) {
+                store.update_member(|member| member.succeeds = None)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the latest time that this node's clock and a majority of the clocks (counting this node and `peers`)
+    /// have reached, or `None` if no majority responded. Using this time for expiry means that one wrong clock can
+    /// neither delete a value early nor keep it forever.
+    ///
+    /// This asks the peers directly, because the health monitor may not know the offsets, for example of 3.8 nodes.
+    async fn majority_time(&self, peers: &[Uuid]) -> Option<u64> {
+        let reports =
+            peers.iter().map(|id| self.shared.calls.call(*id, RingCall::Report { settled: false }, CALL_TIMEOUT));
+        let mut clocks = Vec::new();
+        for response in join_all(reports).await {
+            if let Ok(RingResponse::Report(report)) = response {
+                clocks.push(report.now);
+            }
+        }
+        let own = self.shared.now();
+        clocks.push(own);
+        time_reached_by_majority(clocks, peers.len() + 1).map(|agreed| agreed.min(own))
+    }
+
+    /// Sends missed writes to the owners that are back, until the node stops.
+    pub(crate) async fn deliver_hints(self: Arc<Self>) {
+        loop {
+            sleep(HINT_INTERVAL).await;
+            let owners = self.hints.prune(&self.shared.layout());
+            join_all(owners.into_iter().map(|owner| self.deliver_hints_to(owner))).await;
+        }
+    }
+
+    /// Delivers an owner's hints, until none are left or a delivery fails.
+    async fn deliver_hints_to(&self, owner: NodeNumber) {
+        loop {
+            if self.shared.live_id(&self.shared.layout(), owner).is_none() {
+                return;
+            }
+            let keys = self.hints.take_batch(owner);
+            let sent = join_all(keys.into_iter().map(|key| self.deliver_hint(owner, key))).await;
+            if sent.is_empty() || sent.contains(&false) {
+                return;
+            }
+        }
+    }
+
+    /// Sends an owner the current record of one key. On failure, puts the hint back and returns false.
+    async fn deliver_hint(&self, owner: NodeNumber, key: Bytes) -> bool {
+        // The key may have moved to other owners since the hint was added.
+        if self.shared.layouts.epoch_of(&key, owner).is_none() {
+            return true;
+        }
+        let is_delivered = self.shared.send_record(owner, &self.shared.layouts.ring_key(&key)).await;
+        if is_delivered {
+            self.metrics.count_repaired();
+        } else {
+            self.hints.add(owner, &key);
+        }
+        is_delivered
+    }
+
+    /// Handles [`RingCall::Compare`].
+    pub(crate) async fn handle_compare(
+        &self,
+        version: u64,
+        node: NodeNumber,
+        digest: u64,
+    ) -> Result<RingResponse, StateError> {
+        let layout = self.shared.layout();
+        if layout.version != version {
+            return Ok(RingResponse::Later);
+        }
+        let Some(me) = layout.number(self.shared.me) else { return Ok(RingResponse::Later) };
+        let store = self.shared.replica.store().await?;
+        let own = store.digests(common_ranges(&layout, me, node)).await?;
+        Ok(RingResponse::Digests((combine_digests(&own) != digest).then_some(own)))
+    }
+
+    /// Handles [`RingCall::Versions`].
+    pub(crate) async fn handle_versions(&self, range: usize, digest: u64) -> Result<RingResponse, StateError> {
+        // If the caller has a different number of ranges, the nodes compare different keys, which only causes a few
+        // unnecessary transfers.
+        let store = self.shared.replica.store().await?;
+        let range = self.shared.layout().range(range);
+        let versions = if store.digest(range).await? == digest {
+            None
+        } else {
+            Some(store.versions(range).await?.into_iter().map(|(key, digest)| (key.name(), digest)).collect())
+        };
+        // The caller may remove its own copies based on this response, so ours must be durable first.
+        store.wait_for_merges().await?;
+        Ok(RingResponse::Versions(versions))
+    }
+
+    /// Handles [`RingCall::RepairStatus`].
+    pub(crate) fn status(&self) -> RingResponse {
+        let compared = self.last_complete_round_start();
+        RingResponse::RepairStatus {
+            keys: self.shared.replica.records(),
+            repaired: self.metrics.repaired(),
+            hints: self.hints.count(),
+            compared_ms: (compared > 0).then(|| milliseconds(self.shared.now().saturating_sub(compared))),
+        }
+    }
+}
+
+/// One anti-entropy exchange between this node and another owner.
+struct Comparison<'a> {
+    shared: &'a RingShared,
+    metrics: &'a RingMetrics,
+    store: &'a Arc<RingStore>,
+    layout: &'a Layout,
+    me: NodeNumber,
+    peer: NodeNumber,
+    id: Uuid,
+    /// The timestamp at which the current anti-entropy round began.
+    began: u64,
+}
+
+/// The result of exchanging the copies of one key.
+#[derive(Default)]
+struct Exchanged {
+    /// Whether both owners now have the merged record, and the key needs no further repair round.
+    is_done: bool,
+    /// Whether the merge changed this node's copy of the record.
+    has_changed: bool,
+}
+
+impl Comparison<'_> {
+    /// Returns whether both nodes now have everything that either of them had when the round began.
+    async fn run(&self) -> Result<bool, StateError> {
+        // Compare one digest of all shared ranges. Usually it matches, and there is nothing more to do.
+        let ranges = common_ranges(self.layout, self.me, self.peer);
+        let own = self.store.digests(ranges.clone()).await?;
+        let compare = RingCall::Compare { version: self.layout.version, node: self.me, digest: combine_digests(&own) };
+        let theirs = match self.shared.calls.call(self.id, compare, CALL_TIMEOUT).await {
+            Ok(RingResponse::Digests(Some(theirs))) => theirs,
+            Ok(RingResponse::Digests(None)) => return Ok(true),
+            _ => return Ok(false),
+        };
+        let mut is_complete = true;
+        let mut received = 0;
+        // For each range that differs, fetch the digests of the peer's records.
+        let differing = ranges.iter().zip(own.iter().zip(theirs)).filter(|(_, (own, their))| **own != *their);
+        for (range, _) in differing {
+            let versions = RingCall::Versions { range: range.number, digest: self.store.digest(*range).await? };
+            let theirs = match self.shared.calls.call(self.id, versions, CALL_TIMEOUT).await.ok() {
+                Some(RingResponse::Versions(Some(theirs))) => theirs,
+                Some(RingResponse::Versions(None)) => continue,
+                _ => {
+                    is_complete = false;
+                    break;
+                }
+            };
+
+            // Collect the keys whose records differ, or that only one side has.
+            let mut own = self.store.versions(*range).await?;
+            self.shared.throttle.wait_and_charge(own.len() * MIN_COST).await;
+            let mut keys = Vec::new();
+            for (key, digest) in theirs {
+                let key = self.shared.layouts.ring_key(&key);
+                if own.remove(&key) != Some(digest) {
+                    keys.push(key);
+                }
+            }
+            keys.extend(own.into_keys());
+
+            // Merge both copies of those keys.
+            for some in keys.chunks(RECORDS) {
+                for exchanged in join_all(some.iter().map(|key| self.exchange_record(key))).await {
+                    let Exchanged { is_done, has_changed } = exchanged?;
+                    is_complete &= is_done;
+                    received += usize::from(has_changed);
+                }
+            }
+        }
+        if received > 0 {
+            log::info!(
+                keyspace = "ring", peer = self.layout.name(self.peer), count = received;
+                "copied {received} ring records from {}",
+                self.layout.name(self.peer)
+            );
+        }
+        Ok(is_complete)
+    }
+
+    /// Merges both copies of a key, on both nodes.
+    async fn exchange_record(&self, key: &RingKey) -> Result<Exchanged, StateError> {
+        if self.shared.replica.is_full() {
+            return Ok(Exchanged::default());
+        }
+        let name = key.name();
+        let Some(epoch) = self.shared.layouts.epoch_of(&name, self.me) else { return Ok(Exchanged::default()) };
+        let read = RingCall::Read { epoch, key: name.clone(), attempt: None, votes: false, digest: None };
+        let Ok(RingResponse::Copy(mut theirs, _)) = self.shared.calls.call(self.id, read, CALL_TIMEOUT).await else {
+            return Ok(Exchanged::default());
+        };
+        self.shared.throttle.wait_and_charge(record_cost(&name, &theirs)).await;
+        // Drop the values that expired before the tombstone horizon. This node may already have removed their record,
+        // and merging would bring it back.
+        theirs.expire(self.layout.horizon.min(self.shared.now()));
+        self.store.load(key).await?;
+        let before = self.store.latest(key)?;
+        let merging = {
+            let layout = self.shared.layouts.borrow();
+            if !layout.is_in_epoch(key.hash(), epoch) || theirs.may_be_deleted(self.layout.horizon, layout.horizon) {
+                return Ok(Exchanged::default());
+            }
+            self.store.merge(key.clone(), &theirs)?
+        };
+        merging.await?;
+        let merged = self.store.latest(key)?;
+        // A version older than this round may be missing on other owners too, so another round is needed.
+        let is_old = |record: &Record| {
+            let new = record.versions().iter().filter(|version| !before.vector().covers(version.dot));
+            new.map(|version| version.dot.timestamp).any(|timestamp| timestamp < self.began)
+        };
+        let is_done = theirs == merged || self.shared.send_record(self.peer, key).await;
+        if is_done {
+            self.metrics.count_repaired();
+        }
+        Ok(Exchanged { is_done: is_done && !is_old(&merged), has_changed: merged != before })
+    }
+}
+
+/// Returns the hash ranges that both nodes own and that are not moving.
+fn common_ranges(layout: &Layout, one: NodeNumber, other: NodeNumber) -> Vec<HashRange> {
+    let is_common = |slot: &Slot| slot.next.is_none() && [one, other].iter().all(|node| slot.owners.contains(node));
+    let common = layout.slots.iter().enumerate().filter(|(_, slot)| is_common(slot));
+    common.flat_map(|(at, _)| layout.ranges(at)).collect()
+}
+
+fn combine_digests(digests: &[u64]) -> u64 {
+    xxh3_64(&digests.iter().flat_map(|digest| digest.to_le_bytes()).collect::<Vec<u8>>())
+}
+
+/// Returns the latest time that a majority of `nodes` has reached, given the `clocks` of the nodes that responded.
+fn time_reached_by_majority(mut clocks: Vec<u64>, nodes: usize) -> Option<u64> {
+    clocks.sort_unstable();
+    clocks.into_iter().nth_back(majority(nodes) - 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_minority_of_clocks_neither_advances_nor_delays_expiry() {
+        assert_eq!(time_reached_by_majority(vec![50, 900, 51], 3), Some(51));
+        assert_eq!(time_reached_by_majority(vec![50, 1, 51], 3), Some(50));
+        assert_eq!(time_reached_by_majority(vec![900, 50], 3), Some(50));
+        assert_eq!(time_reached_by_majority(vec![900, 900], 5), None);
+        assert_eq!(time_reached_by_majority(vec![50], 1), Some(50));
+    }
+}

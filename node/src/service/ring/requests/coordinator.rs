@@ -1,0 +1,379 @@
+//! Reads and writes keys for clients.
+//!
+//! The node that receives a request forwards it to an owner of the key, which may be the node itself. If that owner
+//! fails or does not respond, the same request goes to the next owner. See [`Running`] for how an owner executes it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_cluster::world;
+use muster_ring_core::recent::MAX_REQUEST;
+use muster_ring_core::{Attempt, Layout, NodeNumber, Operation, Write};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, timeout_at};
+use uuid::Uuid;
+
+use super::running::{Prepared, Running};
+use crate::memory;
+use crate::peers::rpc::RpcError;
+use crate::service::ring::background::planner::Planner;
+use crate::service::ring::hints::Hints;
+use crate::service::ring::metrics::RingMetrics;
+use crate::service::ring::shared::RingShared;
+use crate::service::ring::wire::{Found, RingCall, RingError, RingRequest, RingResponse, Try};
+
+/// The pause before a request tries the owners again.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// Each owner gets a quarter of the request's timeout before the next owner is tried, but at least this long.
+const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The memory budget for records that in-flight requests have read from disk. Each request holds its own copy of a
+/// record that is too large for the cache.
+const RECORD_BUDGET: usize = 64 << 20;
+
+/// How suitable an owner is for executing a request. Owners are tried in the order of these variants.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Preference {
+    /// This node, which can start a read without a network round trip.
+    LocalRead,
+    Alive,
+    Down,
+}
+
+/// Whether the earlier attempts of a request may have taken effect.
+#[derive(Clone, Copy)]
+enum Effect {
+    /// No attempt has changed anything.
+    NotApplied,
+    /// An attempt may have applied the write. At `measured_at`, the first such attempt was `age` old.
+    InDoubt { age: Duration, measured_at: Instant },
+}
+
+/// The retry state of one request, see [`Coordinator::try_owners_until_success`].
+struct Retries {
+    effect: Effect,
+    /// The attempt number and the layout version to send to the next owner.
+    this_try: Try,
+    /// The most informative error so far.
+    best_error: Option<RingError>,
+    /// How many more owners may report a full disk in this round before the request cannot succeed.
+    tolerated_full_disks: usize,
+}
+
+/// What to do after a failed attempt.
+enum NextStep {
+    /// Try the next owner of this round.
+    NextOwner,
+    /// Look up the owners again immediately, because the slot has moved.
+    NewRound,
+    /// Return this error to the client.
+    Fail(RingError),
+}
+
+/// Handles the requests of this node's clients, and those that other nodes forward.
+pub(crate) struct Coordinator {
+    shared: Arc<RingShared>,
+    /// Creates the ring when the cluster receives its first ring request.
+    planner: Arc<Planner>,
+    /// Tells the repairer about writes that an owner has missed.
+    hints: Arc<Hints>,
+    metrics: Arc<RingMetrics>,
+    /// One permit per byte of [`RECORD_BUDGET`]. Requests wait when the budget is exhausted.
+    records: Semaphore,
+    /// The main runtime. The tasks that wait for late replies run there, so that those replies do not wake an HTTP
+    /// thread.
+    runtime: Handle,
+}
+
+impl Coordinator {
+    pub(crate) fn new(
+        shared: Arc<RingShared>,
+        planner: Arc<Planner>,
+        hints: Arc<Hints>,
+        metrics: Arc<RingMetrics>,
+    ) -> Self {
+        Self {
+            shared,
+            planner,
+            hints,
+            metrics,
+            records: Semaphore::new(memory::fit(RECORD_BUDGET)),
+            runtime: Handle::current(),
+        }
+    }
+
+    /// Reads or writes a key. The first request of a cluster creates the ring.
+    pub(crate) async fn request(&self, request: RingRequest) -> Result<Found, RingError> {
+        let mut result = self.try_owners_until_success(request).await;
+        if let Ok(found) = &mut result {
+            found.record.expire(self.shared.expiry_cutoff());
+        }
+        self.metrics.count_request(&result);
+        result
+    }
+
+    /// Sends a request to the owners of its key, one at a time, until an owner succeeds or the request runs out of
+    /// time. [`Retries::handle_error`] decides which errors are worth a retry.
+    async fn try_owners_until_success(&self, mut request: RingRequest) -> Result<Found, RingError> {
+        let timeout = request.timeout.min(MAX_REQUEST);
+        let began = Instant::now();
+        let deadline = began + timeout;
+        // Start no attempt in the last tenth of the timeout. It would probably time out, which would turn a definite
+        // failure into an unknown outcome.
+        let last_try = deadline - timeout / 10;
+
+        // If the client is retrying a write, its earlier attempt may already have been applied.
+        let effect = match request.change.as_ref().and_then(|change| change.sent_before) {
+            Some(age) => Effect::InDoubt { age, measured_at: began },
+            None => Effect::NotApplied,
+        };
+
+        self.planner.create_ring_if_missing(deadline).await.map_err(|error| effect.error_for_client(error))?;
+
+        let mut retries = Retries::new(effect);
+        'round: loop {
+            // Look up the owners again in every round, because the slot may have moved.
+            let layout = self.shared.layout();
+            let owners = self.owners_by_preference(&layout, &request);
+            let spare_owners = owners.len().saturating_sub(request.consistency.needed(owners.len()));
+            retries.start_round(layout.version, spare_owners);
+
+            for owner in owners {
+                let now = Instant::now();
+                if now >= last_try {
+                    break;
+                }
+                // Give this owner only part of the time, so that the next owner can take over if it hangs.
+                request.timeout = (deadline - now).min(MIN_ATTEMPT_TIMEOUT.max(timeout / 4));
+                // The owners need the age of a retried write to tell whether they could have seen it before.
+                if let Some(change) = &mut request.change {
+                    change.sent_before = retries.effect.age_at(now);
+                }
+                let error = match self.execute_on_owner(owner, request.clone(), retries.this_try).await {
+                    Ok(found) => return Ok(found),
+                    Err(error) => error,
+                };
+                match retries.handle_error(error, now) {
+                    NextStep::NextOwner => {}
+                    NextStep::NewRound => continue 'round,
+                    NextStep::Fail(error) => return Err(error),
+                }
+            }
+
+            // No owner could execute the request. Back off and try them all again if there is time.
+            if Instant::now() + RETRY_DELAY >= last_try {
+                return Err(retries.into_error());
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Executes the request locally if this node is `owner`, and forwards it otherwise.
+    async fn execute_on_owner(&self, owner: Uuid, mut request: RingRequest, this_try: Try) -> Result<Found, RingError> {
+        if owner == self.shared.me {
+            return self.coordinate(request, this_try).await;
+        }
+        self.metrics.count_forwarded();
+        let is_write = request.change.is_some();
+        let timeout = request.timeout;
+        // Reserve time for the response to travel back, so that a refusal does not become an unknown outcome.
+        request.timeout -= timeout / 10;
+        let is_in_doubt = match self.shared.calls.call(owner, RingCall::Forward(request, this_try), timeout).await {
+            Ok(RingResponse::Done(result)) => return result,
+            // The owner may have applied a write before the connection failed.
+            Err(RpcError::Lost(_)) => is_write,
+            Ok(_) | Err(_) => false,
+        };
+        let reason = format!("{} did not respond", self.shared.view.name(owner));
+        Err(if is_in_doubt { RingError::Unknown(reason) } else { RingError::NotReady(reason) })
+    }
+
+    /// Returns the owners that can execute a request, best first. All writes to a key prefer the same owner, which
+    /// serializes them and so avoids conflicts. Reads prefer this node.
+    fn owners_by_preference(&self, layout: &Layout, request: &RingRequest) -> Vec<Uuid> {
+        let Some(slot) = layout.slot(layout.hash(&request.key)) else { return Vec::new() };
+        let mut owners: Vec<Uuid> = slot.readers().iter().filter_map(|node| layout.id(*node)).collect();
+        // Try the owners in reverse order for a retried write. The usual first owner is probably down, which gossip
+        // takes seconds to detect.
+        if request.change.as_ref().is_some_and(|change| change.sent_before.is_some()) {
+            owners.reverse();
+        }
+        // The sort is stable, so owners with the same preference keep their order.
+        owners.sort_by_key(|id| {
+            if request.change.is_none() && *id == self.shared.me {
+                Preference::LocalRead
+            } else if self.shared.is_alive(*id) {
+                Preference::Alive
+            } else {
+                Preference::Down
+            }
+        });
+        owners
+    }
+
+    /// Executes a request as an owner of its key. [`RingError::NotOwner`] and [`RingError::Moved`] mean that nothing
+    /// was changed.
+    pub(crate) async fn coordinate(&self, request: RingRequest, this_try: Try) -> Result<Found, RingError> {
+        let RingRequest { key, change, consistency, timeout } = request;
+        let began = Instant::now();
+        let deadline = began + timeout.min(MAX_REQUEST);
+
+        // A full disk refuses new values, but still serves reads and deletes.
+        if change.as_ref().is_some_and(|change| change.value.is_some()) && self.shared.replica.is_full() {
+            let view = &self.shared.view;
+            let why = format!("{}: {}", view.name(self.shared.me), view.why_disk_full());
+            return Err(RingError::DiskFull(why));
+        }
+        if self.shared.layouts.borrow().number(self.shared.me).is_none() {
+            return Err(RingError::NotOwner);
+        }
+
+        // Load the record into the cache now, so that the operation does not wait for the disk under a lock.
+        let store = timeout_at(deadline, self.shared.replica.store())
+            .await
+            .map_err(|_| timeout_error("opening the files of the ring"))?;
+        let store = store.map_err(|error| RingError::Storage(error.to_string()))?;
+        let key = self.shared.layouts.ring_key(&key);
+        let loaded =
+            timeout_at(deadline, store.load(&key)).await.map_err(|_| timeout_error("reading the key from the disk"))?;
+        let bytes = loaded
+            .map_err(|error| RingError::NotReady(format!("{}: {error}", self.shared.view.name(self.shared.me))))?;
+
+        // Bound the memory that concurrent requests for large records can use.
+        let permit = self.records.acquire_many(bytes.min(memory::fit(RECORD_BUDGET)) as u32);
+        let _permit =
+            timeout_at(deadline, permit).await.map_err(|_| timeout_error("other requests for large records"))?;
+        // Serialize writes to the key. Otherwise a write could supersede a concurrent write that it has not seen.
+        let writing = match &change {
+            Some(_) => Some(
+                timeout_at(deadline, self.shared.replica.actors.lock(key.hash()))
+                    .await
+                    .map_err(|_| timeout_error("other writes to this key"))?,
+            ),
+            None => None,
+        };
+
+        // Check ownership only now, because the layout may have changed during the waits above.
+        let layout = self.shared.layout();
+        let me = store.number;
+        let slot = layout.slot(key.hash()).ok_or(RingError::NotOwner)?.clone();
+        if !slot.readers().contains(&me) {
+            return Err(RingError::NotOwner);
+        }
+        // Reject a write that was sent before the slot's latest change: it may have been delayed, and the previous
+        // owners may already have applied it.
+        if change.is_some() && slot.epoch > this_try.version {
+            return Err(RingError::Moved(layout.version));
+        }
+
+        // Build the quorum operation and run it.
+        let attempt = change.as_ref().map(|change| Attempt {
+            write: change.id,
+            number: this_try.attempt,
+            age: change.sent_before.unwrap_or_default(),
+        });
+        let write = change.map(|change| Write {
+            id: change.id,
+            is_repeated: change.sent_before.is_some(),
+            actor: self.shared.replica.actors.actor_id(me, key.hash()),
+            now: self.shared.replica.actors.next_timestamp(&layout, self.shared.now()),
+            seen: change.seen,
+            value: change.value,
+            metadata: change.metadata,
+        });
+        let is_down = |node: &NodeNumber| self.shared.live_id(&layout, *node).is_none();
+        let away = slot.readers().iter().copied().filter(is_down).collect();
+        let coordinator = muster_ring_core::Coordinator { me, away };
+        let operation = Operation::new(coordinator, slot, consistency, write);
+        let prepared = Prepared { store, layout, key, attempt, began, operation, writing };
+        Running::new(self.shared.clone(), self.hints.clone(), self.runtime.clone(), prepared)
+            .run_for_client(deadline)
+            .await
+    }
+}
+
+impl Effect {
+    /// Returns the age of the first attempt that may have been applied, if there is one.
+    fn age_at(self, now: Instant) -> Option<Duration> {
+        match self {
+            Self::NotApplied => None,
+            Self::InDoubt { age, measured_at } => Some(age.saturating_add(now - measured_at)),
+        }
+    }
+
+    /// Turns an error into an unknown outcome if the write may have been applied.
+    fn error_for_client(self, error: RingError) -> RingError {
+        match self {
+            Self::NotApplied => error,
+            Self::InDoubt { .. } => RingError::Unknown(error.to_string()),
+        }
+    }
+}
+
+impl Retries {
+    fn new(effect: Effect) -> Self {
+        let attempt = match effect {
+            Effect::NotApplied => 0,
+            Effect::InDoubt { .. } => new_attempt_number(),
+        };
+        Self { effect, this_try: Try { attempt, version: 0 }, best_error: None, tolerated_full_disks: 0 }
+    }
+
+    /// Starts a pass over the owners. The request can succeed without `spare_owners` of them.
+    fn start_round(&mut self, layout_version: u64, spare_owners: usize) {
+        self.this_try.version = self.this_try.version.max(layout_version);
+        self.tolerated_full_disks = spare_owners;
+    }
+
+    /// Decides how to continue after the attempt that was sent at `sent_at` has failed.
+    fn handle_error(&mut self, error: RingError, sent_at: Instant) -> NextStep {
+        match error {
+            // The owner knows a newer layout.
+            RingError::Moved(version) if version > self.this_try.version => {
+                self.this_try.version = version;
+                return NextStep::NewRound;
+            }
+            // The owner did nothing, and its error would not help the client.
+            RingError::NotOwner | RingError::Moved(_) => {}
+            // The owner tried, but did not reach a quorum.
+            RingError::TooFew(_) => self.best_error = Some(error),
+            // The owner could not start. Keep any earlier error, which may come from an owner that did try.
+            RingError::NotReady(_) | RingError::Storage(_) => {
+                self.best_error.get_or_insert(error);
+            }
+            // The remaining owners can still form a quorum.
+            RingError::DiskFull(_) if self.tolerated_full_disks > 0 => {
+                self.tolerated_full_disks -= 1;
+                self.best_error.get_or_insert(error);
+            }
+            // Retrying cannot help. An earlier attempt may still add its value, though.
+            RingError::TooManySiblings { .. } | RingError::DiskFull(_) => {
+                return NextStep::Fail(self.effect.error_for_client(error));
+            }
+            // The write may have been applied, so the owners must treat every further attempt as a retry.
+            RingError::Unknown(reason) => {
+                if matches!(self.effect, Effect::NotApplied) {
+                    self.effect = Effect::InDoubt { age: Duration::ZERO, measured_at: sent_at };
+                }
+                self.this_try.attempt = new_attempt_number();
+                self.best_error = Some(RingError::TooFew(reason));
+            }
+        }
+        NextStep::NextOwner
+    }
+
+    /// Returns the error for a request that has run out of time.
+    fn into_error(self) -> RingError {
+        let error = self.best_error.unwrap_or_else(|| RingError::TooFew("no owner of the key was reached".to_owned()));
+        self.effect.error_for_client(error)
+    }
+}
+
+/// Returns a random number that identifies a retry. Number 0 is reserved for the first attempt.
+fn new_attempt_number() -> u32 {
+    (world::random() as u32).max(1)
+}
+
+fn timeout_error(step: &str) -> RingError {
+    RingError::TooFew(format!("{step} took too long"))
+}

@@ -1,0 +1,240 @@
+//! Lists keys. For each slot, a quorum of owners returns its next keys, and the lists are merged:
+//!
+//! ```text
+//! n1: a b d f, and more ─┬─> a and d, which both have
+//! n2: a c d, and more   ─┘   b and c, if a read finds them; f is left for the next page
+//! ```
+//!
+//! Every acknowledged write is on at least one of the queried owners, so a key that they agree on needs no read.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
+use muster_ring_core::quorum::{Consistency, majority};
+use muster_ring_core::{HashRange, Layout, NodeNumber};
+use tokio::time::Instant;
+use uuid::Uuid;
+
+use super::coordinator::Coordinator;
+use crate::service::ring::CALL_TIMEOUT;
+use crate::service::ring::shared::RingShared;
+use crate::service::ring::wire::{KeysQuery, RingCall, RingRequest, RingResponse};
+use crate::storage::state::StateError;
+
+/// The maximum number of query rounds. Each unresponsive owner and each step of a move can cost one round.
+const ROUNDS: usize = 8;
+/// The number of concurrent reads for keys on which the owners disagree.
+const READS: usize = 16;
+/// The time limit for the quorum reads of one page. When it is exceeded, a shorter page is returned.
+const READ_TIME: Duration = Duration::from_secs(1);
+
+/// A page of keys.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Keys {
+    pub(crate) keys: Vec<Bytes>,
+    /// The key after which the next page starts, or `None` on the last page. The key itself may have been deleted.
+    pub(crate) next: Option<Bytes>,
+    /// The slots without a quorum of responses. The page may omit their keys, or include deleted ones.
+    pub(crate) missing: BTreeSet<usize>,
+}
+
+/// The keys that the owners have listed so far.
+#[derive(Debug, Default)]
+struct KeyListings {
+    /// For each slot, the owners that have responded in its current epoch.
+    answered: Vec<BTreeSet<NodeNumber>>,
+    /// For each key, the owners that listed it.
+    named: BTreeMap<Bytes, BTreeSet<NodeNumber>>,
+    /// The last key up to which every owner's list is complete.
+    end: Option<Bytes>,
+}
+
+/// Lists the next keys that start with `prefix` and have a value.
+pub(crate) async fn list(
+    shared: &RingShared,
+    coordinator: &Coordinator,
+    prefix: Bytes,
+    after: Option<Bytes>,
+    limit: usize,
+) -> Keys {
+    let query = KeysQuery { version: 0, slot_count: 0, slots: Vec::new(), prefix, after, limit };
+    let (mut listings, layout) = query_owners(shared, query).await;
+    listings.truncate(limit);
+    let missing: BTreeSet<usize> =
+        (0..layout.slots.len()).filter(|at| listings.missing_responses(&layout, *at) > 0).collect();
+    let mut page = Keys { keys: Vec::new(), next: listings.end, missing: missing.clone() };
+
+    // A key that only some owners listed may be new or deleted. A quorum read decides.
+    let checks = listings.named.into_iter().map(|(key, owners)| {
+        let at = layout.slot_of(layout.hash(&key));
+        let needs_read = !missing.contains(&at) && owners != listings.answered[at];
+        async move {
+            let is_present = if needs_read { key_has_value(coordinator, key.clone()).await } else { Some(true) };
+            (key, at, is_present)
+        }
+    });
+    let mut checks = stream::iter(checks).buffered(READS);
+    let began = Instant::now();
+    while let Some((key, at, is_present)) = checks.next().await {
+        if is_present.is_none() {
+            page.missing.insert(at);
+        }
+        if is_present != Some(false) {
+            page.keys.push(key.clone());
+        }
+        if began.elapsed() > READ_TIME {
+            page.next = Some(key);
+            break;
+        }
+    }
+    page
+}
+
+/// Returns whether a key has a value, or `None` if no quorum responded.
+async fn key_has_value(coordinator: &Coordinator, key: Bytes) -> Option<bool> {
+    let request = RingRequest { key, change: None, consistency: Consistency::Quorum, timeout: CALL_TIMEOUT };
+    coordinator.request(request).await.ok().map(|found| found.record.is_present())
+}
+
+/// Queries owners until every slot has a quorum or no owners are left. Also returns the layout of the last round.
+async fn query_owners(shared: &RingShared, query: KeysQuery) -> (KeyListings, Layout) {
+    let mut layout = Layout::default();
+    let mut listings = KeyListings::default();
+    let mut silent = BTreeSet::new();
+    for _ in 0..ROUNDS {
+        listings.update_layout(&mut layout, &shared.layout());
+
+        // For each slot that lacks a quorum, pick as many new owners as it still needs, live ones first.
+        let mut asked: BTreeMap<NodeNumber, Vec<usize>> = BTreeMap::new();
+        for (at, slot) in layout.slots.iter().enumerate() {
+            let mut owners = slot.readers().to_vec();
+            owners.retain(|owner| !silent.contains(owner) && !listings.answered[at].contains(owner));
+            owners.sort_by_key(|owner| shared.live_id(&layout, *owner).is_none());
+            for owner in owners.into_iter().take(listings.missing_responses(&layout, at)) {
+                asked.entry(owner).or_default().push(at);
+            }
+        }
+        if asked.is_empty() {
+            break;
+        }
+
+        // Send each chosen owner one query for all of its slots.
+        let query = KeysQuery { version: layout.version, slot_count: layout.slots.len(), ..query.clone() };
+        let responses = asked.iter().map(async |(owner, slots)| {
+            query_keys_on_node(shared, layout.id(*owner)?, KeysQuery { slots: slots.clone(), ..query.clone() }).await
+        });
+        let responses = join_all(responses).await;
+        let mut is_behind = false;
+        for ((owner, mut slots), response) in asked.into_iter().zip(responses) {
+            let Some(RingResponse::Keys { keys, more, moved }) = response else {
+                silent.insert(owner);
+                continue;
+            };
+            is_behind |= !moved.is_empty();
+            slots.retain(|at| !moved.contains(at));
+            listings.add_response(owner, &slots, keys, more);
+        }
+
+        // An owner knows a newer layout. Wait for it before the next round.
+        if is_behind && shared.layouts.catch_up(layout.version + 1).await.is_err() {
+            break;
+        }
+    }
+    (listings, layout)
+}
+
+impl KeyListings {
+    /// Returns how many more responses a slot needs for a quorum.
+    fn missing_responses(&self, layout: &Layout, at: usize) -> usize {
+        majority(layout.slots[at].readers().len()).saturating_sub(self.answered[at].len())
+    }
+
+    /// Switches the slots that still lack a quorum to the `latest` layout. If a slot's epoch has changed, its responses
+    /// are discarded, because a quorum must come from a single epoch.
+    fn update_layout(&mut self, layout: &mut Layout, latest: &Layout) {
+        let mut next = latest.clone();
+        if next.slots.len() != layout.slots.len() {
+            *self = Self { answered: vec![BTreeSet::new(); next.slots.len()], ..Self::default() };
+            *layout = next;
+            return;
+        }
+        for (at, slot) in layout.slots.iter().enumerate() {
+            if self.missing_responses(layout, at) == 0 {
+                next.slots[at] = slot.clone();
+            } else if next.slots[at].epoch != slot.epoch {
+                self.answered[at].clear();
+            }
+        }
+        *layout = next;
+    }
+
+    fn add_response(&mut self, owner: NodeNumber, slots: &[usize], keys: Vec<Bytes>, more: bool) {
+        for at in slots {
+            self.answered[*at].insert(owner);
+        }
+        if more {
+            self.end = self.end.iter().chain(keys.last()).min().cloned();
+        }
+        for key in keys {
+            self.named.entry(key).or_default().insert(owner);
+        }
+    }
+
+    /// Drops all keys beyond the first `limit`, and those after `end`, so that the remaining keys form one complete
+    /// page.
+    fn truncate(&mut self, limit: usize) {
+        if self.named.len() > limit {
+            self.end = self.end.iter().chain(self.named.keys().take(limit).next_back()).min().cloned();
+        }
+        self.named.retain(|key, _| self.end.as_ref().is_none_or(|end| key <= end));
+    }
+}
+
+/// Sends `query` to node `id`, which may be this node. Returns `None` if the node does not respond.
+async fn query_keys_on_node(shared: &RingShared, id: Uuid, query: KeysQuery) -> Option<RingResponse> {
+    if id == shared.me {
+        return handle_keys(shared, query).await.ok();
+    }
+    shared.calls.call(id, RingCall::Keys(query), CALL_TIMEOUT).await.ok()
+}
+
+/// Handles [`RingCall::Keys`].
+pub(crate) async fn handle_keys(shared: &RingShared, query: KeysQuery) -> Result<RingResponse, StateError> {
+    let KeysQuery { version, slot_count, slots, prefix, after, limit } = query;
+    shared.layouts.catch_up(version).await?;
+    let slots = slots.iter().copied().collect::<BTreeSet<_>>();
+    let wanted = slots.clone();
+    let owns = move |hash| wanted.contains(&HashRange::of(hash, slot_count).number);
+    let (keys, more) =
+        shared.replica.store().await?.keys(&prefix, after.as_deref(), limit, shared.expiry_cutoff(), owns).await?;
+    // Report the slots that changed during the scan, whose records may have been removed. A split renumbers all slots.
+    let now = shared.layout();
+    let is_unchanged =
+        |at: &usize| now.slots.len() == slot_count && now.slots.get(*at).is_some_and(|slot| slot.epoch <= version);
+    let moved = slots.iter().copied().filter(|at| !is_unchanged(at)).collect();
+    Ok(RingResponse::Keys { keys, more, moved })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_key_is_left_out_between_two_pages() {
+        let page = |responses: &[(&'static str, bool)], limit| {
+            let mut listings = KeyListings::default();
+            for (keys, more) in responses {
+                listings.add_response(NodeNumber(0), &[], keys.split(' ').map(Bytes::from).collect(), *more);
+            }
+            listings.truncate(limit);
+            (Bytes::from_iter(listings.named.into_keys().flatten()), listings.end)
+        };
+        let responses = [("a c f", true), ("b d", false), ("e g h", true)];
+        assert_eq!(page(&responses, 9), ("abcdef".into(), Some("f".into())));
+        assert_eq!(page(&responses, 3), ("abc".into(), Some("c".into())));
+        assert_eq!(page(&[("a", false), ("b", false)], 2), ("ab".into(), None));
+    }
+}

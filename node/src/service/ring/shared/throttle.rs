@@ -1,0 +1,98 @@
+//! Rate-limits moves and repairs, so that client requests get most of the network, disk and CPU.
+
+use std::time::Duration;
+
+use muster_ring_core::Record;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep_until};
+
+/// The minimum number of bytes charged per record, because a smaller record takes just as much CPU time.
+pub(crate) const MIN_COST: usize = 128;
+/// How far work may run ahead of the rate limit without sleeping. Shorter sleeps are not possible, because timers have
+/// a resolution of one millisecond.
+const BURST: Duration = Duration::from_millis(2);
+/// The maximum pause after a batch of work. A batch that took longer was suspended or waiting for a hung disk, not
+/// using the CPU.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+/// A rate limiter shared by all of the node's slot moves and repairs.
+#[derive(Debug)]
+pub(crate) struct Throttle {
+    bytes_per_second: f64,
+    /// The time at which the rate limit will have covered all bytes charged so far.
+    paid: Mutex<Instant>,
+    /// The end of the pause that [`Self::run`] imposes after each batch of work.
+    paused_until: Mutex<Instant>,
+}
+
+impl Throttle {
+    pub(crate) fn new(bytes_per_second: u64) -> Self {
+        let now = || Mutex::new(Instant::now());
+        Self { bytes_per_second: bytes_per_second.max(1) as f64, paid: now(), paused_until: now() }
+    }
+
+    /// Waits until the rate allows more work, and charges `bytes` to the budget.
+    pub(crate) async fn wait_and_charge(&self, bytes: usize) {
+        let now = Instant::now();
+        let start = {
+            let mut paid = self.paid.lock();
+            let start = now.max(*paid);
+            *paid = start + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second);
+            start
+        };
+        if bytes > 0 && start > now + BURST {
+            sleep_until(start).await;
+        }
+    }
+
+    /// Runs `work`, a batch that changes many records, and delays the next batch by as long as this one took. Batches
+    /// thus use at most half of the thread's time, which leaves the rest for client requests.
+    pub(crate) async fn run<T>(&self, work: impl FnOnce() -> T) -> T {
+        // Poll instead of queuing fairly. A stalled task at the head of a queue, such as one whose peer is not reading,
+        // would block all others.
+        while let Some(paused_until) = self.active_pause_end() {
+            sleep_until(paused_until).await;
+        }
+        let began = Instant::now();
+        let result = work();
+        let took = began.elapsed();
+        let mut paused_until = self.paused_until.lock();
+        *paused_until = began.max(*paused_until) + took + took.min(MAX_PAUSE);
+        result
+    }
+
+    fn active_pause_end(&self) -> Option<Instant> {
+        Some(*self.paused_until.lock()).filter(|paused_until| *paused_until > Instant::now() + BURST / 2)
+    }
+}
+
+/// Returns the number of bytes to charge to the throttle for transferring `record`.
+pub(crate) fn record_cost(key: &[u8], record: &Record) -> usize {
+    MIN_COST.max(key.len() + record.size())
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use futures_util::future::join_all;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn all_tasks_share_the_rate_and_save_nothing_up() {
+        let throttle = Throttle::new(1000);
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        let began = Instant::now();
+        join_all((0..11).map(|_| throttle.wait_and_charge(500))).await;
+        assert_eq!(began.elapsed(), Duration::from_secs(5));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn work_leaves_half_of_the_time_to_requests() {
+        let throttle = Throttle::new(1);
+        let began = Instant::now();
+        let work = || tokio::time::advance(Duration::from_millis(5)).now_or_never();
+        join_all((0..11).map(|_| throttle.run(work))).await;
+        assert_eq!(began.elapsed(), Duration::from_millis(11 * 5 + 10 * 5));
+    }
+}
