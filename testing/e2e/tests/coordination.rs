@@ -21,7 +21,7 @@ async fn next<T>(stream: &mut (impl Stream<Item = Result<T, Error>> + Unpin)) ->
 async fn a_watch_yields_each_event_once_while_every_node_is_killed_in_turn() {
     let mut cluster = Cluster::start(3).await;
     let client = cluster.client();
-    let mut events = client.watch("k/").previous().started().await.unwrap();
+    let mut events = client.watch("k/").previous().await.unwrap();
     // Each revision is larger than the buffers of a socket, so a kill ends the connection in the middle of one.
     let keys: Vec<String> = (0..100).map(|key| format!("k/{key:02}")).collect();
     let value = |round: usize| vec![round as u8; 10_000];
@@ -47,7 +47,7 @@ async fn a_watch_yields_each_event_once_while_every_node_is_killed_in_turn() {
     assert_eq!(next(&mut events).await.revision(), oldest);
     client.compact(oldest).await.unwrap();
     eventually("a watch from before the compaction is refused", SOON, async || {
-        let first = client.watch("k/").from(2).next().await?;
+        let first = client.watch("k/").from(2).await;
         matches!(first, Err(Error::Compacted { oldest: named }) if named == oldest).then_some(())
     })
     .await;
@@ -65,7 +65,7 @@ async fn a_leader_keeps_its_office_when_a_node_dies_and_loses_it_when_it_stops_r
     let alice = election.campaign("alice").ttl(TTL).await.unwrap();
     client.put("address", "alice").lease(alice.lease().id()).await.unwrap();
     assert_eq!(next(&mut leaders).await.unwrap(), b"alice");
-    let mut address = client.watch_key("address").started().await.unwrap();
+    let mut address = client.watch_key("address").await.unwrap();
     let bob = tokio::spawn(election.campaign("bob").ttl(TTL).into_future());
 
     let leader = cluster.leader().await;
@@ -75,7 +75,7 @@ async fn a_leader_keeps_its_office_when_a_node_dies_and_loses_it_when_it_stops_r
 
     // Alice crashes: she neither renews nor releases her lock.
     let token = alice.token();
-    let is_held = alice.is_held();
+    let fence = alice.fencing_condition();
     let lease = alice.lease().id();
     let earliest = Instant::now() + alice.lease().remaining();
     drop(alice);
@@ -84,7 +84,7 @@ async fn a_leader_keeps_its_office_when_a_node_dies_and_loses_it_when_it_stops_r
     assert_eq!(next(&mut leaders).await.unwrap(), b"bob");
     assert_eq!(next(&mut address).await.kind, EventKind::Delete);
     assert_eq!(client.renew(lease).await.unwrap(), None);
-    assert!(!client.txn().when(is_held).then(Operation::put("late", "")).await.unwrap().succeeded);
+    assert!(!client.txn().when(fence).then(Operation::put("late", "")).await.unwrap().succeeded);
 
     bob.release().await.unwrap();
     assert_eq!(next(&mut leaders).await, None);
@@ -155,7 +155,7 @@ async fn a_signal_ends_a_command_and_its_children() {
 
     // A client that gives up leaves the queue.
     let _held = client.lock("backup").await.unwrap();
-    let queue = async || client.list("_locks/backup/").next_page().await.unwrap().unwrap().len();
+    let queue = async || client.list("_locks/backup/").await.unwrap().next_page().await.unwrap().unwrap().len();
     let queued = eventually("the second client waits", SOON, async || (queue().await == 2).then_some(()));
     assert!(client.lock("backup").unless(queued).await.unwrap().is_err());
     assert_eq!(queue().await, 1);
@@ -172,4 +172,18 @@ async fn a_holder_that_is_cut_off_stops_before_its_lease_ends() {
     let times: Vec<f64> = said.exits(1).out.lines().map(|time| time.parse().unwrap()).collect();
     // SIGTERM is due after 2.75 s.
     assert!(times[1] - times[0] < 3.7, "{times:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_next_holder_of_a_lock_reads_the_writes_of_the_previous_holder() {
+    let cluster = Cluster::start(1).await;
+    let previous = cluster.client();
+    let next = cluster.client();
+    let lock = previous.lock("counter").await.unwrap();
+    let written = previous.put("counter", "1").await.unwrap().revision;
+    lock.release().await.unwrap();
+
+    // A local read waits for the client's revision, even on a follower that lags.
+    let _lock = next.lock("counter").await.unwrap();
+    assert!(next.revision() > written, "the client is at revision {}, before the write at {written}", next.revision());
 }

@@ -5,10 +5,12 @@ use std::time::Duration;
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use muster_api::key::MAX_KEY;
-use muster_api::kv::{DeleteAnswer, MAX_PAGE, Value};
-use muster_api::lease::{self, Acquire, Grant, Granted, LeaseInfo, MAX_TTL, MIN_TTL, Revoked};
+use muster_api::kv::{DeleteResponse, MAX_PAGE, Value};
+use muster_api::lease::{
+    self, AcquireRequest, GrantRequest, GrantResponse, LeaseInfo, MAX_TTL, MIN_TTL, RevokeResponse,
+};
 use muster_api::quantity::Span;
-use muster_api::users::{Access, Space};
+use muster_api::users::{Access, KeyspaceKind};
 use muster_api::{ErrorCode, Key};
 
 use super::kv::{self, Options};
@@ -26,30 +28,30 @@ use crate::service::lock::{Contender, LockLease, LockName, LockRequest};
 #[cfg_attr(test, utoipa::path(
     post, path = "/leases", tag = "leases", operation_id = "grantLease",
     params(params::IdempotencyKey, params::Session, params::Timeout),
-    request_body = Grant,
+    request_body = GrantRequest,
     responses(
-        (status = 200, body = Granted, description = "Granted."),
+        (status = 200, body = GrantResponse, description = "Granted."),
         BadRequest, Conflict, Overloaded, Unavailable, Timeout, DiskFull,
     ),
 ))]
 pub(super) async fn grant(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
     let options = Options::parse_sole_parameters(request)?;
-    let (Grant { ttl }, _share) = body::read_json(app, request, payload, body::SHORT).await?;
+    let (GrantRequest { ttl }, _share) = body::read_json(app, request, payload, body::SHORT).await?;
     let origin = options.origin(request, &Operation::Grant { id: None, ttl_ms: validate_ttl_ms(ttl.0)? })?;
-    Ok(response::ok(&Granted { id: app.keyspace.grant(None, ttl.0, origin, options.timeout).await?, ttl }))
+    Ok(response::ok(&GrantResponse { id: app.keyspace.grant(None, ttl.0, origin, options.timeout).await?, ttl }))
 }
 
 /// Renew a lease.
 #[cfg_attr(test, utoipa::path(
     post, path = "/leases/{id}/renew", tag = "leases", operation_id = "renewLease",
     params(("id" = String, Path, description = "The lease."), params::Timeout),
-    responses((status = 200, body = Granted, description = "Renewed."), BadRequest, NotFound, Overloaded, Unavailable),
+    responses((status = 200, body = GrantResponse, description = "Renewed."), BadRequest, NotFound, Overloaded, Unavailable),
 ))]
 pub(super) async fn renew(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
     let id = parse_lease_id(raw_id)?;
     let timeout = Query::only_timeout(request)?;
     app.gate.check_lease_access(&caller(request), Access::Write, vec![id], timeout).await?;
-    Ok(response::ok(&Granted { id, ttl: Span(app.keyspace.renew(id, timeout).await?) }))
+    Ok(response::ok(&GrantResponse { id, ttl: Span(app.keyspace.renew(id, timeout).await?) }))
 }
 
 /// Read a lease.
@@ -89,7 +91,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_id: &str) -> 
     delete, path = "/leases/{id}", tag = "leases", operation_id = "revokeLease",
     params(("id" = String, Path, description = "The lease."), params::IdempotencyKey, params::Session, params::Timeout),
     responses(
-        (status = 200, body = Revoked, description = "Revoked."),
+        (status = 200, body = RevokeResponse, description = "Revoked."),
         BadRequest, NotFound, Conflict, Overloaded, Unavailable, Timeout,
     ),
 ))]
@@ -97,7 +99,7 @@ pub(super) async fn revoke(app: &AppState, request: &HttpRequest, raw_id: &str) 
     let revoke = Operation::Revoke(parse_lease_id(raw_id)?);
     let options = Options::parse_sole_parameters(request)?;
     let Written { revision, existed } = kv::write(app, request, revoke, options).await?;
-    let mut response = response::ok(&Revoked { revision, deleted: existed });
+    let mut response = response::ok(&RevokeResponse { revision, deleted: existed });
     response::set_revision_header(response.headers_mut(), revision);
     Ok(response)
 }
@@ -108,7 +110,7 @@ pub(super) async fn revoke(app: &AppState, request: &HttpRequest, raw_id: &str) 
 #[cfg_attr(test, utoipa::path(
     post, path = "/locks/{name}", tag = "leases", operation_id = "lock",
     params(("name" = String, Path, description = "1 to 256 bytes."), params::Timeout),
-    request_body = Acquire,
+    request_body = AcquireRequest,
     responses(
         (status = 200, body = lease::Holder, description = "Acquired."),
         BadRequest, NotFound, Conflict, Overloaded, Unavailable, Timeout, DiskFull,
@@ -122,7 +124,8 @@ pub(super) async fn lock(
 ) -> Result<HttpResponse, ApiError> {
     let name = parse_lock_name(raw_name)?;
     let timeout = Query::only_timeout(request)?;
-    let (Acquire { ttl, lease, wait, value, text }, _) = body::read_json(app, request, payload, body::SHORT).await?;
+    let (AcquireRequest { ttl, lease, wait, value, text }, _) =
+        body::read_json(app, request, payload, body::SHORT).await?;
     let lease = match validate_lifetime(ttl.map(|ttl| ttl.0), lease)? {
         Lifetime::Ttl(_) if idempotency::parse_key_header(request.headers())?.is_some() => {
             let message = "Idempotency-Key cannot be used with `ttl`; to retry safely, send `lease` instead";
@@ -145,11 +148,12 @@ pub(super) async fn lock(
     let caller = caller(request);
     let wanted = LockRequest { name: lock, author: caller.author.clone(), lease, value, wait: Some(wait), timeout };
     let allow = || {
-        app.gate.check_key_access(&caller, Access::ReadWrite, Space::Kv, || Keys::Prefix(wanted.name.prefix.clone()))
+        app.gate
+            .check_key_access(&caller, Access::ReadWrite, KeyspaceKind::Kv, || Keys::Prefix(wanted.name.prefix.clone()))
     };
     let locked = unless_disconnected(request, app.gate.while_allowed(allow, app.keyspace.lock(&wanted))).await?;
     match locked?? {
-        Some(holder) => Ok(holder_response(holder)),
+        Some(holder) => Ok(holder_response(app, holder)),
         None => Err(ApiError::new(ErrorCode::Conflict, format!("another client holds the lock `{name}`"))),
     }
 }
@@ -168,7 +172,10 @@ pub(super) async fn holder(app: &AppState, request: &HttpRequest, raw_name: &str
     let timeout = Query::only_timeout(request)?;
     let holder = app.keyspace.holder(&authorize_lock(app, request, &name, Access::Read)?, timeout).await?;
     authorize_lock(app, request, &name, Access::Read)?;
-    holder.map(holder_response).ok_or_else(|| ApiError::new(ErrorCode::NotFound, "no client holds this lock"))
+    match holder {
+        Some(holder) => Ok(holder_response(app, holder)),
+        None => Err(ApiError::new(ErrorCode::NotFound, "no client holds this lock")),
+    }
 }
 
 /// Release a lock.
@@ -180,7 +187,7 @@ pub(super) async fn holder(app: &AppState, request: &HttpRequest, raw_name: &str
         params::Timeout,
     ),
     responses(
-        (status = 200, body = DeleteAnswer, description = "Released."),
+        (status = 200, body = DeleteResponse, description = "Released."),
         BadRequest, NotFound, Overloaded, Unavailable, Timeout,
     ),
 ))]
@@ -193,7 +200,7 @@ pub(super) async fn unlock(app: &AppState, request: &HttpRequest, raw_name: &str
     let token = token.ok_or_else(|| ApiError::bad_request("the query parameter `token` is missing"))?;
     let lock = authorize_lock(app, request, &name, Access::ReadWrite)?;
     match app.keyspace.unlock(&lock, token, &caller(request).author, timeout).await? {
-        Some(revision) => Ok(response::ok(&DeleteAnswer { key: name, revision, existed: true })),
+        Some(revision) => Ok(response::ok(&DeleteResponse { key: name, revision, existed: true })),
         None => {
             let message =
                 format!("no client holds the lock with the token {token}: it was released, or its lease has ended");
@@ -205,12 +212,16 @@ pub(super) async fn unlock(app: &AppState, request: &HttpRequest, raw_name: &str
 /// Returns the lock with this name if the client may access its keys.
 fn authorize_lock(app: &AppState, request: &HttpRequest, name: &Key, access: Access) -> Result<LockName, ApiError> {
     let lock = LockName::new(name);
-    app.gate.check_key_access(&caller(request), access, Space::Kv, || Keys::Prefix(lock.prefix.clone()))?;
+    app.gate.check_key_access(&caller(request), access, KeyspaceKind::Kv, || Keys::Prefix(lock.prefix.clone()))?;
     Ok(lock)
 }
 
-fn holder_response(Contender { token, lease, key, value, .. }: Contender) -> HttpResponse {
-    response::ok(&lease::Holder { token, lease, key: key.into(), value: Value(value) })
+/// Describes the holder of a lock. The revision header lets a new holder read the writes of all earlier holders on any
+/// node. The token is too low for that, because it dates from when the holder joined the queue.
+fn holder_response(app: &AppState, Contender { token, lease, key, value, .. }: Contender) -> HttpResponse {
+    let mut response = response::ok(&lease::Holder { token, lease, key: key.into(), value: Value(value) });
+    response::set_revision_header(response.headers_mut(), app.keyspace.revision());
+    response
 }
 
 /// Parses a lock name, which must be short enough to fit in the lock's keys.
