@@ -1,5 +1,6 @@
-//! Commands for leases and locks.
+//! Commands for leases, locks and service registration.
 
 pub(crate) mod lease;
 pub(crate) mod lock;
 pub(crate) mod locks;
+pub(crate) mod register;

@@ -1,0 +1,116 @@
+//! `muster register`
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+use std::pin::pin;
+
+use clap::Args;
+use muster_client::Client;
+use muster_client::api::quantity::Span;
+use muster_client::http::RegistrationBuilder;
+use rustix::process::Signal;
+use tokio::sync::Notify;
+use tokio::time::sleep;
+
+use crate::child::{GRACE, Running, Signals};
+use crate::failure::{Failure, Status};
+
+/// Keep keys registered while a command runs
+///
+/// Writes the keys under one lease, runs the command, removes the keys, and exits with the command's status. Keys that
+/// are lost or deleted meanwhile are written again. The command starts and keeps running even if the cluster is down.
+#[derive(Debug, Args)]
+#[command(override_usage = "muster register [OPTIONS] <KEY> <VALUE> [<KEY> <VALUE>]... -- <COMMAND>...")]
+#[command(after_help = "Examples:
+  muster register services/web/1 10.0.0.7:80 -- ./server
+  muster register web/1/host 10.0.0.7 web/1/port 80 -- ./server
+
+SIGTERM and SIGINT remove the keys at once, while the command is still shutting down.
+If several processes register the same key, the last one to start holds it.")]
+pub(crate) struct Register {
+    /// One or more keys, each followed by its value
+    #[arg(required = true, value_name = "KEY VALUE")]
+    pairs: Vec<OsString>,
+
+    /// How long the keys outlive this process if it is killed or cut off
+    #[arg(long, value_name = "DURATION", default_value = "10s")]
+    ttl: Span,
+
+    /// The command to run
+    #[arg(required = true, last = true)]
+    command: Vec<OsString>,
+}
+
+impl Register {
+    pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
+        let registering = self.build_registration(client)?;
+        let mut signals = Signals::catch()?;
+        let registration = tokio::select! {
+            registration = registering.into_future() => registration?,
+            signal = signals.next() => return Err(Failure::of_signal(signal, "")),
+        };
+
+        // Remove the keys when the command has ended, or as soon as it is told to end, so that it gets no new clients
+        // while it finishes its requests.
+        let mut early_signals = Signals::catch()?;
+        let has_ended = Notify::new();
+        let mut deregistering = pin!(async {
+            tokio::select! {
+                () = wait_for_shutdown_signal(&mut early_signals) => {}
+                () = has_ended.notified() => {}
+            }
+            if let Err(error) = registration.deregister().await {
+                log::warn!("the keys were not removed, and expire after {}: {error}", self.ttl);
+            }
+        });
+        let mut supervising = pin!(self.supervise(&mut signals));
+        let ran = tokio::select! {
+            ran = &mut supervising => ran,
+            () = &mut deregistering => return supervising.await,
+        };
+
+        has_ended.notify_one();
+        tokio::select! {
+            () = deregistering => {}
+            // After a further signal, don't make the user wait long for an unreachable cluster.
+            Ok(()) = wait_for_signal_and_grace() => log::warn!("the keys were not removed, and expire after {}", self.ttl),
+        }
+        ran
+    }
+
+    fn build_registration(&self, client: &Client) -> Result<RegistrationBuilder, Failure> {
+        let ([[key, value], more @ ..], []) = self.pairs.as_chunks() else {
+            let last = self.pairs.last().cloned().unwrap_or_default();
+            let message = format!("the key {} has no value; write KEY VALUE for each key", last.display());
+            return Err(Failure::new(Status::Usage, message));
+        };
+        let mut builder = client.register(key.as_bytes(), value.as_bytes()).ttl(self.ttl.0);
+        for [key, value] in more {
+            builder = builder.and(key.as_bytes(), value.as_bytes());
+        }
+        Ok(builder)
+    }
+
+    /// Runs the command, and passes signals on to it.
+    async fn supervise(&self, signals: &mut Signals) -> Result<(), Failure> {
+        let started = Running::start(&self.command, |_| {});
+        let mut running = started.map_err(|error| Failure::new(Status::NoProgram, error.to_string()))?;
+        let ended = running.wait(signals).await?;
+        if running.signal.is_some() {
+            running.stop(GRACE).await;
+        }
+        if ended.success() { Ok(()) } else { Err(Failure::of_program(ended, "")) }
+    }
+}
+
+/// Waits for SIGTERM or SIGINT. Many servers keep running after SIGHUP, and some after SIGQUIT.
+async fn wait_for_shutdown_signal(signals: &mut Signals) {
+    while ![Signal::TERM, Signal::INT].contains(&signals.next().await) {}
+}
+
+/// Waits for the next termination signal, and then for the grace period.
+async fn wait_for_signal_and_grace() -> std::io::Result<()> {
+    Signals::catch()?.next().await;
+    sleep(GRACE).await;
+    Ok(())
+}

@@ -1,0 +1,222 @@
+//! The task that keeps a cache current. It lists the keys, watches them from that revision on, and starts over whenever
+//! the watch cannot continue.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
+
+use super::{CacheError, Confirmation, Snapshot, State, wait_for_state};
+use crate::api::kv::{MAX_PAGE, Page};
+use crate::api::quantity::Span;
+use crate::api::{Key, header};
+use crate::http::client::Client;
+use crate::http::clock::ClockReading;
+use crate::http::error::Error;
+use crate::http::routing::pin::check_same_cluster;
+use crate::http::routing::routes::Destination;
+use crate::http::transport::target::Target;
+
+/// The first pause before the keys are listed again. It doubles up to [`MAX_PAUSE`].
+const MIN_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_secs(2);
+/// How often the feeder asks for the latest revision, to bound the age of the cache.
+const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
+/// How stale that revision may be. This lets any node respond, usually without asking the leader.
+const CONFIRM_STALENESS: Duration = Duration::from_millis(500);
+
+pub(super) struct Feeder {
+    pub(super) client: Client,
+    pub(super) prefix: Key,
+    pub(super) state: watch::Sender<State>,
+}
+
+impl Feeder {
+    /// Feeds the cache until the task is aborted.
+    pub(super) async fn run(self) {
+        let mut pause = MIN_PAUSE;
+        let mut is_first_attempt = true;
+        loop {
+            let started = Instant::now();
+            let Err(error) = self.list_and_follow().await;
+            self.report_failure(error, is_first_attempt);
+            is_first_attempt = false;
+            pause = if started.elapsed() > MAX_PAUSE { MIN_PAUSE } else { MAX_PAUSE.min(pause * 2) };
+            sleep(pause.mul_f64(rand::random_range(0.5..1.0))).await;
+        }
+    }
+
+    async fn list_and_follow(&self) -> Result<Infallible, CacheError> {
+        let confirmed = Confirmation { at: ClockReading::now(), lag: Duration::ZERO };
+        let listed = self.list_keys().await?;
+        if let Some(cached) = &self.state.borrow().snapshot {
+            check_successor(cached, &listed)?;
+        }
+        // This frees the old contents only after it has released the lock, which readers need.
+        self.state.send_replace(State {
+            snapshot: Some(listed.clone()),
+            confirmed: Some(confirmed),
+            has_listed: true,
+            error: None,
+        });
+        let cluster_id = listed.cluster_id;
+        let Err(error) = tokio::select! {
+            ended = self.apply_events(listed) => ended,
+            ended = self.keep_confirming(cluster_id) => ended,
+        };
+        Err(error.into())
+    }
+
+    /// Lists all keys at the latest revision.
+    ///
+    /// Unlike a [`List`](crate::http::List), this fails rather than mix the pages of two revisions or two clusters.
+    async fn list_keys(&self) -> Result<Snapshot, Error> {
+        // The first page is linearizable, so that a node that is behind cannot take the cache back in time.
+        let first = self.listing_target(MAX_PAGE).query("consistency", "linearizable");
+        let (mut page, cluster_id) = self.fetch_page(first, Destination::Leader).await?;
+        let mut listed = Snapshot::new(cluster_id, page.revision);
+        loop {
+            for item in page.items {
+                listed.insert(item);
+            }
+            let Some(after) = page.next else { return Ok(listed) };
+            let target = self.listing_target(MAX_PAGE).query("revision", listed.revision);
+            let (next, cluster_id) =
+                self.fetch_page(target.query_bytes("start_after", Some(&after)), Destination::Any).await?;
+            check_same_cluster(listed.cluster_id, cluster_id)?;
+            page = next;
+        }
+    }
+
+    /// Watches the keys from the revision of `snapshot` on, and publishes each revision once it is complete.
+    async fn apply_events(&self, mut snapshot: Snapshot) -> Result<Infallible, Error> {
+        let mut watch = self.client.watch(&self.prefix).from(snapshot.revision.saturating_add(1)).await?;
+        let mut pending = Vec::new();
+        loop {
+            pending.extend(watch.next_event_or_progress().await?);
+            // The watch cannot notice a replacement that happened between the listing and its own start.
+            check_same_cluster(snapshot.cluster_id, self.client.cluster_id())?;
+            let completed = watch.completed().unwrap_or_default();
+            if completed > snapshot.revision {
+                for event in pending.extract_if(.., |event| event.revision() <= completed) {
+                    snapshot.apply_event(event);
+                }
+                snapshot.revision = completed;
+                self.state.send_modify(|state| state.snapshot = Some(snapshot.clone()));
+            }
+        }
+    }
+
+    /// Periodically asks for the cluster's latest revision, and confirms the cache once it has reached that revision.
+    ///
+    /// The watch's progress messages cannot serve as confirmations, because they also come from a node that is far
+    /// behind, and may have waited in a socket buffer.
+    async fn keep_confirming(&self, cluster_id: Option<Uuid>) -> Result<Infallible, Error> {
+        let mut updates = self.state.subscribe();
+        loop {
+            sleep(CONFIRM_INTERVAL).await;
+            let confirmed = Confirmation { at: ClockReading::now(), lag: CONFIRM_STALENESS };
+            let target = self.listing_target(1).query("keys_only", true);
+            let target = target.query("max_staleness", Span(CONFIRM_STALENESS));
+            let latest = match self.fetch_page(target, Destination::Any).await {
+                Ok((page, responding_cluster)) => {
+                    check_same_cluster(cluster_id, responding_cluster)?;
+                    page.revision
+                }
+                Err(error) if error.is_temporary() => continue,
+                Err(error) => return Err(error),
+            };
+            wait_for_state(&mut updates, |state| (state.snapshot.as_ref()?.revision >= latest).then_some(())).await;
+            self.state.send_modify(|state| state.confirmed = Some(confirmed));
+        }
+    }
+
+    fn listing_target(&self, limit: usize) -> Target {
+        Target::new("/kv").query_bytes("prefix", Some(&self.prefix)).query("limit", limit)
+    }
+
+    /// Returns a page of keys, and the id of the cluster that it comes from.
+    async fn fetch_page(&self, target: Target, destination: Destination) -> Result<(Page, Option<Uuid>), Error> {
+        let response = self.client.read(target, destination).await?;
+        let cluster_id = response.header_id(header::CLUSTER).or(self.client.cluster_id());
+        Ok((response.into_json()?, cluster_id))
+    }
+
+    /// Marks the contents as stale, and publishes `error` if it needs someone to intervene. Logs only the first of
+    /// several similar failures.
+    fn report_failure(&self, error: CacheError, is_first_attempt: bool) {
+        let needs_intervention = match &error {
+            CacheError::Request(error) => error.needs_intervention(),
+            CacheError::EmptyCluster { .. } | CacheError::RolledBack { .. } => true,
+        };
+        let mut is_news = is_first_attempt;
+        self.state.send_modify(|state| {
+            if let Some(snapshot) = &mut state.snapshot {
+                is_news |= !snapshot.is_stale;
+                snapshot.is_stale = true;
+            }
+            if needs_intervention {
+                is_news |= state.error.as_ref() != Some(&error);
+                state.error = Some(error.clone());
+            }
+        });
+        if is_news {
+            log::warn!("the cache of {:?} is not current, and will list its keys again: {error}", self.prefix);
+        }
+    }
+}
+
+/// Checks that a new listing may replace the cached contents.
+fn check_successor(cached: &Snapshot, listed: &Snapshot) -> Result<(), CacheError> {
+    if listed.is_from_replacement_of(cached) {
+        // An application that only reads snapshots could not tell this from a delete of all its keys. And the cache's
+        // file may be their last copy.
+        if listed.is_empty() && !cached.is_empty() {
+            return Err(CacheError::EmptyCluster { id: listed.cluster_id });
+        }
+    } else if listed.revision < cached.revision {
+        return Err(CacheError::RolledBack { cached: cached.revision, found: listed.revision });
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::kv::Item;
+
+    fn snapshot(cluster: Option<u128>, revision: u64, keys: &[&str]) -> Snapshot {
+        let mut snapshot = Snapshot::new(cluster.map(Uuid::from_u128), revision);
+        for key in keys {
+            snapshot.insert(Item { key: (*key).into(), ..Item::default() });
+        }
+        snapshot
+    }
+
+    #[test]
+    fn the_revision_of_one_cluster_never_falls() {
+        let cached = snapshot(Some(1), 7, &["a"]);
+        assert_eq!(check_successor(&cached, &snapshot(Some(1), 8, &[])), Ok(()));
+        let rolled_back = CacheError::RolledBack { cached: 7, found: 6 };
+        assert_eq!(check_successor(&cached, &snapshot(Some(1), 6, &["a"])), Err(rolled_back));
+        assert_eq!(check_successor(&cached, &snapshot(Some(2), 6, &["a"])), Ok(()));
+    }
+
+    #[test]
+    fn an_empty_replacement_does_not_erase_keys() {
+        let empty = snapshot(Some(2), 9, &[]);
+        let refused = CacheError::EmptyCluster { id: empty.cluster_id };
+        assert_eq!(check_successor(&snapshot(Some(1), 7, &["a"]), &empty), Err(refused));
+        assert_eq!(check_successor(&snapshot(Some(1), 7, &[]), &empty), Ok(()));
+    }
+
+    #[test]
+    fn without_ids_a_lower_revision_means_a_replacement() {
+        let cached = snapshot(None, 7, &["a"]);
+        assert_eq!(check_successor(&cached, &snapshot(None, 1, &[])), Err(CacheError::EmptyCluster { id: None }));
+        // The nodes were upgraded, and the key was deleted.
+        assert_eq!(check_successor(&cached, &snapshot(Some(1), 8, &[])), Ok(()));
+    }
+}

@@ -1,0 +1,222 @@
+//! The file that lets a cache start while the cluster is down. The Python client uses the same format.
+//!
+//! ```json
+//! {"format": 1, "cluster": "0b7e11c2-...", "prefix": "config/", "revision": 7, "saved_at_ms": 1798675200000,
+//!  "entries": [{"key": "config/mode", "value": "Z3JlZW4=", "create_revision": 2, "modify_revision": 7, "version": 2}]}
+//! ```
+
+use std::fs::{self, File};
+use std::io::{self, BufWriter, Write};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use serde::{Deserialize, Serialize};
+use tempfile::NamedTempFile;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
+
+use super::{Confirmation, Snapshot, State, wait_for_state};
+use crate::api::Key;
+use crate::api::kv::{Item, Value};
+use crate::http::clock::ClockReading;
+use crate::http::operations::read::Entry;
+
+const FORMAT: u32 = 1;
+/// The minimum time between two saves.
+const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often unchanged contents are saved, so that they do not seem much older than they are at the next start.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+#[derive(Debug, Clone)]
+pub(super) struct CacheFile {
+    pub(super) path: PathBuf,
+    pub(super) prefix: Key,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Contents {
+    format: u32,
+    cluster: Option<Uuid>,
+    prefix: Key,
+    revision: u64,
+    /// When the entries were last known to be current, which is shortly before they were saved.
+    saved_at_ms: u64,
+    entries: Vec<Item>,
+}
+
+/// Why a file cannot be loaded.
+#[derive(Debug, thiserror::Error)]
+enum LoadError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("it is corrupt: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error("it is corrupt: the entry {0:?} has no value or lacks the prefix")]
+    Entry(Key),
+    #[error("it has format {0}, and this release reads only format {FORMAT}")]
+    Format(u32),
+    #[error("it belongs to the prefix {0:?}")]
+    Prefix(Key),
+}
+
+impl CacheFile {
+    /// Returns the saved contents, marked as stale, and their age. Logs a warning if the file exists but is unusable.
+    pub(super) async fn load(&self) -> Option<(Snapshot, Confirmation)> {
+        let file = self.clone();
+        match spawn_blocking(move || file.read()).await.ok()? {
+            Ok(loaded) => Some(loaded),
+            Err(LoadError::Io(error)) if error.kind() == io::ErrorKind::NotFound => None,
+            Err(error) => {
+                log::warn!("the cache of {:?} ignores its file {}: {error}", self.prefix, self.path.display());
+                None
+            }
+        }
+    }
+
+    /// Saves the contents after the first listing and whenever they have changed, until the task is aborted.
+    pub(super) async fn keep_saved(self, mut updates: watch::Receiver<State>) {
+        let mut saved: Option<(Snapshot, Instant)> = None;
+        let mut is_failing = false;
+        loop {
+            let (snapshot, age) = wait_for_state(&mut updates, |state| {
+                if state.has_listed { state.snapshot.clone().zip(state.age()) } else { None }
+            })
+            .await;
+            if saved.as_ref().is_none_or(|(saved, at)| needs_saving(&snapshot, saved, at.elapsed())) {
+                match self.save(snapshot.clone(), age).await {
+                    Ok(()) => {
+                        saved = Some((snapshot, Instant::now()));
+                        is_failing = false;
+                    }
+                    Err(_) if is_failing => {}
+                    Err(error) => {
+                        log::warn!("the cache of {:?} cannot write {}: {error}", self.prefix, self.path.display());
+                        is_failing = true;
+                    }
+                }
+            }
+            sleep(SAVE_INTERVAL).await;
+        }
+    }
+
+    async fn save(&self, snapshot: Snapshot, age: Duration) -> io::Result<()> {
+        let file = self.clone();
+        let current_at = unix_time().saturating_sub(age);
+        spawn_blocking(move || file.write(&snapshot, current_at)).await?
+    }
+
+    fn read(&self) -> Result<(Snapshot, Confirmation), LoadError> {
+        let contents: Contents = serde_json::from_slice(&fs::read(&self.path)?)?;
+        if contents.format != FORMAT {
+            return Err(LoadError::Format(contents.format));
+        }
+        if contents.prefix != self.prefix {
+            return Err(LoadError::Prefix(contents.prefix));
+        }
+        let mut snapshot = Snapshot::new(contents.cluster, contents.revision);
+        snapshot.is_stale = true;
+        for item in contents.entries {
+            if item.value.is_none() || !item.key.as_bytes().starts_with(self.prefix.as_bytes()) {
+                return Err(LoadError::Entry(item.key));
+            }
+            snapshot.insert(item);
+        }
+        let lag = unix_time().saturating_sub(Duration::from_millis(contents.saved_at_ms));
+        Ok((snapshot, Confirmation { at: ClockReading::now(), lag }))
+    }
+
+    /// Replaces the file atomically and durably. `current_at` is a Unix time.
+    fn write(&self, snapshot: &Snapshot, current_at: Duration) -> io::Result<()> {
+        let contents = Contents {
+            format: FORMAT,
+            cluster: snapshot.cluster_id,
+            prefix: self.prefix.clone(),
+            revision: snapshot.revision,
+            saved_at_ms: u64::try_from(current_at.as_millis()).unwrap_or(u64::MAX),
+            entries: snapshot.iter().map(item_from_entry).collect(),
+        };
+        let directory = match self.path.parent() {
+            Some(parent) if parent != Path::new("") => parent,
+            _ => Path::new("."),
+        };
+        // A temporary file is created with mode 0600.
+        let temporary = NamedTempFile::new_in(directory)?;
+        {
+            let mut writer = BufWriter::new(temporary.as_file());
+            serde_json::to_writer(&mut writer, &contents)?;
+            writer.flush()?;
+        }
+        temporary.as_file().sync_all()?;
+        temporary.persist(&self.path)?;
+        File::open(directory)?.sync_all()
+    }
+}
+
+/// Returns whether `current` should replace the file's contents. A new revision alone is no reason, because it rises
+/// with every write to any key of the cluster.
+fn needs_saving(current: &Snapshot, saved: &Snapshot, since_saved: Duration) -> bool {
+    current.cluster_id != saved.cluster_id
+        || current.keys_changed_since(saved).next().is_some()
+        || since_saved > REFRESH_INTERVAL
+}
+
+fn item_from_entry(entry: &Entry) -> Item {
+    let mut item = Item::new(entry.key.clone(), Value(entry.value.clone()));
+    item.content_type = entry.content_type.clone();
+    item.create_revision = entry.create_revision;
+    item.modify_revision = entry.modify_revision;
+    item.version = entry.version;
+    item.lease = entry.lease;
+    item
+}
+
+fn unix_time() -> Duration {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SAVED: &str = concat!(
+        r#"{"format":1,"cluster":"00000000-0000-0000-0000-000000000001","prefix":"c/","revision":7,"#,
+        r#""saved_at_ms":1000,"entries":[{"key":{"base64":"Yy//"},"value":"Z3JlZW4=","content_type":"text/plain","#,
+        r#""create_revision":2,"modify_revision":6,"version":3,"lease":"00000000000000ab"}]}"#
+    );
+
+    fn file_with(directory: &Path, text: &str) -> CacheFile {
+        let path = directory.join("cache.json");
+        fs::write(&path, text).unwrap();
+        CacheFile { path, prefix: "c/".into() }
+    }
+
+    #[test]
+    fn the_format_is_read_and_written_unchanged() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = file_with(directory.path(), SAVED);
+        let (snapshot, _) = file.read().unwrap();
+        assert_eq!(snapshot.get(b"c/\xff").unwrap().value, "green");
+        fs::remove_file(&file.path).unwrap();
+        file.write(&snapshot, Duration::from_secs(1)).unwrap();
+        assert_eq!(fs::read_to_string(&file.path).unwrap(), SAVED);
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn an_unusable_file_is_refused_with_the_reason() {
+        let directory = tempfile::tempdir().unwrap();
+        for (text, reason) in [
+            (String::new(), "corrupt"),
+            (SAVED[..SAVED.len() - 2].to_owned(), "corrupt"),
+            (SAVED.replace(r#""value":"Z3JlZW4=","#, ""), "has no value"),
+            (SAVED.replace("Yy//", "eA=="), "lacks the prefix"),
+            (SAVED.replace(r#""format":1"#, r#""format":2"#), "format 2"),
+            (SAVED.replace(r#""c/""#, r#""c""#), r#"belongs to the prefix "c""#),
+        ] {
+            let error = file_with(directory.path(), &text).read().unwrap_err().to_string();
+            assert!(error.contains(reason), "{text}: {error}");
+        }
+    }
+}

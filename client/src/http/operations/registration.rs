@@ -1,0 +1,373 @@
+//! Service registration: keys that exist for as long as their process lives.
+//!
+//! A background task works in rounds. Each round renews or replaces the lease, reads the keys, and writes those that it
+//! should. The task then only renews the lease, until a renewal fails or a watch reports a change of a key.
+//!
+//! - A registration overwrites a key only once in each cluster. After that it writes the key only if it is absent, so
+//!   two processes never fight over a key.
+//! - It removes keys only by revoking its own lease, so it never deletes a key that another process has taken over.
+
+use std::convert::Infallible;
+use std::future::IntoFuture;
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
+use futures_util::future::select_all;
+use tokio::sync::{oneshot, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use uuid::Uuid;
+
+use super::write::Call;
+use crate::api::kv::Item;
+use crate::api::lease::{LeaseId, MAX_TTL, MIN_TTL};
+use crate::api::quantity::Span;
+use crate::api::txn::{self, Condition, Operation, OperationResult};
+use crate::api::{ErrorCode, Key};
+use crate::http::client::Client;
+use crate::http::error::Error;
+use crate::http::routing::pin::check_same_cluster;
+
+/// The default TTL. It outlasts several elections, but the address of a dead process does not linger.
+const DEFAULT_TTL: Duration = Duration::from_secs(10);
+/// The time from the start of one round to the next, at least half of which always passes. It limits the load if
+/// something keeps deleting the keys, and is short enough to renew the shortest lease in time.
+const ROUND_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The keys and options of a registration; await it. See [`Client::register`].
+#[derive(Debug, Clone)]
+#[must_use = "nothing is sent until it is awaited"]
+pub struct RegistrationBuilder {
+    client: Client,
+    puts: Vec<txn::Put>,
+    ttl: Duration,
+}
+
+/// Keeps keys registered for as long as it lives. See [`Client::register`].
+///
+/// Dropping it removes the keys in a background task. A program that exits does not wait for that task, so it should
+/// call [`Self::deregister`]. Otherwise the keys expire after their TTL.
+#[derive(Debug)]
+#[must_use = "dropping it removes the keys"]
+pub struct Registration {
+    status: watch::Receiver<RegistrationStatus>,
+    /// Dropping this makes the task revoke the lease and end.
+    stop: oneshot::Sender<Infallible>,
+    task: JoinHandle<Result<(), Error>>,
+}
+
+/// The state of a [`Registration`]. In every state, it keeps trying to register its keys.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RegistrationStatus {
+    /// All keys are attached to this registration's lease.
+    Registered,
+    /// The cluster is unavailable, or the keys are about to be registered again.
+    Pending,
+    /// Another client has overwritten at least one key. The registration writes that key again once it is deleted.
+    Superseded,
+    /// The cluster refuses the registration until someone intervenes, for example by granting a permission.
+    Failed(Error),
+}
+
+impl Client {
+    /// Writes a key, and keeps it there until the returned [`Registration`] is dropped or the process dies. If the
+    /// lease is lost, the key is deleted or the cluster is replaced, the key is written again.
+    ///
+    /// If several processes register the same key, the last one to start holds it, and the others take over when it is
+    /// deleted. The user needs permission to read and write the key.
+    ///
+    /// Awaiting the result makes the first attempt. If the cluster is unavailable, that logs a warning and still
+    /// succeeds, so that a service can start during an outage. [`Registration::registered`] waits for the keys.
+    ///
+    /// ```no_run
+    /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
+    /// let registration = client.register("services/web/1", "10.0.0.7:80").await?;
+    /// // Serve requests here.
+    /// registration.deregister().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// - [`Error::Invalid`] if a key or the TTL is invalid, or a key is given twice.
+    /// - [`Error::Refused`] if repeating the attempt cannot help, as with [`ErrorCode::Forbidden`] or
+    ///   [`ErrorCode::TooLarge`].
+    pub fn register(&self, key: impl Into<Key>, value: impl Into<Vec<u8>>) -> RegistrationBuilder {
+        RegistrationBuilder { client: self.for_background_task(), puts: Vec::new(), ttl: DEFAULT_TTL }.and(key, value)
+    }
+}
+
+impl RegistrationBuilder {
+    /// Adds another key. All keys share one lease, and appear in one transaction. Each key needs a watch, so this is
+    /// meant for a handful of keys.
+    pub fn and(mut self, key: impl Into<Key>, value: impl Into<Vec<u8>>) -> Self {
+        self.puts.push(txn::Put::new(key, value));
+        self
+    }
+
+    /// Sets how long the keys outlive a process that has died. The minimum is 1 s, and the default is 10 s.
+    pub fn ttl(self, ttl: Duration) -> Self {
+        Self { ttl, ..self }
+    }
+
+    async fn start(self) -> Result<Registration, Error> {
+        self.check_arguments()?;
+        let (status_sender, status) = watch::channel(RegistrationStatus::Pending);
+        let (stop, stopped) = oneshot::channel();
+        let keys = self.puts.into_iter().map(|put| (put, Claim::Unwritten)).collect();
+        let registrar = Registrar { client: self.client, ttl: self.ttl, keys, lease: None, status: status_sender };
+        let mut registration = Registration { status, stop, task: tokio::spawn(registrar.run_until(stopped)) };
+        // The first round always publishes a status.
+        let _: Result<_, _> = registration.status.changed().await;
+        match registration.status() {
+            RegistrationStatus::Failed(error) => Err(error),
+            _ => Ok(registration),
+        }
+    }
+
+    /// Checks the arguments here, because the cluster may be down.
+    fn check_arguments(&self) -> Result<(), Error> {
+        if !(MIN_TTL..=MAX_TTL).contains(&self.ttl) {
+            return Err(Error::Invalid(format!("the TTL is {}, but must be 1s to ten years", Span(self.ttl))));
+        }
+        for (index, put) in self.puts.iter().enumerate() {
+            Key::new(&put.key)?;
+            if self.puts[..index].iter().any(|earlier| earlier.key == put.key) {
+                return Err(Error::Invalid(format!("the key {} is given twice", put.key)));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl IntoFuture for RegistrationBuilder {
+    type Output = Result<Registration, Error>;
+    type IntoFuture = Call<Registration>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.start())
+    }
+}
+
+impl Registration {
+    /// Returns the current state.
+    pub fn status(&self) -> RegistrationStatus {
+        self.status.borrow().clone()
+    }
+
+    /// Waits until this registration holds all its keys, through an outage of any length. Cancel-safe.
+    ///
+    /// # Errors
+    /// The error of [`RegistrationStatus::Failed`], such as [`ErrorCode::Forbidden`].
+    pub async fn registered(&self) -> Result<(), Error> {
+        let mut updates = self.status.clone();
+        loop {
+            match &*updates.borrow_and_update() {
+                RegistrationStatus::Registered => return Ok(()),
+                RegistrationStatus::Failed(error) => return Err(error.clone()),
+                RegistrationStatus::Pending | RegistrationStatus::Superseded => {}
+            }
+            updates.changed().await.map_err(|_| task_ended_error())?;
+        }
+    }
+
+    /// Removes the keys, except those that another client has overwritten.
+    ///
+    /// # Errors
+    /// The [common errors](Error#common-errors). The keys then expire after their TTL.
+    pub async fn deregister(self) -> Result<(), Error> {
+        drop(self.stop);
+        self.task.await.map_err(|_| task_ended_error())?
+    }
+}
+
+fn task_ended_error() -> Error {
+    Error::Invalid("the registration has ended, because the runtime that started it was shut down".to_owned())
+}
+
+/// The background task of a [`Registration`].
+///
+/// It does not use a [`Lease`](super::lease::Lease), which gives up after one TTL without a response. The cluster
+/// pauses leases during an outage, so the same lease usually continues afterwards, and the keys need no new write.
+struct Registrar {
+    client: Client,
+    ttl: Duration,
+    keys: Vec<(txn::Put, Claim)>,
+    /// The current lease, and the cluster that granted it.
+    lease: Option<(LeaseId, Option<Uuid>)>,
+    status: watch::Sender<RegistrationStatus>,
+}
+
+/// What a registration last knew about one of its keys.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Claim {
+    /// It has not yet written the key in this cluster. It overwrites any value, which is usually a predecessor's.
+    Unwritten,
+    Held,
+    Superseded,
+}
+
+impl Registrar {
+    async fn run_until(mut self, stopped: oneshot::Receiver<Infallible>) -> Result<(), Error> {
+        tokio::select! {
+            () = self.keep_registered() => {}
+            _ = stopped => {}
+        }
+        self.revoke_lease().await
+    }
+
+    /// Runs rounds until the future is dropped.
+    async fn keep_registered(&mut self) {
+        let mut is_failing = false;
+        loop {
+            let next_round = Instant::now() + ROUND_INTERVAL.mul_f64(rand::random_range(0.5..1.0));
+            let ended = match self.register_keys().await {
+                Ok((lease, revision)) => {
+                    is_failing = false;
+                    self.renew_until_disturbed(lease, revision).await
+                }
+                Err(error) => Err(error),
+            };
+            if let Err(error) = ended {
+                if !is_failing {
+                    log::warn!("the registration of {} failed, retrying: {error}", self.first_key());
+                }
+                is_failing = true;
+                // `NotFound` means that the lease has just expired, and the next round replaces it.
+                let is_refused = error.needs_intervention() && error.code() != Some(ErrorCode::NotFound);
+                let status = if is_refused { RegistrationStatus::Failed(error) } else { RegistrationStatus::Pending };
+                self.status.send_replace(status);
+            }
+            sleep_until(next_round).await;
+        }
+    }
+
+    /// Writes the keys that are absent or unwritten. Returns their lease, and the revision at which it read them.
+    async fn register_keys(&mut self) -> Result<(LeaseId, u64), Error> {
+        let lease = self.renew_or_grant_lease().await?;
+        let (found, revision) = self.read_keys().await?;
+
+        let mut write = txn::Txn::default();
+        let mut claims = Vec::new();
+        for ((put, claim), found) in self.keys.iter().zip(found) {
+            let mut put_with_lease = put.clone();
+            put_with_lease.lease = Some(lease);
+            claims.push(match (claim, found) {
+                (_, Some(item)) if item.lease == Some(lease) => Claim::Held,
+                (Claim::Unwritten, _) => {
+                    write.then.push(Operation::Put(put_with_lease));
+                    Claim::Held
+                }
+                (Claim::Held | Claim::Superseded, None) => {
+                    write.conditions.push(Condition::absent(&put.key));
+                    write.then.push(Operation::Put(put_with_lease));
+                    Claim::Held
+                }
+                (Claim::Held | Claim::Superseded, Some(_)) => Claim::Superseded,
+            });
+        }
+
+        if write.then.is_empty() || self.client.txn().extend(write).await?.succeeded {
+            self.record_claims(claims);
+        } else {
+            // Another process has created a key since the read. The watch reports that, which starts the next round.
+            self.status.send_replace(RegistrationStatus::Pending);
+        }
+        Ok((lease, revision))
+    }
+
+    async fn renew_or_grant_lease(&mut self) -> Result<LeaseId, Error> {
+        if self.check_cluster().is_err() {
+            // The lease's id means nothing in the new cluster, and a restore may have brought back outdated values.
+            self.lease = None;
+            for (_, claim) in self.keys.iter_mut().filter(|(_, claim)| *claim == Claim::Held) {
+                *claim = Claim::Unwritten;
+            }
+        }
+        if let Some((lease, _)) = self.lease
+            && self.client.renew(lease).await?.is_some()
+        {
+            return Ok(lease);
+        }
+        let lease = self.client.grant(self.ttl).await?.id;
+        self.lease = Some((lease, self.client.cluster_id()));
+        Ok(lease)
+    }
+
+    /// Reads all keys at one revision, and returns them with that revision.
+    async fn read_keys(&self) -> Result<(Vec<Option<Item>>, u64), Error> {
+        let mut read = self.client.txn();
+        for (put, _) in &self.keys {
+            read = read.then(Operation::get(&put.key));
+        }
+        let response = read.await?;
+        let found = response.results.into_iter().map(|result| match result {
+            OperationResult::Get(item) => item,
+            _ => None,
+        });
+        Ok((found.collect(), response.revision))
+    }
+
+    fn record_claims(&mut self, claims: Vec<Claim>) {
+        let is_superseded = claims.contains(&Claim::Superseded);
+        for ((put, claim), new) in self.keys.iter_mut().zip(claims) {
+            if new == Claim::Superseded && *claim != new {
+                log::warn!("another client has overwritten {}; it is registered again once it is deleted", put.key);
+            }
+            *claim = new;
+        }
+        let status = if is_superseded { RegistrationStatus::Superseded } else { RegistrationStatus::Registered };
+        self.status.send_replace(status);
+    }
+
+    /// Renews the lease until it ends or any key changes after `revision`. That includes this registration's own write,
+    /// which the next round then finds in order.
+    async fn renew_until_disturbed(&self, lease: LeaseId, revision: u64) -> Result<(), Error> {
+        let changes = self.keys.iter().map(|(put, _)| Box::pin(self.wait_for_change(&put.key, revision)));
+        tokio::select! {
+            ended = self.keep_renewing(lease) => ended,
+            (changed, _, _) = select_all(changes) => changed,
+        }
+    }
+
+    async fn wait_for_change(&self, key: &Key, revision: u64) -> Result<(), Error> {
+        self.client.watch_key(key).from(revision.saturating_add(1)).await?.try_next().await?;
+        Ok(())
+    }
+
+    /// Renews the lease three times in each TTL, and returns once it has ended or a renewal is overdue.
+    async fn keep_renewing(&self, lease: LeaseId) -> Result<(), Error> {
+        let interval = self.ttl / 3;
+        loop {
+            sleep(interval).await;
+            self.check_cluster()?;
+            // Give up early, so that the status is no longer `Registered` when the lease may expire.
+            let Ok(renewed) = timeout(interval, self.client.renew(lease)).await else {
+                self.status.send_replace(RegistrationStatus::Pending);
+                return Ok(());
+            };
+            if renewed?.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn revoke_lease(&self) -> Result<(), Error> {
+        let (Some((lease, _)), Ok(())) = (self.lease, self.check_cluster()) else { return Ok(()) };
+        match self.client.revoke(lease).await {
+            Err(error) if !matches!(error.code(), Some(ErrorCode::NotFound | ErrorCode::ClusterReplaced)) => Err(error),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Fails if the cluster that granted the lease has been replaced.
+    fn check_cluster(&self) -> Result<(), Error> {
+        check_same_cluster(self.lease.and_then(|(_, cluster)| cluster), self.client.cluster_id())
+    }
+
+    /// Returns the key that names this registration in the log.
+    fn first_key(&self) -> &Key {
+        &self.keys[0].0.key
+    }
+}
