@@ -23,6 +23,10 @@ need_crate() { # need_crate COMMAND: installs a program from crates.io if it is 
     command -v "$1" >/dev/null || cargo install --locked --quiet "$1"
 }
 
+need_python() { # Debian's python3 cannot create virtual environments without a second package.
+    python3 -c 'import ensurepip' 2>/dev/null || need python3-venv python3 python3-venv
+}
+
 need_faults() { # Faults of networks and disks need root and a kernel that offers these devices.
     need ip iproute2
     need nft nftables

@@ -1,0 +1,160 @@
+"""Checks the application's arguments before anything is sent, and converts them to the forms of the HTTP API."""
+
+import math
+import re
+from datetime import timedelta
+from typing import Protocol
+from urllib.parse import quote
+
+from ..errors import InvalidArgumentError
+from ..types import Duration, Key, Value
+
+MAX_KEY = 1024
+MAX_STORED_KEY = 16 << 10
+"""The longest key that etcd's API can write. Such keys appear in listings, and may be used outside of URL paths."""
+MIN_TTL = 1.0
+MAX_TTL = 10 * 365 * 24 * 3600.0
+
+
+class HasLeaseId(Protocol):
+    """A `Lease` or an `AsyncLease`."""
+
+    @property
+    def id(self) -> str:
+        """The id of the lease."""
+
+
+def encode_prefix(prefix: Key) -> bytes:
+    """Returns the bytes of a prefix or of a bound of a range, which may be empty."""
+    if not isinstance(prefix, str | bytes):
+        raise TypeError(f"a key must be str or bytes, not {type(prefix).__name__}")
+    try:
+        encoded = prefix.encode(errors="surrogateescape") if isinstance(prefix, str) else prefix
+    except UnicodeEncodeError as error:
+        raise InvalidArgumentError(f"the key {prefix!r} is not valid Unicode") from error
+    if len(encoded) > MAX_STORED_KEY:
+        raise InvalidArgumentError(f"the key has {len(encoded)} bytes; a key has 1 to {MAX_KEY} bytes")
+    return encoded
+
+
+def encode_key(key: Key) -> bytes:
+    """Returns the bytes of a key that is sent in a query or a body."""
+    encoded = encode_prefix(key)
+    if not encoded:
+        raise InvalidArgumentError(f"the key is empty; a key has 1 to {MAX_KEY} bytes")
+    return encoded
+
+
+def quote_key(key: Key) -> str:
+    """Returns a key as one segment of a URL path. Slashes are escaped too, so that proxies do not normalize them."""
+    encoded = encode_key(key)
+    if len(encoded) > MAX_KEY:
+        raise InvalidArgumentError(f"the key has {len(encoded)} bytes; a key has 1 to {MAX_KEY} bytes")
+    if encoded in (b".", b".."):
+        raise InvalidArgumentError("`.` and `..` cannot be keys, because HTTP clients remove them from paths")
+    return quote(encoded, safe="")
+
+
+def normalize_key(key: Key) -> str:
+    """Returns a key or a prefix in the form in which results show it."""
+    return encode_prefix(key).decode(errors="surrogateescape")
+
+
+def encode_value(value: Value) -> bytes:
+    """Returns the bytes of a value."""
+    if isinstance(value, bytes | bytearray | memoryview):
+        return bytes(value)
+    if not isinstance(value, str):
+        raise TypeError(f"a value must be str or bytes, not {type(value).__name__}; use str() or json.dumps()")
+    try:
+        return value.encode()
+    except UnicodeEncodeError as error:
+        raise InvalidArgumentError("the value is not valid Unicode; pass bytes instead") from error
+
+
+def to_seconds(name: str, duration: Duration) -> float:
+    """Returns a duration in seconds. It must be finite and not negative."""
+    if isinstance(duration, bool) or not isinstance(duration, int | float | timedelta):
+        raise TypeError(f"{name} must be a number of seconds or a timedelta, not {type(duration).__name__}")
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else float(duration)
+    if not 0 <= seconds < math.inf:
+        raise InvalidArgumentError(f"{name} is {seconds} s, but must be finite and not negative")
+    return seconds
+
+
+def check_wait(timeout: Duration | None) -> float:
+    """Returns how many seconds to wait for something. `None` means forever."""
+    return math.inf if timeout is None else to_seconds("timeout", timeout)
+
+
+def check_timeout(timeout: Duration, name: str = "timeout") -> float:
+    """Returns the time limit of a request in seconds."""
+    seconds = to_seconds(name, timeout)
+    if seconds == 0:
+        raise InvalidArgumentError(f"{name} is 0, which leaves no time for a request")
+    return seconds
+
+
+def check_ttl(ttl: Duration) -> float:
+    """Returns a TTL in seconds."""
+    seconds = to_seconds("ttl", ttl)
+    if not MIN_TTL <= seconds <= MAX_TTL:
+        raise InvalidArgumentError(f"ttl is {seconds} s, but must be between one second and ten years")
+    return seconds
+
+
+def check_integer(name: str, number: int, minimum: int = 0, maximum: int = 2**63 - 1) -> int:
+    """Returns `number` if it is an integer within the bounds."""
+    if isinstance(number, bool) or not isinstance(number, int):
+        raise TypeError(f"{name} must be an int, not {type(number).__name__}")
+    if not minimum <= number <= maximum:
+        raise InvalidArgumentError(f"{name} is {number}, but must be between {minimum} and {maximum}")
+    return number
+
+
+def check_header(name: str, text: str, max_length: int) -> str:
+    """Returns `text` if an HTTP header can carry it unchanged."""
+    if not isinstance(text, str):
+        raise TypeError(f"{name} must be a str, not {type(text).__name__}")
+    if not (0 < len(text) <= max_length and text.isascii() and text.isprintable() and text == text.strip()):
+        raise InvalidArgumentError(f"{name} must be 1 to {max_length} printable ASCII characters, without outer spaces")
+    return text
+
+
+def check_content_type(content_type: str) -> str:
+    """Returns the media type of a value."""
+    return check_header("content_type", content_type, 256)
+
+
+def check_lease(lease: HasLeaseId | str) -> str:
+    """Returns the id of a lease."""
+    lease_id = getattr(lease, "id", lease)
+    if not isinstance(lease_id, str):
+        raise TypeError(f"lease must be a lease or its id, not {type(lease).__name__}")
+    if not re.fullmatch(r"[0-9a-fA-F]{1,16}", lease_id) or int(lease_id, 16) == 0:
+        raise InvalidArgumentError(f"invalid lease id {lease_id!r}; an id has 16 hexadecimal digits")
+    return lease_id
+
+
+def format_expiry(ttl: Duration | None, lease: HasLeaseId | str | None) -> dict[str, str]:
+    """Returns the parameters that make a key expire."""
+    if ttl is not None and lease is not None:
+        raise InvalidArgumentError("a key can have a ttl or a lease, but not both")
+    if ttl is not None:
+        return {"ttl": format_duration(check_ttl(ttl))}
+    if lease is not None:
+        return {"lease": check_lease(lease)}
+    return {}
+
+
+def format_duration(seconds: float) -> str:
+    """Formats a duration for the API, in whole milliseconds."""
+    return f"{round(seconds * 1000)}ms"
+
+
+def parse_duration(text: str) -> float:
+    """Parses a duration such as `500ms` or `1m` into seconds."""
+    match = re.fullmatch(r"([0-9]+)(ms|s|m|h)", text)
+    if not match:
+        raise InvalidArgumentError(f"invalid duration {text!r}; write a whole number and ms, s, m or h, such as 5s")
+    return int(match[1]) * {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000}[match[2]] / 1000

@@ -1,0 +1,254 @@
+"""One call with all its attempts: retries, hedged requests, the deadline, and whether a write may have been applied.
+
+    with Call(request, cluster, now) as call:
+        while True:
+            call.poll_attempt(now)     # an attempt to start, if one is due
+            ...                        # wait for an attempt to end, or until call.next_attempt_at
+            call.handle_response(...)  # true once the call has succeeded
+            call.handle_failure(...)   # these three raise once the call has failed
+
+Invariants:
+
+- All attempts of a write carry the same identity, and none starts after the cluster may have forgotten that identity.
+- An error has `maybe_applied` unless no attempt can have been applied.
+"""
+
+import logging
+import math
+from dataclasses import dataclass, replace
+from typing import Any
+
+from ..errors import ClusterReplacedError, CompactedError, ConditionFailedError, MusterError, UnavailableError
+from .arguments import format_duration
+from .cluster import Cluster
+from .messages import Kind, NoResponseError, Request, Response
+from .retry import Next, max_backoff, next_step
+from .session import DEDUP_WINDOW, WriteId
+
+logger = logging.getLogger("muster_client")
+
+MAX_IN_FLIGHT = 3
+"""The most concurrent attempts of one call. Three reach a live node when two out of five are down."""
+MAX_NODE_WAIT = 60.0
+"""The longest `timeout` that a node accepts."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Attempt:
+    """A request to one node, whose response must begin within `head_timeout` and end within `timeout` seconds."""
+
+    endpoint: str
+    request: Request[Any]
+    head_timeout: float
+    timeout: float
+
+
+class Call:
+    """The state of one call.
+
+    Attributes:
+        deadline: When the call ends at the latest.
+        next_attempt_at: When `poll_attempt` is due. It is infinite while the call only waits for responses.
+    """
+
+    def __init__(self, request: Request[Any], cluster: Cluster, now: float) -> None:
+        self._request = request
+        self._cluster = cluster
+        self._timeout = request.timeout or cluster.settings.timeout
+        self.deadline = now + self._timeout
+        self.next_attempt_at = now
+        self._cluster_id = request.cluster_id
+        self._in_flight: list[Attempt] = []
+        self._was_hedged = False
+        self._failures = 0
+        self._maybe_applied = False
+        # When the first attempt started that may have been applied or is still in flight.
+        self._first_sent_at = now
+        self._last_refusal: MusterError | None = None
+        self._silent_nodes: dict[str, str] = {}
+        self._write_id: WriteId | None = None
+        self._idempotency_key = request.headers.get("idempotency-key")
+        if request.kind is Kind.WRITE and not self._idempotency_key:
+            self._write_id = cluster.session.begin_write(now)
+        if request.kind in (Kind.WRITE, Kind.RING_WRITE) and not self._write_id:
+            self._idempotency_key = self._idempotency_key or cluster.session.new_idempotency_key()
+
+    def __enter__(self) -> "Call":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._write_id:
+            self._cluster.session.settle(self._write_id)
+
+    @property
+    def maybe_applied(self) -> bool:
+        """Whether the write may be applied if the call ends now."""
+        return self._maybe_applied or (self._request.writes and bool(self._in_flight))
+
+    def poll_attempt(self, now: float) -> Attempt | None:
+        """Returns the attempt to start now, if there is one."""
+        if now < self.next_attempt_at:
+            return None
+        self.next_attempt_at = math.inf
+        endpoint = self._pick_hedge_endpoint(now) if self._in_flight else self._pick_endpoint(now)
+        if endpoint is None:
+            return None
+
+        # Each MiB of the body gets an extra second, for slow links.
+        upload_time = len(self._request.body) >> 20
+        time_left = self.deadline - now
+        head_timeout = time_left
+        if self._request.kind is not Kind.LONG_POLL:
+            head_timeout = min(time_left, self._cluster.settings.attempt_timeout + upload_time)
+        attempt = Attempt(endpoint, self._prepare_request(now, head_timeout), head_timeout, time_left)
+        self._in_flight.append(attempt)
+        if self._request.kind in (Kind.READ, Kind.WRITE) and len(self._in_flight) < MAX_IN_FLIGHT:
+            self.next_attempt_at = now + self._cluster.settings.hedge_after + upload_time
+        return attempt
+
+    def handle_response(self, attempt: Attempt, response: Response, now: float) -> bool:
+        """Returns whether the response is the result of the call. For a read, that includes a node's 404."""
+        writes = self._request.writes
+        if self._cluster.is_foreign(response) or response.status == 421:
+            self.handle_failure(attempt, self._foreign_node_error(attempt, response), now)
+            return False
+
+        self._cluster.record_response(response, to_leader=self._request.to_leader)
+        if response.is_from_node and (response.is_success or (response.status == 404 and not writes)):
+            # Avoid the nodes that were asked earlier. Those asked later had less time to respond.
+            for slower in self._in_flight[: self._in_flight.index(attempt)]:
+                self._cluster.routes.record_failure(slower.endpoint, now)
+            if not self._was_hedged:
+                self._cluster.earn_hedge_token()
+            return True
+
+        error = response.to_error(writes=writes)
+        # `Retry-After` counts whole seconds, which is too long to wait for an election.
+        retry_after = response.header_number("retry-after") if error.code == "overloaded" else None
+        self.handle_failure(attempt, error, now, retry_after or 0)
+        return False
+
+    def handle_failure(self, attempt: Attempt, error: MusterError, now: float, retry_after: float = 0) -> None:
+        """Schedules the next attempt, or raises the error of the call."""
+        logger.debug("%s %s failed: %s", self._request.method, self._request.path, error)
+        self._in_flight.remove(attempt)
+        step = next_step(error, self._failures)
+        if self._write_id and error.code == "conflict":
+            if not self.maybe_applied:
+                self._fall_back_to_idempotency_key(now)
+                return
+            # A rejected session does not reveal the outcome of the other attempts, but another node may know it.
+            step = Next.ELSEWHERE
+
+        if isinstance(error, NoResponseError):
+            self._maybe_applied |= self._request.writes and error.was_sent
+            self._silent_nodes[attempt.endpoint] = str(error)
+        else:
+            self._maybe_applied |= error.maybe_applied
+            self._last_refusal = error
+        if step is Next.GIVE_UP:
+            raise self._final_error(error)
+
+        pause = self._avoid_node(attempt.endpoint, step, now)
+        self._failures += 1
+        self.next_attempt_at = now + max(pause, min(retry_after, self._cluster.settings.attempt_timeout))
+        if self._in_flight:
+            return
+        # With less time than this, the next attempt would time out, and the timeout would hide the real error.
+        least_time = min(self._timeout / 10, 0.5)
+        is_unreachable = isinstance(error, NoResponseError) and not error.was_sent and pause > 0
+        is_wrong_address = is_unreachable and not self._cluster.has_responded
+        if is_wrong_address or self.next_attempt_at + least_time >= self._latest_start():
+            raise self._final_error(self._last_refusal)
+
+    def _pick_endpoint(self, now: float) -> str:
+        if not self._maybe_applied:
+            self._first_sent_at = now
+        try:
+            self._cluster.check_not_replaced(self._cluster_id, in_background=self._request.in_background)
+        except ClusterReplacedError as replaced:
+            raise self._final_error(replaced) from None
+        if now >= self.deadline or not self._is_deduplicated(now) or not self._cluster.routes.endpoints:
+            raise self._final_error(self._last_refusal)
+        self._cluster_id = self._cluster.id or self._cluster_id
+        return self._cluster.routes.pick(now, to_leader=self._request.to_leader)
+
+    def _pick_hedge_endpoint(self, now: float) -> str | None:
+        asked = [attempt.endpoint for attempt in self._in_flight]
+        endpoint = self._cluster.routes.pick_usable(now, to_leader=self._request.to_leader, excluded=asked)
+        is_in_time = now < self._latest_start() and self._is_deduplicated(now)
+        if endpoint is None or not is_in_time or not self._cluster.try_spend_on_hedge():
+            return None
+        self._was_hedged = True
+        return endpoint
+
+    def _prepare_request(self, now: float, head_timeout: float) -> Request[Any]:
+        """Adds the parameters and headers that depend on the client's state or on the attempt."""
+        query = dict(self._request.query)
+        headers = dict(self._request.headers)
+        # The node must give up before the client does, so that the client still learns the outcome.
+        query["timeout"] = format_duration(
+            min(max(head_timeout - _response_margin(head_timeout), 0.001), MAX_NODE_WAIT)
+        )
+        if self._request.reads_own_writes:
+            query["min_revision"] = max(int(query.get("min_revision") or 0), self._cluster.revision) or None
+        if self._request.kind is Kind.RING_WRITE and self._maybe_applied:
+            query["sent_before"] = format_duration(now - self._first_sent_at + 0.001)
+        if self._write_id:
+            query["session"] = str(self._write_id)
+        if self._idempotency_key:
+            headers["idempotency-key"] = self._idempotency_key
+        return replace(self._request, query=query, headers=headers, cluster_id=self._cluster_id)
+
+    def _avoid_node(self, endpoint: str, step: Next, now: float) -> float:
+        """Steers the next attempt away from a node, and returns the pause before that attempt."""
+        routes = self._cluster.routes
+        if step is Next.ELSEWHERE:
+            routes.record_failure(endpoint, now)
+            if routes.pick_usable(now):
+                return 0
+        else:
+            # The node may be on the minority side of a partition.
+            routes.deprioritize(endpoint, forget_leader=self._request.to_leader)
+        return max_backoff(self._failures) * self._cluster.random.uniform(0.5, 1)
+
+    def _fall_back_to_idempotency_key(self, now: float) -> None:
+        self._cluster.session.record_rejection(now)
+        self._write_id = None
+        self._idempotency_key = self._cluster.session.new_idempotency_key()
+        self.next_attempt_at = now
+
+    def _is_deduplicated(self, now: float) -> bool:
+        return not self._request.writes or now - self._first_sent_at < DEDUP_WINDOW
+
+    def _latest_start(self) -> float:
+        """Returns when the last attempt may start. A later write would turn a clean failure into an unknown outcome."""
+        if self._request.writes and not self._maybe_applied:
+            return self.deadline - _response_margin(self._timeout)
+        return self.deadline
+
+    def _foreign_node_error(self, attempt: Attempt, response: Response) -> MusterError:
+        ours = attempt.request.cluster_id
+        theirs = response.headers.get("muster-cluster")
+        message = f"{response.endpoint} belongs to cluster {theirs}, but the client uses {ours or self._cluster.id}"
+        # A node rejects a request that names another cluster, but a client's first requests name none.
+        maybe_applied = self._request.writes and response.status != 421
+        return UnavailableError(message, code="wrong_cluster", maybe_applied=maybe_applied)
+
+    def _final_error(self, error: MusterError | None) -> MusterError:
+        """Returns the error of the whole call. A node's refusal is preferred, because it says more than a timeout."""
+        if error is None:
+            reasons = "; ".join(self._silent_nodes.values()) or "the timeout left no time for an attempt"
+            error = UnavailableError(f"no node responded: {reasons}")
+        # These two are definite, because the cluster responds to a retry with the outcome of the first attempt.
+        if isinstance(error, ConditionFailedError | CompactedError):
+            return error
+        if self.maybe_applied and not error.maybe_applied:
+            error.args = (f"the write may have been applied, because an attempt has an unknown outcome: {error}",)
+            error.maybe_applied = True
+        return error
+
+
+def _response_margin(timeout: float) -> float:
+    """Returns the part of a timeout that is reserved for the response to arrive."""
+    return max(timeout / 10, min(0.1, timeout / 2))

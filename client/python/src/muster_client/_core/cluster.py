@@ -1,0 +1,137 @@
+"""What a client knows about its cluster.
+
+A client is pinned to one cluster. It takes the id from a registry or from the first response, and sends it with every
+request, so that a node of another cluster rejects the request without acting on it. It moves to another cluster only if
+
+- a registry records that cluster, and lists a node of it, or else
+- a node reports that its cluster has replaced this one, or
+- the client has no registry, all configured addresses belong to that cluster, and no other known node responds.
+"""
+
+from dataclasses import dataclass
+from random import Random
+
+from ..errors import ClusterReplacedError
+from .messages import Response
+from .routes import Routes
+from .session import Session
+from .settings import Settings
+
+HEDGE_COST = 10
+"""The tokens that a hedged request costs. Each unhedged response earns one, which limits the extra load to 10 %."""
+MAX_HEDGE_TOKENS = 10 * HEDGE_COST
+
+
+@dataclass(frozen=True, slots=True)
+class BootstrapRecord:
+    """Which cluster a registry records under the client's cluster name, and whether a node of it is registered."""
+
+    cluster_id: str
+    has_nodes: bool
+
+
+class Cluster:
+    """The state that all calls of one client share.
+
+    Attributes:
+        id: The cluster that the client is pinned to. Nodes before release 4.0 send no id.
+        revision: The highest revision that the client has seen. Later reads show at least this state.
+        has_responded: Whether any node has ever responded. If none has, the addresses are probably wrong.
+    """
+
+    def __init__(self, settings: Settings, random: Random) -> None:
+        self.settings = settings
+        self.random = random
+        self.routes = Routes(settings.endpoints, random)
+        self.session = Session(random)
+        self.id: str | None = None
+        self.revision = 0
+        self.has_responded = False
+        self._hedge_tokens = MAX_HEDGE_TOKENS
+        self._unreported_old_id: str | None = None
+
+    def inherit(self, parent: "Cluster") -> None:
+        """Continues from what the parent process knew before `fork()`, but not in its session."""
+        self.routes = parent.routes
+        self.id = parent.id
+        self.revision = parent.revision
+        self.has_responded = parent.has_responded
+
+    def observe_revision(self, revision: int | None) -> None:
+        """Remembers a revision, so that later reads do not show an older state."""
+        self.revision = max(self.revision, revision or 0)
+
+    def record_response(self, response: Response, *, to_leader: bool) -> None:
+        """Learns the leader and the revision from a response of the client's own cluster."""
+        headers = response.headers
+        self.id = self.id or headers.get("muster-cluster")
+        self.has_responded |= response.is_from_node
+        self.routes.record_response(
+            response.endpoint, headers.get("muster-node"), headers.get("muster-leader"), to_leader=to_leader
+        )
+        self.observe_revision(response.header_number("muster-revision"))
+        if response.status == 412 and response.is_from_node:
+            # The ETag of a failed condition reveals a newer write.
+            self.observe_revision(response.etag)
+
+    def is_foreign(self, response: Response) -> bool:
+        """Returns whether the response comes from a node of another cluster."""
+        return self.id is not None and response.headers.get("muster-cluster", self.id) != self.id
+
+    def handle_foreign_node(self, response: Response, record: BootstrapRecord | None) -> None:
+        """Moves to another cluster if the response of a foreign node and the registries' record justify it."""
+        their_id = response.headers["muster-cluster"]
+        is_the_only_cluster = self.routes.record_foreign_cluster(response.endpoint, their_id)
+        is_replacement = response.to_error(writes=False).code == "cluster_replaced"
+        if record and record.has_nodes:
+            self._switch_to(record.cluster_id)
+        # A registry that is merely down may still record the current cluster.
+        elif is_replacement or (is_the_only_cluster and not self.settings.registries):
+            self._switch_to(their_id)
+
+    def handle_record(self, record: BootstrapRecord) -> None:
+        """Moves to the recorded cluster. A record without nodes may be outdated, so it only pins a new client."""
+        if record.has_nodes or self.id is None:
+            self._switch_to(record.cluster_id)
+
+    def check_not_replaced(self, used_id: str | None, *, in_background: bool) -> None:
+        """Raises `ClusterReplacedError` if an operation has so far used another cluster than the current one.
+
+        The first call of the application after a replacement raises too, because the writes that it has seen may be
+        gone. The client's background work does not use up that report.
+        """
+        if not in_background:
+            used_id = self._unreported_old_id or used_id
+            self.mark_replacement_reported()
+        check_same_cluster(used_id, self.id)
+
+    def mark_replacement_reported(self) -> None:
+        """Records that the application knows about the latest replacement."""
+        self._unreported_old_id = None
+
+    def earn_hedge_token(self) -> None:
+        """Records a response that needed no hedged request."""
+        self._hedge_tokens = min(self._hedge_tokens + 1, MAX_HEDGE_TOKENS)
+
+    def try_spend_on_hedge(self) -> bool:
+        """Takes the tokens for one hedged request, and returns false if there are not enough."""
+        if self._hedge_tokens < HEDGE_COST:
+            return False
+        self._hedge_tokens -= HEDGE_COST
+        return True
+
+    def _switch_to(self, new_id: str) -> None:
+        if self.id not in (None, new_id):
+            # Revisions, sessions and nodes of the old cluster mean nothing in the new one.
+            self._unreported_old_id = self.id
+            self.revision = 0
+            self.session.restart()
+            self.routes = Routes(self.settings.endpoints, self.random)
+        self.id = new_id
+
+
+def check_same_cluster(old_id: str | None, new_id: str | None) -> None:
+    """Raises `ClusterReplacedError` if both ids are known and differ."""
+    if old_id and new_id and old_id != new_id:
+        message = f"cluster {old_id} was replaced by cluster {new_id}, so recent writes may be lost"
+        raise ClusterReplacedError(message, old_id=old_id, new_id=new_id)

@@ -1,0 +1,94 @@
+"""The JSON forms of keys, values, entries and events. Malformed input raises one of `MALFORMED`."""
+
+import base64
+from datetime import datetime
+from typing import Any, TypeAlias
+
+from ..types import Entry, Event, Holder, Page
+
+Json: TypeAlias = dict[str, Any]
+
+MALFORMED = (ValueError, LookupError, TypeError, AttributeError)
+
+
+def key_to_json(key: bytes) -> str | Json:
+    """Returns a key as a string if it is UTF-8, and as an object with its base64 otherwise."""
+    try:
+        return key.decode()
+    except UnicodeDecodeError:
+        return {"base64": value_to_json(key)}
+
+
+def key_from_json(key: str | Json) -> str:
+    """Returns a key as text, with surrogate escapes for bytes that are not UTF-8."""
+    return key if isinstance(key, str) else value_from_json(key["base64"]).decode(errors="surrogateescape")
+
+
+def value_to_json(value: bytes) -> str:
+    """Returns a value in base64."""
+    return base64.b64encode(value).decode()
+
+
+def value_from_json(value: str) -> bytes:
+    """Decodes a value from base64."""
+    return base64.b64decode(value, validate=True)
+
+
+def entry_to_json(entry: Entry) -> Json:
+    """Returns an entry as it appears in a listing."""
+    fields = {
+        "key": key_to_json(entry.key.encode(errors="surrogateescape")),
+        "value": value_to_json(entry.value),
+        "content_type": entry.content_type,
+        "create_revision": entry.create_revision,
+        "modify_revision": entry.modify_revision,
+        "version": entry.version,
+        "lease": entry.lease,
+    }
+    return {name: field for name, field in fields.items() if field is not None}
+
+
+def entry_from_json(item: Json) -> Entry:
+    """Parses an item of a listing."""
+    return Entry(
+        key=key_from_json(item["key"]),
+        value=value_from_json(item.get("value", "")),
+        content_type=item.get("content_type"),
+        create_revision=int(item["create_revision"]),
+        modify_revision=int(item["modify_revision"]),
+        version=int(item["version"]),
+        lease=item.get("lease"),
+    )
+
+
+def page_from_json(page: Json) -> Page:
+    """Parses a page of a listing."""
+    return Page(
+        revision=int(page["revision"]),
+        entries=tuple(entry_from_json(item) for item in page["items"]),
+        next=key_from_json(page["next"]) if page["next"] else None,
+    )
+
+
+def event_from_json(event: Json) -> Event:
+    """Parses an event of a watch or of a key's history."""
+    entry = entry_from_json(event)
+    return Event(
+        type=event["type"],
+        key=entry.key,
+        revision=entry.modify_revision,
+        entry=entry if event["type"] == "put" else None,
+        previous=entry_from_json(event["previous"]) if "previous" in event else None,
+        # Python 3.10 does not parse the suffix `Z`.
+        time=datetime.fromisoformat(event["time"].replace("Z", "+00:00")) if "time" in event else None,
+    )
+
+
+def holder_from_json(holder: Json) -> Holder:
+    """Parses the holder of a lock."""
+    return Holder(
+        token=int(holder["token"]),
+        key=key_from_json(holder["key"]),
+        value=value_from_json(holder["value"]),
+        lease=holder["lease"],
+    )

@@ -1,0 +1,226 @@
+"""The requests for single keys and prefixes. Both clients offer these functions as methods."""
+
+from ..errors import InvalidArgumentError
+from ..types import DeleteResult, Duration, Entry, Key, PutResult, Value
+from . import arguments
+from .arguments import HasLeaseId
+from .messages import Kind, Request, Response
+
+MAX_IDEMPOTENCY_KEY = 128
+
+
+def get(
+    key: Key,
+    *,
+    revision: int | None = None,
+    linearizable: bool = False,
+    max_staleness: Duration | None = None,
+    min_revision: int | None = None,
+    timeout: Duration | None = None,
+) -> Request[Entry | None]:
+    """Reads a key, and returns `None` if it is absent.
+
+    By default any node responds from its own copy, which includes everything that this client has written or seen.
+
+    Args:
+        key: The key, 1 to 1,024 bytes.
+        revision: Reads the key as it was at this revision.
+        linearizable: Makes a quorum confirm that there is no newer state.
+        max_staleness: How many seconds the result may lag behind the leader.
+        min_revision: Waits until the node has applied this revision, such as another client's `revision`.
+        timeout: The seconds for the call, including retries. By default, the client's timeout.
+
+    Raises:
+        CompactedError: The history no longer has `revision`.
+        UnavailableError: No node could serve the read in time.
+    """
+    name = arguments.normalize_key(key)
+
+    def decode(response: Response) -> Entry | None:
+        if response.status == 404:
+            return None
+        if response.etag is None:
+            raise ValueError("a value without its revision")
+        return Entry(
+            key=name,
+            value=response.body,
+            content_type=response.headers.get("content-type"),
+            create_revision=int(response.headers["muster-create-revision"]),
+            modify_revision=response.etag,
+            version=response.header_number("muster-key-version") or 0,
+            lease=response.headers.get("muster-lease"),
+        )
+
+    return Request(
+        path=f"/kv/{arguments.quote_key(key)}",
+        query=freshness_query(revision, linearizable, max_staleness, min_revision),
+        to_leader=linearizable,
+        reads_own_writes=not linearizable,
+        timeout=optional_timeout(timeout),
+        decode=decode,
+    )
+
+
+def put(
+    key: Key,
+    value: Value,
+    *,
+    if_revision: int | None = None,
+    if_absent: bool = False,
+    if_exists: bool = False,
+    ttl: Duration | None = None,
+    lease: HasLeaseId | str | None = None,
+    content_type: str | None = None,
+    idempotency_key: str | None = None,
+    timeout: Duration | None = None,
+) -> Request[PutResult]:
+    """Writes a key, and returns once a quorum has it on disk. However often the client retries, it is applied once.
+
+    Args:
+        key: The key, 1 to 1,024 bytes.
+        value: Any bytes, or text to store as UTF-8.
+        if_revision: Writes only if the key was last modified at this revision. As in a transaction, 0 means absent.
+        if_absent: Writes only if the key is absent.
+        if_exists: Writes only if the key exists.
+        ttl: Deletes the key this many seconds after the write, at least 1.
+        lease: Deletes the key when this lease ends.
+        content_type: The media type that readers receive, such as `application/json`.
+        idempotency_key: For ten minutes, the same write with the same key returns the first outcome and changes
+            nothing, even if another process sends it. Up to 128 printable ASCII characters.
+        timeout: The seconds for the call, including retries. By default, the client's timeout.
+
+    Raises:
+        ConditionFailedError: The condition was false.
+        NotFoundError: The lease has ended.
+        UnavailableError: The write was not acknowledged in time. See its `maybe_applied`.
+    """
+    headers = _condition_headers(if_revision, if_absent, if_exists) | idempotency_headers(idempotency_key)
+    if content_type is not None:
+        headers["content-type"] = arguments.check_content_type(content_type)
+    return Request(
+        method="PUT",
+        path=f"/kv/{arguments.quote_key(key)}",
+        query=arguments.format_expiry(ttl, lease),
+        headers=headers,
+        body=arguments.encode_value(value),
+        kind=Kind.WRITE,
+        to_leader=True,
+        timeout=optional_timeout(timeout),
+        decode=_decode_put,
+    )
+
+
+def delete(
+    key: Key,
+    *,
+    if_revision: int | None = None,
+    if_exists: bool = False,
+    idempotency_key: str | None = None,
+    timeout: Duration | None = None,
+) -> Request[DeleteResult]:
+    """Deletes a key. It is not an error if the key is absent.
+
+    Args:
+        key: The key.
+        if_revision: Deletes only if the key was last modified at this revision.
+        if_exists: Raises `ConditionFailedError` if the key is absent.
+        idempotency_key: As for `put`.
+        timeout: The seconds for the call, including retries. By default, the client's timeout.
+
+    Raises:
+        ConditionFailedError: The condition was false.
+        UnavailableError: The write was not acknowledged in time. See its `maybe_applied`.
+    """
+    return Request(
+        method="DELETE",
+        path=f"/kv/{arguments.quote_key(key)}",
+        headers=_condition_headers(if_revision, False, if_exists) | idempotency_headers(idempotency_key),
+        kind=Kind.WRITE,
+        to_leader=True,
+        timeout=optional_timeout(timeout),
+        decode=_decode_delete,
+    )
+
+
+def delete_prefix(
+    prefix: Key, *, everything: bool = False, idempotency_key: str | None = None, timeout: Duration | None = None
+) -> Request[DeleteResult]:
+    """Deletes all keys that start with `prefix`, atomically.
+
+    Args:
+        prefix: The prefix.
+        everything: Confirms an empty prefix, which matches every key.
+        idempotency_key: As for `put`.
+        timeout: The seconds for the call, including retries. By default, the client's timeout.
+
+    Raises:
+        UnavailableError: The write was not acknowledged in time. See its `maybe_applied`.
+    """
+    encoded = check_prefix_to_delete(prefix, everything)
+    return Request(
+        method="DELETE",
+        path="/kv",
+        query={"prefix": encoded, "all": not encoded},
+        headers=idempotency_headers(idempotency_key),
+        kind=Kind.WRITE,
+        to_leader=True,
+        timeout=optional_timeout(timeout),
+        decode=_decode_delete,
+    )
+
+
+def check_prefix_to_delete(prefix: Key, everything: bool) -> bytes:
+    """Returns the bytes of a prefix, which may be empty only with `everything`."""
+    encoded = arguments.encode_prefix(prefix)
+    if not encoded and not everything:
+        raise InvalidArgumentError("an empty prefix matches every key; confirm it with everything=True")
+    return encoded
+
+
+def freshness_query(
+    revision: int | None, linearizable: bool, max_staleness: Duration | None, min_revision: int | None
+) -> dict[str, str | bytes | int | None]:
+    """Returns the parameters that say which state a read may show."""
+    query: dict[str, str | bytes | int | None] = {}
+    if revision is not None:
+        query["revision"] = arguments.check_integer("revision", revision, minimum=1)
+    if linearizable:
+        query["consistency"] = "linearizable"
+    if max_staleness is not None:
+        query["max_staleness"] = arguments.format_duration(arguments.to_seconds("max_staleness", max_staleness))
+    if min_revision is not None:
+        query["min_revision"] = arguments.check_integer("min_revision", min_revision)
+    return query
+
+
+def optional_timeout(timeout: Duration | None) -> float | None:
+    """Returns the timeout of one call in seconds, if it has its own."""
+    return None if timeout is None else arguments.check_timeout(timeout)
+
+
+def idempotency_headers(key: str | None) -> dict[str, str]:
+    """Returns the header with the application's own idempotency key, if there is one."""
+    if key is None:
+        return {}
+    return {"idempotency-key": arguments.check_header("idempotency_key", key, MAX_IDEMPOTENCY_KEY)}
+
+
+def _condition_headers(if_revision: int | None, if_absent: bool, if_exists: bool) -> dict[str, str]:
+    if sum([if_revision is not None, if_absent, if_exists]) > 1:
+        raise InvalidArgumentError("give at most one of if_revision, if_absent and if_exists")
+    if if_revision is not None and arguments.check_integer("if_revision", if_revision) > 0:
+        return {"if-match": f'"{if_revision}"'}
+    if if_absent or if_revision == 0:
+        return {"if-none-match": "*"}
+    return {"if-match": "*"} if if_exists else {}
+
+
+def _decode_put(response: Response) -> PutResult:
+    result = response.json()
+    return PutResult(revision=result["revision"], created=result["created"])
+
+
+def _decode_delete(response: Response) -> DeleteResult:
+    result = response.json()
+    deleted = result["deleted"] if "deleted" in result else int(result["existed"])
+    return DeleteResult(revision=result["revision"], deleted=deleted)

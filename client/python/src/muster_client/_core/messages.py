@@ -1,0 +1,170 @@
+"""Requests and responses, and how a response becomes an error."""
+
+import json
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Any, Generic, TypeVar
+from urllib.parse import quote, urlencode
+
+from .. import errors
+from ..errors import MusterError
+from .codec import MALFORMED, Json
+
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+_ERROR_CLASSES: dict[str, type[MusterError]] = {
+    "unauthenticated": errors.AuthenticationError,
+    "forbidden": errors.PermissionDeniedError,
+    "not_found": errors.NotFoundError,
+    "conflict": errors.ConflictError,
+    "idempotency_mismatch": errors.ConflictError,
+    "no_leader": errors.UnavailableError,
+    "not_ready": errors.UnavailableError,
+    "overloaded": errors.UnavailableError,
+    "request_timeout": errors.UnavailableError,
+    "timeout": errors.UnavailableError,
+    "too_few_copies": errors.UnavailableError,
+    "too_stale": errors.UnavailableError,
+}
+
+
+class Kind(Enum):
+    """What a request does, which decides how it is made safe to repeat."""
+
+    READ = auto()
+    WRITE = auto()
+    """A write to `/kv`, which carries a number of the client's session or an idempotency key."""
+    RING_WRITE = auto()
+    """A write to the ring, which carries an idempotency key, states its age in a retry, and is never hedged."""
+    LONG_POLL = auto()
+    """A request for a lock. It is idempotent, and one attempt may take all the time of the call."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Request(Generic[T_co]):
+    """A request without the address of a node, and the function that decodes its response.
+
+    Attributes:
+        query: The query parameters. Those that are `None` or `False` are left out.
+        to_leader: Whether to prefer the leader, because any other node would have to contact it.
+        reads_own_writes: Whether the node must first reach the highest revision that the client has seen.
+        streams: Whether the body of a successful response is read piece by piece.
+        in_background: Whether the client makes this request by itself, for a lease, a lock or a cache.
+        cluster_id: The cluster that the request's revisions or leases belong to.
+        timeout: Replaces the client's timeout.
+    """
+
+    path: str
+    decode: Callable[["Response"], T_co]
+    method: str = "GET"
+    query: Mapping[str, str | bytes | int | None] = field(default_factory=dict)
+    headers: Mapping[str, str] = field(default_factory=dict)
+    body: bytes = b""
+    kind: Kind = Kind.READ
+    to_leader: bool = False
+    reads_own_writes: bool = False
+    streams: bool = False
+    in_background: bool = False
+    cluster_id: str | None = None
+    timeout: float | None = None
+
+    @property
+    def writes(self) -> bool:
+        """Whether the request changes data."""
+        return self.kind is not Kind.READ
+
+    @property
+    def target(self) -> str:
+        """The path and the query, escaped."""
+        query = {
+            name: "true" if value is True else value
+            for name, value in self.query.items()
+            if value is not None and value is not False
+        }
+        return f"{self.path}?{urlencode(query, quote_via=quote)}" if query else self.path
+
+
+@dataclass(frozen=True, slots=True)
+class Response:
+    """A response, whose header names are in lower case."""
+
+    endpoint: str
+    status: int
+    headers: Mapping[str, str]
+    body: bytes
+
+    @property
+    def is_success(self) -> bool:
+        """Whether the status is 2xx."""
+        return 200 <= self.status < 300
+
+    @property
+    def is_from_node(self) -> bool:
+        """Whether a node sent the response, as opposed to a proxy or a registry."""
+        return "muster-node" in self.headers
+
+    @property
+    def etag(self) -> int | None:
+        """The revision in the `ETag`, also in the forms that compressing proxies make of it."""
+        match = re.fullmatch(r'(?:W/)?"([0-9]+)(?:-[a-z]+)?"', self.headers.get("etag", ""))
+        return int(match[1]) if match else None
+
+    def header_number(self, name: str) -> int | None:
+        """Returns a header as a number, if it is one."""
+        text = self.headers.get(name, "")
+        return int(text) if text.isdecimal() else None
+
+    def json(self) -> Any:
+        """Parses the body of a successful response, and raises the error of any other response."""
+        if not self.is_success:
+            raise self.to_error(writes=False)
+        return json.loads(self.body)
+
+    def decode(self, request: Request[T]) -> T:
+        """Returns the result of `request`."""
+        try:
+            return request.decode(self)
+        except MALFORMED as error:
+            raise self.to_protocol_error(f"{type(error).__name__}: {error}", writes=request.writes) from error
+
+    def to_error(self, *, writes: bool) -> MusterError:
+        """Converts a response that is not a success into an error."""
+        # A proxy may send a 412 for its own reasons, without knowing whether a node applied the write.
+        if self.status == 412 and self.is_from_node:
+            state = "absent" if self.etag is None else f"at revision {self.etag}"
+            message = f"the condition does not hold: the key is {state}; nothing was written"
+            return errors.ConditionFailedError(message, current_revision=self.etag)
+        try:
+            detail = json.loads(self.body)["error"]
+            if detail["code"] in ("not_found", "method_not_allowed") and not self.is_from_node:
+                return NoResponseError(self.endpoint, "this is a registry, not a node", was_sent=False)
+            return error_from_json(detail, self.endpoint, writes=writes)
+        except MALFORMED:
+            return self.to_protocol_error(f"status {self.status} without a Muster error", writes=writes)
+
+    def to_protocol_error(self, reason: str, *, writes: bool) -> errors.ProtocolError:
+        """Returns the error for a response that no Muster server would send."""
+        message = f"{self.endpoint} does not respond like a Muster node: {reason}"
+        return errors.ProtocolError(message, maybe_applied=writes)
+
+
+class NoResponseError(MusterError):
+    """One attempt got no response. The application never sees this error, only the summary of all attempts."""
+
+    def __init__(self, endpoint: str, reason: str, *, was_sent: bool) -> None:
+        super().__init__(f"{endpoint}: {reason}")
+        self.was_sent = was_sent
+
+
+def error_from_json(detail: Json, endpoint: str, *, writes: bool) -> MusterError:
+    """Parses the `error` object of a response or of a watch."""
+    code = detail["code"]
+    message = f"{detail['message']} ({endpoint})"
+    outcome = detail.get("outcome")
+    if "oldest_revision" in detail and outcome != "unknown":
+        return errors.CompactedError(message, oldest_revision=int(detail["oldest_revision"]))
+    is_unknown = outcome == "unknown" if outcome else code in ("internal", "timeout")
+    return _ERROR_CLASSES.get(code, errors.RefusedError)(message, code=code, maybe_applied=writes and is_unknown)

@@ -1,0 +1,147 @@
+"""The requests for the ring keyspace, `/d`. They go to any node, which forwards them to an owner of the key."""
+
+from dataclasses import replace
+
+from ..errors import InvalidArgumentError
+from ..types import Consistency, Duration, RingEntry, RingWriteResult, Value
+from . import arguments, codec
+from .kv import optional_timeout
+from .messages import Kind, Request, Response
+
+MAX_CONTEXT = 64 << 10
+
+
+def get(key: str, *, consistency: Consistency = "quorum", timeout: Duration | None = None) -> Request[RingEntry]:
+    """Reads the latest value of a key. For an absent key, the entry has a context, and its `value` is `None`.
+
+    If there are concurrent values, a write with the entry's context keeps the others. `siblings` returns them all.
+
+    Args:
+        key: The key, 1 to 1,024 bytes of UTF-8.
+        consistency: How many owners must respond. A quorum read sees every acknowledged quorum write.
+        timeout: The seconds for the call, including retries. By default, the client's timeout.
+
+    Raises:
+        UnavailableError: Too few owners responded in time.
+    """
+    return Request(
+        path=_key_path(key),
+        query={"consistency": _check_consistency(consistency)},
+        timeout=optional_timeout(timeout),
+        decode=lambda response: _decode_entry(key, response),
+    )
+
+
+def siblings(
+    key: str, *, consistency: Consistency = "quorum", timeout: Duration | None = None
+) -> Request[list[RingEntry]]:
+    """Reads all concurrent values of a key, latest first. The arguments and errors are those of `get`.
+
+    All entries have the same context, so a write with that context replaces them all. The list is never empty: an
+    absent key has one entry whose `value` is `None`.
+    """
+    return Request(
+        path=_key_path(key),
+        query={"consistency": _check_consistency(consistency), "siblings": "all"},
+        timeout=optional_timeout(timeout),
+        decode=lambda response: _decode_siblings(key, response),
+    )
+
+
+def put(
+    key: str,
+    value: Value,
+    *,
+    context: str | None = None,
+    ttl: Duration | None = None,
+    content_type: str | None = None,
+    consistency: Consistency = "quorum",
+    timeout: Duration | None = None,
+) -> Request[RingWriteResult]:
+    """Writes a key. The key's owners deduplicate the client's retries for a minute.
+
+    Args:
+        key: The key, 1 to 1,024 bytes of UTF-8.
+        value: Any bytes, or text to store as UTF-8.
+        context: Replaces only the values that this context of a read or a write identifies, and keeps the others as
+            siblings. By default, the write replaces all current values.
+        ttl: Lets the value expire this many seconds after the write, at least 1.
+        content_type: The media type that readers receive.
+        consistency: How many owners must have the write on disk.
+        timeout: The seconds for the call, including retries. By default, the client's timeout.
+
+    Raises:
+        ConflictError: The key has too many siblings.
+        UnavailableError: Too few owners acknowledged the write in time. See its `maybe_applied`.
+    """
+    request = delete(key, context=context, consistency=consistency, timeout=timeout)
+    headers = dict(request.headers)
+    if content_type is not None:
+        headers["content-type"] = arguments.check_content_type(content_type)
+    query = {**request.query, **arguments.format_expiry(ttl, None)}
+    return replace(request, method="PUT", query=query, headers=headers, body=arguments.encode_value(value))
+
+
+def delete(
+    key: str, *, context: str | None = None, consistency: Consistency = "quorum", timeout: Duration | None = None
+) -> Request[RingWriteResult]:
+    """Deletes a key, like a `put` without a value. It is not an error if the key is absent."""
+    return Request(
+        method="DELETE",
+        path=_key_path(key),
+        query={"consistency": _check_consistency(consistency)},
+        headers={} if context is None else {"muster-context": arguments.check_header("context", context, MAX_CONTEXT)},
+        kind=Kind.RING_WRITE,
+        timeout=optional_timeout(timeout),
+        decode=_decode_write,
+    )
+
+
+def _key_path(key: str) -> str:
+    try:
+        arguments.encode_key(key).decode()
+    except UnicodeDecodeError as error:
+        raise InvalidArgumentError(f"the key {key!r} is not UTF-8, which the ring requires") from error
+    return f"/d/{arguments.quote_key(key)}"
+
+
+def _check_consistency(consistency: Consistency) -> str:
+    if str(consistency) not in ("one", "quorum", "all", "1", "2", "3"):
+        raise InvalidArgumentError(f"invalid consistency {consistency!r}; write 'one', 'quorum', 'all', or 1 to 3")
+    return str(consistency)
+
+
+def _decode_entry(key: str, response: Response) -> RingEntry:
+    return RingEntry(
+        key=key,
+        value=response.body if response.is_success else None,
+        content_type=response.headers.get("content-type") if response.is_success else None,
+        ttl=None,
+        siblings=response.header_number("muster-siblings") or 1,
+        context=response.headers["muster-context"],
+    )
+
+
+def _decode_siblings(key: str, response: Response) -> list[RingEntry]:
+    entry = _decode_entry(key, response)
+    if response.status == 404:
+        return [entry]
+    return [
+        replace(
+            entry,
+            value=None if sibling["value"] is None else codec.value_from_json(sibling["value"]),
+            content_type=sibling["content_type"],
+            ttl=sibling["ttl_ms"] / 1000 if "ttl_ms" in sibling else None,
+        )
+        for sibling in response.json()["siblings"]
+    ]
+
+
+def _decode_write(response: Response) -> RingWriteResult:
+    copies, owners = response.headers["muster-copies"].split("/")
+    return RingWriteResult(
+        context=response.headers["muster-context"],
+        siblings=response.header_number("muster-siblings") or 1,
+        copies=int(copies),
+        owners=int(owners),
+    )

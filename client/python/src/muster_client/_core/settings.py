@@ -1,0 +1,51 @@
+"""The checked settings of a client."""
+
+from dataclasses import dataclass, field
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from ..errors import InvalidArgumentError
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Settings:
+    """The settings of a client. Addresses have the form `scheme://host:port`, and times are in seconds.
+
+    Attributes:
+        scheme: The scheme of discovered addresses.
+        authorization: The `Authorization` header for nodes. Registries never get it.
+    """
+
+    endpoints: tuple[str, ...] = ()
+    registries: tuple[str, ...] = ()
+    cluster: str = "muster"
+    scheme: str = "http"
+    discovery: bool = True
+    timeout: float = 10.0
+    attempt_timeout: float = 2.0
+    connect_timeout: float = 1.0
+    hedge_after: float = 0.3
+    authorization: str | None = field(default=None, repr=False)
+    ca: Path | None = None
+    cert: Path | None = None
+    key: Path | None = None
+    registry_token: Path | None = None
+
+
+def parse_endpoint(address: str, default_scheme: str) -> str:
+    """Brings `host:port`, with or without a scheme, into the form `scheme://host:port`."""
+    if "@" in address:
+        raise InvalidArgumentError("an address cannot contain credentials; pass user and password instead")
+    invalid = InvalidArgumentError(
+        f"invalid address {address!r}; write HOST:PORT, http://HOST:PORT or https://HOST:PORT"
+    )
+    try:
+        url = urlsplit(address if "://" in address else f"{default_scheme}://{address}")
+        port = {"http": 80, "https": 443}[url.scheme] if url.port is None else url.port
+        host = (url.hostname or "").encode("idna").decode()
+    except (ValueError, KeyError) as error:
+        raise invalid from error
+    is_valid_host = host and all(character.isalnum() or character in ".-_:" for character in host)
+    if url.scheme not in ("http", "https") or not is_valid_host or port == 0 or url.path.strip("/") or url.query:
+        raise invalid
+    return f"{url.scheme}://[{host}]:{port}" if ":" in host else f"{url.scheme}://{host}:{port}"

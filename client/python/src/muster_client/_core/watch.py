@@ -1,0 +1,166 @@
+"""The position of a watch, which turns the bytes of any number of connections into each event exactly once.
+
+A node sends Server-Sent Events, and only the last event of a revision has an `id`. So if a connection breaks within a
+revision, the next connection repeats that revision from its start, and the cursor skips the events it has delivered.
+"""
+
+import json
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+from ..errors import CompactedError, InvalidArgumentError
+from ..types import Event, Key
+from . import arguments, codec
+from .messages import NoResponseError, Request, Response, error_from_json
+
+PROGRESS_INTERVAL = "1s"
+IDLE_TIMEOUT = 6.0
+"""How long a node may send nothing before the watch leaves it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Message:
+    """One step of a watch.
+
+    Attributes:
+        event: A new event, or `None` if the node only reports its progress.
+        completed: The revision up to which all events have now been delivered, if this message completes one.
+    """
+
+    event: Event | None
+    completed: int | None
+
+
+class WatchCursor:
+    """The keys of a watch, and how far it has come.
+
+    Attributes:
+        cluster_id: The cluster that the revisions belong to.
+    """
+
+    def __init__(self, keys: Mapping[str, bytes], start_revision: int | None, previous: bool) -> None:
+        if start_revision is not None:
+            arguments.check_integer("start_revision", start_revision, minimum=1)
+        self.cluster_id: str | None = None
+        self._keys = keys
+        self._previous = previous
+        # The first revision that is not completely delivered, and how many events from there on are.
+        self._resume_from = start_revision
+        self._delivered = 0
+        self._reset_connection("")
+
+    def connect_request(self, *, in_background: bool) -> Request[None]:
+        """Returns the request that starts or resumes the watch."""
+        return Request(
+            path="/watch",
+            query={**self._keys, "previous": self._previous, "progress": PROGRESS_INTERVAL, "from": self._resume_from},
+            reads_own_writes=self._resume_from is None,
+            streams=True,
+            in_background=in_background,
+            cluster_id=self.cluster_id,
+            decode=self._handle_connected,
+        )
+
+    def handle_data(self, data: bytes) -> Iterator[Message]:
+        """Yields the messages that `data` completes.
+
+        Raises:
+            NoResponseError: The connection is of no more use, and the watch should resume on another node.
+            CompactedError: The history no longer has the next events.
+        """
+        search_from = max(len(self._buffer) - 1, 0)
+        self._buffer += data
+        end = self._buffer.rfind(b"\n\n", search_from)
+        if end < 0:
+            return
+        complete = bytes(self._buffer[:end])
+        del self._buffer[: end + 2]
+        for text in complete.split(b"\n\n"):
+            try:
+                message = self._handle_message(text)
+            except codec.MALFORMED as error:
+                raise self._disconnect("the node sent an invalid event") from error
+            if message:
+                yield message
+
+    def _handle_connected(self, response: Response) -> None:
+        if not response.is_success:
+            raise response.to_error(writes=False)
+        self.cluster_id = response.headers.get("muster-cluster")
+        self._reset_connection(response.endpoint)
+
+    def _reset_connection(self, endpoint: str) -> None:
+        self._endpoint = endpoint
+        self._buffer = bytearray()
+        self._received = 0
+        self._had_leader = True
+
+    def _handle_message(self, text: bytes) -> Message | None:
+        fields = {name: value for name, _, value in (line.partition(b": ") for line in text.split(b"\n"))}
+        completed = int(fields[b"id"]) if b"id" in fields else None
+        match fields.get(b"event"):
+            case b"put" | b"delete":
+                return self._handle_event(codec.event_from_json(json.loads(fields[b"data"])), completed)
+            case b"progress":
+                return self._handle_progress(json.loads(fields[b"data"]), completed)
+            case b"compacted" | b"error":
+                error = error_from_json(json.loads(fields[b"data"])["error"], self._endpoint, writes=False)
+                raise error if isinstance(error, CompactedError) else self._disconnect(str(error))
+        return None
+
+    def _handle_event(self, event: Event, completed: int | None) -> Message:
+        self._received += 1
+        is_new = self._received > self._delivered
+        self._delivered = max(self._delivered, self._received)
+        if completed is not None and self._received == self._delivered:
+            self._resume_from = completed + 1
+            self._received = self._delivered = 0
+        return Message(event if is_new else None, completed)
+
+    def _handle_progress(self, progress: codec.Json, completed: int | None) -> Message:
+        has_leader = progress["leader"] is not None
+        # One report without a leader is an election, but two in a row suggest that the node is partitioned.
+        if not has_leader and not self._had_leader:
+            raise self._disconnect("the node has no leader")
+        self._had_leader = has_leader
+        if completed is not None and self._received == self._delivered:
+            self._resume_from = completed + 1
+        return Message(None, completed)
+
+    def _disconnect(self, reason: str) -> NoResponseError:
+        return NoResponseError(self._endpoint, reason, was_sent=True)
+
+
+def watch_prefix(prefix: Key = "", *, start_revision: int | None = None, previous: bool = False) -> WatchCursor:
+    """Watches the keys that start with `prefix`, and delivers each event once, in revision order.
+
+    Once it is connected, the watch reconnects by itself, to any node and for as long as it takes.
+
+    Args:
+        prefix: The prefix. By default, all keys are watched.
+        start_revision: The first revision to deliver. To follow a listing without a gap, pass its revision plus one.
+            By default, the watch begins with the next write.
+        previous: Includes each key's state before the change.
+
+    Raises:
+        CompactedError: The history no longer has `start_revision`.
+        UnavailableError: No node accepted the watch within the client's timeout.
+    """
+    return WatchCursor({"prefix": arguments.encode_prefix(prefix)}, start_revision, previous)
+
+
+def watch_key(key: Key, *, start_revision: int | None = None, previous: bool = False) -> WatchCursor:
+    """Watches one key, like `watch`."""
+    return WatchCursor({"key": arguments.encode_key(key)}, start_revision, previous)
+
+
+def watch_range(
+    start: Key, end: Key | None = None, *, start_revision: int | None = None, previous: bool = False
+) -> WatchCursor:
+    """Watches the keys from `start` up to but excluding `end`, like `watch`."""
+    keys = {"start": arguments.encode_prefix(start)}
+    if end is not None:
+        keys["end"] = arguments.encode_prefix(end)
+        if keys["end"] <= keys["start"]:
+            raise InvalidArgumentError(f"the range is empty, because its end {end!r} is not after its start {start!r}")
+    return WatchCursor(keys, start_revision, previous)

@@ -1,0 +1,117 @@
+"""The TLS settings and the registry token. Their files are read again when they change."""
+
+import logging
+import ssl
+from collections.abc import Callable, Iterable
+from functools import cache
+from pathlib import Path
+from typing import Generic, TypeVar
+
+from .._core.arguments import check_header
+from .._core.settings import Settings
+from ..errors import InvalidArgumentError
+from .tasks import now
+
+T = TypeVar("T")
+
+logger = logging.getLogger("muster_client")
+
+ANY_SERVER = "server.muster.invalid"
+"""A name in every server certificate that comes from a cluster's secret, whichever address a client uses."""
+SECRET_CA_PREFIX = "Muster authority "
+RELOAD_INTERVAL = 1.0
+
+
+class Credentials:
+    """The credentials that come from files.
+
+    Raises:
+        InvalidArgumentError: A file cannot be used.
+    """
+
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._contexts = _Reloading([settings.ca, settings.cert, settings.key], self._load_contexts)
+        self._registry_token = _Reloading([settings.registry_token], self._load_registry_token)
+
+    @property
+    def context(self) -> ssl.SSLContext:
+        """Verifies that a server's certificate is for the address that the client uses."""
+        return self._contexts.current()[0] or _system_context()
+
+    @property
+    def any_server_context(self) -> ssl.SSLContext | None:
+        """Verifies `ANY_SERVER`. It trusts only CAs from a cluster secret, as others may sign that name too."""
+        return self._contexts.current()[1]
+
+    @property
+    def registry_authorization(self) -> str | None:
+        """The `Authorization` header for registries."""
+        return self._registry_token.current()
+
+    def _load_contexts(self) -> tuple[ssl.SSLContext | None, ssl.SSLContext | None]:
+        if self._settings.ca is None and self._settings.cert is None:
+            return None, None
+        context = self._new_context()
+        if self._settings.ca is None:
+            context.load_default_certs()
+            return context, None
+        context.load_verify_locations(self._settings.ca)
+        cas = zip(context.get_ca_certs(), context.get_ca_certs(binary_form=True), strict=True)
+        from_secret = b"".join(der for fields, der in cas if SECRET_CA_PREFIX in str(fields["subject"]))
+        if not from_secret:
+            return context, None
+        any_server_context = self._new_context()
+        any_server_context.load_verify_locations(cadata=from_secret)
+        return context, any_server_context
+
+    def _new_context(self) -> ssl.SSLContext:
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        if self._settings.cert:
+            # Without a password, OpenSSL would prompt for one if the key is encrypted.
+            context.load_cert_chain(self._settings.cert, self._settings.key, password="")
+        return context
+
+    def _load_registry_token(self) -> str | None:
+        path = self._settings.registry_token
+        return None if path is None else f"Bearer {check_header('the token', path.read_text().strip(), 4096)}"
+
+
+class _Reloading(Generic[T]):
+    """A value that is loaded again when its files change. If they become unusable, the old value stays."""
+
+    def __init__(self, paths: Iterable[Path | None], load: Callable[[], T]) -> None:
+        self._paths = [path for path in paths if path]
+        self._load = load
+        self._checked_at = now()
+        try:
+            self._contents = self._read_files()
+            self._value = load()
+        except (OSError, ValueError) as error:
+            raise InvalidArgumentError(self._describe_failure(error)) from error
+
+    def current(self) -> T:
+        if now() - self._checked_at > RELOAD_INTERVAL:
+            self._checked_at = now()
+            try:
+                contents = self._read_files()
+                if contents != self._contents:
+                    self._contents = contents
+                    self._value = self._load()
+            except (OSError, ValueError) as error:
+                logger.warning("keeping the previous credentials: %s", self._describe_failure(error))
+        return self._value
+
+    def _read_files(self) -> list[bytes]:
+        return [path.read_bytes() for path in self._paths]
+
+    def _describe_failure(self, error: Exception) -> str:
+        return f"cannot use {', '.join(map(str, self._paths))}: {error}"
+
+
+@cache
+def _system_context() -> ssl.SSLContext:
+    """Returns a context with the system's CAs, which take a while to load."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_default_certs()
+    return context

@@ -1,0 +1,197 @@
+"""The engine of one client in one process, which carries out its calls."""
+
+import asyncio
+import contextlib
+import logging
+import math
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from random import SystemRandom
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from .._core import paging
+from .._core.call import Attempt, Call
+from .._core.cluster import Cluster
+from .._core.messages import Kind, NoResponseError, Request, Response
+from .._core.settings import Settings
+from ..errors import ClosedError, MusterError, UnavailableError
+from .connection import Connection
+from .credentials import Credentials
+from .discovery import Discovery
+from .tasks import TimeLimitError, abandon, now, race, spawn
+from .thread import current_thread
+from .transport import Transport
+
+if TYPE_CHECKING:
+    from .resource import Resource
+
+T = TypeVar("T")
+
+logger = logging.getLogger("muster_client")
+
+MAX_CONCURRENT_CALLS = 64
+"""How many of the application's calls are in flight. Others wait, within their timeout. Renewals never wait."""
+
+
+class Engine:
+    """Carries out calls, and owns the watches, leases, caches and registrations of a client.
+
+    Attributes:
+        is_closed: Whether the client accepts no new work.
+    """
+
+    def __init__(self, settings: Settings, credentials: Credentials) -> None:
+        self.thread = current_thread()
+        self.cluster = Cluster(settings, SystemRandom())
+        self.transport = Transport(settings, credentials)
+        self.discovery = Discovery(self.cluster, self.transport)
+        self.resources: set[Resource] = set()
+        self.is_closed = False
+        self._credentials = credentials
+        self._permits = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
+        self._revision_check: asyncio.Task[None] | None = None
+        self._closing: asyncio.Task[None] | None = None
+        self._is_disconnected = False
+        self._successors: dict[object, Engine] = {}
+
+    def in_this_process(self) -> "Engine":
+        """Returns this engine, or after `fork()` its successor, which has a new session. Any thread may call it."""
+        if not self.thread.is_inherited:
+            return self
+        if current_thread() not in self._successors:
+            latest = next(reversed(self._successors.values()), self)
+            successor = Engine(self.cluster.settings, self._credentials)
+            successor.cluster.inherit(latest.cluster)
+            successor.is_closed = latest.is_closed
+            self._successors.setdefault(current_thread(), successor)
+        return self._successors[current_thread()]
+
+    async def call(self, request: Request[T]) -> T:
+        """Sends a request, with all retries that are safe, and returns its result."""
+        response, _ = await self._execute(request)
+        return response.decode(request)
+
+    async def call_in_background(self, request: Request[T]) -> T:
+        """Sends a request that the client makes by itself."""
+        return await self.call(replace(request, in_background=True))
+
+    async def open_stream(self, request: Request[None]) -> Connection:
+        """Sends a request whose response is streamed, and returns the connection, which the caller must close."""
+        response, connection = await self._execute(request)
+        response.decode(request)
+        assert connection is not None
+        return connection
+
+    async def close(self) -> None:
+        """Releases everything that the client holds."""
+        self.is_closed = True
+        self._closing = self._closing or spawn(self._shut_down())
+        await self._closing
+
+    def check_open(self) -> None:
+        """Raises `ClosedError` if the client is closed."""
+        if self.is_closed:
+            raise ClosedError("the client is closed")
+
+    async def _shut_down(self) -> None:
+        await asyncio.gather(*[resource.close_quietly() for resource in self.resources])
+        self._is_disconnected = True
+        self.discovery.close()
+        await self.transport.close()
+
+    async def _execute(self, request: Request[Any]) -> tuple[Response, Connection | None]:
+        started = now()
+        if not request.in_background:
+            self.check_open()
+        async with self._permit(request):
+            with Call(request, self.cluster, started) as call:
+                return await self._run_attempts(call)
+
+    @contextlib.asynccontextmanager
+    async def _permit(self, request: Request[Any]) -> AsyncIterator[None]:
+        if request.in_background or request.kind is Kind.LONG_POLL:
+            yield
+            return
+        acquiring = spawn(self._permits.acquire())
+        try:
+            await asyncio.wait([acquiring], timeout=request.timeout or self.cluster.settings.timeout)
+            if not acquiring.done():
+                raise UnavailableError(f"the call timed out behind {MAX_CONCURRENT_CALLS} other calls of this client")
+            yield
+        finally:
+            if not acquiring.cancel():
+                self._permits.release()
+
+    async def _run_attempts(self, call: Call) -> tuple[Response, Connection | None]:
+        running: dict[asyncio.Task[tuple[Response, Connection | None]], Attempt] = {}
+        try:
+            await self.discovery.prepare_call(call.deadline - now())
+            while True:
+                if self._is_disconnected:
+                    raise ClosedError("the client was closed during the call", maybe_applied=call.maybe_applied)
+                if attempt := call.poll_attempt(now()):
+                    running[spawn(self._send_attempt(attempt))] = attempt
+
+                pause = call.next_attempt_at - now()
+                if not running:
+                    self.discovery.search_registries_when_due()
+                    await asyncio.sleep(pause)
+                    continue
+                timeout = None if pause == math.inf else pause
+                done, _ = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+                if not done:
+                    continue
+
+                task = done.pop()
+                attempt = running.pop(task)
+                error = task.exception()
+                if isinstance(error, NoResponseError):
+                    call.handle_failure(attempt, error, now())
+                elif self._handle_response(call, attempt, *task.result()):
+                    return task.result()
+        finally:
+            for task in running:
+                abandon(task)
+                task.add_done_callback(_close_unused_stream)
+
+    def _handle_response(self, call: Call, attempt: Attempt, response: Response, stream: Connection | None) -> bool:
+        is_result = False
+        try:
+            is_result = call.handle_response(attempt, response, now())
+        finally:
+            if stream and not is_result:
+                stream.close()
+        if response.is_from_node and not self.cluster.is_foreign(response):
+            self.discovery.refresh_members_when_due(response.endpoint)
+        return is_result
+
+    async def _send_attempt(self, attempt: Attempt) -> tuple[Response, Connection | None]:
+        deadline = now() + attempt.timeout
+        response, connection = await self.transport.send(attempt)
+        # A late response from the previous cluster is no reason to go back to that cluster.
+        if self.cluster.is_foreign(response) and response.headers["muster-cluster"] != attempt.request.cluster_id:
+            with contextlib.suppress(TimeLimitError):
+                record = await race(self.discovery.find_bootstrap_record(), timeout=deadline - now())
+                self.cluster.handle_foreign_node(response, record)
+        elif self.cluster.id is None and response.status == 503:
+            self._start_revision_check(response)
+        return response, connection
+
+    def _start_revision_check(self, response: Response) -> None:
+        is_idle = self._revision_check is None or self._revision_check.done()
+        if is_idle and response.to_error(writes=False).code == "too_stale":
+            self._revision_check = spawn(self._check_seen_revision())
+
+    async def _check_seen_revision(self) -> None:
+        """Notices a new bootstrap of nodes before release 4.0, which send no cluster id and count from 1 again."""
+        seen = self.cluster.revision
+        with contextlib.suppress(MusterError):
+            latest = await self.call_in_background(paging.list_prefix(keys_only=True, page_size=1, linearizable=True))
+            if latest.revision < seen == self.cluster.revision:
+                logger.warning("the cluster was bootstrapped again: revision %d follows %d", latest.revision, seen)
+                self.cluster.revision = latest.revision
+
+
+def _close_unused_stream(task: asyncio.Task[tuple[Response, Connection | None]]) -> None:
+    if not task.cancelled() and not task.exception() and (connection := task.result()[1]):
+        connection.close()

@@ -1,0 +1,122 @@
+"""Locks with fencing tokens."""
+
+import asyncio
+import contextlib
+from collections.abc import Callable
+
+from .._core import arguments, leases
+from .._core.retry import is_temporary
+from .._core.txn import Condition, txn
+from .._core.watch import watch_key
+from ..errors import ConflictError, LockLostError, LockTimeoutError, MusterError, NotFoundError
+from ..types import Duration, Holder, Key, Value
+from .engine import Engine
+from .lease import RETRY_PAUSE, LeaseKeeper
+from .resource import CLEANUP_TIMEOUT
+from .tasks import now
+from .watch import EventStream
+
+
+class LockKeeper(LeaseKeeper):
+    """Waits for a lock with a lease of its own. Revoking that lease leaves the queue or releases the lock."""
+
+    holder: Holder
+
+    def __init__(
+        self, engine: Engine, name: Key, ttl: Duration, wait: float, value: bytes, on_lost: Callable[[], object] | None
+    ) -> None:
+        super().__init__(engine, ttl, on_lost)
+        leases.quote_lock_name(name)
+        self._name = name
+        self._wait = wait
+        self._value = value
+
+    async def _start(self) -> None:
+        deadline = now() + self._wait
+        await self._grant_lease()
+        self.holder = await self._poll_until_acquired(deadline)
+        self._spawn(self._report_loss())
+        self._spawn(self._notice_deleted_key())
+
+    async def _poll_until_acquired(self, deadline: float) -> Holder:
+        while True:
+            try:
+                if self.remaining == 0:
+                    await self._replace_lease()
+                wait = min(max(deadline - now(), 0), leases.LOCK_POLL)
+                holder = await self.engine.call(leases.acquire(self._name, self.grant, self._value, wait))
+                # The node's response has no revision. After this read, the client's reads on any node include the
+                # writes of the previous holders.
+                if await self._is_still_holder(holder) and self.remaining > 0:
+                    return holder
+            except NotFoundError:
+                self._mark_lost("its lease has ended")
+            except ConflictError:
+                if now() >= deadline:
+                    raise LockTimeoutError(f"lock {self._name!r} is still taken after {self._wait:g} s") from None
+            except MusterError as error:
+                if not is_temporary(error) or now() >= deadline:
+                    raise
+                await asyncio.sleep(RETRY_PAUSE)
+
+    async def _replace_lease(self) -> None:
+        # The old lease's key may still be in the queue, where it would block the new lease's key until it expires.
+        with contextlib.suppress(MusterError):
+            await self._revoke_lease(CLEANUP_TIMEOUT)
+        await self._grant_lease()
+
+    async def _notice_deleted_key(self) -> None:
+        """Reports a loss if another client releases the lock, which leaves the lease alive."""
+        while self.remaining > 0:
+            # Pausing first spares a lock that is held only briefly the cost of a watch.
+            await asyncio.sleep(RETRY_PAUSE)
+            with contextlib.suppress(MusterError):
+                await self._wait_until_key_is_deleted()
+                self._mark_lost("its key was deleted")
+
+    async def _wait_until_key_is_deleted(self) -> None:
+        with EventStream(self.engine, watch_key(self.holder.key)) as stream:
+            # The watch must be running before the check, or a delete between the two would go unnoticed.
+            await stream.receive()
+            while await self._is_still_holder(self.holder):
+                await stream.wait_for_event()
+
+    async def _is_still_holder(self, holder: Holder) -> bool:
+        """Checks the holder's key with a linearizable read."""
+        check = txn(when=[Condition.create_revision(holder.key, "==", holder.token)])
+        return (await self.engine.call_in_background(check)).succeeded
+
+    def _loss_error(self, reason: str) -> LockLostError:
+        return LockLostError(f"lock {self._name!r} is lost: {reason}")
+
+    async def _clean_up(self, timeout: float | None) -> None:
+        if await self._revoke_lease(timeout) == 0:
+            self._mark_lost("its key was deleted")
+
+
+def open_lock(
+    engine: Engine,
+    name: Key,
+    *,
+    ttl: Duration = 10,
+    timeout: Duration | None = None,
+    value: Value = b"",
+    on_lost: Callable[[], object] | None = None,
+) -> LockKeeper:
+    """Waits for a lock, and holds it until it is released. Clients get the lock in the order in which they asked.
+
+    The holder's reads include the writes of all earlier holders. The lock is not reentrant. If the wait is cancelled or
+    interrupted, the client leaves the lock's queue.
+
+    Args:
+        name: The name of the lock, 1 to 256 bytes.
+        ttl: The seconds for which the lock outlives a holder that has died, at least 1.
+        timeout: How many seconds to wait for other holders. By default there is no limit, and 0 tries once.
+        value: Up to 2 KiB that other clients can read with `holder`, such as this process's address.
+        on_lost: Called once if the lock is lost: in a new thread, or in the event loop of an `AsyncClient`.
+
+    Raises:
+        LockTimeoutError: Another client still held the lock after `timeout`.
+        UnavailableError: The cluster was unavailable at the start of the wait, or at its end.
+    """
+    return LockKeeper(engine, name, ttl, arguments.check_wait(timeout), leases.check_lock_value(value), on_lost)

@@ -1,0 +1,200 @@
+"""Service registration: keys that exist for as long as their process lives.
+
+A task works in rounds. Each round renews or replaces the lease, reads the keys, and writes those that it should. The
+task then only renews the lease, until a renewal fails or a watch reports a change of a key. It removes keys only by
+revoking its own lease, so it never deletes a key that another process has taken over.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Literal, TypeAlias
+
+from .._core import arguments, leases
+from .._core.leases import Grant
+from .._core.registration import Claim, plan_writes
+from .._core.retry import needs_intervention
+from .._core.txn import Operation, txn
+from .._core.watch import watch_key
+from ..errors import ClosedError, ClusterReplacedError, InvalidArgumentError, MusterError, NotFoundError, NotReadyError
+from ..types import Duration, Entry, Key, Value
+from .engine import Engine
+from .resource import Resource
+from .tasks import TimeLimitError, now, race
+from .watch import EventStream
+
+logger = logging.getLogger("muster_client")
+
+ROUND_INTERVAL = 0.5
+"""The time between the starts of two rounds. It limits the load if something keeps deleting the keys."""
+
+Status: TypeAlias = Literal["registered", "pending", "superseded", "failed", "closed"]
+
+
+class Registrar(Resource):
+    """Keeps keys registered.
+
+    It is not a `LeaseKeeper`, which gives up after one TTL without a response. The cluster pauses leases during an
+    outage, so the same lease usually continues afterwards, and the keys need no new write.
+    """
+
+    def __init__(self, engine: Engine, values: dict[str, bytes], ttl: float) -> None:
+        super().__init__(engine)
+        self._values = values
+        self._ttl = ttl
+        self._claims = dict.fromkeys(values, Claim.UNWRITTEN)
+        self._grant: Grant | None = None
+        self._status: Status | None = None
+        self.error: MusterError | None = None
+
+    @property
+    def status(self) -> Status:
+        """The current state."""
+        return "closed" if self.is_closed else self._status or "pending"
+
+    async def wait(self, timeout: Duration | None = None) -> None:
+        """Waits until this registration holds all its keys.
+
+        Args:
+            timeout: How many seconds to wait. By default, it waits through an outage of any length.
+
+        Raises:
+            NotReadyError: The timeout has passed.
+            RefusedError: The cluster refuses the registration, for example for lack of a permission.
+        """
+        seconds = arguments.check_wait(timeout)
+        if not await self._changed.wait_until(lambda: self.status not in ("pending", "superseded"), seconds):
+            raise NotReadyError(f"the registration of {self._describe_keys()} is still {self.status}")
+        if self.is_closed:
+            raise ClosedError("the registration is closed")
+        if self.error:
+            raise self.error
+
+    async def _start(self) -> None:
+        self._spawn(self._keep_registered())
+        await self._changed.wait_until(lambda: self._status)
+        if self.error:
+            raise self.error
+
+    async def _keep_registered(self) -> None:
+        is_failing = False
+        while True:
+            next_round = now() + self.engine.cluster.random.uniform(ROUND_INTERVAL / 2, ROUND_INTERVAL)
+            try:
+                grant = await self._renew_or_grant_lease()
+                revision = await self._register_keys(grant)
+                is_failing = False
+                # The watches also report this round's own write, which the next round then finds in order.
+                changes = [self._wait_for_change(key, revision, grant) for key in self._values]
+                await race(self._keep_renewing(grant), *changes)
+            except MusterError as error:
+                if not is_failing:
+                    logger.warning("the registration of %s failed: %s", self._describe_keys(), error)
+                is_failing = True
+                # `NotFoundError` means that the lease has just expired, and the next round replaces it.
+                if needs_intervention(error) and not isinstance(error, NotFoundError):
+                    self._publish("failed", error)
+                else:
+                    self._publish("pending")
+            await asyncio.sleep(next_round - now())
+
+    async def _renew_or_grant_lease(self) -> Grant:
+        try:
+            if self._grant is not None and await self.engine.call(leases.renew(self._grant)):
+                return self._grant
+        except ClusterReplacedError:
+            # A restore may have brought back outdated values, which must be overwritten.
+            self._claims |= {key: Claim.UNWRITTEN for key, claim in self._claims.items() if claim is Claim.HELD}
+        self._grant = None
+        self._grant = await self.engine.call(leases.grant(self._ttl, in_background=True))
+        return self._grant
+
+    async def _register_keys(self, grant: Grant) -> int:
+        """Writes the keys that are absent or unwritten, and returns the revision at which it read them."""
+        read_all = txn(then=[Operation.get(key) for key in self._values])
+        read = await self.engine.call_in_background(replace(read_all, cluster_id=grant.cluster_id))
+        found = {entry.key: entry for entry in read.results if isinstance(entry, Entry)}
+        plan = plan_writes(self._values, self._claims, found, grant.id)
+        write = replace(txn(when=plan.conditions, then=plan.puts), cluster_id=grant.cluster_id)
+        if plan.puts and not (await self.engine.call_in_background(write)).succeeded:
+            # Another process has created a key since the read. A watch reports that, which starts the next round.
+            self._publish("pending")
+            return read.revision
+
+        for key, claim in plan.claims.items():
+            if claim is Claim.SUPERSEDED and self._claims[key] is not claim:
+                logger.warning("another client has overwritten %s; it is registered again once it is deleted", key)
+        self._claims = plan.claims
+        self._publish("superseded" if Claim.SUPERSEDED in plan.claims.values() else "registered")
+        return read.revision
+
+    async def _wait_for_change(self, key: str, revision: int, grant: Grant) -> None:
+        cursor = watch_key(key, start_revision=revision + 1)
+        cursor.cluster_id = grant.cluster_id
+        with EventStream(self.engine, cursor) as stream:
+            await stream.wait_for_event()
+
+    async def _keep_renewing(self, grant: Grant) -> None:
+        """Renews the lease three times per TTL, and returns once it has ended or a renewal is overdue."""
+        interval = grant.ttl / 3
+        # Giving up early changes the status before the lease can expire.
+        with contextlib.suppress(TimeLimitError):
+            exists = True
+            while exists:
+                await asyncio.sleep(interval)
+                exists = await race(self.engine.call(leases.renew(grant)), timeout=interval)
+        self._publish("pending")
+
+    def _publish(self, status: Status, error: MusterError | None = None) -> None:
+        self.error = error
+        self._status = status
+        self._changed.notify()
+
+    def _describe_keys(self) -> str:
+        return ", ".join(self._values)
+
+    async def _clean_up(self, timeout: float | None) -> None:
+        if self._grant:
+            with contextlib.suppress(NotFoundError, ClusterReplacedError):
+                await self.engine.call(leases.revoke(self._grant, timeout))
+
+
+def open_registration(
+    engine: Engine,
+    key: Key | Mapping[str, Value] | Mapping[bytes, Value],
+    value: Value | None = None,
+    *,
+    ttl: Duration = 10,
+) -> Registrar:
+    """Writes a key, and keeps it there until the registration is closed or the process dies.
+
+    If the lease is lost, the key is deleted or the cluster is replaced, the key is written again. If several processes
+    register the same key, the last one to start holds it, and the others take over when it is deleted.
+
+    The call makes the first attempt. If the cluster is unavailable, it logs a warning and still succeeds, so that a
+    service can start during an outage.
+
+    Args:
+        key: The key, or a mapping of a few keys to their values. They share one lease, and appear in one transaction.
+        value: The value of a single key, such as this service's address.
+        ttl: The seconds for which the keys outlive a process that has died, at least 1.
+
+    Raises:
+        RefusedError: Repeating the attempt cannot help, for example because the user may not read and write the key.
+    """
+    pairs: list[tuple[Key, Value]]
+    if isinstance(key, Mapping) and value is None:
+        pairs = list(key.items())
+    elif not isinstance(key, Mapping) and value is not None:
+        pairs = [(key, value)]
+    else:
+        raise TypeError("pass either a key and a value, or a mapping of keys to values")
+    values = {}
+    for name, content in pairs:
+        arguments.quote_key(name)
+        values[arguments.normalize_key(name)] = arguments.encode_value(content)
+    if not values:
+        raise InvalidArgumentError("the mapping has no key to register")
+    return Registrar(engine, values, arguments.check_ttl(ttl))

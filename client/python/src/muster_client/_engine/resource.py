@@ -1,0 +1,93 @@
+"""The base class of everything that keeps running after its call: watches, leases, locks, caches, registrations."""
+
+import asyncio
+import logging
+import threading
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+from ..errors import ClosedError, MusterError
+from .engine import Engine
+from .tasks import Signal, abandon, spawn
+
+logger = logging.getLogger("muster_client")
+
+CLEANUP_TIMEOUT = 2.0
+"""How long an implicit close tries to revoke a lease. If that fails, the lease expires by itself."""
+
+
+class Resource:
+    """An object with background tasks, which runs from `start` until it or its client is closed.
+
+    Attributes:
+        run_callback: Runs a callback of the application, away from the I/O thread.
+    """
+
+    def __init__(self, engine: Engine) -> None:
+        self.engine = engine
+        self.run_callback: Callable[[Callable[[], object]], None] = _run_in_new_thread
+        self._changed = Signal()
+        self._tasks: list[asyncio.Task[None]] = []
+        self._closing: asyncio.Task[None] | None = None
+
+    @property
+    def is_closed(self) -> bool:
+        """Whether the object was closed, or belongs to the parent of this forked process."""
+        return self._closing is not None or self.engine.thread.is_inherited
+
+    async def start(self) -> None:
+        """Does the part for which the caller waits. If it fails or is cancelled, the caller must close the object."""
+        self.engine.check_open()
+        self.engine.resources.add(self)
+        starting = self._spawn(self._start())
+        await asyncio.wait([starting])
+        if starting.cancelled():
+            raise ClosedError("the client was closed during the call")
+        starting.result()
+
+    async def close(self, timeout: float | None = None) -> None:
+        """Stops the tasks and cleans up. Only the first call has an effect, and it must not be cancelled."""
+        if self._closing is None:
+            for task in self._tasks:
+                abandon(task)
+            self._closing = spawn(self._clean_up(timeout))
+            self._closing.add_done_callback(lambda _: self.engine.resources.discard(self))
+            self._changed.notify()
+        if not self._closing.done():
+            await self._closing
+
+    async def close_quietly(self) -> None:
+        """Closes the object, and only logs a failure."""
+        try:
+            await self.close(CLEANUP_TIMEOUT)
+        except MusterError as error:
+            logger.warning("a lease could not be revoked, so it will expire: %s", error)
+
+    def close_soon(self) -> None:
+        """Closes the object without waiting. Any thread may call it."""
+        if not self.is_closed:
+            self.engine.thread.call_soon(lambda: spawn(self.close_quietly()))
+
+    async def _start(self) -> None:
+        raise NotImplementedError
+
+    async def _clean_up(self, timeout: float | None) -> None:
+        """Gives back what the object holds in the cluster."""
+
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Starts a task that ends when the object is closed."""
+        task = spawn(coroutine)
+        task.add_done_callback(_log_crash)
+        self._tasks = [*(running for running in self._tasks if not running.done()), task]
+        if self.is_closed:
+            task.cancel()
+        return task
+
+
+def _log_crash(task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and (error := task.exception()) and not isinstance(error, MusterError):
+        logger.error("a background task has crashed", exc_info=error)
+
+
+def _run_in_new_thread(callback: Callable[[], object]) -> None:
+    threading.Thread(target=callback, name="muster-callback", daemon=True).start()

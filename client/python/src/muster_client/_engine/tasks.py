@@ -1,0 +1,109 @@
+"""The clock, and helpers for tasks on the I/O thread."""
+
+import asyncio
+import math
+import sys
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+CLOCK_CHECK_INTERVAL = 0.5
+"""How often a wait looks at `now`, because asyncio's timers stand still while the machine is suspended."""
+
+# asyncio holds its tasks only weakly.
+_running: set[asyncio.Task[Any]] = set()
+
+
+class TimeLimitError(Exception):
+    """No coroutine of a race has finished in time."""
+
+
+def now() -> float:
+    """Returns monotonic seconds that include any time during which the machine was suspended."""
+    if sys.platform == "linux":
+        return time.clock_gettime(time.CLOCK_BOOTTIME)
+    elif sys.platform == "darwin":
+        return time.clock_gettime(time.CLOCK_MONOTONIC)
+    else:
+        return time.monotonic()
+
+
+def spawn(coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """Starts a task that keeps running even if nobody refers to it."""
+    task = asyncio.create_task(coroutine)
+    _running.add(task)
+    task.add_done_callback(_running.discard)
+    return task
+
+
+def abandon(task: asyncio.Task[Any]) -> None:
+    """Cancels a task whose outcome no longer matters, without waiting for it."""
+    task.cancel()
+    task.add_done_callback(lambda _: task.cancelled() or task.exception())
+
+
+async def race(*coroutines: Coroutine[Any, Any, T], timeout: float | None = None) -> T:
+    """Returns the outcome of the coroutine that finishes first, and cancels the others.
+
+    Unlike `asyncio.wait_for`, it keeps the time limit even if a coroutine is slow to react to its cancellation.
+
+    Raises:
+        TimeLimitError: No coroutine has finished within `timeout` seconds.
+    """
+    tasks = [spawn(coroutine) for coroutine in coroutines]
+    try:
+        done, _ = await asyncio.wait(tasks, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        for task in tasks:
+            abandon(task)
+    if not done:
+        raise TimeLimitError
+    return done.pop().result()
+
+
+async def run_in_thread(function: Callable[[], T]) -> T:
+    """Runs a blocking function. Unlike asyncio's executor, this still works after the main thread has ended."""
+    loop = asyncio.get_running_loop()
+    outcomes: asyncio.Queue[tuple[T] | Exception] = asyncio.Queue()
+
+    def run_and_report() -> None:
+        try:
+            loop.call_soon_threadsafe(outcomes.put_nowait, (function(),))
+        except Exception as error:
+            loop.call_soon_threadsafe(outcomes.put_nowait, error)
+
+    threading.Thread(target=run_and_report, name="muster-worker", daemon=True).start()
+    outcome = await outcomes.get()
+    if isinstance(outcome, Exception):
+        raise outcome
+    return outcome[0]
+
+
+class Signal:
+    """Lets tasks wait for a condition on state that another task changes."""
+
+    def __init__(self) -> None:
+        self._waiters: set[asyncio.Future[None]] = set()
+
+    def notify(self) -> None:
+        """Makes all waiting tasks check their conditions."""
+        for waiter in self._waiters:
+            waiter.set_result(None)
+        self._waiters.clear()
+
+    async def wait_until(self, condition: Callable[[], object], timeout: float = math.inf) -> bool:
+        """Waits until `condition` is true, and returns false if `timeout` seconds pass first."""
+        deadline = now() + timeout
+        while not condition():
+            if now() >= deadline:
+                return False
+            waiter = asyncio.get_running_loop().create_future()
+            self._waiters.add(waiter)
+            try:
+                await asyncio.wait([waiter], timeout=min(deadline - now(), CLOCK_CHECK_INTERVAL))
+            finally:
+                self._waiters.discard(waiter)
+        return True

@@ -1,0 +1,165 @@
+"""The I/O thread, and how other threads and event loops run coroutines on it.
+
+`fork()` copies only the calling thread. So the I/O thread pauses for the fork, at a point where it holds no lock and
+its state is consistent, and the child starts a thread of its own when it first needs one.
+"""
+
+import asyncio
+import contextlib
+import contextvars
+import os
+import selectors
+import socket
+import sys
+import threading
+from collections.abc import Callable, Coroutine
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, Generic, TypeVar
+
+from .tasks import abandon, run_in_thread, spawn
+
+T = TypeVar("T")
+
+FORK_PAUSE_TIMEOUT = 2.0
+"""How long `fork()` waits for the I/O thread, which may itself be waiting for a lock that another fork hook holds."""
+
+# The state of epoll and kqueue lives in the kernel, where a forked child would change it for its parent too.
+if sys.platform == "win32":
+    _StatelessSelector = selectors.SelectSelector
+else:
+    _StatelessSelector = selectors.PollSelector
+
+
+class IoThread:
+    """A daemon thread with an event loop, which starts on first use.
+
+    Attributes:
+        is_inherited: Whether the thread ran in the parent of this forked process, and so does not exist here.
+    """
+
+    def __init__(self) -> None:
+        self.is_inherited = False
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._starting = threading.Lock()
+        self._busy = threading.RLock()
+
+    def run(self, coroutine: Coroutine[Any, Any, T], *, is_cancellable: bool = True) -> T:
+        """Runs a coroutine, and blocks until it ends. An interrupt such as Ctrl-C cancels it, if that is allowed."""
+        # This queue is implemented in C, so an interrupt cannot leave its lock held.
+        finished: SimpleQueue[asyncio.Task[T]] = SimpleQueue()
+        job = _Job(coroutine, finished.put)
+        try:
+            self.call_soon(job.start)
+            task = finished.get()
+        except BaseException:
+            if is_cancellable:
+                self.call_soon(job.cancel)
+            raise
+        return task.result()
+
+    async def run_async(self, coroutine: Coroutine[Any, Any, T], *, is_cancellable: bool = True) -> T:
+        """Like `run`, but waits in the caller's event loop, whose cancellation takes the place of the interrupt."""
+        finished: asyncio.Queue[asyncio.Task[T]] = asyncio.Queue()
+        job = _Job(coroutine, partial(call_in_loop, asyncio.get_running_loop(), finished.put_nowait))
+        try:
+            self.call_soon(job.start)
+            task = await finished.get()
+        except BaseException:
+            if is_cancellable:
+                self.call_soon(job.cancel)
+            raise
+        return task.result()
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        """Schedules a callback from any thread. It does not see the caller's context variables."""
+        loop = self._loop or self._start()
+        loop.call_soon_threadsafe(callback, context=contextvars.Context())
+
+    def pause(self) -> None:
+        """Waits until the thread is idle, and keeps it so."""
+        self._busy.acquire(timeout=FORK_PAUSE_TIMEOUT)
+
+    def resume(self) -> None:
+        """Ends a pause."""
+        # The lock is not held if the pause timed out.
+        with contextlib.suppress(RuntimeError):
+            self._busy.release()
+
+    def _start(self) -> asyncio.AbstractEventLoop:
+        with self._starting:
+            if self._loop is None:
+                loop = _EventLoop(_PausingSelector(self._busy))
+                threading.Thread(target=self._run_loop, args=[loop], name="muster-io", daemon=True).start()
+                self._loop = loop
+            return self._loop
+
+    def _run_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+        with self._busy:
+            loop.run_forever()
+
+
+def current_thread() -> IoThread:
+    """Returns the I/O thread of this process."""
+    return _threads[-1]
+
+
+def call_in_loop(loop: asyncio.AbstractEventLoop, callback: Callable[..., object], *arguments: object) -> None:
+    """Schedules a callback in an event loop of the application, unless that loop is closed."""
+    with contextlib.suppress(RuntimeError):
+        loop.call_soon_threadsafe(callback, *arguments)
+
+
+class _Job(Generic[T]):
+    """A coroutine on its way to the I/O thread."""
+
+    def __init__(self, coroutine: Coroutine[Any, Any, T], on_done: Callable[[asyncio.Task[T]], object]) -> None:
+        self._coroutine = coroutine
+        self._on_done = on_done
+        self._task: asyncio.Task[T] | None = None
+
+    def start(self) -> None:
+        self._task = spawn(self._coroutine)
+        self._task.add_done_callback(self._on_done)
+
+    def cancel(self) -> None:
+        if self._task:
+            abandon(self._task)
+        else:
+            self._coroutine.close()
+
+
+class _PausingSelector(_StatelessSelector):
+    """Releases a lock while the event loop waits for its sockets."""
+
+    def __init__(self, busy: "threading.RLock") -> None:
+        super().__init__()
+        self._busy = busy
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        self._busy.release()
+        try:
+            return super().select(timeout)
+        finally:
+            self._busy.acquire()
+
+
+class _EventLoop(asyncio.SelectorEventLoop):
+    async def getaddrinfo(self, host: Any, port: Any, **options: Any) -> Any:
+        return await run_in_thread(partial(socket.getaddrinfo, host, port, **options))
+
+
+def _replace_thread_in_child() -> None:
+    current_thread().is_inherited = True
+    _threads.append(IoThread())
+
+
+# Inherited threads stay in this list, because the finalizers of their loops and tasks must not run in the child.
+_threads = [IoThread()]
+
+if sys.platform != "win32":
+    os.register_at_fork(
+        before=lambda: current_thread().pause(),
+        after_in_parent=lambda: current_thread().resume(),
+        after_in_child=_replace_thread_in_child,
+    )

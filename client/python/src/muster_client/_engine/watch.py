@@ -1,0 +1,149 @@
+"""Watches, which survive the loss of their connection and of their node."""
+
+import asyncio
+import logging
+from collections import deque
+
+from .._core.messages import NoResponseError
+from .._core.retry import is_temporary
+from .._core.watch import IDLE_TIMEOUT, Message, WatchCursor
+from ..errors import ClosedError, ClusterReplacedError, MusterError
+from ..types import Event
+from .connection import Connection
+from .engine import Engine
+from .resource import Resource
+from .tasks import now
+
+logger = logging.getLogger("muster_client")
+
+RECONNECT_PAUSE = 0.05
+MAX_BUFFERED = 100
+"""With this many unread messages, a watch stops reading from its node, and later catches up from the history."""
+
+
+class EventStream:
+    """The messages of a watch across any number of connections. Use it in a `with` block, which disconnects."""
+
+    def __init__(self, engine: Engine, cursor: WatchCursor, *, in_background: bool = True) -> None:
+        self._engine = engine
+        self._cursor = cursor
+        self._in_background = in_background
+        self._has_connected = False
+        self._connection: Connection | None = None
+        self._final_error: MusterError | None = None
+
+    def __enter__(self) -> "EventStream":
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.disconnect()
+
+    async def receive(self) -> list[Message]:
+        """Waits for at least one message. After the first connection, it retries for as long as that can help."""
+        messages: list[Message] = []
+        while not messages:
+            if self._final_error:
+                raise self._final_error
+            self._engine.cluster.check_not_replaced(self._cursor.cluster_id, in_background=True)
+            connection = self._connection = self._connection or await self._connect()
+            try:
+                data = await self._engine.transport.read_stream(connection, IDLE_TIMEOUT)
+                self._engine.cluster.check_not_replaced(self._cursor.cluster_id, in_background=True)
+                # The messages before an error count too, because the cursor has moved past them.
+                for message in self._cursor.handle_data(data):
+                    messages.append(message)
+                    self._engine.cluster.observe_revision(message.event.revision if message.event else None)
+            except NoResponseError as error:
+                logger.info("watch disconnected from %s", error)
+                self.disconnect()
+                self._engine.cluster.routes.record_failure(connection.endpoint, now())
+                self._engine.discovery.search_registries_when_due()
+            except MusterError as error:
+                self._final_error = error
+        return messages
+
+    async def wait_for_event(self) -> None:
+        """Waits until a watched key changes."""
+        while not any(message.event for message in await self.receive()):
+            pass
+
+    def disconnect(self) -> None:
+        """Closes the current connection."""
+        if self._connection:
+            self._connection.close()
+            self._connection = None
+
+    async def _connect(self) -> Connection:
+        while self._has_connected:
+            await asyncio.sleep(RECONNECT_PAUSE)
+            try:
+                return await self._engine.open_stream(self._cursor.connect_request(in_background=True))
+            except MusterError as error:
+                if not is_temporary(error):
+                    raise
+                logger.warning("watch cannot connect, retrying: %s", error)
+        self._has_connected = True
+        return await self._engine.open_stream(self._cursor.connect_request(in_background=self._in_background))
+
+
+class WatchBuffer(Resource):
+    """Passes events to the application.
+
+    The application takes events out of the buffer in its own thread, and comes to the I/O thread only to wait. So a
+    cancelled or interrupted wait loses no event.
+
+    Attributes:
+        revision: The revision up to which the application has taken all events.
+    """
+
+    def __init__(self, engine: Engine, cursor: WatchCursor) -> None:
+        super().__init__(engine)
+        self.revision = 0
+        self._stream = EventStream(engine, cursor, in_background=False)
+        self._messages: deque[Message] = deque()
+        self._error: Exception | None = None
+
+    def take_event(self) -> Event | None:
+        """Returns the next buffered event, if there is one. Any thread may call it."""
+        if self.engine.thread.is_inherited:
+            raise ClosedError("the watch belongs to the parent of this forked process; start a new watch")
+        while not self.is_closed:
+            try:
+                message = self._messages.popleft()
+            except IndexError:
+                break
+            self.revision = max(self.revision, message.completed or 0)
+            if message.event:
+                return message.event
+        return None
+
+    async def wait_for_message(self, deadline: float) -> bool:
+        """Waits until the buffer has a message. Returns false after the deadline, or if the watch is closed."""
+        self._changed.notify()
+        await self._changed.wait_until(lambda: self._messages or self._error or self.is_closed, deadline - now())
+        if self._error and not self._messages and not self.is_closed:
+            if isinstance(self._error, ClusterReplacedError):
+                self.engine.cluster.mark_replacement_reported()
+            raise self._error
+        return bool(self._messages) and not self.is_closed
+
+    async def _start(self) -> None:
+        # The node's first message fixes the revision at which the watch begins.
+        self._messages.extend(await self._stream.receive())
+        first = self._messages[0]
+        self.revision = first.event.revision - 1 if first.event else first.completed or 0
+        self._spawn(self._fill_buffer())
+
+    async def _fill_buffer(self) -> None:
+        try:
+            while True:
+                await self._changed.wait_until(lambda: len(self._messages) < MAX_BUFFERED)
+                self._messages.extend(await self._stream.receive())
+                self._changed.notify()
+        except Exception as error:
+            self._error = error
+            self._stream.disconnect()
+            self._changed.notify()
+
+    async def _clean_up(self, timeout: float | None) -> None:
+        self._stream.disconnect()

@@ -1,0 +1,62 @@
+import logging
+import os
+import uuid
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+from harness import TIMEOUT, Proxy, Server, Servers
+
+from muster_client import Client
+
+
+def pytest_configure() -> None:
+    # Neither the client nor the servers may pick up the developer's own settings.
+    for name in list(os.environ):
+        if name.startswith("MUSTER_") and name != "MUSTER_BIN_DIR":
+            del os.environ[name]
+
+
+@pytest.fixture(autouse=True)
+def _fail_on_errors_in_background_tasks(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
+    yield
+    assert [record.getMessage() for record in caplog.get_records("call") if record.levelno >= logging.ERROR] == []
+
+
+@pytest.fixture(scope="session")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
+    """A cluster of one node, for all tests that leave it running."""
+    with closing(Servers(tmp_path_factory.mktemp("shared"))) as servers:
+        yield servers.start_node()
+
+
+@pytest.fixture
+def servers(tmp_path: Path) -> Iterator[Servers]:
+    with closing(Servers(tmp_path)) as servers:
+        yield servers
+
+
+@pytest.fixture
+def client(node: Server) -> Iterator[Client]:
+    with Client(node.address, timeout=TIMEOUT) as client:
+        yield client
+
+
+@pytest.fixture
+def proxy(node: Server) -> Iterator[Proxy]:
+    with closing(Proxy(node.address)) as proxy:
+        yield proxy
+
+
+@pytest.fixture
+def proxied(proxy: Proxy) -> Iterator[Client]:
+    """A client that reaches the shared node only through the proxy."""
+    with Client(proxy.address, discovery=False, timeout=TIMEOUT) as client:
+        yield client
+
+
+@pytest.fixture
+def key() -> str:
+    """A key or prefix that no other test uses."""
+    return f"{uuid.uuid4().hex}/"

@@ -1,0 +1,226 @@
+"""Real servers on loopback, a faulty proxy in front of a node, and waiting for conditions."""
+
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import TypeVar
+
+import httpx
+
+T = TypeVar("T")
+
+PACKAGE_DIR = Path(__file__).parents[1]
+BIN_DIR = Path(os.environ.get("MUSTER_BIN_DIR") or PACKAGE_DIR.parents[1] / "target/debug").absolute()
+TIMEOUT = 60.0
+"""The limit for everything that should happen. It is generous, because a machine may be busy."""
+
+
+def wait_until(condition: Callable[[], T | None]) -> T:
+    """Returns the first true result of `condition`."""
+    deadline = time.monotonic() + TIMEOUT
+    while not (result := condition()):
+        assert time.monotonic() < deadline, "the condition did not come true"
+        time.sleep(0.02)
+    return result
+
+
+def free_address() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+def run_muster(*arguments: str | Path, stdin: str = "") -> str:
+    """Runs the command line, and returns its output."""
+    command = [BIN_DIR / "muster", "--timeout", "60s", *arguments]
+    return subprocess.run(command, input=stdin, stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+
+
+@contextlib.contextmanager
+def python_process(endpoint: str, *arguments: str | Path) -> Iterator["subprocess.Popen[str]"]:
+    """Runs Python with pipes, and with `endpoint` as its default."""
+    environment = {**os.environ, "MUSTER_ENDPOINT": endpoint, "MUSTER_TIMEOUT": "60s"}
+    pipe = subprocess.PIPE
+    command = [sys.executable, "-u", *arguments]
+    with subprocess.Popen(command, env=environment, stdin=pipe, stdout=pipe, stderr=pipe, text=True) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+class Server:
+    """A node or a registry. Its log is beside its data directory."""
+
+    def __init__(self, program: str, data_dir: Path, flags: Sequence[str | Path]) -> None:
+        self.address = free_address()
+        self.data_dir = data_dir
+        self.flags = list(flags)
+        self._program = program
+        self._process: subprocess.Popen[bytes] | None = None
+
+    def start(self) -> None:
+        command = [BIN_DIR / self._program, "--data-dir", self.data_dir, "--http", self.address, *self.flags]
+        with self.data_dir.with_suffix(".log").open("ab") as log:
+            self._process = subprocess.Popen(command, stdout=log, stderr=log)
+
+    def probe(self) -> httpx.Response | None:
+        """Returns the response of `/readyz` if the server is ready."""
+        assert self._process
+        assert self._process.poll() is None, self.data_dir.with_suffix(".log").read_text()
+        try:
+            response = httpx.get(f"http://{self.address}/readyz", trust_env=False, verify=False)
+        except httpx.HTTPError:
+            return None
+        return response if response.is_success else None
+
+    def wait_until_ready(self) -> None:
+        wait_until(self.probe)
+
+    def kill(self) -> None:
+        if self._process:
+            self._process.kill()
+            self._process.wait()
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        assert self._process
+        self._process.send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self._process.send_signal(signal.SIGCONT)
+
+
+class Servers:
+    """Starts servers in a directory, and kills them all at the end."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._servers: list[Server] = []
+
+    def start_nodes(self, count: int, *flags: str | Path) -> list[Server]:
+        peers = [free_address() for _ in range(count)]
+        join = ["--join", ",".join(peers)] if count > 1 else []
+        nodes = [self._start("muster-node", ["--peer", peer, *join, *flags]) for peer in peers]
+        for node in nodes:
+            node.wait_until_ready()
+        return nodes
+
+    def start_node(self, *flags: str | Path) -> Server:
+        return self.start_nodes(1, *flags)[0]
+
+    def start_registry(self, *flags: str | Path) -> Server:
+        registry = self._start("muster-registry", flags)
+        registry.wait_until_ready()
+        return registry
+
+    def close(self) -> None:
+        for server in self._servers:
+            server.kill()
+
+    def _start(self, program: str, flags: Sequence[str | Path]) -> Server:
+        server = Server(program, self._directory / f"server{len(self._servers)}", flags)
+        self._servers.append(server)
+        server.start()
+        return server
+
+
+def find_leader(nodes: Sequence[Server]) -> Server:
+    def find_self_declared_leader() -> Server | None:
+        for node in nodes:
+            view = httpx.get(f"http://{node.address}/cluster/members", trust_env=False, verify=False).json()
+            if view["leader"] == view["local"]:
+                return node
+        return None
+
+    return wait_until(find_self_declared_leader)
+
+
+def replace_cluster(node: Server, backup: Path | None = None) -> None:
+    """Restarts a single node as another cluster, which is empty unless there is a backup."""
+    node.kill()
+    node.data_dir = node.data_dir.with_name(f"{node.data_dir.name}-new")
+    if backup:
+        run_muster("restore", backup, "--data-dir", node.data_dir)
+    node.start()
+    node.wait_until_ready()
+
+
+class Proxy:
+    """Forwards TCP connections to a node, and injects faults.
+
+    Attributes:
+        lose_responses: How many of the next responses to replace with a closed connection.
+        cut_after: Closes a connection once it has forwarded this many bytes of responses.
+        flowing: While it is clear, responses are held back, and the connections stay open.
+        is_dropping_requests: While it is set, requests vanish, and the connections stay open.
+        faults: How often a connection was closed on purpose.
+    """
+
+    def __init__(self, target: str, host: str = "127.0.0.1") -> None:
+        self.lose_responses = 0
+        self.cut_after: int | None = None
+        self.flowing = threading.Event()
+        self.flowing.set()
+        self.is_dropping_requests = False
+        self.faults = 0
+        self.requests = bytearray()
+        target_host, _, port = target.partition(":")
+        self._target = (target_host, int(port))
+        self._listener = socket.create_server((host, 0))
+        self._sockets = [self._listener]
+        self.address = f"{host}:{self._listener.getsockname()[1]}"
+        threading.Thread(target=self._accept_connections, daemon=True).start()
+
+    def close(self) -> None:
+        self.flowing.set()
+        _disconnect(*self._sockets)
+
+    def _accept_connections(self) -> None:
+        with contextlib.suppress(OSError):
+            while True:
+                client, _ = self._listener.accept()
+                self._sockets.append(client)
+                node = socket.create_connection(self._target)
+                self._sockets.append(node)
+                threading.Thread(target=self._forward_requests, args=(client, node), daemon=True).start()
+                threading.Thread(target=self._forward_responses, args=(node, client), daemon=True).start()
+
+    def _forward_requests(self, client: socket.socket, node: socket.socket) -> None:
+        with contextlib.suppress(OSError):
+            while data := client.recv(65536):
+                self.requests += data
+                if not self.is_dropping_requests:
+                    node.sendall(data)
+        _disconnect(client, node)
+
+    def _forward_responses(self, node: socket.socket, client: socket.socket) -> None:
+        forwarded = 0
+        with contextlib.suppress(OSError):
+            while data := node.recv(65536):
+                self.flowing.wait()
+                if self.lose_responses:
+                    self.lose_responses -= 1
+                    self.faults += 1
+                    break
+                if self.cut_after is not None and forwarded + len(data) > self.cut_after:
+                    client.sendall(data[: max(self.cut_after - forwarded, 0)])
+                    self.faults += 1
+                    break
+                client.sendall(data)
+                forwarded += len(data)
+        _disconnect(client, node)
+
+
+def _disconnect(*sockets: socket.socket) -> None:
+    for connection in sockets:
+        with contextlib.suppress(OSError):
+            connection.shutdown(socket.SHUT_RDWR)
+        connection.close()

@@ -1,0 +1,103 @@
+"""Rules that would take minutes to reach with real nodes. The core takes time as an argument, so these need no I/O."""
+
+import json
+from random import Random
+
+import pytest
+
+from muster_client import DataLossError, Snapshot, UnavailableError
+from muster_client._core import kv
+from muster_client._core.cache import CacheState
+from muster_client._core.call import Attempt, Call
+from muster_client._core.cluster import Cluster
+from muster_client._core.messages import NoResponseError, Response
+from muster_client._core.routes import MAX_PAUSE, Routes
+from muster_client._core.session import DEDUP_WINDOW, Session
+from muster_client._core.settings import Settings
+from muster_client._core.watch import watch_prefix
+
+
+def new_cluster() -> Cluster:
+    return Cluster(Settings(endpoints=("a", "b", "c", "d")), Random(0))
+
+
+def start_attempt(call: Call, now: float) -> Attempt:
+    attempt = call.poll_attempt(now)
+    assert attempt
+    return attempt
+
+
+def refusal(attempt: Attempt, status: int, code: str) -> Response:
+    body = json.dumps({"error": {"code": code, "message": code, "outcome": "not_applied"}}).encode()
+    return Response(attempt.endpoint, status, {"muster-node": "id"}, body)
+
+
+def test_a_write_is_not_resent_once_the_cluster_may_have_forgotten_it() -> None:
+    call = Call(kv.put("k", "v", timeout=3600), new_cluster(), 0)
+    attempt = start_attempt(call, 0)
+    call.handle_failure(attempt, NoResponseError(attempt.endpoint, "silent", was_sent=True), 2)
+    with pytest.raises(UnavailableError) as failure:
+        call.poll_attempt(DEDUP_WINDOW)
+    assert failure.value.maybe_applied
+
+
+def test_a_write_that_may_have_been_applied_never_changes_its_identity() -> None:
+    call = Call(kv.put("k", "v"), new_cluster(), 0)
+    first = start_attempt(call, 0)
+    hedge = start_attempt(call, 1)
+    assert not call.handle_response(hedge, refusal(hedge, 409, "conflict"), 1)
+    assert start_attempt(call, 1).request.query["session"] == first.request.query["session"]
+
+
+def test_a_later_refusal_does_not_hide_an_unknown_outcome() -> None:
+    call = Call(kv.put("k", "v"), new_cluster(), 0)
+    first = start_attempt(call, 0)
+    call.handle_failure(first, NoResponseError(first.endpoint, "silent", was_sent=True), 2)
+    second = start_attempt(call, 2)
+    with pytest.raises(UnavailableError) as failure:
+        call.handle_response(second, refusal(second, 503, "no_leader"), 9.9)
+    assert (failure.value.code, failure.value.maybe_applied) == ("no_leader", True)
+
+
+def test_hedging_is_limited_for_each_call_and_for_the_client() -> None:
+    cluster = new_cluster()
+    attempts = []
+    for _ in range(7):
+        call = Call(kv.get("k"), cluster, 0)
+        attempts.append(sum(call.poll_attempt(second) is not None for second in range(5)))
+    assert attempts == [3, 3, 3, 3, 3, 1, 1]
+
+
+def test_an_idle_session_is_replaced() -> None:
+    session = Session(Random(0))
+    first, second, late = (session.begin_write(now) for now in (0, 1, DEDUP_WINDOW + 2))
+    assert first
+    assert late
+    assert str(second) == f"{first.session}-2-1"
+    assert late.session != first.session
+    assert late.number == 1
+
+
+def test_writes_follow_the_leader_and_return_to_a_node_after_its_backoff() -> None:
+    routes = Routes(["a"], Random(0))
+    routes.merge({"a": "id-a", "b": "id-b"}, "id-b", is_complete=True)
+    assert (routes.pick(0, to_leader=True), routes.pick(0, to_leader=False)) == ("b", "a")
+    for _ in range(40):
+        routes.record_failure("b", 0)
+    routes.record_response("a", "id-a", "id-b", to_leader=True)
+    assert (routes.pick(1, to_leader=True), routes.pick(MAX_PAUSE, to_leader=True)) == ("a", "b")
+
+
+def test_a_watch_leaves_a_node_that_stays_without_a_leader() -> None:
+    cursor = watch_prefix()
+    progress = b'event: progress\ndata: {"revision":6,"leader":null}\nid: 6\n\n'
+    assert [message.completed for byte in progress for message in cursor.handle_data(bytes([byte]))] == [6]
+    with pytest.raises(NoResponseError, match="no leader"):
+        list(cursor.handle_data(progress))
+    assert cursor.connect_request(in_background=True).query["from"] == 7
+
+
+def test_a_cache_does_not_go_back_in_time() -> None:
+    state = CacheState().with_listing(Snapshot({}, 9, "cluster"), 0)
+    with pytest.raises(DataLossError, match="revision 8"):
+        state.with_listing(Snapshot({}, 8, "cluster"), 1)

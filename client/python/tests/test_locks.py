@@ -1,0 +1,148 @@
+"""Leases, locks and elections."""
+
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from harness import TIMEOUT, Proxy, Server, Servers, find_leader, python_process, run_muster, wait_until
+
+from muster_client import Client, LeaseLostError, LockLostError, LockTimeoutError, Operation
+
+
+def test_threads_exclude_each_other_with_rising_tokens(client: Client, key: str) -> None:
+    tokens: list[int] = []
+
+    def increment(_: int) -> None:
+        with client.lock(key, ttl=60) as lock:
+            tokens.append(lock.token)
+            entry = client.get(key)
+            client.put(key, str(int(entry.value) + 1 if entry else 1))
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(increment, range(12)))
+    assert [entry.text for entry in client.list(key)] == ["12"]
+    assert tokens == sorted(set(tokens))
+
+
+def test_a_timeout_leaves_the_queue(client: Client, key: str) -> None:
+    with client.lock(key, ttl=60, value="me") as lock:
+        with pytest.raises(LockTimeoutError):
+            client.lock(key, timeout=0.1)
+        holder = client.holder(key)
+        assert holder
+        assert (holder.token, holder.value) == (lock.token, b"me")
+    assert lock.lost.is_set()
+    assert client.holder(key) is None
+
+
+def test_a_deleted_key_is_a_lost_lock(client: Client, key: str) -> None:
+    was_called = threading.Event()
+    lock = client.lock(key, ttl=60, on_lost=was_called.set)
+    assert client.txn(when=[lock.fencing_condition], then=[Operation.put(key, "a")]).succeeded
+    client.delete(lock.key)
+    assert lock.lost.wait(TIMEOUT)
+    assert was_called.wait(TIMEOUT)
+    assert not client.txn(when=[lock.fencing_condition], then=[Operation.put(key, "b")]).succeeded
+    with pytest.raises(LockLostError):
+        lock.check()
+    with pytest.raises(LockLostError), lock:
+        pass
+
+
+def test_leaving_the_block_reports_a_loss_that_was_not_yet_noticed(client: Client, node: Server) -> None:
+    with pytest.raises(LeaseLostError), client.lease(600) as lease:
+        run_muster("-e", node.address, "lease", "revoke", lease.id)
+
+
+def test_closing_the_client_releases_its_locks(client: Client, proxied: Client, key: str) -> None:
+    proxied.lock(key, ttl=600)
+    proxied.close()
+    assert client.holder(key) is None
+
+
+def test_an_observer_sees_each_leader(client: Client, key: str) -> None:
+    election = client.election(key)
+    leaders = election.observe()
+    assert next(leaders) is None
+    for name in (b"first", b"second"):
+        with election.campaign(name, ttl=60):
+            leader = next(leaders)
+            assert leader == election.leader()
+            assert leader
+            assert leader.value == name
+        assert next(leaders) is None
+
+
+@pytest.mark.slow
+def test_the_loss_is_reported_before_the_next_holder_although_renewals_hang(
+    client: Client, proxied: Client, proxy: Proxy, key: str
+) -> None:
+    was_called = threading.Event()
+    lock = proxied.lock(key, ttl=5, on_lost=was_called.set)
+    proxy.is_dropping_requests = True
+    with client.lock(key, ttl=60):
+        assert was_called.is_set()
+        assert lock.lost.is_set()
+    proxy.is_dropping_requests = False
+    with pytest.raises(LockLostError, match="no renewal"), lock:
+        pass
+
+
+@pytest.mark.slow
+def test_renewals_continue_while_the_thread_is_busy(client: Client, key: str) -> None:
+    with client.lock(key, ttl=3) as lock:
+        until = time.monotonic() + 7
+        while time.monotonic() < until:
+            pass
+        assert client.txn(when=[lock.fencing_condition]).succeeded
+
+
+@pytest.mark.slow
+def test_a_paused_holder_knows_at_once_that_it_has_lost_the_lock(client: Client, node: Server, key: str) -> None:
+    program = f"""
+from muster_client import Client
+lock = Client().lock({key!r}, ttl=2)
+print("held")
+input()
+lock.check()
+"""
+    with python_process(node.address, "-c", program) as process:
+        assert process.stdout
+        assert process.stdout.readline() == "held\n"
+        process.send_signal(signal.SIGSTOP)
+        with client.lock(key):
+            process.send_signal(signal.SIGCONT)
+            assert "LockLostError" in process.communicate("\n")[1]
+
+
+@pytest.mark.slow
+def test_a_waiter_whose_lease_is_revoked_queues_again(client: Client, node: Server) -> None:
+    with ThreadPoolExecutor() as pool:
+        with client.lock("requeue", ttl=60) as first:
+            waiter = pool.submit(client.lock, "requeue")
+            [queued] = wait_until(lambda: [entry for entry in client.list("_locks/requeue/") if entry.key != first.key])
+            run_muster("-e", node.address, "lease", "revoke", str(queued.lease))
+        with waiter.result(TIMEOUT) as second:
+            assert second.id != queued.lease
+
+
+@pytest.mark.slow
+def test_a_lock_survives_a_frozen_leader(servers: Servers) -> None:
+    nodes = servers.start_nodes(3)
+    with Client([node.address for node in nodes], timeout=TIMEOUT) as client, client.lock("l", ttl=10) as lock:
+        with find_leader(nodes).paused():
+            assert not lock.lost.wait(12)
+            assert client.txn(when=[lock.fencing_condition]).succeeded
+
+
+def test_a_new_holder_sees_the_writes_of_the_previous_holder(client: Client, proxied: Client, key: str) -> None:
+    with ThreadPoolExecutor() as pool:
+        with client.lock(key, ttl=60):
+            waiter = pool.submit(proxied.lock, key, ttl=60)
+            wait_until(lambda: len(list(client.list(f"_locks/{key[:-1]}"))) == 2)
+            written = client.put(key, "a")
+        with waiter.result(TIMEOUT):
+            # Its next read waits for this revision on any node.
+            assert proxied.revision >= written.revision

@@ -1,0 +1,128 @@
+"""`fork()`, Ctrl-C and the end of the process. Each test runs a program, which must not print any error."""
+
+import signal
+
+from harness import Server, python_process, wait_until
+
+from muster_client import Client
+
+
+def run_program(node: Server, program: str) -> str:
+    with python_process(node.address, "-W", "ignore::DeprecationWarning", "-c", program) as process:
+        output, errors = process.communicate()
+    assert (errors, process.returncode) == ("", 0)
+    return output
+
+
+def test_a_forked_child_has_its_own_session_and_leaves_the_parent_alone(node: Server, key: str) -> None:
+    program = f"""
+import os, sys
+from muster_client import Client, ClosedError
+
+key = {key!r}
+with Client() as client, client.lock(key, ttl=60) as lock, client.register(key + "service", "a", ttl=60):
+    with client.watch_key(key) as events, client.cache(key) as cache:
+        cache.wait_for(client.put(key, "same").revision)
+        child = os.fork()
+        # In one session, these two equal writes would have the same number, and count as one.
+        written = client.put(key, "same")
+        if child == 0:
+            assert lock.lost.is_set()
+            assert cache.wait_for(written.revision)[key].version >= 2
+            try:
+                next(events)
+            except ClosedError:
+                sys.exit(0)
+            sys.exit("the child got an event of the parent's watch")
+        assert os.waitpid(child, 0)[1] == 0
+        client.put(key, "last")
+        print([next(events).entry.version for _ in range(4)])
+        assert client.holder(key).token == lock.token
+        assert client.get(key + "service")
+"""
+    assert run_program(node, program) == "[1, 2, 3, 4]\n"
+
+
+def test_forks_in_the_middle_of_other_threads_calls(node: Server, key: str) -> None:
+    program = f"""
+import os, threading
+from muster_client import Client
+
+client = Client()
+
+def write_forever():
+    while True:
+        client.put({key!r}, "parent")
+
+threading.Thread(target=write_forever, daemon=True).start()
+for number in range(10):
+    if (child := os.fork()) == 0:
+        client.put({key!r} + str(number), "child", if_absent=True)
+        os._exit(0)
+    assert os.waitpid(child, 0)[1] == 0
+"""
+    run_program(node, program)
+
+
+def test_a_child_that_outlives_its_parent_does_not_keep_the_lock(client: Client, node: Server, key: str) -> None:
+    program = f"""
+import os, sys
+from muster_client import Client
+
+client = Client()
+client.lock({key!r}, ttl=2)
+if os.fork() == 0:
+    client.get("any")
+    print("forked")
+    sys.stdin.read()
+os._exit(0)
+"""
+    with python_process(node.address, "-c", program) as process:
+        assert process.stdout
+        assert process.stdout.readline() == "forked\n"
+        wait_until(lambda: client.holder(key) is None)
+
+
+def test_ctrl_c_while_waiting_for_a_lock_leaves_the_queue(client: Client, node: Server) -> None:
+    program = """
+import os, signal
+from muster_client import Client
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+client = Client()
+try:
+    client.lock("interrupted", ttl=600)
+except KeyboardInterrupt:
+    print(client.holder("interrupted").value)
+    os._exit(0)
+"""
+    with client.lock("interrupted", ttl=60, value="first"), python_process(node.address, "-c", program) as process:
+        wait_until(lambda: len(list(client.list("_locks/interrupted/"))) == 2)
+        process.send_signal(signal.SIGINT)
+        assert process.communicate() == ("b'first'\n", "")
+        wait_until(lambda: len(list(client.list("_locks/interrupted/"))) == 1)
+
+
+def test_a_process_ends_quietly_without_closing_anything(node: Server, key: str) -> None:
+    program = f"""
+from muster_client import Client
+
+client = Client()
+held = [client.lock({key!r}), client.watch({key!r}), client.register({key!r}, "a"), client.cache({key!r})]
+held[-1].ready()
+"""
+    run_program(node, program)
+
+
+def test_a_thread_can_connect_after_the_main_thread_has_ended(node: Server) -> None:
+    program = f"""
+import threading
+from muster_client import Client
+
+def work():
+    threading.main_thread().join()
+    print(Client({node.address.replace("127.0.0.1", "localhost")!r}).get("absent"))
+
+threading.Thread(target=work).start()
+"""
+    assert run_program(node, program) == "None\n"

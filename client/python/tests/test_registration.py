@@ -1,0 +1,55 @@
+"""Service registration, and the example that uses it."""
+
+from contextlib import ExitStack
+
+import pytest
+from harness import PACKAGE_DIR, TIMEOUT, Server, Servers, python_process, replace_cluster, run_muster, wait_until
+
+from muster_client import Client
+
+
+def test_keys_share_a_lease_and_come_back_after_its_loss(client: Client, node: Server, key: str) -> None:
+    with client.register({key + "a": "1", key + "b": "2"}, ttl=600) as registration:
+        assert registration.is_registered
+        [lease] = {entry.lease for entry in client.list(key)}
+        run_muster("-e", node.address, "lease", "revoke", str(lease))
+        entries = wait_until(lambda: list(client.list(key)))
+        assert [entry.text for entry in entries] == ["1", "2"]
+        assert entries[0].lease != lease
+    assert registration.status == "closed"
+    assert list(client.list(key)) == []
+
+
+def test_two_registrations_do_not_fight_over_a_key(client: Client, key: str) -> None:
+    with client.register(key, "first", ttl=600) as first:
+        with client.register(key, "second", ttl=600):
+            wait_until(lambda: first.status == "superseded")
+        first.wait(TIMEOUT)
+        assert [event.value for event in client.history(key)] == [b"first", None, b"second", b"first"]
+
+
+@pytest.mark.slow
+def test_a_registration_starts_in_an_outage_and_follows_a_replacement(servers: Servers) -> None:
+    node = servers.start_node()
+    node.kill()
+    with Client(node.address) as client, client.register("k", "a", ttl=3) as registration:
+        assert registration.status == "pending"
+        node.start()
+        registration.wait(TIMEOUT)
+        replace_cluster(node)
+        with Client(node.address) as reader:
+            entry = wait_until(lambda: reader.get("k"))
+            with reader.watch_key("k", start_revision=entry.modify_revision + 1) as events:
+                assert events.poll(7) is None, "the lease was not renewed"
+
+
+def test_the_example_counts_exactly(client: Client, node: Server) -> None:
+    example = PACKAGE_DIR / "examples/worker.py"
+    assert len(example.read_text().splitlines()) <= 35
+    with ExitStack() as stack:
+        workers = [stack.enter_context(python_process(node.address, example, name, "3")) for name in ("ann", "bob")]
+        outputs = [worker.communicate() for worker in workers]
+    assert [errors for _, errors in outputs] == ["", ""]
+    assert "workers/ann" in outputs[0][0]
+    assert [entry.text for entry in client.list("counter")] == ["6"]
+    assert list(client.list("workers/")) == []
