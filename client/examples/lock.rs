@@ -20,7 +20,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     };
     // This process may have been paused since the read, and lost the lock. Then the condition refuses the write.
     let next = (count + 1).to_string();
-    let written = client.txn().when(lock.is_held()).then(Operation::put("counter", next.clone())).await?;
+    let written = client.txn().when(lock.fencing_condition()).then(Operation::put("counter", next.clone())).await?;
     // Another system gets the same protection from the token, if it refuses tokens below the highest that it has seen.
     match written.succeeded {
         true => println!("the counter is {next}, written with the token {}", lock.token()),

@@ -285,7 +285,7 @@ async fn a_wrong_address_is_reported_at_once() {
     let client = builder().endpoints([nobody().await, nobody().await]).build().unwrap();
     let put = tokio::time::timeout(Duration::from_secs(60), client.put("k", "v").timeout(FOR_EVER));
     let failed = put.await.expect("the client does not wait for its deadline").unwrap_err();
-    let Error::NoAnswer { outcome, tried } = failed else { panic!("{failed:?}") };
+    let Error::NoResponse { outcome, tried } = failed else { panic!("{failed:?}") };
     assert_eq!((outcome, tried.len()), (Outcome::NotApplied, 2));
 }
 
@@ -327,6 +327,31 @@ async fn a_new_cluster_resets_the_revision_that_was_seen() {
     assert_eq!(failed.code(), Some(ErrorCode::TooStale));
     assert_eq!(client.get("k").await.unwrap().unwrap().value, "v");
     assert_eq!(client.revision(), 12);
+}
+
+#[tokio::test]
+async fn a_lease_renewal_leaves_the_report_of_a_replaced_cluster_to_the_application() {
+    // Cluster 10 grants the lease, and is then replaced by cluster 11.
+    let node = StandIn::start(|request| {
+        let (cluster, status, body) = match request.path() {
+            "/leases" => (10, 200, r#"{"id":"000000000000002a","ttl":"3s"}"#),
+            _ if request.header("muster-cluster") == Some(&id(10)) => {
+                (11, 421, r#"{"error":{"code":"cluster_replaced","message":"","outcome":"not_applied"}}"#)
+            }
+            _ => (11, 200, r#"{"key":"k","revision":1,"created":true}"#),
+        };
+        Action::Answer(status, vec![("Muster-Node", id(1)), ("Muster-Cluster", id(cluster))], body.to_owned())
+    })
+    .await;
+    let client = client([&node]);
+    let lease = client.lease(Duration::from_secs(3)).await.unwrap();
+    lease.lost().await;
+    assert_eq!(client.cluster_id(), Some(uuid::Uuid::from_u128(11)), "the renewal has found the new cluster");
+
+    let failed = client.put("k", "based on lost data").await.unwrap_err();
+    assert!(matches!(failed, Error::ClusterReplaced { outcome: Outcome::NotApplied, .. }), "{failed:?}");
+    assert!(node.kv().is_empty());
+    client.put("k", "v").await.expect("the replacement is reported once");
 }
 
 #[tokio::test]
@@ -410,7 +435,7 @@ async fn an_overloaded_node_gets_the_time_it_asks_for() {
 async fn another_server_is_reported_as_such() {
     let web = StandIn::start(|_| Action::Answer(404, Vec::new(), "<html>".to_owned())).await;
     let failed = client([&web]).get("k").timeout(Duration::from_millis(300)).await.unwrap_err();
-    assert!(matches!(failed, Error::Garbled { .. }), "{failed:?}");
+    assert!(matches!(failed, Error::InvalidResponse { .. }), "{failed:?}");
 }
 
 /// A cache between client and node may check the conditions of a request itself.
@@ -419,7 +444,7 @@ async fn a_condition_that_a_proxy_refuses_proves_nothing() {
     let proxy = StandIn::start(|_| Action::Answer(412, Vec::new(), "<html>".to_owned())).await;
     let put = client([&proxy]).put("k", "v").if_absent().timeout(Duration::from_millis(300));
     let failed = put.await.unwrap_err();
-    assert!(matches!(failed, Error::Garbled { .. }) && failed.outcome() == Outcome::Unknown, "{failed:?}");
+    assert!(matches!(failed, Error::InvalidResponse { .. }) && failed.outcome() == Outcome::Unknown, "{failed:?}");
 }
 
 #[tokio::test]
@@ -489,7 +514,8 @@ async fn a_listing_has_several_pages() {
         answer(200, 1, &body)
     })
     .await;
-    let mut list = client([&node]).list("");
+    let mut list = client([&node]).list("").await.unwrap();
+    assert_eq!(list.revision(), 5);
     let mut keys = Vec::new();
     while let Some(entry) = list.next().await.unwrap() {
         assert_eq!(entry.value, "v");

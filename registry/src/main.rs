@@ -4,6 +4,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use clap::CommandFactory;
+use muster_common::logging::{self, LogFormat};
 use muster_registry::flags::Flags;
 use muster_registry::startup;
 
@@ -17,9 +18,14 @@ fn main() -> ExitCode {
     }
     let flags: Flags = muster_common::flags::parse();
     muster_listener::make_new_files_private();
-    muster_common::logging::start(log::LevelFilter::Info, flags.log_format);
+    let log_format = flags.log_format;
+    logging::start(log::LevelFilter::Info, log_format);
     match actix_web::rt::System::new().block_on(startup::run(flags)) {
         Ok(()) => ExitCode::SUCCESS,
+        Err(error) if log_format == LogFormat::Json && log::log_enabled!(log::Level::Error) => {
+            log::error!(event = "fatal", error:%; "{error}");
+            ExitCode::FAILURE
+        }
         Err(error) => {
             // Write to stderr directly, because logging may be turned off.
             let _ = writeln!(std::io::stderr(), "muster-registry: {error}");

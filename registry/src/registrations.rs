@@ -7,7 +7,7 @@ use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use muster_api::registry::{BootstrapRecord, Cluster, Clusters, Node, Nodes, Registered, Seed};
+use muster_api::registry::{BootstrapRecord, Cluster, Clusters, Node, Nodes, RegistrationResponse, Seed};
 use rand::{Rng, RngExt};
 use uuid::Uuid;
 
@@ -99,7 +99,7 @@ impl Registrations {
         now: Duration,
         member: Member,
         rng: &mut impl Rng,
-    ) -> Result<(Registered, Arrival), Full> {
+    ) -> Result<(RegistrationResponse, Arrival), Full> {
         let known = self.nodes.get(&member.id).map(|entry| entry.member == member);
         if known.is_none() && self.nodes.len() >= MAX_NODES {
             return Err(Full);
@@ -124,7 +124,7 @@ impl Registrations {
         let renewal = self.renewal_interval(self.clusters.get(&cluster).map_or(0, |cluster| cluster.members().len()));
         let cluster = self.clusters.entry(cluster).or_default();
         let offered = if quiet { None } else { cluster.choose_bootstrap_node() };
-        let response = Registered {
+        let response = RegistrationResponse {
             lease_ms: millis(self.lease),
             renew_ms: millis(renewal),
             observed_ip,
@@ -375,7 +375,7 @@ mod tests {
         SavedState { has_records_file: true, ..SavedState::default() }
     }
 
-    fn say(registrations: &mut Registrations, ms: u64, member: Member) -> Registered {
+    fn say(registrations: &mut Registrations, ms: u64, member: Member) -> RegistrationResponse {
         registrations.expire_leases(at(ms));
         registrations.register(at(ms), member, &mut StdRng::seed_from_u64(1)).unwrap().0
     }
@@ -553,7 +553,7 @@ mod tests {
         assert_eq!((response.may_bootstrap, response.cluster_id), (false, None));
         assert_eq!(response.conflict, [id(100), id(200)]);
         assert_eq!(registrations.conflicts().len(), 1);
-        let seeds = |response: &Registered| response.seeds.iter().map(|seed| seed.id).collect::<Vec<_>>();
+        let seeds = |response: &RegistrationResponse| response.seeds.iter().map(|seed| seed.id).collect::<Vec<_>>();
         assert!(response.seeds.is_empty(), "nor is it sent to one of them");
         assert_eq!(seeds(&say(&mut registrations, 0, node(1, Some(100), 1))), [id(2)], "nor they to it");
         assert_eq!(seeds(&say(&mut registrations, 0, node(4, None, 1))), [id(3)]);

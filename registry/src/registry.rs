@@ -9,7 +9,9 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use muster_api::registry::{BootstrapRecord, Clusters, ExistingCluster, Nodes, Registered, Registration, Seeds};
+use muster_api::registry::{
+    BootstrapRecord, Clusters, ExistingCluster, Nodes, Registration, RegistrationResponse, Seeds,
+};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 use uuid::Uuid;
@@ -107,7 +109,11 @@ impl Registry {
         if saved.has_records_file {
             let nodes = saved.nodes.len();
             let records = saved.records.len();
-            log::info!("loaded {nodes} nodes and {records} bootstrap records from {}", dir.display());
+            log::info!(
+                path:% = dir.display(), count = nodes;
+                "loaded {nodes} nodes and {records} bootstrap records from {}",
+                dir.display()
+            );
         }
         let inner = Inner {
             has_records_file: saved.has_records_file,
@@ -134,7 +140,12 @@ impl Registry {
         let gone = inner.registrations.expire_leases(now);
         if !gone.is_empty() {
             for member in &gone {
-                log::info!("Forgot node {} ({}): its lease expired", member.id, member.name);
+                log::info!(
+                    event = "registration_expired", peer:% = member.name, peer_id:% = member.id;
+                    "deregistered node {} ({}): its lease expired",
+                    member.id,
+                    member.name
+                );
             }
             inner.counters.lapsed += gone.len() as u64;
             inner.unsaved = true;
@@ -163,11 +174,13 @@ impl Registry {
         let saved = self.store.write_nodes(&nodes);
         let mut inner = self.lock();
         match saved {
-            Ok(()) if inner.write_error.take().is_some() => log::info!("the list of nodes can be written again"),
+            Ok(()) if inner.write_error.take().is_some() => {
+                log::info!("saved the node list; the earlier write error is resolved")
+            }
             Ok(()) => {}
             Err(error) => {
                 if inner.write_error.is_none() {
-                    log::error!("the list of nodes cannot be written ({error}); continuing in memory and retrying");
+                    log::error!(error:%; "failed to save the node list: {error}; serving it from memory and retrying");
                 }
                 inner.write_error = Some(error.to_string());
                 inner.unsaved = true;
@@ -176,18 +189,34 @@ impl Registry {
     }
 
     /// Registers or renews a node.
-    pub fn register(&self, id: Uuid, registration: Registration, from: IpAddr) -> Result<Registered, RegisterError> {
+    pub fn register(
+        &self,
+        id: Uuid,
+        registration: Registration,
+        from: IpAddr,
+    ) -> Result<RegistrationResponse, RegisterError> {
         let member = Member::new(id, registration, from)?;
         let (now, mut inner) = self.lock_and_expire_leases();
         let Inner { registrations, rng, .. } = &mut *inner;
         let (response, arrival) = registrations.register(now, member.clone(), rng)?;
         match arrival {
             Arrival::New => {
-                log::info!("Registered node {id} at IP {}", member.observed_address());
+                log::info!(
+                    event = "registered", peer:% = member.name, peer_id:% = id, address:% = member.observed_address(),
+                    cluster_name:% = member.cluster;
+                    "registered node {id} at {}",
+                    member.observed_address()
+                );
                 inner.counters.registered += 1;
             }
             Arrival::Changed => {
-                log::info!("Node {id} at IP {} has changed: {}", member.observed_address(), describe_member(&member));
+                log::info!(
+                    peer:% = member.name, peer_id:% = id, address:% = member.observed_address(),
+                    cluster_name:% = member.cluster;
+                    "updated the registration of node {id} at {}: {}",
+                    member.observed_address(),
+                    describe_member(&member)
+                );
                 inner.counters.renewed += 1;
             }
             Arrival::Renewed => inner.counters.renewed += 1,
@@ -203,7 +232,11 @@ impl Registry {
     pub fn deregister(&self, id: Uuid) -> bool {
         let (_, mut inner) = self.lock_and_expire_leases();
         let Some(member) = inner.registrations.remove(id) else { return false };
-        log::info!("Forgot node {id} ({}) at its own request", member.name);
+        log::info!(
+            event = "deregistered", peer:% = member.name, peer_id:% = id;
+            "deregistered node {id} ({}) at its own request",
+            member.name
+        );
         inner.counters.deregistered += 1;
         inner.unsaved = true;
         inner.log_conflicts();
@@ -246,7 +279,8 @@ impl Registry {
         records.insert(name.to_owned(), record.clone());
         self.store.write_records(&records).map_err(NotRecorded::Disk)?;
         log::info!(
-            "Recorded cluster {} under the name {name}, bootstrapped by node {}",
+            event = "bootstrap", cluster:% = record.cluster_id, cluster_name = name, peer_id:% = record.bootstrap_node;
+            "recorded cluster {} under the name {name}, bootstrapped by node {}",
             record.cluster_id,
             record.bootstrap_node
         );
@@ -274,7 +308,11 @@ impl Registry {
             return Err(NotRecorded::NameTaken(Some(existing)));
         }
         self.store.write_records(&records).map_err(NotRecorded::Disk)?;
-        log::info!("Deleted the record of cluster {} under the name {name}", record.cluster_id);
+        log::info!(
+            cluster:% = record.cluster_id, cluster_name = name;
+            "deleted the record of cluster {} under the name {name}",
+            record.cluster_id
+        );
         // Find out who is deleting the record. If its bootstrap node still has no cluster, that node is withdrawing its
         // own record. Otherwise the request comes from an operator.
         let is_withdrawal = only.is_some() && inner.registrations.is_newcomer(name, record.bootstrap_node);
@@ -326,13 +364,16 @@ impl Inner {
                 self.learn_error_logged = false;
                 for (name, record) in learned {
                     let BootstrapRecord { cluster_id, bootstrap_node } = &record;
-                    log::info!("Learned cluster {cluster_id} under the name {name} from node {bootstrap_node}");
+                    log::info!(
+                        cluster:% = cluster_id, cluster_name:% = name, peer_id:% = bootstrap_node;
+                        "learned cluster {cluster_id} under the name {name} from node {bootstrap_node}"
+                    );
                     self.registrations.set_recorded(&name, Some(record), false);
                 }
             }
             Err(error) if !self.learn_error_logged => {
                 self.learn_error_logged = true;
-                log::error!("the known clusters cannot be written to disk ({error}); retrying");
+                log::error!(error:%; "failed to save the bootstrap records, retrying: {error}");
             }
             Err(_) => {}
         }
@@ -345,13 +386,14 @@ impl Inner {
             let recorded = self.registrations.records().get(name).map(|record| record.cluster_id);
             let record = recorded.map(|id| format!(" {id}")).unwrap_or_default();
             log::warn!(
-                "more than one cluster has the name {name}: {}; newcomers are sent to none of them. Stop the nodes of \
+                event = "cluster_conflict", cluster_name:% = name;
+                "more than one cluster has the name {name}: {}; new nodes will join none of them. Stop the nodes of \
                  all but one, or delete a wrong record with `muster registry --cluster {name:?} --forget{record}`",
                 ids.iter().map(Uuid::to_string).collect::<Vec<_>>().join(", ")
             );
         }
         for (name, _) in self.logged_conflicts.iter().filter(|(name, _)| !now.iter().any(|(other, _)| other == name)) {
-            log::info!("only one cluster has the name {name} now");
+            log::info!(cluster_name:% = name; "conflict resolved: only one cluster has the name {name} now");
         }
         self.logged_conflicts = now;
     }
@@ -378,7 +420,7 @@ mod tests {
         Uuid::from_u128(n)
     }
 
-    fn register(registry: &Registry, n: u128, cluster_id: Option<Uuid>) -> Registered {
+    fn register(registry: &Registry, n: u128, cluster_id: Option<Uuid>) -> RegistrationResponse {
         let registration = Registration {
             restored: false,
             name: "n".to_owned(),

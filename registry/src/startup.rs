@@ -11,7 +11,7 @@ use actix_web::dev::Server;
 use actix_web::web::{self, ServiceConfig};
 use muster_api::quantity::Span;
 use muster_common::tls::{self, FileError, Reloading};
-use muster_listener::{Limits, Outgoing, Site};
+use muster_listener::{Limits, Outgoing, SecurityError, Site};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::flags::Flags;
@@ -50,9 +50,12 @@ pub enum StartError {
     /// The data directory cannot be opened.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// A certificate, key or token file cannot be loaded.
+    /// The token file cannot be loaded.
     #[error(transparent)]
     File(#[from] FileError),
+    /// The security flags, or the files that they name, cannot be used.
+    #[error(transparent)]
+    Security(#[from] SecurityError),
     /// The address is in use, or this host does not have it.
     #[error("cannot listen on {at}: {source}; stop what listens there, or choose another --http")]
     Listen {
@@ -100,13 +103,23 @@ pub async fn run(flags: Flags) -> Result<(), StartError> {
         muster_listener::warn_unless_private("--registry-token", token);
     }
     if !flags.is_secured() && !serving.address.ip().is_loopback() {
-        log::warn!("any host that can reach {} can register fake nodes; --secret prevents that", serving.address);
+        log::warn!(
+            event = "insecure", address:% = serving.address;
+            "any host that can reach {} can register fake nodes; --secret prevents that",
+            serving.address
+        );
     }
-    log::info!("ready http={} data-dir={} lease={}", serving.address, flags.data_dir.display(), Span(flags.lease));
+    log::info!(
+        event = "ready", address:% = serving.address, path:% = flags.data_dir.display();
+        "ready http={} data-dir={} lease={}",
+        serving.address,
+        flags.data_dir.display(),
+        Span(flags.lease)
+    );
     let shutdown = async {
         tokio::select! {
-            _ = terminate.recv() => log::info!("received SIGTERM, shutting down"),
-            _ = interrupt.recv() => log::info!("received SIGINT, shutting down"),
+            _ = terminate.recv() => log::info!(event = "shutdown"; "received SIGTERM, shutting down"),
+            _ = interrupt.recv() => log::info!(event = "shutdown"; "received SIGINT, shutting down"),
         }
     };
     serving.run_until(shutdown).await?;
@@ -126,8 +139,10 @@ pub struct Serving {
 impl Serving {
     /// Opens the data directory and starts serving. Must be called from a tokio runtime.
     pub fn start(flags: &Flags) -> Result<Self, StartError> {
-        let token =
-            flags.registry_token.clone().map(|path| Reloading::new(vec![path.clone()], move || tls::token(&path)));
+        let token = flags
+            .registry_token
+            .clone()
+            .map(|path| Reloading::new(vec![path.clone()], move || tls::token(&tls::Source::file(&path))));
         let metrics_socket = flags.metrics_http.map(muster_listener::bind_metrics).transpose();
         let site = Site {
             metrics_socket: metrics_socket.map_err(system_error("the port of --metrics-http"))?,
@@ -166,7 +181,7 @@ impl Serving {
         // process exits.
         let stopping = async { tokio::join!(handle.stop(true), &mut server) };
         if tokio::time::timeout(GRACE, stopping).await.is_err() {
-            log::debug!("idle connections end with the process");
+            log::debug!("not waiting any longer for idle connections to close");
         }
         self.registry.save_nodes();
         Ok(())

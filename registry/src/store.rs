@@ -80,6 +80,7 @@ struct RecordLine {
 enum NodeLine {
     Entered(Member),
     /// A node was removed. Only releases up to 2.4 wrote such lines, because they appended each change to the file.
+    /// Later releases rewrite the file only when a registration changes, so the lines can stay indefinitely.
     Left(Uuid),
 }
 
@@ -226,7 +227,11 @@ fn parse_nodes(path: &Path, bytes: &[u8]) -> Result<Vec<Member>, StoreError> {
     let body = match strip_header(bytes, NODES) {
         Opened::Body(body) => body,
         Opened::Torn => {
-            log::warn!("{}: the header is truncated; no nodes were loaded", path.display());
+            log::warn!(
+                event = "corruption", path:% = path.display();
+                "{}: the header is truncated; no nodes were loaded",
+                path.display()
+            );
             return Ok(Vec::new());
         }
         Opened::Newer(found) => return Err(StoreError::Newer { path: path.to_owned(), found }),
@@ -248,7 +253,12 @@ fn parse_nodes(path: &Path, bytes: &[u8]) -> Result<Vec<Member>, StoreError> {
         }
     }
     if corrupt > 0 {
-        log::warn!("{}: skipped {corrupt} corrupt lines; loaded {} nodes", path.display(), nodes.len());
+        log::warn!(
+            event = "corruption", path:% = path.display(), count = corrupt;
+            "{}: skipped {corrupt} corrupt lines; loaded {} nodes",
+            path.display(),
+            nodes.len()
+        );
     }
     Ok(nodes.into_values().collect())
 }

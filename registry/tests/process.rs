@@ -110,7 +110,7 @@ fn after_a_kill_it_remembers_the_nodes_that_are_there() {
     let mut first = Running::start(dir.path(), &["--lease", "2s"]);
     register(&first, A);
     register(&first, B);
-    assert!(first.wait_for("Registered node").contains(&format!("Registered node {A} at IP 127.0.0.1:8050")));
+    assert!(first.wait_for("registered node").contains(&format!("registered node {A} at 127.0.0.1:8050")));
     let record = format!(r#"{{"cluster_id":"{B}","founder":"{A}"}}"#);
     // Without saved data it waits for two seconds first.
     let until = Instant::now() + DEADLINE;
@@ -137,7 +137,7 @@ fn after_a_kill_it_remembers_the_nodes_that_are_there() {
         register(&second, A);
         std::thread::sleep(Duration::from_millis(50));
     }
-    second.wait_for(&format!("Forgot node {B}"));
+    second.wait_for(&format!("deregistered node {B}"));
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use muster_client::api::quantity::Span;
-use muster_client::http::{Credentials, Login, Registry};
+use muster_client::http::{Credentials, Login, Registry, Source};
 use muster_client::{Client, Error};
 use muster_secret::SecretFile;
 
@@ -104,9 +104,9 @@ pub(crate) fn parse_login(user: &str, variable: &str) -> Result<Login, Error> {
 pub(crate) fn pair_cert_and_key(
     cert: &Option<PathBuf>,
     key: &Option<PathBuf>,
-) -> Result<Option<(PathBuf, PathBuf)>, Error> {
+) -> Result<Option<(Source, Source)>, Error> {
     match (cert, key) {
-        (Some(cert), Some(key)) => Ok(Some((cert.clone(), key.clone()))),
+        (Some(cert), Some(key)) => Ok(Some((Source::file(cert), Source::file(key)))),
         (None, None) => Ok(None),
         _ => Err(Error::Invalid("a client certificate requires its private key; give both".to_owned())),
     }
@@ -115,17 +115,20 @@ pub(crate) fn pair_cert_and_key(
 impl Connect {
     /// Returns the TLS credentials and the registry token, without a login.
     pub(crate) fn certificates(&self) -> Result<Credentials, Error> {
-        let registry_token = self.registry_token.clone();
+        let mut credentials = Credentials::default();
         if let Some(directory) = &self.profile {
-            return Ok(Credentials { registry_token, ..Credentials::of_profile(directory) });
+            credentials = Credentials::from_profile(directory);
+        } else {
+            credentials.ca = self.ca.clone().map(Source::File);
+            credentials.identity = pair_cert_and_key(&self.cert, &self.cert_key)?;
+            credentials.issuer = self.secret()?.map(SecretFile::into_issuer);
         }
-        let identity = pair_cert_and_key(&self.cert, &self.cert_key)?;
-        let issuer = self.secret()?.map(SecretFile::into_issuer);
-        Ok(Credentials { ca: self.ca.clone(), identity, login: None, registry_token, issuer })
+        credentials.registry_token = self.registry_token.clone().map(Source::File);
+        Ok(credentials)
     }
 
     pub(crate) fn secret(&self) -> Result<Option<SecretFile>, Error> {
-        self.secret.as_deref().map(SecretFile::open).transpose().map_err(|error| Error::Invalid(error.0))
+        self.secret.as_deref().map(SecretFile::open).transpose().map_err(|error| Error::Invalid(error.to_string()))
     }
 
     /// Returns the same connection settings, but authenticated with this secret.
@@ -139,10 +142,9 @@ impl Connect {
         {
             let _ = self.login.set(parse_login(user, "MUSTER_PASSWORD")?);
         }
-        Ok(Credentials {
-            login: self.login.get().cloned().or(self.with_token.clone().map(Login::Token)),
-            ..self.certificates()?
-        })
+        let mut credentials = self.certificates()?;
+        credentials.login = self.login.get().cloned().or(self.with_token.clone().map(Login::Token));
+        Ok(credentials)
     }
 
     pub(crate) fn client(&self) -> Result<Client, Error> {
@@ -152,13 +154,14 @@ impl Connect {
     /// Builds a client that uses `timeout` for each call.
     pub(crate) fn client_with_timeout(&self, timeout: Duration) -> Result<Client, Error> {
         let mut builder = Client::builder()
-            .cluster(&self.cluster)
             .credentials(self.credentials()?)
             .timeout(timeout)
             .discovery(!self.no_discovery)
             .endpoints(&self.endpoint)
             .registries(&self.registry_address);
-        if self.endpoint.is_empty() && self.registry_address.is_empty() {
+        if !self.registry_address.is_empty() {
+            builder = builder.cluster(&self.cluster);
+        } else if self.endpoint.is_empty() {
             builder = builder.endpoint(DEFAULT_ENDPOINT);
         }
         builder.build()

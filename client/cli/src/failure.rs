@@ -95,7 +95,7 @@ impl From<Error> for Failure {
             Status::Unknown => {
                 "\nThe change may have taken effect. Check with `muster get`, `muster ring get` or `muster status` before you repeat it."
             }
-            Status::NoNode if matches!(error, Error::NoAnswer { .. }) => {
+            Status::NoNode if matches!(error, Error::NoResponse { .. }) => {
                 "\nNothing was changed. Name a running node with --endpoint, or a registry with --registry-address."
             }
             Status::NoNode => "\nNothing was changed. `muster doctor` says why.",
@@ -115,7 +115,7 @@ fn exit_status_for(error: &Error) -> Status {
     match error {
         Error::Invalid(_) => Status::Usage,
         Error::ConditionFailed { .. } => Status::ConditionNotMet,
-        Error::NoAnswer { .. } => Status::NoNode,
+        Error::NoResponse { .. } => Status::NoNode,
         _ => match error.code() {
             Some(ErrorCode::NotFound) => Status::NotFound,
             Some(ErrorCode::NoLeader | ErrorCode::NotReady | ErrorCode::TooFewCopies) => Status::NoNode,
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn an_unknown_outcome_decides_the_exit_status() {
-        let lost = |outcome| exit_status_for(&Error::NoAnswer { outcome, tried: Vec::new() });
+        let lost = |outcome| exit_status_for(&Error::NoResponse { outcome, tried: Vec::new() });
         assert_eq!(lost(Outcome::Unknown), Status::Unknown);
         assert_eq!(lost(Outcome::NotApplied), Status::NoNode);
         assert_eq!(exit_status_for(&Error::ConditionFailed { current: None }), Status::ConditionNotMet);

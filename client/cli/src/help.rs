@@ -8,18 +8,18 @@
 //! clap cannot group subcommands, so this module renders their list itself. It changes a copy of the command tree that
 //! is used only to print help. Parsing, completions and manual pages use the original.
 
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Command, Id};
 
 /// The heading and the commands of each group, in the order of the help.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Data", &["put", "get", "del", "list", "watch", "txn", "ring"]),
     ("History", &["history", "revert", "compact"]),
-    ("Coordination", &["lease", "lock", "locks"]),
+    ("Coordination", &["lease", "lock", "locks", "register"]),
     ("Monitoring", &["status", "doctor", "dashboard", "members", "du", "top", "registry", "wait", "ready"]),
     ("Cluster", &["leader", "config", "leave", "remove", "finalize-upgrade"]),
     ("Backups", &["backup", "verify", "restore", "export", "import"]),
-    ("Security", &["secret", "user", "role", "login", "keys"]),
+    ("Security", &["secret", "user", "role", "login"]),
     ("Tools", &["up", "bench", "completions", "help"]),
 ];
 
@@ -37,6 +37,20 @@ pub(crate) fn print_if_asked(program: fn() -> Command) {
     {
         help.exit();
     }
+}
+
+/// Adds tips to the usage error for `muster keys`, which earlier releases had.
+pub(crate) fn with_tips(mut error: clap::Error) -> clap::Error {
+    if matches!(error.get(ContextKind::InvalidSubcommand), Some(ContextValue::String(name)) if name == "keys") {
+        let tips = vec![
+            "to list the keys in the store, run `muster list`".into(),
+            "to create a peer key, run `openssl rand -base64 32`".into(),
+            "to rotate peer keys, edit the --keys-file of each node; see docs/operations/peer-keys.md".into(),
+        ];
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(tips));
+    }
+    error
 }
 
 /// Applies the layout to the program and all its commands.

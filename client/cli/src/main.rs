@@ -22,10 +22,10 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::{CommandFactory, Parser, Subcommand};
 use commands::backups::{backup, export, import};
 use commands::cluster::{config, finalize, leader, leave};
-use commands::coordination::{lease, lock, locks};
+use commands::coordination::{lease, lock, locks, register};
 use commands::data::{compact, del, get, history, list, put, revert, ring, txn, watch};
 use commands::monitoring::{dashboard, doctor, du, members, ready, registry, status, top, wait};
-use commands::security::{keys, role, secret, user};
+use commands::security::{role, secret, user};
 use commands::tools::{bench, completions, up};
 use connect::Connect;
 use failure::Failure;
@@ -81,6 +81,7 @@ enum Command {
     Lease(lease::Lease),
     Lock(lock::Lock),
     Locks(locks::Locks),
+    Register(register::Register),
     Compact(compact::Compact),
     Members(members::Members),
     Leader(leader::Leader),
@@ -103,7 +104,6 @@ enum Command {
     User(user::User),
     Role(role::Role),
     Login(user::Login),
-    Keys(keys::Keys),
     Registry(registry::Registry),
     Wait(wait::Wait),
     Ready(ready::Ready),
@@ -122,7 +122,7 @@ fn main() -> ExitCode {
         return status;
     }
     help::print_if_asked(Cli::command);
-    let cli: Cli = flags::parse();
+    let cli: Cli = flags::try_parse(std::env::args_os()).unwrap_or_else(|error| help::with_tips(error).exit());
     logging::start(log::LevelFilter::Warn, logging::LogFormat::Text);
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -152,6 +152,7 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Lease(lease) => lease.run(&client()?, output).await,
         Command::Lock(lock) => lock.run(&client()?).await,
         Command::Locks(locks) => locks.run(&client()?, output).await,
+        Command::Register(register) => register.run(&client()?).await,
         Command::Compact(compact) => compact.run(&client()?, output).await,
         Command::Members(members) => members.run(&client()?, output).await,
         Command::Leader(leader) => leader.run(&client()?, output).await,
@@ -174,7 +175,6 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::User(user) => user.run(&connect, output).await,
         Command::Role(role) => role.run(&client()?, output).await,
         Command::Login(login) => login.run(&client()?, output).await,
-        Command::Keys(keys) => keys.run(&connect, output).await,
         Command::Registry(registry) => registry.run(&connect.registries()?, connect.cluster(), output).await,
         Command::Wait(wait) => wait.run(&connect, output).await,
         Command::Ready(ready) => ready.run(&connect, output).await,

@@ -102,7 +102,7 @@ async fn with_timeout<T>(answer: impl Future<Output = Result<T, Error>>) -> Resu
 /// Formats the error without the address, which the caller shows anyway.
 pub(crate) fn error_without_address(error: &Error) -> String {
     match error {
-        Error::NoAnswer { tried, .. } if !tried.is_empty() => tried[tried.len() - 1].reason.clone(),
+        Error::NoResponse { tried, .. } if !tried.is_empty() => tried[tried.len() - 1].reason.clone(),
         other => other.to_string(),
     }
 }

@@ -49,6 +49,7 @@ async fn help_is_as_reviewed() {
         "lease",
         "lock",
         "locks",
+        "register",
         "du",
         "top",
         "compact",
@@ -77,7 +78,6 @@ async fn help_is_as_reviewed() {
         "ring owners",
         "ring forget",
         "config",
-        "keys",
         "registry",
         "wait",
         "ready",
@@ -111,7 +111,7 @@ async fn short_help_fits_on_one_screen() {
 
 #[tokio::test]
 async fn short_help_of_a_command_shows_only_its_own_options() {
-    let commands = [(&["get"][..], "--linearizable"), (&["ring", "get"], "--siblings"), (&["keys"], "--force")];
+    let commands = [(&["get"][..], "--linearizable"), (&["ring", "get"], "--siblings")];
     for (command, own_flag) in commands {
         let short = String::from_utf8(run(&[command, &["-h"]].concat()).await.stdout).unwrap();
         let long = String::from_utf8(run(&[command, &["--help"]].concat()).await.stdout).unwrap();
@@ -120,6 +120,16 @@ async fn short_help_of_a_command_shows_only_its_own_options() {
             assert!(!short.contains(global_flag), "{short}");
             assert!(long.contains(global_flag), "{long}");
         }
+    }
+}
+
+#[tokio::test]
+async fn the_removed_keys_command_names_its_replacements() {
+    for args in [&["keys"][..], &["keys", "generate"], &["-o", "json", "keys", "list"], &["keys", "--help"]] {
+        let output = run(args).await;
+        let error = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(2), "{args:?}");
+        assert!(error.contains("openssl rand") && error.contains("--keys-file"), "{error}");
     }
 }
 

@@ -28,6 +28,7 @@ const CLUSTER: &str = "muster";
 pub struct Builder {
     endpoints: Vec<String>,
     registries: Vec<String>,
+    cluster: Option<String>,
     credentials: Credentials,
     settings: Settings,
 }
@@ -46,7 +47,13 @@ impl Default for Builder {
             read_your_writes: true,
             inspects_one_node: false,
         };
-        Self { endpoints: Vec::new(), registries: Vec::new(), credentials: Credentials::default(), settings }
+        Self {
+            endpoints: Vec::new(),
+            registries: Vec::new(),
+            cluster: None,
+            credentials: Credentials::default(),
+            settings,
+        }
     }
 }
 
@@ -82,9 +89,9 @@ impl Builder {
         self
     }
 
-    /// Sets the cluster's name in the registries. Default: `muster`.
+    /// Sets the cluster's name in the registries, which requires a registry. Default: `muster`.
     pub fn cluster(mut self, name: impl Into<String>) -> Self {
-        self.settings.cluster = name.into();
+        self.cluster = Some(name.into());
         self
     }
 
@@ -135,6 +142,10 @@ impl Builder {
     }
 
     /// Validates the settings and builds the client, without connecting to anything.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if there is no address, an address or the cluster name is malformed, there is a cluster name
+    /// but no registry, or the credentials cannot be used.
     pub fn build(self) -> Result<Client, Error> {
         // Choose the address whose scheme becomes the default. A registry counts only if it uses HTTPS, because a
         // plaintext registry does not imply that the nodes use plaintext too.
@@ -149,10 +160,19 @@ impl Builder {
             let nothing = "neither an endpoint nor a registry is given; name a node's client port or a registry";
             return Err(Error::Invalid(nothing.to_owned()));
         }
-        let cluster = &self.settings.cluster;
-        crate::api::registry::check_name(cluster)
+        if self.cluster.is_some() && registries.is_empty() {
+            let unused = "a cluster name only selects nodes in a registry; add a registry, or leave out the name";
+            return Err(Error::Invalid(unused.to_owned()));
+        }
+        let cluster = self.cluster.unwrap_or_else(|| CLUSTER.to_owned());
+        crate::api::registry::check_name(&cluster)
             .map_err(|error| Error::Invalid(format!("invalid cluster name `{cluster}`: {error}")))?;
-        Ok(Client::from_parts(transport, Settings { registries, ..self.settings }, endpoints, Default::default()))
+        Ok(Client::from_parts(
+            transport,
+            Settings { registries, cluster, ..self.settings },
+            endpoints,
+            Default::default(),
+        ))
     }
 }
 
@@ -181,5 +201,6 @@ mod tests {
         assert!(matches!(Builder::default().build(), Err(Error::Invalid(_))));
         assert!(Builder::default().registry("127.0.0.1:8080").build().is_ok());
         assert!(Builder::default().registry("127.0.0.1:8080").cluster("a/b").build().is_err());
+        assert!(Builder::default().endpoint("127.0.0.1:8050").cluster("prod").build().is_err(), "it would be ignored");
     }
 }

@@ -8,8 +8,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
 use super::builder::Builder;
-use super::error::{Error, Tried};
-use super::moment::Moment;
+use super::clock::ClockReading;
+use super::error::{Error, FailedAttempt};
 use super::routing::discovery::Discovery;
 use super::routing::hedge::Budget;
 use super::routing::owners::Owners;
@@ -34,6 +34,8 @@ pub(crate) const FOREVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
+    /// Whether this clone belongs to a task of the library, whose errors the application does not see.
+    pub(crate) is_background: bool,
 }
 
 #[derive(Debug)]
@@ -92,10 +94,19 @@ impl Client {
             session: WriteSession::default(),
             pin: ClusterPin::default(),
         };
-        Self { shared: Arc::new(shared) }
+        Self { shared: Arc::new(shared), is_background: false }
+    }
+
+    /// Returns a clone for a task whose errors the application does not see. Its calls leave the report of a replaced
+    /// cluster to the application's next call.
+    pub(crate) fn for_background_task(&self) -> Self {
+        Self { shared: self.shared.clone(), is_background: true }
     }
 
     /// Returns a client that asks only the given node, to inspect that node. Reads and writes need the whole cluster.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the address is malformed.
     pub fn at(&self, node: impl AsRef<str>) -> Result<Self, Error> {
         let node = self.shared.transport.endpoint(node.as_ref())?;
         let settings = Settings {
@@ -171,7 +182,7 @@ impl Client {
             if self.routes().is_empty() {
                 self.discover(deadline).await?;
             }
-            if let Err(replaced) = self.shared.pin.check_not_replaced(&mut cluster) {
+            if let Err(replaced) = self.check_not_replaced(&mut cluster) {
                 return Err(attempts.into_error(Some(replaced)));
             }
             let Some(node) = self.routes().pick_endpoint(destination, now) else {
@@ -179,7 +190,7 @@ impl Client {
             };
 
             // Send the request. A ring write must state its age when it is retried, so that the owners deduplicate it.
-            let since = *attempts.since.get_or_insert_with(Moment::now);
+            let since = *attempts.since.get_or_insert_with(ClockReading::now);
             let mut outgoing = Request { cluster, ..request.clone() };
             if request.reports_age && attempts.unknown {
                 add_query(&mut outgoing.target, "sent_before", format_args!("{}ms", since.age().as_millis() + 1));
@@ -221,7 +232,7 @@ impl Client {
         if self.routes().is_empty() {
             self.discover(Instant::now() + limit).await?;
         }
-        let none = || Error::NoAnswer { outcome: Outcome::NotApplied, tried: Vec::new() };
+        let none = || Error::NoResponse { outcome: Outcome::NotApplied, tried: Vec::new() };
         let node = self.routes().pick_endpoint(Destination::Any, Instant::now()).ok_or_else(none)?;
         let sent = self.shared.transport.send(&node, request, Limits { begin: limit, end: limit }).await;
         sent.map_err(|lost| {
@@ -272,8 +283,8 @@ impl Client {
                 if error.code() == Some(ErrorCode::TooStale) {
                     self.verify_seen_revision(node);
                 }
-                // `NoAnswer` here means that the address belongs to a registry, so no node has seen the request.
-                let unsent = matches!(error, Error::NoAnswer { .. });
+                // `NoResponse` here means that the address belongs to a registry, so no node has seen the request.
+                let unsent = matches!(error, Error::NoResponse { .. });
                 Err(Failed { unsent, error })
             }
             Err(lost) => Err(Failed { unsent: lost.unsent, error: lost.into_error(node, request.writes) }),
@@ -377,11 +388,11 @@ pub(crate) struct Attempts {
     pub(crate) latest: Option<Instant>,
     /// When the first attempt started that may have been applied or is still in flight. The deduplication window is
     /// measured from this moment.
-    since: Option<Moment>,
+    since: Option<ClockReading>,
     /// Whether every known address has failed to accept a connection.
     all_unreachable: bool,
     /// The last failure of each address.
-    tried: Vec<Tried>,
+    tried: Vec<FailedAttempt>,
     /// The last error that a node returned, which is more informative than a timeout.
     refused: Option<Error>,
 }
@@ -408,7 +419,7 @@ impl Attempts {
         self.count = self.count.saturating_add(1);
         self.unknown |= request.writes && failed.error.outcome() == Outcome::Unknown;
         match failed.error {
-            Error::NoAnswer { tried, .. } => {
+            Error::NoResponse { tried, .. } => {
                 self.tried.retain(|old| *old.endpoint != **node);
                 self.tried.extend(tried);
                 None
@@ -423,7 +434,7 @@ impl Attempts {
     /// Returns the error for the whole call.
     fn into_error(self, last: Option<Error>) -> Error {
         let error =
-            last.or(self.refused).unwrap_or(Error::NoAnswer { outcome: Outcome::NotApplied, tried: self.tried });
+            last.or(self.refused).unwrap_or(Error::NoResponse { outcome: Outcome::NotApplied, tried: self.tried });
         if self.unknown { error.with_unknown_outcome() } else { error }
     }
 }

@@ -1,12 +1,12 @@
 //! How a client proves who it is, and which servers it trusts.
 
 use std::fmt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use muster_common::tls::{self, ANY_SERVER, CA_PREFIX, FileError, Issuer, Reloading};
+use muster_common::tls::{self, ANY_SERVER, CA_PREFIX, Issuer, Reloading, Source};
 use reqwest::header::HeaderValue;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
@@ -19,23 +19,34 @@ use super::error::Error;
 
 /// The credentials of a client. By default it is anonymous and trusts the system's CAs.
 ///
-/// The files are in PEM format. If they change, new connections use the new content.
+/// Certificates and keys are in PEM format, and come from files or from memory:
+///
+/// ```no_run
+/// # use muster_client::http::{Credentials, Source};
+/// # fn example(certificate: String, key: String) {
+/// let credentials = Credentials::default()
+///     .with_ca(Source::file("/etc/muster/ca.pem"))
+///     .with_identity(Source::memory(certificate), Source::memory(key));
+/// # }
+/// ```
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct Credentials {
     /// The CA certificates that verify servers, instead of the system's CAs.
-    pub ca: Option<PathBuf>,
+    pub ca: Option<Source>,
     /// This client's certificate and its private key. Without a [`Login`], the certificate's common name is the user.
-    pub identity: Option<(PathBuf, PathBuf)>,
+    pub identity: Option<(Source, Source)>,
     /// The user's password or token, which is sent only to nodes.
     pub login: Option<Login>,
-    /// The file that holds the registry token, which is sent only to registries.
-    pub registry_token: Option<PathBuf>,
+    /// The registry token, which is sent only to registries.
+    pub registry_token: Option<Source>,
     /// The cluster's secret, which only Muster's own programs have. With it, all addresses use TLS.
     pub issuer: Option<Arc<dyn Issuer>>,
 }
 
 /// The credentials of a user.
 #[derive(Clone)]
+#[non_exhaustive]
 pub enum Login {
     /// The name and the password.
     Password(String, String),
@@ -45,30 +56,56 @@ pub enum Login {
 
 impl Credentials {
     /// Returns the credentials in a directory written by `muster user profile`.
-    pub fn of_profile(directory: impl AsRef<Path>) -> Self {
-        let file = |name| directory.as_ref().join(name);
-        Self { ca: Some(file("ca.pem")), identity: Some((file("cert.pem"), file("key.pem"))), ..Self::default() }
+    pub fn from_profile(directory: impl AsRef<Path>) -> Self {
+        let file = |name| Source::File(directory.as_ref().join(name));
+        Self::default().with_ca(file("ca.pem")).with_identity(file("cert.pem"), file("key.pem"))
+    }
+
+    /// Sets the CA certificates that verify servers, instead of the system's CAs.
+    #[must_use]
+    pub fn with_ca(self, certificates: Source) -> Self {
+        Self { ca: Some(certificates), ..self }
+    }
+
+    /// Sets this client's certificate and its private key.
+    #[must_use]
+    pub fn with_identity(self, certificate: Source, key: Source) -> Self {
+        Self { identity: Some((certificate, key)), ..self }
+    }
+
+    /// Sets the user's password or token.
+    #[must_use]
+    pub fn with_login(self, login: Login) -> Self {
+        Self { login: Some(login), ..self }
+    }
+
+    /// Sets the registry token.
+    #[must_use]
+    pub fn with_registry_token(self, token: Source) -> Self {
+        Self { registry_token: Some(token), ..self }
     }
 
     /// Builds the TLS configuration.
     ///
     /// # Errors
-    /// When a file cannot be used.
-    pub fn tls(&self) -> Result<ClientConfig, FileError> {
-        let cas = self.ca.clone().map(|path| {
-            Reloading::new(vec![path.clone()], move || tls::ca_certificates(&path).map(Arc::unwrap_or_clone))
+    /// [`Error::Invalid`] if a file cannot be read, a certificate or key is malformed, or the two do not match.
+    pub fn tls(&self) -> Result<ClientConfig, Error> {
+        let cas = self.ca.clone().map(|source| {
+            Reloading::new(source.paths(), move || tls::ca_certificates(&source).map(Arc::unwrap_or_clone))
         });
         let verifier = Verifier {
-            cas: cas.transpose()?,
+            cas: cas.transpose().map_err(Error::from_file_error)?,
             issuer: self.issuer.clone(),
             algorithms: tls::provider().signature_verification_algorithms,
         };
         let builder = ClientConfig::builder_with_provider(tls::provider()).with_safe_default_protocol_versions();
-        let builder = builder.map_err(|error| FileError(error.to_string()))?;
+        #[expect(clippy::expect_used, reason = "the provider is fixed, so this does not depend on any input")]
+        let builder = builder.expect("the provider supports the default TLS versions");
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         let identity = match (self.identity.clone(), self.issuer.clone()) {
             (Some((cert, key)), _) => {
-                Identity::Files(Reloading::new(vec![cert.clone(), key.clone()], move || tls::identity(&cert, &key))?)
+                let identity = Reloading::new([cert.paths(), key.paths()].concat(), move || tls::identity(&cert, &key));
+                Identity::Given(identity.map_err(Error::from_file_error)?)
             }
             (None, Some(issuer)) => Identity::Issued(issuer),
             (None, None) => return Ok(builder.with_no_client_auth()),
@@ -119,14 +156,14 @@ impl fmt::Debug for Login {
 /// The client's certificate and key.
 #[derive(Debug)]
 enum Identity {
-    Files(Reloading<CertifiedKey>),
+    Given(Reloading<CertifiedKey>),
     Issued(Arc<dyn Issuer>),
 }
 
 impl ResolvesClientCert for Identity {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         match self {
-            Self::Files(files) => Some(files.current()),
+            Self::Given(identity) => Some(identity.current()),
             Self::Issued(issuer) => issuer.identity().map(Arc::new),
         }
     }

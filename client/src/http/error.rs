@@ -6,6 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use muster_common::tls::FileError;
 use uuid::Uuid;
 
 use super::routing::retry::{self, Next};
@@ -13,6 +14,30 @@ use crate::api::key::KeyError;
 use crate::api::{ErrorCode, Outcome};
 
 /// Why a call failed.
+///
+/// # Common errors
+///
+/// Each method documents the errors that are specific to it, where an [`ErrorCode`] stands for [`Error::Refused`] with
+/// that code. In addition, any call to the cluster can fail as follows. The client has then already retried the
+/// temporary failures, as far as that is safe and the timeout allows.
+///
+/// | error | cause |
+/// |---|---|
+/// | [`Error::NoResponse`] | No node responded in time. |
+/// | [`Error::InvalidResponse`] | The address belongs to another kind of server. |
+/// | [`Error::ClusterReplaced`] | The cluster was restored, recovered or bootstrapped again. |
+/// | [`ErrorCode::Unauthenticated`] | The credentials are missing, wrong or expired. |
+/// | [`ErrorCode::Forbidden`] | The user lacks a permission for the keys, or the profile was revoked. |
+/// | [`ErrorCode::WrongCluster`] | The nodes that responded belong to another cluster. |
+/// | [`ErrorCode::NotReady`] | The nodes are starting or stopping, or have no cluster yet. |
+/// | [`ErrorCode::NoLeader`] | The call needs a quorum, and the node has no leader. |
+/// | [`ErrorCode::Overloaded`] | The nodes have too many requests. |
+/// | [`ErrorCode::Internal`] | A node has a bug or a failing disk. |
+/// | [`ErrorCode::TooStale`] | For a read: no node could prove that its data is fresh enough. |
+/// | [`ErrorCode::Timeout`] | For a write: it was not confirmed in time, so its outcome is unknown. |
+/// | [`ErrorCode::RequestTimeout`] | For a write: the request took too long to arrive. |
+/// | [`ErrorCode::DiskFull`] | For a write: too few nodes have space for it. |
+/// | [`ErrorCode::Conflict`] | For a write: the cluster no longer knows the session of a retry. |
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -62,15 +87,15 @@ pub enum Error {
     },
     /// No node responded in time.
     #[error("no node answered: {}", format_failed_attempts(tried))]
-    NoAnswer {
+    NoResponse {
         /// Whether a write may have been applied.
         outcome: Outcome,
         /// The failure of each address.
-        tried: Vec<Tried>,
+        tried: Vec<FailedAttempt>,
     },
     /// The response did not come from a Muster server, so the address is probably wrong.
     #[error("{endpoint} does not answer like a Muster server: {reason}")]
-    Garbled {
+    InvalidResponse {
         /// The address that sent the response.
         endpoint: String,
         /// Why the response is invalid.
@@ -82,6 +107,7 @@ pub enum Error {
 
 /// Whether the caller may retry after an error. The client has already made all safe retries until its deadline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Retry {
     /// The same call cannot succeed.
     Never,
@@ -94,24 +120,25 @@ pub enum Retry {
 
 /// An address that did not respond, and the reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tried {
+#[non_exhaustive]
+pub struct FailedAttempt {
     /// The address.
     pub endpoint: String,
     /// Why there is no response.
     pub reason: String,
 }
 
-impl fmt::Display for Tried {
+impl fmt::Display for FailedAttempt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.endpoint, self.reason)
     }
 }
 
-fn format_failed_attempts(tried: &[Tried]) -> String {
+fn format_failed_attempts(tried: &[FailedAttempt]) -> String {
     if tried.is_empty() {
         return "no address is known".to_owned();
     }
-    tried.iter().map(Tried::to_string).collect::<Vec<_>>().join("; ")
+    tried.iter().map(FailedAttempt::to_string).collect::<Vec<_>>().join("; ")
 }
 
 impl From<KeyError> for Error {
@@ -121,9 +148,20 @@ impl From<KeyError> for Error {
 }
 
 impl Error {
+    /// Converts the error for an unusable certificate, key or token.
+    pub(crate) fn from_file_error(error: FileError) -> Self {
+        Self::Invalid(error.to_string())
+    }
+
     /// Returns whether retrying an idempotent call might succeed.
     pub(crate) fn is_temporary(&self) -> bool {
         retry::next_step(self, true, 0) != Next::GiveUp
+    }
+
+    /// Returns whether a background task would get this error again even if it started over, until someone changes a
+    /// permission or an argument.
+    pub(crate) fn needs_intervention(&self) -> bool {
+        !self.is_temporary() && !matches!(self, Self::Compacted { .. } | Self::ClusterReplaced { .. })
     }
 
     /// Whether a write may have been applied. For reads it is always [`Outcome::NotApplied`].
@@ -131,8 +169,8 @@ impl Error {
         match self {
             Self::Invalid(_) | Self::ConditionFailed { .. } | Self::Compacted { .. } => Outcome::NotApplied,
             Self::Refused { outcome, .. }
-            | Self::NoAnswer { outcome, .. }
-            | Self::Garbled { outcome, .. }
+            | Self::NoResponse { outcome, .. }
+            | Self::InvalidResponse { outcome, .. }
             | Self::ClusterReplaced { outcome, .. } => *outcome,
         }
     }
@@ -144,7 +182,7 @@ impl Error {
             Self::ConditionFailed { .. } => Some(ErrorCode::ConditionFailed),
             Self::Compacted { .. } => Some(ErrorCode::Compacted),
             Self::ClusterReplaced { .. } => Some(ErrorCode::ClusterReplaced),
-            Self::Invalid(_) | Self::NoAnswer { .. } | Self::Garbled { .. } => None,
+            Self::Invalid(_) | Self::NoResponse { .. } | Self::InvalidResponse { .. } => None,
         }
     }
 
@@ -156,8 +194,8 @@ impl Error {
             return Retry::AfterReading;
         }
         match (retry::next_step(self, true, 0), self) {
-            // A garbled response means that the address is probably wrong, so retrying would not help.
-            (Next::GiveUp, _) | (_, Self::Garbled { .. }) => Retry::Never,
+            // An invalid response means that the address is probably wrong, so retrying would not help.
+            (Next::GiveUp, _) | (_, Self::InvalidResponse { .. }) => Retry::Never,
             (_, Self::Refused { retry_after: Some(wait), .. }) => Retry::After(*wait),
             _ => Retry::After(SOON),
         }
@@ -179,7 +217,9 @@ impl Error {
                 }
                 *outcome = Outcome::Unknown;
             }
-            Self::NoAnswer { outcome, .. } | Self::Garbled { outcome, .. } | Self::ClusterReplaced { outcome, .. } => {
+            Self::NoResponse { outcome, .. }
+            | Self::InvalidResponse { outcome, .. }
+            | Self::ClusterReplaced { outcome, .. } => {
                 *outcome = Outcome::Unknown;
             }
         }
@@ -193,7 +233,7 @@ mod tests {
 
     #[test]
     fn an_unknown_outcome_is_never_a_plain_retry() {
-        let nobody = Error::NoAnswer { outcome: Outcome::NotApplied, tried: Vec::new() };
+        let nobody = Error::NoResponse { outcome: Outcome::NotApplied, tried: Vec::new() };
         assert!(matches!(nobody.retry(), Retry::After(_)));
         assert_eq!(nobody.with_unknown_outcome().retry(), Retry::AfterReading);
         assert_eq!(Error::ConditionFailed { current: None }.with_unknown_outcome().outcome(), Outcome::NotApplied);

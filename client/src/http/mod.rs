@@ -1,6 +1,6 @@
 //! The client library: a [`Client`] for programs that keep data in Muster.
 //!
-//! It uses the HTTP API, and handles discovery, failover and retries. It does not cache values.
+//! It uses the HTTP API, and handles discovery, failover and retries. It caches values only on request.
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), muster_client::Error> {
@@ -46,7 +46,7 @@
 //!     Err(error) if error.outcome() == Outcome::Unknown => println!("read the key to find out: {error}"),
 //!     Err(error) => return Err(error),
 //! }
-//! let mut sessions = client.list("session/").keys_only();
+//! let mut sessions = client.list("session/").keys_only().await?;
 //! while let Some(entry) = sessions.next().await? {
 //!     println!("{}", entry.key);
 //! }
@@ -55,9 +55,11 @@
 //! ```
 //!
 //! **Beyond single keys.** See [`Client::txn`], [`Client::watch`], [`Client::lease`], [`Client::lock`] and
-//! [`Client::election`].
+//! [`Client::election`]. [`Client::cache`] keeps a prefix in memory, and [`Client::register`] keeps a service's address
+//! in the store.
 //!
 //! **Users and TLS.** [`Builder::credentials`] takes a password or a token, certificates, and the registry token.
+//! Certificates and keys can come from files or from memory ([`Source`]).
 //!
 //! **The ring.** Everything above applies to the log keyspace, `/kv`. [`Client::ring`] gives access to the ring
 //! keyspace, `/d`, which is meant for large numbers of independent keys.
@@ -68,9 +70,9 @@
 
 mod builder;
 mod client;
+mod clock;
 mod credentials;
 mod error;
-mod moment;
 mod operations;
 mod registry;
 mod routing;
@@ -79,14 +81,17 @@ mod transport;
 pub use builder::Builder;
 pub use client::Client;
 pub use credentials::{Credentials, Login};
-pub use error::{Error, Retry, Tried};
+pub use error::{Error, FailedAttempt, Retry};
+pub use muster_common::tls::Source;
 pub use operations::backup::{BackupError, BackupOptions};
-pub use operations::forward::{Forwarded, Headers};
+pub use operations::cache::{Cache, CacheBuilder, CacheError, Change, Changes, Snapshot};
+pub use operations::forward::{Headers, RawResponse};
 pub use operations::lease::Lease;
-pub use operations::list::List;
-pub use operations::lock::{Election, Lock, Locking};
+pub use operations::list::{List, ListBuilder};
+pub use operations::lock::{Election, Lock, LockBuilder};
 pub use operations::read::{Entry, Get, ReadInfo};
-pub use operations::ring::{Consistency, RingClient, RingEntry, RingGet, RingStored, RingWrite};
-pub use operations::watch::Watch;
+pub use operations::registration::{Registration, RegistrationBuilder, RegistrationStatus};
+pub use operations::ring::{Consistency, RingClient, RingContext, RingEntry, RingGet, RingWrite, RingWriteResult};
+pub use operations::watch::{Watch, WatchBuilder};
 pub use operations::write::{Delete, DeletePrefix, Put, Txn};
-pub use registry::{Recorded, Registry};
+pub use registry::{RecordOutcome, Registry};

@@ -16,11 +16,20 @@ use super::transport::{Limits, Request, Response, Server, Transport};
 use crate::api::ErrorCode;
 use crate::api::health::Health;
 use crate::api::registry::{
-    BootstrapConflict, BootstrapRecord, Clusters, ExistingCluster, Forgotten, Node, Nodes, Registered, Registration,
-    Seed, Seeds,
+    BootstrapConflict, BootstrapRecord, Clusters, ExistingCluster, ForgetResponse, Node, Nodes, Registration,
+    RegistrationResponse, Seed, Seeds,
 };
 
 /// A registry.
+///
+/// # Errors
+///
+/// Every call can fail with [`Error::NoResponse`] or [`Error::InvalidResponse`], or with [`Error::Refused`] and one of
+/// these codes:
+///
+/// - [`ErrorCode::Unauthenticated`] if the registry token or the client certificate is missing or wrong.
+/// - [`ErrorCode::Forbidden`] if the registry does not accept the host name in its address.
+/// - [`ErrorCode::Overloaded`] or [`ErrorCode::Internal`].
 #[derive(Debug, Clone)]
 pub struct Registry {
     endpoint: Endpoint,
@@ -30,11 +39,11 @@ pub struct Registry {
 
 /// The result of [`Registry::record`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Recorded {
+pub enum RecordOutcome {
     /// The bootstrap record is on the registry's disk.
-    Yes,
+    Stored,
     /// The name is taken. Contains the cluster that has the name, or `None` if several clusters do.
-    No(Option<ExistingCluster>),
+    Conflict(Option<ExistingCluster>),
 }
 
 impl Registry {
@@ -43,11 +52,17 @@ impl Registry {
     pub const TIMEOUT: Duration = Duration::from_secs(1);
 
     /// Returns a client for the registry at `http://host:port`. Sends nothing.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the address is malformed.
     pub fn new(url: &str) -> Result<Self, Error> {
         Self::with_credentials(url, &Credentials::default())
     }
 
     /// A client for a registry that needs TLS or a token.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the address is malformed, or the credentials cannot be used.
     pub fn with_credentials(url: &str, credentials: &Credentials) -> Result<Self, Error> {
         let transport = Transport::new(Self::TIMEOUT, Self::TIMEOUT, credentials, Some(url))?;
         Ok(Self::with_transport(transport.endpoint(url)?, transport))
@@ -70,53 +85,88 @@ impl Registry {
     }
 
     /// Registers a node or renews its lease.
-    pub async fn register(&self, id: Uuid, registration: &Registration) -> Result<Registered, Error> {
+    ///
+    /// # Errors
+    /// [`ErrorCode::BadRequest`] for an invalid name or address, [`ErrorCode::Overloaded`] if the registry is full, and
+    /// the [errors of every registry call](Registry#errors).
+    pub async fn register(&self, id: Uuid, registration: &Registration) -> Result<RegistrationResponse, Error> {
         self.request_json(Request::json_write(Method::PUT, format!("/nodes/{id}"), registration)?).await
     }
 
     /// Deletes a node's registration. Returns whether there was one.
+    ///
+    /// # Errors
+    /// Only the [errors of every registry call](Registry#errors).
     pub async fn forget(&self, id: Uuid) -> Result<bool, Error> {
         self.send_delete(format!("/nodes/{id}")).await
     }
 
     /// Lists the nodes that are registered under a cluster's name.
+    ///
+    /// # Errors
+    /// [`ErrorCode::BadRequest`] for an invalid cluster name, and the [errors of every registry call](Registry#errors).
     pub async fn nodes(&self, cluster: &str) -> Result<Vec<Node>, Error> {
         let target = Target::new("/nodes").query("cluster", cluster);
-        let Nodes { nodes } = self.request_json(Request::get(target.into_string())).await?;
+        let Nodes { nodes, .. } = self.request_json(Request::get(target.into_string())).await?;
         Ok(nodes)
     }
 
     /// Returns some live nodes to join through, in random order, members of a cluster first.
+    ///
+    /// # Errors
+    /// [`ErrorCode::BadRequest`] for an invalid cluster name or limit, and the
+    /// [errors of every registry call](Registry#errors).
     pub async fn seeds(&self, cluster: &str, limit: usize) -> Result<Vec<Seed>, Error> {
         let target = Target::new("/seeds").query("cluster", cluster).query("limit", limit);
-        let Seeds { seeds } = self.request_json(Request::get(target.into_string())).await?;
+        let Seeds { seeds, .. } = self.request_json(Request::get(target.into_string())).await?;
         Ok(seeds)
     }
 
     /// Lists the known clusters.
+    ///
+    /// # Errors
+    /// Only the [errors of every registry call](Registry#errors).
     pub async fn clusters(&self) -> Result<Clusters, Error> {
         self.request_json(Request::get("/clusters".to_owned())).await
     }
 
     /// Stores the bootstrap record of a cluster, unless another cluster has the name. The call is idempotent.
-    pub async fn record(&self, cluster: &str, record: &BootstrapRecord) -> Result<Recorded, Error> {
+    ///
+    /// # Errors
+    /// - [`ErrorCode::BadRequest`] for an invalid cluster name or a nil id.
+    /// - [`ErrorCode::NotReady`] shortly after the registry has started, while it waits to hear from existing clusters.
+    /// - [`ErrorCode::Overloaded`] if the registry has too many records, and [`ErrorCode::DiskFull`] if it cannot store
+    ///   this one.
+    /// - The [errors of every registry call](Registry#errors).
+    pub async fn record(&self, cluster: &str, record: &BootstrapRecord) -> Result<RecordOutcome, Error> {
         let target = Target::new("/clusters").segment(cluster).into_string();
         let response = self.send(&Request::json_write(Method::PUT, target, record)?).await?;
         if response.status == StatusCode::CONFLICT
             && let Ok(conflict) = response.json::<BootstrapConflict>(true)
         {
-            return Ok(Recorded::No(conflict.existing));
+            return Ok(RecordOutcome::Conflict(conflict.existing));
         }
-        if response.status.is_success() { Ok(Recorded::Yes) } else { Err(response.into_error(true, Server::Registry)) }
+        if response.status.is_success() {
+            Ok(RecordOutcome::Stored)
+        } else {
+            Err(response.into_error(true, Server::Registry))
+        }
     }
 
     /// Deletes the bootstrap record, so that a new cluster can take the name. Returns whether there was one.
+    ///
+    /// # Errors
+    /// [`ErrorCode::BadRequest`] for an invalid cluster name, [`ErrorCode::DiskFull`], and the
+    /// [errors of every registry call](Registry#errors).
     pub async fn forget_cluster(&self, cluster: &str) -> Result<bool, Error> {
         self.send_delete(Target::new("/clusters").segment(cluster).into_string()).await
     }
 
     /// Deletes the bootstrap record only if it belongs to `cluster_id`. This frees the name after a bootstrap that
     /// never completed. Returns whether the record was deleted.
+    ///
+    /// # Errors
+    /// As for [`Self::forget_cluster`].
     pub async fn release(&self, cluster: &str, cluster_id: Uuid) -> Result<bool, Error> {
         let target = Target::new("/clusters").segment(cluster).query("cluster_id", cluster_id);
         match self.send_delete(target.into_string()).await {
@@ -126,13 +176,16 @@ impl Registry {
     }
 
     /// Returns the registry's readiness checks.
+    ///
+    /// # Errors
+    /// [`Error::NoResponse`] or [`Error::InvalidResponse`]. A registry that is not ready is no error.
     pub async fn readiness(&self) -> Result<Health, Error> {
         self.send(&Request::get("/readyz".to_owned())).await?.json(false)
     }
 
     async fn send_delete(&self, target: String) -> Result<bool, Error> {
         let request = Request { method: Method::DELETE, writes: true, ..Request::get(target) };
-        Ok(self.request_json::<Forgotten>(request).await?.existed)
+        Ok(self.request_json::<ForgetResponse>(request).await?.existed)
     }
 
     async fn request_json<T: DeserializeOwned>(&self, request: Request) -> Result<T, Error> {

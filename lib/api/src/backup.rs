@@ -29,6 +29,7 @@ pub const MAX_FRAME: usize = 64 << 20;
 
 /// The summary of a backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Summary {
     /// The id of the cluster that was backed up.
     pub cluster: Option<Uuid>,

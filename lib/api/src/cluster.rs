@@ -10,6 +10,7 @@ use crate::health::MemberHealth;
 /// Response to `GET /cluster/members`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Members {
     /// The cluster's id; `null` until the node has bootstrapped or joined one.
     #[cfg_attr(feature = "openapi", schema(required))]
@@ -29,6 +30,7 @@ pub struct Members {
 /// A member, with its liveness according to gossip and its role in replication.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Member {
     /// The member's id.
     pub id: Uuid,
@@ -65,6 +67,7 @@ pub struct Member {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum MemberState {
     /// The member responds to probes.
     Alive,
@@ -80,6 +83,7 @@ pub enum MemberState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum Role {
     /// The voter that orders the writes.
     Leader,
@@ -93,6 +97,7 @@ pub enum Role {
 /// `<id>=<address>`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct State {
     /// The HLC timestamp of each member's latest incarnation.
     pub add_set: BTreeMap<String, u64>,
@@ -103,6 +108,7 @@ pub struct State {
 /// Response to `GET /cluster/leader`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Leader {
     /// The leader's id.
     pub id: Uuid,
@@ -117,24 +123,41 @@ pub struct Leader {
 /// Body of `POST /cluster/revision`, and its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Revision {
     /// In the request, the minimum revision for the store. In the response, a revision that the store has reached.
     pub revision: u64,
+}
+
+impl Revision {
+    /// Creates a request to raise the revision to at least `revision`.
+    pub fn new(revision: u64) -> Self {
+        Self { revision }
+    }
 }
 
 /// Body of `POST /cluster/leader/transfer`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-pub struct Transfer {
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct TransferRequest {
     /// The id of the next leader. By default, the cluster picks the most suitable voter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<Uuid>,
 }
 
+impl TransferRequest {
+    /// Creates a request to make `to` the leader, or else the most suitable voter.
+    pub fn new(to: Option<Uuid>) -> Self {
+        Self { to }
+    }
+}
+
 /// Response to `GET /cluster/status`: this node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Status {
     /// The node that responded.
     pub id: Uuid,
@@ -198,11 +221,15 @@ pub struct Status {
     /// Whether this node runs with `--hold-version`, and the upgrade has not been finalized.
     #[serde(default)]
     pub holds_upgrade: bool,
+    /// Whether the node was built in Cargo's dev profile, which is several times slower than an optimized build.
+    #[serde(default)]
+    pub debug_build: bool,
 }
 
 /// How a node is secured.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Security {
     /// Whether clients need a user or a certificate.
     pub authenticates: bool,
@@ -212,6 +239,11 @@ pub struct Security {
     pub encrypts_peers: bool,
     /// The names of the secrets in the file of `--secret`. There are two during a rotation.
     pub secrets: Vec<String>,
+    /// The names of the keys in the file of `--keys-file`. The first one encrypts. Releases before 4.0 leave it out.
+    #[serde(default)]
+    pub peer_keys: Vec<String>,
+    /// Why the file of `--secret` or `--keys-file` cannot be reloaded. The node still uses its earlier content.
+    pub reload_error: Option<String>,
     /// The time until `--tls-cert` expires. It is negative afterwards, and `null` without that flag.
     pub certificate_seconds_left: Option<i64>,
 }
@@ -232,6 +264,7 @@ impl Status {
 /// The replication state of one voter or learner.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Replica {
     /// The replica's id.
     pub id: Uuid,
@@ -255,6 +288,7 @@ pub struct Replica {
 /// Disk metrics of a node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Disk {
     /// Size of the log in bytes.
     pub log_bytes: u64,
@@ -285,6 +319,7 @@ pub struct Disk {
 /// The stream from this node to a peer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Link {
     /// The peer.
     pub id: Uuid,
@@ -304,6 +339,7 @@ pub struct Link {
 /// Response to `GET /cluster/config`: the replicated configuration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Config {
     /// How many members vote.
     #[cfg_attr(feature = "openapi", schema(minimum = 1))]
@@ -325,14 +361,23 @@ pub struct Config {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ConfigValue {
     /// The new value, written as in the flag of the same name.
     pub value: String,
 }
 
+impl ConfigValue {
+    /// Creates a request to set `value`.
+    pub fn new(value: impl Into<String>) -> Self {
+        Self { value: value.into() }
+    }
+}
+
 /// Response to `GET /cluster/activity`: the last ten minutes of this node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Activity {
     /// The time that each sample covers, in milliseconds.
     pub step_ms: u64,
@@ -343,6 +388,7 @@ pub struct Activity {
 /// One step of `Activity`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ActivitySample {
     /// Writes per second to `/kv` of the whole cluster, as this node applied them.
     pub writes: f64,
@@ -370,6 +416,7 @@ pub struct ActivitySample {
 /// Request latencies in milliseconds, accurate to 1 %.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Percentiles {
     /// The median.
     pub p50: f64,

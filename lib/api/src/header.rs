@@ -21,8 +21,8 @@ pub const OLDEST_REVISION: &str = "muster-oldest-revision";
 pub const READ_REVISION: &str = "muster-read-revision";
 /// An upper bound of how stale the response is, in milliseconds, or [`UNKNOWN`].
 pub const STALENESS_MS: &str = "muster-staleness-ms";
-/// Identifies the versions of a key that a client has read, or is `none` if it has read nothing. The client sends it
-/// with its next write.
+/// Identifies the versions of a key that a client has read, or is [`EMPTY_CONTEXT`]. The client sends it with its next
+/// write.
 pub const CONTEXT: &str = "muster-context";
 /// How many values a key of the ring has, if there is more than one.
 pub const SIBLINGS: &str = "muster-siblings";
@@ -36,6 +36,8 @@ pub const DELETED: &str = "muster-deleted";
 /// text.
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 
+/// The value of [`CONTEXT`] for a write that replaces no values.
+pub const EMPTY_CONTEXT: &str = "none";
 /// The value of [`STALENESS_MS`] if the node cannot tell how stale its data is.
 pub const UNKNOWN: &str = "unknown";
 /// The maximum length of an idempotency key in bytes, enough for a UUID, a prefix and a counter. It is limited because

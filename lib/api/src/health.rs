@@ -9,6 +9,7 @@ use crate::cluster::{Member, Status};
 /// The response of a health call, with status 200 if `ok` and 503 otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Health {
     /// Whether every check passed.
     pub ok: bool,
@@ -23,6 +24,7 @@ pub struct Health {
 /// One check of a health call.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Check {
     /// Whether the check passed.
     pub ok: bool,
@@ -44,7 +46,7 @@ impl Check {
 
 impl Health {
     /// Creates a health report that is `ok` if all `checks` have passed.
-    pub fn of(checks: BTreeMap<String, Check>) -> Self {
+    pub fn new(checks: BTreeMap<String, Check>) -> Self {
         Self { ok: checks.values().all(|check| check.ok), checks, failures_tolerated: None }
     }
 
@@ -58,6 +60,7 @@ impl Health {
 /// The health of one member, as the responding node last saw it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct MemberHealth {
     /// The member.
     pub id: uuid::Uuid,
@@ -83,6 +86,7 @@ pub struct MemberHealth {
 /// Something that is wrong with a running node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Fault {
     /// The kind of the fault.
     pub kind: FaultKind,
@@ -94,6 +98,7 @@ pub struct Fault {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum FaultKind {
     /// The node refuses new values.
     DiskFull,
@@ -125,6 +130,7 @@ impl FaultKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum Level {
     /// Nothing is wrong.
     Note,
@@ -148,6 +154,7 @@ impl Level {
 /// A fact about the cluster that an operator should know.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Finding {
     /// The finding's severity.
     pub level: Level,
@@ -160,6 +167,7 @@ pub struct Finding {
 /// Response to `GET /cluster/health`: the whole cluster, as far as the responding node reaches it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ClusterHealth {
     /// The id of the responding node, which queried the other nodes.
     pub local: uuid::Uuid,
@@ -169,6 +177,6 @@ pub struct ClusterHealth {
     pub members: Vec<Member>,
     /// The status of each member that has responded.
     pub statuses: Vec<Status>,
-    /// The live members that were not asked, because they run a release before 3.8.
+    /// Always empty since release 4.0. Release 3.8 lists the live members that it did not ask, because they are older.
     pub unasked: Vec<uuid::Uuid>,
 }

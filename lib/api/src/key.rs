@@ -27,6 +27,7 @@ pub struct Key(Bytes);
 
 /// Why some bytes are not a key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum KeyError {
     /// The key is empty.
     #[error("the key is empty; a key has 1 to {MAX_KEY} bytes")]
@@ -47,6 +48,9 @@ pub enum KeyError {
 
 impl Key {
     /// Checks a key: 1 to [`MAX_KEY`] bytes, and neither `.` nor `..`, which HTTP clients cannot send.
+    ///
+    /// # Errors
+    /// [`KeyError::Empty`], [`KeyError::TooLong`] or [`KeyError::Dots`].
     pub fn new(key: impl Into<Self>) -> Result<Self, KeyError> {
         let key = key.into();
         match key.as_bytes() {
@@ -59,12 +63,18 @@ impl Key {
 
     /// Validates a key that is not sent in a URL path, and may therefore be any key that etcd's API can write: 1 to
     /// [`MAX_STORED_KEY`] bytes.
+    ///
+    /// # Errors
+    /// [`KeyError::Empty`] or [`KeyError::TooLong`].
     pub fn stored(key: impl Into<Self>) -> Result<Self, KeyError> {
         let key = key.into();
         if (1..=MAX_STORED_KEY).contains(&key.as_bytes().len()) { Ok(key) } else { Self::new(key) }
     }
 
     /// Decodes and checks a key from the raw path after `/kv/`, without any normalisation.
+    ///
+    /// # Errors
+    /// [`KeyError::BadEscape`], and the errors of [`Self::new`].
     pub fn from_path(raw: &str) -> Result<Self, KeyError> {
         let mut rest = raw.bytes();
         while let Some(byte) = rest.next() {
@@ -87,6 +97,9 @@ impl Key {
     }
 
     /// The key as text, if it is UTF-8.
+    ///
+    /// # Errors
+    /// [`KeyError::NotUtf8`].
     pub fn to_str(&self) -> Result<&str, KeyError> {
         std::str::from_utf8(&self.0).map_err(|_| KeyError::NotUtf8)
     }

@@ -49,7 +49,8 @@ pub fn checked_content_type(given: &[u8]) -> Result<String, InvalidContentType> 
 /// Response to `PUT /kv/{key}`, with status 201 if `created` and 200 otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct PutAnswer {
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct PutResponse {
     /// The decoded key.
     pub key: Key,
     /// The revision of this write.
@@ -61,7 +62,8 @@ pub struct PutAnswer {
 /// Response to `DELETE /kv/{key}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct DeleteAnswer {
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct DeleteResponse {
     /// The decoded key.
     pub key: Key,
     /// The revision of this write. If the key was absent, the delete creates no revision, and this is the store's
@@ -74,7 +76,8 @@ pub struct DeleteAnswer {
 /// Response to `DELETE /kv?prefix=P`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct PrefixDeleteAnswer {
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct DeletePrefixResponse {
     /// The revision of this write. If it found no key, the revision of the store.
     pub revision: u64,
     /// How many keys were deleted.
@@ -84,6 +87,7 @@ pub struct PrefixDeleteAnswer {
 /// Response to `GET /kv?prefix=P`: one page of a consistent snapshot, in byte order of the keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Page {
     /// The revision of the snapshot. Send it as `revision` for the next page.
     pub revision: u64,
@@ -98,6 +102,7 @@ pub struct Page {
 /// A key as it was at some revision.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Item {
     /// The key.
     pub key: Key,
@@ -121,19 +126,35 @@ pub struct Item {
     pub lease: Option<LeaseId>,
 }
 
+impl Item {
+    /// Creates an item whose revisions and version are 0.
+    pub fn new(key: impl Into<Key>, value: Value) -> Self {
+        Self { key: key.into(), value: Some(value), ..Self::default() }
+    }
+}
+
 /// Body of `POST /compact`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-pub struct Compact {
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct CompactRequest {
     /// The oldest revision to keep.
     pub revision: u64,
+}
+
+impl CompactRequest {
+    /// Creates a request to drop the history before `revision`.
+    pub fn new(revision: u64) -> Self {
+        Self { revision }
+    }
 }
 
 /// Response to `POST /compact`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Compacted {
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct CompactResponse {
     /// The oldest revision that can be read. It is higher than the requested one after an earlier compaction.
     pub oldest_revision: u64,
 }
@@ -142,9 +163,17 @@ pub struct Compacted {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-pub struct PauseRetention {
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct PauseRetentionRequest {
     /// The prefix that the client wants to revert. The client needs permission to read and write these keys.
     pub prefix: Key,
+}
+
+impl PauseRetentionRequest {
+    /// Creates a request for a revert of `prefix`.
+    pub fn new(prefix: impl Into<Key>) -> Self {
+        Self { prefix: prefix.into() }
+    }
 }
 
 /// How long `POST /retention/pause` suspends the history's age limit.

@@ -66,16 +66,25 @@ impl<'de> Deserialize<'de> for LeaseId {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-pub struct Grant {
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct GrantRequest {
     /// How long the lease lives after the grant and after each renewal, one second to ten years.
     pub ttl: Span,
+}
+
+impl GrantRequest {
+    /// Creates a request for a lease with this time to live.
+    pub fn new(ttl: Duration) -> Self {
+        Self { ttl: Span(ttl) }
+    }
 }
 
 /// Response to `POST /leases` and `POST /leases/{id}/renew`. The lease lives for at least `ttl` from the moment when
 /// the client sent the request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Granted {
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct GrantResponse {
     /// The lease.
     pub id: LeaseId,
     /// The lease's time to live.
@@ -85,6 +94,7 @@ pub struct Granted {
 /// Response to `GET /leases/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct LeaseInfo {
     /// The lease.
     pub id: LeaseId,
@@ -102,6 +112,7 @@ pub struct LeaseInfo {
 /// Response to `GET /leases`. A user who may not read all keys sees a lease only if it has keys, and all are readable.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct LeasePage {
     /// In order of their ids, each with up to three keys.
     pub leases: Vec<LeaseInfo>,
@@ -113,6 +124,7 @@ pub struct LeasePage {
 /// Response to `GET /locks`: the locks and elections of both APIs whose keys the user may read.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct LockPage {
     /// In order of their prefixes.
     pub locks: Vec<HeldLock>,
@@ -124,6 +136,7 @@ pub struct LockPage {
 /// A lock that has a holder.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct HeldLock {
     /// The lock's name.
     pub name: Key,
@@ -140,7 +153,8 @@ pub struct HeldLock {
 /// Response to `DELETE /leases/{id}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Revoked {
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct RevokeResponse {
     /// The revision that deleted the keys. If the lease had none, the revision of the store.
     pub revision: u64,
     /// How many keys were deleted.
@@ -151,7 +165,8 @@ pub struct Revoked {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-pub struct Acquire {
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct AcquireRequest {
     /// The node grants a lease with this time to live, and renews it during the wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl: Option<Span>,
@@ -171,9 +186,17 @@ pub struct Acquire {
     pub text: Option<String>,
 }
 
+impl AcquireRequest {
+    /// Creates a request that uses an existing lease, and does not wait.
+    pub fn with_lease(lease: LeaseId) -> Self {
+        Self { lease: Some(lease), ..Self::default() }
+    }
+}
+
 /// Response to `POST` and `GET /locks/{name}`: the holder of a lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Holder {
     /// The fencing token. Each holder has a higher one than all before it.
     pub token: u64,

@@ -2,6 +2,14 @@
 //!
 //! Servers and clients use their own types internally and convert. This crate needs neither an HTTP library nor a
 //! command line parser, so any crate may depend on it.
+//!
+//! Types that may gain fields or variants are `#[non_exhaustive]`. Create a request with its constructor or `Default`,
+//! and then assign to its fields.
+//!
+//! The feature `exhaustive` removes that attribute, so that the compiler checks that a server fills in every field and
+//! handles every variant. It is only for Muster's own programs, which pin the exact version of this crate. Code that
+//! relies on it may break with any release.
+#![warn(clippy::missing_errors_doc)]
 
 pub mod backup;
 pub mod cluster;

@@ -17,6 +17,7 @@ pub struct Size(pub u64);
 
 /// Why a text is not a [`Span`] or [`Size`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum QuantityError {
     /// Not a duration.
     #[error("invalid duration `{0:.64}`: write a whole number and ms, s, m or h, such as 200ms, 5s or 1m")]

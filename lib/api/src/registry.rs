@@ -16,6 +16,9 @@ pub const MAX_NAME: usize = 128;
 pub struct NameError;
 
 /// Checks the name of a cluster or a node. It must fit into one segment of a path and one line of a log.
+///
+/// # Errors
+/// If the name is empty, longer than [`MAX_NAME`], `.` or `..`, or contains a slash or a control character.
 pub fn check_name(text: &str) -> Result<(), NameError> {
     let fits = (1..=MAX_NAME).contains(&text.len()) && text != "." && text != "..";
     if fits && !text.chars().any(|c| c == '/' || c.is_control()) { Ok(()) } else { Err(NameError) }
@@ -24,6 +27,7 @@ pub fn check_name(text: &str) -> Result<(), NameError> {
 /// Body of `PUT /nodes/{id}`, which registers a node or renews its lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Registration {
     /// The node's name.
     #[cfg_attr(feature = "openapi", schema(min_length = 1, max_length = 128, pattern = r"^[^/\x00-\x1f\x7f-\x9f]+$"))]
@@ -61,6 +65,23 @@ pub struct Registration {
     pub restored: bool,
 }
 
+impl Registration {
+    /// Creates the registration of a node that has no cluster id yet.
+    pub fn new(name: String, cluster: String, http: String, peer: String) -> Self {
+        Self {
+            name,
+            cluster,
+            http,
+            peer,
+            cluster_id: None,
+            advertise: None,
+            bootstrap_expect: default_bootstrap_expect(),
+            replaces: Vec::new(),
+            restored: false,
+        }
+    }
+}
+
 fn default_bootstrap_expect() -> u32 {
     1
 }
@@ -68,7 +89,8 @@ fn default_bootstrap_expect() -> u32 {
 /// Response to a `Registration`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Registered {
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct RegistrationResponse {
     /// How long the registration is valid without a renewal, in milliseconds.
     pub lease_ms: u64,
     /// The time until the node should renew, in milliseconds. This is a third of the lease, or less in a small cluster,
@@ -101,6 +123,7 @@ pub struct Registered {
 /// A node to join through.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Seed {
     /// The node's id.
     pub id: Uuid,
@@ -116,6 +139,7 @@ pub struct Seed {
 /// Response to `GET /seeds`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Seeds {
     /// In random order, members of a cluster first.
     pub seeds: Vec<Seed>,
@@ -124,6 +148,7 @@ pub struct Seeds {
 /// Response to `GET /nodes`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Nodes {
     /// In order of their ids.
     pub nodes: Vec<Node>,
@@ -132,6 +157,7 @@ pub struct Nodes {
 /// A registered node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Node {
     /// The node's id.
     pub id: Uuid,
@@ -156,6 +182,7 @@ pub struct Node {
 /// A bootstrap record. It is the body of `PUT /clusters/{name}`, which stores it unless another cluster has the name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct BootstrapRecord {
     /// The new cluster's id.
     // The pattern excludes the nil UUID.
@@ -168,9 +195,17 @@ pub struct BootstrapRecord {
     pub bootstrap_node: Uuid,
 }
 
+impl BootstrapRecord {
+    /// Creates the record of a cluster that `bootstrap_node` has bootstrapped.
+    pub fn new(cluster_id: Uuid, bootstrap_node: Uuid) -> Self {
+        Self { cluster_id, bootstrap_node }
+    }
+}
+
 /// The response when a `BootstrapRecord` cannot be stored (409): an error, and the current record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct BootstrapConflict {
     /// The error code and message.
     pub error: ErrorDetail,
@@ -183,6 +218,7 @@ pub struct BootstrapConflict {
 /// The cluster that already uses the requested name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ExistingCluster {
     /// The cluster's id.
     pub cluster_id: Uuid,
@@ -195,7 +231,8 @@ pub struct ExistingCluster {
 /// Response to `DELETE /nodes/{id}` and `DELETE /clusters/{name}`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Forgotten {
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct ForgetResponse {
     /// Whether there was a record.
     pub existed: bool,
 }
@@ -203,6 +240,7 @@ pub struct Forgotten {
 /// Response to `GET /clusters`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Clusters {
     /// In order of their names.
     pub clusters: Vec<Cluster>,
@@ -211,6 +249,7 @@ pub struct Clusters {
 /// The registry's information about a cluster's name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Cluster {
     /// The name.
     pub name: String,

@@ -6,6 +6,7 @@ use uuid::Uuid;
 /// All current values of a key: more than one if clients wrote at the same time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Siblings {
     /// Identifies these values. A write with this context replaces them and no others.
     pub context: String,
@@ -16,6 +17,7 @@ pub struct Siblings {
 /// One of the values of a key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Sibling {
     /// The value in base64; `null` if this sibling is a delete.
     #[cfg_attr(feature = "openapi", schema(required))]
@@ -32,7 +34,8 @@ pub struct Sibling {
 /// The response to a write.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct RingWritten {
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct RingWriteResponse {
     /// The key.
     pub key: String,
     /// Identifies the written value. A write with this context keeps the value's siblings.
@@ -44,6 +47,7 @@ pub struct RingWritten {
 /// The response to `GET /d?prefix=P`: keys that have a value, in byte order.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct RingKeys {
     /// The keys. A page can be short, or even empty, although further pages follow.
     pub keys: Vec<String>,
@@ -60,6 +64,7 @@ pub struct RingKeys {
 /// The ring as a node knows it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Ring {
     /// The layout version, which increases with each change of slot ownership. 0 means that there is no ring yet.
     pub version: u64,
@@ -82,7 +87,7 @@ pub struct Ring {
     pub needed_zones: Vec<String>,
     /// The tombstones that this node still stores; `null` if it has none.
     #[cfg_attr(feature = "openapi", schema(required))]
-    pub kept_deletes: Option<KeptDeletes>,
+    pub kept_deletes: Option<Tombstones>,
     /// The tombstone horizon, in milliseconds since 1970. All earlier deletes have reached every node, so their
     /// tombstones can be removed. 0 means that there is no horizon yet.
     pub horizon_ms: u64,
@@ -94,7 +99,8 @@ pub struct Ring {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
-pub struct Forget {
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct ForgetRequest {
     /// Forget the member although it still owns slots. Their other owners continue alone. A write is lost once all
     /// owners that had it are forgotten.
     #[serde(default)]
@@ -102,11 +108,19 @@ pub struct Forget {
     pub force: bool,
 }
 
+impl ForgetRequest {
+    /// Creates a request to forget a member. See [`Self::force`].
+    pub fn new(force: bool) -> Self {
+        Self { force }
+    }
+}
+
 /// Deletes that some nodes may not have received. Until all have, the owners keep a small tombstone for each deleted
 /// key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct KeptDeletes {
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct Tombstones {
     /// The age of the oldest tombstone, in milliseconds.
     pub oldest_ms: u64,
     /// A human-readable explanation of why the tombstones cannot be removed yet.
@@ -116,6 +130,7 @@ pub struct KeptDeletes {
 /// A node of the ring.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct RingNode {
     /// The node's id.
     pub id: Uuid,
@@ -144,6 +159,7 @@ pub struct RingNode {
 /// The state of a node's anti-entropy repair and hinted handoff.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Repair {
     /// The number of keys on the node, including tombstones; `null` until the node has counted them after its start.
     #[cfg_attr(feature = "openapi", schema(required))]
@@ -161,6 +177,7 @@ pub struct Repair {
 /// The response to `GET /cluster/ring?show=slots`: with it, a client finds the owners of any key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct SlotTable {
     /// The version of the layout; 0: there is no ring yet.
     pub version: u64,
@@ -176,6 +193,7 @@ pub struct SlotTable {
 /// The owners of one key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KeyOwners {
     /// The key.
     pub key: String,

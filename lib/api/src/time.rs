@@ -19,6 +19,7 @@ pub enum Time {
 /// Why a text is not a [`Time`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages say it")]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum TimeError {
     #[error("a time without a date and an offset is ambiguous; write it like 2026-12-29T09:30:00Z, or with +01:00")]
     Ambiguous,

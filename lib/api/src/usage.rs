@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::Key;
-use crate::users::Space;
+use crate::users::KeyspaceKind;
 
 /// A response has at most this many rows in each list.
 pub const MAX_ROWS: usize = 500;
@@ -14,28 +14,31 @@ pub const MAX_TRAFFIC_DEPTH: usize = 3;
 /// Response to `GET /usage`. It covers only the keys that the user may read.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Usage {
     /// The largest groups first.
     pub groups: Vec<KeyGroup>,
     /// All keys, also those that `groups` leaves out.
-    pub total: Stored,
+    pub total: DataSize,
 }
 
 /// The keys below a directory, or a single key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KeyGroup {
     /// The directory with its last slash, or the key.
     pub prefix: Key,
     /// The number and size of the keys in the group.
     #[serde(flatten)]
-    pub stored: Stored,
+    pub stored: DataSize,
 }
 
 /// An amount of live data.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct Stored {
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct DataSize {
     /// The number of keys.
     pub keys: u64,
     /// The bytes of their names and values, in one copy and without the history.
@@ -46,6 +49,7 @@ pub struct Stored {
 /// `root`, a user sees only its own requests.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Traffic {
     /// The busiest first.
     pub prefixes: Vec<PrefixTraffic>,
@@ -58,9 +62,10 @@ pub struct Traffic {
 /// The requests for the keys of a directory.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct PrefixTraffic {
     /// The prefix's keyspace.
-    pub keyspace: Space,
+    pub keyspace: KeyspaceKind,
     /// The directory. Its count includes any subdirectories with too little traffic for a row of their own.
     pub prefix: Key,
     /// The prefix's requests.
@@ -71,6 +76,7 @@ pub struct PrefixTraffic {
 /// The requests of a user from one address.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ClientTraffic {
     /// The user, if there is one.
     #[cfg_attr(feature = "openapi", schema(required))]
@@ -86,6 +92,7 @@ pub struct ClientTraffic {
 /// Requests per second.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Requests {
     /// Reads, listings, and transactions that only read.
     pub reads: f64,

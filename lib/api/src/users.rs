@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -14,6 +15,7 @@ pub const ROOT: &str = "root";
 /// Response to `GET /users`. Without the role `root`, it has only the asking user and that user's roles.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Users {
     /// Whether requests need a user.
     pub enabled: bool,
@@ -26,6 +28,7 @@ pub struct Users {
 /// A user.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct User {
     /// The user's roles.
     pub roles: BTreeSet<String>,
@@ -41,6 +44,7 @@ pub struct User {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Permission {
     /// Whether the permission allows reads, writes or both.
     pub access: Access,
@@ -49,7 +53,14 @@ pub struct Permission {
     /// Their keyspace.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(default = "kv"))]
-    pub keyspace: Space,
+    pub keyspace: KeyspaceKind,
+}
+
+impl Permission {
+    /// Creates a permission for `keys` in `keyspace`.
+    pub fn new(access: Access, keys: Scope, keyspace: KeyspaceKind) -> Self {
+        Self { access, keys, keyspace }
+    }
 }
 
 /// The kind of access that a permission allows.
@@ -69,7 +80,7 @@ pub enum Access {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase")]
-pub enum Space {
+pub enum KeyspaceKind {
     /// The log keyspace: `/kv`, and etcd's API.
     #[default]
     Kv,
@@ -81,6 +92,7 @@ pub enum Space {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum Scope {
     /// One key.
     Key(Key),
@@ -101,6 +113,7 @@ pub enum Scope {
 #[cfg_attr(feature = "openapi", schema(as = UserChange))]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 #[allow(missing_docs, reason = "the fields are the names of a user and a role, a password and a permission")]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum Change {
     /// Adds a user. The first one must be `root`; from then on, requests need a user. A password has 1 to 72 bytes.
     AddUser { user: String, password: Option<String> },
@@ -126,7 +139,7 @@ pub enum Change {
         keys: Scope,
         #[serde(default)]
         #[cfg_attr(feature = "openapi", schema(default = "kv"))]
-        keyspace: Space,
+        keyspace: KeyspaceKind,
     },
     /// Sets whether requests need a user. Users and roles stay.
     Enable(bool),
@@ -136,14 +149,23 @@ pub enum Change {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(deny_unknown_fields)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct TokenRequest {
     /// How long the token is valid: 12 hours by default, and at most 365 days.
     pub ttl: Option<Span>,
 }
 
+impl TokenRequest {
+    /// Creates a request for a token that is valid for `ttl`, or else for the default time.
+    pub fn new(ttl: Option<Duration>) -> Self {
+        Self { ttl: ttl.map(Span) }
+    }
+}
+
 /// Response to `POST /login`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Token {
     /// For `Authorization: Bearer`. Every node accepts it.
     pub token: String,
@@ -182,6 +204,12 @@ impl fmt::Display for Scope {
 
 impl fmt::Display for Permission {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}{}", self.access, self.keys, if self.keyspace == Space::Ring { " of the ring" } else { "" })
+        write!(
+            f,
+            "{} {}{}",
+            self.access,
+            self.keys,
+            if self.keyspace == KeyspaceKind::Ring { " of the ring" } else { "" }
+        )
     }
 }

@@ -8,6 +8,7 @@ use crate::kv::Item;
 /// A change of one key. It is the `data` of the Server-Sent Events `put` and `delete`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Event {
     /// Whether the key was written or deleted.
     #[serde(rename = "type")]
@@ -53,6 +54,7 @@ pub enum EventKind {
 /// The `data` of the Server-Sent Event `progress`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Progress {
     /// The watch has sent all its events up to this revision.
     pub revision: u64,
@@ -67,6 +69,7 @@ pub struct Progress {
 /// Response to `GET /watch?wait=D`, the long poll.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Events {
     /// The `from` of the next poll.
     pub next: u64,
@@ -77,6 +80,7 @@ pub struct Events {
 /// Response to `GET /history/{key}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct History {
     /// The changes of the key, newest first.
     pub events: Vec<Event>,

@@ -6,7 +6,7 @@
 //!
 //! - Each check uses this node's current copy of the users, so a watch ends when its permission is revoked.
 //! - A request is checked again after each wait: for its body, for newer data, or for a lock.
-//! - A write to the log carries its [`Author`], and the replicas check it again when they [apply](crate::model::access)
+//! - A write to the log carries its [`Author`], and the replicas check it again when they [apply](crate::model::auth::access)
 //!   it.
 //! - A node that was down or partitioned may have outdated users, so it [contacts the
 //!   leader](Keyspace::await_leader_contact) before it checks a write.
@@ -18,17 +18,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_api::users::{Access, Space};
-use muster_common::rate_limit::RateLimitedWarning;
+use muster_api::users::{Access, KeyspaceKind};
 use muster_listener::{Peer, Remote, Tls};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use super::audit::{self, Action};
 use super::login::{self, Login, Logins};
 use super::throttle::PasswordThrottle;
-use crate::model::access::Needs;
-use crate::model::keys::{KeySet, Span};
-use crate::model::users::{Permission, UserChange, UserError, Users};
+use crate::model::auth::access::Needs;
+use crate::model::auth::users::{Permission, UserChange, UserError, Users};
+use crate::model::kv::keys::{KeySet, Span};
 use crate::model::{
     AccessError, Author, Freshness, Keys, LeaseId, Operation, Origin, ReadError, Rejection, Rights, WriteError,
 };
@@ -41,12 +41,6 @@ use crate::trace::{self, Phase};
 const CATCH_UP: Duration = Duration::from_millis(250);
 /// The request size limit for a user who has no permissions.
 const MAX_UNPRIVILEGED_REQUEST: usize = 64 << 10;
-
-static FAILED_LOGIN: RateLimitedWarning = RateLimitedWarning::new(module_path!());
-/// The log for denied calls of known users. It has its own rate limit, so that a flood of unauthenticated requests
-/// cannot suppress these entries.
-static DENIED_USER: RateLimitedWarning = RateLimitedWarning::new(module_path!());
-static DENIED_UNAUTHENTICATED: RateLimitedWarning = RateLimitedWarning::new(module_path!());
 
 /// The identity and address of the client that sent a request.
 #[derive(Debug, Clone, Default)]
@@ -130,34 +124,6 @@ impl Caller {
     pub(super) fn password_login(&self) -> Option<&Login> {
         self.login.as_ref().filter(|login| login.has_password())
     }
-
-    /// Awaits `change`, an administrative operation, and writes an audit log entry with the caller, `what` and the
-    /// result.
-    pub(super) async fn audit<T, E: Display>(
-        &self,
-        what: impl Display,
-        change: impl Future<Output = Result<T, E>>,
-    ) -> Result<T, E> {
-        let mut line = AuditLine {
-            request: format!("{self} asked to {what}"),
-            result: "the client disconnected, and the outcome is unknown".to_owned(),
-        };
-        let result = change.await;
-        line.result = result.as_ref().map_or_else(E::to_string, |_| "done".to_owned());
-        result
-    }
-}
-
-/// An audit log entry. It is written on drop, so a client cannot avoid it by disconnecting.
-struct AuditLine {
-    request: String,
-    result: String,
-}
-
-impl Drop for AuditLine {
-    fn drop(&mut self) {
-        log::info!("audit: {}: {}", self.request, self.result);
-    }
 }
 
 impl Display for Caller {
@@ -207,7 +173,7 @@ impl Gate {
     pub(super) fn request_size_limit(&self, caller: &Caller, limit: usize) -> usize {
         let users = self.users.borrow();
         let Ok(Rights::OfUser(name)) = caller.rights(&users) else { return limit };
-        let may = |access| users.granted(name, access, Space::Kv).next().is_some();
+        let may = |access| users.granted(name, access, KeyspaceKind::Kv).next().is_some();
         if may(Access::Read) || may(Access::Write) { limit } else { limit.min(MAX_UNPRIVILEGED_REQUEST) }
     }
 
@@ -282,7 +248,7 @@ impl Gate {
             login = self.logins.check_token(credentials, &self.users());
         }
         if login.is_none() {
-            self.record_failed_login(client, "an invalid token");
+            self.record_failed_login(client, None);
         }
         Ok(login)
     }
@@ -306,7 +272,7 @@ impl Gate {
         let login = self.logins.check_password(client, name, password, &self.users()).await?;
         match login {
             Some(_) => self.throttle.remove_attempt(client, name, password),
-            None => self.record_failed_login(client, &format!("a wrong password for {:?}", format!("{name:.64}"))),
+            None => self.record_failed_login(client, Some(name)),
         }
         Ok(login)
     }
@@ -317,9 +283,10 @@ impl Gate {
         let _: Result<_, _> = self.keyspace.linearize(Instant::now() + CATCH_UP).await;
     }
 
-    fn record_failed_login(&self, client: Remote, what: &str) {
+    /// Counts and logs a wrong password for the user `name`, or an invalid token if there is no name.
+    fn record_failed_login(&self, client: Remote, name: Option<&str>) {
         self.failures.fetch_add(1, Ordering::Relaxed);
-        FAILED_LOGIN.log(format_args!("audit: {} sent {what}", Caller::anonymous(client)));
+        audit::log_failed_login(client, name);
     }
 
     /// Like [`Self::check_level`], but writes an audit log entry if a call that requires root is denied.
@@ -331,8 +298,7 @@ impl Gate {
     ) -> Result<(), Denial> {
         let allowed = self.check_level(caller, level);
         if let (Level::Root, Err(denial)) = (level, &allowed) {
-            let log = if caller.author == Author::Unproven { &DENIED_UNAUTHENTICATED } else { &DENIED_USER };
-            log.log(format_args!("audit: {caller} was denied {call}: {denial}"));
+            audit::log_denial(caller, call, denial);
         }
         allowed
     }
@@ -365,7 +331,7 @@ impl Gate {
         &self,
         caller: &Caller,
         access: Access,
-        space: Space,
+        space: KeyspaceKind,
         keys: impl Fn() -> Keys,
     ) -> Result<(), Denial> {
         trace::note_target(|| Some((access, space, keys())));
@@ -375,7 +341,7 @@ impl Gate {
     }
 
     /// Returns the set of keys that the caller may read. Listings such as `/usage` and `/leases` are filtered by it.
-    pub(super) fn readable_keys(&self, caller: &Caller, space: Space) -> Result<KeySet, Denial> {
+    pub(super) fn readable_keys(&self, caller: &Caller, space: KeyspaceKind) -> Result<KeySet, Denial> {
         let users = self.users();
         Ok(match caller.rights(&users)? {
             Rights::All => KeySet::of([&Keys::ALL]),
@@ -385,13 +351,13 @@ impl Gate {
 
     /// Checks that the caller may read `keys` in the Raft-replicated keyspace.
     pub(super) fn check_read_access(&self, caller: &Caller, keys: &Keys) -> Result<(), Denial> {
-        self.check_key_access(caller, Access::Read, Space::Kv, || keys.clone())
+        self.check_key_access(caller, Access::Read, KeyspaceKind::Kv, || keys.clone())
     }
 
     /// Checks that the caller may run `operation`. Access to the keys attached to its leases is not checked here, but
     /// by the replicas when they apply it.
     pub(super) fn check_operation_access(&self, caller: &Caller, operation: &Operation) -> Result<(), Denial> {
-        trace::note_target(|| operation.first_keys().map(|(access, keys)| (access, Space::Kv, keys)));
+        trace::note_target(|| operation.first_keys().map(|(access, keys)| (access, KeyspaceKind::Kv, keys)));
         let users = self.users();
         let Rights::OfUser(name) = caller.rights(&users)? else { return Ok(()) };
         let needs = Needs::of(operation).ok_or_else(|| root_required_denial(name))?;
@@ -464,8 +430,8 @@ impl Gate {
         if changes.contains(&UserChange::Enable(false)) && self.tls.as_ref().is_some_and(Tls::is_secret_enforced) {
             return Err(WriteError::Rejected(Rejection::Users(UserError::RequiredBySecret)));
         }
-        let what = changes.iter().map(UserChange::to_string).collect::<Vec<_>>().join(", and to ");
-        caller.audit(format!("{what:.1000}"), self.keyspace.change_users(changes, &caller.author, timeout)).await
+        let changed = self.keyspace.change_users(changes.clone(), &caller.author, timeout);
+        caller.audit(Action::ChangeUsers(&changes), changed).await
     }
 }
 
@@ -501,6 +467,6 @@ fn check_lease_permission(
     keys: &[Bytes],
 ) -> Result<(), Denial> {
     let Rights::OfUser(name) = author.rights(users)? else { return Ok(()) };
-    let allows = |key: &Bytes| users.granted(name, access, Space::Kv).any(|granted| granted.contains(key));
+    let allows = |key: &Bytes| users.granted(name, access, KeyspaceKind::Kv).any(|granted| granted.contains(key));
     if keys.iter().all(allows) { Ok(()) } else { Err(AccessError::Lease(lease).into()) }
 }

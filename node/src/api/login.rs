@@ -30,7 +30,7 @@ use tokio::time::Instant;
 use super::gate::Denial;
 use crate::clock::ClusterClock;
 use crate::model::Author;
-use crate::model::users::{MAX_COST, Users, fingerprint};
+use crate::model::auth::users::{MAX_COST, Users, fingerprint};
 
 /// 2^10 rounds of bcrypt, as in etcd: about 60 ms for each password.
 const COST: u32 = 10;
@@ -323,7 +323,7 @@ pub(super) fn parse_hash(text: &str) -> Result<String, Denial> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::users::{Secrets, UserChange};
+    use crate::model::auth::users::{Secrets, UserChange};
 
     #[test]
     fn the_users_of_a_backup_alone_sign_no_token() {

@@ -2,6 +2,7 @@
 
 mod activity;
 mod admission;
+mod audit;
 mod complexity;
 pub(crate) mod etcd;
 mod gate;

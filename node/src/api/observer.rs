@@ -6,14 +6,15 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use muster_api::Key;
-use muster_common::rate_limit::RateLimitedWarning;
+use muster_api::users::KeyspaceKind;
+use muster_common::rate_limit::LogRateLimit;
 use muster_listener::Remote;
 
 use super::AppState;
 use crate::model::Keys;
 use crate::trace::{self, Trace};
 
-static SLOW_REQUEST: RateLimitedWarning = RateLimitedWarning::new(module_path!());
+static SLOW_REQUESTS: LogRateLimit = LogRateLimit::new();
 
 /// Tracks one request, and records its statistics when dropped. Recording on drop also covers requests that are
 /// cancelled because the client disconnected.
@@ -42,20 +43,35 @@ impl<'a, C: Display> Observer<'a, C> {
     }
 
     fn log_slow_request(&self, trace: &mut Trace, took: Duration) {
-        let (longest, phase) = trace.longest_phase();
-        let keys = trace.target.as_ref().map(|(.., keys)| {
+        let Some(suppressed) = SLOW_REQUESTS.admit() else { return };
+        let (phase, phase_time) = trace.longest_phase();
+        let (duration_ms, phase_ms) = (took.as_millis(), phase_time.as_millis());
+
+        let mut request = self.call.to_string();
+        let mut key = None;
+        let mut keyspace = None;
+        if let Some((_, space, keys)) = &trace.target {
+            let start = Key::from(keys.start().clone());
             let kind = if matches!(keys, Keys::One(_)) { "key" } else { "keys from" };
-            format!(", {kind} {:.200}", format!("{:?}", Key::from(keys.start().clone())))
-        });
-        let user = trace.user.as_ref().map(|user| format!(", user {user:?}"));
-        let client = self.client.map(|address| format!(", client {address}"));
-        let facts: String = [keys, user, client].into_iter().flatten().collect();
-        let call = &self.call;
-        SLOW_REQUEST.log(format_args!(
-            "slow request: {call}{facts}: {} ms, of which {} ms {phase}",
-            took.as_millis(),
-            longest.as_millis()
-        ));
+            request += &format!(", {kind} {:.200}", format!("{start:?}"));
+            key = Some(format!("{:.200}", start.to_string()));
+            keyspace = Some(match space {
+                KeyspaceKind::Kv => "kv",
+                KeyspaceKind::Ring => "ring",
+            });
+        }
+        if let Some(user) = &trace.user {
+            request += &format!(", user {user:?}");
+        }
+        if let Some(client) = self.client {
+            request += &format!(", client {client}");
+        }
+        log::warn!(
+            event = "slow_request", method:% = self.call, keyspace, key, user = trace.user, client = self.client,
+            duration_ms, phase = phase.name(), phase_ms, suppressed;
+            "slow request: {request}: {duration_ms} ms, of which {phase_ms} ms {}{suppressed}",
+            phase.description()
+        );
     }
 }
 

@@ -10,8 +10,9 @@ use tokio::sync::watch;
 
 use super::AppState;
 use crate::members::member_list::NodeMetadata;
+use crate::members::peer_keys::PeerKeys;
 use crate::model::Author;
-use crate::model::users::{Secrets, UserChange, Users};
+use crate::model::auth::users::{Secrets, UserChange, Users};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -49,7 +50,10 @@ pub(super) async fn enable_auth_if_required(app: &AppState) {
     }
     // A failure can be ignored: either another node has made the same change, or the next call retries it.
     if app.keyspace.change_users(changes, &Author::Node, TIMEOUT).await.is_ok() {
-        log::info!("audit: enabled authentication because this node has --secret");
+        log::info!(
+            event = "audit", action = "enable_auth", outcome = "ok";
+            "audit: enabled authentication because this node has --secret"
+        );
     }
 }
 
@@ -58,15 +62,20 @@ pub(super) fn status(app: &AppState) -> Security {
     let tls = app.gate.tls.as_ref();
     let keys = app.admin.gossip.keys();
     let expiry = tls.and_then(Tls::expiry).and_then(|expiry| expiry.duration_since(UNIX_EPOCH).ok());
-    let mut secrets = Vec::new();
-    if app.gate.has_secret() {
-        secrets.extend(keys.entries().iter().map(|key| key.name().to_string()));
-    }
+    let file = app.admin.peer_keys.as_ref();
+    // Report the keys that gossip uses, because the file may have been reloaded but not yet applied.
+    let (secrets, peer_keys) = match file {
+        Some(PeerKeys::Secret(_)) => (keys.names(), Vec::new()),
+        Some(PeerKeys::KeysFile(_)) => (Vec::new(), keys.names()),
+        None => (Vec::new(), Vec::new()),
+    };
     Security {
         authenticates: app.gate.is_enabled() || app.gate.is_auth_pending() || tls.is_some_and(Tls::needs_certificate),
         encrypts_clients: tls.is_some_and(Tls::is_required),
         encrypts_peers: !keys.accepts_plain(),
         secrets,
+        peer_keys,
+        reload_error: file.and_then(PeerKeys::reload_error).map(|error| error.to_string()),
         certificate_seconds_left: expiry
             .map(|expiry| expiry.as_secs() as i64 - app.keyspace.clock().now().as_secs() as i64),
     }

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use muster_api::usage::{ClientTraffic, MAX_ROWS, MAX_TRAFFIC_DEPTH, PrefixTraffic, Requests, Traffic};
-use muster_api::users::Space;
+use muster_api::users::KeyspaceKind;
 use serde::{Deserialize, Serialize};
 
 use crate::model::Rights;
@@ -31,7 +31,7 @@ pub(super) struct TrafficRows {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 struct Prefix {
     prefix: Vec<u8>,
-    keyspace: Space,
+    keyspace: KeyspaceKind,
     user: Option<String>,
 }
 
@@ -47,7 +47,7 @@ impl TrafficCounter {
         &mut self,
         user: Option<String>,
         address: Option<IpAddr>,
-        keyspace: Space,
+        keyspace: KeyspaceKind,
         key: &[u8],
         is_read: bool,
     ) {
@@ -139,7 +139,7 @@ mod tests {
             } else {
                 format!("users/{number}/name")
             };
-            counter.count(None, None, Space::Kv, key.as_bytes(), true);
+            counter.count(None, None, KeyspaceKind::Kv, key.as_bytes(), true);
         }
         let rows = counter.into_rows();
         let shown = |depth| rows.visible_traffic(&Rights::All, depth, Vec::new()).prefixes;

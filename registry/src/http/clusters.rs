@@ -2,7 +2,7 @@
 
 use actix_web::http::StatusCode;
 use actix_web::{HttpRequest, HttpResponse, web};
-use muster_api::registry::{BootstrapRecord, Clusters, Forgotten, check_name};
+use muster_api::registry::{BootstrapRecord, Clusters, ForgetResponse, check_name};
 use serde::Deserialize;
 use uuid::Uuid;
 
@@ -84,7 +84,7 @@ pub(super) async fn record(
         Only,
     ),
     responses(
-        (status = 200, body = Forgotten, description = "Nothing is recorded under the name."),
+        (status = 200, body = ForgetResponse, description = "Nothing is recorded under the name."),
         (status = 409, body = muster_api::registry::BootstrapConflict,
             description = "Another cluster is recorded; nothing was changed."),
         (status = 500, body = muster_api::ErrorBody,
@@ -97,10 +97,10 @@ pub(super) async fn forget(
     registry: web::Data<Registry>,
     request: HttpRequest,
     only: web::Query<Only>,
-) -> Result<web::Json<Forgotten>, ApiError> {
+) -> Result<web::Json<ForgetResponse>, ApiError> {
     let name = cluster_name_from_path(&request)?;
     let existed = run_blocking(move || registry.forget(&name, only.cluster_id)).await??;
-    Ok(web::Json(Forgotten { existed }))
+    Ok(web::Json(ForgetResponse { existed }))
 }
 
 /// Runs work that needs an fsync on a blocking thread, so that it doesn't delay other requests.

@@ -121,7 +121,7 @@ impl From<NotRecorded> for ApiError {
             }
             NotRecorded::Full => refuse(ErrorCode::Overloaded, Outcome::NotApplied).with_retry_after(60),
             NotRecorded::Disk(disk) => {
-                log::error!("{error}");
+                log::error!(error:%; "{error}");
                 let full = IoCause::of(disk) == IoCause::Space;
                 refuse(if full { ErrorCode::DiskFull } else { ErrorCode::Internal }, Outcome::Unknown)
             }

@@ -11,7 +11,7 @@ use crate::registry::Registry;
 
 fn health_response(checks: impl IntoIterator<Item = (&'static str, Check)>) -> HttpResponse {
     let checks: BTreeMap<String, Check> = checks.into_iter().map(|(name, check)| (name.to_owned(), check)).collect();
-    let health = Health::of(checks);
+    let health = Health::new(checks);
     if health.ok { HttpResponse::Ok().json(health) } else { HttpResponse::ServiceUnavailable().json(health) }
 }
 

@@ -1,7 +1,7 @@
 //! `/nodes` and `/seeds`.
 
 use actix_web::{HttpRequest, HttpResponse, web};
-use muster_api::registry::{Forgotten, Registered, Registration, Seeds, check_name};
+use muster_api::registry::{ForgetResponse, Registration, RegistrationResponse, Seeds, check_name};
 use muster_listener::Outgoing;
 use serde::Deserialize;
 use uuid::Uuid;
@@ -45,7 +45,7 @@ fn node_id_from_path(request: &HttpRequest) -> Result<Uuid, ApiError> {
     params(("id" = Uuid, Path, description = "The node's id.")),
     request_body = Registration,
     responses(
-        (status = 200, body = Registered, description = "Registered until the lease runs out."),
+        (status = 200, body = RegistrationResponse, description = "Registered until the lease runs out."),
         (status = 413, body = muster_api::ErrorBody, description = "The body is longer than 16 KiB."),
         (status = 429, body = muster_api::ErrorBody, description = "65,536 nodes are registered already; retry later."),
     ),
@@ -55,7 +55,7 @@ pub(super) async fn register(
     request: HttpRequest,
     registration: web::Json<Registration>,
     _: web::Query<NoQuery>,
-) -> Result<web::Json<Registered>, ApiError> {
+) -> Result<web::Json<RegistrationResponse>, ApiError> {
     let id = node_id_from_path(&request)?;
     let from = request.peer_addr().ok_or_else(|| ApiError::bad_request("the connection has no address"))?;
     Ok(web::Json(registry.register(id, registration.into_inner(), from.ip())?))
@@ -65,15 +65,15 @@ pub(super) async fn register(
 #[cfg_attr(test, utoipa::path(
     delete, path = "/nodes/{id}", operation_id = "deregister",
     params(("id" = Uuid, Path, description = "The node's id.")),
-    responses((status = 200, body = Forgotten, description = "It is not registered any more.")),
+    responses((status = 200, body = ForgetResponse, description = "It is not registered any more.")),
 ))]
 pub(super) async fn deregister(
     registry: web::Data<Registry>,
     request: HttpRequest,
     _: web::Query<NoQuery>,
-) -> Result<web::Json<Forgotten>, ApiError> {
+) -> Result<web::Json<ForgetResponse>, ApiError> {
     let id = node_id_from_path(&request)?;
-    Ok(web::Json(Forgotten { existed: registry.deregister(id) }))
+    Ok(web::Json(ForgetResponse { existed: registry.deregister(id) }))
 }
 
 /// List the registered nodes.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use actix_web::{App, HttpServer, web};
-use muster_api::registry::{BootstrapConflict, Nodes, Registered};
+use muster_api::registry::{BootstrapConflict, Nodes, RegistrationResponse};
 use muster_api::{ErrorBody, ErrorCode};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -65,7 +65,7 @@ async fn a_node_registers_is_listed_and_goes() {
     let served = served();
     let (status, body) = served.call("PUT", &format!("/nodes/{A}"), SAID).await;
     assert_eq!(status, 200, "{body}");
-    let response: Registered = serde_json::from_str(&body).unwrap();
+    let response: RegistrationResponse = serde_json::from_str(&body).unwrap();
     assert_eq!(
         (response.lease_ms, response.observed_ip.to_string().as_str(), response.may_bootstrap),
         (60_000, "127.0.0.1", true)

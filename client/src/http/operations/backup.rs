@@ -6,6 +6,8 @@ use std::time::Duration;
 use muster_common::checksum::Verifier;
 use tokio::time::timeout;
 
+#[cfg(doc)]
+use crate::api::ErrorCode;
 use crate::api::backup::Summary;
 use crate::http::client::Client;
 use crate::http::error::Error;
@@ -18,27 +20,29 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Why a backup failed.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum BackupError {
     /// No node started the backup, so nothing was written to the destination.
     #[error(transparent)]
     Cluster(#[from] Error),
     /// The bytes that were written are not a whole backup. Another attempt may succeed.
     #[error("the backup is unusable: {0}")]
-    Broken(String),
+    Incomplete(String),
     /// Writing to the destination failed.
     #[error(transparent)]
-    File(#[from] io::Error),
+    Io(#[from] io::Error),
 }
 
 /// What a backup must contain. By default, it has every acknowledged write of both keyspaces.
 #[derive(Debug, Clone, Copy, Default)]
+#[must_use]
 pub struct BackupOptions {
     without_ring: bool,
     allow_stale: bool,
 }
 
 impl BackupOptions {
-    /// Leaves out the ring.
+    /// Leaves out the ring. Such a backup also works while a part of the ring is unavailable.
     pub fn without_ring(self, without_ring: bool) -> Self {
         Self { without_ring, ..self }
     }
@@ -55,38 +59,48 @@ impl Client {
     ///
     /// This needs the role `root` and nodes of release 3.8 or later. The client's timeout limits only the wait for the
     /// first byte. The backup contains all password hashes, so keep it secret. Writes to `to` block the calling thread.
+    ///
+    /// # Errors
+    /// - [`BackupError::Cluster`] if the backup did not start: with [`ErrorCode::Forbidden`] without the role `root`,
+    ///   [`ErrorCode::NoLeader`] without a quorum, [`ErrorCode::NotReady`] while a part of the ring is unavailable, or
+    ///   another of the [common errors](Error#common-errors).
+    /// - [`BackupError::Incomplete`] if the stream broke off or its checksum is wrong.
+    /// - [`BackupError::Io`] if writing to `to` failed.
     pub async fn backup(&self, to: impl Write) -> Result<Summary, BackupError> {
         self.backup_with(BackupOptions::default(), to).await
     }
 
-    /// Like [`Self::backup`], but only of `/kv`. It also works while a part of the ring is unavailable.
-    pub async fn backup_without_ring(&self, to: impl Write) -> Result<Summary, BackupError> {
-        self.backup_with(BackupOptions::default().without_ring(true), to).await
-    }
-
     /// Like [`Self::backup`], with options.
+    ///
+    /// # Errors
+    /// As for [`Self::backup`].
     pub async fn backup_with(&self, options: BackupOptions, mut to: impl Write) -> Result<Summary, BackupError> {
         let target = Target::new("/backup")
             .query_if("without_ring", options.without_ring.then_some(true))
             .query_if("stale", options.allow_stale.then_some(true));
-        let broken = |why: &str| BackupError::Broken(why.to_owned());
+        let incomplete = |why: &str| BackupError::Incomplete(why.to_owned());
         let request = Request { waits: true, streams: true, slow: true, ..Request::get(target.into_string()) };
         let mut response = self.call(&request, Destination::Any, None).await?;
-        let mut body =
-            response.rest.take().ok_or_else(|| response.garbled_error(false, "it is not a backup".to_owned()))?;
+        let mut body = response
+            .rest
+            .take()
+            .ok_or_else(|| response.invalid_response_error(false, "it is not a backup".to_owned()))?;
         let mut verifier = Verifier::new(io::empty());
         loop {
             let piece = match timeout(IDLE_TIMEOUT, body.chunk()).await {
                 Ok(Ok(Some(piece))) => piece,
                 Ok(Ok(None)) => break,
-                Ok(Err(_)) | Err(_) => return Err(broken("it broke off; see `muster doctor` and the log of the node")),
+                Ok(Err(_)) | Err(_) => {
+                    return Err(incomplete("it broke off; see `muster doctor` and the log of the node"));
+                }
             };
             verifier.update(&piece);
             to.write_all(&piece)?;
         }
         to.flush()?;
-        let verified = verifier.finish().map_err(|error| broken(&error.to_string()))?;
-        serde_json::from_slice(&verified.last_block)
-            .map_err(|_| broken("the node leaves out the ring; upgrade it to 3.8, or use the client of its release"))
+        let verified = verifier.finish().map_err(|error| incomplete(&error.to_string()))?;
+        serde_json::from_slice(&verified.last_block).map_err(|_| {
+            incomplete("the node leaves out the ring; upgrade it to 3.8, or use the client of its release")
+        })
     }
 }

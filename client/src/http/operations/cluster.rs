@@ -4,7 +4,9 @@ use reqwest::Method;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
-use crate::api::cluster::{Config, ConfigValue, Leader, Members, Revision, State, Status, Transfer};
+#[cfg(doc)]
+use crate::api::ErrorCode;
+use crate::api::cluster::{Config, ConfigValue, Leader, Members, Revision, State, Status, TransferRequest};
 use crate::api::health::{Check, ClusterHealth, Health};
 use crate::http::client::Client;
 use crate::http::error::Error;
@@ -14,37 +16,58 @@ use crate::http::transport::target::Target;
 
 impl Client {
     /// Lists the members as the responding node sees them.
+    ///
+    /// # Errors
+    /// Only the [common errors](Error#common-errors).
     pub async fn members(&self) -> Result<Members, Error> {
         self.get_json("/cluster/members").await
     }
 
     /// Returns gossip's internal state: the add set and the remove set, with their HLC timestamps.
+    ///
+    /// # Errors
+    /// Only the [common errors](Error#common-errors).
     pub async fn state(&self) -> Result<State, Error> {
         self.get_json("/cluster/state").await
     }
 
-    /// Returns the leader. While there is none, it fails at once with [`ErrorCode::NoLeader`](crate::api::ErrorCode).
+    /// Returns the leader.
+    ///
+    /// # Errors
+    /// [`ErrorCode::NoLeader`] at once while there is no leader, and the [common errors](Error#common-errors).
     pub async fn leader(&self) -> Result<Leader, Error> {
         self.get_json("/cluster/leader").await
     }
 
     /// Returns the state of the responding node. Use [`Client::at`] to choose the node.
+    ///
+    /// # Errors
+    /// Only the [common errors](Error#common-errors).
     pub async fn status(&self) -> Result<Status, Error> {
         self.get_json("/cluster/status").await
     }
 
     /// Returns the replicated configuration.
+    ///
+    /// # Errors
+    /// Only the [common errors](Error#common-errors).
     pub async fn config(&self) -> Result<Config, Error> {
         self.get_json("/cluster/config").await
     }
 
     /// Returns the readiness checks of the responding node. The result is `Ok` even if the node is not ready.
+    ///
+    /// # Errors
+    /// [`Error::NoResponse`] or [`Error::InvalidResponse`]. The call is not retried.
     pub async fn readiness(&self) -> Result<Health, Error> {
         self.send_once(&Request::get("/readyz".to_owned())).await?.json(false)
     }
 
     /// Checks whether both keyspaces would keep a healthy quorum after losing any one node and its disk. The responding
     /// node probes all others, which takes two seconds if any of them is unresponsive.
+    ///
+    /// # Errors
+    /// Only the [common errors](Error#common-errors). If it is not safe, the result is a failed [`Check`].
     pub async fn safe_to_stop(&self) -> Result<Check, Error> {
         let request = Request { slow: true, ..Request::get("/cluster/safe-to-stop".to_owned()) };
         self.call(&request, Destination::Any, None).await?.into_json()
@@ -53,7 +76,8 @@ impl Client {
     /// Like [`Self::safe_to_stop`], but only for the member `id`, which may be unhealthy itself.
     ///
     /// # Errors
-    /// `not_found` if there is no such member, and `bad_request` from a node before release 4.0.
+    /// [`ErrorCode::NotFound`] if there is no such member, [`ErrorCode::BadRequest`] from a node before release 4.0,
+    /// and the [common errors](Error#common-errors).
     pub async fn safe_to_stop_node(&self, id: Uuid) -> Result<Check, Error> {
         let request = Request { slow: true, ..Request::get(format!("/cluster/safe-to-stop?node={id}")) };
         self.call(&request, Destination::Leader, None).await?.into_json()
@@ -61,6 +85,9 @@ impl Client {
 
     /// Diagnoses the cluster. The responding node queries all others, which takes two seconds if any of them is
     /// unresponsive.
+    ///
+    /// # Errors
+    /// Only the [common errors](Error#common-errors).
     pub async fn cluster_health(&self) -> Result<ClusterHealth, Error> {
         let request = Request { slow: true, ..Request::get("/cluster/health".to_owned()) };
         self.call(&request, Destination::Any, None).await?.into_json()
@@ -68,9 +95,15 @@ impl Client {
 
     /// Sets a value of the replicated configuration: `voters`, `min_voters`, `replace_after`, `history_keep` or
     /// `history_size`.
+    ///
+    /// # Errors
+    /// - [`ErrorCode::NotFound`] for an unknown name.
+    /// - [`ErrorCode::BadRequest`] for an invalid value, or if `min_voters` would exceed `voters`.
+    /// - [`ErrorCode::Conflict`] if the setting needs a newer cluster version.
+    /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn set_config(&self, name: &str, value: impl Into<String>) -> Result<(), Error> {
         let target = Target::new("/cluster/config").segment(name);
-        let value = ConfigValue { value: value.into() };
+        let value = ConfigValue::new(value);
         let request = Request::json_write(Method::PUT, target.into_string(), &value)?;
         // Setting a value is idempotent, so the request can be retried.
         self.call(&Request { repeatable: true, waits: true, ..request }, Destination::Leader, None).await.map(drop)
@@ -78,30 +111,50 @@ impl Client {
 
     /// Transfers leadership to `to`, or else to the best-prepared voter, and returns once that node is the leader.
     /// Writes are delayed by a few milliseconds, but do not fail.
+    ///
+    /// # Errors
+    /// - [`ErrorCode::NotFound`] if `to` is not a member.
+    /// - [`ErrorCode::Conflict`] if that member cannot lead now, or no other voter can.
+    /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn transfer_leader(&self, to: Option<Uuid>) -> Result<(), Error> {
-        self.post_change("/cluster/leader/transfer".to_owned(), &Transfer { to }).await
+        self.post_change("/cluster/leader/transfer".to_owned(), &TransferRequest::new(to)).await
     }
 
     /// Raises the revision of the store to at least `revision`. That drops the history, and ends all watches.
+    ///
+    /// # Errors
+    /// - [`ErrorCode::BadRequest`] if the revision exceeds the maximum.
+    /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn raise_revision(&self, revision: u64) -> Result<(), Error> {
-        self.post_change("/cluster/revision".to_owned(), &Revision { revision }).await
+        self.post_change("/cluster/revision".to_owned(), &Revision::new(revision)).await
     }
 
     /// Finalizes an upgrade of nodes that run with `--hold-version`. Afterwards, the previous release can no longer
     /// open the data.
     ///
     /// # Errors
-    /// `conflict` while a member runs an older release.
+    /// - [`ErrorCode::Conflict`] while a member runs an older release.
+    /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn finalize_upgrade(&self) -> Result<(), Error> {
         self.post_change("/cluster/upgrade/finalize".to_owned(), &serde_json::Map::new()).await
     }
 
     /// Removes a running member permanently. Its data stays on its disk, but the node cannot rejoin with it.
+    ///
+    /// # Errors
+    /// - [`ErrorCode::NotFound`] if there is no such member.
+    /// - [`ErrorCode::Conflict`] if the member is down, or the cluster needs it.
+    /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn leave(&self, member: Uuid) -> Result<(), Error> {
         self.post_change(format!("/cluster/members/{member}/leave"), &serde_json::Map::new()).await
     }
 
     /// Removes a dead member permanently.
+    ///
+    /// # Errors
+    /// - [`ErrorCode::NotFound`] if there is no such member.
+    /// - [`ErrorCode::Conflict`] if the member is alive, or the cluster needs it.
+    /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn remove(&self, member: Uuid) -> Result<(), Error> {
         self.post_change(format!("/cluster/members/{member}/remove"), &serde_json::Map::new()).await
     }

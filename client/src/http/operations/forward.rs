@@ -16,7 +16,7 @@ pub type Headers = Vec<(String, Vec<u8>)>;
 
 /// The response to [`Client::forward`].
 #[non_exhaustive]
-pub struct Forwarded {
+pub struct RawResponse {
     /// The HTTP status.
     pub status: u16,
     /// All headers, with their names in lower case.
@@ -25,9 +25,9 @@ pub struct Forwarded {
     pub body: BoxStream<'static, io::Result<Bytes>>,
 }
 
-impl std::fmt::Debug for Forwarded {
+impl std::fmt::Debug for RawResponse {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Forwarded").field("status", &self.status).finish_non_exhaustive()
+        f.debug_struct("RawResponse").field("status", &self.status).finish_non_exhaustive()
     }
 }
 
@@ -36,9 +36,15 @@ impl Client {
     /// `target` is the path with the query. The request is not retried, but the next one avoids a node that has failed.
     ///
     /// # Errors
-    /// [`Error::Invalid`] for a malformed method, target or header, and [`Error::NoAnswer`] if the node does not begin
-    /// its response within the client's timeout.
-    pub async fn forward(&self, method: &str, target: &str, headers: Headers, body: Bytes) -> Result<Forwarded, Error> {
+    /// [`Error::Invalid`] for a malformed method, target or header, and [`Error::NoResponse`] if the node does not
+    /// begin its response within the client's timeout.
+    pub async fn forward(
+        &self,
+        method: &str,
+        target: &str,
+        headers: Headers,
+        body: Bytes,
+    ) -> Result<RawResponse, Error> {
         let invalid = |what: &str| Error::Invalid(format!("the request has an invalid {what}"));
         if !target.starts_with('/') {
             return Err(invalid("path"));
@@ -58,7 +64,7 @@ impl Client {
             let chunk = response.chunk().await.map_err(io::Error::other)?;
             Ok(chunk.map(|chunk| (chunk, Some(response))))
         });
-        Ok(Forwarded {
+        Ok(RawResponse {
             status: response.status.as_u16(),
             headers: response
                 .headers

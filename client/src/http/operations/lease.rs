@@ -11,12 +11,14 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
 use super::write::{Write, json};
+#[cfg(doc)]
+use crate::api::ErrorCode;
 use crate::api::Key;
-use crate::api::lease::{Grant, Granted, LeaseId, LeaseInfo, Revoked};
+use crate::api::lease::{GrantRequest, GrantResponse, LeaseId, LeaseInfo, RevokeResponse};
 use crate::api::quantity::Span;
 use crate::http::client::Client;
+use crate::http::clock::ClockReading;
 use crate::http::error::Error;
-use crate::http::moment::Moment;
 use crate::http::routing::routes::Destination;
 use crate::http::transport::Request;
 use crate::http::transport::target::Target;
@@ -34,7 +36,7 @@ pub struct Lease {
     id: LeaseId,
     ttl: Duration,
     /// When the client sent the last successful grant or renewal; `None` once the lease has ended.
-    confirmed: Arc<watch::Sender<Option<Moment>>>,
+    confirmed: Arc<watch::Sender<Option<ClockReading>>>,
     renewing: AbortHandle,
     /// Whether dropping the lease revokes it. This is set while waiting for a lock, because an abandoned key in the
     /// lock's queue would block other clients until the lease expires.
@@ -52,34 +54,53 @@ impl Client {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Errors
+    /// As for [`Self::grant`]. A failed renewal is not an error: see [`Lease::lost`].
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
-        let asked = Moment::now();
-        let Granted { id, ttl: Span(ttl) } = self.grant(ttl).await?;
+        let asked = ClockReading::now();
+        let GrantResponse { id, ttl: Span(ttl), .. } = self.grant(ttl).await?;
         let confirmed = Arc::new(watch::Sender::new(Some(asked)));
-        let renewing = tokio::spawn(keep_alive(self.clone(), id, ttl, confirmed.clone())).abort_handle();
+        let renewing = tokio::spawn(keep_alive(self.for_background_task(), id, ttl, confirmed.clone())).abort_handle();
         Ok(Lease { client: self.clone(), id, ttl, confirmed, renewing, revokes_on_drop: false })
     }
 
     /// Grants a lease without renewing it automatically. The caller must call [`Self::renew`].
-    pub async fn grant(&self, ttl: Duration) -> Result<Granted, Error> {
-        Write::new(self, Method::POST, Ok("/leases".to_owned()), json(&Grant { ttl: Span(ttl) })?)
+    ///
+    /// # Errors
+    /// [`ErrorCode::BadRequest`] unless `ttl` is between one second and ten years, and the
+    /// [common errors](Error#common-errors).
+    pub async fn grant(&self, ttl: Duration) -> Result<GrantResponse, Error> {
+        Write::new(self, Method::POST, Ok("/leases".to_owned()), json(&GrantRequest::new(ttl))?)
             .send()
             .await?
             .json(true)
     }
 
     /// Renews a lease for its full TTL. Returns `None` if the lease has ended.
-    pub async fn renew(&self, id: LeaseId) -> Result<Option<Granted>, Error> {
+    ///
+    /// # Errors
+    /// [`ErrorCode::Forbidden`] unless the user may write all keys of the lease, and the
+    /// [common errors](Error#common-errors).
+    pub async fn renew(&self, id: LeaseId) -> Result<Option<GrantResponse>, Error> {
         let request = Request { method: Method::POST, waits: true, ..Request::get(format!("/leases/{id}/renew")) };
         self.call(&request, Destination::Leader, None).await?.json_if_found()
     }
 
-    /// Ends a lease and deletes its keys. Fails with [`ErrorCode::NotFound`](crate::api::ErrorCode) if it has ended.
-    pub async fn revoke(&self, id: LeaseId) -> Result<Revoked, Error> {
+    /// Ends a lease and deletes its keys.
+    ///
+    /// # Errors
+    /// [`ErrorCode::NotFound`] if the lease has ended, [`ErrorCode::Forbidden`] unless the user may write all of its
+    /// keys, and the [common errors](Error#common-errors).
+    pub async fn revoke(&self, id: LeaseId) -> Result<RevokeResponse, Error> {
         Write::new(self, Method::DELETE, Ok(format!("/leases/{id}")), Bytes::new()).send().await?.json(true)
     }
 
     /// Returns the remaining time of a lease and a page of its keys, or `None` if the lease has ended.
+    ///
+    /// # Errors
+    /// [`ErrorCode::Forbidden`] unless the user may read the keys of the lease, and the
+    /// [common errors](Error#common-errors).
     pub async fn lease_info(&self, id: LeaseId, start_after: Option<&Key>) -> Result<Option<LeaseInfo>, Error> {
         self.read(Target::new(format!("/leases/{id}")).query_bytes("start_after", start_after), Destination::Leader)
             .await?
@@ -88,13 +109,13 @@ impl Client {
 }
 
 /// Renews a lease periodically. Stops once the lease has ended, or no renewal has succeeded for a whole TTL.
-async fn keep_alive(client: Client, id: LeaseId, ttl: Duration, confirmed: Arc<watch::Sender<Option<Moment>>>) {
+async fn keep_alive(client: Client, id: LeaseId, ttl: Duration, confirmed: Arc<watch::Sender<Option<ClockReading>>>) {
     let mut cluster = client.cluster_id();
     loop {
         let Some(last) = *confirmed.borrow() else { return };
         sleep((ttl / 3).saturating_sub(last.age()).max(PAUSE)).await;
-        let asked = Moment::now();
-        let renewed = match client.shared.pin.check_not_replaced(&mut cluster) {
+        let asked = ClockReading::now();
+        let renewed = match client.check_not_replaced(&mut cluster) {
             Ok(()) => client.renew(id).await,
             Err(replaced) => Err(replaced),
         };
@@ -143,10 +164,19 @@ impl Lease {
     }
 
     /// Ends the lease and deletes its keys.
-    pub async fn revoke(mut self) -> Result<Revoked, Error> {
+    ///
+    /// # Errors
+    /// As for [`Client::revoke`]. The renewals stop in any case, so the lease expires.
+    pub async fn revoke(mut self) -> Result<RevokeResponse, Error> {
         let revoked = self.client.revoke(self.id).await;
         self.revokes_on_drop = false;
         revoked
+    }
+
+    /// Tries to revoke the lease. If that fails, the lease expires on its own.
+    pub(crate) async fn revoke_best_effort(mut self) {
+        self.client = self.client.for_background_task();
+        let _: Result<_, _> = self.revoke().await;
     }
 }
 
@@ -156,7 +186,7 @@ impl Drop for Lease {
         if self.revokes_on_drop
             && let Ok(runtime) = Handle::try_current()
         {
-            let client = self.client.clone();
+            let client = self.client.for_background_task();
             let id = self.id;
             runtime.spawn(async move { client.revoke(id).await });
         }

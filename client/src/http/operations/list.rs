@@ -1,12 +1,16 @@
 //! Listings, which the client fetches page by page.
 
 use std::collections::VecDeque;
+use std::future::IntoFuture;
 use std::time::Duration;
 
 use futures_util::Stream;
 use futures_util::stream::try_unfold;
 
 use super::read::{Entry, Freshness, ReadInfo, read_options};
+use super::write::Call;
+#[cfg(doc)]
+use crate::api::ErrorCode;
 use crate::api::kv::{Item, Page};
 use crate::api::{Key, header};
 use crate::http::client::Client;
@@ -14,52 +18,60 @@ use crate::http::error::Error;
 use crate::http::transport::Request;
 use crate::http::transport::target::Target;
 
-/// A listing in byte order of the keys. All pages show the revision of the first, so the listing is one consistent
-/// snapshot. The client keeps one page in memory.
-///
-/// Until a new or restored cluster has begun its history, later pages may show a later state.
+/// The options of a listing; await it to fetch the first page. See [`Client::list`].
 #[derive(Debug, Clone)]
-#[must_use = "nothing is sent until a page is asked for"]
-pub struct List {
+#[must_use = "nothing is sent until it is awaited"]
+pub struct ListBuilder {
     client: Client,
     prefix: Key,
+    start_after: Option<Key>,
     revision: Option<u64>,
     keys_only: bool,
     freshness: Freshness,
     page_size: Option<usize>,
     timeout: Option<Duration>,
-    next: Next,
+}
+
+/// A listing in byte order of the keys. All pages show the revision of the first, so the listing is one consistent
+/// snapshot. The client keeps one page in memory.
+///
+/// Until a new or restored cluster has begun its history, later pages may show a later state.
+#[derive(Debug, Clone)]
+pub struct List {
+    revision: u64,
     /// The entries of the last fetched page that have not been returned yet.
     rest: VecDeque<Entry>,
+    /// Whether the caller has not read anything yet. The first page is returned even if it is empty.
+    is_at_start: bool,
+    /// The request for the following page; `None` after the last page.
+    next_request: Option<ListBuilder>,
 }
 
-#[derive(Debug, Clone)]
-enum Next {
-    First,
-    After(Key),
-    Done,
-}
-
-read_options!(List);
+read_options!(ListBuilder);
 
 impl Client {
-    /// Lists the keys that start with `prefix`, or all keys if it is empty.
-    pub fn list(&self, prefix: impl Into<Key>) -> List {
-        List {
+    /// Lists the keys that start with `prefix`, or all keys if it is empty. Awaiting the result fetches the first page,
+    /// and returns a [`List`].
+    ///
+    /// # Errors
+    /// - [`Error::Compacted`] if the history no longer has [`ListBuilder::revision`].
+    /// - [`ErrorCode::BadRequest`] for a future revision, an invalid page size, or a prefix that is longer than a key.
+    /// - The [common errors](Error#common-errors).
+    pub fn list(&self, prefix: impl Into<Key>) -> ListBuilder {
+        ListBuilder {
             client: self.clone(),
             prefix: prefix.into(),
+            start_after: None,
             revision: None,
             keys_only: false,
             freshness: Freshness::default(),
             page_size: None,
             timeout: None,
-            next: Next::First,
-            rest: VecDeque::new(),
         }
     }
 }
 
-impl List {
+impl ListBuilder {
     /// Omits the values.
     pub fn keys_only(mut self) -> Self {
         self.keys_only = true;
@@ -68,7 +80,7 @@ impl List {
 
     /// Starts after this key.
     pub fn start_after(mut self, key: impl Into<Key>) -> Self {
-        self.next = Next::After(key.into());
+        self.start_after = Some(key.into());
         self
     }
 
@@ -78,19 +90,11 @@ impl List {
         self
     }
 
-    /// Returns the next page, or `None` after the last. After an error, the call may be repeated.
-    pub async fn next_page(&mut self) -> Result<Option<Vec<Entry>>, Error> {
-        if !self.rest.is_empty() {
-            return Ok(Some(self.rest.drain(..).collect()));
-        }
-        let after = match &self.next {
-            Next::First => None,
-            Next::After(key) => Some(key),
-            Next::Done => return Ok(None),
-        };
+    /// Fetches one page, and returns a listing that begins with it.
+    async fn fetch_page(mut self) -> Result<List, Error> {
         let target = Target::new("/kv")
             .query_bytes("prefix", Some(self.prefix.as_bytes()).filter(|prefix| !prefix.is_empty()))
-            .query_bytes("start_after", after)
+            .query_bytes("start_after", self.start_after.as_ref())
             .query_if("revision", self.revision)
             .query_if("keys_only", self.keys_only.then_some(true))
             .query_if("limit", self.page_size);
@@ -99,26 +103,55 @@ impl List {
         let response = self.client.call(&request, self.freshness.destination(), self.timeout).await?;
         let read = ReadInfo::from_response(&response);
         let has_history = response.header_text(header::OLDEST_REVISION).is_some();
-        let page: Page = response.into_json()?;
-        self.client.observe_revision(Some(page.revision));
+        let Page { revision, items, next, .. } = response.into_json()?;
+        self.client.observe_revision(Some(revision));
         if has_history {
             // Read the remaining pages at this page's revision. Every node has the same keys at that revision, so those
             // reads need no freshness check.
-            self.revision = Some(page.revision);
+            self.revision = Some(revision);
             self.freshness = Freshness::default();
         }
-        self.next = page.next.map_or(Next::Done, Next::After);
-        Ok(Some(
-            page.items
-                .into_iter()
-                .map(|item| entry_from_item(item, ReadInfo { revision: page.revision, ..read }))
-                .collect(),
-        ))
+        let rest = items.into_iter().map(|item| entry_from_item(item, ReadInfo { revision, ..read })).collect();
+        Ok(List { revision, rest, is_at_start: true, next_request: next.map(|key| self.start_after(key)) })
+    }
+}
+
+impl IntoFuture for ListBuilder {
+    type Output = Result<List, Error>;
+    type IntoFuture = Call<List>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.fetch_page())
+    }
+}
+
+impl List {
+    /// Returns the revision of the snapshot. To follow the keys without a gap, watch them from the next revision.
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// Returns the next page, or `None` after the last. After an error, the call may be repeated.
+    ///
+    /// # Errors
+    /// [`Error::Compacted`] if the history has dropped the revision of the snapshot meanwhile, and the
+    /// [common errors](Error#common-errors).
+    pub async fn next_page(&mut self) -> Result<Option<Vec<Entry>>, Error> {
+        if self.rest.is_empty() && !self.is_at_start {
+            let Some(request) = self.next_request.clone() else { return Ok(None) };
+            *self = Self { revision: self.revision, ..request.fetch_page().await? };
+        }
+        self.is_at_start = false;
+        Ok(Some(self.rest.drain(..).collect()))
     }
 
     /// Returns the next entry, or `None` after the last.
+    ///
+    /// # Errors
+    /// As for [`Self::next_page`].
     #[allow(clippy::should_implement_trait, reason = "an asynchronous method cannot implement it")]
     pub async fn next(&mut self) -> Result<Option<Entry>, Error> {
+        self.is_at_start = false;
         while self.rest.is_empty() {
             match self.next_page().await? {
                 Some(page) => self.rest = page.into(),
@@ -134,8 +167,8 @@ impl List {
     }
 }
 
-fn entry_from_item(item: Item, read: ReadInfo) -> Entry {
-    let Item { key, value, content_type, create_revision, modify_revision, version, lease } = item;
+pub(super) fn entry_from_item(item: Item, read: ReadInfo) -> Entry {
+    let Item { key, value, content_type, create_revision, modify_revision, version, lease, .. } = item;
     Entry {
         key,
         value: value.unwrap_or_default().0,

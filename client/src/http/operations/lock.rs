@@ -11,9 +11,10 @@ use reqwest::Method;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::lease::Lease;
+use super::watch::Watch;
 use super::write::Call;
 use crate::api::kv::Value;
-use crate::api::lease::{Acquire, Holder, lock_prefix};
+use crate::api::lease::{AcquireRequest, Holder, lock_prefix};
 use crate::api::quantity::Span;
 use crate::api::txn::Condition;
 use crate::api::{ErrorCode, Key};
@@ -36,7 +37,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// A request for a lock; await it. See [`Client::lock`].
 #[derive(Debug, Clone)]
 #[must_use = "nothing is sent until it is awaited"]
-pub struct Locking {
+pub struct LockBuilder {
     client: Client,
     name: Key,
     ttl: Duration,
@@ -65,13 +66,32 @@ impl Client {
     /// Waits for a lock. Clients get it in the order in which they asked.
     ///
     /// A holder can lose its lock without noticing in time, for example while its process is paused. So pass
-    /// [`Lock::token`] to the resource that the lock protects, or add [`Lock::is_held`] to transactions.
+    /// [`Lock::token`] to the resource that the lock protects, or add [`Lock::fencing_condition`] to transactions.
     /// `client/examples/lock.rs` shows both.
-    pub fn lock(&self, name: impl Into<Key>) -> Locking {
-        Locking { client: self.clone(), name: name.into(), ttl: DEFAULT_TTL, wait: FOREVER, value: Value::default() }
+    ///
+    /// # Errors
+    /// - [`ErrorCode::Conflict`] if another client still holds the lock after [`LockBuilder::wait`], or
+    ///   [`ErrorCode::NotFound`] if the lease of this request ended just then.
+    /// - [`Error::Invalid`] if the name is not a valid key, and [`ErrorCode::BadRequest`] if it has more than 256 bytes
+    ///   or the TTL is invalid.
+    /// - [`ErrorCode::TooLarge`] if the value is too large.
+    /// - The [common errors](Error#common-errors).
+    pub fn lock(&self, name: impl Into<Key>) -> LockBuilder {
+        LockBuilder {
+            client: self.clone(),
+            name: name.into(),
+            ttl: DEFAULT_TTL,
+            wait: FOREVER,
+            value: Value::default(),
+        }
     }
 
     /// Returns the holder of a lock, if it has one.
+    ///
+    /// # Errors
+    /// - [`Error::Invalid`] if the name is not a valid key, and [`ErrorCode::BadRequest`] if it has more than 256
+    ///   bytes.
+    /// - The [common errors](Error#common-errors).
     pub async fn holder(&self, name: impl Into<Key>) -> Result<Option<Holder>, Error> {
         self.read(Target::new(lock_path(&name.into())?), Destination::Leader).await?.json_if_found()
     }
@@ -86,7 +106,7 @@ fn lock_path(name: &Key) -> Result<String, Error> {
     Ok(format!("/locks/{}", Key::new(name)?.to_path()))
 }
 
-impl Locking {
+impl LockBuilder {
     /// Sets how long the lock outlives a holder that has died. The minimum is 1 s, and the default is 10 s.
     pub fn ttl(self, ttl: Duration) -> Self {
         Self { ttl, ..self }
@@ -107,6 +127,9 @@ impl Locking {
     ///
     /// If this future is dropped instead, a background task leaves the queue. A program that exits does not wait for
     /// that task.
+    ///
+    /// # Errors
+    /// As for [`Client::lock`].
     pub async fn unless<T>(self, cancel: impl Future<Output = T>) -> Result<Result<Lock, T>, Error> {
         let path = lock_path(&self.name)?;
         let until = Instant::now() + self.wait;
@@ -127,7 +150,7 @@ impl Locking {
             cancelled = cancel => Ok(Err(cancelled)),
         };
         // Leave the queue. If that fails, the lease expires on its own.
-        let _: Result<_, _> = timeout(LEAVE_TIMEOUT, lease.revoke()).await;
+        let _: Result<_, _> = timeout(LEAVE_TIMEOUT, lease.revoke_best_effort()).await;
         failed
     }
 
@@ -137,12 +160,9 @@ impl Locking {
         loop {
             // Join the queue, or keep waiting in it. A grant counts only if the lease is still known to be alive.
             let wait = until.saturating_duration_since(Instant::now()).min(POLL);
-            let body = Acquire {
-                lease: Some(lease.id()),
-                wait: Some(Span(wait)),
-                value: Some(self.value.clone()),
-                ..Acquire::default()
-            };
+            let mut body = AcquireRequest::with_lease(lease.id());
+            body.wait = Some(Span(wait));
+            body.value = Some(self.value.clone());
             let request = Request {
                 repeatable: true,
                 slow: true,
@@ -168,19 +188,21 @@ impl Locking {
                 sleep(PAUSE).await;
             }
             if lease.remaining().is_zero() || code == Some(ErrorCode::NotFound) {
-                // Queue up again with a new lease. If the grant fails, the next attempt tries again.
-                if let Ok(mut new) = self.client.lease(self.ttl).await {
-                    new.revokes_on_drop = true;
-                    // Revoke the old lease. Its key may still be in the queue, where it would block the new lease's
-                    // key.
-                    let _: Result<_, _> = std::mem::replace(lease, new).revoke().await;
-                }
+                // Queue up again with a new lease. After a temporary failure, the next attempt tries again.
+                let mut new = match self.client.lease(self.ttl).await {
+                    Ok(new) => new,
+                    Err(error) if error.is_temporary() => continue,
+                    Err(error) => return Err(error),
+                };
+                new.revokes_on_drop = true;
+                // Revoke the old lease. Its key may still be in the queue, where it would block the new lease's key.
+                std::mem::replace(lease, new).revoke_best_effort().await;
             }
         }
     }
 }
 
-impl IntoFuture for Locking {
+impl IntoFuture for LockBuilder {
     type Output = Result<Lock, Error>;
     type IntoFuture = Call<Lock>;
 
@@ -205,7 +227,7 @@ impl Lock {
     }
 
     /// Returns a transaction condition that is true only while this client holds the lock.
-    pub fn is_held(&self) -> Condition {
+    pub fn fencing_condition(&self) -> Condition {
         Condition::create_revision(&self.holder.key, self.holder.token)
     }
 
@@ -219,9 +241,10 @@ impl Lock {
     pub async fn lost(&self) {
         let released = async {
             let Holder { key, token, .. } = &self.holder;
+            let client = self.client.for_background_task();
             loop {
-                if let Ok(mut changes) = self.client.watch_key(key).started().await {
-                    match self.client.get(key).min_revision(changes.completed().unwrap_or(0).max(*token)).await {
+                if let Ok(mut changes) = client.watch_key(key).await {
+                    match client.get(key).min_revision(changes.completed().unwrap_or(0).max(*token)).await {
                         Ok(found) if found.as_ref().is_none_or(|found| found.create_revision != *token) => return,
                         Ok(_) if changes.try_next().await.is_ok() => continue,
                         Ok(_) | Err(_) => {}
@@ -237,6 +260,10 @@ impl Lock {
     }
 
     /// Frees the lock, and deletes the other keys of its lease. It is not an error if the lock was lost before.
+    ///
+    /// # Errors
+    /// [`ErrorCode::Forbidden`] unless the user may write all keys of the lease, and the
+    /// [common errors](Error#common-errors). After an error, the lock is free once its time to live has passed.
     pub async fn release(self) -> Result<(), Error> {
         match self.lease.revoke().await {
             Err(error) if error.code() != Some(ErrorCode::NotFound) => Err(error),
@@ -248,25 +275,37 @@ impl Lock {
 impl Election {
     /// Waits until this instance is the leader. Other instances can read `value`, which might be this instance's
     /// address. The instance stays the leader until it releases or loses the lock.
-    pub fn campaign(&self, value: impl Into<Vec<u8>>) -> Locking {
+    ///
+    /// # Errors
+    /// As for [`Client::lock`].
+    pub fn campaign(&self, value: impl Into<Vec<u8>>) -> LockBuilder {
         self.client.lock(&self.name).value(value)
     }
 
     /// Returns the leader, if there is one.
+    ///
+    /// # Errors
+    /// As for [`Client::holder`].
     pub async fn leader(&self) -> Result<Option<Holder>, Error> {
         self.client.holder(&self.name).await
     }
 
     /// Returns a stream of the current leader and each later change. The stream may skip a leader that is replaced
     /// immediately.
+    ///
+    /// # Errors
+    /// The stream ends after an error of [`Client::watch`] or of the running [`Watch`], or a permanent error of
+    /// [`Client::holder`].
     pub fn observe(&self) -> impl Stream<Item = Result<Option<Holder>, Error>> + Send + use<> {
-        let changes = self.client.watch(lock_prefix(&self.name));
-        try_unfold((self.clone(), changes, None), async |(election, changes, known)| {
-            let mut changes = changes.started().await?;
+        try_unfold((self.clone(), None::<Watch>, None), async |(election, changes, known)| {
+            let mut changes = match changes {
+                Some(changes) => changes,
+                None => election.client.watch(lock_prefix(&election.name)).await?,
+            };
             loop {
                 match election.leader().await {
                     Ok(leader) if known.as_ref() != Some(&leader) => {
-                        return Ok(Some((leader.clone(), (election, changes, Some(leader)))));
+                        return Ok(Some((leader.clone(), (election, Some(changes), Some(leader)))));
                     }
                     Ok(_) => {
                         changes.try_next().await?;

@@ -2,11 +2,13 @@
 
 use serde::de::DeserializeOwned;
 
+#[cfg(doc)]
+use crate::api::ErrorCode;
 use crate::api::Key;
 use crate::api::kv::MAX_PAGE;
 use crate::api::lease::{LeaseId, LeasePage, LockPage};
 use crate::api::usage::{Traffic, Usage};
-use crate::api::users::Space;
+use crate::api::users::KeyspaceKind;
 use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
@@ -16,18 +18,27 @@ use crate::http::transport::target::Target;
 impl Client {
     /// Counts keys and bytes by directory, 1 to 32 levels below a prefix. The node scans the keys, so allow a long
     /// timeout.
-    pub async fn usage(&self, keyspace: Space, prefix: &Key, depth: usize) -> Result<Usage, Error> {
+    ///
+    /// # Errors
+    /// [`ErrorCode::BadRequest`] for an invalid depth or prefix, and the [common errors](Error#common-errors).
+    pub async fn usage(&self, keyspace: KeyspaceKind, prefix: &Key, depth: usize) -> Result<Usage, Error> {
         let target = Target::new("/usage").query_bytes("prefix", Some(prefix)).query("depth", depth);
-        self.fetch_overview(target.query_if("keyspace", (keyspace == Space::Ring).then_some("ring"))).await
+        self.fetch_overview(target.query_if("keyspace", (keyspace == KeyspaceKind::Ring).then_some("ring"))).await
     }
 
     /// Counts the requests of the last ten seconds on all nodes, by client and by prefix. `depth` is 1 to 3 directory
     /// levels.
+    ///
+    /// # Errors
+    /// [`ErrorCode::BadRequest`] for an invalid depth, and the [common errors](Error#common-errors).
     pub async fn traffic(&self, depth: usize) -> Result<Traffic, Error> {
         self.fetch_overview(Target::new("/cluster/traffic").query("depth", depth)).await
     }
 
     /// Lists up to 1,000 leases. To continue a listing, pass the previous page's `next` as `start_after`.
+    ///
+    /// # Errors
+    /// Only the [common errors](Error#common-errors).
     pub async fn leases(&self, start_after: Option<LeaseId>) -> Result<LeasePage, Error> {
         let target = Target::new("/leases").query("limit", MAX_PAGE).query_if("start_after", start_after);
         let request = Request { slow: true, waits: true, ..Request::get(target.into_string()) };
@@ -36,6 +47,9 @@ impl Client {
 
     /// Lists up to 1,000 locks and elections from any node's local copy. To continue a listing, pass the previous
     /// page's `next` as `start_after`.
+    ///
+    /// # Errors
+    /// Only the [common errors](Error#common-errors).
     pub async fn locks(&self, start_after: Option<&Key>) -> Result<LockPage, Error> {
         self.fetch_overview(Target::new("/locks").query("limit", MAX_PAGE).query_bytes("start_after", start_after))
             .await

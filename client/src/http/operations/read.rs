@@ -9,8 +9,10 @@ use reqwest::header::CONTENT_TYPE;
 use uuid::Uuid;
 
 use super::write::Call;
+#[cfg(doc)]
+use crate::api::ErrorCode;
 use crate::api::cluster::Revision;
-use crate::api::kv::PauseRetention;
+use crate::api::kv::PauseRetentionRequest;
 use crate::api::lease::LeaseId;
 use crate::api::quantity::Span;
 use crate::api::time::Time;
@@ -24,6 +26,7 @@ use crate::http::transport::{Request, Response};
 
 /// A key's value and its revisions.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Entry {
     /// The key.
     pub key: Key,
@@ -46,6 +49,7 @@ pub struct Entry {
 
 /// Which node served a read, and how fresh the result is.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ReadInfo {
     /// The node that responded.
     pub node: Option<Uuid>,
@@ -142,6 +146,14 @@ pub struct Get {
 impl Client {
     /// Reads a key. Any node responds from its own copy, which includes everything that this client has written or
     /// seen.
+    ///
+    /// # Errors
+    /// An absent key is no error.
+    ///
+    /// - [`Error::Invalid`] if the key is empty, too long, `.` or `..`.
+    /// - [`Error::Compacted`] if the history no longer has [`Get::revision`], and [`ErrorCode::BadRequest`] if that is
+    ///   in the future.
+    /// - The [common errors](Error#common-errors).
     pub fn get(&self, key: impl Into<Key>) -> Get {
         let key = Key::new(key).map_err(Error::from);
         Get { client: self.clone(), key, revision: None, freshness: Freshness::default(), timeout: None }
@@ -149,22 +161,34 @@ impl Client {
 
     /// Returns a page of the changes of a key, newest first, up to `revision` or the latest. For the next page, pass
     /// [`History::next`].
+    ///
+    /// # Errors
+    /// - [`Error::Invalid`] if the key is empty, too long, `.` or `..`.
+    /// - [`Error::Compacted`] if the history no longer has `revision`, and [`ErrorCode::BadRequest`] if that is in the
+    ///   future.
+    /// - The [common errors](Error#common-errors).
     pub async fn history(&self, key: impl Into<Key>, revision: Option<u64>) -> Result<History, Error> {
         let target = Target::new(format!("/history/{}", Key::new(key)?.to_path())).query_if("revision", revision);
         self.read(Freshness::default().add_to_query(target, self), Destination::Any).await?.into_json()
     }
 
-    /// Returns the last revision before `time`, or the latest revision if `time` is `None`. Fails with `BadRequest` if
-    /// the time is ambiguous, in the future or older than the history.
+    /// Returns the last revision before `time`, or the latest revision if `time` is `None`.
+    ///
+    /// # Errors
+    /// [`ErrorCode::BadRequest`] if the time is ambiguous, in the future or older than the history, and the
+    /// [common errors](Error#common-errors).
     pub async fn revision_at(&self, time: Option<Time>) -> Result<u64, Error> {
         let response = self.read(Target::new("/revision").query_if("time", time), Destination::Leader).await?;
-        response.into_json().map(|Revision { revision }| revision)
+        response.into_json().map(|Revision { revision, .. }| revision)
     }
 
     /// Pauses automatic compaction for the next hour, during which the history may grow to four times its size limit.
     /// The client needs permission to read and write the keys with `prefix`.
+    ///
+    /// # Errors
+    /// Only the [common errors](Error#common-errors).
     pub async fn pause_retention(&self, prefix: impl Into<Key>) -> Result<(), Error> {
-        self.post_change("/retention/pause".to_owned(), &PauseRetention { prefix: prefix.into() }).await
+        self.post_change("/retention/pause".to_owned(), &PauseRetentionRequest::new(prefix)).await
     }
 
     /// Sends a read that may wait for a leader or a revision.
@@ -190,7 +214,7 @@ impl Get {
             return Ok(None);
         }
         let (Some(modified), Some(created)) = (response.etag(), response.header_number(header::CREATE_REVISION)) else {
-            return Err(response.garbled_error(false, "a value without its revisions".to_owned()));
+            return Err(response.invalid_response_error(false, "a value without its revisions".to_owned()));
         };
         Ok(Some(Entry {
             key,

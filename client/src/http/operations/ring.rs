@@ -1,6 +1,8 @@
 //! The ring keyspace: reads and writes of `/d`, and its layout.
 
+use std::fmt;
 use std::future::IntoFuture;
+use std::str::FromStr;
 use std::time::Duration;
 
 use base64::Engine;
@@ -11,9 +13,11 @@ use reqwest::{Method, StatusCode};
 use uuid::Uuid;
 
 use super::write::{Call, Write};
+#[cfg(doc)]
+use crate::api::ErrorCode;
 use crate::api::lease::MIN_TTL;
 use crate::api::quantity::Span;
-use crate::api::ring::{Forget, KeyOwners, Ring, RingKeys, Siblings};
+use crate::api::ring::{ForgetRequest, KeyOwners, Ring, RingKeys, Siblings};
 use crate::api::{Key, header};
 use crate::http::client::Client;
 use crate::http::error::Error;
@@ -49,6 +53,7 @@ pub struct RingClient {
 
 /// How many owners of a key must take part in a read or write.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Consistency {
     /// Any one owner is enough, even while the others are down. A read may then miss their writes.
     One,
@@ -73,8 +78,50 @@ impl Consistency {
     }
 }
 
+/// Identifies the values of one key that a client has seen. A [write](RingWrite::context) with this context replaces
+/// those values and no others.
+///
+/// A context is opaque. To pass it to another process, convert it to text with `to_string` and back with `parse`.
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+pub struct RingContext(String);
+
+impl RingContext {
+    /// Returns the context that identifies no values. A write with it adds a sibling, and replaces nothing.
+    pub fn empty() -> Self {
+        Self(header::EMPTY_CONTEXT.to_owned())
+    }
+
+    /// Returns the context as text.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    fn from_response(response: &Response) -> Option<Self> {
+        response.header_text(header::CONTEXT)?.parse().ok()
+    }
+}
+
+impl fmt::Display for RingContext {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// Checks only the form of the text. The node checks that the context belongs to the key.
+impl FromStr for RingContext {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self, Error> {
+        if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
+            return Err(Error::Invalid(format!("invalid context `{text:.40}`; use the one that a read returned")));
+        }
+        Ok(Self(text.to_owned()))
+    }
+}
+
 /// A key of the ring, as it was read.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RingEntry {
     /// The key.
     pub key: String,
@@ -87,17 +134,18 @@ pub struct RingEntry {
     /// The number of values of the key, including deletes. It is above 1 only after concurrent writes.
     pub siblings: usize,
     /// Identifies the values that this read returned, for [`RingWrite::context`]. An absent key has a context too.
-    pub context: String,
+    pub context: RingContext,
 }
 
 /// The response to a write of the ring.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RingStored {
+#[non_exhaustive]
+pub struct RingWriteResult {
     /// The number of values of the key after the write. If it is above 1, there are values that the writer has not
     /// seen.
     pub siblings: usize,
     /// Identifies the written value, for the next write.
-    pub context: String,
+    pub context: RingContext,
     /// How many owners have the write on disk. The others receive it a little later.
     pub copies: usize,
     /// How many owners the key has.
@@ -140,6 +188,14 @@ impl Client {
 impl RingClient {
     /// Reads a key. If there are concurrent values, it returns the latest, and a write with its context keeps the
     /// others. [`RingGet::siblings`] returns all values, and [`RingGet::resolve`] merges them.
+    ///
+    /// # Errors
+    /// An absent key is no error.
+    ///
+    /// - [`Error::Invalid`] if the key is empty, too long, `.` or `..`.
+    /// - [`ErrorCode::TooFewCopies`] if too few owners are available for the consistency.
+    /// - [`ErrorCode::BadRequest`] if [`Consistency::Count`] is not 1 to 3.
+    /// - The [common errors](Error#common-errors).
     pub fn get(&self, key: impl Into<String>) -> RingGet {
         let key = Key::new(key.into()).map_err(|error| Error::Invalid(error.to_string()));
         RingGet { client: self.client.clone(), key, consistency: Consistency::default(), timeout: None }
@@ -149,11 +205,22 @@ impl RingClient {
     /// [context](RingWrite::context).
     ///
     /// If a node does not respond, the client retries. The key's owners deduplicate the write for a minute.
+    ///
+    /// # Errors
+    /// - [`Error::Invalid`] if the key is empty, too long, `.` or `..`, or the content type is malformed.
+    /// - [`ErrorCode::TooFewCopies`] if too few owners are available for the consistency.
+    /// - [`ErrorCode::Conflict`] if the key would have too many siblings. Merge them with [`RingGet::resolve`].
+    /// - [`ErrorCode::TooLarge`] if the value exceeds the node's `--max-value-size`.
+    /// - [`ErrorCode::BadRequest`] for an invalid context, consistency, TTL or content type.
+    /// - The [common errors](Error#common-errors).
     pub fn put(&self, key: impl Into<String>, value: impl Into<Vec<u8>>) -> RingWrite {
         self.new_write(Method::PUT, key.into(), Bytes::from(value.into()))
     }
 
     /// Deletes a key, like a put without a value. It is not an error if the key is absent.
+    ///
+    /// # Errors
+    /// As for [`Self::put`], and [`Error::Invalid`] if a TTL or a content type is set.
     pub fn delete(&self, key: impl Into<String>) -> RingWrite {
         self.new_write(Method::DELETE, key.into(), Bytes::new())
     }
@@ -165,17 +232,27 @@ impl RingClient {
 
     /// Returns a page of the keys that begin with `prefix` and have a value, after `start_after`. For the next page,
     /// pass [`RingKeys::next`].
+    ///
+    /// # Errors
+    /// [`ErrorCode::BadRequest`] if the prefix is longer than a key, and the [common errors](Error#common-errors).
+    /// Unavailable owners are no error: see [`RingKeys::complete`].
     pub async fn keys(&self, prefix: impl Into<String>, start_after: Option<&str>) -> Result<RingKeys, Error> {
         let target = Target::new("/d").query("prefix", prefix.into()).query_if("start_after", start_after);
         self.client.get_json(&target.into_string()).await
     }
 
     /// Returns the layout: which nodes own how much, and how much is moving.
+    ///
+    /// # Errors
+    /// Only the [common errors](Error#common-errors).
     pub async fn layout(&self) -> Result<Ring, Error> {
         self.client.get_json("/cluster/ring").await
     }
 
     /// Returns the layout with the state of each node's repair. For that, the responding node asks all others.
+    ///
+    /// # Errors
+    /// Only the [common errors](Error#common-errors).
     pub async fn layout_with_repair(&self) -> Result<Ring, Error> {
         self.client.get_json("/cluster/ring?show=repair").await
     }
@@ -183,12 +260,21 @@ impl RingClient {
     /// Forgets a member that is permanently gone, so that the other nodes can drop old tombstones. If the member does
     /// return, it quarantines its ring data.
     ///
-    /// Refused while the member is alive. Without [`Forget::force`], also refused while it still owns slots.
-    pub async fn forget(&self, member: Uuid, how: Forget) -> Result<(), Error> {
+    /// # Errors
+    /// - [`ErrorCode::NotFound`] if the ring has no such member.
+    /// - [`ErrorCode::Conflict`] while the member is alive, or still owns slots and [`ForgetRequest::force`] is not
+    ///   set.
+    /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
+    pub async fn forget(&self, member: Uuid, how: ForgetRequest) -> Result<(), Error> {
         self.client.post_change(format!("/cluster/ring/{member}/forget"), &how).await
     }
 
     /// Names the owners of a key.
+    ///
+    /// # Errors
+    /// - [`Error::Invalid`] if the key is empty, too long, `.` or `..`.
+    /// - [`ErrorCode::NotReady`] before the first request for a key has created the ring.
+    /// - The [common errors](Error#common-errors).
     pub async fn owners(&self, key: impl Into<String>) -> Result<KeyOwners, Error> {
         let key = Key::new(key.into()).map_err(|error| Error::Invalid(error.to_string()))?;
         self.client.get_json(&Target::new("/cluster/ring").query("key", key.to_string()).into_string()).await
@@ -210,6 +296,9 @@ impl RingGet {
 
     /// Reads all concurrent values, latest first. The result is never empty: for an absent key, it has one entry whose
     /// `value` is `None`.
+    ///
+    /// # Errors
+    /// As for [`RingClient::get`].
     pub async fn siblings(self) -> Result<Vec<RingEntry>, Error> {
         let (latest, response) = self.send(Some("all")).await?;
         if response.status == StatusCode::NOT_FOUND {
@@ -223,7 +312,7 @@ impl RingGet {
         });
         match entries.collect::<Result<Vec<_>, base64::DecodeError>>() {
             Ok(entries) if !entries.is_empty() => Ok(entries),
-            _ => Err(response.garbled_error(false, "invalid values".to_owned())),
+            _ => Err(response.invalid_response_error(false, "invalid values".to_owned())),
         }
     }
 
@@ -244,6 +333,9 @@ impl RingGet {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Errors
+    /// As for [`RingClient::get`] and [`RingClient::put`].
     pub async fn resolve(self, merge: impl FnOnce(Vec<RingEntry>) -> Option<Vec<u8>>) -> Result<RingEntry, Error> {
         let ring = self.client.ring();
         let consistency = self.consistency;
@@ -282,7 +374,7 @@ impl RingGet {
             .query_if("consistency", self.consistency.query_value());
         let request = Request { waits: true, ..Request::get(target.into_string()) };
         let response = self.client.call_owner(key.to_str()?, &request, self.timeout).await?;
-        let Some(context) = response.header_text(header::CONTEXT).map(str::to_owned) else {
+        let Some(context) = RingContext::from_response(&response) else {
             // A 404 without a context, for example from a proxy, says nothing about the key.
             return Err(response.into_error(false, Server::Node));
         };
@@ -299,21 +391,27 @@ impl RingGet {
 
 impl RingWrite {
     /// Replaces only the values that this context identifies. Values that other clients have written since then remain
-    /// as siblings. Pass the context of a [read](RingEntry::context) or an earlier [write](RingStored::context), or
-    /// `none` to replace nothing.
-    pub fn context(mut self, context: impl Into<String>) -> Self {
-        self.write.header(CONTEXT, context.into());
+    /// as siblings. Pass the context of a [read](RingEntry::context) or an earlier [write](RingWriteResult::context),
+    /// or [`RingContext::empty`] to replace nothing.
+    pub fn context(mut self, context: &RingContext) -> Self {
+        self.write.header(CONTEXT, context.to_string());
         self
     }
 
-    /// Sets the value's media type, such as `application/json`. Readers receive it as the `Content-Type`.
+    /// Sets the media type of a put's value, such as `application/json`. Readers receive it as the `Content-Type`.
     pub fn content_type(mut self, content_type: impl Into<String>) -> Self {
+        if self.write.is_delete() {
+            self.write.reject("a delete has no value, so it takes no content type");
+        }
         self.write.header(CONTENT_TYPE, content_type.into());
         self
     }
 
     /// Lets the value of a put expire this long after the write, by the clocks of the nodes. At least 1 s.
     pub fn ttl(mut self, ttl: Duration) -> Self {
+        if self.write.is_delete() {
+            self.write.reject("a delete has no value, so it takes no TTL");
+        }
         self.write.query("ttl", Span(ttl));
         self
     }
@@ -330,7 +428,7 @@ impl RingWrite {
         self
     }
 
-    async fn send(mut self) -> Result<RingStored, Error> {
+    async fn send(mut self) -> Result<RingWriteResult, Error> {
         if let Ok(target) = &mut self.write.target
             && let Some(consistency) = self.consistency.query_value()
         {
@@ -343,10 +441,10 @@ impl RingWrite {
         let response = client.call_owner(&self.key, &request, timeout).await?;
         let copies = response.header_text(header::COPIES).and_then(|copies| copies.split_once('/'));
         let copies = copies.and_then(|(copies, owners)| Some((copies.parse().ok()?, owners.parse().ok()?)));
-        let (Some(context), Some((copies, owners))) = (response.header_text(header::CONTEXT), copies) else {
-            return Err(response.garbled_error(true, "no context and copies after a write".to_owned()));
+        let (Some(context), Some((copies, owners))) = (RingContext::from_response(&response), copies) else {
+            return Err(response.invalid_response_error(true, "no context and copies after a write".to_owned()));
         };
-        Ok(RingStored { siblings: sibling_count(&response), context: context.to_owned(), copies, owners })
+        Ok(RingWriteResult { siblings: sibling_count(&response), context, copies, owners })
     }
 }
 
@@ -364,8 +462,8 @@ impl IntoFuture for RingGet {
 }
 
 impl IntoFuture for RingWrite {
-    type Output = Result<RingStored, Error>;
-    type IntoFuture = Call<RingStored>;
+    type Output = Result<RingWriteResult, Error>;
+    type IntoFuture = Call<RingWriteResult>;
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.send())
@@ -388,7 +486,8 @@ mod tests {
         let client = client(&node).await;
         let entry = client.get("a/b").consistency(Consistency::One).await.unwrap();
         assert_eq!((entry.value.as_deref(), entry.siblings), (Some(&b"red"[..]), 2));
-        let stored = client.put("a/b", "blue").context(entry.context).consistency(Consistency::Count(3)).await.unwrap();
+        let stored =
+            client.put("a/b", "blue").context(&entry.context).consistency(Consistency::Count(3)).await.unwrap();
         assert_eq!((stored.copies, stored.owners, stored.siblings), (2, 3, 2));
         let [read, written] = &node.all()[..] else { panic!("{:?}", node.all()) };
         assert!(read.target.starts_with("/d/a%2Fb?consistency=one&timeout="), "{read:?}");
@@ -412,11 +511,28 @@ mod tests {
             content_type: None,
             ttl: None,
             siblings: 2,
-            context: "seen".into(),
+            context: "seen".parse().unwrap(),
         };
         assert_eq!(latest, deleted);
         let red = RingEntry { value: Some("red".into()), content_type: Some("a/b".into()), ..deleted.clone() };
         assert_eq!(client.get("k").siblings().await.unwrap(), [deleted, red]);
+    }
+
+    #[tokio::test]
+    async fn a_delete_rejects_the_options_of_a_value() {
+        let node = StandIn::start(|_| ring(200, 1, "{}")).await;
+        let client = client(&node).await;
+        assert!(matches!(client.delete("k").content_type("a/b").await, Err(Error::Invalid(_))));
+        assert!(matches!(client.delete("k").ttl(MIN_TTL).await, Err(Error::Invalid(_))));
+        assert!(node.all().is_empty());
+    }
+
+    #[test]
+    fn a_context_survives_as_text() {
+        assert_eq!(RingContext::empty().to_string().parse(), Ok(RingContext::empty()));
+        for invalid in ["", "two words", "line\n"] {
+            assert!(matches!(invalid.parse::<RingContext>(), Err(Error::Invalid(_))), "{invalid:?}");
+        }
     }
 
     #[tokio::test]

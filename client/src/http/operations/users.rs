@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use reqwest::Method;
 
-use crate::api::quantity::Span;
+#[cfg(doc)]
+use crate::api::ErrorCode;
 use crate::api::users::{Change, Token, TokenRequest, Users};
 use crate::http::client::Client;
 use crate::http::error::Error;
@@ -13,18 +14,34 @@ use crate::http::transport::Request;
 
 impl Client {
     /// Returns the users and roles. Without the role `root`, it returns only this client's user and that user's roles.
+    ///
+    /// # Errors
+    /// Only the [common errors](Error#common-errors).
     pub async fn users(&self) -> Result<Users, Error> {
         self.get_json("/users").await
     }
 
     /// Changes a user or a role. It needs the role `root`, and is not repeated after an unknown outcome.
+    ///
+    /// # Errors
+    /// - [`ErrorCode::NotFound`] if the user, the role or the permission to remove does not exist.
+    /// - [`ErrorCode::BadRequest`] for an invalid name or password, or an empty range of keys.
+    /// - [`ErrorCode::Conflict`] if the user or role already exists, or the change would leave the cluster without a
+    ///   `root` user.
+    /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn change_users(&self, change: &Change) -> Result<(), Error> {
         self.post_change("/users".to_owned(), change).await
     }
 
     /// Exchanges this client's password for a token that is valid for `ttl`; `None`: for 12 hours.
+    ///
+    /// # Errors
+    /// - [`ErrorCode::BadRequest`] unless `ttl` is between one second and 365 days.
+    /// - [`ErrorCode::Forbidden`] if this client has no password.
+    /// - [`ErrorCode::Conflict`] if authentication is disabled.
+    /// - The [common errors](Error#common-errors).
     pub async fn login(&self, ttl: Option<Duration>) -> Result<Token, Error> {
-        let request = Request::json_write(Method::POST, "/login".to_owned(), &TokenRequest { ttl: ttl.map(Span) })?;
+        let request = Request::json_write(Method::POST, "/login".to_owned(), &TokenRequest::new(ttl))?;
         self.call(&Request { writes: false, repeatable: true, ..request }, Destination::Any, None).await?.into_json()
     }
 }

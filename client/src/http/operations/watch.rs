@@ -1,5 +1,6 @@
 //! Watches: a stream of events that survives the loss of its connection and of its node.
 
+use std::future::IntoFuture;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -11,6 +12,9 @@ use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
 use super::read::Freshness;
+use super::write::Call;
+#[cfg(doc)]
+use crate::api::ErrorCode;
 use crate::api::quantity::Span;
 use crate::api::watch::{Event, Progress};
 use crate::api::{ErrorBody, Key};
@@ -28,28 +32,45 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The pause before the client connects again.
 const PAUSE: Duration = Duration::from_millis(50);
 
+/// The options of a watch; await it to connect. See [`Client::watch`].
+#[derive(Debug, Clone)]
+#[must_use = "nothing is sent until it is awaited"]
+pub struct WatchBuilder {
+    client: Client,
+    keys: Vec<(&'static str, Key)>,
+    previous: bool,
+    from: Option<u64>,
+}
+
 /// A [`Stream`] of the changes of some keys. It yields each event once, in the order of the revisions.
 ///
-/// The watch connects when it is first polled. After that it reconnects by itself, to any node and for as long as it
-/// takes. It ends if the first connection fails, if a node refuses it permanently, or with [`Error::Compacted`] or
-/// [`Error::ClusterReplaced`].
+/// The watch reconnects by itself, to any node and for as long as it takes. It ends only after yielding an error:
+/// [`Error::Compacted`] if it has fallen behind the history, [`Error::ClusterReplaced`], or a permanent refusal such as
+/// [`ErrorCode::Forbidden`].
 ///
 /// ```no_run
 /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
 /// use futures_util::TryStreamExt;
 ///
 /// let written = client.put("config/mode", "green").await?;
-/// let mut changes = client.watch("config/").from(written.revision);
+/// let mut changes = client.watch("config/").from(written.revision).await?;
 /// while let Some(event) = changes.try_next().await? {
 ///     println!("{} is now {:?}", event.item.key, event.value());
 /// }
 /// # Ok(())
 /// # }
 /// ```
-#[must_use = "nothing is sent until it is polled"]
+///
+/// A running watch has no options, so this mistake does not compile:
+///
+/// ```compile_fail
+/// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
+/// let changes = client.watch("config/").await?.from(5);
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "events arrive only while it is polled"]
 pub struct Watch {
-    /// The watch's options. The first poll takes them to create the `messages` stream.
-    source: Option<Source>,
     messages: BoxStream<'static, Result<Message, Error>>,
     completed: Option<u64>,
 }
@@ -103,73 +124,82 @@ enum Disconnect {
 }
 
 impl Client {
-    /// Watches the keys that start with `prefix`, or all keys if it is empty.
-    pub fn watch(&self, prefix: impl Into<Key>) -> Watch {
+    /// Watches the keys that start with `prefix`, or all keys if it is empty. Awaiting the result connects to a node,
+    /// and returns a [`Watch`] that yields every later write.
+    ///
+    /// # Errors
+    /// - [`Error::Compacted`] if the history no longer has the revision of [`WatchBuilder::from`].
+    /// - [`ErrorCode::BadRequest`] if that revision is beyond the next one, or the prefix is longer than a key.
+    /// - The [common errors](Error#common-errors).
+    pub fn watch(&self, prefix: impl Into<Key>) -> WatchBuilder {
         self.watch_keys(vec![("prefix", prefix.into())])
     }
 
     /// Watches one key.
-    pub fn watch_key(&self, key: impl Into<Key>) -> Watch {
+    ///
+    /// # Errors
+    /// As for [`Self::watch`], and [`ErrorCode::BadRequest`] or [`ErrorCode::TooLarge`] for an invalid key.
+    pub fn watch_key(&self, key: impl Into<Key>) -> WatchBuilder {
         self.watch_keys(vec![("key", key.into())])
     }
 
     /// Watches the keys from `start` (inclusive) to `end` (exclusive).
-    pub fn watch_range(&self, start: impl Into<Key>, end: Option<Key>) -> Watch {
+    ///
+    /// # Errors
+    /// As for [`Self::watch`], and [`ErrorCode::BadRequest`] unless `end` is after `start`.
+    pub fn watch_range(&self, start: impl Into<Key>, end: Option<Key>) -> WatchBuilder {
         self.watch_keys([("start", start.into())].into_iter().chain(end.map(|end| ("end", end))).collect())
     }
 
-    fn watch_keys(&self, keys: Vec<(&'static str, Key)>) -> Watch {
-        let client = self.clone();
-        let source = Source {
-            client,
-            keys,
-            previous: false,
-            from: None,
-            yielded: 0,
-            has_connected: false,
-            cluster: None,
-            connection: None,
-        };
-        Watch { source: Some(source), messages: futures_util::stream::empty().boxed(), completed: None }
+    fn watch_keys(&self, keys: Vec<(&'static str, Key)>) -> WatchBuilder {
+        WatchBuilder { client: self.clone(), keys, previous: false, from: None }
+    }
+}
+
+impl WatchBuilder {
+    /// Starts the watch at `revision` instead of the next write. To follow a read without a gap, pass the read's
+    /// revision plus one.
+    pub fn from(self, revision: u64) -> Self {
+        Self { from: Some(revision), ..self }
+    }
+
+    /// Includes the key as it was before each change.
+    pub fn previous(self) -> Self {
+        Self { previous: true, ..self }
+    }
+
+    async fn start(self) -> Result<Watch, Error> {
+        let Self { client, keys, previous, from } = self;
+        let mut source =
+            Source { client, keys, previous, from, yielded: 0, has_connected: false, cluster: None, connection: None };
+        // Wait for the node's first message. It carries no event, only the revision at which the watch begins.
+        let (_, completed) = source.next().await?;
+        let messages = try_unfold(source, async |mut source| Ok(Some((source.next().await?, source)))).boxed();
+        Ok(Watch { messages, completed })
+    }
+}
+
+impl IntoFuture for WatchBuilder {
+    type Output = Result<Watch, Error>;
+    type IntoFuture = Call<Watch>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.start())
     }
 }
 
 impl Watch {
-    /// Starts the watch at `revision`. To follow a read without a gap, pass the read's revision plus one. The watch
-    /// fails if the store has not reached `revision - 1`.
-    pub fn from(mut self, revision: u64) -> Self {
-        if let Some(source) = &mut self.source {
-            source.from = Some(revision);
-        }
-        self
-    }
-
-    /// Includes the key as it was before each change.
-    pub fn previous(mut self) -> Self {
-        if let Some(source) = &mut self.source {
-            source.previous = true;
-        }
-        self
-    }
-
-    /// Connects now. Once this has returned, a watch without [`Self::from`] yields every later write.
-    pub async fn started(mut self) -> Result<Self, Error> {
-        if self.source.is_some() {
-            // Wait for the node's first message. It carries no event, so discarding it loses nothing.
-            std::future::poll_fn(|cx| self.poll_message(cx)).await.transpose()?;
-        }
-        Ok(self)
-    }
-
     /// The revision up to which the watch has yielded all events. A program that stores it can resume after it.
     pub fn completed(&self) -> Option<u64> {
         self.completed
     }
 
+    /// Waits for the next event, or returns `None` after a message that may only have advanced [`Self::completed`].
+    pub(crate) async fn next_event_or_progress(&mut self) -> Result<Option<Event>, Error> {
+        std::future::poll_fn(|cx| self.poll_message(cx)).await.unwrap_or(Ok(None))
+    }
+
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Option<Event>, Error>>> {
-        if let Some(source) = self.source.take() {
-            self.messages = try_unfold(source, async |mut source| Ok(Some((source.next().await?, source)))).boxed();
-        }
         self.messages.poll_next_unpin(cx).map_ok(|(event, completed)| {
             self.completed = completed.or(self.completed);
             event
@@ -199,7 +229,7 @@ impl std::fmt::Debug for Watch {
 impl Source {
     async fn next(&mut self) -> Result<Message, Error> {
         loop {
-            self.client.shared.pin.check_not_replaced(&mut self.cluster)?;
+            self.client.check_not_replaced(&mut self.cluster)?;
             let mut connection = match self.connection.take() {
                 Some(connection) => connection,
                 None => self.connect().await?,
@@ -221,7 +251,7 @@ impl Source {
 
     async fn connect(&mut self) -> Result<Connection, Error> {
         loop {
-            self.client.shared.pin.check_not_replaced(&mut self.cluster)?;
+            self.client.check_not_replaced(&mut self.cluster)?;
             let target =
                 self.keys.iter().fold(Target::new("/watch"), |target, (name, key)| target.query_bytes(name, Some(key)));
             let target = target.query_if("previous", self.previous.then_some(true)).query("progress", Span(PROGRESS));
@@ -234,7 +264,7 @@ impl Source {
                 Ok(mut response) => match response.rest.take() {
                     Some(body) if response.is_from_node() => {
                         self.has_connected = true;
-                        self.client.shared.pin.check_not_replaced(&mut self.cluster)?;
+                        self.client.check_not_replaced(&mut self.cluster)?;
                         let endpoint = response.endpoint;
                         let buffer = BytesMut::new();
                         return Ok(Connection { endpoint, body, buffer, searched: 0, received: 0, was_cut_off: false });

@@ -14,10 +14,12 @@ use reqwest::header::{CONTENT_TYPE, Entry, HeaderMap, HeaderName, HeaderValue, I
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use crate::api::kv::{Compact, Compacted, DeleteAnswer, PrefixDeleteAnswer, PutAnswer};
+#[cfg(doc)]
+use crate::api::ErrorCode;
+use crate::api::kv::{CompactRequest, CompactResponse, DeletePrefixResponse, DeleteResponse, PutResponse};
 use crate::api::lease::LeaseId;
 use crate::api::quantity::Span;
-use crate::api::txn::{self, TxnAnswer};
+use crate::api::txn::{self, TxnResponse};
 use crate::api::{Key, Outcome, header, session};
 use crate::http::client::Client;
 use crate::http::error::Error;
@@ -65,8 +67,27 @@ impl Write {
             Ok(value) => {
                 self.headers.insert(name, value);
             }
-            Err(_) => self.target = Err(Error::Invalid(format!("the {name} has characters that a header cannot hold"))),
+            Err(_) => self.reject(format!("the {name} has characters that a header cannot hold")),
         }
+    }
+
+    /// Makes the write fail with [`Error::Invalid`] when it is awaited. The first reason is kept.
+    pub(crate) fn reject(&mut self, why: impl Into<String>) {
+        if self.target.is_ok() {
+            self.target = Err(Error::Invalid(why.into()));
+        }
+    }
+
+    /// Sets the write's condition. A second condition is an error, because it would replace the first.
+    fn set_condition(&mut self, name: HeaderName, value: String) {
+        if self.headers.contains_key(IF_MATCH) || self.headers.contains_key(IF_NONE_MATCH) {
+            self.reject("a write takes only one of `if_revision`, `if_absent` and `if_exists`; use a transaction");
+        }
+        self.header(name, value);
+    }
+
+    pub(crate) fn is_delete(&self) -> bool {
+        self.method == Method::DELETE
     }
 
     /// Builds the request without adding a session number or an idempotency key.
@@ -125,7 +146,7 @@ macro_rules! write_options {
                 let key = key.into();
                 if key.is_empty() || key.len() > header::MAX_IDEMPOTENCY_KEY {
                     let max = header::MAX_IDEMPOTENCY_KEY;
-                    self.write.target = Err(Error::Invalid(format!("an idempotency key has 1 to {max} bytes")));
+                    self.write.reject(format!("an idempotency key has 1 to {max} bytes"));
                 } else {
                     self.write.header(IDEMPOTENCY_KEY, key);
                 }
@@ -171,26 +192,61 @@ write_options!(DeletePrefix);
 
 impl Client {
     /// Writes a key. The value can be any bytes. `Ok` means that a quorum has it on disk.
+    ///
+    /// # Errors
+    /// - [`Error::Invalid`] if the key is empty, too long, `.` or `..`, an option is malformed, or there is more than
+    ///   one condition.
+    /// - [`Error::ConditionFailed`] if the condition does not hold.
+    /// - [`ErrorCode::TooLarge`] if the value exceeds the node's `--max-value-size`.
+    /// - [`ErrorCode::NotFound`] if the lease has ended.
+    /// - [`ErrorCode::BadRequest`] for an invalid TTL or content type, or for more than one TTL or lease.
+    /// - [`ErrorCode::IdempotencyMismatch`] if the idempotency key was used for a different write.
+    /// - The [common errors](Error#common-errors).
     pub fn put(&self, key: impl Into<Key>, value: impl Into<Vec<u8>>) -> Put {
         Put { write: Write::for_key(self, Method::PUT, "kv", key.into(), Bytes::from(value.into())) }
     }
 
-    /// Deletes a key. It is not an error if the key is absent: see [`DeleteAnswer::existed`].
+    /// Deletes a key. It is not an error if the key is absent: see [`DeleteResponse::existed`].
+    ///
+    /// # Errors
+    /// - [`Error::Invalid`] if the key is empty, too long, `.` or `..`, an option is malformed, or there is more than
+    ///   one condition.
+    /// - [`Error::ConditionFailed`] if the condition does not hold.
+    /// - [`ErrorCode::IdempotencyMismatch`] if the idempotency key was used for a different write.
+    /// - The [common errors](Error#common-errors).
     pub fn delete(&self, key: impl Into<Key>) -> Delete {
         Delete { write: Write::for_key(self, Method::DELETE, "kv", key.into(), Bytes::new()) }
     }
 
-    /// Deletes all keys that start with `prefix`, atomically. An empty prefix, which matches every key, needs
-    /// [`DeletePrefix::everything`].
+    /// Deletes all keys that start with `prefix`, atomically. To delete every key, use [`Self::delete_all`].
+    ///
+    /// # Errors
+    /// - [`Error::Invalid`] if the prefix is empty, or the idempotency key is malformed.
+    /// - [`ErrorCode::BadRequest`] if the prefix is longer than a key.
+    /// - [`ErrorCode::IdempotencyMismatch`] if the idempotency key was used for a different write.
+    /// - The [common errors](Error#common-errors).
     pub fn delete_prefix(&self, prefix: impl Into<Key>) -> DeletePrefix {
         let target = match prefix.into().as_bytes() {
-            b"" => Err(Error::Invalid("an empty prefix matches every key".to_owned())),
+            b"" => Err(Error::Invalid(
+                "an empty prefix matches every key; if that is intended, use `delete_all`".to_owned(),
+            )),
             prefix => Ok(Target::new("/kv").query_bytes("prefix", Some(prefix)).into_string()),
         };
         DeletePrefix { write: Write::new(self, Method::DELETE, target, Bytes::new()) }
     }
 
-    /// Begins a transaction. It is applied completely or not at all, and all its writes share one revision.
+    /// Deletes every key, atomically.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] or [`ErrorCode::IdempotencyMismatch`] for a malformed or reused idempotency key, and the
+    /// [common errors](Error#common-errors).
+    pub fn delete_all(&self) -> DeletePrefix {
+        let target = Target::new("/kv").query("prefix", "").query("all", true).into_string();
+        DeletePrefix { write: Write::new(self, Method::DELETE, Ok(target), Bytes::new()) }
+    }
+
+    /// Begins a transaction. It is applied completely or not at all, and all its writes share one revision. A
+    /// transaction that only reads is not deduplicated: it returns the current data whatever its idempotency key.
     ///
     /// ```no_run
     /// # use muster_client::api::txn::{Condition, Operation};
@@ -206,16 +262,30 @@ impl Client {
     /// # Ok(())
     /// # }
     /// ```
+    ///
+    /// # Errors
+    /// A condition that does not hold is no error: see [`TxnResponse::succeeded`].
+    ///
+    /// - [`ErrorCode::BadRequest`] if a condition or an operation is malformed, there are too many, or a branch writes
+    ///   a key twice.
+    /// - [`ErrorCode::TooLarge`] if a key, a value, the request or the response exceeds its limit.
+    /// - [`ErrorCode::NotFound`] if the lease of a put has ended.
+    /// - [`Error::Invalid`] or [`ErrorCode::IdempotencyMismatch`] for a malformed or reused idempotency key.
+    /// - The [common errors](Error#common-errors).
     pub fn txn(&self) -> Txn {
         Txn { write: Write::new(self, Method::POST, Ok("/txn".to_owned()), Bytes::new()), txn: txn::Txn::default() }
     }
 
     /// Drops the history before a revision, and returns the oldest revision that is left.
+    ///
+    /// # Errors
+    /// [`ErrorCode::BadRequest`] for a future revision, [`ErrorCode::Forbidden`] without the role `root`, and the
+    /// [common errors](Error#common-errors).
     pub async fn compact(&self, revision: u64) -> Result<u64, Error> {
-        let request = Request::json_write(Method::POST, "/compact".to_owned(), &Compact { revision })?;
+        let request = Request::json_write(Method::POST, "/compact".to_owned(), &CompactRequest::new(revision))?;
         let response =
             self.call(&Request { repeatable: true, waits: true, ..request }, Destination::Leader, None).await?;
-        response.json(true).map(|Compacted { oldest_revision }| oldest_revision)
+        response.json(true).map(|CompactResponse { oldest_revision, .. }| oldest_revision)
     }
 }
 
@@ -238,15 +308,18 @@ impl Txn {
         self
     }
 
-    /// Replaces the conditions and operations.
-    pub fn with(self, txn: txn::Txn) -> Self {
-        Self { txn, ..self }
+    /// Adds all conditions and operations of `txn`.
+    pub fn extend(mut self, txn: txn::Txn) -> Self {
+        self.txn.conditions.extend(txn.conditions);
+        self.txn.then.extend(txn.then);
+        self.txn.otherwise.extend(txn.otherwise);
+        self
     }
 }
 
 impl IntoFuture for Txn {
-    type Output = Result<TxnAnswer, Error>;
-    type IntoFuture = Call<TxnAnswer>;
+    type Output = Result<TxnResponse, Error>;
+    type IntoFuture = Call<TxnResponse>;
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
@@ -273,19 +346,19 @@ pub(crate) fn json(body: &impl serde::Serialize) -> Result<Bytes, Error> {
 impl Put {
     /// Writes only if the key was last modified at this revision.
     pub fn if_revision(mut self, revision: u64) -> Self {
-        self.write.header(IF_MATCH, format!("\"{revision}\""));
+        self.write.set_condition(IF_MATCH, format!("\"{revision}\""));
         self
     }
 
     /// Writes only if the key is absent.
     pub fn if_absent(mut self) -> Self {
-        self.write.header(IF_NONE_MATCH, "*".to_owned());
+        self.write.set_condition(IF_NONE_MATCH, "*".to_owned());
         self
     }
 
     /// Writes only if the key exists.
     pub fn if_exists(mut self) -> Self {
-        self.write.header(IF_MATCH, "*".to_owned());
+        self.write.set_condition(IF_MATCH, "*".to_owned());
         self
     }
 
@@ -311,21 +384,13 @@ impl Put {
 impl Delete {
     /// Deletes only if the key was last modified at this revision.
     pub fn if_revision(mut self, revision: u64) -> Self {
-        self.write.header(IF_MATCH, format!("\"{revision}\""));
+        self.write.set_condition(IF_MATCH, format!("\"{revision}\""));
         self
     }
 
     /// Deletes only if the key exists. If it is absent, the call fails with [`Error::ConditionFailed`].
     pub fn if_exists(mut self) -> Self {
-        self.write.header(IF_MATCH, "*".to_owned());
-        self
-    }
-}
-
-impl DeletePrefix {
-    /// Deletes every key.
-    pub fn everything(mut self) -> Self {
-        self.write.target = Ok(Target::new("/kv").query("prefix", "").query("all", true).into_string());
+        self.write.set_condition(IF_MATCH, "*".to_owned());
         self
     }
 }
@@ -349,9 +414,9 @@ macro_rules! awaited {
     };
 }
 
-awaited!(Put => PutAnswer);
-awaited!(Delete => DeleteAnswer);
-awaited!(DeletePrefix => PrefixDeleteAnswer);
+awaited!(Put => PutResponse);
+awaited!(Delete => DeleteResponse);
+awaited!(DeletePrefix => DeletePrefixResponse);
 
 #[cfg(test)]
 mod tests {
@@ -362,6 +427,23 @@ mod tests {
     }
 
     #[test]
+    fn a_second_condition_is_an_error() {
+        let is_invalid = |write: Write| matches!(write.target, Err(Error::Invalid(_)));
+        assert!(!is_invalid(client().put("k", "v").if_revision(5).write));
+        assert!(is_invalid(client().put("k", "v").if_revision(5).if_exists().write));
+        assert!(is_invalid(client().put("k", "v").if_absent().if_revision(5).write));
+        assert!(is_invalid(client().delete("k").if_revision(5).if_revision(6).write));
+    }
+
+    #[test]
+    fn extending_a_transaction_keeps_its_conditions() {
+        let guarded = client().txn().when(txn::Condition::exists("guard"));
+        let other = client().txn().then(txn::Operation::delete("k")).txn;
+        let both = guarded.extend(other).txn;
+        assert_eq!((both.conditions.len(), both.then.len()), (1, 1));
+    }
+
+    #[test]
     fn invalid_arguments_fail_before_sending() {
         let wrong = |write: Write| matches!(write.target, Err(Error::Invalid(_)));
         assert!(wrong(client().put("", "v").write));
@@ -369,6 +451,6 @@ mod tests {
         assert!(wrong(client().put("k", "v").idempotency_key("").write));
         assert!(wrong(client().put("k", "v").idempotency_key("x".repeat(129)).write));
         assert!(wrong(client().delete_prefix("").write));
-        assert_eq!(client().delete_prefix("").everything().write.target.unwrap(), "/kv?prefix=&all=true");
+        assert_eq!(client().delete_all().write.target.unwrap(), "/kv?prefix=&all=true");
     }
 }

@@ -17,7 +17,7 @@ use crate::api::cluster::{MemberState, Members};
 use crate::api::registry::Node;
 use crate::api::{Outcome, header};
 use crate::http::client::Client;
-use crate::http::error::{Error, Tried};
+use crate::http::error::{Error, FailedAttempt};
 use crate::http::registry::Registry;
 use crate::http::transport::{Limits, Request};
 
@@ -68,7 +68,7 @@ impl Client {
         };
         match timeout_at(deadline, search).await {
             Ok(found) => found,
-            Err(_) => Err(Error::NoAnswer { outcome: Outcome::NotApplied, tried: Vec::new() }),
+            Err(_) => Err(Error::NoResponse { outcome: Outcome::NotApplied, tried: Vec::new() }),
         }
     }
 
@@ -104,15 +104,15 @@ impl Client {
                     }
                     format!("the registry knows no node of the cluster `{}`", self.shared.settings.cluster)
                 }
-                Err(Error::NoAnswer { tried: mut reasons, .. }) => {
+                Err(Error::NoResponse { tried: mut reasons, .. }) => {
                     let reason = reasons.pop().map(|tried| tried.reason).unwrap_or_default();
                     format!("the registry does not answer ({reason}), but the nodes may be running")
                 }
                 Err(error) => error.to_string(),
             };
-            tried.push(Tried { endpoint: url.to_string(), reason });
+            tried.push(FailedAttempt { endpoint: url.to_string(), reason });
         }
-        Err(Error::NoAnswer { outcome: Outcome::NotApplied, tried })
+        Err(Error::NoResponse { outcome: Outcome::NotApplied, tried })
     }
 
     /// Looks for one of the `listed` nodes behind a published Docker port on this machine. A registry on loopback that
@@ -315,7 +315,7 @@ mod tests {
         let _searching = client.shared.discovery.first.lock().await;
         let call = client.discover(Instant::now() + Duration::from_millis(20));
         let ended = tokio::time::timeout(Duration::from_secs(10), call).await;
-        let nobody = Error::NoAnswer { outcome: Outcome::NotApplied, tried: Vec::new() };
+        let nobody = Error::NoResponse { outcome: Outcome::NotApplied, tried: Vec::new() };
         assert_eq!(ended.expect("its own deadline applies"), Err(nobody));
     }
 

@@ -34,7 +34,7 @@ pub(crate) struct ClusterPin {
 #[derive(Debug, Default)]
 struct State {
     id: Option<Uuid>,
-    /// The id of the replaced cluster. It is kept until one call has reported the replacement as an error.
+    /// The id of the replaced cluster. It is kept until one call has returned the replacement to the application.
     unreported: Option<Uuid>,
 }
 
@@ -45,19 +45,6 @@ pub(crate) struct Record {
 }
 
 impl ClusterPin {
-    /// Fails if the cluster was replaced during a call, a watch or a lease. `own` is the id of the cluster that the
-    /// operation has used so far, and is updated to the current id.
-    pub(crate) fn check_not_replaced(&self, own: &mut Option<Uuid>) -> Result<(), Error> {
-        let mut state = self.lock_state();
-        let Some(new) = state.id else { return Ok(()) };
-        let unreported = state.unreported.take();
-        let used_so_far = own.replace(new);
-        match unreported.or(used_so_far) {
-            Some(old) if old != new => Err(Error::ClusterReplaced { old, new, outcome: Outcome::NotApplied }),
-            Some(_) | None => Ok(()),
-        }
-    }
-
     fn lock_state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -68,6 +55,18 @@ impl Client {
     /// 4.0.
     pub fn cluster_id(&self) -> Option<Uuid> {
         self.shared.pin.lock_state().id
+    }
+
+    /// Fails if the cluster was replaced during a call, a watch or a lease. `own` is the id of the cluster that the
+    /// operation has used so far, and is updated to the current id.
+    ///
+    /// It also fails for an earlier replacement that the application has not been told of, except in a background task.
+    pub(crate) fn check_not_replaced(&self, own: &mut Option<Uuid>) -> Result<(), Error> {
+        let mut state = self.shared.pin.lock_state();
+        let Some(new) = state.id else { return Ok(()) };
+        let unreported = if self.is_background { None } else { state.unreported.take() };
+        let used_so_far = own.replace(new);
+        check_same_cluster(unreported.or(used_so_far), Some(new))
     }
 
     /// Asks the registries which cluster to use, once, before the first call. The lookup may use at most half of the
@@ -139,5 +138,13 @@ impl Client {
         self.shared.session.reset();
         self.shared.owners.reset();
         self.routes().reset();
+    }
+}
+
+/// Fails with [`Error::ClusterReplaced`] if both cluster ids are known and they differ.
+pub(crate) fn check_same_cluster(old: Option<Uuid>, new: Option<Uuid>) -> Result<(), Error> {
+    match (old, new) {
+        (Some(old), Some(new)) if old != new => Err(Error::ClusterReplaced { old, new, outcome: Outcome::NotApplied }),
+        _ => Ok(()),
     }
 }

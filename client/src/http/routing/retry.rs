@@ -35,21 +35,8 @@ pub(crate) fn next_step(error: &Error, repeatable: bool, attempt: u32) -> Next {
         Error::Invalid(_) | Error::ConditionFailed { .. } | Error::Compacted { .. } | Error::ClusterReplaced { .. } => {
             Next::GiveUp
         }
-        Error::NoAnswer { .. } | Error::Garbled { .. } => Next::Elsewhere,
+        Error::NoResponse { .. } | Error::InvalidResponse { .. } => Next::Elsewhere,
         Error::Refused { code, .. } => match code {
-            ErrorCode::BadRequest
-            | ErrorCode::UseKv
-            | ErrorCode::Unauthenticated
-            | ErrorCode::Forbidden
-            | ErrorCode::NotFound
-            | ErrorCode::MethodNotAllowed
-            | ErrorCode::Conflict
-            | ErrorCode::IdempotencyMismatch
-            | ErrorCode::ConditionFailed
-            | ErrorCode::Compacted
-            | ErrorCode::TooLarge
-            | ErrorCode::UnsupportedEncoding
-            | ErrorCode::Other => Next::GiveUp,
             ErrorCode::NotReady | ErrorCode::WrongCluster | ErrorCode::ClusterReplaced => Next::Elsewhere,
             ErrorCode::RequestTimeout
             | ErrorCode::NoLeader
@@ -58,7 +45,7 @@ pub(crate) fn next_step(error: &Error, repeatable: bool, attempt: u32) -> Next {
             | ErrorCode::TooStale
             | ErrorCode::Timeout => Next::BackOff,
             ErrorCode::DiskFull | ErrorCode::Internal if attempt < DISK_RETRIES => Next::BackOff,
-            ErrorCode::DiskFull | ErrorCode::Internal => Next::GiveUp,
+            _ => Next::GiveUp,
         },
     }
 }

@@ -8,7 +8,7 @@ use uuid::Uuid;
 
 use crate::api::session::{Session, Ticket};
 use crate::http::builder::DEDUP_WINDOW;
-use crate::http::moment::Moment;
+use crate::http::clock::ClockReading;
 
 /// How long the client uses idempotency keys instead of a session after a node has rejected its session.
 const SESSION_BACKOFF: Duration = Duration::from_secs(60);
@@ -20,13 +20,13 @@ pub(crate) struct WriteSession(Mutex<State>);
 #[derive(Debug)]
 struct State {
     session: Arc<Session>,
-    last_use: Moment,
+    last_use: ClockReading,
     refused_until: Option<Instant>,
 }
 
 impl Default for WriteSession {
     fn default() -> Self {
-        Self(Mutex::new(State { session: new_random_session(), last_use: Moment::now(), refused_until: None }))
+        Self(Mutex::new(State { session: new_random_session(), last_use: ClockReading::now(), refused_until: None }))
     }
 }
 
@@ -42,7 +42,7 @@ impl WriteSession {
             // Start a new session, because the cluster may have expired the idle one.
             state.session = new_random_session();
         }
-        state.last_use = Moment::now();
+        state.last_use = ClockReading::now();
         Some(state.session.begin())
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use muster_common::tls::{self, FileError, Reloading};
+use muster_common::tls::{self, Reloading};
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue};
 use reqwest::{Method, StatusCode};
 use serde::Serialize;
@@ -18,7 +18,7 @@ use self::outgoing::SendState;
 use self::target::add_query;
 use crate::api::{ErrorBody, ErrorCode, Outcome, header};
 use crate::http::credentials::{Credentials, Login};
-use crate::http::error::{Error, Tried};
+use crate::http::error::{Error, FailedAttempt};
 use crate::http::routing::routes::Endpoint;
 
 /// The longest `timeout` that a node accepts.
@@ -143,7 +143,7 @@ pub(crate) struct SendError {
 impl SendError {
     pub(crate) fn into_error(self, endpoint: &str, writes: bool) -> Error {
         let outcome = if writes && !self.unsent { Outcome::Unknown } else { Outcome::NotApplied };
-        Error::NoAnswer { outcome, tried: vec![Tried { endpoint: endpoint.to_owned(), reason: self.reason }] }
+        Error::NoResponse { outcome, tried: vec![FailedAttempt { endpoint: endpoint.to_owned(), reason: self.reason }] }
     }
 }
 
@@ -169,22 +169,21 @@ impl Transport {
         credentials: &Credentials,
         first: Option<&str>,
     ) -> Result<Self, Error> {
-        let invalid = |FileError(why)| Error::Invalid(why);
         // Ignore web proxies: they cannot reach the nodes, and would respond on behalf of a dead node.
         let http = builder_with_tcp_timeout(attempt_timeout)
             .connect_timeout(connect_timeout)
             .no_proxy()
-            .tls_backend_preconfigured(credentials.tls().map_err(invalid)?)
+            .tls_backend_preconfigured(credentials.tls()?)
             .build()
             .map_err(|error| Error::Invalid(format!("the HTTP client cannot be created: {error}")))?;
         let token = credentials.registry_token.clone();
-        let token = token.map(|path| Reloading::new(vec![path.clone()], move || tls::token(&path)));
+        let token = token.map(|source| Reloading::new(source.paths(), move || tls::token(&source)));
         Ok(Self {
             http,
             scheme: credentials.scheme(first),
             needs_tls: credentials.issuer.is_some(),
             authorization: credentials.login.as_ref().map(Login::header).transpose()?,
-            registry_token: token.transpose().map_err(invalid)?.map(Arc::new),
+            registry_token: token.transpose().map_err(Error::from_file_error)?.map(Arc::new),
         })
     }
 
@@ -319,7 +318,8 @@ impl Response {
     /// Parses the body as JSON. `writes` says whether the request was a write, whose outcome is unknown if parsing
     /// fails.
     pub(crate) fn json<T: serde::de::DeserializeOwned>(&self, writes: bool) -> Result<T, Error> {
-        serde_json::from_slice(&self.body).map_err(|error| self.garbled_error(writes, format!("invalid JSON: {error}")))
+        serde_json::from_slice(&self.body)
+            .map_err(|error| self.invalid_response_error(writes, format!("invalid JSON: {error}")))
     }
 
     /// Converts a non-2xx response into an error. A 404 or 405 from the wrong kind of server, such as a registry
@@ -332,7 +332,7 @@ impl Response {
         }
         let Ok(ErrorBody { error }) = serde_json::from_slice(&self.body) else {
             let reason = format!("status {} without a Muster error", self.status.as_u16());
-            return self.garbled_error(writes, reason);
+            return self.invalid_response_error(writes, reason);
         };
         let other = match (wanted, self.is_from_node()) {
             (Server::Node, false) => Some("this is a registry, not a node"),
@@ -380,8 +380,8 @@ impl Response {
         self.headers.contains_key(header::NODE)
     }
 
-    pub(crate) fn garbled_error(&self, writes: bool, reason: String) -> Error {
+    pub(crate) fn invalid_response_error(&self, writes: bool, reason: String) -> Error {
         let outcome = if writes { Outcome::Unknown } else { Outcome::NotApplied };
-        Error::Garbled { endpoint: self.endpoint.clone(), reason, outcome }
+        Error::InvalidResponse { endpoint: self.endpoint.clone(), reason, outcome }
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_api::users::{Access, ROOT, Space};
+use muster_api::users::{Access, KeyspaceKind, ROOT};
 use muster_etcd_wire::messages::{
     AuthStatusResponse, AuthenticateRequest, AuthenticateResponse, Done, Empty, NameRequest, PermissionType,
     RoleGetResponse, RoleRequest, RolesResponse, UsersResponse, {self as pb},
@@ -15,8 +15,8 @@ use super::range::parse_key_range;
 use crate::api::gate::Level;
 use crate::api::login;
 use crate::model::Keys;
-use crate::model::keys::Span;
-use crate::model::users::{Permission, Secrets, UserChange};
+use crate::model::auth::users::{Permission, Secrets, UserChange};
+use crate::model::kv::keys::Span;
 
 /// The minimum lifetime of a token. An hour leaves room for clock skew between nodes. After that hour, a token stays
 /// valid as long as the client keeps using it.
@@ -66,8 +66,9 @@ pub(super) async fn get_role(call: &Call, RoleRequest { role }: RoleRequest) -> 
     let is_own =
         call.caller.name().and_then(|name| users.users.get(name)).is_some_and(|user| user.roles.contains(&role));
     call.app.gate.check_level_and_audit(&call.caller, if is_own { Level::User } else { Level::Root }, "RoleGet")?;
-    let permissions = users.roles.get(&role).ok_or(Status::NO_ROLE)?.iter().filter(|given| given.space == Space::Kv);
-    let everything = Permission { access: Access::ReadWrite, space: Space::Kv, keys: Keys::ALL };
+    let permissions =
+        users.roles.get(&role).ok_or(Status::NO_ROLE)?.iter().filter(|given| given.space == KeyspaceKind::Kv);
+    let everything = Permission { access: Access::ReadWrite, space: KeyspaceKind::Kv, keys: Keys::ALL };
     let perm = if role == ROOT {
         vec![permission_to_proto(&everything)]
     } else {
@@ -127,7 +128,11 @@ pub(super) async fn change_users_or_roles(call: &Call, method: Method, request: 
         }
         Method::RoleRevokePermission => {
             let pb::RoleRevokePermissionRequest { role, key, range_end } = codec.decode(request)?;
-            UserChange::Disallow(role, Space::Kv, parse_permission(&pb::Permission { kind: 0, key, range_end })?.keys)
+            UserChange::Disallow(
+                role,
+                KeyspaceKind::Kv,
+                parse_permission(&pb::Permission { kind: 0, key, range_end })?.keys,
+            )
         }
         _ => UserChange::Enable(method == Method::AuthEnable),
     };
@@ -157,7 +162,7 @@ pub(crate) fn parse_permission(given: &pb::Permission) -> Result<Permission, Sta
     let key = if given.key.is_empty() && !given.range_end.is_empty() { &Bytes::from_static(&[0]) } else { &given.key };
     Ok(Permission {
         access,
-        space: Space::Kv,
+        space: KeyspaceKind::Kv,
         keys: parse_key_range(key, &given.range_end).map_err(|_| Status::INVALID_AUTH_CHANGE)?,
     })
 }

@@ -16,6 +16,7 @@ use muster_etcd_wire::{Code, Status};
 use tokio::time::{Instant, sleep};
 
 use super::{Call, Reply, VERSION, etcd_id};
+use crate::api::audit::Action;
 use crate::api::gate::Level;
 use crate::model::{Freshness, Keys, ReadError};
 use crate::service::backup::BackupOptions;
@@ -54,7 +55,7 @@ pub(super) async fn remove_member(call: &Call, request: MemberRequest) -> Result
     let member = find_raft_member(call, request.id).ok_or(Status::NO_MEMBER)?;
     let admin = &call.app.admin;
     let removed = admin.remove(member.id, member.state == MemberState::Alive, &call.caller.author, call.timeout);
-    call.caller.audit(format!("remove the member {}", member.id), removed).await?;
+    call.caller.audit(Action::RemoveMember(member.id), removed).await?;
     let mut response = list_members(call, MemberListRequest::default()).await?;
     // Filter out the removed member, because this node may not have applied the removal yet.
     response.members.retain(|member| member.id != request.id);
@@ -76,7 +77,7 @@ pub(super) async fn move_leader(call: &Call, request: MoveLeaderRequest) -> Resu
         .filter(|to| to.role != Some(Role::Learner))
         .ok_or(Status::BAD_TRANSFEREE)?;
     let moved = call.app.admin.transfer(Some(to.id), &call.caller.author, call.timeout);
-    call.caller.audit(format!("transfer the leadership to {}", to.id), moved).await?;
+    call.caller.audit(Action::TransferLeadership(Some(to.id)), moved).await?;
     Ok(call.header_only_response())
 }
 
@@ -173,7 +174,7 @@ pub(super) async fn hash_keys(call: &Call, request: HashRequest) -> Result<HashR
 /// marked as stale.
 pub(super) async fn snapshot(call: &Call, _: Empty) -> Result<Reply, Status> {
     let options = BackupOptions { with_ring: true, allow_partial_ring: false, allow_stale: true };
-    let backup = call.caller.audit("make a backup", call.app.admin.backup(options, call.timeout)).await;
+    let backup = call.caller.audit(Action::Backup, call.app.admin.backup(options, call.timeout)).await;
     let (revision, pieces) = backup.map_err(|error| match error {
         // Pass the reason on instead of mapping it to one of etcd's fixed messages. The operator needs to see it, for
         // example when the limit on concurrent backups is reached.

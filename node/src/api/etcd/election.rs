@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream;
-use muster_api::users::{Access, Space};
+use muster_api::users::{Access, KeyspaceKind};
 use muster_etcd_wire::messages::{
     CampaignRequest, CampaignResponse, Compare, CompareTarget, DeleteRangeRequest, Done, KeyValue, LeaderKey,
     LeaderRequest, LeaderResponse, LockResponse, ProclaimRequest, PutRequest, RangeRequest, RequestOp, SortTarget,
@@ -142,8 +142,9 @@ async fn acquire_lock(call: &Call, request: &CampaignRequest, value: Option<Byte
     range::parse_key_range(&[&name.prefix, &[0; 17][..]].concat().into(), &Bytes::new())?;
     let gate = &call.app.gate;
     let keyspace = &call.app.keyspace;
-    let allow =
-        || gate.check_key_access(&call.caller, Access::ReadWrite, Space::Kv, || Keys::Prefix(name.prefix.clone()));
+    let allow = || {
+        gate.check_key_access(&call.caller, Access::ReadWrite, KeyspaceKind::Kv, || Keys::Prefix(name.prefix.clone()))
+    };
     allow()?;
     gate.check_lease_access(&call.caller, Access::Write, given.into_iter().collect(), call.timeout).await?;
     let _permit = call.app.load.begin_long_wait(call.caller.address)?;

@@ -5,8 +5,8 @@ use muster_etcd_wire::{Code, Status};
 use crate::api::admission::Refusal;
 use crate::api::gate::Denial;
 use crate::api::limits::Overloaded;
-use crate::model::transaction::TxnError;
-use crate::model::users::UserError;
+use crate::model::auth::users::UserError;
+use crate::model::kv::transaction::TxnError;
 use crate::model::{AccessError, ReadError, Rejection, WriteError};
 use crate::service::admin::AdminError;
 use crate::service::kv::STOPPING;
@@ -18,7 +18,7 @@ pub(in crate::api) fn unknown_method(path: &str) -> Status {
 /// Returns the status for a node that cannot serve a call right now. etcd's clients match on exact error messages, so
 /// `why` is logged instead of being sent.
 fn unavailable_status(why: &str) -> Status {
-    log::debug!("etcd API call failed: {why}");
+    log::debug!(error = why; "etcd API call failed: {why}");
     if why == STOPPING { Status::STOPPED } else { Status::TIMEOUT }
 }
 
@@ -106,7 +106,7 @@ impl From<ReadError> for Status {
             ReadError::TooStale(_) => Self::TIMEOUT,
             ReadError::NotReady(why) => unavailable_status(&why),
             ReadError::Storage(cause) => {
-                log::error!("{cause}");
+                log::error!(error:% = cause; "a read failed: {cause}");
                 Self::new(Code::Unavailable, "internal error; see this node's log, or try another node")
             }
         }

@@ -10,7 +10,7 @@ use muster_etcd_wire::messages::{
 use super::{Codec, kv, parse_permission};
 use crate::api::login::{self, Logins};
 use crate::api::state::WriteLimits;
-use crate::model::users::{Secrets, UserChange, Users};
+use crate::model::auth::users::{Secrets, UserChange, Users};
 
 const LIMITS: WriteLimits = WriteLimits { value_size: 64, txn_operations: 128 };
 

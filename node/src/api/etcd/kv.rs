@@ -14,6 +14,7 @@ use tokio::time::Instant;
 
 use super::range::{self, MAX_AT_ONCE, Query, parse_key_range};
 use super::{Call, Reply, lease};
+use crate::api::audit::Action;
 use crate::api::state::WriteLimits;
 use crate::model::{
     AccessError, Compare, Condition, Field, Keys, Lifetime, Operation, PageQuery, Put, ReadError, Rejection, Step, Txn,
@@ -88,8 +89,9 @@ pub(super) async fn delete_in_txn(call: &Call, request: DeleteRangeRequest) -> R
 
 /// Handles `Compact`.
 pub(super) async fn compact(call: &Call, request: CompactionRequest) -> Result<Done, Status> {
-    let compacted = call.app.keyspace.compact(request.revision.max(0) as u64, &call.caller.author, call.timeout);
-    match call.caller.audit(format!("compact the history before revision {}", request.revision), compacted).await {
+    let revision = request.revision.max(0) as u64;
+    let compacted = call.app.keyspace.compact(revision, &call.caller.author, call.timeout);
+    match call.caller.audit(Action::Compact(revision), compacted).await {
         // An empty store starts at revision 1, so `oldest: 1` does not mean that an earlier compaction happened. Treat
         // it as success.
         Ok(()) | Err(WriteError::Rejected(Rejection::Compacted { oldest: 1 })) => Ok(call.header_only_response()),

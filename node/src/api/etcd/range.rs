@@ -26,7 +26,7 @@ use prost::Message;
 use tokio::time::Instant;
 
 use super::{Call, Reply};
-use crate::model::keys::Span;
+use crate::model::kv::keys::Span;
 use crate::model::{Freshness, Keys, LeaseId, ReadError, Versioned};
 use crate::storage::state::{Hold, KeyRow, Moment, Reader};
 

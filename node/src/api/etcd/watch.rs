@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::events::{Batch, LargeRevision, Source};
 use super::range::parse_key_range;
 use super::{Call, MAX_WAIT, Messages, Reply};
-use crate::model::keys::Span;
+use crate::model::kv::keys::Span;
 use crate::model::{Freshness, Keys, ReadError, Rejection};
 use crate::service::watch::WatchGroup;
 

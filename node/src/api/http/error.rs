@@ -16,7 +16,7 @@ use super::response;
 use crate::api::admission::Refusal;
 use crate::api::gate::Denial;
 use crate::api::limits::Overloaded;
-use crate::model::users::UserError;
+use crate::model::auth::users::UserError;
 use crate::model::{AccessError, ReadError, Rejection, WriteError};
 use crate::service::admin::AdminError;
 use crate::service::ring::RingError;
@@ -147,7 +147,7 @@ impl ApiError {
     /// Builds the error body and logs the cause.
     pub(super) fn body(&self) -> ErrorBody {
         if let Some(cause) = &self.cause {
-            error!("{cause}");
+            error!(status = self.code.status(), error:% = cause; "a request failed: {cause}");
         }
         let Self { code, outcome, oldest_revision, .. } = *self;
         ErrorBody { error: ErrorDetail { code, message: self.message.clone(), outcome, oldest_revision } }

@@ -23,7 +23,7 @@ pub(crate) async fn leases(options: &Options) -> Section {
     let end = Instant::now() + options.duration(40);
     // Each key with a TTL has a lease of its own.
     Target { keys: leases, ..setup.target.clone() }.each_once(Operation::LeasedWrite(end)).await;
-    let events = setup.cluster.client().watch("leased/").from(setup.revision().await + 1);
+    let events = setup.cluster.client().watch("leased/").from(setup.revision().await + 1).await.unwrap();
     assert!(Instant::now() < end, "leases ended before all keys were written: raise --duration");
     let watch = async {
         let deletes = events.take(leases as usize).try_for_each(async |event| {

@@ -77,7 +77,7 @@ pub(crate) async fn cost(options: &Options) -> Section {
 async fn probe(setup: &Setup, node: usize, time: Duration) -> [f64; 2] {
     let client = |node| Client::builder().endpoint(format!("http://{}", setup.node(node))).build().unwrap();
     let writer = client(0);
-    let mut events = client(node).watch_key("probe").started().await.unwrap();
+    let mut events = client(node).watch_key("probe").await.unwrap();
     let begin = Instant::now();
     let mut delays = Vec::new();
     while begin.elapsed() < time {

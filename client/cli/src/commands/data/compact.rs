@@ -2,7 +2,7 @@
 
 use clap::Args;
 use muster_client::Client;
-use muster_client::api::kv::Compacted;
+use muster_client::api::kv::CompactResponse;
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -33,7 +33,7 @@ impl Compact {
         };
         let oldest_revision = client.compact(revision).await?;
         match format {
-            Format::Json => output::json(&Compacted { oldest_revision })?,
+            Format::Json => output::json(&CompactResponse { oldest_revision })?,
             Format::Plain => output::line(&oldest_revision.to_string())?,
             Format::Table => output::line(&format!("the history begins at revision {oldest_revision}"))?,
         }

@@ -88,7 +88,7 @@ async fn delete_prefix(
             );
         }
         _ if dry_run => return print_keys_to_delete(client, prefix, format).await,
-        (true, true) => client.delete_prefix(prefix).everything(),
+        (true, true) => client.delete_all(),
         (false, false) => client.delete_prefix(prefix),
     };
     let done = delete.idempotency_key(Uuid::new_v4()).await?;
@@ -104,7 +104,7 @@ async fn delete_prefix(
 }
 
 async fn print_keys_to_delete(client: &Client, prefix: Key, format: Format) -> Result<(), Failure> {
-    let mut keys = client.list(prefix).keys_only().linearizable().page_size(MAX_PAGE);
+    let mut keys = client.list(prefix).keys_only().linearizable().page_size(MAX_PAGE).await?;
     let mut count = 0;
     while let Some(entry) = keys.next().await? {
         count += 1;

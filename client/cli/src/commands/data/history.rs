@@ -9,6 +9,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use muster_client::api::Key;
 use muster_client::api::time::Time;
 use muster_client::api::watch::Event;
+use muster_client::http::Watch;
 use muster_client::{Client, Error};
 use muster_common::flags;
 use tokio::time::timeout;
@@ -105,7 +106,7 @@ async fn print_prefix_history(client: &Client, prefix: &Key, limit: usize, forma
 /// Replays the history of a prefix. Returns its last `limit` events, newest first, and the number of older ones.
 async fn newest_events(client: &Client, prefix: &Key, limit: usize) -> Result<(Vec<Event>, usize), Error> {
     let latest = client.revision_at(None).await?;
-    let mut replay = client.watch(prefix).from(1);
+    let mut replay = watch_from_oldest(client, prefix, 1).await?;
     let mut events = VecDeque::new();
     let mut omitted = 0;
     while replay.completed().is_none_or(|completed| completed < latest) {
@@ -113,7 +114,7 @@ async fn newest_events(client: &Client, prefix: &Key, limit: usize) -> Result<(V
         match timeout(POLL_INTERVAL, replay.try_next()).await {
             Ok(Ok(Some(event))) => events.push_front(event),
             Ok(Ok(None)) => break,
-            Ok(Err(Error::Compacted { oldest })) => replay = client.watch(prefix).from(oldest),
+            Ok(Err(Error::Compacted { oldest })) => replay = watch_from_oldest(client, prefix, oldest).await?,
             Ok(Err(error)) => return Err(error),
             Err(_) => {}
         }
@@ -121,6 +122,16 @@ async fn newest_events(client: &Client, prefix: &Key, limit: usize) -> Result<(V
         events.truncate(limit);
     }
     Ok((events.into(), omitted))
+}
+
+/// Watches a prefix from the oldest revision that the history still has, but not before `from`.
+async fn watch_from_oldest(client: &Client, prefix: &Key, mut from: u64) -> Result<Watch, Error> {
+    loop {
+        match client.watch(prefix).from(from).await {
+            Err(Error::Compacted { oldest }) => from = oldest,
+            started => return started,
+        }
+    }
 }
 
 fn row(event: &Event) -> [Cell; 5] {

@@ -61,23 +61,23 @@ struct Shown<'a> {
 impl List {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let mut left = self.limit.map_or(usize::MAX, NonZeroUsize::get);
-        let mut pages = client.list(self.prefix_flag.unwrap_or(self.prefix)).page_size(left.clamp(1, MAX_PAGE));
+        let mut list = client.list(self.prefix_flag.unwrap_or(self.prefix)).page_size(left.clamp(1, MAX_PAGE));
         let revision = self.as_of.revision(client).await?;
         if let Some(revision) = revision {
-            pages = pages.revision(revision);
+            list = list.revision(revision);
         }
         if self.keys {
-            pages = pages.keys_only();
+            list = list.keys_only();
         }
         if self.linearizable {
-            pages = pages.linearizable();
+            list = list.linearizable();
         }
+        let mut pages = list.await?;
         let mut first = true;
         while left > 0 {
             let mut page = match pages.next_page().await {
                 Ok(Some(page)) => page,
                 Ok(None) => break,
-                Err(error) if first => return Err(error.into()),
                 Err(error) => return Err(Failure::from(error).with_context("the listing is incomplete")),
             };
             page.truncate(left);

@@ -415,7 +415,7 @@ struct Differences {
 impl Differences {
     async fn new(client: &Client, prefix: &Key, target: u64, current: u64, only_missing: bool) -> Result<Self, Error> {
         let list = async |revision| {
-            let mut rest = client.list(prefix).revision(revision).page_size(MAX_PAGE);
+            let mut rest = client.list(prefix).revision(revision).page_size(MAX_PAGE).await?;
             rest.next().await.map(|next| Listing { next, rest })
         };
         Ok(Self { old: list(target).await?, current: list(current).await?, only_missing })

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use muster_client::api::quantity::Span;
 use muster_client::api::ring::{KeyOwners, Ring as Layout, RingNode};
-use muster_client::http::{Consistency, RingClient, RingEntry, RingWrite};
+use muster_client::http::{Consistency, RingClient, RingContext, RingEntry, RingWrite};
 use muster_client::{Client, api};
 use muster_doctor::views;
 use muster_doctor::words::describe_tombstones;
@@ -174,7 +174,7 @@ struct List {
 struct WriteOptions {
     /// Replace only the values that were read with this context; `none` replaces nothing. Without it, all are replaced
     #[arg(long)]
-    context: Option<String>,
+    context: Option<RingContext>,
 
     /// How many owners of the key must have the write on disk: one, quorum (a majority), all, or a number
     #[arg(long, value_name = "OWNERS", default_value = "quorum", value_parser = consistency)]
@@ -363,7 +363,7 @@ impl Forget {
             return Err(Failure::new(Status::NotFound, NO_RING));
         }
         let RingNode { id, name, slots, .. } = node::resolve(&self.node, &nodes)?;
-        ring.forget(*id, api::ring::Forget { force: self.force }).await?;
+        ring.forget(*id, api::ring::ForgetRequest { force: self.force }).await?;
         match format {
             Format::Json => output::json(&serde_json::json!({ "id": id, "name": name }))?,
             Format::Plain => output::line(&id.to_string())?,
@@ -456,7 +456,7 @@ impl<'a> From<&'a RingEntry> for Shown<'a> {
             text: entry.value.as_ref().and_then(|value| std::str::from_utf8(value).ok()),
             content_type: entry.content_type.as_deref(),
             siblings: entry.siblings,
-            context: &entry.context,
+            context: entry.context.as_str(),
         }
     }
 }
@@ -516,7 +516,7 @@ fn print_siblings(entries: &[RingEntry], format: Format) -> io::Result<()> {
 impl WriteOptions {
     async fn send_and_print(self, write: RingWrite, verb: &str, key: &str, format: Format) -> Result<(), Failure> {
         let mut write = write.consistency(self.consistency);
-        if let Some(context) = self.context {
+        if let Some(context) = &self.context {
             write = write.context(context);
         }
         let done = write.await?;
@@ -525,9 +525,10 @@ impl WriteOptions {
         let owners = done.owners;
         match format {
             Format::Json => output::json(&serde_json::json!({
-                "key": key, "siblings": done.siblings, "context": done.context, "copies": copies, "owners": owners,
+                "key": key, "siblings": done.siblings, "context": done.context.as_str(),
+                "copies": copies, "owners": owners,
             }))?,
-            Format::Plain => output::line(&done.context)?,
+            Format::Plain => output::line(done.context.as_str())?,
             Format::Table => {
                 let key = output::escaped(key.as_bytes());
                 output::line(&format!("{verb} {key} on {copies} of {owners} owners"))?;

@@ -36,7 +36,7 @@ impl Txn {
         let invalid = |error| Failure::new(Status::Usage, format!("standard input is not a transaction: {error}"));
         let txn = serde_json::from_reader(io::stdin().lock()).map_err(invalid)?;
         // An idempotency key is cheaper than opening a session for a single write.
-        let done = client.txn().with(txn).idempotency_key(Uuid::new_v4()).await?;
+        let done = client.txn().extend(txn).idempotency_key(Uuid::new_v4()).await?;
         if format == Format::Json {
             output::json(&done)?;
         } else {

@@ -9,7 +9,7 @@ use clap::Args;
 use futures_util::TryStreamExt;
 use muster_client::api::Key;
 use muster_client::api::watch::{Event, EventKind};
-use muster_client::http::Watch as Events;
+use muster_client::http::{Watch as Events, WatchBuilder};
 use muster_client::{Client, Error};
 use tokio::io::AsyncWriteExt;
 
@@ -60,10 +60,11 @@ pub(crate) struct Watch {
 
 impl Watch {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
-        let mut events = self.start_watch(client);
+        let mut watch = self.build_watch(client);
         if let Some(revision) = self.from {
-            events = events.from(revision);
+            watch = watch.from(revision);
         }
+        let mut events = watch.await?;
         if self.command.is_empty() {
             while let Some(event) = self.next_event(client, &mut events).await? {
                 print_event(&event, format)?;
@@ -82,13 +83,13 @@ impl Watch {
         }
     }
 
-    fn start_watch(&self, client: &Client) -> Events {
-        let events = match (&self.key, &self.prefix) {
+    fn build_watch(&self, client: &Client) -> WatchBuilder {
+        let watch = match (&self.key, &self.prefix) {
             (Some(key), _) => client.watch_key(key),
             (None, Some(prefix)) => client.watch(prefix),
             (None, None) => client.watch_range(self.start.clone().unwrap_or_default(), self.end.clone()),
         };
-        if self.previous { events.previous() } else { events }
+        if self.previous { watch.previous() } else { watch }
     }
 
     /// Returns the next event. If the cluster is replaced, this reports it and watches the new cluster from then on.
@@ -96,7 +97,7 @@ impl Watch {
         loop {
             match events.try_next().await {
                 Err(error @ Error::ClusterReplaced { .. }) => {
-                    *events = self.start_watch(client).started().await?;
+                    *events = self.build_watch(client).await?;
                     output::note_to_stderr(&format!(
                         "{error}. Keys may have changed without events; watching the new cluster"
                     ));

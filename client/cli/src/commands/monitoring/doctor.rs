@@ -36,7 +36,8 @@ impl Doctor {
         let client = &connect.client()?;
         let cluster = connect.cluster();
         let registries = connect.given_registries()?;
-        let anonymous = Credentials { ca: connect.certificates()?.ca, ..Credentials::default() };
+        let mut anonymous = Credentials::default();
+        anonymous.ca = connect.certificates()?.ca;
         let registries = join_all(registries.iter().map(|registry| ask_registry(registry, cluster, &anonymous))).await;
         let mut registered = Vec::new();
         if client.discovers() {

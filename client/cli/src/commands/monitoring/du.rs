@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::Args;
 use muster_client::api::Key;
-use muster_client::api::usage::{MAX_ROWS, Stored};
-use muster_client::api::users::Space;
+use muster_client::api::usage::{DataSize, MAX_ROWS};
+use muster_client::api::users::KeyspaceKind;
 
 use crate::connect::Connect;
 use crate::failure::Failure;
@@ -46,7 +46,7 @@ impl Du {
         // Fail within the normal timeout if no node is reachable, before starting the long scan.
         connect.client()?.members().await?;
         let client = connect.client_with_timeout(connect.timeout_or(SCAN_TIMEOUT))?;
-        let keyspace = if self.ring { Space::Ring } else { Space::Kv };
+        let keyspace = if self.ring { KeyspaceKind::Ring } else { KeyspaceKind::Kv };
         let mut usage = client.usage(keyspace, &self.prefix, self.depth.into()).await?;
         usage.groups.truncate(self.limit.into());
         let mut rows =
@@ -54,7 +54,7 @@ impl Du {
         match format {
             Format::Json => output::json(&usage)?,
             Format::Plain => {
-                for (prefix, Stored { keys, bytes }) in rows {
+                for (prefix, DataSize { keys, bytes }) in rows {
                     output::tab_separated([bytes.to_string(), keys.to_string(), prefix])?;
                 }
             }
@@ -68,7 +68,7 @@ impl Du {
                     rows.push(("(others)".to_owned(), rest));
                 }
                 rows.push(("(total)".to_owned(), usage.total));
-                let row = |(prefix, stored): &(String, Stored)| {
+                let row = |(prefix, stored): &(String, DataSize)| {
                     [output::format_size(stored.bytes), stored.keys.to_string(), prefix.clone()]
                 };
                 output::page(format, ["SIZE", "KEYS", "PREFIX"], &rows, row, true)?;

@@ -43,7 +43,7 @@ impl Registry {
             };
             match answered {
                 Ok(shown) => shown?,
-                Err(Error::NoAnswer { tried, .. }) => {
+                Err(Error::NoResponse { tried, .. }) => {
                     failed.extend(tried.iter().map(|tried| format!("the registry does not answer: {tried}")));
                 }
                 Err(error) => failed.push(error.to_string()),

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use muster_client::Client;
 use muster_client::api::usage::{ClientTraffic, MAX_ROWS, MAX_TRAFFIC_DEPTH, PrefixTraffic, Requests, Traffic};
-use muster_client::api::users::Space;
+use muster_client::api::users::KeyspaceKind;
 
 use crate::failure::Failure;
 use crate::output::{self, Format};
@@ -68,7 +68,7 @@ fn print_traffic(traffic: &Traffic, format: Format) -> io::Result<()> {
     }
     let of_prefix = |PrefixTraffic { keyspace, prefix, requests }: &PrefixTraffic| {
         let prefix = if *prefix == "" { b"(others)" } else { prefix.as_bytes() };
-        traffic_row(requests, if *keyspace == Space::Ring { "ring" } else { "kv" }, prefix)
+        traffic_row(requests, if *keyspace == KeyspaceKind::Ring { "ring" } else { "kv" }, prefix)
     };
     let of_client = |ClientTraffic { user, address, requests }: &ClientTraffic| {
         traffic_row(requests, address.as_deref().unwrap_or("(others)"), user.as_deref().unwrap_or("-").as_bytes())

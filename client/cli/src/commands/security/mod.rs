@@ -1,6 +1,5 @@
-//! Commands for secrets, users, roles and peer keys.
+//! Commands for secrets, users and roles.
 
-pub(crate) mod keys;
 pub(crate) mod role;
 pub(crate) mod secret;
 pub(crate) mod user;

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand, ValueEnum};
 use muster_client::Client;
 use muster_client::api::Key;
-use muster_client::api::users::{Access, Change, Permission, Scope, Space};
+use muster_client::api::users::{Access, Change, KeyspaceKind, Permission, Scope};
 
 use crate::commands::security::user::apply;
 use crate::failure::Failure;
@@ -111,13 +111,13 @@ impl Role {
 }
 
 impl Keys {
-    fn scope(self) -> (Scope, Space) {
+    fn scope(self) -> (Scope, KeyspaceKind) {
         let scope = match (self.key, self.prefix) {
             (Some(key), _) => Scope::Key(key),
             (None, Some(prefix)) => Scope::Prefix(prefix),
             (None, None) => Scope::Range { start: self.start.unwrap_or_default(), end: self.end },
         };
-        let space = if self.ring { Space::Ring } else { Space::Kv };
+        let space = if self.ring { KeyspaceKind::Ring } else { KeyspaceKind::Kv };
         (scope, space)
     }
 }

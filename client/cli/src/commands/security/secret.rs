@@ -1,6 +1,6 @@
 //! `muster secret`, and the profiles that a secret signs.
 
-use std::fs::{self, DirBuilder, File};
+use std::fs::{DirBuilder, File};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, fchown};
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use muster_client::api::health::ClusterHealth;
-use muster_client::http::{Credentials, Registry};
+use muster_client::http::Registry;
 use muster_client::{Client, Error};
 use muster_secret::{CertificateAuthority, SecretFile, Secrets, Stage};
 use tempfile::NamedTempFile;
@@ -138,7 +138,8 @@ async fn check_cluster_version(client: &Client, force: bool) -> Result<(), Failu
 /// Checks that each registry has the current secret file. A registry without it would reject the nodes after the next
 /// rotation step.
 async fn check_registries(connect: &Connect, secrets: &Arc<Secrets>) -> Result<(), Failure> {
-    let credentials = Credentials { issuer: Some(secrets.clone()), ..connect.certificates()? };
+    let mut credentials = connect.certificates()?;
+    credentials.issuer = Some(secrets.clone());
     for registry in connect.given_registries()? {
         if let Err(error) = Registry::with_credentials(registry.endpoint(), &credentials)?.clusters().await {
             let what = format!("the registry does not answer, or lacks the current file: {error}");
@@ -187,7 +188,10 @@ pub(crate) async fn write_profile(connect: &Connect, user: &str, directory: &Pat
     let missing = || Failure::new(Status::NotFound, format!("there is no user {user}; `muster user add` adds one"));
     let generation = connect.client()?.users().await?.users.remove(user).ok_or_else(missing)?.generation;
     let (certificate, key) = secrets.newest_ca().issue_to_user(user, &generation).map_err(command_failure)?.to_pem();
-    let extra_cas = connect.certificates()?.ca.map(fs::read_to_string).transpose()?.unwrap_or_default();
+    let extra_cas = match connect.certificates()?.ca {
+        Some(ca) => String::from_utf8_lossy(&ca.read().map_err(command_failure)?).into_owned(),
+        None => String::new(),
+    };
     DirBuilder::new()
         .recursive(true)
         .mode(0o700)
@@ -202,7 +206,7 @@ fn ca_bundle(secrets: &Secrets) -> String {
 }
 
 fn read_secret_file(file: &Path) -> Result<SecretFile, Failure> {
-    SecretFile::open(file).map_err(|error| command_failure(error.0))
+    SecretFile::open(file).map_err(command_failure)
 }
 
 /// Writes a file atomically. A new file is private, and an existing file keeps its owner and mode so that a server can

@@ -8,12 +8,13 @@ use actix_web::{HttpRequest, HttpResponse};
 use futures_util::StreamExt;
 #[cfg(test)]
 use muster_api::cluster::{Activity, Config, Leader, Members, State};
-use muster_api::cluster::{ConfigValue, Revision, Status, Transfer};
+use muster_api::cluster::{ConfigValue, Revision, Status, TransferRequest};
 #[cfg(test)]
 use muster_api::health::Check;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
+use crate::api::audit::Action;
 use crate::api::gate::{Denial, Level};
 use crate::api::http::error::ApiError;
 #[cfg(test)]
@@ -159,14 +160,14 @@ pub(super) async fn set_config(
     let (timeout, wanted): (_, ConfigValue) = parse_timeout_and_body(app, request, payload, &["value"]).await?;
     let caller = caller(request);
     let set = app.admin.set_config(name, &wanted.value, &caller.author, timeout);
-    Ok(response::ok(&caller.audit(format!("set {name:.64} to {:?}", wanted.value), set).await?))
+    Ok(response::ok(&caller.audit(Action::SetConfig { name, value: &wanted.value }, set).await?))
 }
 
 /// Transfer the leadership to another voter.
 #[cfg_attr(test, utoipa::path(
     post, path = "/cluster/leader/transfer", tag = "cluster", operation_id = "transfer",
     params(params::Timeout),
-    request_body(content = Option<Transfer>, description = JSON_BODY),
+    request_body(content = Option<TransferRequest>, description = JSON_BODY),
     responses(
         (status = 200, body = Leader, description = "The new leader."),
         BadRequest, NotFound, RequestTimeout, Conflict, TooLarge, UnsupportedEncoding, Overloaded, Internal,
@@ -178,11 +179,10 @@ pub(super) async fn transfer_leadership(
     request: &HttpRequest,
     payload: Payload,
 ) -> Result<HttpResponse, ApiError> {
-    let (timeout, wanted): (_, Transfer) = parse_timeout_and_body(app, request, payload, &["to"]).await?;
+    let (timeout, wanted): (_, TransferRequest) = parse_timeout_and_body(app, request, payload, &["to"]).await?;
     let caller = caller(request);
     let moved = app.admin.transfer(wanted.to, &caller.author, timeout);
-    let to = wanted.to.map_or("any voter".to_owned(), Into::into);
-    Ok(response::ok(&caller.audit(format!("transfer the leadership to {to}"), moved).await?))
+    Ok(response::ok(&caller.audit(Action::TransferLeadership(wanted.to), moved).await?))
 }
 
 /// Raise the revision of the store.
@@ -205,7 +205,7 @@ pub(super) async fn raise_revision(
     }
     let caller = caller(request);
     let skipped = app.keyspace.skip_to(revision, &caller.author, timeout);
-    Ok(response::ok(&Revision { revision: caller.audit(format!("raise the revision to {revision}"), skipped).await? }))
+    Ok(response::ok(&Revision { revision: caller.audit(Action::RaiseRevision(revision), skipped).await? }))
 }
 
 /// Finalize a held upgrade.
@@ -228,7 +228,7 @@ pub(super) async fn finalize_upgrade(
 ) -> Result<HttpResponse, ApiError> {
     let (timeout, Nothing {}) = parse_timeout_and_body(app, request, payload, &[]).await?;
     let caller = caller(request);
-    caller.audit("finalize the upgrade", app.admin.finalize_upgrade(&caller.author, timeout)).await?;
+    caller.audit(Action::FinalizeUpgrade, app.admin.finalize_upgrade(&caller.author, timeout)).await?;
     Ok(response::ok(&app.admin.members()))
 }
 
@@ -259,7 +259,7 @@ pub(super) async fn backup(app: &Arc<AppState>, request: &HttpRequest) -> Result
     let timeout = query.timeout()?;
     query.finish()?;
     let begun = app.admin.backup(options, timeout);
-    let (revision, pieces) = caller.audit("begin a backup", begun).await?;
+    let (revision, pieces) = caller.audit(Action::Backup, begun).await?;
     app.gate.check_level(&caller, Level::Root)?;
     let app = app.clone();
     let pieces = pieces.map(move |piece| {
@@ -332,7 +332,7 @@ async fn remove_member(
     let (timeout, Nothing {}) = parse_timeout_and_body(app, request, payload, &[]).await?;
     let caller = caller(request);
     let removed = app.admin.remove(id, is_live, &caller.author, timeout);
-    caller.audit(format!("remove the member {id}"), removed).await?;
+    caller.audit(Action::RemoveMember(id), removed).await?;
     Ok(response::ok(&app.admin.members()))
 }
 

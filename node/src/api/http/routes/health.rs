@@ -76,7 +76,7 @@ pub(super) async fn ready(app: &AppState, request: &HttpRequest) -> Result<HttpR
     let mut checks = app.admin.health_checks();
     let http = accepts_requests(app);
     checks.insert("http".to_owned(), http.clone());
-    let health = Health { failures_tolerated: Some(app.admin.failures_tolerated()), ..Health::of(checks) };
+    let health = Health { failures_tolerated: Some(app.admin.failures_tolerated()), ..Health::new(checks) };
     let local_reads = app.keyspace.has_data().map_or_else(Check::failed, |()| http);
     readiness_response(request, &health, &local_reads)
 }
@@ -120,7 +120,7 @@ pub(in crate::api::http) fn handle_after_leaving(request: &HttpRequest, why: &st
     match Route::of(request.path()) {
         Some((Route::Live | Route::LiveCheck, _)) => liveness_response(request),
         Some((Route::Ready | Route::ReadyCheck, _)) => {
-            let health = Health::of(Checks::from([("cluster".to_owned(), Check::failed(why))]));
+            let health = Health::new(Checks::from([("cluster".to_owned(), Check::failed(why))]));
             readiness_response(request, &health, &Check::failed(why))
         }
         _ => Err(AdminError::NotReady(why.to_owned()).into()),
@@ -133,7 +133,7 @@ fn liveness_response(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let check = Check::passed("the node responds to requests");
     match EtcdProbe::parse(request)? {
         Some(probe) => probe.respond(vec![("serializable_read", Some(&check))]),
-        None => Ok(health_as_json(&Health::of(Checks::from([("http".to_owned(), check)])))),
+        None => Ok(health_as_json(&Health::new(Checks::from([("http".to_owned(), check)])))),
     }
 }
 

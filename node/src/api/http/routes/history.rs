@@ -4,13 +4,14 @@ use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use muster_api::Key;
 use muster_api::cluster::Revision;
-use muster_api::kv::{Compact, Compacted, PauseRetention, RETENTION_PAUSE};
-use muster_api::users::{Access, Space};
+use muster_api::kv::{CompactRequest, CompactResponse, PauseRetentionRequest, RETENTION_PAUSE};
+use muster_api::users::{Access, KeyspaceKind};
 use muster_api::watch::{Event, History};
 use tokio::time::Instant;
 
 use super::kv::permit_for_revision_wait;
 use crate::api::AppState;
+use crate::api::audit::Action;
 use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::{params, responses::*};
@@ -62,24 +63,23 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
 #[cfg_attr(test, utoipa::path(
     post, path = "/compact", tag = "kv", operation_id = "compact",
     params(params::Timeout),
-    request_body = Compact,
+    request_body = CompactRequest,
     responses(
-        (status = 200, body = Compacted, description = "Compacted."),
+        (status = 200, body = CompactResponse, description = "Compacted."),
         BadRequest, Overloaded, Unavailable, Timeout,
     ),
 ))]
 pub(super) async fn compact(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
     let timeout = Query::only_timeout(request)?;
-    let (Compact { revision }, _share) = body::read_json(app, request, payload, body::SHORT).await?;
+    let (CompactRequest { revision }, _share) = body::read_json(app, request, payload, body::SHORT).await?;
     let caller = caller(request);
     let compacted = app.keyspace.compact(revision, &caller.author, timeout);
-    let oldest_revision = match caller.audit(format!("compact the history before revision {revision}"), compacted).await
-    {
+    let oldest_revision = match caller.audit(Action::Compact(revision), compacted).await {
         Ok(()) => revision,
         Err(WriteError::Rejected(Rejection::Compacted { oldest })) => oldest,
         Err(error) => return Err(error.into()),
     };
-    Ok(response::ok(&Compacted { oldest_revision }))
+    Ok(response::ok(&CompactResponse { oldest_revision }))
 }
 
 /// Find the latest revision, or the revision at a time.
@@ -107,7 +107,7 @@ pub(super) async fn revision(app: &AppState, request: &HttpRequest) -> Result<Ht
 #[cfg_attr(test, utoipa::path(
     post, path = "/retention/pause", tag = "kv", operation_id = "pauseRetention",
     params(params::Timeout),
-    request_body = PauseRetention,
+    request_body = PauseRetentionRequest,
     responses((status = 204, description = "Paused."), BadRequest, Overloaded, Unavailable, Timeout),
 ))]
 pub(super) async fn pause_retention(
@@ -116,10 +116,10 @@ pub(super) async fn pause_retention(
     payload: Payload,
 ) -> Result<HttpResponse, ApiError> {
     let timeout = Query::only_timeout(request)?;
-    let (PauseRetention { prefix }, _share) = body::read_json(app, request, payload, body::SHORT).await?;
+    let (PauseRetentionRequest { prefix }, _share) = body::read_json(app, request, payload, body::SHORT).await?;
     let caller = caller(request);
-    app.gate.check_key_access(&caller, Access::ReadWrite, Space::Kv, || Keys::Prefix(prefix.clone().into()))?;
+    app.gate.check_key_access(&caller, Access::ReadWrite, KeyspaceKind::Kv, || Keys::Prefix(prefix.clone().into()))?;
     let paused = app.keyspace.pause_retention(RETENTION_PAUSE, timeout);
-    caller.audit(format!("keep the history for a revert of {prefix:?}"), paused).await?;
+    caller.audit(Action::PauseRetention(&prefix), paused).await?;
     Ok(HttpResponse::NoContent().finish())
 }

@@ -1,7 +1,7 @@
 //! `/usage`, and the lists of leases and locks.
 
 use actix_web::{HttpRequest, HttpResponse};
-use muster_api::users::Space;
+use muster_api::users::KeyspaceKind;
 use serde::Serialize;
 
 use super::lease;
@@ -12,7 +12,7 @@ use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::{Query, invalid_parameter};
 use crate::api::http::{caller, response, unless_disconnected};
 use crate::model::ReadError;
-use crate::model::keys::KeySet;
+use crate::model::kv::keys::KeySet;
 use crate::service::inventory::{self, UsageCounter};
 
 const MAX_DEPTH: usize = 32;
@@ -25,7 +25,7 @@ const MAX_DEPTH: usize = 32;
     params(
         ("prefix" = Option<String>, Query, description = "Count only the keys with this prefix."),
         ("depth" = Option<u64>, Query, minimum = 1, maximum = 32, description = "Directory levels below the prefix; 1 by default."),
-        ("keyspace" = inline(Option<Space>), Query, description = "`kv` by default."),
+        ("keyspace" = inline(Option<KeyspaceKind>), Query, description = "`kv` by default."),
     ),
     responses(
         (status = 200, body = muster_api::usage::Usage, description = "The largest groups, and the total."),
@@ -39,10 +39,10 @@ pub(super) async fn usage(app: &AppState, request: &HttpRequest) -> Result<HttpR
     query.finish()?;
     match keyspace.as_deref() {
         None | Some("kv") => {
-            respond_with_overview(app, request, Space::Kv, |keys| counter.count_kv(&app.keyspace, keys)).await
+            respond_with_overview(app, request, KeyspaceKind::Kv, |keys| counter.count_kv(&app.keyspace, keys)).await
         }
         Some("ring") => {
-            respond_with_overview(app, request, Space::Ring, |keys| counter.count_ring(&app.ring, keys)).await
+            respond_with_overview(app, request, KeyspaceKind::Ring, |keys| counter.count_ring(&app.ring, keys)).await
         }
         Some(other) => Err(invalid_parameter("keyspace", other, "write kv or ring")),
     }
@@ -70,8 +70,10 @@ pub(super) async fn leases(app: &AppState, request: &HttpRequest) -> Result<Http
     // Wait for a leader first. Otherwise this request would occupy one of the few scan permits while it waits, and
     // block scans that need no leader.
     app.keyspace.linearize(tokio::time::Instant::now() + timeout).await?;
-    respond_with_overview(app, request, Space::Kv, |keys| inventory::leases(&app.keyspace, keys, after, limit, timeout))
-        .await
+    respond_with_overview(app, request, KeyspaceKind::Kv, |keys| {
+        inventory::leases(&app.keyspace, keys, after, limit, timeout)
+    })
+    .await
 }
 
 /// List locks and elections.
@@ -93,7 +95,8 @@ pub(super) async fn locks(app: &AppState, request: &HttpRequest) -> Result<HttpR
     let after = query.key("start_after")?.unwrap_or_default();
     let limit = query.page_limit()?;
     query.finish()?;
-    respond_with_overview(app, request, Space::Kv, |keys| inventory::locks(&app.keyspace, keys, after, limit)).await
+    respond_with_overview(app, request, KeyspaceKind::Kv, |keys| inventory::locks(&app.keyspace, keys, after, limit))
+        .await
 }
 
 /// Responds with the summary that `make` computes from the keys that the caller may read. Such scans are expensive, so
@@ -101,7 +104,7 @@ pub(super) async fn locks(app: &AppState, request: &HttpRequest) -> Result<HttpR
 async fn respond_with_overview<T: Serialize, E: Into<ApiError>, F: Future<Output = Result<T, E>>>(
     app: &AppState,
     request: &HttpRequest,
-    space: Space,
+    space: KeyspaceKind,
     make: impl FnOnce(KeySet) -> F,
 ) -> Result<HttpResponse, ApiError> {
     app.keyspace.has_data()?;
@@ -109,7 +112,7 @@ async fn respond_with_overview<T: Serialize, E: Into<ApiError>, F: Future<Output
     let _permit = app.load.begin_long_wait(request.peer_addr())?;
     muster_listener::lift_response_timeout(request);
     let made = async {
-        let semaphore = if space == Space::Ring { &app.ring_overviews } else { &app.kv_overviews };
+        let semaphore = if space == KeyspaceKind::Ring { &app.ring_overviews } else { &app.kv_overviews };
         let _overview_permit = semaphore.acquire().await;
         make(readable.clone()).await.map_err(Into::into)
     };

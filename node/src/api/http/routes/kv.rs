@@ -7,14 +7,15 @@ use actix_web::http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use actix_web::web::Payload;
 use actix_web::{HttpRequest, HttpResponse};
 use muster_api::Key;
-use muster_api::kv::{DeleteAnswer, PrefixDeleteAnswer, PutAnswer};
+use muster_api::kv::{DeletePrefixResponse, DeleteResponse, PutResponse};
 use muster_api::session::WriteId;
-use muster_api::users::{Access, Space};
+use muster_api::users::{Access, KeyspaceKind};
 use tokio::time::Instant;
 
 use super::Route;
 use super::lease;
 use crate::api::AppState;
+use crate::api::audit;
 use crate::api::http::condition::{self, OfRead, Verdict};
 use crate::api::http::error::ApiError;
 #[cfg(test)]
@@ -69,8 +70,9 @@ pub(in crate::api::http) async fn get(
     let timeout = query.timeout()?;
     query.finish()?;
     let conditions = condition::parse_for_read(request.headers())?;
-    let allow =
-        || app.gate.check_key_access(&caller(request), Access::Read, Space::Kv, || Keys::One(key.clone().into()));
+    let allow = || {
+        app.gate.check_key_access(&caller(request), Access::Read, KeyspaceKind::Kv, || Keys::One(key.clone().into()))
+    };
     allow()?;
     if let Some(time) = time {
         revision = Some(Box::pin(app.keyspace.revision_at(time, timeout)).await?);
@@ -157,9 +159,9 @@ fn with_version_headers(mut response: HttpResponse, found: &Versioned) -> HttpRe
         content((inline(Binary) = "application/octet-stream")),
     ),
     responses(
-        (status = 200, body = PutAnswer, description = "Written. The key had a value before.",
+        (status = 200, body = PutResponse, description = "Written. The key had a value before.",
             headers(("ETag"), ("Muster-Revision"))),
-        (status = 201, body = PutAnswer, description = "Written. The key is new.",
+        (status = 201, body = PutResponse, description = "Written. The key is new.",
             headers(("ETag"), ("Muster-Revision"))),
         BadRequest, NotFound, RequestTimeout, Conflict, ConditionFailed, TooLarge, UnsupportedEncoding, Overloaded,
         Internal, Unavailable, Timeout, DiskFull,
@@ -182,7 +184,7 @@ pub(super) async fn put(
     let condition = condition::parse_for_write(request.headers())?;
     let content_type = content_type(request)?.map(Into::into);
     // The slow request log needs the key even if the body never arrives.
-    trace::note_target(|| Some((Access::Write, Space::Kv, Keys::One(key.clone().into()))));
+    trace::note_target(|| Some((Access::Write, KeyspaceKind::Kv, Keys::One(key.clone().into()))));
     // Keep the body's memory reservation (`_share`) until the write completes, because the bytes stay in memory until
     // then.
     let (value, _share) = body::read(app, request, payload, app.limits.value_size).await?;
@@ -190,7 +192,7 @@ pub(super) async fn put(
     let Written { revision, existed } = write(app, request, operation, options).await?;
     let created = existed == 0;
     let status = if created { StatusCode::CREATED } else { StatusCode::OK };
-    let mut response = response::json(status, &PutAnswer { key, revision, created });
+    let mut response = response::json(status, &PutResponse { key, revision, created });
     response.headers_mut().insert(header::ETAG, response::etag(revision));
     response::set_revision_header(response.headers_mut(), revision);
     Ok(response)
@@ -209,7 +211,7 @@ pub(super) fn checked_content_type(given: &[u8]) -> Result<String, ApiError> {
     delete, path = "/kv/{key}", tag = "kv", operation_id = "deleteKey",
     params(params::KeyPath, params::Conditions, params::IdempotencyKey, params::Session, params::Timeout),
     responses(
-        (status = 200, body = DeleteAnswer, description = "Deleted, or absent already.", headers(("Muster-Revision"))),
+        (status = 200, body = DeleteResponse, description = "Deleted, or absent already.", headers(("Muster-Revision"))),
         BadRequest, Conflict, ConditionFailed, TooLarge, Overloaded, Internal, Unavailable, Timeout, DiskFull,
     ),
 ))]
@@ -219,7 +221,7 @@ pub(super) async fn delete(app: &AppState, request: &HttpRequest, raw_key: &str)
     let condition = condition::parse_for_write(request.headers())?;
     let operation = Operation::Delete(key.clone().into(), condition);
     let Written { revision, existed } = write(app, request, operation, options).await?;
-    let mut response = response::json(StatusCode::OK, &DeleteAnswer { key, revision, existed: existed > 0 });
+    let mut response = response::json(StatusCode::OK, &DeleteResponse { key, revision, existed: existed > 0 });
     response::set_revision_header(response.headers_mut(), revision);
     Ok(response)
 }
@@ -292,7 +294,7 @@ pub(super) fn permit_for_revision_wait<'a>(
     delete, path = "/kv", tag = "kv", operation_id = "deletePrefix",
     params(params::IdempotencyKey, params::Session, params::Timeout, params::PrefixDelete),
     responses(
-        (status = 200, body = PrefixDeleteAnswer, description = "Deleted.", headers(("Muster-Revision"))),
+        (status = 200, body = DeletePrefixResponse, description = "Deleted.", headers(("Muster-Revision"))),
         BadRequest, Conflict, Overloaded, Internal, Unavailable, Timeout, DiskFull,
     ),
 ))]
@@ -310,9 +312,9 @@ pub(super) async fn delete_prefix(app: &AppState, request: &HttpRequest) -> Resu
     let operation = Operation::DeletePrefix(validate_delete_prefix(prefix.clone(), all)?);
     let Written { revision, existed } = write(app, request, operation, options).await?;
     if existed > 0 {
-        log::info!("audit: {} deleted the prefix {prefix:?} at revision {revision}; keys: {existed}", caller(request));
+        audit::log_prefix_deletion(&caller(request), &prefix, revision, existed);
     }
-    let mut response = response::json(StatusCode::OK, &PrefixDeleteAnswer { revision, deleted: existed });
+    let mut response = response::json(StatusCode::OK, &DeletePrefixResponse { revision, deleted: existed });
     response::set_revision_header(response.headers_mut(), revision);
     Ok(response)
 }

@@ -8,8 +8,8 @@ use actix_web::{HttpRequest, HttpResponse};
 use futures_util::future::join_all;
 use muster_api::Key;
 use muster_api::error::ErrorCode;
-use muster_api::ring::{Forget, KeptDeletes, KeyOwners, Ring, RingNode, SlotTable};
-use muster_api::users::{Access, Space};
+use muster_api::ring::{ForgetRequest, KeyOwners, Ring, RingNode, SlotTable, Tombstones};
+use muster_api::users::{Access, KeyspaceKind};
 use muster_common::metrics::Page;
 use muster_ring_core::record::milliseconds;
 use muster_ring_core::{Layout, NodeNumber, Record};
@@ -17,6 +17,7 @@ use serde::Serialize;
 
 use super::cluster;
 use crate::api::AppState;
+use crate::api::audit::Action;
 use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::{params, responses::*};
@@ -58,7 +59,9 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
         (Some(key), None) => {
             app.keyspace.has_data()?;
             let allow = || {
-                app.gate.check_key_access(&caller(request), Access::Read, Space::Ring, || Keys::One(key.clone().into()))
+                app.gate.check_key_access(&caller(request), Access::Read, KeyspaceKind::Ring, || {
+                    Keys::One(key.clone().into())
+                })
             };
             RingView::Owners(app.gate.while_allowed(allow, key_owners(app, &key)).await??)
         }
@@ -79,7 +82,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
 #[cfg_attr(test, utoipa::path(
     post, path = "/cluster/ring/{id}/forget", tag = "cluster", operation_id = "forgetRingMember",
     params(("id" = Uuid, Path, description = "The member."), params::Timeout),
-    request_body(content = Option<Forget>, description = JSON_BODY),
+    request_body(content = Option<ForgetRequest>, description = JSON_BODY),
     responses(
         (status = 200, body = Ring, description = "Forgotten."),
         BadRequest, NotFound, RequestTimeout, Conflict, TooLarge, UnsupportedEncoding, Overloaded, Internal,
@@ -93,10 +96,10 @@ pub(super) async fn forget(
     id: &str,
 ) -> Result<HttpResponse, ApiError> {
     let id = cluster::parse_member_id(id)?;
-    let (timeout, Forget { force }) = cluster::parse_timeout_and_body(app, request, payload, &["force"]).await?;
+    let (timeout, ForgetRequest { force }) = cluster::parse_timeout_and_body(app, request, payload, &["force"]).await?;
     let caller = caller(request);
     let forgotten = app.admin.forget(id, force, &caller.author, timeout);
-    caller.audit(format!("forget the ring's data of {id}"), forgotten).await?;
+    caller.audit(Action::ForgetRingData(id), forgotten).await?;
     Ok(response::ok(&overview(app).await?))
 }
 
@@ -190,7 +193,7 @@ pub(super) async fn overview(app: &AppState) -> Result<Ring, RingError> {
         .ring
         .oldest_delete()
         .await?
-        .map(|age| KeptDeletes { oldest_ms: millis(age), reason: tombstone_retention_reason(&layout, &ring) });
+        .map(|age| Tombstones { oldest_ms: millis(age), reason: tombstone_retention_reason(&layout, &ring) });
     Ok(ring)
 }
 

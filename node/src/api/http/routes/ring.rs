@@ -10,8 +10,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use muster_api::error::ErrorCode;
-use muster_api::ring::{RingKeys, RingWritten, Sibling, Siblings};
-use muster_api::users::{Access, Space};
+use muster_api::ring::{RingKeys, RingWriteResponse, Sibling, Siblings};
+use muster_api::users::{Access, KeyspaceKind};
 use muster_api::{Key, header as muster};
 use muster_cluster::world;
 use muster_ring_core::quorum::Consistency;
@@ -34,9 +34,6 @@ const CONTEXT: HeaderName = HeaderName::from_static(muster::CONTEXT);
 const SIBLINGS: HeaderName = HeaderName::from_static(muster::SIBLINGS);
 const STORED: HeaderName = HeaderName::from_static(muster::COPIES);
 const LAYOUT: HeaderName = HeaderName::from_static(muster::LAYOUT);
-/// The `Muster-Context` value for a client that has not read the key. Such a write replaces nothing, so its value
-/// becomes a sibling of any existing values.
-const NOTHING: &str = "none";
 
 /// Read a key of the ring.
 #[cfg_attr(test, utoipa::path(
@@ -68,7 +65,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
     let found = app.ring.request(RingRequest { key: key.clone(), change: None, consistency, timeout }).await?;
     parse_and_authorize_key(app, request, raw_key, Access::Read)?;
     let latest = found.record.versions().first().map(|latest| latest.dot);
-    let context = app.ring.context(&found, &key, |version| wants_all || Some(version.dot) == latest);
+    let context = found.record.context(&key, |version| wants_all || Some(version.dot) == latest);
     let mut response = match found.record.versions() {
         versions if wants_all && !found.record.is_deleted() => {
             // Check the budget before copying and base64-encoding the values.
@@ -149,7 +146,7 @@ pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpRe
     let limit = query.page_limit()?;
     let prefix: Bytes = query.ring_key("prefix")?.unwrap_or_default().into();
     let wanted = || crate::model::Keys::Prefix(prefix.clone());
-    let allow = || app.gate.check_key_access(&caller(request), Access::Read, Space::Ring, wanted);
+    let allow = || app.gate.check_key_access(&caller(request), Access::Read, KeyspaceKind::Ring, wanted);
     allow()?;
     let after = query.ring_key("start_after")?.map(Bytes::from);
     query.finish()?;
@@ -173,7 +170,9 @@ fn parse_and_authorize_key(
     access: Access,
 ) -> Result<String, ApiError> {
     let key = Key::from_path(raw_key)?;
-    app.gate.check_key_access(&caller(request), access, Space::Ring, || crate::model::Keys::One(key.clone().into()))?;
+    app.gate.check_key_access(&caller(request), access, KeyspaceKind::Ring, || {
+        crate::model::Keys::One(key.clone().into())
+    })?;
     Ok(key.to_str()?.to_owned())
 }
 
@@ -189,7 +188,7 @@ fn parse_and_authorize_key(
         content((inline(Binary) = "application/octet-stream")),
     ),
     responses(
-        (status = 200, body = RingWritten,
+        (status = 200, body = RingWriteResponse,
             description = "Written. A quorum of the owners has it on disk, unless `consistency` says otherwise.",
             headers(("Muster-Context"), ("Muster-Siblings"), ("Muster-Copies"), ("Muster-Layout"))),
         BadRequest, RequestTimeout, Conflict, TooLarge, UnsupportedEncoding, Overloaded, Internal, Unavailable,
@@ -223,7 +222,7 @@ pub(super) async fn put(
     delete, path = "/d/{key}", tag = "ring", operation_id = "deleteRingKey",
     params(params::RingKeyPath, params::Timeout, params::RingConsistency, params::RingWriteHeaders, params::RingWrite),
     responses(
-        (status = 200, body = RingWritten,
+        (status = 200, body = RingWriteResponse,
             description = "Written. A quorum of the owners has it on disk, unless `consistency` says otherwise.",
             headers(("Muster-Context"), ("Muster-Siblings"), ("Muster-Copies"), ("Muster-Layout"))),
         BadRequest, Conflict, TooLarge, Overloaded, Internal, Unavailable, Timeout,
@@ -249,8 +248,8 @@ async fn write(
     let change = RingChange { id, sent_before, seen, value, metadata };
     let key = Bytes::copy_from_slice(name.as_bytes());
     let found = app.ring.request(RingRequest { key, change: Some(change), consistency, timeout }).await?;
-    let context = app.ring.context(&found, name.as_bytes(), |version| version.write == id);
-    let written = RingWritten { key: name, context, copies: found.copies };
+    let context = found.record.context(name.as_bytes(), |version| version.write == id);
+    let written = RingWriteResponse { key: name, context, copies: found.copies };
     let mut response = response::json(StatusCode::OK, &written);
     set_ring_headers(app, response.headers_mut(), &found, &written.context);
     Ok(response)
@@ -259,7 +258,7 @@ async fn write(
 /// Sets the headers for the context, the sibling count, the number of copies and the layout version.
 fn set_ring_headers(app: &AppState, headers: &mut HeaderMap, found: &Found, context: &str) {
     headers.insert(LAYOUT, HeaderValue::from(app.ring.layout().version));
-    headers.insert(CONTEXT, HeaderValue::from_str(context).unwrap_or(HeaderValue::from_static(NOTHING)));
+    headers.insert(CONTEXT, HeaderValue::from_str(context).unwrap_or(HeaderValue::from_static(muster::EMPTY_CONTEXT)));
     if found.record.versions().len() > 1 {
         headers.insert(SIBLINGS, HeaderValue::from(found.record.versions().len()));
     }
@@ -287,7 +286,7 @@ fn parse_write_options(
     refuse_conditions(request)?;
     let seen = match request.headers().get(CONTEXT).map(HeaderValue::to_str) {
         None => Seen::All,
-        Some(Ok(NOTHING)) => Seen::nothing(),
+        Some(Ok(muster::EMPTY_CONTEXT)) => Seen::nothing(),
         Some(text) => {
             let now_ms = app.keyspace.clock().now().as_millis() as u64;
             let seen = Seen::from_context(text.unwrap_or_default(), key.as_bytes(), now_ms);

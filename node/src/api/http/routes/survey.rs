@@ -97,13 +97,9 @@ async fn cached_or_run<T>(latest: &Latest<T>, survey: impl Future<Output = T>) -
 async fn survey_health(app: &AppState) -> ClusterHealth {
     let mut evidence = Evidence { cluster: app.surveys.cluster_name.clone(), ..Evidence::default() };
     let mut members = Vec::new();
-    let mut unasked = Vec::new();
     for (member, result) in query_all_members(app, Question::View).await {
-        // Skip members whose release is too old for this query. Members without a known address are also left out of
-        // the diagnosis, as in `muster doctor`.
-        if app.admin.inspector.is_too_old(member.id) {
-            unasked.push(member.id);
-        } else if !member.http.is_empty() {
+        // Members without a known address are left out of the diagnosis, as in `muster doctor`.
+        if !member.http.is_empty() {
             if result.is_err() && member.role.is_some() {
                 evidence.silent_peers.insert(member.id);
             }
@@ -114,7 +110,7 @@ async fn survey_health(app: &AppState) -> ClusterHealth {
     }
     let findings = diagnose(&evidence);
     let statuses = evidence.nodes.into_iter().filter_map(|node| node.status.ok()).collect();
-    ClusterHealth { local: app.admin.view.me(), findings, members, statuses, unasked }
+    ClusterHealth { local: app.admin.view.me(), findings, members, statuses, unasked: Vec::new() }
 }
 
 async fn survey_traffic(app: &AppState) -> (TrafficRows, Vec<String>) {
@@ -160,7 +156,7 @@ async fn own_view(app: &AppState) -> NodeView {
         address: String::new(),
         status: Ok(cluster::own_status(app)),
         members: Ok(app.admin.members()),
-        health: Some(Health::of(app.admin.health_checks())),
+        health: Some(Health::new(app.admin.health_checks())),
         ring: ring.filter(|ring| ring.version > 0),
     }
 }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use muster_api::Key;
 use muster_api::kv::Value;
 use muster_api::txn::{
-    OperationResult, Relation, TxnAnswer, {self as json},
+    OperationResult, Relation, TxnResponse, {self as json},
 };
 
 use super::kv::{self, Options};
@@ -19,7 +19,7 @@ use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::{body, caller, query, response};
 use crate::api::state::WriteLimits;
 use crate::api::{AppState, complexity};
-use crate::model::transaction::TxnError;
+use crate::model::kv::transaction::TxnError;
 use crate::model::{Compare, Field, Keys, Operation, PageQuery, Put, ReadError, Step, StepResult, Txn, WriteError};
 
 /// Run a transaction.
@@ -28,7 +28,7 @@ use crate::model::{Compare, Field, Keys, Operation, PageQuery, Put, ReadError, S
     params(params::IdempotencyKey, params::Session, params::Timeout),
     request_body = muster_api::txn::Txn,
     responses(
-        (status = 200, body = TxnAnswer, description = "One of the branches ran."),
+        (status = 200, body = TxnResponse, description = "One of the branches ran."),
         BadRequest, NotFound, Conflict, Gone, TooLarge, Overloaded, Unavailable, Timeout, DiskFull,
     ),
 ))]
@@ -63,7 +63,7 @@ pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload
         }
     });
     let succeeded = done.path.first() == Some(&true);
-    let mut response = response::ok(&TxnAnswer { succeeded, revision: done.revision, results: results.collect() });
+    let mut response = response::ok(&TxnResponse { succeeded, revision: done.revision, results: results.collect() });
     response::set_revision_header(response.headers_mut(), done.revision);
     response::charge_to_budget(response, request, &app.outgoing).map_err(|unread| {
         if txn.only_reads() {

@@ -20,7 +20,7 @@ use crate::api::http::{body, caller, response};
 use crate::api::{AppState, security};
 use crate::model::Keys;
 use crate::model::Rights;
-use crate::model::users::{Permission, Secrets, UserChange, fingerprint};
+use crate::model::auth::users::{Permission, Secrets, UserChange, fingerprint};
 
 const DEFAULT_TTL: Duration = Duration::from_secs(12 * 3_600);
 const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3_600);
@@ -119,10 +119,7 @@ pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload
         Change::AddUser { user, password } => vec![UserChange::AddUser(user, secrets(password).await?)],
         Change::DeleteUser { user } => vec![UserChange::DeleteUser(user)],
         Change::SetPassword { user, password } => vec![UserChange::SetPassword(user, secrets(Some(password)).await?)],
-        Change::LogOut { user } => {
-            app.keyspace.require_release_3_8()?;
-            vec![UserChange::LogOut(user, Secrets::new(None))]
-        }
+        Change::LogOut { user } => vec![UserChange::LogOut(user, Secrets::new(None))],
         Change::GrantRole { user, role } => vec![UserChange::GrantRole(user, role)],
         Change::RevokeRole { user, role } => vec![UserChange::RevokeRole(user, role)],
         Change::AddRole { role } => vec![UserChange::AddRole(role)],

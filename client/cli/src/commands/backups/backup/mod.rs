@@ -146,7 +146,7 @@ impl Backup {
         let (mut partial, summary) = loop {
             let partial = retention::create_partial_file(dir)?;
             match self.download(client, &partial).await {
-                Err(error @ BackupError::Broken(_)) if attempts < ATTEMPTS => log::warn!("{error}; starting over"),
+                Err(error @ BackupError::Incomplete(_)) if attempts < ATTEMPTS => log::warn!("{error}; starting over"),
                 summary => break (partial, summary?),
             }
             attempts += 1;
@@ -172,14 +172,14 @@ fn backup_failure(error: BackupError, place: &Path) -> Failure {
             Failure::from(error).with_context("a backup needs a quorum, unless you add --stale")
         }
         BackupError::Cluster(error) => error.into(),
-        BackupError::Broken(_) => Failure::new(Status::Failed, error.to_string()),
-        BackupError::File(error) => {
+        BackupError::Io(error) => {
             let mut message = format!("cannot write a backup to {}: {error}", place.display());
             if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) {
                 message += "\nFrom a container, write to standard output: docker exec NAME /muster backup - > FILE";
             }
             Failure::new(Status::Failed, message)
         }
+        _ => Failure::new(Status::Failed, error.to_string()),
     }
 }
 

@@ -16,7 +16,7 @@ use muster_client::api::Key;
 use muster_client::api::backup::MAX_FRAME;
 use muster_client::api::kv::Value;
 use muster_client::api::lease::{MAX_TTL, MIN_TTL};
-use muster_client::api::users::Space;
+use muster_client::api::users::KeyspaceKind;
 use serde::{Deserialize, Serialize};
 
 use super::clock::ClusterClock;
@@ -28,7 +28,7 @@ const MAX_LINE: u64 = MAX_FRAME as u64 / 3 * 4;
 #[derive(Serialize, Deserialize)]
 struct FirstLine {
     muster_export: u32,
-    keyspace: Space,
+    keyspace: KeyspaceKind,
 }
 
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -92,7 +92,7 @@ pub(super) struct LineWriter<W> {
 }
 
 impl<W: Write> LineWriter<W> {
-    pub(super) fn new(file: W, keyspace: Space) -> io::Result<Self> {
+    pub(super) fn new(file: W, keyspace: KeyspaceKind) -> io::Result<Self> {
         let mut writer = Self { file, sum: crc32fast::Hasher::new(), keys: 0 };
         writer.write(&FirstLine { muster_export: FORMAT, keyspace }).map(|()| writer)
     }
@@ -119,7 +119,7 @@ impl<W: Write> LineWriter<W> {
 pub(crate) struct LineReader<R> {
     file: R,
     /// The keyspace from the header line, or `None` if the file has no header.
-    pub(crate) keyspace: Option<Space>,
+    pub(crate) keyspace: Option<KeyspaceKind>,
     /// The next unparsed line, including its newline. It is empty at the end of the file.
     line: Vec<u8>,
     number: u64,
@@ -193,7 +193,7 @@ mod tests {
         let latest = Content { value: Some(Value("blue".into())), ..Content::default() };
         let key = KeyLine { key: b"\xff".into(), latest, siblings: Vec::new() };
         let mut file = Vec::new();
-        let mut writer = LineWriter::new(&mut file, Space::Kv).unwrap();
+        let mut writer = LineWriter::new(&mut file, KeyspaceKind::Kv).unwrap();
         writer.add(&key).unwrap();
         writer.finish().unwrap();
         assert_eq!(read(&file).unwrap(), [key]);

@@ -14,7 +14,7 @@ use lines::{Content, KeyLine, LineWriter};
 use muster_client::api::Key;
 use muster_client::api::kv::{MAX_PAGE, Value};
 use muster_client::api::lease::{LeaseId, lock_of};
-use muster_client::api::users::Space;
+use muster_client::api::users::KeyspaceKind;
 use muster_client::http::{Entry, RingEntry};
 use muster_client::{Client, Error};
 use muster_common::progress::Progress;
@@ -57,7 +57,10 @@ impl Export {
             let message = "a terminal would corrupt the export; redirect the output, and leave out -t in Docker";
             return Err(Failure::new(Status::Usage, message));
         }
-        let mut file = LineWriter::new(BufWriter::new(io::stdout()), if self.ring { Space::Ring } else { Space::Kv })?;
+        let mut file = LineWriter::new(
+            BufWriter::new(io::stdout()),
+            if self.ring { KeyspaceKind::Ring } else { KeyspaceKind::Kv },
+        )?;
         let mut skipped = 0;
         if self.ring {
             self.export_ring_keys(client, &mut file).await?;
@@ -76,10 +79,11 @@ impl Export {
     async fn export_kv_keys(&self, client: &Client, file: &mut Output) -> Result<usize, Failure> {
         let mut skipped = 0;
         let clock = ClusterClock::read(client).await?;
-        let mut pages = client.list(&self.prefix).linearizable().page_size(MAX_PAGE);
+        let mut list = client.list(&self.prefix).linearizable().page_size(MAX_PAGE);
         if let Some(revision) = self.as_of.revision(client).await? {
-            pages = pages.revision(revision);
+            list = list.revision(revision);
         }
+        let mut pages = list.await?;
         let mut progress = Progress::of_keys("exporting", None);
         while let Some(mut page) = pages.next_page().await? {
             progress.advance(page.len());

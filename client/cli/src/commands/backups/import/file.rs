@@ -15,7 +15,8 @@ use muster_client::api::backup::{END, RingRecord, RingSibling, read_format, read
 use muster_client::api::kv::{Value, checked_content_type};
 use muster_client::api::quantity::Span;
 use muster_client::api::txn::Put;
-use muster_client::api::users::Space;
+use muster_client::api::users::KeyspaceKind;
+use muster_client::http::RingContext;
 use muster_client::{Client, Error};
 use muster_common::progress::Progress;
 use serde_json::json;
@@ -36,12 +37,12 @@ type Lines = Box<dyn Iterator<Item = io::Result<KeyLine>>>;
 struct Source {
     file: File,
     is_backup: bool,
-    keyspace: Space,
+    keyspace: KeyspaceKind,
 }
 
 /// The contents of an import file that has passed validation.
 struct Checked {
-    keyspace: Space,
+    keyspace: KeyspaceKind,
     keys: u64,
     /// The line with the largest value.
     largest: Option<KeyLine>,
@@ -83,7 +84,7 @@ pub(super) async fn run(client: &Client, path: &Path, to_ring: bool, format: For
         return Ok(output::json(&json!({ "imported": imported, "expired": expired, "keyspace": keyspace }))?);
     }
     let imported = output::count(imported, "key", "keys");
-    let name = if keyspace == Space::Ring { "the ring" } else { "/kv" };
+    let name = if keyspace == KeyspaceKind::Ring { "the ring" } else { "/kv" };
     let remark = if expired > 0 { format!("; {expired} had expired") } else { String::new() };
     Ok(output::line(&format!("imported {imported} into {name}{remark}"))?)
 }
@@ -97,14 +98,14 @@ fn open_source(path: &Path, to_ring: bool) -> io::Result<Source> {
     file.rewind()?;
     let keyspace = match (is_backup, to_ring) {
         (false, false) => LineReader::new(BufReader::new(&file))?.keyspace.unwrap_or_default(),
-        (false, true) => Space::Ring,
+        (false, true) => KeyspaceKind::Ring,
         (true, false) => {
             return Err(io::Error::other(
                 "it is a backup; use `muster restore`, or add --ring to import only its ring",
             ));
         }
         (true, true) => match backup::verify(&file)?.and_then(|summary| summary.ring_keys) {
-            Some(_) => Space::Ring,
+            Some(_) => KeyspaceKind::Ring,
             None => return Err(io::Error::other("this backup lacks the ring, and only `muster restore` reads /kv")),
         },
     };
@@ -171,16 +172,16 @@ fn largest_value_size(line: &KeyLine, clock: ClusterClock) -> usize {
     written.filter_map(|content| Some(content.value.as_ref()?.0.len())).max().unwrap_or(0)
 }
 
-fn check_line(line: &KeyLine, keyspace: Space) -> Result<(), Box<dyn std::error::Error>> {
+fn check_line(line: &KeyLine, keyspace: KeyspaceKind) -> Result<(), Box<dyn std::error::Error>> {
     let key = Key::stored(&line.key)?;
     for content_type in line.contents().filter_map(|content| content.content_type.as_ref()) {
         checked_content_type(content_type.as_bytes())?;
     }
     match keyspace {
         _ if line.latest.value.is_none() && line.siblings.is_empty() => Err("it has no `value`".into()),
-        Space::Kv if !line.siblings.is_empty() => Err("only the ring has siblings; add --ring".into()),
-        Space::Kv => Ok(()),
-        Space::Ring => Ok(Key::new(key)?.to_str().map(drop)?),
+        KeyspaceKind::Kv if !line.siblings.is_empty() => Err("only the ring has siblings; add --ring".into()),
+        KeyspaceKind::Kv => Ok(()),
+        KeyspaceKind::Ring => Ok(Key::new(key)?.to_str().map(drop)?),
     }
 }
 
@@ -193,13 +194,13 @@ fn line_from_ring_record(RingRecord { key, siblings }: RingRecord) -> KeyLine {
 
 async fn write_to_keyspace(
     client: &Client,
-    keyspace: Space,
+    keyspace: KeyspaceKind,
     lines: impl Iterator<Item = io::Result<KeyLine>>,
     clock: ClusterClock,
 ) -> Result<(), Failure> {
     match keyspace {
-        Space::Kv => write_to_kv(client, lines, clock).await,
-        Space::Ring => write_to_ring(client, lines, clock).await,
+        KeyspaceKind::Kv => write_to_kv(client, lines, clock).await,
+        KeyspaceKind::Ring => write_to_ring(client, lines, clock).await,
     }
 }
 
@@ -273,7 +274,7 @@ async fn write_siblings(
                 write = write.content_type(content_type);
             }
         }
-        if index == 0 { write } else { write.context("none") }.await?;
+        if index == 0 { write } else { write.context(&RingContext::empty()) }.await?;
     }
     Ok(())
 }

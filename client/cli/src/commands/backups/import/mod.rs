@@ -20,7 +20,7 @@ use bytes::Bytes;
 use clap::Args;
 use futures_util::FutureExt;
 use leases::Leases;
-use muster_client::http::Credentials;
+use muster_client::http::{Credentials, Source};
 use muster_etcd_wire::messages::{
     DeleteRangeRequest, DeleteRangeResponse, Event, EventType, KeyValue, RangeRequest, RangeResponse, TxnRequest,
     TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
@@ -117,10 +117,12 @@ impl Import {
         if let Some(path) = &self.file {
             return file::run(&connect.client()?, path, self.ring, format).await;
         }
-        let login = self.etcd_user.as_deref().map(|user| connect::parse_login(user, "ETCDCTL_PASSWORD")).transpose()?;
-        let identity = connect::pair_cert_and_key(&self.etcd_cert, &self.etcd_key)?;
-        let mut etcd =
-            Store::etcd(self.from_etcd, Credentials { ca: self.etcd_ca, identity, login, ..Credentials::default() });
+        let mut credentials = Credentials::default();
+        credentials.login =
+            self.etcd_user.as_deref().map(|user| connect::parse_login(user, "ETCDCTL_PASSWORD")).transpose()?;
+        credentials.identity = connect::pair_cert_and_key(&self.etcd_cert, &self.etcd_key)?;
+        credentials.ca = self.etcd_ca.map(Source::File);
+        let mut etcd = Store::etcd(self.from_etcd, credentials);
         let client = connect.client()?;
         client.members().await?;
         let mut muster = Store::muster(client.endpoints(), connect.credentials()?);

@@ -137,6 +137,9 @@ impl Store {
                 }
             }
             Some(Login::Token(token)) => Some(token),
+            Some(_) => {
+                return Err(muster_etcd_wire::Status::new(Code::Unauthenticated, "log in with a password or a token"));
+            }
             None => None,
         };
         if let Some(token) = token {

@@ -61,8 +61,3 @@ export function faultsOf(health, id) {
   }
   return faults;
 }
-
-/** Counts the nodes that are up. This includes nodes whose release is too old to report a status. */
-export function countNodesUp(health) {
-  return health.statuses.length + health.unasked.length;
-}

@@ -3,7 +3,7 @@
 import { ApiError } from "../lib/api.js";
 import { updateChildren } from "../lib/dom.js";
 import { formatCount } from "../lib/format.js";
-import { countNodesUp, onHealth } from "../lib/health.js";
+import { onHealth } from "../lib/health.js";
 import { dashboardLink } from "../lib/navigation.js";
 
 export function showHealthInHeader() {
@@ -25,7 +25,7 @@ export function showHealthInHeader() {
 
 function verdictOf(health) {
   const problems = health.findings.filter((finding) => finding.level !== "note");
-  const unreachable = health.members.length - countNodesUp(health);
+  const unreachable = health.members.length - health.statuses.length;
   if (problems.some((problem) => problem.level === "critical")) {
     return { tone: "critical", text: "Requests are failing" };
   }
@@ -34,9 +34,6 @@ function verdictOf(health) {
   }
   if (problems.length > 0) {
     return { tone: "warning", text: formatCount(problems.length, "warning") };
-  }
-  if (health.unasked.length > 0) {
-    return { tone: "note", text: "Upgrade not finished" };
   }
   return { tone: "good", text: "All is well" };
 }

@@ -26,9 +26,6 @@ export function nodeTile(health, member) {
 
 /** Returns the node's most serious problem, or its role if it is healthy. */
 function stateOf(health, member) {
-  if (health.unasked.includes(member.id)) {
-    return { tone: "note", text: "older release" };
-  }
   const status = statusOf(health, member.id);
   if (!status) {
     return { tone: "critical", text: DOWN_LABELS[member.state] ?? "not responding" };

@@ -2,7 +2,7 @@
 
 import { div, element, section, small, stat } from "../lib/dom.js";
 import { formatDuration, formatNumber } from "../lib/format.js";
-import { countNodesUp, nameOf, statusOf, withHealth } from "../lib/health.js";
+import { nameOf, statusOf, withHealth } from "../lib/health.js";
 import { renderAdvice } from "../lib/markup.js";
 import { activityCharts } from "./charts.js";
 import { nodeTile } from "./node.js";
@@ -23,7 +23,7 @@ function renderSummary(health) {
   if (!status) {
     return null;
   }
-  const up = countNodesUp(health);
+  const up = health.statuses.length;
   const total = health.members.length;
   const tolerated = status.failures_tolerated;
   return div(

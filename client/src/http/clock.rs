@@ -6,12 +6,12 @@ use tokio::time::Instant;
 
 /// A reading of both the monotonic clock, which stops while the machine is suspended, and the wall clock.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Moment {
+pub(crate) struct ClockReading {
     steady: Instant,
     wall: SystemTime,
 }
 
-impl Moment {
+impl ClockReading {
     /// Reads both clocks.
     pub(crate) fn now() -> Self {
         Self { steady: Instant::now(), wall: SystemTime::now() }
@@ -31,9 +31,9 @@ mod tests {
     #[test]
     fn a_suspension_counts_and_a_clock_set_back_does_not() {
         let hour = Duration::from_secs(3600);
-        let now = Moment::now();
+        let now = ClockReading::now();
         let wall = SystemTime::now();
-        assert!(Moment { wall: wall - hour, ..now }.age() >= hour);
-        assert!(Moment { wall: wall + hour, ..now }.age() < hour);
+        assert!(ClockReading { wall: wall - hour, ..now }.age() >= hour);
+        assert!(ClockReading { wall: wall + hour, ..now }.age() < hour);
     }
 }
