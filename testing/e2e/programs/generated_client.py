@@ -44,7 +44,7 @@ class GeneratedClients(unittest.TestCase):
         self.assertEqual(get_ring_key.sync("a/b", client=NODE).payload.read(), VALUE)
 
     def test_transaction_with_a_lease(self):
-        lease = grant_lease.sync(client=NODE, body=models.Grant(ttl="1h"))
+        lease = grant_lease.sync(client=NODE, body=models.GrantRequest(ttl="1h"))
         put = models.PutOperation(models.Put(key="t", text="1", lease=lease.id))
         wanted = models.Txn(if_=[models.Condition(key="t", exists=False)], then=[put])
         self.assertTrue(txn.sync(client=NODE, body=wanted).results[0].put.created)

@@ -141,6 +141,21 @@ impl Cluster {
         cluster
     }
 
+    /// Starts one node that knows no registry, so that nothing else remembers its cluster.
+    pub async fn start_without_registry() -> Self {
+        Plan::new(1).without_registry().start().await
+    }
+
+    /// Wipes every node, and waits until they have bootstrapped a new cluster at the same client addresses.
+    pub async fn replace_with_empty_cluster(&mut self) {
+        for node in &mut self.nodes {
+            node.set_http(node.http());
+            node.kill();
+            node.wipe();
+        }
+        self.start_all().await;
+    }
+
     /// Adds a node with an empty data directory, the cluster's arguments and `more`. Does not start it.
     pub fn add(&mut self, more: &[&str]) -> usize {
         let name = format!("n{}", self.nodes.len() + 1);

@@ -29,6 +29,7 @@ pub mod firewall;
 pub mod gossip;
 pub mod history;
 pub mod http;
+pub mod keys;
 pub mod load;
 pub mod netns;
 pub mod node;

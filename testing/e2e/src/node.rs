@@ -53,6 +53,13 @@ impl Node {
         self.host = Some(host);
     }
 
+    /// Changes `--http` from the next start. This also keeps a port across [`Self::wipe`], which forgets a random one.
+    pub fn set_http(&mut self, address: SocketAddr) {
+        let args = self.process.args_mut();
+        let flag = args.iter().position(|arg| arg == "--http").expect("the node has --http");
+        args[flag + 1] = address.to_string();
+    }
+
     /// Starts the node without waiting.
     pub fn spawn(&mut self) {
         self.process.spawn();

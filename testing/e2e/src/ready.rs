@@ -12,8 +12,11 @@ pub struct Ready {
 }
 
 /// Parses a log line such as `[2026-11-20T22:00:00Z INFO  muster_node::startup] ready http=127.0.0.1:8050
-/// peer=127.0.0.1:8051`. Returns `None` for every other line.
+/// peer=127.0.0.1:8051`, or its JSON form. Returns `None` for every other line.
 pub fn parse(line: &str) -> Option<Ready> {
+    if line.starts_with('{') {
+        return parse(serde_json::from_str::<serde_json::Value>(line).ok()?["message"].as_str()?);
+    }
     let message = line.split_once("] ").map_or(line, |(_, message)| message);
     let rest = message.strip_prefix("ready")?;
     if rest.starts_with(|c: char| c.is_alphanumeric()) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_api::lease::LeaseInfo;
+use muster_client::http::RingContext;
 use muster_e2e::cli::{muster, muster_reading, run};
 use muster_e2e::cluster::SOON;
 use muster_e2e::etcd::{Etcd, connect, etcdctl, prefix, program, put, range, revision};
@@ -343,7 +344,7 @@ async fn a_backup_under_load_survives_a_death_and_has_the_ring() {
         ring.put(format!("k/{number}"), value(number)).await.unwrap();
     }
     ring.put("hidden", "value").content_type("text/kept").ttl(Duration::from_secs(3_600)).await.unwrap();
-    ring.delete("hidden").context("none").await.unwrap();
+    ring.delete("hidden").context(&RingContext::empty()).await.unwrap();
     ring.delete("k/0").await.unwrap();
     let load = Load::client(&client, "load", 2);
     load.more_acks(50, SOON).await;

@@ -248,6 +248,8 @@ async fn bench() {
         let args = ["bench", "--connections", "4", "--keys", "100", "--duration", "1s", "--mix", mix];
         let said = at(&cluster, 0, &args).await.exits(0);
         assert!(said.out.contains("p99") || said.out.contains("99"), "{}", said.out);
+        let debug_build = cluster.status(0).await.debug_build;
+        assert_eq!(said.err.contains("the nodes run an unoptimized build"), debug_build, "{}", said.err);
         let json = at(&cluster, 1, &[&args[..], &["-o", "json"]].concat()).await.exits(0).json();
         assert!(json.is_object(), "{json}");
     }

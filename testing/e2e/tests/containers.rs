@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use muster_client::http::RingContext;
 use muster_client::{Client, Error};
 use muster_e2e::cli::{muster, system};
 use muster_e2e::figures::figure;
@@ -263,7 +264,7 @@ async fn nodes_fit_into_128_mib() {
     site.muster(&["bench", "--value-size", "8KiB", "--keys", "30000", "--connections", "16"]).await;
     let ring = site.client().ring();
     for _ in 0..8 {
-        ring.put("siblings", vec![7; 1_000_000]).context("none").await.unwrap();
+        ring.put("siblings", vec![7; 1_000_000]).context(&RingContext::empty()).await.unwrap();
     }
     // Some reads may time out.
     assert!(join_all((0..48).map(|_| ring.get("siblings").into_future())).await.iter().any(Result::is_ok));

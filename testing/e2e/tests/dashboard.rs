@@ -1,6 +1,7 @@
 //! The dashboard of real clusters in a real browser, and web pages of other sites.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
+use muster_client::http::RingContext;
 use muster_e2e::browser::Browser;
 use muster_e2e::cli::muster;
 use muster_e2e::{Cluster, Plan};
@@ -105,7 +106,7 @@ async fn keys_are_browsed_compared_and_changed() {
     browser.shows("small", "This key does not exist");
 
     for value in ["apples", "pears"] {
-        client.ring().put("carts/1", value).context("none").await.unwrap();
+        client.ring().put("carts/1", value).context(&RingContext::empty()).await.unwrap();
     }
     browser.open(&cluster.nodes[0].url("/#/keys?keyspace=ring"));
     browser.click("Calculate sizes");

@@ -314,7 +314,7 @@ async fn a_follower_with_a_full_log_follows_the_next_leader() {
     }
     // By then, the leader has purged the entries that the follower lacks.
     eventually("the follower is offered a snapshot, for which it has no space", SOON, async || {
-        cluster.nodes[leader].process.has_logged("was not delivered").then_some(())
+        cluster.nodes[leader].process.has_logged("failed to send a snapshot").then_some(())
     })
     .await;
     becomes_leader(&cluster, third).await;

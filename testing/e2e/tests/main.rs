@@ -7,6 +7,7 @@
 mod assembly;
 mod backup;
 mod bootstrap;
+mod cache;
 mod cli;
 mod clocks;
 mod containers;
@@ -39,6 +40,7 @@ mod packets;
 mod partition;
 mod recovery;
 mod refusals;
+mod registration;
 mod replacements;
 mod restore;
 mod revocation;

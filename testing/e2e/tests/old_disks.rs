@@ -180,7 +180,7 @@ async fn a_copy_of_the_leader_takes_neither_identity_nor_vote() {
     // This takes a minute if gossip has received messages from both in turn.
     eventually("the node no longer reports a copy", LATER * 2, async || {
         let ready = cluster.http.get(&readyz).send().await.ok()?;
-        (ready.is_ok() && cluster.nodes[running].process.has_logged("no duplicate of this node is heard any more"))
+        (ready.is_ok() && cluster.nodes[running].process.has_logged("the duplicate of this node has stopped"))
             .then_some(())
     })
     .await;

@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use muster_cluster::swim::wire::PACKET_BUDGET;
-use muster_e2e::cli::muster;
 use muster_e2e::figures::figure;
+use muster_e2e::keys::new_key;
 use muster_e2e::netns::Net;
 use muster_e2e::{Process, eventually, firewall};
 use tempfile::TempDir;
@@ -31,7 +31,7 @@ async fn broadcasters(address: impl Fn(&Net, usize) -> Result<IpAddr, String>) -
     let net = Net::new(3).expect("this test needs root and network namespaces");
     let directory = TempDir::new().unwrap();
     let path = |name: String| directory.path().join(name).to_str().unwrap().to_owned();
-    fs::write(path("keys".into()), muster(&["keys", "generate"]).await.exits(0).line()).unwrap();
+    fs::write(path("keys".into()), new_key()).unwrap();
     let port = format!("{PORT}");
     let full = FULL.end().to_string();
     let least = FULL.start().to_string();

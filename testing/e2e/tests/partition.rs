@@ -83,7 +83,7 @@ async fn a_watch_leaves_a_minority_with_the_leader() {
     let leader = cluster.leader().await;
     let [follower, majority @ ..] = [1, 2, 3, 4].map(|offset| (leader + offset) % 5);
     let client = Client::builder().endpoints([cluster.endpoint(follower)]).build().unwrap();
-    let mut watch = client.watch_key("key").started().await.unwrap();
+    let mut watch = client.watch_key("key").await.unwrap();
     for other in majority {
         net.part(leader, other);
         net.part(follower, other);

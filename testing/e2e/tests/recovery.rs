@@ -2,7 +2,6 @@
 //! confirms the recovery. Disks that reappear later must do no harm.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
-use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
@@ -10,9 +9,10 @@ use futures_util::StreamExt;
 use muster_api::cluster::MemberState;
 use muster_api::registry::Clusters;
 use muster_client::Error;
-use muster_e2e::cli::{CommandOutput, muster, run};
+use muster_e2e::cli::{CommandOutput, run};
 use muster_e2e::cluster::SOON;
 use muster_e2e::directory::{copy, edit};
+use muster_e2e::keys::{new_key, write_keys_file};
 use muster_e2e::{Cluster, Load, Plan, eventually};
 use tokio::time::timeout;
 use uuid::Uuid;
@@ -67,7 +67,7 @@ async fn a_cluster_continues_from_one_of_three_disks() {
     let before = before.stop().await;
     cluster.same_everywhere("before/").await;
     let client = cluster.client();
-    let mut watch = client.watch("after/").started().await.unwrap();
+    let mut watch = client.watch("after/").await.unwrap();
     let lock = client.lock("job").ttl(Duration::from_secs(3)).await.unwrap();
     // Kill the nodes under load, so that the survivor's log ends at an arbitrary point.
     let during = Load::plain(&cluster.http, &cluster.endpoints(), "during", 3);
@@ -284,11 +284,7 @@ async fn the_survivor_with_the_newer_log_can_be_identified() {
 async fn an_encrypted_cluster_continues_with_the_same_keys() {
     let mut cluster = Plan::new(0).expect(3).lay();
     cluster.registry.start().await;
-    let [file, outsider] = ["keys", "other-keys"].map(|name| cluster.directory(name));
-    for file in [&file, &outsider] {
-        std::fs::write(file, muster(&["keys", "generate"]).await.exits(0).line()).unwrap();
-        std::fs::set_permissions(file, std::fs::Permissions::from_mode(0o600)).unwrap();
-    }
+    let [file, outsider] = ["keys", "other-keys"].map(|name| write_keys_file(&cluster.directory(name), &[&new_key()]));
     for _ in 0..3 {
         cluster.add(&["--keys-file", file.to_str().unwrap()]);
     }

@@ -97,7 +97,7 @@ async fn a_node_leaves_on_sigterm_or_stays_a_member() {
     assert!(cluster.nodes[3].stop().await.success(), "the second signal interrupts");
     cluster.nodes[0].kill();
     assert!(cluster.nodes[2].process.terminate(LATER).await.success());
-    assert!(cluster.nodes[2].process.has_logged("has not left its cluster"), "it would take the last majority");
+    assert!(cluster.nodes[2].process.has_logged("failed to leave the cluster"), "it would take the last majority");
     cluster.start_all().await;
     assert_eq!(cluster.nodes[3].id(&cluster.http).await, first);
 

@@ -194,14 +194,10 @@ async fn a_client_reports_a_replaced_cluster_and_then_follows() {
         client.put("k", "lost").await.unwrap();
         assert_eq!(client.cluster_id(), Some(old));
     }
-    let mut watch = clients[0].watch("k").started().await.unwrap();
+    let mut watch = clients[0].watch("k").await.unwrap();
 
     for node in &mut cluster.nodes {
-        // A node keeps its ports in its data directory, which is about to be deleted.
-        let http = node.http().to_string();
-        let args = node.process.args_mut();
-        let flag = args.iter().position(|arg| arg == "--http").unwrap();
-        args[flag + 1] = http;
+        node.set_http(node.http());
     }
     destroy(&mut cluster.nodes);
     restore(&cluster.nodes[0], &file, &[]).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use muster_api::ring::{KeyOwners, Repair, Ring, Siblings};
 use muster_client::Client;
-use muster_client::http::RingEntry;
+use muster_client::http::{RingContext, RingEntry};
 use muster_e2e::cli::run;
 use muster_e2e::cluster::SOON;
 use muster_e2e::http::Answer;
@@ -124,7 +124,7 @@ async fn a_value_expires_unless_it_is_refreshed() {
             .exits(0);
     }
     ring.put("lasting", "alice").await.unwrap();
-    ring.put("refreshed", "alice").ttl(hour).context("none").await.unwrap();
+    ring.put("refreshed", "alice").ttl(hour).context(&RingContext::empty()).await.unwrap();
     eventually("the value expires", SOON, async || (get(&cluster, 1, "short").await.status == 404).then_some(())).await;
     assert_eq!(ring.keys("", None).await.unwrap().keys, ["lasting", "refreshed"]);
     ring.get("refreshed").resolve(|_| Some(b"merged".to_vec())).await.unwrap();
@@ -164,7 +164,8 @@ async fn a_complete_list_has_the_writes_that_an_owner_missed() {
 async fn the_library_resolves_siblings() {
     let cluster = Cluster::start(1).await;
     let ring = cluster.client().ring();
-    let add = async |value: &str| ring.put("cart", value).content_type("a/b").context("none").await.unwrap();
+    let add =
+        async |value: &str| ring.put("cart", value).content_type("a/b").context(&RingContext::empty()).await.unwrap();
     let join = |all: Vec<RingEntry>| Some(all.into_iter().filter_map(|entry| entry.value).flatten().collect());
     add("a").await;
     add("b").await;
@@ -176,7 +177,7 @@ async fn the_library_resolves_siblings() {
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(add("unseen")));
         join(all)
     });
-    ring.put("cart", "next").context(disturbed.await.unwrap().context).await.unwrap();
+    ring.put("cart", "next").context(&disturbed.await.unwrap().context).await.unwrap();
     let all = ring.get("cart").siblings().await.unwrap();
     assert!(all.iter().any(|entry| entry.value.as_deref() == Some(b"unseen")), "{all:?}");
     ring.get("cart").resolve(|_| None).await.unwrap();

@@ -245,7 +245,7 @@ async fn an_idle_leader_with_a_stalled_disk_transfers_leadership() {
     );
     assert!(waited > 0, "no call waited for the disk");
     assert!(
-        cluster.nodes[leader].process.has_logged("to another voter because its disk does not answer"),
+        cluster.nodes[leader].process.has_logged("to another voter because its disk is stalled"),
         "the leader did not transfer the leadership because of its disk"
     );
     assert!(!told.contains(&(200, "old".to_owned())), "{told:?}");

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use muster_client::http::Credentials;
+use muster_client::http::{Credentials, Source};
 use muster_e2e::cli::{muster, muster_reading, run};
 use muster_e2e::cluster::SOON;
 use muster_e2e::etcd::etcdctl;
@@ -86,11 +86,9 @@ async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
     assert!(muster(&["-e", &url, "--ca", &file("other.pem"), "get", "k"]).await.exits(5).err.contains("certificate"));
     by("outsider", &["-e", &url, "--timeout", "1s", "get", "k"]).await.exits(5);
     assert!(etcdctl(&plain, &["get", "k"]).await.exits(1).err.contains("needs TLS"));
-    let ann = Credentials {
-        ca: Some(ca.clone().into()),
-        identity: Some((file("ann.pem").into(), file("ann.key").into())),
-        ..Default::default()
-    };
+    let ann = Credentials::default()
+        .with_ca(Source::file(&ca))
+        .with_identity(Source::file(file("ann.pem")), Source::file(file("ann.key")));
     assert!(Http::with(&ann).get(format!("{registry}/nodes")).expect(401).await.text().contains("--registry-token"));
     let mut socket = std::net::TcpStream::connect(cluster.nodes[0].http()).unwrap();
     socket.set_read_timeout(Some(SOON)).unwrap();
@@ -138,7 +136,7 @@ async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
     fs::write(&cert, "half a file").unwrap();
     eventually("the node has seen the damage", SOON, async || {
         by("root", &["-e", &url, "--no-discovery", "status"]).await;
-        cluster.nodes[0].process.has_logged("the earlier content stays in use").then_some(())
+        cluster.nodes[0].process.has_logged("still using the previous content").then_some(())
     })
     .await;
     by("root", &["-e", &url, "get", "k"]).await.exits(0);

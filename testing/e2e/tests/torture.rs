@@ -16,7 +16,7 @@ async fn torture(seed: u64, faults: &[&str], disks: bool) {
     let faults: Vec<String> = faults.iter().map(ToString::to_string).collect();
     // At least 12 s of faults, plus the time to recover from each.
     let length = Duration::from_secs(12);
-    let plan = Plan { seed, length, nodes: 3, disks, keys: false, from: None, faults: faults.clone(), control: None };
+    let plan = Plan { seed, length, disks, faults: faults.clone(), ..Plan::default() };
     let report = run(&plan, &|line| eprintln!("{line}")).await.expect("a run");
     if !report.violations.is_empty() {
         let kept = report.save(&Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("torture-{seed}")));
@@ -84,16 +84,7 @@ async fn the_checkers_find_missing_syncs() {
     // writes to lose.
     let length = Duration::from_secs(30);
     let faults = vec!["blackout".to_owned()];
-    let plan = Plan {
-        seed: 6,
-        length,
-        nodes: 3,
-        disks: true,
-        keys: false,
-        from: None,
-        faults,
-        control: Some(Control::Unsynced),
-    };
+    let plan = Plan { seed: 6, length, disks: true, faults, control: Some(Control::Unsynced), ..Plan::default() };
     let report = run(&plan, &|line| eprintln!("{line}")).await.expect("a run");
     // Only reports of lost writes count. Other reports, such as nodes that do not start with these disks, prove
     // nothing.
@@ -108,8 +99,7 @@ async fn the_checkers_find_deliberate_defects() {
     for control in [Control::StaleReads, Control::TwiceApplied, Control::TwiceUnsaid, Control::Minority] {
         let length = Duration::from_secs(12);
         let faults = vec!["alone".to_owned()];
-        let plan =
-            Plan { seed: 3, length, nodes: 3, disks: false, keys: false, from: None, faults, control: Some(control) };
+        let plan = Plan { seed: 3, length, faults, control: Some(control), ..Plan::default() };
         let report = run(&plan, &|line| eprintln!("{line}")).await.expect("a run");
         let found = report.violations.iter().any(|violation| control.is_found_by(violation.checker));
         assert!(found, "{control:?}: {:?}", report.violations);

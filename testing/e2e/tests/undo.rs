@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use muster_api::time::Time;
 use muster_client::Client;
+use muster_client::http::RingContext;
 use muster_e2e::cli::{muster, muster_reading};
 use muster_e2e::cluster::SOON;
 use muster_e2e::{Cluster, Plan, binaries, etcd, eventually};
@@ -110,7 +111,7 @@ async fn an_export_moves_a_prefix_of_either_keyspace() {
     client.put(b"p/\xff\n", [0, 255]).content_type("image/png").await.unwrap();
     client.put("other", "").await.unwrap();
     for value in ["first", "second"] {
-        client.ring().put("p/cart", value).content_type("text/cart").context("none").await.unwrap();
+        client.ring().put("p/cart", value).content_type("text/cart").context(&RingContext::empty()).await.unwrap();
     }
     for flags in [&[][..], &["--ring"]] {
         let export = async |cluster: &Cluster, prefix| {

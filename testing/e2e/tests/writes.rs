@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use muster_api::kv::{DeleteAnswer, Page, PrefixDeleteAnswer, PutAnswer};
+use muster_api::kv::{DeletePrefixResponse, DeleteResponse, Page, PutResponse};
 use muster_api::{ErrorCode, Outcome, header};
 use muster_e2e::cluster::SOON;
 use muster_e2e::http::{Answer, raw};
@@ -73,12 +73,12 @@ async fn responses_match_the_description_of_the_api() {
     let follower_id = cluster.nodes[follower].id(&cluster.http).await.to_string();
     let url = cluster.nodes[follower].url("/kv/doc");
     let first = cluster.http.put(&url, "<b>1</b>").header("content-type", "text/html; charset=utf-8").expect(201).await;
-    let created: PutAnswer = first.json();
+    let created: PutResponse = first.json();
     assert_eq!((created.key.to_str().unwrap(), created.created), ("doc", true));
     assert_eq!(first.needs(header::NODE), follower_id);
     let second =
         cluster.http.put(&url, "<b>2</b>").header("content-type", "text/html; charset=utf-8").expect(200).await;
-    let updated: PutAnswer = second.json();
+    let updated: PutResponse = second.json();
     assert!(!updated.created);
     assert_eq!(updated.revision, created.revision + 1, "one revision for each operation");
 
@@ -106,12 +106,12 @@ async fn responses_match_the_description_of_the_api() {
     assert!(absent.revision() >= updated.revision);
     staleness(&absent);
 
-    let gone: DeleteAnswer = cluster.http.delete(&url).expect(200).await.json();
+    let gone: DeleteResponse = cluster.http.delete(&url).expect(200).await.json();
     assert!(gone.existed);
-    let again: DeleteAnswer = cluster.http.delete(&url).expect(200).await.json();
+    let again: DeleteResponse = cluster.http.delete(&url).expect(200).await.json();
     assert!(!again.existed);
     cluster.http.get(&url).query("consistency", "linearizable").expect(404).await;
-    let reborn: PutAnswer = cluster.http.put(&url, "3").expect(201).await.json();
+    let reborn: PutResponse = cluster.http.put(&url, "3").expect(201).await.json();
     let read = cluster.http.get(&url).query("min_revision", reborn.revision).expect(200).await;
     assert_eq!(
         read.needs(header::CREATE_REVISION),
@@ -242,7 +242,7 @@ async fn a_write_retried_on_another_node_is_applied_once() {
     for node in [1, 2, 0] {
         let again = put(node, "a").ok().await;
         assert_eq!(again.status, 201, "the answer to the first request");
-        assert_eq!(again.json::<PutAnswer>(), first.json::<PutAnswer>());
+        assert_eq!(again.json::<PutResponse>(), first.json::<PutResponse>());
     }
     let mismatch = put(1, "b").expect(409).await;
     assert_eq!(mismatch.error().code, ErrorCode::IdempotencyMismatch);
@@ -253,7 +253,7 @@ async fn a_write_retried_on_another_node_is_applied_once() {
 
     let gone =
         cluster.http.delete(cluster.nodes[1].url("/kv/once")).header(header::IDEMPOTENCY_KEY, "cancel-17").ok().await;
-    assert!(gone.json::<DeleteAnswer>().existed);
+    assert!(gone.json::<DeleteResponse>().existed);
     // A retry after a change of the leader must get the same answer.
     let leader = cluster.leader().await;
     cluster.nodes[leader].kill();
@@ -261,7 +261,7 @@ async fn a_write_retried_on_another_node_is_applied_once() {
     cluster.leader_among(&left).await;
     let again =
         cluster.http.delete(cluster.nodes[left[0]].url("/kv/once")).header(header::IDEMPOTENCY_KEY, "cancel-17");
-    assert_eq!(again.ok().await.json::<DeleteAnswer>(), gone.json::<DeleteAnswer>());
+    assert_eq!(again.ok().await.json::<DeleteResponse>(), gone.json::<DeleteResponse>());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -296,7 +296,7 @@ async fn a_prefix_is_listed_and_deleted_in_pages() {
     cluster.http.delete(cluster.nodes[0].url("/kv")).expect(400).await;
     cluster.http.delete(cluster.nodes[0].url("/kv?prefix=")).expect(400).await;
     assert_eq!(page("prefix=p/&limit=1000").await.items.len(), 250, "a refused request deletes nothing");
-    let gone: PrefixDeleteAnswer = cluster.http.delete(cluster.nodes[2].url("/kv?prefix=p/")).ok().await.json();
+    let gone: DeletePrefixResponse = cluster.http.delete(cluster.nodes[2].url("/kv?prefix=p/")).ok().await.json();
     assert_eq!(gone.deleted, 250);
     assert!(page("prefix=p/").await.items.is_empty());
     assert_eq!(page("prefix=q").await.items.len(), 1, "and nothing else");

@@ -35,6 +35,9 @@ struct Options {
     /// Duration of the faults in minutes.
     #[arg(long, default_value_t = 2.0)]
     minutes: f64,
+    /// Inject at least this many faults, even if that takes longer than --minutes.
+    #[arg(long, default_value_t = 0)]
+    count: usize,
     /// Number of nodes.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(3..=7))]
     nodes: u8,
@@ -54,6 +57,9 @@ struct Options {
     /// it.
     #[arg(long, value_parser = ["stale-reads", "twice-applied", "twice-unsaid", "unsynced", "minority"])]
     control: Option<String>,
+    /// Add the Python client to the workload. This interpreter must be able to import `muster_client`.
+    #[arg(long, value_name = "INTERPRETER", conflicts_with = "control")]
+    python: Option<PathBuf>,
     /// Output folder for the history and the logs of a run with violations.
     #[arg(long, default_value = "target/torture")]
     out: PathBuf,
@@ -82,7 +88,9 @@ async fn main() -> ExitCode {
     let faults = options.fault.clone();
     let keys = options.keys;
     let from = options.from.clone();
-    let plan = Plan { seed, length, nodes, disks, keys, from, faults, control };
+    let count = options.count;
+    let python = options.python.clone();
+    let plan = Plan { seed, length, count, nodes, disks, keys, from, faults, control, python };
     println!("seed {}, {} nodes, {:?}", plan.seed, plan.nodes, plan.length);
     let report = match run(&plan, &|line| println!("{line}")).await {
         Ok(report) => report,

@@ -151,8 +151,9 @@ const fn by_clock(name: &'static str, inject: Inject) -> Fault {
 pub const MINORITY: Fault = fault("minority", 3, minority::inject);
 
 /// All faults.
-pub const FAULTS: [Fault; 64] = [
+pub const FAULTS: [Fault; 65] = [
     fault("kill", 3, kill::inject),
+    fault("kill-leader", 3, kill::inject_on_leader),
     fault("kill-all", 1, kill_all::inject),
     fault("pause", 3, pause::inject),
     fault("pause-all", 1, pause_all::inject),

@@ -31,7 +31,7 @@ pub(super) fn inject(world: &mut World, hold: Duration) -> Injecting<'_> {
         if registry.has_logged(" bootstrap records from ") {
             return Err("the registry still had its data".to_owned());
         }
-        let evidence = format!("Learned cluster {before}");
+        let evidence = format!("learned cluster {before}");
         let learned = until(SOON, async || registry.has_logged(&evidence).then_some(())).await;
         let on = format!("the registry, {}", world.names(&[victim]));
         learned

@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::Parser;
-use muster_cluster::runtime::{Cluster, KeyFile, Options, RequestError, TimestampFile};
+use muster_cluster::keyring::Keyring;
+use muster_cluster::runtime::{Cluster, Options, RequestError, TimestampFile};
 use muster_cluster::swim::{Config, Event, MAX_BROADCAST, Member, wire};
 use tokio::net::{TcpListener, UdpSocket};
 use uuid::Uuid;
@@ -71,7 +72,7 @@ pub async fn run(flags: Flags) -> Result<(), Box<dyn Error>> {
     );
     options.seeds = flags.join.iter().map(ToString::to_string).collect();
     if let Some(path) = flags.keys_file {
-        options.keys = KeyFile::new(path).read()?;
+        options.keys = Keyring::parse(&std::fs::read_to_string(path)?)?;
     }
     if flags.shouts {
         options.metadata = vec![b'm'; wire::MAX_METADATA].into();

@@ -1,18 +1,20 @@
-//! The clients. Each uses either plain HTTP with one node, or the client library with all nodes. It performs one
+//! The clients. Each uses either plain HTTP with one node, or a client library with all nodes. It performs one
 //! operation at a time and records the result.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use muster_api::kv::{DeleteAnswer, Page, PrefixDeleteAnswer, PutAnswer};
+use muster_api::kv::{DeletePrefixResponse, DeleteResponse, Page, PutResponse};
 use muster_api::{Outcome, header};
 use muster_client::Client;
 use muster_test_support::history::control::Control;
 use muster_test_support::history::operation::{Call, Condition, Found, Freshness, Micros, Seen, type_of};
 use muster_test_support::history::record::Recorder;
 use muster_test_support::history::script::{Executor, Script};
+use serde_json::json;
 
+use super::python::Python;
 use crate::history::Fate;
 use crate::http::{Answer, Call as Request, Http, Lost};
 
@@ -64,6 +66,8 @@ pub enum Way {
     Plain(Http, usize),
     /// The client library.
     Library(Client),
+    /// The Python client.
+    Python(Python),
 }
 
 /// A client.
@@ -101,6 +105,10 @@ impl Executor for Worker {
                 (Some(node), send(http, &self.addresses.of(node), &sent, patience).await)
             }
             Way::Library(client) => (None, library(client, &sent).await),
+            Way::Python(python) => {
+                let result = python.call(json!({ "method": "perform", "call": sent })).await;
+                (None, result.unwrap_or_else(|error| error.into_outcome(Seen::Failed, Seen::Unknown)))
+            }
         };
         let unsaid = call.again().filter(|_| self.control == Some(Control::TwiceUnsaid));
         let seen = unsaid.and_then(|again| self.recorder.first_answer(again)).unwrap_or(seen);
@@ -157,15 +165,15 @@ pub(super) async fn send(http: &Http, endpoint: &str, call: &Call, patience: &st
             Seen::Refused { current: answer.header("etag").and_then(|tag| tag.trim_matches('"').parse().ok()) }
         }
         (Call::Put { .. }, Ok(answer)) if answer.is_ok() => {
-            let done: PutAnswer = answer.json();
+            let done: PutResponse = answer.json();
             Seen::Wrote { revision: done.revision, existed: !done.created }
         }
         (Call::Delete { .. }, Ok(answer)) if answer.is_ok() => {
-            let done: DeleteAnswer = answer.json();
+            let done: DeleteResponse = answer.json();
             Seen::Wrote { revision: done.revision, existed: done.existed }
         }
         (Call::DeletePrefix { .. }, Ok(answer)) if answer.is_ok() => {
-            let done: PrefixDeleteAnswer = answer.json();
+            let done: DeletePrefixResponse = answer.json();
             Seen::Cleared { revision: done.revision, deleted: done.deleted }
         }
         (Call::Put { .. } | Call::Delete { .. } | Call::DeletePrefix { .. }, result) => match Fate::of(&result) {
@@ -252,12 +260,13 @@ async fn library(client: &Client, call: &Call) -> Seen {
         }
         Call::List { prefix, freshness } => {
             let list = client.list(prefix).page_size(1000).timeout(GIVE_UP);
-            let mut list = match freshness {
+            let list = match freshness {
                 Freshness::Local => list,
                 Freshness::Within(age) => list.max_staleness(Duration::from_micros(age)),
                 Freshness::Linearizable => list.linearizable(),
             };
-            list.next_page().await.map(|page| {
+            let page = async { list.await?.next_page().await };
+            page.await.map(|page| {
                 let page = page.unwrap_or_default();
                 let read = page.first().map(|entry| entry.read);
                 let staleness = read.and_then(|read| read.staleness).map(|by| by.as_millis() as u64);
@@ -280,6 +289,6 @@ pub(super) fn reason(error: &muster_client::Error) -> String {
     format!("{status}{error}")
 }
 
-fn found_in(entry: &muster_client::http::Entry) -> Found {
+pub(super) fn found_in(entry: &muster_client::http::Entry) -> Found {
     Found { value: String::from_utf8_lossy(&entry.value).into_owned(), revision: entry.modify_revision }
 }

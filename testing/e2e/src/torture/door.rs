@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt;
 use muster_api::kv::{Item, Page};
-use muster_api::lease::{Granted, Holder};
+use muster_api::lease::{GrantResponse, Holder};
 use muster_api::quantity::Span;
-use muster_api::txn::{Condition, Operation, OperationResult, Txn, TxnAnswer};
+use muster_api::txn::{Condition, Operation, OperationResult, Txn, TxnResponse};
 use muster_api::watch::Event;
 use muster_api::{ErrorBody, ErrorCode, Outcome};
 use muster_client::{Client, Error};
@@ -136,13 +136,13 @@ impl Door for HttpDoor {
         }
         match ask {
             Ask::Txn(..) => {
-                let TxnAnswer { succeeded, revision, results } = answer.json();
+                let TxnResponse { succeeded, revision, results } = answer.json();
                 let Some(OperationResult::List(page)) = results.first() else { panic!("no listing in {results:?}") };
                 Reply::Listed(succeeded, revision, found_on(page))
             }
             Ask::ListAt(_) => Reply::Listed(true, answer.json::<Page>().revision, found_on(&answer.json())),
             Ask::LockWithin(..) => Reply::Held(answer.json::<Holder>().token),
-            Ask::Grant | Ask::GrantLasting => Reply::Granted(answer.json::<Granted>().id),
+            Ask::Grant | Ask::GrantLasting => Reply::Granted(answer.json::<GrantResponse>().id),
             Ask::Lock => Reply::Locked(answer.json::<Holder>().token, answer.json::<Holder>().lease),
             Ask::Compact(_) | Ask::Attach(..) | Ask::Renew(_) | Ask::Unlock(_) | Ask::Release(..) => Reply::Done,
         }
@@ -154,7 +154,11 @@ impl Door for HttpDoor {
             self.watch_plainly(url, from, tell).await;
             return;
         };
-        let mut events = library.watch(prefix).from(from).previous();
+        let mut events = match library.watch(prefix).from(from).previous().await {
+            Ok(events) => events,
+            Err(Error::Compacted { oldest }) => return tell(Message::Compacted(oldest)),
+            Err(_) => return,
+        };
         loop {
             match tokio::time::timeout(Duration::from_millis(200), events.try_next()).await {
                 Ok(Ok(Some(event))) => tell(change(&event)),

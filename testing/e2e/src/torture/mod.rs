@@ -7,9 +7,11 @@
 //! ```
 
 pub(crate) mod ballast;
+mod caches;
 pub mod client;
 mod door;
 mod grpc_door;
+mod python;
 mod replay;
 pub(crate) mod ring_client;
 mod run;

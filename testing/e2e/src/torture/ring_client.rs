@@ -19,6 +19,8 @@ use muster_ring_core::{Actor, Dot, Version, VersionVector};
 use muster_test_support::history::control::Control;
 use muster_test_support::history::operation::Micros;
 use muster_test_support::history::ring::{RingAnswer, RingExecutor, RingOperation, RingWrite, play, record};
+use serde::Deserialize;
+use serde_json::json;
 
 use super::client::{GIVE_UP, SERVER_GIVES_UP, Way, Worker, reason};
 use super::world::World;
@@ -48,7 +50,7 @@ struct Read {
 }
 
 /// An answer before its versions are named.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq, Deserialize)]
 enum Reply {
     /// The context and all values, the latest first. `None` is a delete.
     Read(String, Vec<Option<String>>),
@@ -77,6 +79,15 @@ impl RingWorker {
                 plain(http, &self.worker.addresses.of(asked), key, write, context, consistency).await
             }
             Way::Library(client) => library(client, key, write, context, consistency).await,
+            Way::Python(python) => {
+                let request = match write {
+                    None => json!({ "method": "read_ring", "key": key }),
+                    Some(write) => {
+                        json!({ "method": "write_ring", "key": key, "value": write.value, "context": context })
+                    }
+                };
+                python.call(request).await.unwrap_or_else(|error| error.into_outcome(Reply::Failed, Reply::Unknown))
+            }
         }
     }
 
@@ -197,7 +208,7 @@ async fn library(
     let result = match write.map(|write| &write.value) {
         None => ring.get(key).consistency(consistency).timeout(GIVE_UP).siblings().await.map(|all| {
             let text = |value: &[u8]| String::from_utf8_lossy(value).into_owned();
-            let context = all.first().map(|latest| latest.context.clone()).unwrap_or_default();
+            let context = all.first().map(|latest| latest.context.to_string()).unwrap_or_default();
             Reply::Read(context, all.iter().map(|entry| entry.value.as_deref().map(text)).collect())
         }),
         Some(value) => {
@@ -205,7 +216,8 @@ async fn library(
                 Some(value) => ring.put(key, value.clone()),
                 None => ring.delete(key),
             };
-            let write = if let Some(context) = context { write.context(context) } else { write };
+            let write =
+                if let Some(context) = context { write.context(&context.parse().expect("a context")) } else { write };
             write.timeout(GIVE_UP).await.map(|_| Reply::Stored)
         }
     };

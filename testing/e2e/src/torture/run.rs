@@ -10,22 +10,26 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use muster_client::Client;
+use muster_test_support::checkers::caches::{CATCHES_UP_WITHIN, have_caught_up};
 use muster_test_support::checkers::live::RESUMES_WITHIN;
 use muster_test_support::checkers::{self, Violation, served};
 use muster_test_support::history::control::Control;
-use muster_test_support::history::coordination;
+use muster_test_support::history::coordination::{self, Cached};
 use muster_test_support::history::operation::{Call, Freshness};
 use muster_test_support::history::record::{Injection, Record, Recorder};
 use muster_test_support::history::ring::{RingExecutor, RingOperation};
 use muster_test_support::history::script::{Executor, Script};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinHandle};
 
+use super::caches::{record_python_cache, record_rust_cache};
 use super::client::{Way, Worker};
 use super::door::HttpDoor;
 use super::grpc_door::GrpcDoor;
+use super::python::{CLASSES, Python, PythonDoor};
 use super::replay::replay;
 use super::ring_client::{RingWorker, read_all};
 use super::standing::standings;
@@ -34,6 +38,7 @@ use super::world::World;
 use crate::clock::Clock;
 use crate::faults::{self, Context, Fault};
 use crate::process::BY_ITSELF;
+use crate::until;
 
 /// Number of clients that use the library. In addition, there is a plain client for each node. Each keyspace has its own.
 const LIBRARIES: usize = 2;
@@ -50,6 +55,8 @@ pub struct Plan {
     pub seed: u64,
     /// Duration of the faults. Each named fault is injected at least once, even if that takes longer.
     pub length: Duration,
+    /// Minimum number of faults, even if they take longer than `length`.
+    pub count: usize,
     /// Number of nodes.
     pub nodes: usize,
     /// Names of the faults; if empty, all that are possible.
@@ -62,6 +69,25 @@ pub struct Plan {
     pub from: Option<PathBuf>,
     /// A deliberate defect that the checkers must find.
     pub control: Option<Control>,
+    /// A Python interpreter that can import `muster_client`, if the Python client takes part.
+    pub python: Option<PathBuf>,
+}
+
+impl Default for Plan {
+    fn default() -> Self {
+        Self {
+            seed: 1,
+            length: Duration::ZERO,
+            count: 0,
+            nodes: 3,
+            faults: Vec::new(),
+            disks: false,
+            keys: false,
+            from: None,
+            control: None,
+            python: None,
+        }
+    }
 }
 
 /// Result of a run.
@@ -110,7 +136,17 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
     if plan.control == Some(Control::Unsynced) {
         world.disks.iter().for_each(|disk| disk.trouble(|trouble| trouble.lies = true));
     }
-    let clients = Clients::start(&world, plan).await;
+    // The processes end when they are dropped.
+    let mut python_processes = Vec::new();
+    let mut pythons = Vec::new();
+    if let Some(interpreter) = &plan.python {
+        for class in CLASSES {
+            let (python, process) = Python::start(interpreter, class, &world).await?;
+            pythons.push(python);
+            python_processes.push(process);
+        }
+    }
+    let clients = Clients::start(&world, plan, &pythons).await;
     let since = Instant::now();
     let mut deck: Vec<Fault> = Vec::new();
     let mut gave_up = None;
@@ -120,7 +156,7 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
     let mut order = StdRng::seed_from_u64(plan.seed.rotate_left(32));
     let mut dealt = 0;
     let named = if plan.faults.is_empty() { 0 } else { catalogue.len() };
-    while (since.elapsed() < plan.length || dealt < named) && gave_up.is_none() {
+    while (since.elapsed() < plan.length || dealt < named.max(plan.count)) && gave_up.is_none() {
         if deck.is_empty() {
             // Use every fault once before repeating any.
             deck.clone_from(&catalogue);
@@ -184,18 +220,26 @@ pub async fn run(plan: &Plan, tell: &(dyn Fn(&str) + Send + Sync)) -> Result<Rep
             violations.push(Violation { checker: "equal", what });
         }
     }
-    let logs = world.logs();
+    let mut logs = world.logs();
+    logs.extend(python_processes.iter().map(|process| (process.name().to_owned(), process.whole_log())));
     violations.extend(logs.iter().flat_map(|(name, log)| accidents(name, log)));
     let record = recorder.so_far().clone();
     tell(&format!("{}, {} requests to the ring", record.counts(), record.ring.len()));
+    for Cached { client, snapshots } in &record.coordination.caches {
+        tell(&format!("the cache of {client} showed {} snapshots", snapshots.len()));
+    }
+    for python in &pythons {
+        tell(&python.summary());
+    }
     served::unserved(&record, is_bearable).iter().for_each(|line| tell(&format!("ring, {line}")));
     violations.extend(checkers::check(&record));
     Ok(Report { record, violations, logs })
 }
 
 /// Faults that leave a majority of each key's owners in touch with each other and with the other nodes.
-const BEARABLE: [&str; 14] = [
+const BEARABLE: [&str; 15] = [
     "kill",
+    "kill-leader",
     "pause",
     "restart",
     "power-off",
@@ -305,11 +349,13 @@ fn door(world: &World, library: Option<Client>) -> HttpDoor {
 struct Clients {
     stop: Arc<AtomicBool>,
     tasks: Vec<JoinHandle<()>>,
+    /// The tasks that record the caches. They run until they are aborted.
+    caches: Vec<JoinHandle<()>>,
     recorder: Recorder,
 }
 
 impl Clients {
-    async fn start(world: &World, plan: &Plan) -> Self {
+    async fn start(world: &World, plan: &Plan, pythons: &[Python]) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let recorder = world.recorder.clone();
         let nodes = world.all();
@@ -320,7 +366,7 @@ impl Clients {
         };
         // The checker `once` counts revisions from this read on.
         let all = Call::List { prefix: "nothing/".to_owned(), freshness: Freshness::Linearizable };
-        let first = worker(nodes.len() + LIBRARIES, Way::Plain(world.http.clone(), 0));
+        let first = worker(nodes.len() + LIBRARIES + pythons.len(), Way::Plain(world.http.clone(), 0));
         first.perform(&all, 0).await;
         // The first request creates the ring, which requires all nodes.
         RingWorker::new(first).perform(0, "nothing", None).await;
@@ -329,7 +375,8 @@ impl Clients {
             let client = Client::builder().endpoints(world.addresses.all()).build();
             Way::Library(client.expect("a client"))
         };
-        let ways: Vec<Way> = plain.chain((0..LIBRARIES).map(library)).collect();
+        let python = pythons.iter().cloned().map(Way::Python);
+        let ways: Vec<Way> = plain.chain((0..LIBRARIES).map(library)).chain(python).collect();
         let working = ways.into_iter().enumerate().flat_map(|(number, way)| {
             let ring = RingWorker::new(worker(number, way.clone())).work(plan.seed, Arc::clone(&stop));
             let log = worker(number, way).work(Script::new(plan.seed, number), Arc::clone(&stop));
@@ -354,22 +401,38 @@ impl Clients {
                 }
             }));
         }
+        let mut caches = Vec::new();
         if coordinates(plan) {
+            let library = Client::builder().endpoints(world.addresses.all()).build().expect("a client");
+            caches.push(tokio::spawn(record_rust_cache(library, recorder.clone())));
             let grpc = GrpcDoor(door(world, None));
             let seed = plan.seed;
             let stop = Arc::clone(&stop);
             tasks.push(tokio::spawn(async move { coordination::work(&grpc, seed, COORDINATORS, &stop).await }));
         }
-        Self { stop, tasks, recorder }
+        for (client, python) in (COORDINATORS + 1..).zip(pythons) {
+            caches.push(tokio::spawn(record_python_cache(python.clone(), recorder.clone())));
+            let door = PythonDoor { python: python.clone(), plain: door(world, None) };
+            let seed = plan.seed;
+            let stop = Arc::clone(&stop);
+            tasks.push(tokio::spawn(
+                async move { coordination::work_through_library(&door, seed, client, &stop).await },
+            ));
+        }
+        Self { stop, tasks, caches, recorder }
     }
 
     /// Stops the clients. A client that received an invalid answer has panicked before, which is a violation.
     async fn stop(self, violations: &mut Vec<Violation>) -> Recorder {
         self.stop.store(true, Ordering::Relaxed);
-        for task in self.tasks {
-            if let Err(ended) = task.await {
-                let what = ended.try_into_panic().map_or_else(|ended| ended.to_string(), |panic| reason(&*panic));
-                violations.push(Violation { checker: "clients", what });
+        let mut results = join_all(self.tasks).await;
+        // If a cache does not catch up, its checker says so.
+        until(CATCHES_UP_WITHIN, async || have_caught_up(&self.recorder.so_far()).then_some(())).await;
+        self.caches.iter().for_each(JoinHandle::abort);
+        results.extend(join_all(self.caches).await);
+        for result in results {
+            if let Err(Ok(panic)) = result.map_err(JoinError::try_into_panic) {
+                violations.push(Violation { checker: "clients", what: reason(&*panic) });
             }
         }
         self.recorder

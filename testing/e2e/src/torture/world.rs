@@ -15,10 +15,10 @@ use rand::{RngExt, SeedableRng};
 use uuid::Uuid;
 
 use super::client::{Addresses, Way, Worker, found_on};
-use crate::cli::muster;
 use crate::clock::Clock;
 use crate::cluster::SOON;
 use crate::disk::{Disk, Lost, Trouble};
+use crate::keys::{new_key, write_keys_file};
 use crate::netns::Net;
 use crate::{Cluster, Http, Node, Plan, RegistryServer, until};
 
@@ -95,9 +95,7 @@ impl World {
             probes: 0,
         };
         if keys {
-            let file = world.cluster.directory("keys");
-            let told = muster(&["keys", "generate"]).await;
-            std::fs::write(&file, told.exits(0).line()).map_err(|error| error.to_string())?;
+            let file = write_keys_file(&world.cluster.directory("keys"), &[&new_key()]);
             world.keys = Some(file.display().to_string());
         }
         for machine in 0..nodes {

@@ -1,5 +1,6 @@
 //! A lock must have one holder at a time. A client holds it from the answer until it begins to release it, or until its
-//! lease may have ended. Later holders must have higher tokens, so the tokens that holders write to a key never fall.
+//! lease may have ended. A library that renews the lease is taken at its word about that time. Later holders must have
+//! higher tokens, so the tokens that holders write to a key never fall.
 
 use super::leases::{LIFE, lease_of};
 use crate::history::coordination::{Ask, FENCED, Reply};
@@ -14,7 +15,12 @@ pub fn check(record: &Record) -> Vec<String> {
         let started =
             exchanges.iter().filter(|other| lease_of(other) == Some((lease, true))).map(|other| other.began).max();
         let released = exchanges.iter().filter(|other| other.ask == Ask::Unlock(token)).map(|other| other.began);
-        let until = released.chain(started.map(|started| started + LIFE)).min().unwrap_or(0);
+        let promised = exchanges.iter().filter_map(|other| match other.reply {
+            Reply::Remaining(time) if time > 0 && other.ask == Ask::Renew(lease) => Some(other.began + time),
+            _ => None,
+        });
+        let expires = promised.chain(started.map(|started| started + LIFE)).max();
+        let until = released.chain(expires).min().unwrap_or(0);
         // An answer may arrive after its lease has ended.
         held.extend((done.ended < until).then_some((done.ended, until, token)));
     }
@@ -56,6 +62,9 @@ mod tests {
             1,
             "renewed"
         );
+        let promised = |time| first().asked(2, Ask::Renew("5".parse().unwrap()), Reply::Remaining(time));
+        assert_eq!(violations(locked(promised(1_000_000), 3, 6)), 0);
+        assert_eq!(violations(locked(promised(1_500_000), 3, 6)), 1, "the library did not report the loss");
         assert_eq!(violations(locked(first(), 2, 4)), 1, "a lower token");
         assert_eq!(violations(first().changed(1, 7, &[(FENCED, Some("6"))]).changed(1, 8, &[(FENCED, Some("5"))])), 1);
     }

@@ -21,6 +21,8 @@
 //! | [`leases`] | a lease never ends early, gets the time of an outage back, and ends in time |
 //! | [`locks`] | a lock has one holder at a time, and tokens grow |
 //! | [`abandoned`] | a call for a lock that gives up leaves no key behind, and releases no lock |
+//! | [`caches`] | a cache equals the store at the revision that it reports, and catches up after the faults |
+//! | [`failover`] | no call of the Python client fails because a leader is killed |
 //! | [`atomic`] | the ring's reads and writes of every key fit into one order that respects real time |
 //! | [`kept`] | an acknowledged value of the ring stays until a write replaces it |
 //! | [`gone`] | a value of the ring that was deleted or replaced never returns |
@@ -28,8 +30,10 @@
 
 pub mod abandoned;
 pub mod atomic;
+pub mod caches;
 pub mod cut;
 pub mod durable;
+pub mod failover;
 pub mod failures;
 pub mod gone;
 pub mod kept;
@@ -77,7 +81,7 @@ impl fmt::Display for Violation {
 pub type Checker = (&'static str, fn(&Record) -> Vec<String>);
 
 /// All checkers.
-pub const CHECKERS: [Checker; 22] = [
+pub const CHECKERS: [Checker; 24] = [
     ("linearizable", linearizable::check),
     ("order", order::check),
     ("cut", cut::check),
@@ -96,6 +100,8 @@ pub const CHECKERS: [Checker; 22] = [
     ("leases", leases::check),
     ("locks", locks::check),
     ("abandoned", abandoned::check),
+    ("caches", caches::check),
+    ("failover", failover::check),
     ("atomic", atomic::check),
     ("kept", kept::check),
     ("gone", gone::check),

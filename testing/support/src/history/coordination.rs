@@ -3,7 +3,7 @@
 //!
 //! | keys | use |
 //! |---|---|
-//! | `_t/0` to `_t/3` | transactions read all of them, and write two if these have not changed |
+//! | `_t/0` to `_t/3` | transactions read all of them, and write two if these have not changed. Caches follow them |
 //! | `_l/...` | each has a lease or a TTL, which its client renews a few times |
 //! | `_locks/...`, `_fenced` | one lock, and a key to which its holders write their tokens |
 //! | `_locks/CLIENT-NUMBER/...` | locks for which [`impatient`](super::impatient) clients give up their calls |
@@ -77,6 +77,8 @@ pub enum Reply {
     Locked(u64, LeaseId),
     /// [`Ask::LockWithin`] has got the lock, with this token.
     Held(u64),
+    /// A library that renews the lease by itself has responded to [`Ask::Renew`] that it holds the lock for this long.
+    Remaining(Micros),
     /// The client has hung up.
     GaveUp,
     /// Any other request has succeeded.
@@ -147,6 +149,24 @@ impl Watched {
     }
 }
 
+/// The contents of a cache of [`ACCOUNTS`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Snapshot {
+    /// The revision that the cache reported.
+    pub revision: u64,
+    /// The keys.
+    pub keys: BTreeMap<String, Found>,
+}
+
+/// What one cache has shown during the run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cached {
+    /// Name of the client.
+    pub client: String,
+    /// The snapshots, with the times at which they were first seen.
+    pub snapshots: Vec<(Micros, Snapshot)>,
+}
+
 /// The record of these clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Coordination {
@@ -154,6 +174,9 @@ pub struct Coordination {
     pub exchanges: Vec<Exchange>,
     /// The watches.
     pub watches: Vec<Watched>,
+    /// The caches.
+    #[serde(default)]
+    pub caches: Vec<Cached>,
 }
 
 /// The events of all keys, joined from the watches. The checkers check it against each watch and each request.
@@ -261,10 +284,9 @@ pub(super) async fn ask(door: &impl Door, node: usize, ask: Ask) -> Reply {
 
 /// Runs one client of each kind until `stop` is set.
 pub async fn work(door: &impl Door, seed: u64, client: usize, stop: &AtomicBool) {
-    let dice = |kind: u64| StdRng::seed_from_u64(seed ^ ((client as u64 + 1) << 40) ^ (kind << 56));
     let goes_on = || !stop.load(Ordering::Relaxed);
     let watching = async {
-        let mut dice = dice(1);
+        let mut dice = dice(seed, client, 1);
         let mut from = 1;
         while goes_on() {
             let node = dice.random_range(0..60);
@@ -273,12 +295,29 @@ pub async fn work(door: &impl Door, seed: u64, client: usize, stop: &AtomicBool)
         }
     };
     tokio::join!(
-        transact(door, client, dice(2), goes_on),
-        lease(door, client, dice(3), goes_on),
-        lock(door, client, dice(4), goes_on),
-        super::impatient::work(door, client, dice(9), goes_on),
+        transact(door, client, dice(seed, client, 2), goes_on),
+        lease(door, client, dice(seed, client, 3), goes_on),
+        lock(door, client, dice(seed, client, 4), goes_on),
+        super::impatient::work(door, client, dice(seed, client, 9), goes_on),
         watching
     );
+}
+
+/// Runs transactions, competes for the lock and watches until `stop` is set. Unlike [`work`], it leaves leases and the
+/// resumption of its watch to the client library behind the door.
+pub async fn work_through_library(door: &impl Door, seed: u64, client: usize, stop: &AtomicBool) {
+    let goes_on = || !stop.load(Ordering::Relaxed);
+    let transactions = transact(door, client, dice(seed, client, 2), goes_on);
+    let locks = lock(door, client, dice(seed, client, 4), goes_on);
+    tokio::select! {
+        _ = async { tokio::join!(transactions, locks) } => {}
+        () = watch_throughout(door) => {}
+    }
+}
+
+/// Returns the random generator for one kind of work of a client.
+fn dice(seed: u64, client: usize, kind: u64) -> StdRng {
+    StdRng::seed_from_u64(seed ^ ((client as u64 + 1) << 40) ^ (kind << 56))
 }
 
 /// Watches all keys until it is dropped, and leaves it to the door to resume.

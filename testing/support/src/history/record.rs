@@ -32,6 +32,19 @@ pub struct Record {
     pub injections: Vec<Injection>,
     /// The times in which a fault left the leader with a minority.
     pub minorities: Vec<Minority>,
+    /// The calls of the Python client that raised an exception.
+    pub failed_calls: Vec<FailedCall>,
+}
+
+/// A call that raised an exception. An unmet condition, a busy lock or a compacted revision is a result, not a failure.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailedCall {
+    /// Name of the client.
+    pub client: String,
+    /// When the call ended.
+    pub at: Micros,
+    /// The request and the exception.
+    pub error: String,
 }
 
 /// A time in which the leader and the nodes beside it certainly had no majority.
@@ -177,6 +190,9 @@ impl Record {
         for line in self.minorities.iter().map(serde_json::to_string) {
             writeln!(file, "{}", line?)?;
         }
+        for line in self.failed_calls.iter().map(serde_json::to_string) {
+            writeln!(file, "{}", line?)?;
+        }
         for line in self.copies.iter().map(serde_json::to_string) {
             writeln!(file, "{}", line?)?;
         }
@@ -205,6 +221,7 @@ impl Record {
                 Line::LeaderReport(leader_report) => record.leader_reports.push(leader_report),
                 Line::Coordination(coordination) => record.coordination = coordination,
                 Line::Minority(minority) => record.minorities.push(minority),
+                Line::FailedCall(call) => record.failed_calls.push(call),
                 Line::Copy(copy) => record.copies.push(copy),
                 Line::Standing(standing) => record.standings.push(standing),
             }
@@ -220,6 +237,7 @@ enum Line {
     Injection(Injection),
     LeaderReport(LeaderReport),
     Minority(Minority),
+    FailedCall(FailedCall),
     Copy(Copy),
     Standing(Standing),
     Coordination(Coordination),
