@@ -74,7 +74,7 @@ def discovery(cluster, sandbox):
     hello = guide.start("hello", f"python3 hello.py {HELLO}")
     guide.wait_for(HELLO)
 
-    # The first instance outlives its TTL without the old leader, and all readers learn of an instance that starts later.
+    # The first instance outlives its TTL without the old leader, and all readers learn of a new instance.
     seen_before = sandbox.log("find")
     cluster.nodes[eventually("the store's leader", cluster.leader)].kill()
     deadline = time.monotonic() + TTL + 2
