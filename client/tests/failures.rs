@@ -469,7 +469,7 @@ async fn a_registry_suffices_to_find_nodes() {
 async fn an_error_names_the_registry_without_nodes() {
     let registry = StandIn::start(|_| Action::Answer(200, Vec::new(), r#"{"nodes":[]}"#.to_owned())).await;
     let failed = builder().registry(&registry.address).build().unwrap().get("k").await.unwrap_err();
-    assert!(failed.to_string().contains("knows no node of the cluster `muster`"), "{failed}");
+    assert!(failed.to_string().contains("no nodes are registered for cluster `muster`"), "{failed}");
 }
 
 #[tokio::test]

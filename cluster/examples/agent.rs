@@ -116,7 +116,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let (cluster, _) = Cluster::start(options, udp, tcp).await?;
     println!("this is    {} at {}", cluster.id(), cluster.local_address());
 
-    let mut events = cluster.events();
+    let mut events = cluster.subscribe_events();
     let mut lines = lines();
     loop {
         tokio::select! {

@@ -172,12 +172,12 @@ fn main() -> Result<(), Box<dyn Error>> {
     let first = world.start(&[])?;
     world.start(&[first])?;
     let last = world.start(&[first])?;
-    world.run(|world| world.members.iter().all(|member| member.live() == 3))?;
+    world.run(|world| world.members.iter().all(|member| member.live_member_count() == 3))?;
     println!("{} all see three members", world.time);
 
     world.handle(first, Input::Broadcast("good morning".into()))?;
     world.gone.push(last);
-    world.run(|world| world.members[..last].iter().all(|member| member.live() == 2))?;
+    world.run(|world| world.members[..last].iter().all(|member| member.live_member_count() == 2))?;
     println!("{} and now two", world.time);
     Ok(())
 }

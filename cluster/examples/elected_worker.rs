@@ -43,7 +43,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     loop {
         sleep(Duration::from_secs(1)).await;
-        match cluster.view().live().map(|member| member.id).max() {
+        match cluster.view().live_members().map(|member| member.id).max() {
             Some(active) if active == id => println!("working"),
             Some(active) => println!("{active} works"),
             None => println!("not a member yet"),

@@ -6,34 +6,34 @@
 use crate::runtime;
 use crate::{election, keyring, swim};
 
-/// An entry point. Its fuzz target and its directory of inputs have the same name.
+/// The name and the function of a fuzzer entry point. The libFuzzer target and the corpus directory have the same name.
 pub type Target = (&'static str, fn(&[u8]));
 
 /// All entry points.
 pub const TARGETS: &[Target] = &[
-    ("envelope", swim::wire::fuzz::envelope),
-    ("message", swim::wire::fuzz::message),
-    ("preface", swim::wire::fuzz::preface),
-    ("sealed", swim::fuzz::sealed),
-    ("keyring", keyring::fuzz::file),
-    ("core", swim::fuzz::core),
-    ("election_message", election::fuzz::message),
-    ("election_core", election::fuzz::core),
+    ("envelope", swim::wire::fuzz::fuzz_envelope),
+    ("message", swim::wire::fuzz::fuzz_message),
+    ("preface", swim::wire::fuzz::fuzz_preface),
+    ("sealed", swim::fuzz::fuzz_packet_encryption),
+    ("keyring", keyring::fuzz::fuzz_key_file),
+    ("core", swim::fuzz::fuzz_state_machine),
+    ("election_message", election::fuzz::fuzz_message),
+    ("election_core", election::fuzz::fuzz_state_machine),
     #[cfg(feature = "runtime")]
-    ("stream_head", runtime::fuzz::stream_head),
+    ("stream_head", runtime::fuzz::fuzz_stream_handshake),
     #[cfg(feature = "runtime")]
-    ("stream_records", runtime::fuzz::stream_records),
+    ("stream_records", runtime::fuzz::fuzz_stream_records),
     #[cfg(feature = "runtime")]
-    ("stamp", runtime::fuzz::timestamp),
+    ("stamp", runtime::fuzz::fuzz_timestamp_file),
 ];
 
 /// Runs the entry point with this name.
 ///
 /// # Panics
 /// If there is no such entry point, or if it finds a bug.
-pub fn open(name: &str, data: &[u8]) {
+pub fn run_target(name: &str, data: &[u8]) {
     match TARGETS.iter().find(|(target, _)| *target == name) {
         Some((_, run)) => run(data),
-        None => panic!("there is no fuzz target {name}"),
+        None => panic!("fuzz target {name} not found"),
     }
 }

@@ -13,8 +13,8 @@
 //!   +-------------------------------------+  +------------+
 //! ```
 //!
-//! Both protocols are sans-IO cores: state machines that take the current time and an input, and return outputs. They
-//! have no sockets, clocks, threads or randomness of their own, so the simulator tests exactly the code that runs in
+//! Both protocols are sans-IO state machines, which take the current time and an input, and return outputs. They have
+//! no sockets, clocks, threads or randomness of their own, so the simulator tests exactly the code that runs in
 //! production. Incarnation numbers are timestamps from a hybrid logical clock (HLC).
 //!
 //! # Guarantees
@@ -47,7 +47,7 @@
 //!   a round trip and an fsync.
 //! - Broadcasts and messages may be lost, and arrive in any order. Data that must arrive belongs in the metadata, or on
 //!   one of the application's streams.
-//! - The core stores nothing. The driver must save each new timestamp of the member
+//! - The state machine stores nothing. The driver must persist each new timestamp of the member
 //!   ([`Output::PersistTimestamp`](swim::Output::PersistTimestamp)).
 //!
 //! Start reading at [`swim`]. `docs/internals/wire.md` describes the wire format.

@@ -1,4 +1,4 @@
-//! Time types. The cores never read a clock; their drivers pass the time in.
+//! Time types. The state machines never read a clock; their drivers pass the time in.
 //!
 //! Deadlines use the monotonic time, [`Mono`]. Only timestamps use the wall clock, [`Wall`], which may jump in either
 //! direction.
@@ -15,7 +15,7 @@ impl Mono {
     /// The origin.
     pub const ZERO: Self = Self(Duration::ZERO);
 
-    /// The time `since` after the origin.
+    /// Creates the instant that lies the duration `since` after the origin.
     #[must_use]
     pub const fn new(since: Duration) -> Self {
         Self(since)
@@ -37,7 +37,7 @@ impl Mono {
 impl Add<Duration> for Mono {
     type Output = Self;
 
-    /// Saturates.
+    /// Adds a duration, saturating instead of overflowing.
     fn add(self, by: Duration) -> Self {
         Self(self.0.saturating_add(by))
     }
@@ -46,7 +46,7 @@ impl Add<Duration> for Mono {
 impl Sub<Duration> for Mono {
     type Output = Self;
 
-    /// Saturates at the origin.
+    /// Subtracts a duration, saturating at the origin.
     fn sub(self, by: Duration) -> Self {
         Self(self.0.saturating_sub(by))
     }
@@ -76,7 +76,7 @@ impl Wall {
     }
 }
 
-/// The current time on both clocks.
+/// The current time on both the monotonic clock and the wall clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Now {
     /// The monotonic time.

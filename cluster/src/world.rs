@@ -23,7 +23,7 @@ mod system {
         pub use tokio::net::{TcpListener, TcpStream, UdpSocket};
     }
 
-    /// The wall clock, as the time since 1970. A clock before 1970 reads as 1970.
+    /// Returns the wall-clock time since the Unix epoch, or zero if the clock is set before 1970.
     pub fn wall_clock() -> Duration {
         SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()
     }
@@ -62,7 +62,7 @@ mod simulated {
         tokio::spawn(async move { run() })
     }
 
-    /// Runs a function inline.
+    /// Runs a function on the calling thread, because a real thread would make runs nondeterministic.
     pub fn detach(run: impl FnOnce() + Send + 'static) {
         run();
     }

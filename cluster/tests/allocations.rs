@@ -29,7 +29,7 @@ fn identity(number: u16) -> Identity {
         boot: number.into(),
         address: ([10, 0, 0, 1], number).into(),
         metadata: "a member".into(),
-        last_timestamp: HlcTimestamp::at(at(Duration::ZERO).wall),
+        last_timestamp: HlcTimestamp::from_wall(at(Duration::ZERO).wall),
     }
 }
 
@@ -97,7 +97,7 @@ impl World {
 
 #[test]
 fn probes_and_acks_do_not_allocate() {
-    for keys in [Keyring::default(), Keyring::sealed(Key::new([7; KEY_LEN]))] {
+    for keys in [Keyring::default(), Keyring::from_key(Key::new([7; KEY_LEN]))] {
         let mut world = World::new(&keys);
         world.run(WARM_UP);
         world.allocations = 0;
@@ -106,6 +106,6 @@ fn probes_and_acks_do_not_allocate() {
         let probes = world.members[0].stats().probes_direct;
         let steps = world.steps;
         assert!(probes > 250 && steps > 400, "{probes} probes, {steps} steps: too few");
-        assert_eq!(world.allocations, 0, "in {steps} steps, sealed: {}", !keys.is_open());
+        assert_eq!(world.allocations, 0, "in {steps} steps, sealed: {}", !keys.has_no_keys());
     }
 }

@@ -1,7 +1,7 @@
 //! Fuzz targets for the decoders of requests, peer messages and files.
 //!
-//! Each target takes arbitrary bytes and panics if the decoder is wrong. The test runs each with valid samples and with
-//! random mutations of them, for a second in all. To run it for longer:
+//! Each target takes arbitrary bytes and panics if the decoder is wrong. The test runs each target with valid samples
+//! and with random mutations of them, for about a second in total. To run it for longer:
 //!
 //! ```sh
 //! MUSTER_FUZZ=10000000 cargo test --release -p muster-node --lib fuzz -- --nocapture
@@ -9,8 +9,8 @@
 //!
 //! With the feature `fuzzing`, the target `node` in `testing/fuzz` runs them under coverage-guided fuzzing.
 //!
-//! If the decoder checks a checksum, its target first writes the correct one. Otherwise the checksum would refuse
-//! nearly every mutation.
+//! If a decoder verifies a checksum, its target first writes the correct checksum into the input. Otherwise the
+//! checksum would refuse nearly every mutation.
 
 use std::fs;
 use std::path::PathBuf;
@@ -33,20 +33,32 @@ type Samples = fn() -> Vec<Vec<u8>>;
 
 /// All targets, each with a function that returns valid inputs.
 pub const TARGETS: &[(Target, Samples)] = &[
-    (("frames", raft::fuzz::frames), raft::fuzz::samples),
-    (("witness", raft::fuzz::witness), raft::fuzz::witness_samples),
-    (("record", storage::fuzz::record), storage::fuzz::record_samples),
-    (("segment_head", storage::fuzz::segment_head), storage::fuzz::segment_head_samples),
-    (("control", storage::fuzz::control), storage::fuzz::control_samples),
-    (("snapshot", storage::fuzz::snapshot), storage::fuzz::snapshot_samples),
-    (("row", storage::fuzz::row), storage::fuzz::row_samples),
-    (("identity", identity), identity_samples),
-    (("format", |bytes| storage::fuzz::format(&in_file("format", bytes))), format_samples),
-    (("recovering", |bytes| recovery::fuzz::plan(&directory("recovering"), bytes)), recovery::fuzz::plan_samples),
-    (("setting_aside", |bytes| quarantine::take_any(&directory("setting_aside"), bytes)), quarantine_samples),
-    (("current", |bytes| storage::fuzz::current(&directory("current"), bytes)), storage::fuzz::current_samples),
-    (("engine", |bytes| storage::fuzz::engine(&directory("engine"), bytes)), storage::fuzz::engine_samples),
-    (("request", request), request_samples),
+    (("frames", raft::fuzz::fuzz_peer_frames), raft::fuzz::frame_samples),
+    (("witness", raft::fuzz::fuzz_witness_file), raft::fuzz::witness_samples),
+    (("record", storage::fuzz::fuzz_log_record), storage::fuzz::record_samples),
+    (("segment_head", storage::fuzz::fuzz_segment_header), storage::fuzz::segment_header_samples),
+    (("control", storage::fuzz::fuzz_control_file), storage::fuzz::control_samples),
+    (("snapshot", storage::fuzz::fuzz_snapshot_frame), storage::fuzz::snapshot_samples),
+    (("row", storage::fuzz::fuzz_state_row), storage::fuzz::row_samples),
+    (("identity", fuzz_identity_file), identity_samples),
+    (("format", |bytes| storage::fuzz::fuzz_format_file(&create_dir_with_file("format", bytes))), format_samples),
+    (
+        ("recovering", |bytes| recovery::fuzz::plan(&create_target_dir("recovering"), bytes)),
+        recovery::fuzz::plan_samples,
+    ),
+    (
+        ("setting_aside", |bytes| quarantine::fuzz_marker_file(&create_target_dir("setting_aside"), bytes)),
+        quarantine_samples,
+    ),
+    (
+        ("current", |bytes| storage::fuzz::fuzz_current_file(&create_target_dir("current"), bytes)),
+        storage::fuzz::current_samples,
+    ),
+    (
+        ("engine", |bytes| storage::fuzz::fuzz_engine_files(&create_target_dir("engine"), bytes)),
+        storage::fuzz::engine_samples,
+    ),
+    (("request", fuzz_http_request), request_samples),
     (("transaction", http::fuzz::transaction), http::fuzz::transaction_samples),
     (("etcd_request", etcd::fuzz::request), etcd::fuzz::request_samples),
     (("credentials", etcd::fuzz::credentials), etcd::fuzz::credentials_samples),
@@ -54,17 +66,17 @@ pub const TARGETS: &[(Target, Samples)] = &[
     (("etcd_snapshot", restore::fuzz::etcd_snapshot), restore::fuzz::etcd_snapshot_samples),
 ];
 
-/// The directory of a target.
-fn directory(target: &str) -> PathBuf {
+/// Creates a scratch directory for a fuzz target on the current thread, and returns its path.
+fn create_target_dir(target: &str) -> PathBuf {
     static DIR: LazyLock<tempfile::TempDir> = LazyLock::new(|| tempfile::tempdir().unwrap());
     let dir = DIR.path().join(format!("{target}-{:?}", std::thread::current().id()));
     fs::create_dir_all(&dir).unwrap();
     dir
 }
 
-/// A directory with one file.
-fn in_file(name: &str, bytes: &[u8]) -> PathBuf {
-    let dir = directory(name);
+/// Writes `bytes` to the file `name` in a scratch directory, and returns the directory.
+fn create_dir_with_file(name: &str, bytes: &[u8]) -> PathBuf {
+    let dir = create_target_dir(name);
     fs::write(dir.join(name), bytes).unwrap();
     dir
 }
@@ -75,10 +87,10 @@ fn quarantine_samples() -> Vec<Vec<u8>> {
         .to_vec()
 }
 
-fn identity(bytes: &[u8]) {
-    if let Ok(identity) = Identity::open(&in_file("identity.json", bytes), true) {
+fn fuzz_identity_file(bytes: &[u8]) {
+    if let Ok(identity) = Identity::open(&create_dir_with_file("identity.json", bytes), true) {
         let _ = (identity.id(), identity.ports(), identity.bootstrap_claim());
-        assert!(identity.peers().iter().all(|peer| peer.parse::<std::net::SocketAddr>().is_ok()));
+        assert!(identity.peer_addresses().iter().all(|peer| peer.parse::<std::net::SocketAddr>().is_ok()));
     }
 }
 
@@ -89,8 +101,8 @@ fn identity_samples() -> Vec<Vec<u8>> {
     let first = read();
     identity.set_ports(8050, 8051).unwrap();
     identity.set_bootstrap_claim(Some(Uuid::from_u128(7))).unwrap();
-    identity.set_peers(vec!["10.0.0.1:8051".into(), "[::1]:8051".into()]).unwrap();
-    identity.set_advertised("host".into()).unwrap();
+    identity.set_peer_addresses(vec!["10.0.0.1:8051".into(), "[::1]:8051".into()]).unwrap();
+    identity.set_advertised_host("host".into()).unwrap();
     vec![first, read(), br#"{"version":1,"id":"00000000-0000-0000-0000-000000000001"}"#.to_vec()]
 }
 
@@ -104,8 +116,9 @@ fn format_samples() -> Vec<Vec<u8>> {
     .to_vec()
 }
 
-/// The parts of a request that the node parses itself, one in each line: the key in the path, the query, and headers.
-fn request(bytes: &[u8]) {
+/// Fuzzes the parts of an HTTP request that the node parses itself. The input has one part per line: the key in the
+/// path, the query string, and then the headers.
+fn fuzz_http_request(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     let mut lines = text.split('\n');
     if let Ok(key) = Key::from_path(lines.next().unwrap_or_default()) {
@@ -125,7 +138,7 @@ fn request_samples() -> Vec<Vec<u8>> {
 }
 
 /// Checks that a decoded value survives another round of encoding and decoding.
-pub(crate) fn same_again<T: DeserializeOwned + Serialize>(bytes: &[u8]) {
+pub(crate) fn assert_encoding_round_trips<T: DeserializeOwned + Serialize>(bytes: &[u8]) {
     if let Ok(understood) = postcard::from_bytes::<T>(bytes) {
         let again = postcard::to_stdvec(&understood).expect("it can be encoded");
         let once_more: T = postcard::from_bytes(&again).expect("it can be decoded");

@@ -11,7 +11,7 @@
 //! - [`flags`]: command-line flags and configuration.
 //! - [`model`]: commands, transactions, users and retry sessions, as plain values.
 //! - [`memory`]: fits caches and budgets to the memory limit.
-//! - `clock`: the cluster's wall-clock time, which one wrong clock does not change.
+//! - `clock`: the cluster's wall-clock time, which tolerates a wrong clock on one node.
 //! - `uptime`: a clock that also runs while the machine is suspended.
 #![cfg_attr(
     test,

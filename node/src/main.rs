@@ -1,4 +1,5 @@
-//! `muster-node`: runs a node until it is asked to stop, or runs a command for the data of a stopped node.
+//! `muster-node`: runs a node until it is asked to stop, or runs an offline command (`recover` or `restore`) on a data
+//! directory.
 //!
 //! The exit status is 0 after a graceful shutdown, 2 for a usage error, and 1 for any other error. Errors are reported
 //! in one line that says what to do.
@@ -25,7 +26,7 @@ fn main() -> ExitCode {
     // `--name` defaults to the host name. Hide that default, so that the generated manual does not depend on the
     // machine.
     let documented = || Flags::command().mut_arg("name", |name| name.hide_default_value(true));
-    if let Some(status) = muster_common::manual::write_if_asked(documented) {
+    if let Some(status) = muster_common::manual::write_manual_if_requested(documented) {
         return status;
     }
     // Re-execute before parsing the flags, because a pipe such as `--config <(...)` can be read only once.
@@ -38,7 +39,7 @@ fn main() -> ExitCode {
     muster_listener::raise_file_limit();
     muster_listener::make_new_files_private();
     logging::set_node_name(&flags.name);
-    logging::start(log::LevelFilter::Info, flags.log_format);
+    logging::init_logger(log::LevelFilter::Info, flags.log_format);
     if let Err(error) = restarted {
         warn!(
             error:%;
@@ -48,12 +49,12 @@ fn main() -> ExitCode {
     }
     match &flags.command {
         Some(NodeCommand::Recover(how)) => {
-            to_exit_code(muster_node::startup::recovery::run(&flags.data_dir, how).map(print_to_stdout))
+            to_exit_code(muster_node::startup::recovery::run_recover_command(&flags.data_dir, how).map(print_to_stdout))
         }
         Some(NodeCommand::Restore(how)) => {
-            to_exit_code(muster_node::startup::restore::run(how, &flags).map(print_to_stdout))
+            to_exit_code(muster_node::startup::restore::run_restore_command(how, &flags).map(print_to_stdout))
         }
-        None => to_exit_code(muster_node::startup::run(flags)),
+        None => to_exit_code(muster_node::startup::run_node(flags)),
     }
 }
 
@@ -76,14 +77,14 @@ fn to_exit_code(result: Result<(), impl Display>) -> ExitCode {
 /// holds on to freed pages, which doubles the heap under load. Without unsafe code, this can only be changed by an
 /// environment variable that mimalloc reads before `main`.
 fn reexec_with_zero_purge_delay() -> io::Result<()> {
-    if muster_node::memory::limit().is_none() || env::var_os(PURGE_DELAY).is_some() {
+    if muster_node::memory::cgroup_limit().is_none() || env::var_os(PURGE_DELAY).is_some() {
         return Ok(());
     }
     Err(Command::new(env::current_exe()?).args(env::args_os().skip(1)).env(PURGE_DELAY, "0").exec())
 }
 
-/// Turns huge pages off, if the system allows it. With them, each thread's stack would take 2 MiB of memory, and the
-/// heap twice as much as without.
+/// Disables transparent huge pages if the system allows it. With huge pages, each thread's stack would take 2 MiB of
+/// memory, and the heap would double in size.
 #[cfg(target_os = "linux")]
 fn disable_huge_pages() {
     let _: Result<_, _> = rustix::thread::disable_transparent_huge_pages(true);

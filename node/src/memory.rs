@@ -1,28 +1,28 @@
 //! Fits caches and budgets to the memory limit of the container.
 //!
-//! The default sizes assume 1 GiB and shrink proportionally under a lower limit. With 128 MiB, a 64 MiB cache gets 8
-//! MiB.
+//! The default sizes assume 1 GiB and shrink proportionally under a lower limit. For example, a limit of 128 MiB
+//! shrinks a 64 MiB cache to 8 MiB.
 
 use std::path::Path;
 use std::sync::LazyLock;
 
 /// The amount of memory that the default sizes assume.
-const AMPLE: u64 = 1 << 30;
+const REFERENCE_MEMORY_BYTES: u64 = 1 << 30;
 /// The least memory that a node needs. Smaller budgets would not hold the largest requests.
-pub(crate) const MIN: u64 = 128 << 20;
+pub(crate) const MIN_MEMORY_BYTES: u64 = 128 << 20;
 
-/// The limit of this process's cgroup in bytes, if it is low enough to matter.
-pub fn limit() -> Option<u64> {
+/// Returns the memory limit of this process's cgroup in bytes, or `None` unless the limit is below 1 GiB.
+pub fn cgroup_limit() -> Option<u64> {
     static LIMIT: LazyLock<Option<u64>> = LazyLock::new(|| {
         let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
-        lowest_cgroup_limit(&groups, Path::new("/sys/fs/cgroup")).filter(|limit| *limit < AMPLE)
+        lowest_cgroup_limit(&groups, Path::new("/sys/fs/cgroup")).filter(|limit| *limit < REFERENCE_MEMORY_BYTES)
     });
     if cfg!(any(test, simulated)) { None } else { *LIMIT }
 }
 
 /// Scales the size `usual`, which assumes 1 GiB of memory, down in proportion to the memory limit, if there is one.
-pub(crate) fn fit(usual: usize) -> usize {
-    limit().map_or(usual, |limit| (usual as u64 * limit.max(MIN) / AMPLE) as usize)
+pub(crate) fn scale_to_memory_limit(usual: usize) -> usize {
+    cgroup_limit().map_or(usual, |limit| (usual as u64 * limit.max(MIN_MEMORY_BYTES) / REFERENCE_MEMORY_BYTES) as usize)
 }
 
 /// Returns the lowest memory limit of a cgroup and its ancestors. `groups` is the content of `/proc/self/cgroup`.

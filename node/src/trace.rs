@@ -1,11 +1,11 @@
 //! Records the user and the key of a request, and where it spends its time.
 //!
 //! ```text
-//! let _phase = trace::enter(Phase::DiskRead);    // until the guard is dropped, the time counts for this phase
+//! let _phase = trace::enter_phase(Phase::DiskRead);    // time is attributed to this phase until the guard drops
 //! ```
 //!
-//! The trace belongs to the future of the request, so no function has to pass it on. Outside of a request, the
-//! functions of this module do nothing.
+//! The trace is task-local to the request's future, so it doesn't have to be passed as an argument. Outside of a
+//! request, the functions of this module do nothing.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -25,12 +25,12 @@ pub(crate) enum Phase {
     Processing,
     Receiving,
     Login,
-    Leaderless,
+    WaitingForLeader,
     Commit,
-    Confirmation,
+    ReadIndex,
     CatchUp,
     DiskRead,
-    Owners,
+    RingOwners,
 }
 
 impl Phase {
@@ -38,12 +38,12 @@ impl Phase {
         Self::Processing,
         Self::Receiving,
         Self::Login,
-        Self::Leaderless,
+        Self::WaitingForLeader,
         Self::Commit,
-        Self::Confirmation,
+        Self::ReadIndex,
         Self::CatchUp,
         Self::DiskRead,
-        Self::Owners,
+        Self::RingOwners,
     ];
 
     /// Returns the value of the log field `phase`.
@@ -52,12 +52,12 @@ impl Phase {
             Self::Processing => "processing",
             Self::Receiving => "receiving",
             Self::Login => "login",
-            Self::Leaderless => "no_leader",
+            Self::WaitingForLeader => "no_leader",
             Self::Commit => "commit",
-            Self::Confirmation => "read_index",
+            Self::ReadIndex => "read_index",
             Self::CatchUp => "catch_up",
             Self::DiskRead => "disk_read",
-            Self::Owners => "ring_owners",
+            Self::RingOwners => "ring_owners",
         }
     }
 
@@ -67,12 +67,12 @@ impl Phase {
             Self::Processing => "using the processor, or waiting for it",
             Self::Receiving => "receiving the request from the client",
             Self::Login => "checking the credentials",
-            Self::Leaderless => "waiting for a leader with a quorum",
+            Self::WaitingForLeader => "waiting for a leader with a quorum",
             Self::Commit => "waiting for a quorum to store and apply the write",
-            Self::Confirmation => "waiting for a quorum to confirm the leader",
+            Self::ReadIndex => "waiting for a quorum to confirm the leader",
             Self::CatchUp => "waiting for this node to catch up",
             Self::DiskRead => "reading the keys on this node",
-            Self::Owners => "waiting for the owners in the ring",
+            Self::RingOwners => "waiting for the owners in the ring",
         }
     }
 }
@@ -81,7 +81,7 @@ impl Phase {
 #[derive(Debug)]
 pub(crate) struct Trace {
     pub(crate) user: Option<String>,
-    /// The first keys that the request accessed.
+    /// The first key or key range that the request accessed, with the kind of access and the keyspace.
     pub(crate) target: Option<(Access, KeyspaceKind, Keys)>,
     phase: Phase,
     since: Instant,
@@ -99,13 +99,13 @@ impl Trace {
 
     /// Returns the phase in which the request has spent the most time so far, and that time.
     pub(crate) fn longest_phase(&mut self) -> (Phase, Duration) {
-        self.switch(self.phase);
+        self.switch_phase(self.phase);
         let phases = Phase::ALL.into_iter().map(|phase| (phase, self.spent[phase as usize]));
         phases.max_by_key(|(_, spent)| *spent).unwrap_or((self.phase, Duration::ZERO))
     }
 
     /// Switches to the `next` phase, and returns the previous phase.
-    fn switch(&mut self, next: Phase) -> Phase {
+    fn switch_phase(&mut self, next: Phase) -> Phase {
         let now = Instant::now();
         self.spent[self.phase as usize] += now - self.since;
         self.since = now;
@@ -116,30 +116,30 @@ impl Trace {
 impl Drop for PhaseGuard {
     fn drop(&mut self) {
         if let Some(before) = self.0 {
-            with_current_trace(|trace| trace.switch(before));
+            with_current_trace(|trace| trace.switch_phase(before));
         }
     }
 }
 
 /// Runs the future `request` with `trace` as its task-local trace.
-pub(crate) fn scope<F: Future>(trace: Rc<RefCell<Trace>>, request: F) -> impl Future<Output = F::Output> {
+pub(crate) fn run_with_trace<F: Future>(trace: Rc<RefCell<Trace>>, request: F) -> impl Future<Output = F::Output> {
     CURRENT.scope(trace, request)
 }
 
 /// Attributes the current request's time to `phase` until the returned guard is dropped.
-pub(crate) fn enter(phase: Phase) -> PhaseGuard {
-    PhaseGuard(with_current_trace(|trace| trace.switch(phase)))
+pub(crate) fn enter_phase(phase: Phase) -> PhaseGuard {
+    PhaseGuard(with_current_trace(|trace| trace.switch_phase(phase)))
 }
 
 /// Records the user of the request.
-pub(crate) fn note_user(name: &str) {
+pub(crate) fn record_user(name: &str) {
     with_current_trace(|trace| {
         trace.user.get_or_insert_with(|| name.to_owned());
     });
 }
 
 /// Records the keys of the request, unless keys were already recorded.
-pub(crate) fn note_target(target: impl FnOnce() -> Option<(Access, KeyspaceKind, Keys)>) {
+pub(crate) fn record_accessed_keys(target: impl FnOnce() -> Option<(Access, KeyspaceKind, Keys)>) {
     with_current_trace(|trace| {
         if trace.target.is_none() {
             trace.target = target();

@@ -21,7 +21,7 @@ impl Uptime {
     }
 
     /// The time since boot.
-    pub(crate) const fn since_start(self) -> Duration {
+    pub(crate) const fn since_boot(self) -> Duration {
         self.0
     }
 

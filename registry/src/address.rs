@@ -16,7 +16,7 @@ pub enum Host {
     Name(String),
 }
 
-/// A host and a port, which is not 0.
+/// A host and a nonzero port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Address {
@@ -30,10 +30,10 @@ pub struct Address {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressError {
     /// The text is neither an IP address nor a valid host name.
-    #[error("`{0}` is not a host; write an IP address or a host name, without a port")]
+    #[error("invalid host `{0}`: expected an IP address or a host name, without a port")]
     Host(String),
     /// The text is not a valid `host:port` pair.
-    #[error("`{0}` is not an address; write host:port with a port from 1 to 65535, and an IPv6 address in brackets")]
+    #[error("invalid address `{0}`: expected host:port, with a port from 1 to 65535 and IPv6 addresses in brackets")]
     Address(String),
 }
 
@@ -60,7 +60,7 @@ fn is_host_name(text: &str) -> bool {
             && !label.starts_with('-')
             && !label.ends_with('-')
     };
-    // A text of digits and dots is a mistyped IPv4 address.
+    // Reject a name that has only digits and dots, because it is a mistyped IPv4 address.
     text.len() <= 253 && text.split('.').all(label) && !text.bytes().all(|b| b.is_ascii_digit() || b == b'.')
 }
 

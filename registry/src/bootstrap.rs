@@ -25,20 +25,20 @@ pub struct KnownCluster {
     /// Maps the id of each node that has no cluster yet to its `--bootstrap-expect`. Nodes that were only loaded from
     /// the registry's disk are left out.
     newcomers: BTreeMap<Uuid, u32>,
-    /// Maps each newcomer that was restored from a backup to the ids of the clusters that it may replace.
+    /// For each node that was restored from a backup and has no cluster yet, the ids of the clusters it may replace.
     restored: BTreeMap<Uuid, Vec<Uuid>>,
     /// How many registered nodes are members of each cluster.
     reported: BTreeMap<Uuid, usize>,
     recorded: Option<BootstrapRecord>,
     /// The node that has been told that it may bootstrap the cluster.
     offered: Option<Uuid>,
-    /// Whether an operator deleted the record. If so, it is not recreated from the members' registrations.
+    /// Whether an operator deleted the record. If so, the record is not recreated from the members' registrations.
     record_deleted: bool,
 }
 
 /// The result of checking a request to store a bootstrap record.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum RecordCheck {
     /// The record is acceptable. The caller must fsync it before reporting success.
     Record,
     /// The same record is already stored, so the caller reports success without writing.
@@ -54,13 +54,13 @@ impl KnownCluster {
         Self { recorded, ..Self::default() }
     }
 
-    /// Adds a node under this cluster name. `expect` is the node's `--bootstrap-expect`. `heard` is false if the node
-    /// was only loaded from the registry's disk; such a node cannot bootstrap until it registers again.
-    pub fn add_node(&mut self, id: Uuid, cluster_id: Option<Uuid>, expect: u32, heard: bool) {
+    /// Adds a node under this cluster name. `expect` is the node's `--bootstrap-expect`. `has_registered` is false if
+    /// the node was only loaded from the registry's disk; such a node cannot bootstrap until it registers again.
+    pub fn add_node(&mut self, id: Uuid, cluster_id: Option<Uuid>, expect: u32, has_registered: bool) {
         self.members.insert(id);
         match cluster_id {
             Some(id) => *self.reported.entry(id).or_insert(0) += 1,
-            None if heard => {
+            None if has_registered => {
                 self.newcomers.insert(id, expect);
             }
             None => {}
@@ -68,7 +68,7 @@ impl KnownCluster {
     }
 
     /// Records that the node `id` was restored from a backup, and may therefore replace any cluster in `predecessors`.
-    pub fn note_restored(&mut self, id: Uuid, predecessors: Vec<Uuid>) {
+    pub fn mark_restored(&mut self, id: Uuid, predecessors: Vec<Uuid>) {
         self.restored.insert(id, predecessors);
     }
 
@@ -112,7 +112,7 @@ impl KnownCluster {
         if !self.is_name_available() {
             self.offered = None;
         } else if self.offered.is_none_or(|id| !self.newcomers.contains_key(&id) || !self.may_bootstrap(id)) {
-            let enough = self.newcomers.len() >= self.expected_newcomers();
+            let enough = self.newcomers.len() >= self.expected_node_count();
             self.offered =
                 if enough { self.newcomers.keys().copied().find(|id| self.may_bootstrap(*id)) } else { None };
         }
@@ -125,7 +125,7 @@ impl KnownCluster {
         self.cluster_ids().is_empty() || self.restored.keys().any(|id| self.may_bootstrap(*id))
     }
 
-    /// Whether the node `id` may bootstrap the cluster. No node may while a member of an existing cluster is
+    /// Whether the node `id` may bootstrap the cluster. No node may bootstrap while a member of an existing cluster is
     /// registered. Nodes restored from a backup take precedence over empty nodes.
     fn may_bootstrap(&self, id: Uuid) -> bool {
         self.reported.is_empty()
@@ -139,33 +139,33 @@ impl KnownCluster {
 
     /// Returns how many nodes must register before the bootstrap. If their `--bootstrap-expect` values differ, the
     /// largest wins, because bootstrapping too late does less harm than bootstrapping too early.
-    fn expected_newcomers(&self) -> usize {
+    fn expected_node_count(&self) -> usize {
         self.newcomers.values().max().map_or(1, |expect| *expect as usize)
     }
 
-    /// Describes how many of the expected newcomers have registered.
+    /// Describes how many of the nodes that `--bootstrap-expect` requires have registered.
     pub fn describe_bootstrap_progress(&self) -> String {
-        format!("{} of {} nodes have registered (--bootstrap-expect)", self.newcomers.len(), self.expected_newcomers())
+        format!("{} of {} nodes have registered (--bootstrap-expect)", self.newcomers.len(), self.expected_node_count())
     }
 
     /// Checks whether a bootstrap record may be stored, which requires that no other cluster is known. A cluster whose
     /// record was lost may be recorded again.
-    pub fn check_record(&self, wanted: &BootstrapRecord) -> Verdict {
+    pub fn check_bootstrap_record(&self, wanted: &BootstrapRecord) -> RecordCheck {
         if self.recorded.as_ref() == Some(wanted) {
-            return Verdict::AlreadyRecorded;
+            return RecordCheck::AlreadyRecorded;
         }
         if self.may_bootstrap(wanted.bootstrap_node) {
-            return Verdict::Record;
+            return RecordCheck::Record;
         }
         if let Some(record) = &self.recorded {
             let existing =
                 ExistingCluster { cluster_id: record.cluster_id, bootstrap_node: Some(record.bootstrap_node) };
-            return Verdict::Refused(Some(existing));
+            return RecordCheck::Refused(Some(existing));
         }
         match self.only_cluster_id() {
-            Some(id) if id == wanted.cluster_id => Verdict::Record,
-            Some(id) => Verdict::Refused(Some(ExistingCluster { cluster_id: id, bootstrap_node: None })),
-            None => Verdict::Refused(None),
+            Some(id) if id == wanted.cluster_id => RecordCheck::Record,
+            Some(id) => RecordCheck::Refused(Some(ExistingCluster { cluster_id: id, bootstrap_node: None })),
+            None => RecordCheck::Refused(None),
         }
     }
 
@@ -174,7 +174,7 @@ impl KnownCluster {
     ///
     /// A record that an operator deleted is normally not recreated from the members' registrations. The exception is a
     /// name shared by several clusters, where the operator wants to keep one of the others.
-    pub fn set_recorded(&mut self, recorded: Option<BootstrapRecord>, by_operator: bool) {
+    pub fn set_bootstrap_record(&mut self, recorded: Option<BootstrapRecord>, by_operator: bool) {
         self.record_deleted = recorded.is_none() && by_operator && self.conflicting_ids().is_empty();
         self.recorded = recorded;
         self.offered = None;
@@ -188,17 +188,17 @@ impl KnownCluster {
     }
 
     /// Whether the node `id` is registered and has no cluster yet.
-    pub fn is_newcomer(&self, id: Uuid) -> bool {
+    pub fn is_node_without_cluster(&self, id: Uuid) -> bool {
         self.newcomers.contains_key(&id)
     }
 
     /// Whether no cluster is known because an operator deleted its record.
-    pub fn is_forgotten(&self) -> bool {
+    pub fn was_deleted_by_operator(&self) -> bool {
         self.record_deleted && self.cluster_ids().is_empty()
     }
 
     /// The bootstrap record.
-    pub fn recorded(&self) -> Option<&BootstrapRecord> {
+    pub fn bootstrap_record(&self) -> Option<&BootstrapRecord> {
         self.recorded.as_ref()
     }
 
@@ -280,24 +280,28 @@ mod tests {
         known.add_node(id(2), None, 1, true);
         assert_eq!((known.choose_bootstrap_node(), known.only_cluster_id()), (None, Some(id(100))));
         assert_eq!(
-            known.check_record(&record(200, 2)),
-            Verdict::Refused(Some(ExistingCluster { cluster_id: id(100), bootstrap_node: None }))
+            known.check_bootstrap_record(&record(200, 2)),
+            RecordCheck::Refused(Some(ExistingCluster { cluster_id: id(100), bootstrap_node: None }))
         );
-        assert_eq!(known.check_record(&record(100, 1)), Verdict::Record, "its own id may be recorded again");
+        assert_eq!(
+            known.check_bootstrap_record(&record(100, 1)),
+            RecordCheck::Record,
+            "its own id may be recorded again"
+        );
     }
 
     #[test]
     fn the_first_record_stands_and_is_confirmed_again() {
         let mut known = KnownCluster::default();
         let first = record(100, 1);
-        assert_eq!(known.check_record(&first), Verdict::Record);
-        known.set_recorded(Some(first.clone()), false);
-        assert_eq!(known.check_record(&first), Verdict::AlreadyRecorded);
+        assert_eq!(known.check_bootstrap_record(&first), RecordCheck::Record);
+        known.set_bootstrap_record(Some(first.clone()), false);
+        assert_eq!(known.check_bootstrap_record(&first), RecordCheck::AlreadyRecorded);
         let existing = Some(ExistingCluster { cluster_id: id(100), bootstrap_node: Some(id(1)) });
-        assert_eq!(known.check_record(&record(200, 2)), Verdict::Refused(existing));
+        assert_eq!(known.check_bootstrap_record(&record(200, 2)), RecordCheck::Refused(existing));
         assert_eq!(
-            known.check_record(&record(100, 2)),
-            Verdict::Refused(existing),
+            known.check_bootstrap_record(&record(100, 2)),
+            RecordCheck::Refused(existing),
             "an id is bootstrapped by one node"
         );
     }
@@ -319,9 +323,9 @@ mod tests {
         assert_eq!(known.unrecorded_cluster_id(), None);
         known.add_node(id(7), Some(id(100)), 1, true);
         assert_eq!(known.unrecorded_cluster_id(), Some(id(100)));
-        known.set_recorded(Some(record(100, 7)), false);
+        known.set_bootstrap_record(Some(record(100, 7)), false);
         assert_eq!(known.unrecorded_cluster_id(), None);
-        known.set_recorded(None, true);
+        known.set_bootstrap_record(None, true);
         assert_eq!(known.unrecorded_cluster_id(), None, "a person had the record deleted");
         let mut conflict = KnownCluster::default();
         conflict.add_node(id(7), Some(id(100)), 1, true);
@@ -333,15 +337,15 @@ mod tests {
     fn deleting_a_wrong_record_lets_the_other_be_recorded() {
         let mut known = KnownCluster::new(Some(record(100, 1)));
         known.add_node(id(7), Some(id(200)), 1, true);
-        known.set_recorded(None, true);
+        known.set_bootstrap_record(None, true);
         assert_eq!(known.unrecorded_cluster_id(), Some(id(200)));
     }
 
     #[test]
     fn a_bootstrap_node_that_gives_way_deletes_nothing_for_good() {
         let mut known = KnownCluster::new(Some(record(100, 1)));
-        known.set_recorded(None, false);
-        assert!(!known.is_forgotten());
+        known.set_bootstrap_record(None, false);
+        assert!(!known.was_deleted_by_operator());
         known.add_node(id(7), Some(id(200)), 1, true);
         assert_eq!(known.unrecorded_cluster_id(), Some(id(200)));
     }
@@ -351,18 +355,18 @@ mod tests {
         let mut known = KnownCluster::default();
         known.add_node(id(7), Some(id(100)), 1, true);
         known.add_node(id(8), Some(id(200)), 1, true);
-        assert_eq!(known.check_record(&record(100, 7)), Verdict::Refused(None));
+        assert_eq!(known.check_bootstrap_record(&record(100, 7)), RecordCheck::Refused(None));
     }
 
     #[test]
     fn after_its_record_is_deleted_a_cluster_may_be_bootstrapped() {
         let mut known = KnownCluster::new(Some(record(100, 1)));
         known.add_node(id(2), None, 1, true);
-        assert_eq!((known.choose_bootstrap_node(), known.is_forgotten()), (None, false));
-        known.set_recorded(None, true);
-        assert_eq!((known.choose_bootstrap_node(), known.is_forgotten()), (Some(id(2)), true));
+        assert_eq!((known.choose_bootstrap_node(), known.was_deleted_by_operator()), (None, false));
+        known.set_bootstrap_record(None, true);
+        assert_eq!((known.choose_bootstrap_node(), known.was_deleted_by_operator()), (Some(id(2)), true));
         known.add_node(id(1), Some(id(100)), 1, true);
-        assert_eq!((known.choose_bootstrap_node(), known.is_forgotten()), (None, false));
-        assert!(!KnownCluster::default().is_forgotten(), "no record was deleted");
+        assert_eq!((known.choose_bootstrap_node(), known.was_deleted_by_operator()), (None, false));
+        assert!(!KnownCluster::default().was_deleted_by_operator(), "no record was deleted");
     }
 }

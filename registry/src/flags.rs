@@ -31,7 +31,7 @@ pub struct Flags {
     ///
     /// This protects against DNS rebinding. By default, a registry that is not on loopback accepts any host name.
     #[arg(long, env = "MUSTER_ALLOWED_HOSTS", value_name = "NAME", value_delimiter = ',',
-          value_parser = muster_listener::host_name)]
+          value_parser = muster_listener::parse_host_name)]
     pub allowed_hosts: Vec<String>,
 
     /// The directory for the node list and the bootstrap records.
@@ -92,7 +92,7 @@ fn parse_lease(text: &str) -> Result<Duration, String> {
     if (Duration::from_millis(300)..=Duration::from_secs(24 * 3600)).contains(&lease) {
         Ok(lease)
     } else {
-        Err("a lease is between 300ms and 24h".to_owned())
+        Err("the lease must be between 300ms and 24h".to_owned())
     }
 }
 

@@ -13,13 +13,13 @@ use muster_registry::startup;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    if let Some(status) = muster_common::manual::write_if_asked(Flags::command) {
+    if let Some(status) = muster_common::manual::write_manual_if_requested(Flags::command) {
         return status;
     }
     let flags: Flags = muster_common::flags::parse();
     muster_listener::make_new_files_private();
     let log_format = flags.log_format;
-    logging::start(log::LevelFilter::Info, log_format);
+    logging::init_logger(log::LevelFilter::Info, log_format);
     match actix_web::rt::System::new().block_on(startup::run(flags)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if log_format == LogFormat::Json && log::log_enabled!(log::Level::Error) => {

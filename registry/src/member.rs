@@ -40,13 +40,13 @@ const MAX_REPLACED: usize = 16;
 
 /// Why a registration is refused. Nothing was changed, and the same request will be refused again.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Malformed {
+pub enum InvalidRegistration {
     /// The name of the node or of the cluster is invalid.
     #[error("`{field}`: {source}")]
     Name {
         /// The name of the field.
         field: &'static str,
-        /// The rule that it breaks.
+        /// Why the value is invalid.
         source: NameError,
     },
     /// The `http`, `peer` or `advertise` field is invalid.
@@ -54,14 +54,14 @@ pub enum Malformed {
     Address {
         /// The name of the field.
         field: &'static str,
-        /// The rule that it breaks.
+        /// Why the value is invalid.
         source: AddressError,
     },
     /// `advertise` is `0.0.0.0` or `::`.
-    #[error("`advertise`: other nodes cannot connect to an unspecified address; leave it out to use the observed one")]
+    #[error("`advertise` must not be 0.0.0.0 or ::; omit it to use the request's source address")]
     Advertise,
     /// `bootstrap_expect` is 0.
-    #[error("`bootstrap_expect` is at least 1")]
+    #[error("`bootstrap_expect` must be at least 1")]
     Expect,
     /// The node id or cluster id is the nil UUID, which is probably an uninitialized value.
     #[error("the nil UUID is not a valid id")]
@@ -71,26 +71,26 @@ pub enum Malformed {
 impl Member {
     /// Validates the registration of node `id`. An unspecified host in its addresses is replaced by the advertised
     /// host, or else by `observed_ip`, the source of the request.
-    pub fn new(id: Uuid, registration: Registration, observed_ip: IpAddr) -> Result<Self, Malformed> {
+    pub fn new(id: Uuid, registration: Registration, observed_ip: IpAddr) -> Result<Self, InvalidRegistration> {
         let observed_ip = observed_ip.to_canonical();
         if id.is_nil() || registration.cluster_id.is_some_and(|id| id.is_nil()) {
-            return Err(Malformed::Nil);
+            return Err(InvalidRegistration::Nil);
         }
         if registration.bootstrap_expect == 0 {
-            return Err(Malformed::Expect);
+            return Err(InvalidRegistration::Expect);
         }
-        check_name(&registration.name).map_err(|source| Malformed::Name { field: "name", source })?;
-        check_name(&registration.cluster).map_err(|source| Malformed::Name { field: "cluster", source })?;
+        check_name(&registration.name).map_err(|source| InvalidRegistration::Name { field: "name", source })?;
+        check_name(&registration.cluster).map_err(|source| InvalidRegistration::Name { field: "cluster", source })?;
         let host = match &registration.advertise {
             None => Host::Ip(observed_ip),
-            Some(text) => text.parse().map_err(|source| Malformed::Address { field: "advertise", source })?,
+            Some(text) => text.parse().map_err(|source| InvalidRegistration::Address { field: "advertise", source })?,
         };
         if host.is_unspecified() {
-            return Err(Malformed::Advertise);
+            return Err(InvalidRegistration::Advertise);
         }
         let complete = |field, text: &str| match text.parse::<Address>() {
             Ok(address) => Ok(address.with_default_host(&host)),
-            Err(source) => Err(Malformed::Address { field, source }),
+            Err(source) => Err(InvalidRegistration::Address { field, source }),
         };
         Ok(Self {
             http: complete("http", &registration.http)?,
@@ -141,7 +141,7 @@ mod tests {
         }
     }
 
-    fn admit(registration: Registration) -> Result<Member, Malformed> {
+    fn admit(registration: Registration) -> Result<Member, InvalidRegistration> {
         Member::new(Uuid::from_u128(1), registration, "::ffff:172.17.0.3".parse().unwrap())
     }
 

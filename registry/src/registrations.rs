@@ -1,4 +1,4 @@
-//! Tracks the registered nodes and their leases, and picks seeds for newcomers.
+//! Tracks the registered nodes and their leases, and picks seeds for new nodes.
 //!
 //! This module does no I/O. The time, measured from the registry's start, and the random number generator are passed in
 //! as arguments.
@@ -11,7 +11,7 @@ use muster_api::registry::{BootstrapRecord, Cluster, Clusters, Node, Nodes, Regi
 use rand::{Rng, RngExt};
 use uuid::Uuid;
 
-use crate::bootstrap::{KnownCluster, Verdict};
+use crate::bootstrap::{KnownCluster, RecordCheck};
 use crate::member::Member;
 
 /// The maximum number of registered nodes: four times the largest cluster that gossip is built for. Each node needs
@@ -26,19 +26,21 @@ pub const MAX_CLUSTERS: usize = 4_096;
 pub const QUIET: Duration = Duration::from_secs(2);
 /// The interval at which the nodes of a small cluster renew their registrations. It is over a second shorter than
 /// [`QUIET`], so that a node has time to notice a broken connection and still register within the quiet period.
-const SOONEST: Duration = Duration::from_millis(700);
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(700);
 /// How much each registered node adds to the renewal interval of a large cluster. This limits the cluster to 1,000
 /// renewals per second, until the interval reaches its maximum of a third of the lease.
-const PER_NODE: Duration = Duration::from_millis(1);
+const RENEWAL_INTERVAL_PER_NODE: Duration = Duration::from_millis(1);
 
 /// The reason given for refusing a bootstrap during the quiet period.
-pub const NO_DATA: &str = "this registry started without saved data and is waiting to hear from existing nodes";
-/// The number of seeds in a response. Three allows for one dead and one unreachable node.
+pub const QUIET_PERIOD_REASON: &str =
+    "this registry started without saved data and is waiting to hear from existing nodes";
+/// The number of seeds in a response. With three seeds, a new node can still join if one seed is dead and another is
+/// unreachable.
 pub const SEEDS: usize = 3;
 
 /// How a registration request compares with what the registry already knew about the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Arrival {
+pub enum RegistrationChange {
     /// The node was not registered.
     New,
     /// The node was already registered, but its details have changed.
@@ -47,10 +49,10 @@ pub enum Arrival {
     Renewed,
 }
 
-/// Too many nodes are registered. Nothing was changed. Retry after the lease, when dead nodes have been forgotten.
+/// Too many nodes are registered. Nothing was changed. Retry after one lease period, when dead nodes have expired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{MAX_NODES} nodes are registered, which is the maximum; retry when some have gone")]
-pub struct Full;
+#[error("too many registered nodes (the limit is {MAX_NODES}); retry after some leases have expired")]
+pub struct RegistryFull;
 
 /// The state that a registry loads from disk at startup.
 #[derive(Debug, Default)]
@@ -66,7 +68,7 @@ pub struct SavedState {
 #[derive(Debug)]
 struct Entry {
     member: Member,
-    heard_at: Duration,
+    last_seen: Duration,
 }
 
 /// The registered nodes, and what is known under each cluster name.
@@ -99,10 +101,10 @@ impl Registrations {
         now: Duration,
         member: Member,
         rng: &mut impl Rng,
-    ) -> Result<(RegistrationResponse, Arrival), Full> {
+    ) -> Result<(RegistrationResponse, RegistrationChange), RegistryFull> {
         let known = self.nodes.get(&member.id).map(|entry| entry.member == member);
         if known.is_none() && self.nodes.len() >= MAX_NODES {
-            return Err(Full);
+            return Err(RegistryFull);
         }
         let id = member.id;
         let cluster = member.cluster.clone();
@@ -115,27 +117,27 @@ impl Registrations {
             self.drop_cluster_if_empty(&before.cluster);
         }
         let arrival = match known {
-            None => Arrival::New,
-            Some(false) => Arrival::Changed,
-            Some(true) => Arrival::Renewed,
+            None => RegistrationChange::New,
+            Some(false) => RegistrationChange::Changed,
+            Some(true) => RegistrationChange::Renewed,
         };
-        let seeds = self.seeds(&cluster, SEEDS, Some(id), rng);
+        let seeds = self.pick_seeds(&cluster, SEEDS, Some(id), rng);
         let quiet = now < self.quiet_until;
         let renewal = self.renewal_interval(self.clusters.get(&cluster).map_or(0, |cluster| cluster.members().len()));
         let cluster = self.clusters.entry(cluster).or_default();
         let offered = if quiet { None } else { cluster.choose_bootstrap_node() };
         let response = RegistrationResponse {
-            lease_ms: millis(self.lease),
-            renew_ms: millis(renewal),
+            lease_ms: saturating_millis(self.lease),
+            renew_ms: saturating_millis(renewal),
             observed_ip,
             seeds,
             cluster_id: cluster.only_cluster_id(),
             may_bootstrap: offered == Some(id),
             conflict: cluster.conflicting_ids(),
-            forgotten: cluster.is_forgotten(),
+            forgotten: cluster.was_deleted_by_operator(),
             waits_for: cluster.is_name_available().then(|| match offered {
                 Some(bootstrap_node) => format!("node {bootstrap_node} is bootstrapping the cluster"),
-                None if quiet => NO_DATA.to_owned(),
+                None if quiet => QUIET_PERIOD_REASON.to_owned(),
                 None => cluster.describe_bootstrap_progress(),
             }),
         };
@@ -145,47 +147,48 @@ impl Registrations {
     /// Returns the renewal interval for a cluster with `count` registered nodes. It is at most a third of the lease, so
     /// that a lost renewal does not end the registration.
     ///
-    /// Small clusters renew sooner. Otherwise a registry that has lost its data could offer the bootstrap to a newcomer
+    /// Small clusters renew sooner. Otherwise a registry that has lost its data could offer the bootstrap to a new node
     /// before any member of the running cluster has renewed.
     fn renewal_interval(&self, count: usize) -> Duration {
-        let spread = PER_NODE.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
-        spread.max(SOONEST).min(self.lease / 3)
+        let spread = RENEWAL_INTERVAL_PER_NODE.saturating_mul(u32::try_from(count).unwrap_or(u32::MAX));
+        spread.max(MIN_RENEWAL_INTERVAL).min(self.lease / 3)
     }
 
     /// Removes and returns all nodes whose lease has expired.
     pub fn expire_leases(&mut self, now: Duration) -> Vec<Member> {
         let mut gone = Vec::new();
-        while let Some((heard_at, id)) = self.by_age.first().copied()
-            && heard_at + self.lease <= now
+        while let Some((last_seen, id)) = self.by_age.first().copied()
+            && last_seen + self.lease <= now
         {
             gone.extend(self.remove(id));
         }
         gone
     }
 
-    /// Returns up to `limit` seed nodes in random order, with cluster members before newcomers.
+    /// Returns up to `limit` seed nodes in random order, with cluster members before nodes that have no cluster yet.
     ///
     /// If several clusters have the name, new nodes get no members as seeds, and members get no new nodes. Otherwise
     /// chance would decide which cluster a new node joins.
-    pub fn seeds(&self, cluster: &str, limit: usize, asker: Option<Uuid>, rng: &mut impl Rng) -> Vec<Seed> {
+    pub fn pick_seeds(&self, cluster: &str, limit: usize, requester: Option<Uuid>, rng: &mut impl Rng) -> Vec<Seed> {
         let Some(cluster) = self.clusters.get(cluster) else { return Vec::new() };
         // Start at a random position in the sorted ids. Node ids are random too, so this spreads the choice of seeds.
         let pivot = Uuid::from_u128(rng.random());
         let ring = || cluster.members().range(pivot..).chain(cluster.members().range(..pivot));
-        let asking = asker.and_then(|id| self.nodes.get(&id)).map(|entry| entry.member.cluster_id);
-        let open = LazyCell::new(|| self.cluster_for_newcomers(cluster));
+        let asking = requester.and_then(|id| self.nodes.get(&id)).map(|entry| entry.member.cluster_id);
+        let open = LazyCell::new(|| self.cluster_for_new_nodes(cluster));
         let may_meet = |other: &&Entry| match (asking, other.member.cluster_id) {
             (Some(None), Some(id)) | (Some(Some(id)), None) => *open == Some(id),
             (None, _) | (Some(None), None) | (Some(Some(_)), Some(_)) => true,
         };
-        let others = || ring().filter(|id| Some(**id) != asker).filter_map(|id| self.nodes.get(id)).filter(may_meet);
+        let others =
+            || ring().filter(|id| Some(**id) != requester).filter_map(|id| self.nodes.get(id)).filter(may_meet);
         let settled = others().filter(|entry| entry.member.cluster_id.is_some());
         let newcomers = others().filter(|entry| entry.member.cluster_id.is_none());
         settled.chain(newcomers).take(limit).map(|entry| Seed::from(&entry.member)).collect()
     }
 
-    /// Returns the cluster that newcomers should join: the only cluster, or the one that replaced all others.
-    fn cluster_for_newcomers(&self, cluster: &KnownCluster) -> Option<Uuid> {
+    /// Returns the cluster that new nodes should join: the only cluster, or the one that replaced all others.
+    fn cluster_for_new_nodes(&self, cluster: &KnownCluster) -> Option<Uuid> {
         if let Some(id) = cluster.only_cluster_id() {
             return Some(id);
         }
@@ -200,9 +203,9 @@ impl Registrations {
     }
 
     /// All registered nodes, or those of one cluster, in order of their ids.
-    pub fn nodes(&self, now: Duration, cluster: Option<&str>) -> Nodes {
+    pub fn list_nodes(&self, now: Duration, cluster: Option<&str>) -> Nodes {
         let wanted = self.nodes.values().filter(|entry| cluster.is_none_or(|name| name == entry.member.cluster));
-        let shown = wanted.map(|Entry { member, heard_at }| Node {
+        let shown = wanted.map(|Entry { member, last_seen }| Node {
             id: member.id,
             name: member.name.clone(),
             cluster: member.cluster.clone(),
@@ -210,16 +213,16 @@ impl Registrations {
             peer: member.peer.to_string(),
             cluster_id: member.cluster_id,
             observed_ip: member.observed_ip,
-            age_ms: millis(now.saturating_sub(*heard_at)),
+            age_ms: saturating_millis(now.saturating_sub(*last_seen)),
         });
         Nodes { nodes: shown.collect() }
     }
 
     /// Lists each cluster name with its bootstrap record and the cluster ids that its nodes report.
-    pub fn clusters(&self) -> Clusters {
+    pub fn list_clusters(&self) -> Clusters {
         let shown = self.clusters.iter().map(|(name, cluster)| Cluster {
             name: name.clone(),
-            record: cluster.recorded().cloned(),
+            record: cluster.bootstrap_record().cloned(),
             seen: cluster.reported_cluster_ids().collect(),
         });
         Clusters { clusters: shown.collect() }
@@ -227,35 +230,37 @@ impl Registrations {
 
     /// Returns how much longer bootstraps are refused after a start without saved data (see [`QUIET`]), or `None` if
     /// they are allowed.
-    pub fn quiet_time_left(&self, now: Duration) -> Option<Duration> {
+    pub fn bootstrap_delay_left(&self, now: Duration) -> Option<Duration> {
         self.quiet_until.checked_sub(now).filter(|left| !left.is_zero())
     }
 
-    /// Checks whether a bootstrap record may be stored. Call [`Registrations::set_recorded`] once it is on disk.
-    pub fn check_record(&self, name: &str, wanted: &BootstrapRecord) -> Verdict {
-        self.clusters.get(name).map_or(Verdict::Record, |cluster| cluster.check_record(wanted))
+    /// Checks whether a bootstrap record may be stored. Call [`Registrations::set_bootstrap_record`] once it is on
+    /// disk.
+    pub fn check_bootstrap_record(&self, name: &str, wanted: &BootstrapRecord) -> RecordCheck {
+        self.clusters.get(name).map_or(RecordCheck::Record, |cluster| cluster.check_bootstrap_record(wanted))
     }
 
-    /// Sets or deletes the bootstrap record of the cluster `name`. See [`KnownCluster::set_recorded`].
-    pub fn set_recorded(&mut self, name: &str, record: Option<BootstrapRecord>, by_operator: bool) {
-        self.clusters.entry(name.to_owned()).or_default().set_recorded(record, by_operator);
+    /// Sets or deletes the bootstrap record of the cluster `name`. See [`KnownCluster::set_bootstrap_record`].
+    pub fn set_bootstrap_record(&mut self, name: &str, record: Option<BootstrapRecord>, by_operator: bool) {
+        self.clusters.entry(name.to_owned()).or_default().set_bootstrap_record(record, by_operator);
         self.drop_cluster_if_empty(name);
     }
 
     /// Whether the node `id` is registered under the cluster name `name` and has no cluster yet.
-    pub fn is_newcomer(&self, name: &str, id: Uuid) -> bool {
-        self.clusters.get(name).is_some_and(|cluster| cluster.is_newcomer(id))
+    pub fn is_node_without_cluster(&self, name: &str, id: Uuid) -> bool {
+        self.clusters.get(name).is_some_and(|cluster| cluster.is_node_without_cluster(id))
     }
 
     /// Returns new records for the clusters that have members but no record. One of the members is named as the
     /// bootstrap node.
-    pub fn missing_records(&self, now: Duration) -> Vec<(String, BootstrapRecord)> {
-        if self.quiet_time_left(now).is_some() {
-            // Members of another cluster with this name may still register.
+    pub fn build_missing_records(&self, now: Duration) -> Vec<(String, BootstrapRecord)> {
+        if self.bootstrap_delay_left(now).is_some() {
+            // Record nothing during the quiet period, because members of another cluster with the same name may still
+            // register.
             return Vec::new();
         }
         let learned = self.clusters.iter().filter_map(|(name, cluster)| {
-            if let Some(successor) = self.successor_record(cluster) {
+            if let Some(successor) = self.record_for_successor_cluster(cluster) {
                 return Some((name.clone(), successor));
             }
             let cluster_id = cluster.unrecorded_cluster_id()?;
@@ -267,8 +272,8 @@ impl Registrations {
 
     /// Returns a record for the cluster that replaced the recorded cluster, once no member of the old cluster is
     /// registered.
-    fn successor_record(&self, cluster: &KnownCluster) -> Option<BootstrapRecord> {
-        let recorded = cluster.recorded()?.cluster_id;
+    fn record_for_successor_cluster(&self, cluster: &KnownCluster) -> Option<BootstrapRecord> {
+        let recorded = cluster.bootstrap_record()?.cluster_id;
         let mut reported = cluster.reported_cluster_ids();
         let (Some(cluster_id), None) = (reported.next(), reported.next()) else { return None };
         if cluster_id == recorded {
@@ -285,13 +290,14 @@ impl Registrations {
     }
 
     /// Returns all bootstrap records by name.
-    pub fn records(&self) -> BTreeMap<String, BootstrapRecord> {
-        let recorded = |(name, cluster): (&String, &KnownCluster)| Some((name.clone(), cluster.recorded()?.clone()));
+    pub fn bootstrap_records(&self) -> BTreeMap<String, BootstrapRecord> {
+        let recorded =
+            |(name, cluster): (&String, &KnownCluster)| Some((name.clone(), cluster.bootstrap_record()?.clone()));
         self.clusters.iter().filter_map(recorded).collect()
     }
 
     /// Returns each cluster name that several clusters share, with the ids of those clusters.
-    pub fn conflicts(&self) -> Vec<(String, Vec<Uuid>)> {
+    pub fn name_conflicts(&self) -> Vec<(String, Vec<Uuid>)> {
         let clusters = self.clusters.iter().map(|(name, cluster)| (name.clone(), cluster.conflicting_ids()));
         clusters.filter(|(_, ids)| !ids.is_empty()).collect()
     }
@@ -301,14 +307,14 @@ impl Registrations {
         self.nodes.values().map(|entry| &entry.member)
     }
 
-    fn add_node(&mut self, now: Duration, member: Member, heard: bool) {
+    fn add_node(&mut self, now: Duration, member: Member, has_registered: bool) {
         let cluster = self.clusters.entry(member.cluster.clone()).or_default();
-        cluster.add_node(member.id, member.cluster_id, member.expect, heard);
+        cluster.add_node(member.id, member.cluster_id, member.expect, has_registered);
         if member.restored && member.cluster_id.is_none() {
-            cluster.note_restored(member.id, member.replaces.clone());
+            cluster.mark_restored(member.id, member.replaces.clone());
         }
         self.by_age.insert((now, member.id));
-        self.nodes.insert(member.id, Entry { member, heard_at: now });
+        self.nodes.insert(member.id, Entry { member, last_seen: now });
     }
 
     /// Removes the node `id`, and returns it if it was registered.
@@ -320,8 +326,8 @@ impl Registrations {
 
     /// Removes the node `id`, but keeps the entry for its cluster name even if that entry is now empty.
     fn remove_keeping_cluster(&mut self, id: Uuid) -> Option<Member> {
-        let Entry { member, heard_at } = self.nodes.remove(&id)?;
-        self.by_age.remove(&(heard_at, id));
+        let Entry { member, last_seen } = self.nodes.remove(&id)?;
+        self.by_age.remove(&(last_seen, id));
         if let Some(cluster) = self.clusters.get_mut(&member.cluster) {
             cluster.remove_node(id, member.cluster_id);
         }
@@ -335,7 +341,7 @@ impl Registrations {
     }
 }
 
-fn millis(span: Duration) -> u64 {
+fn saturating_millis(span: Duration) -> u64 {
     u64::try_from(span.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -383,22 +389,22 @@ mod tests {
     #[test]
     fn a_record_passes_to_the_recovered_cluster() {
         let mut registrations = Registrations::new(LEASE, with_records_file());
-        registrations.set_recorded(
+        registrations.set_bootstrap_record(
             "muster",
             Some(BootstrapRecord { cluster_id: id(100), bootstrap_node: id(1) }),
             false,
         );
         say(&mut registrations, 0, node(1, Some(100), 1));
         say(&mut registrations, 0, node(2, Some(200), 1));
-        assert_eq!(registrations.missing_records(at(0)), [], "another cluster of the name that replaces nothing");
+        assert_eq!(registrations.build_missing_records(at(0)), [], "another cluster of the name that replaces nothing");
         let recovered = || Member { replaces: vec![id(100)], ..node(2, Some(200), 1) };
         say(&mut registrations, 0, recovered());
         assert_eq!(
-            registrations.missing_records(at(0)),
+            registrations.build_missing_records(at(0)),
             [],
             "a member of the old one is left: both are shown, none is picked"
         );
-        assert_eq!(registrations.conflicts(), [("muster".to_owned(), vec![id(100), id(200)])]);
+        assert_eq!(registrations.name_conflicts(), [("muster".to_owned(), vec![id(100), id(200)])]);
         let seeds = registrations.register(at(0), node(3, None, 1), &mut StdRng::seed_from_u64(1)).unwrap().0.seeds;
         assert_eq!(
             seeds.iter().map(|seed| seed.id).collect::<Vec<_>>(),
@@ -410,24 +416,24 @@ mod tests {
         let expired = registrations.expire_leases(at(5_000));
         assert_eq!(expired.len(), 1);
         let record = BootstrapRecord { cluster_id: id(200), bootstrap_node: id(2) };
-        assert_eq!(registrations.missing_records(at(5_000)), [("muster".to_owned(), record.clone())]);
-        registrations.set_recorded("muster", Some(record), false);
-        assert_eq!((registrations.missing_records(at(5_000)), registrations.conflicts()), (vec![], vec![]));
+        assert_eq!(registrations.build_missing_records(at(5_000)), [("muster".to_owned(), record.clone())]);
+        registrations.set_bootstrap_record("muster", Some(record), false);
+        assert_eq!((registrations.build_missing_records(at(5_000)), registrations.name_conflicts()), (vec![], vec![]));
     }
 
     #[test]
     fn a_deleted_record_is_not_learned_again_from_a_renewal() {
         let mut registrations = Registrations::new(LEASE, with_records_file());
         say(&mut registrations, 0, node(1, Some(100), 1));
-        registrations.set_recorded(
+        registrations.set_bootstrap_record(
             "muster",
             Some(BootstrapRecord { cluster_id: id(100), bootstrap_node: id(1) }),
             false,
         );
-        registrations.set_recorded("muster", None, true);
+        registrations.set_bootstrap_record("muster", None, true);
         for ms in [700, 1_400] {
             say(&mut registrations, ms, node(1, Some(100), 1));
-            assert_eq!(registrations.missing_records(at(ms)), [], "it is not learned again");
+            assert_eq!(registrations.build_missing_records(at(ms)), [], "it is not learned again");
         }
         say(&mut registrations, 2_100, Member { cluster: "other".into(), ..node(1, Some(100), 1) });
         assert_eq!(
@@ -445,7 +451,7 @@ mod tests {
         say(&mut registrations, 4_000, node(2, None, 9));
         assert!(registrations.expire_leases(at(4_999)).is_empty());
         assert_eq!(registrations.expire_leases(at(5_000)).iter().map(|gone| gone.id).collect::<Vec<_>>(), [id(1)]);
-        assert_eq!(registrations.nodes(at(6_000), None).nodes[0].age_ms, 2_000);
+        assert_eq!(registrations.list_nodes(at(6_000), None).nodes[0].age_ms, 2_000);
         assert_eq!(registrations.expire_leases(at(9_000)).len(), 1);
         assert!(registrations.clusters.is_empty(), "a name without nodes is not kept");
     }
@@ -454,9 +460,9 @@ mod tests {
     fn a_registration_is_new_or_changed_or_a_renewal() {
         let mut registrations = Registrations::new(LEASE, with_records_file());
         let mut arrive = |member| registrations.register(at(1), member, &mut StdRng::seed_from_u64(1)).unwrap().1;
-        assert_eq!(arrive(node(1, None, 9)), Arrival::New);
-        assert_eq!(arrive(node(1, None, 9)), Arrival::Renewed);
-        assert_eq!(arrive(node(1, Some(7), 9)), Arrival::Changed);
+        assert_eq!(arrive(node(1, None, 9)), RegistrationChange::New);
+        assert_eq!(arrive(node(1, None, 9)), RegistrationChange::Renewed);
+        assert_eq!(arrive(node(1, Some(7), 9)), RegistrationChange::Changed);
     }
 
     #[test]
@@ -472,9 +478,9 @@ mod tests {
     fn without_saved_data_the_first_offer_waits() {
         let mut registrations = Registrations::new(LEASE, SavedState::default());
         assert!(!say(&mut registrations, 0, node(1, None, 1)).may_bootstrap);
-        assert_eq!(registrations.quiet_time_left(at(1_999)), Some(at(1)));
+        assert_eq!(registrations.bootstrap_delay_left(at(1_999)), Some(at(1)));
         assert!(!say(&mut registrations, 1_999, node(1, None, 1)).may_bootstrap);
-        assert_eq!(registrations.quiet_time_left(at(2_000)), None);
+        assert_eq!(registrations.bootstrap_delay_left(at(2_000)), None);
         assert!(say(&mut registrations, 2_000, node(1, None, 1)).may_bootstrap);
         assert!(
             say(&mut Registrations::new(LEASE, with_records_file()), 0, node(1, None, 1)).may_bootstrap,
@@ -489,7 +495,7 @@ mod tests {
             [1, 700, 1_000, 60_000].map(|count| registrations.renewal_interval(count)),
             [at(700), at(700), at(1_000), LEASE / 3]
         );
-        assert!(SOONEST < QUIET);
+        assert!(MIN_RENEWAL_INTERVAL < QUIET);
         assert_eq!(
             Registrations::new(at(300), SavedState::default()).renewal_interval(1),
             at(100),
@@ -506,9 +512,9 @@ mod tests {
         let response = say(&mut registrations, 1_500, node(1, None, 1));
         assert_eq!((response.may_bootstrap, response.cluster_id), (false, Some(id(100))));
         assert_eq!(response.seeds[0].cluster_id, Some(id(100)));
-        assert_eq!(registrations.missing_records(at(1_999)), [], "another id may yet be heard");
+        assert_eq!(registrations.build_missing_records(at(1_999)), [], "another id may yet be has_registered");
         let learned = BootstrapRecord { cluster_id: id(100), bootstrap_node: id(2) };
-        assert_eq!(registrations.missing_records(at(2_000)), [("muster".to_owned(), learned)]);
+        assert_eq!(registrations.build_missing_records(at(2_000)), [("muster".to_owned(), learned)]);
     }
 
     #[test]
@@ -534,8 +540,8 @@ mod tests {
     fn a_recorded_cluster_is_not_bootstrapped_again() {
         let mut registrations = Registrations::new(LEASE, with_records_file());
         let record = BootstrapRecord { cluster_id: id(100), bootstrap_node: id(1) };
-        assert_eq!(registrations.check_record("muster", &record), Verdict::Record);
-        registrations.set_recorded("muster", Some(record), false);
+        assert_eq!(registrations.check_bootstrap_record("muster", &record), RecordCheck::Record);
+        registrations.set_bootstrap_record("muster", Some(record), false);
         let response = say(&mut registrations, 0, node(2, None, 1));
         assert_eq!((response.may_bootstrap, response.cluster_id), (false, Some(id(100))));
         assert!(
@@ -552,7 +558,7 @@ mod tests {
         let response = say(&mut registrations, 0, node(3, None, 1));
         assert_eq!((response.may_bootstrap, response.cluster_id), (false, None));
         assert_eq!(response.conflict, [id(100), id(200)]);
-        assert_eq!(registrations.conflicts().len(), 1);
+        assert_eq!(registrations.name_conflicts().len(), 1);
         let seeds = |response: &RegistrationResponse| response.seeds.iter().map(|seed| seed.id).collect::<Vec<_>>();
         assert!(response.seeds.is_empty(), "nor is it sent to one of them");
         assert_eq!(seeds(&say(&mut registrations, 0, node(1, Some(100), 1))), [id(2)], "nor they to it");
@@ -569,7 +575,7 @@ mod tests {
             say(&mut registrations, 0, node(spread(n), None, 99));
         }
         say(&mut registrations, 0, node(spread(40), Some(100), 1));
-        let pick = |seed| registrations.seeds("muster", 3, Some(id(spread(1))), &mut StdRng::seed_from_u64(seed));
+        let pick = |seed| registrations.pick_seeds("muster", 3, Some(id(spread(1))), &mut StdRng::seed_from_u64(seed));
         let mut firsts = BTreeSet::new();
         for seed in 0..50 {
             let seeds = pick(seed);
@@ -580,7 +586,7 @@ mod tests {
         }
         assert!(firsts.len() > 5, "{firsts:?}");
         assert_eq!(pick(7), pick(7), "the same chance, the same choice");
-        assert!(registrations.seeds("other", 3, None, &mut StdRng::seed_from_u64(1)).is_empty());
+        assert!(registrations.pick_seeds("other", 3, None, &mut StdRng::seed_from_u64(1)).is_empty());
     }
 
     #[test]
@@ -590,7 +596,7 @@ mod tests {
             registrations.add_node(at(0), node(n, None, 1), true);
         }
         let mut rng = StdRng::seed_from_u64(1);
-        assert_eq!(registrations.register(at(1), node(0, None, 1), &mut rng), Err(Full));
+        assert_eq!(registrations.register(at(1), node(0, None, 1), &mut rng), Err(RegistryFull));
         assert!(registrations.register(at(1), node(1, None, 1), &mut rng).is_ok());
     }
 }

@@ -16,21 +16,21 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use uuid::Uuid;
 
-use crate::bootstrap::Verdict;
-use crate::member::{Malformed, Member};
-use crate::registrations::{Arrival, Full, MAX_CLUSTERS, NO_DATA, Registrations};
+use crate::bootstrap::RecordCheck;
+use crate::member::{InvalidRegistration, Member};
+use crate::registrations::{MAX_CLUSTERS, QUIET_PERIOD_REASON, RegistrationChange, Registrations, RegistryFull};
 use crate::store::{Store, StoreError};
 
-/// Counts since the start, for `/metrics`.
+/// Event counters since the registry started, for `/metrics`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counters {
     /// Nodes that were not registered before.
     pub registered: u64,
     /// Lease renewals, including those that changed the node's details.
     pub renewed: u64,
-    /// Nodes forgotten because their lease ran out.
+    /// Nodes that were removed because their lease expired.
     pub lapsed: u64,
-    /// Nodes forgotten at their own request.
+    /// Nodes that deregistered themselves.
     pub deregistered: u64,
     /// Bootstrap records stored.
     pub bootstrapped: u64,
@@ -39,9 +39,9 @@ pub struct Counters {
 /// A snapshot of the state, for `/metrics` and `/readyz`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// Counts since the start.
+    /// Event counters since the registry started.
     pub counters: Counters,
-    /// Registered nodes.
+    /// The number of registered nodes.
     pub nodes: usize,
     /// The number of bootstrap records.
     pub records: usize,
@@ -53,25 +53,25 @@ pub struct Report {
 
 /// Why a bootstrap record was not stored or deleted.
 #[derive(Debug, thiserror::Error)]
-pub enum NotRecorded {
+pub enum RecordError {
     /// Another cluster has the name. The value is that cluster, or `None` if there are several. Nothing was recorded,
     /// and retrying will not help.
     #[error(
-        "another cluster is known under this name; join it, or delete its record with `muster registry -r URL \
+        "another cluster already has this name; join it, or delete its record with `muster registry -r URL \
          --cluster NAME --forget ID`"
     )]
     NameTaken(Option<ExistingCluster>),
     /// The registry has just started without saved data. Nothing was recorded; retry after the given time.
-    #[error("{NO_DATA}; nothing was recorded, retry in two seconds")]
+    #[error("{QUIET_PERIOD_REASON}; nothing was recorded, retry in two seconds")]
     Quiet(Duration),
     /// The registry already has `MAX_CLUSTERS` bootstrap records. Nothing was recorded.
     #[error(
-        "{MAX_CLUSTERS} clusters are recorded, which is the maximum; nothing was recorded. Delete one that is gone \
-         with `muster registry -r URL --cluster NAME --forget`"
+        "too many clusters (the limit is {MAX_CLUSTERS}); nothing was recorded. Delete the record of an unused \
+         cluster with `muster registry -r URL --cluster NAME --forget`"
     )]
     Full,
     /// The disk write failed, so the record may or may not survive a restart. The request is safe to retry.
-    #[error("the bootstrap record could not be written to disk ({0}); it is not confirmed, retry")]
+    #[error("failed to write the bootstrap record to disk: {0}; the outcome is unknown, so retry the request")]
     Disk(std::io::Error),
 }
 
@@ -129,7 +129,7 @@ impl Registry {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        // Keep serving after a handler has panicked.
+        // Ignore lock poisoning, so that the registry keeps serving after a handler has panicked.
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -155,15 +155,15 @@ impl Registry {
     }
 
     /// Runs the periodic work: expires leases and writes changes to disk.
-    pub fn tick(&self) {
+    pub fn run_periodic_work(&self) {
         let (now, mut inner) = self.lock_and_expire_leases();
         inner.record_learned_clusters(now, &self.store);
         drop(inner);
-        self.save_nodes();
+        self.save_nodes_if_changed();
     }
 
     /// Writes the node list if it has changed, without blocking requests.
-    pub fn save_nodes(&self) {
+    pub fn save_nodes_if_changed(&self) {
         let _saving = self.saving.lock().unwrap_or_else(PoisonError::into_inner);
         let mut inner = self.lock();
         if !std::mem::take(&mut inner.unsaved) {
@@ -200,7 +200,7 @@ impl Registry {
         let Inner { registrations, rng, .. } = &mut *inner;
         let (response, arrival) = registrations.register(now, member.clone(), rng)?;
         match arrival {
-            Arrival::New => {
+            RegistrationChange::New => {
                 log::info!(
                     event = "registered", peer:% = member.name, peer_id:% = id, address:% = member.observed_address(),
                     cluster_name:% = member.cluster;
@@ -209,7 +209,7 @@ impl Registry {
                 );
                 inner.counters.registered += 1;
             }
-            Arrival::Changed => {
+            RegistrationChange::Changed => {
                 log::info!(
                     peer:% = member.name, peer_id:% = id, address:% = member.observed_address(),
                     cluster_name:% = member.cluster;
@@ -219,9 +219,9 @@ impl Registry {
                 );
                 inner.counters.renewed += 1;
             }
-            Arrival::Renewed => inner.counters.renewed += 1,
+            RegistrationChange::Renewed => inner.counters.renewed += 1,
         }
-        if arrival != Arrival::Renewed {
+        if arrival != RegistrationChange::Renewed {
             inner.unsaved = true;
             inner.log_conflicts();
         }
@@ -244,47 +244,47 @@ impl Registry {
     }
 
     /// The registered nodes.
-    pub fn nodes(&self, cluster: Option<&str>) -> Nodes {
+    pub fn list_nodes(&self, cluster: Option<&str>) -> Nodes {
         let (now, inner) = self.lock_and_expire_leases();
-        inner.registrations.nodes(now, cluster)
+        inner.registrations.list_nodes(now, cluster)
     }
 
     /// Returns up to `limit` seed nodes.
-    pub fn seeds(&self, cluster: &str, limit: usize) -> Seeds {
+    pub fn pick_seeds(&self, cluster: &str, limit: usize) -> Seeds {
         let (_, mut inner) = self.lock_and_expire_leases();
         let Inner { registrations, rng, .. } = &mut *inner;
-        Seeds { seeds: registrations.seeds(cluster, limit, None, rng) }
+        Seeds { seeds: registrations.pick_seeds(cluster, limit, None, rng) }
     }
 
     /// Lists each cluster name with its bootstrap record and the cluster ids that its nodes report.
-    pub fn clusters(&self) -> Clusters {
-        self.lock_and_expire_leases().1.registrations.clusters()
+    pub fn list_clusters(&self) -> Clusters {
+        self.lock_and_expire_leases().1.registrations.list_clusters()
     }
 
     /// Stores and fsyncs a bootstrap record. Returns `false` if the same record was already stored.
-    pub fn record(&self, name: &str, record: BootstrapRecord) -> Result<bool, NotRecorded> {
+    pub fn store_bootstrap_record(&self, name: &str, record: BootstrapRecord) -> Result<bool, RecordError> {
         let (now, mut inner) = self.lock_and_expire_leases();
-        match inner.registrations.check_record(name, &record) {
-            Verdict::AlreadyRecorded => return Ok(false),
-            Verdict::Refused(existing) => return Err(NotRecorded::NameTaken(existing)),
-            Verdict::Record => {}
+        match inner.registrations.check_bootstrap_record(name, &record) {
+            RecordCheck::AlreadyRecorded => return Ok(false),
+            RecordCheck::Refused(existing) => return Err(RecordError::NameTaken(existing)),
+            RecordCheck::Record => {}
         }
-        if let Some(left) = inner.registrations.quiet_time_left(now) {
-            return Err(NotRecorded::Quiet(left));
+        if let Some(left) = inner.registrations.bootstrap_delay_left(now) {
+            return Err(RecordError::Quiet(left));
         }
-        let mut records = inner.registrations.records();
+        let mut records = inner.registrations.bootstrap_records();
         if records.len() >= MAX_CLUSTERS {
-            return Err(NotRecorded::Full);
+            return Err(RecordError::Full);
         }
         records.insert(name.to_owned(), record.clone());
-        self.store.write_records(&records).map_err(NotRecorded::Disk)?;
+        self.store.write_records(&records).map_err(RecordError::Disk)?;
         log::info!(
             event = "bootstrap", cluster:% = record.cluster_id, cluster_name = name, peer_id:% = record.bootstrap_node;
             "recorded cluster {} under the name {name}, bootstrapped by node {}",
             record.cluster_id,
             record.bootstrap_node
         );
-        inner.registrations.set_recorded(name, Some(record), false);
+        inner.registrations.set_bootstrap_record(name, Some(record), false);
         inner.counters.bootstrapped += 1;
         inner.log_conflicts();
         Ok(true)
@@ -293,21 +293,21 @@ impl Registry {
     /// Deletes the bootstrap record of the cluster `name`, and returns whether there was one. If `only` is a cluster
     /// id, the record must belong to that cluster. If `only` is `None`, nodes that are waiting to join the cluster
     /// start over, even if the registry had already lost the record.
-    pub fn forget(&self, name: &str, only: Option<Uuid>) -> Result<bool, NotRecorded> {
+    pub fn delete_bootstrap_record(&self, name: &str, only: Option<Uuid>) -> Result<bool, RecordError> {
         let (_, mut inner) = self.lock_and_expire_leases();
-        let mut records = inner.registrations.records();
+        let mut records = inner.registrations.bootstrap_records();
         let Some(record) = records.remove(name) else {
             if only.is_none() {
-                inner.registrations.set_recorded(name, None, true);
+                inner.registrations.set_bootstrap_record(name, None, true);
             }
             return Ok(false);
         };
         if only.is_some_and(|only| only != record.cluster_id) {
             let existing =
                 ExistingCluster { cluster_id: record.cluster_id, bootstrap_node: Some(record.bootstrap_node) };
-            return Err(NotRecorded::NameTaken(Some(existing)));
+            return Err(RecordError::NameTaken(Some(existing)));
         }
-        self.store.write_records(&records).map_err(NotRecorded::Disk)?;
+        self.store.write_records(&records).map_err(RecordError::Disk)?;
         log::info!(
             cluster:% = record.cluster_id, cluster_name = name;
             "deleted the record of cluster {} under the name {name}",
@@ -315,20 +315,20 @@ impl Registry {
         );
         // Find out who is deleting the record. If its bootstrap node still has no cluster, that node is withdrawing its
         // own record. Otherwise the request comes from an operator.
-        let is_withdrawal = only.is_some() && inner.registrations.is_newcomer(name, record.bootstrap_node);
-        inner.registrations.set_recorded(name, None, !is_withdrawal);
+        let is_withdrawal = only.is_some() && inner.registrations.is_node_without_cluster(name, record.bootstrap_node);
+        inner.registrations.set_bootstrap_record(name, None, !is_withdrawal);
         inner.log_conflicts();
         Ok(true)
     }
 
     /// Returns a snapshot of the state.
-    pub fn report(&self) -> Report {
+    pub fn status_report(&self) -> Report {
         let (_, inner) = self.lock_and_expire_leases();
         Report {
             counters: inner.counters,
             nodes: inner.registrations.members().len(),
-            records: inner.registrations.records().len(),
-            conflicts: inner.registrations.conflicts(),
+            records: inner.registrations.bootstrap_records().len(),
+            conflicts: inner.registrations.name_conflicts(),
             write_error: inner.write_error.clone(),
         }
     }
@@ -339,10 +339,10 @@ impl Registry {
 pub enum RegisterError {
     /// The registration has an invalid field.
     #[error(transparent)]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] InvalidRegistration),
     /// Too many nodes are registered. Retry after one lease period, when dead nodes have expired.
     #[error(transparent)]
-    Full(#[from] Full),
+    Full(#[from] RegistryFull),
 }
 
 impl Inner {
@@ -350,11 +350,11 @@ impl Inner {
     /// registry lost its data. If there are no clusters, it writes an empty records file, so that the next start can
     /// skip the quiet period.
     fn record_learned_clusters(&mut self, now: Duration, store: &Store) {
-        let learned = self.registrations.missing_records(now);
-        let mut records = self.registrations.records();
-        let is_news =
-            !learned.is_empty() || (!self.has_records_file && self.registrations.quiet_time_left(now).is_none());
-        if !is_news || records.len() + learned.len() > MAX_CLUSTERS {
+        let learned = self.registrations.build_missing_records(now);
+        let mut records = self.registrations.bootstrap_records();
+        let needs_write =
+            !learned.is_empty() || (!self.has_records_file && self.registrations.bootstrap_delay_left(now).is_none());
+        if !needs_write || records.len() + learned.len() > MAX_CLUSTERS {
             return;
         }
         records.extend(learned.iter().cloned());
@@ -368,7 +368,7 @@ impl Inner {
                         cluster:% = cluster_id, cluster_name:% = name, peer_id:% = bootstrap_node;
                         "learned cluster {cluster_id} under the name {name} from node {bootstrap_node}"
                     );
-                    self.registrations.set_recorded(&name, Some(record), false);
+                    self.registrations.set_bootstrap_record(&name, Some(record), false);
                 }
             }
             Err(error) if !self.learn_error_logged => {
@@ -380,10 +380,11 @@ impl Inner {
     }
 
     fn log_conflicts(&mut self) {
-        let now = self.registrations.conflicts();
+        let now = self.registrations.name_conflicts();
         for (name, ids) in now.iter().filter(|conflict| !self.logged_conflicts.contains(conflict)) {
-            // With the cluster id, the suggested `--forget` command cannot delete a newer record if it is run twice.
-            let recorded = self.registrations.records().get(name).map(|record| record.cluster_id);
+            // Include the cluster id in the suggested `--forget` command, so that running it twice cannot delete a
+            // newer record.
+            let recorded = self.registrations.bootstrap_records().get(name).map(|record| record.cluster_id);
             let record = recorded.map(|id| format!(" {id}")).unwrap_or_default();
             log::warn!(
                 event = "cluster_conflict", cluster_name:% = name;
@@ -447,16 +448,16 @@ mod tests {
     fn a_start_that_ended_while_it_waited_saved_nothing() {
         let dir = TempDir::new().unwrap();
         let is_quiet = |registry: &Registry| {
-            registry.lock_and_expire_leases().1.registrations.quiet_time_left(Duration::ZERO).is_some()
+            registry.lock_and_expire_leases().1.registrations.bootstrap_delay_left(Duration::ZERO).is_some()
         };
         for _ in 0..2 {
             let registry = Registry::open(dir.path(), LEASE).unwrap();
-            registry.tick();
+            registry.run_periodic_work();
             assert!(is_quiet(&registry));
         }
         let mut registry = Registry::open(dir.path(), LEASE).unwrap();
         registry.started -= QUIET;
-        registry.tick();
+        registry.run_periodic_work();
         drop(registry);
         assert!(!is_quiet(&Registry::open(dir.path(), LEASE).unwrap()));
     }
@@ -467,16 +468,16 @@ mod tests {
         register(&registry, 1, None);
         let away = dir.path().with_extension("away");
         std::fs::rename(dir.path(), &away).unwrap();
-        registry.tick();
-        assert!(registry.report().write_error.is_some());
+        registry.run_periodic_work();
+        assert!(registry.status_report().write_error.is_some());
         register(&registry, 2, None);
-        assert_eq!(registry.nodes(None).nodes.len(), 2);
+        assert_eq!(registry.list_nodes(None).nodes.len(), 2);
         registry.deregister(id(1));
         std::fs::rename(&away, dir.path()).unwrap();
-        registry.tick();
-        assert_eq!(registry.report().write_error, None);
+        registry.run_periodic_work();
+        assert_eq!(registry.status_report().write_error, None);
         drop(registry);
-        let nodes = Registry::open(dir.path(), LEASE).unwrap().nodes(None).nodes;
+        let nodes = Registry::open(dir.path(), LEASE).unwrap().list_nodes(None).nodes;
         assert_eq!(nodes.iter().map(|node| node.id).collect::<Vec<_>>(), [id(2)]);
     }
 
@@ -486,11 +487,11 @@ mod tests {
         let record = BootstrapRecord { cluster_id: id(100), bootstrap_node: id(1) };
         let away = dir.path().with_extension("away");
         std::fs::rename(dir.path(), &away).unwrap();
-        assert!(matches!(registry.record("muster", record.clone()), Err(NotRecorded::Disk(_))));
-        assert!(registry.clusters().clusters.is_empty());
+        assert!(matches!(registry.store_bootstrap_record("muster", record.clone()), Err(RecordError::Disk(_))));
+        assert!(registry.list_clusters().clusters.is_empty());
         std::fs::rename(&away, dir.path()).unwrap();
-        assert!(registry.record("muster", record.clone()).unwrap());
-        assert!(!registry.record("muster", record).unwrap(), "it stands already");
+        assert!(registry.store_bootstrap_record("muster", record.clone()).unwrap());
+        assert!(!registry.store_bootstrap_record("muster", record).unwrap(), "it stands already");
     }
 
     #[test]
@@ -498,15 +499,15 @@ mod tests {
         let (dir, registry) = opened();
         let bootstrapped = Some(id(100));
         register(&registry, 1, bootstrapped);
-        registry.tick();
+        registry.run_periodic_work();
         registry.deregister(id(1));
         drop(registry);
         let registry = Registry::open(dir.path(), LEASE).unwrap();
         let response = register(&registry, 2, None);
         assert_eq!((response.may_bootstrap, response.cluster_id), (false, bootstrapped));
         register(&registry, 1, bootstrapped);
-        assert!(registry.forget("muster", None).unwrap());
-        registry.tick();
+        assert!(registry.delete_bootstrap_record("muster", None).unwrap());
+        registry.run_periodic_work();
         registry.deregister(id(1));
         assert!(register(&registry, 2, None).may_bootstrap, "the deliberate way to start anew");
     }
@@ -519,24 +520,24 @@ mod tests {
             for n in 1..=50 {
                 register(&registry, n, None);
                 scope.spawn(|| {
-                    registry.save_nodes();
-                    assert_eq!(registry.report().write_error, None);
+                    registry.save_nodes_if_changed();
+                    assert_eq!(registry.status_report().write_error, None);
                 });
             }
         });
         drop(registry);
-        assert_eq!(Registry::open(dir.path(), LEASE).unwrap().nodes(None).nodes.len(), 50);
+        assert_eq!(Registry::open(dir.path(), LEASE).unwrap().list_nodes(None).nodes.len(), 50);
     }
 
     #[test]
     fn renewals_are_not_written() {
         let (_dir, registry) = opened();
         register(&registry, 1, None);
-        registry.tick();
+        registry.run_periodic_work();
         for _ in 0..100 {
             register(&registry, 1, None);
         }
         assert!(!registry.lock().unsaved);
-        assert_eq!(registry.report().counters.renewed, 100);
+        assert_eq!(registry.status_report().counters.renewed, 100);
     }
 }

@@ -11,7 +11,7 @@ use actix_web::dev::Server;
 use actix_web::web::{self, ServiceConfig};
 use muster_api::quantity::Span;
 use muster_common::tls::{self, FileError, Reloading};
-use muster_listener::{Limits, Outgoing, SecurityError, Site};
+use muster_listener::{Limits, ResponseBudget, SecurityError, SiteConfig};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::flags::Flags;
@@ -24,21 +24,22 @@ const LIMITS: Limits = Limits {
     // record.
     workers: Some(2),
     connections_per_worker: 25_600,
-    own_files: 64,
-    head: Duration::from_secs(5),
+    reserved_files: 64,
+    header_timeout: Duration::from_secs(5),
     // Longer than a third of a one-minute lease, so that a node can reuse its connection for renewals.
     keep_alive: Duration::from_secs(30),
     // Ten seconds is ample, because the slowest step of any request is one fsync.
-    response: Duration::from_secs(10),
+    response_timeout: Duration::from_secs(10),
     max_pending_bytes: 1 << 20,
-    stall: Duration::from_secs(30),
+    stall_timeout: Duration::from_secs(30),
     linger: Duration::from_secs(1),
     // This timeout never fires, because `run_until` stops waiting after the shorter `GRACE`.
     shutdown_seconds: 30,
 };
 /// The memory budget for responses that clients have not read yet, enough for six full node lists.
 const RESPONSE_BUDGET: usize = 128 << 20;
-/// The shutdown grace period. Requests only wait for an fsync, so any connection still open after this is idle.
+/// The shutdown grace period. No request waits longer than one fsync, so a connection that is still open after this
+/// period is idle.
 const GRACE: Duration = Duration::from_millis(300);
 
 /// The name of the file that saves the port that the OS picked for `--http HOST:0`.
@@ -57,7 +58,7 @@ pub enum StartError {
     #[error(transparent)]
     Security(#[from] SecurityError),
     /// The address is in use, or this host does not have it.
-    #[error("cannot listen on {at}: {source}; stop what listens there, or choose another --http")]
+    #[error("cannot listen on {at}: {source}; stop the process that uses the port, or choose another --http")]
     Listen {
         /// The address.
         at: SocketAddr,
@@ -66,8 +67,8 @@ pub enum StartError {
     },
     /// The port that was saved by an earlier start is in use.
     #[error(
-        "cannot listen on {at}, the port kept in {kept}: {source}; stop what listens there, or remove that file to \
-         have another port picked"
+        "cannot listen on {at}, the port saved in {kept}: {source}; stop the process that uses the port, or remove \
+         that file to pick another port"
     )]
     KeptPort {
         /// The address.
@@ -87,7 +88,7 @@ pub enum StartError {
     },
 }
 
-fn system_error(what: &'static str) -> impl FnOnce(io::Error) -> StartError {
+fn wrap_system_error(what: &'static str) -> impl FnOnce(io::Error) -> StartError {
     move |source| StartError::System { what, source }
 }
 
@@ -95,9 +96,11 @@ fn system_error(what: &'static str) -> impl FnOnce(io::Error) -> StartError {
 pub async fn run(flags: Flags) -> Result<(), StartError> {
     // Install the handlers before logging `ready`, because a supervisor may send a signal as soon as it reads that
     // line.
-    let mut terminate = signal(SignalKind::terminate()).map_err(system_error("the handler for SIGTERM"))?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(system_error("the handler for SIGINT"))?;
-    let serving = Serving::start(&flags)?;
+    let mut terminate =
+        signal(SignalKind::terminate()).map_err(wrap_system_error("failed to install the SIGTERM handler"))?;
+    let mut interrupt =
+        signal(SignalKind::interrupt()).map_err(wrap_system_error("failed to install the SIGINT handler"))?;
+    let serving = RunningRegistry::start(&flags)?;
     muster_listener::warn_unless_private("--data-dir", &flags.data_dir);
     if let Some(token) = &flags.registry_token {
         muster_listener::warn_unless_private("--registry-token", token);
@@ -128,7 +131,7 @@ pub async fn run(flags: Flags) -> Result<(), StartError> {
 }
 
 /// A running registry server.
-pub struct Serving {
+pub struct RunningRegistry {
     /// The bound address, with the actual port if 0 was requested.
     pub address: SocketAddr,
     registry: Arc<Registry>,
@@ -136,33 +139,38 @@ pub struct Serving {
     tick: Duration,
 }
 
-impl Serving {
+impl RunningRegistry {
     /// Opens the data directory and starts serving. Must be called from a tokio runtime.
     pub fn start(flags: &Flags) -> Result<Self, StartError> {
-        let token = flags
-            .registry_token
-            .clone()
-            .map(|path| Reloading::new(vec![path.clone()], move || tls::token(&tls::Source::file(&path))));
-        let metrics_socket = flags.metrics_http.map(muster_listener::bind_metrics).transpose();
-        let site = Site {
-            metrics_socket: metrics_socket.map_err(system_error("the port of --metrics-http"))?,
+        let token = flags.registry_token.clone().map(|path| {
+            Reloading::new(vec![path.clone()], move || tls::load_registry_token(&tls::Source::file(&path)))
+        });
+        let metrics_socket = flags.metrics_http.map(muster_listener::bind_metrics_socket).transpose();
+        let site = SiteConfig {
+            metrics_socket: metrics_socket.map_err(wrap_system_error("failed to listen on --metrics-http"))?,
             allowed_hosts: flags.allowed_hosts.clone(),
-            tls: flags.tls.load(&flags.allowed_hosts)?,
+            tls: flags.tls.load_tls(&flags.allowed_hosts)?,
             token: token.transpose()?.map(Arc::new),
-            ..Site::default()
+            ..SiteConfig::default()
         };
         let registry = Arc::new(Registry::open(&flags.data_dir, flags.lease)?);
         let securing = "--secret, --registry-token or --tls-client-ca";
-        muster_listener::stay_secured(&flags.data_dir, flags.is_secured(), flags.allow_insecure, securing)?;
+        muster_listener::prevent_security_downgrade(
+            &flags.data_dir,
+            flags.is_secured(),
+            flags.allow_insecure,
+            securing,
+        )?;
         let listener = bind_listener(flags.http, &flags.data_dir)?;
-        let address = listener.local_addr().map_err(system_error("the address listened on"))?;
+        let address = listener.local_addr().map_err(wrap_system_error("failed to get the listener's address"))?;
         let data = web::Data::from(registry.clone());
-        let outgoing = web::Data::new(Outgoing::new(RESPONSE_BUDGET));
+        let outgoing = web::Data::new(ResponseBudget::new(RESPONSE_BUDGET));
         let routes = move |routes: &mut ServiceConfig| {
-            http::configure(routes.app_data(data.clone()).app_data(outgoing.clone()));
+            http::configure_routes(routes.app_data(data.clone()).app_data(outgoing.clone()));
         };
-        let server = muster_listener::serve(listener, LIMITS, site, routes).map_err(system_error("the HTTP server"))?;
-        // Even without requests, a node expires at most a quarter of a lease late.
+        let server = muster_listener::serve(listener, LIMITS, site, routes)
+            .map_err(wrap_system_error("the HTTP server failed"))?;
+        // Run the periodic work at least four times per lease, so that leases expire on time even without requests.
         Ok(Self { address, registry, server, tick: (flags.lease / 4).min(Duration::from_secs(1)) })
     }
 
@@ -173,8 +181,8 @@ impl Serving {
         let mut server = pin!(self.server);
         let mut shutdown = pin!(shutdown);
         tokio::select! {
-            ended = &mut server => return ended.map_err(system_error("the HTTP server")),
-            () = run_ticks(&self.registry, self.tick) => {}
+            ended = &mut server => return ended.map_err(wrap_system_error("the HTTP server failed")),
+            () = run_periodic_work_forever(&self.registry, self.tick) => {}
             () = &mut shutdown => {}
         }
         // The server must be polled while it stops. Idle connections that outlast the grace period close when the
@@ -183,18 +191,18 @@ impl Serving {
         if tokio::time::timeout(GRACE, stopping).await.is_err() {
             log::debug!("not waiting any longer for idle connections to close");
         }
-        self.registry.save_nodes();
+        self.registry.save_nodes_if_changed();
         Ok(())
     }
 }
 
 /// Runs the registry's periodic work forever. A hung disk only blocks this task.
-async fn run_ticks(registry: &Arc<Registry>, tick: Duration) {
+async fn run_periodic_work_forever(registry: &Arc<Registry>, tick: Duration) {
     let mut ticks = tokio::time::interval(tick);
     loop {
         ticks.tick().await;
         let registry = Arc::clone(registry);
-        let _: Result<(), _> = tokio::task::spawn_blocking(move || registry.tick()).await;
+        let _: Result<(), _> = tokio::task::spawn_blocking(move || registry.run_periodic_work()).await;
     }
 }
 
@@ -211,10 +219,10 @@ fn bind_listener(wanted: SocketAddr, data_dir: &Path) -> Result<TcpListener, Sta
         None => StartError::Listen { at, source },
         Some(_) => StartError::KeptPort { at, kept: file.display().to_string(), source },
     })?;
-    let port = listener.local_addr().map_err(system_error("the address listened on"))?.port();
+    let port = listener.local_addr().map_err(wrap_system_error("failed to get the listener's address"))?.port();
     if kept.is_none() {
-        store::replace_file(data_dir, PORT, &format!("{port}\n"))
-            .map_err(system_error("the file that keeps the port"))?;
+        store::replace_file_atomically(data_dir, PORT, &format!("{port}\n"))
+            .map_err(wrap_system_error("failed to save the port in the data directory"))?;
     }
     Ok(listener)
 }

@@ -42,8 +42,8 @@ pub enum StoreError {
     },
     /// The bootstrap records are corrupt.
     #[error(
-        "{} is corrupt in line {line}; restore it from a copy, or, if the clusters' nodes still run, move it away and \
-         start again: their ids are learned from them", .path.display()
+        "{} is corrupt at line {line}; restore it from a backup. If the nodes are still running, you can instead move \
+         the file away and restart: the registry relearns the cluster ids from the nodes", .path.display()
     )]
     CorruptRecords {
         /// The file.
@@ -52,10 +52,13 @@ pub enum StoreError {
         line: usize,
     },
     /// The header of the nodes file is corrupt.
-    #[error("{} is corrupt in its first line; move it away and start again: running nodes register again automatically", .0.display())]
+    #[error(
+        "{} has a corrupt header; move the file away and restart: running nodes register again automatically",
+        .0.display()
+    )]
     Nodes(PathBuf),
     /// A file or directory could not be created, locked or read.
-    #[error("{}: {source}; {}", .path.display(), IoCause::of(.source))]
+    #[error("{}: {source}; {}", .path.display(), IoCause::classify(.source))]
     Io {
         /// The path.
         path: PathBuf,
@@ -80,7 +83,7 @@ struct RecordLine {
 enum NodeLine {
     Entered(Member),
     /// A node was removed. Only releases up to 2.4 wrote such lines, because they appended each change to the file.
-    /// Later releases rewrite the file only when a registration changes, so the lines can stay indefinitely.
+    /// Such lines must remain readable, because later releases rewrite the file only when a registration changes.
     Left(Uuid),
 }
 
@@ -113,7 +116,7 @@ impl Store {
     /// Replaces the node list. On error, the old file is unchanged.
     pub fn write_nodes(&self, nodes: &[Member]) -> io::Result<()> {
         let lines = nodes.iter().map(|member| encode_line(&NodeLine::Entered(member.clone())));
-        replace_file(&self.dir, NODES, &(header_line(NODES) + &lines.collect::<io::Result<String>>()?))
+        replace_file_atomically(&self.dir, NODES, &(header_line(NODES) + &lines.collect::<io::Result<String>>()?))
     }
 
     /// Replaces the file of bootstrap records. Report a bootstrap as successful only after this has returned `Ok`.
@@ -126,7 +129,7 @@ impl Store {
             text += &encode_line(&RecordLine { name: name.clone(), record: record.clone() })?;
         }
         text += &encode_line(&records.len())?;
-        replace_file(&self.dir, RECORDS, &text)
+        replace_file_atomically(&self.dir, RECORDS, &text)
     }
 }
 
@@ -161,7 +164,7 @@ fn decode_line<T: DeserializeOwned>(line: &[u8]) -> Option<T> {
 }
 
 /// The result of checking a file's header line.
-enum Opened<'a> {
+enum HeaderCheck<'a> {
     Body(&'a [u8]),
     /// The file ends in the middle of its header line.
     Torn,
@@ -169,19 +172,21 @@ enum Opened<'a> {
     Corrupt,
 }
 
-fn strip_header<'a>(bytes: &'a [u8], kind: &str) -> Opened<'a> {
+fn strip_header<'a>(bytes: &'a [u8], kind: &str) -> HeaderCheck<'a> {
     let header = header_line(kind);
     if let Some(body) = bytes.strip_prefix(header.as_bytes()) {
-        return Opened::Body(body);
+        return HeaderCheck::Body(body);
     }
     if header.as_bytes().starts_with(bytes) {
-        return Opened::Torn;
+        return HeaderCheck::Torn;
     }
     let first = bytes.split(|byte| *byte == b'\n').next().and_then(|first| std::str::from_utf8(first).ok());
     let version = first.and_then(|first| first.strip_prefix(&format!("muster-registry {kind} ")));
     match version {
-        Some(version) if version.parse::<u32>().is_ok_and(|version| version > 1) => Opened::Newer(version.to_owned()),
-        _ => Opened::Corrupt,
+        Some(version) if version.parse::<u32>().is_ok_and(|version| version > 1) => {
+            HeaderCheck::Newer(version.to_owned())
+        }
+        _ => HeaderCheck::Corrupt,
     }
 }
 
@@ -200,9 +205,9 @@ fn read_records(path: &Path) -> Result<Option<BTreeMap<String, BootstrapRecord>>
 fn parse_records(path: &Path, bytes: &[u8]) -> Result<BTreeMap<String, BootstrapRecord>, StoreError> {
     let corrupt = |line| StoreError::CorruptRecords { path: path.to_owned(), line };
     let body = match strip_header(bytes, RECORDS) {
-        Opened::Body(body) => body,
-        Opened::Newer(found) => return Err(StoreError::Newer { path: path.to_owned(), found }),
-        Opened::Torn | Opened::Corrupt => return Err(corrupt(1)),
+        HeaderCheck::Body(body) => body,
+        HeaderCheck::Newer(found) => return Err(StoreError::Newer { path: path.to_owned(), found }),
+        HeaderCheck::Torn | HeaderCheck::Corrupt => return Err(corrupt(1)),
     };
     // The last line holds the number of records, which detects a truncated file.
     let lines: Vec<&[u8]> = body.split_inclusive(|byte| *byte == b'\n').collect();
@@ -225,8 +230,8 @@ fn read_nodes(path: &Path) -> Result<Vec<Member>, StoreError> {
 
 fn parse_nodes(path: &Path, bytes: &[u8]) -> Result<Vec<Member>, StoreError> {
     let body = match strip_header(bytes, NODES) {
-        Opened::Body(body) => body,
-        Opened::Torn => {
+        HeaderCheck::Body(body) => body,
+        HeaderCheck::Torn => {
             log::warn!(
                 event = "corruption", path:% = path.display();
                 "{}: the header is truncated; no nodes were loaded",
@@ -234,8 +239,8 @@ fn parse_nodes(path: &Path, bytes: &[u8]) -> Result<Vec<Member>, StoreError> {
             );
             return Ok(Vec::new());
         }
-        Opened::Newer(found) => return Err(StoreError::Newer { path: path.to_owned(), found }),
-        Opened::Corrupt => return Err(StoreError::Nodes(path.to_owned())),
+        HeaderCheck::Newer(found) => return Err(StoreError::Newer { path: path.to_owned(), found }),
+        HeaderCheck::Corrupt => return Err(StoreError::Nodes(path.to_owned())),
     };
     let mut nodes = BTreeMap::new();
     let mut corrupt = 0;
@@ -255,7 +260,7 @@ fn parse_nodes(path: &Path, bytes: &[u8]) -> Result<Vec<Member>, StoreError> {
     if corrupt > 0 {
         log::warn!(
             event = "corruption", path:% = path.display(), count = corrupt;
-            "{}: skipped {corrupt} corrupt lines; loaded {} nodes",
+            "{}: corrupt lines skipped: {corrupt}, nodes loaded: {}",
             path.display(),
             nodes.len()
         );
@@ -325,7 +330,7 @@ pub(crate) fn sample_records_files() -> Vec<Vec<u8>> {
 }
 
 /// Replaces a file atomically: writes and fsyncs a temporary file, and renames it.
-pub(crate) fn replace_file(dir: &Path, name: &str, text: &str) -> io::Result<()> {
+pub(crate) fn replace_file_atomically(dir: &Path, name: &str, text: &str) -> io::Result<()> {
     let fresh = dir.join(format!("{name}.new"));
     let mut file = File::create(&fresh)?;
     file.write_all(text.as_bytes())?;

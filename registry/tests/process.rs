@@ -176,7 +176,7 @@ fn damage_and_newer_formats_stop_it_with_one_line() {
     for (file, text, hint) in [
         ("foundings", "muster-registry foundings 7\n", "newer version"),
         ("foundings", "nonsense\n", "restore it"),
-        ("nodes", "nonsense\n", "move it away"),
+        ("nodes", "nonsense\n", "move the file away"),
     ] {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(file), text).unwrap();
@@ -202,7 +202,7 @@ fn a_torn_journal_of_2_4_is_read() {
     let said = log.find(|line| line.contains("skipped"));
     child.kill().unwrap();
     child.wait().unwrap();
-    assert!(said.is_some_and(|line| line.contains("skipped 1 corrupt lines; loaded 1 nodes")));
+    assert!(said.is_some_and(|line| line.contains("corrupt lines skipped: 1, nodes loaded: 1")));
 }
 
 #[test]

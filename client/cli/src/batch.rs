@@ -1,6 +1,6 @@
 //! Batches writes to `/kv` into transactions, for `revert` and `import`.
 //!
-//! A rejected transaction is bisected, which isolates the keys that cannot be written while all others are written.
+//! A rejected transaction is split in half and retried, until only the keys that cannot be written remain.
 
 use muster_client::api::txn::{Condition, Operation, Put};
 use muster_client::api::{ErrorCode, Key};
@@ -22,7 +22,7 @@ pub(crate) struct KeyWrite {
 
 /// Why a key was not written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Skipped {
+pub(crate) enum SkipReason {
     ConditionFailed,
     LeaseEnded,
     /// The key's lease has other keys that the user may not write.
@@ -33,14 +33,14 @@ pub(crate) enum Skipped {
     Lock,
 }
 
-impl Skipped {
+impl SkipReason {
     pub(crate) fn reason(self) -> &'static str {
         match self {
-            Self::ConditionFailed => "it has changed after the preview",
+            Self::ConditionFailed => "it was modified after the preview",
             Self::LeaseEnded => "its lease has ended",
             Self::LeaseForbidden => "its lease has keys that you may not write",
-            Self::Ttl => "its old value has a TTL, which a write cannot keep",
-            Self::Lock => "it ends in the id of its lease, as the key of a lock does",
+            Self::Ttl => "its old value had a TTL, which cannot be restored",
+            Self::Lock => "it looks like a lock key (its name ends with its lease id)",
         }
     }
 }
@@ -64,7 +64,7 @@ impl Batch {
     }
 
     /// Sends the writes in order, and returns the keys that were skipped.
-    pub(crate) async fn send(&mut self, client: &Client) -> Result<Vec<(Key, Skipped)>, Failure> {
+    pub(crate) async fn send(&mut self, client: &Client) -> Result<Vec<(Key, SkipReason)>, Failure> {
         use ErrorCode::{BadRequest, Conflict, Forbidden, NotFound, TooLarge};
         let writes = std::mem::take(self).writes;
         let mut skipped = Vec::new();
@@ -79,18 +79,18 @@ impl Batch {
                     let (front, back) = part.split_at(part.len() / 2);
                     parts.extend([back, front]);
                 }
-                Ok(false) => skipped.push((first.key.clone(), Skipped::ConditionFailed)),
+                Ok(false) => skipped.push((first.key.clone(), SkipReason::ConditionFailed)),
                 Err(Error::Refused { code: Conflict, .. }) if first.has_lease() => {
-                    skipped.push((first.key.clone(), Skipped::Ttl));
+                    skipped.push((first.key.clone(), SkipReason::Ttl));
                 }
                 Err(Error::Refused { code: NotFound, .. }) if first.has_lease() => {
-                    skipped.push((first.key.clone(), Skipped::LeaseEnded));
+                    skipped.push((first.key.clone(), SkipReason::LeaseEnded));
                 }
                 Err(Error::Refused { code: Forbidden, .. }) if first.has_lease() => {
-                    skipped.push((first.key.clone(), Skipped::LeaseForbidden));
+                    skipped.push((first.key.clone(), SkipReason::LeaseForbidden));
                 }
                 Err(error) => {
-                    return Err(Failure::from(error).with_context(&format!("it stopped at the key {:?}", first.key)));
+                    return Err(Failure::from(error).with_context(&format!("failed to write key {:?}", first.key)));
                 }
             }
         }

@@ -19,7 +19,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Connection")]
-pub(crate) struct Connect {
+pub(crate) struct ConnectOptions {
     /// Client address of any node; repeatable [default: http://127.0.0.1:8050]
     #[arg(long, short, global = true, value_name = "URL", env = "MUSTER_ENDPOINT", value_delimiter = ',')]
     endpoint: Vec<String>,
@@ -112,22 +112,22 @@ pub(crate) fn pair_cert_and_key(
     }
 }
 
-impl Connect {
+impl ConnectOptions {
     /// Returns the TLS credentials and the registry token, without a login.
-    pub(crate) fn certificates(&self) -> Result<Credentials, Error> {
+    pub(crate) fn credentials_without_login(&self) -> Result<Credentials, Error> {
         let mut credentials = Credentials::default();
         if let Some(directory) = &self.profile {
             credentials = Credentials::from_profile(directory);
         } else {
             credentials.ca = self.ca.clone().map(Source::File);
             credentials.identity = pair_cert_and_key(&self.cert, &self.cert_key)?;
-            credentials.issuer = self.secret()?.map(SecretFile::into_issuer);
+            credentials.issuer = self.open_secret_file()?.map(SecretFile::into_issuer);
         }
         credentials.registry_token = self.registry_token.clone().map(Source::File);
         Ok(credentials)
     }
 
-    pub(crate) fn secret(&self) -> Result<Option<SecretFile>, Error> {
+    pub(crate) fn open_secret_file(&self) -> Result<Option<SecretFile>, Error> {
         self.secret.as_deref().map(SecretFile::open).transpose().map_err(|error| Error::Invalid(error.to_string()))
     }
 
@@ -136,25 +136,25 @@ impl Connect {
         Self { secret: Some(file), profile: None, ..self }
     }
 
-    pub(crate) fn credentials(&self) -> Result<Credentials, Error> {
+    pub(crate) fn load_credentials(&self) -> Result<Credentials, Error> {
         if let Some(user) = &self.as_user
             && self.login.get().is_none()
         {
             let _ = self.login.set(parse_login(user, "MUSTER_PASSWORD")?);
         }
-        let mut credentials = self.certificates()?;
+        let mut credentials = self.credentials_without_login()?;
         credentials.login = self.login.get().cloned().or(self.with_token.clone().map(Login::Token));
         Ok(credentials)
     }
 
-    pub(crate) fn client(&self) -> Result<Client, Error> {
-        self.client_with_timeout(self.timeout())
+    pub(crate) fn build_client(&self) -> Result<Client, Error> {
+        self.build_client_with_timeout(self.timeout())
     }
 
     /// Builds a client that uses `timeout` for each call.
-    pub(crate) fn client_with_timeout(&self, timeout: Duration) -> Result<Client, Error> {
+    pub(crate) fn build_client_with_timeout(&self, timeout: Duration) -> Result<Client, Error> {
         let mut builder = Client::builder()
-            .credentials(self.credentials()?)
+            .credentials(self.load_credentials()?)
             .timeout(timeout)
             .discovery(!self.no_discovery)
             .endpoints(&self.endpoint)
@@ -186,16 +186,19 @@ impl Connect {
     }
 
     /// Returns clients for the registries in `--registry-address`, or for the default registry.
-    pub(crate) fn registries(&self) -> Result<Vec<Registry>, Error> {
-        let given = self.given_registries()?;
+    pub(crate) fn registries_or_default(&self) -> Result<Vec<Registry>, Error> {
+        let given = self.configured_registries()?;
         if given.is_empty() {
-            Ok(vec![Registry::with_credentials(DEFAULT_REGISTRY, &self.certificates()?)?])
+            Ok(vec![Registry::with_credentials(DEFAULT_REGISTRY, &self.credentials_without_login()?)?])
         } else {
             Ok(given)
         }
     }
 
-    pub(crate) fn given_registries(&self) -> Result<Vec<Registry>, Error> {
-        self.registry_address.iter().map(|url| Registry::with_credentials(url, &self.certificates()?)).collect()
+    pub(crate) fn configured_registries(&self) -> Result<Vec<Registry>, Error> {
+        self.registry_address
+            .iter()
+            .map(|url| Registry::with_credentials(url, &self.credentials_without_login()?))
+            .collect()
     }
 }

@@ -25,10 +25,10 @@ pub(crate) enum Status {
     Usage = 2,
     NotFound = 3,
     ConditionNotMet = 4,
-    NoNode = 5,
-    Unknown = 6,
+    Unavailable = 5,
+    OutcomeUnknown = 6,
     /// Another program cannot be started. Shells use the same number.
-    NoProgram = 127,
+    SpawnFailed = 127,
 }
 
 impl Failure {
@@ -38,18 +38,18 @@ impl Failure {
 
     /// Creates a failure with the exit status of a child program. If a signal killed the child, the status is 128 plus
     /// the signal number, as in a shell.
-    pub(crate) fn of_program(ended: ExitStatus, message: impl Into<String>) -> Self {
+    pub(crate) fn from_exit_status(ended: ExitStatus, message: impl Into<String>) -> Self {
         let status = ended.code().or(ended.signal().map(|signal| 128 + signal)).unwrap_or(1);
         Self { status: status as u8, message: message.into() }
     }
 
-    /// Reports that this program is exiting because of a signal.
-    pub(crate) fn of_signal(signal: Signal, message: impl Into<String>) -> Self {
-        Self::of_program(ExitStatus::from_raw(signal.as_raw()), message)
+    /// Creates the failure for a command that was interrupted by `signal`.
+    pub(crate) fn from_signal(signal: Signal, message: impl Into<String>) -> Self {
+        Self::from_exit_status(ExitStatus::from_raw(signal.as_raw()), message)
     }
 
-    /// Reports an input file that cannot be used. The path `-` means standard input.
-    pub(crate) fn of_file(path: &Path, error: &io::Error) -> Self {
+    /// Creates the failure for a file that cannot be read or is invalid. The path `-` means standard input.
+    pub(crate) fn from_file_error(path: &Path, error: &io::Error) -> Self {
         let path = if path == "-" { Path::new("standard input") } else { path };
         Self::new(Status::Failed, format!("cannot use {}: {error}", path.display()))
     }
@@ -69,7 +69,7 @@ impl Failure {
         &self.message
     }
 
-    /// Writes the message to standard error.
+    /// Writes the message to standard error, and returns the exit status.
     pub(crate) fn report(self) -> ExitCode {
         if !self.message.is_empty() {
             // If standard error is closed, there is no other place for the message.
@@ -92,13 +92,13 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let status = exit_status_for(&error);
         let hint = match status {
-            Status::Unknown => {
+            Status::OutcomeUnknown => {
                 "\nThe change may have taken effect. Check with `muster get`, `muster ring get` or `muster status` before you repeat it."
             }
-            Status::NoNode if matches!(error, Error::NoResponse { .. }) => {
-                "\nNothing was changed. Name a running node with --endpoint, or a registry with --registry-address."
+            Status::Unavailable if matches!(error, Error::NoResponse { .. }) => {
+                "\nNothing was changed. Specify a running node with --endpoint, or a registry with --registry-address."
             }
-            Status::NoNode => "\nNothing was changed. `muster doctor` says why.",
+            Status::Unavailable => "\nNothing was changed. Run `muster doctor` to find the cause.",
             _ if error.code() == Some(ErrorCode::Unauthenticated) => {
                 "\n`muster --help` lists the flags for users and certificates."
             }
@@ -110,15 +110,15 @@ impl From<Error> for Failure {
 
 fn exit_status_for(error: &Error) -> Status {
     if error.outcome() == Outcome::Unknown {
-        return Status::Unknown;
+        return Status::OutcomeUnknown;
     }
     match error {
         Error::Invalid(_) => Status::Usage,
         Error::ConditionFailed { .. } => Status::ConditionNotMet,
-        Error::NoResponse { .. } => Status::NoNode,
+        Error::NoResponse { .. } => Status::Unavailable,
         _ => match error.code() {
             Some(ErrorCode::NotFound) => Status::NotFound,
-            Some(ErrorCode::NoLeader | ErrorCode::NotReady | ErrorCode::TooFewCopies) => Status::NoNode,
+            Some(ErrorCode::NoLeader | ErrorCode::NotReady | ErrorCode::TooFewCopies) => Status::Unavailable,
             _ => Status::Failed,
         },
     }
@@ -131,8 +131,8 @@ mod tests {
     #[test]
     fn an_unknown_outcome_decides_the_exit_status() {
         let lost = |outcome| exit_status_for(&Error::NoResponse { outcome, tried: Vec::new() });
-        assert_eq!(lost(Outcome::Unknown), Status::Unknown);
-        assert_eq!(lost(Outcome::NotApplied), Status::NoNode);
+        assert_eq!(lost(Outcome::Unknown), Status::OutcomeUnknown);
+        assert_eq!(lost(Outcome::NotApplied), Status::Unavailable);
         assert_eq!(exit_status_for(&Error::ConditionFailed { current: None }), Status::ConditionNotMet);
         assert_eq!(exit_status_for(&Error::Invalid("".to_owned())), Status::Usage);
     }

@@ -27,12 +27,12 @@ const GROUPS: &[(&str, &[&str])] = &[
 const TEMPLATE: &str = "{about-with-newline}\n{usage-heading} {usage}\n\n{before-help}{all-args}{after-help}";
 
 /// Prints the help and exits if the arguments ask for it, or if there are no arguments.
-pub(crate) fn print_if_asked(program: fn() -> Command) {
+pub(crate) fn print_and_exit_if_requested(program: fn() -> Command) {
     let is_asked = std::env::args_os().any(|arg| arg == "-h" || arg == "--help" || arg == "help");
     if !is_asked && std::env::args_os().len() > 1 {
         return;
     }
-    if let Err(help) = with_layout(program()).try_get_matches()
+    if let Err(help) = apply_help_layout(program()).try_get_matches()
         && matches!(help.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand)
     {
         help.exit();
@@ -40,7 +40,7 @@ pub(crate) fn print_if_asked(program: fn() -> Command) {
 }
 
 /// Adds tips to the usage error for `muster keys`, which earlier releases had.
-pub(crate) fn with_tips(mut error: clap::Error) -> clap::Error {
+pub(crate) fn add_tips_for_removed_command(mut error: clap::Error) -> clap::Error {
     if matches!(error.get(ContextKind::InvalidSubcommand), Some(ContextValue::String(name)) if name == "keys") {
         let tips = vec![
             "to list the keys in the store, run `muster list`".into(),
@@ -54,7 +54,7 @@ pub(crate) fn with_tips(mut error: clap::Error) -> clap::Error {
 }
 
 /// Applies the layout to the program and all its commands.
-fn with_layout(mut program: Command) -> Command {
+fn apply_help_layout(mut program: Command) -> Command {
     // `build` copies the global flags into the subcommands, and adds the `help` subcommand.
     program.build();
     let global_flags: Vec<Id> =
@@ -68,7 +68,7 @@ fn with_layout(mut program: Command) -> Command {
         // Set the usage explicitly, because hiding the subcommands from clap's own list also removes `<COMMAND>` from
         // it.
         .override_usage("muster [OPTIONS] <COMMAND>")
-        .mut_args(shorten_top_level_flag)
+        .mut_args(hide_rare_flag_from_short_help)
         .mut_subcommands(|command| hide_global_flags(command, &global_flags).hide(true))
 }
 
@@ -104,8 +104,8 @@ fn command_summary(command: &Command) -> String {
     if aliases.is_empty() { about } else { format!("{about} [aliases: {}]", aliases.join(", ")) }
 }
 
-/// Hides a global flag from `muster -h`, unless it is one of the two most common ones.
-fn shorten_top_level_flag(flag: Arg) -> Arg {
+/// Hides a global flag from `muster -h`, except for `--endpoint` and `--output`.
+fn hide_rare_flag_from_short_help(flag: Arg) -> Arg {
     match flag.get_id().as_str() {
         "endpoint" | "output" => flag.help_heading(None::<&str>),
         _ if flag.is_global_set() => flag.hide_short_help(true),

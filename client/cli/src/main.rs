@@ -27,7 +27,7 @@ use commands::data::{compact, del, get, history, list, put, revert, ring, txn, w
 use commands::monitoring::{dashboard, doctor, du, members, ready, registry, status, top, wait};
 use commands::security::{role, secret, user};
 use commands::tools::{bench, completions, up};
-use connect::Connect;
+use connect::ConnectOptions;
 use failure::Failure;
 use muster_client::api::Key;
 use muster_common::{flags, logging, manual};
@@ -50,7 +50,7 @@ Exit status: 0 done, 1 failed, 2 usage, 3 not found, 4 condition not met,
 5 no node, no leader or too few owners, 6 outcome unknown (the write may have been applied).")]
 struct Cli {
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectOptions,
 
     /// Format of the results
     #[arg(short, long, global = true, value_name = "FORMAT", value_enum, default_value_t, env = "MUSTER_OUTPUT")]
@@ -113,22 +113,25 @@ enum Command {
 }
 
 /// Parses a key or a prefix, which may be any bytes.
-fn key() -> impl TypedValueParser<Value = Key> {
+fn key_parser() -> impl TypedValueParser<Value = Key> {
     OsStringValueParser::new().map(|key| key.into_vec().into())
 }
 
 fn main() -> ExitCode {
-    if let Some(status) = manual::write_if_asked(Cli::command).or_else(child::Watchdog::run_if_asked) {
+    if let Some(status) =
+        manual::write_manual_if_requested(Cli::command).or_else(child::Watchdog::run_if_watchdog_flag_given)
+    {
         return status;
     }
-    help::print_if_asked(Cli::command);
-    let cli: Cli = flags::try_parse(std::env::args_os()).unwrap_or_else(|error| help::with_tips(error).exit());
-    logging::start(log::LevelFilter::Warn, logging::LogFormat::Text);
+    help::print_and_exit_if_requested(Cli::command);
+    let cli: Cli =
+        flags::try_parse(std::env::args_os()).unwrap_or_else(|error| help::add_tips_for_removed_command(error).exit());
+    logging::init_logger(log::LevelFilter::Warn, logging::LogFormat::Text);
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return Failure::from(error).report(),
     };
-    let result = runtime.block_on(run(cli));
+    let result = runtime.block_on(run_command(cli));
     // Do not wait for background tasks, because the client may still be searching for nodes.
     runtime.shutdown_background();
     match result {
@@ -137,9 +140,9 @@ fn main() -> ExitCode {
     }
 }
 
-async fn run(cli: Cli) -> Result<(), Failure> {
+async fn run_command(cli: Cli) -> Result<(), Failure> {
     let Cli { connect, output, config: _, command } = cli;
-    let client = || connect.client();
+    let client = || connect.build_client();
     match command {
         Command::Put(put) => put.run(&client()?, output).await,
         Command::Get(get) => get.run(&client()?, output).await,
@@ -175,11 +178,11 @@ async fn run(cli: Cli) -> Result<(), Failure> {
         Command::User(user) => user.run(&connect, output).await,
         Command::Role(role) => role.run(&client()?, output).await,
         Command::Login(login) => login.run(&client()?, output).await,
-        Command::Registry(registry) => registry.run(&connect.registries()?, connect.cluster(), output).await,
+        Command::Registry(registry) => registry.run(&connect.registries_or_default()?, connect.cluster(), output).await,
         Command::Wait(wait) => wait.run(&connect, output).await,
         Command::Ready(ready) => ready.run(&connect, output).await,
         Command::Up(up) => up.run(connect.cluster(), output).await,
-        Command::Bench(bench) => bench.run(&client()?, &connect.credentials()?, output).await,
+        Command::Bench(bench) => bench.run(&client()?, &connect.load_credentials()?, output).await,
         Command::Completions(completions) => completions.run(Cli::command()),
     }
 }
@@ -198,7 +201,7 @@ mod tests {
         for args in [&["-ra", "http://r:1"][..], &["-ra=http://r:1"], &["-r", "http://r:1"]] {
             let words = ["muster", "get", "k"].iter().chain(args).map(Into::into);
             let cli: Cli = flags::try_parse(words).unwrap();
-            assert_eq!(cli.connect.given_registries().unwrap()[0].endpoint(), "http://r:1", "{args:?}");
+            assert_eq!(cli.connect.configured_registries().unwrap()[0].endpoint(), "http://r:1", "{args:?}");
         }
     }
 }

@@ -1,24 +1,24 @@
 //! Resolves and displays nodes. An argument can be a node's name, its id, or a prefix of its id.
 
 use muster_client::api::cluster::{Member, MemberState, Role};
-pub(crate) use muster_doctor::words::{name_or_short_id, short, state_text};
+pub(crate) use muster_doctor::words::{format_short_id, member_state_name, name_or_short_id};
 use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
-use crate::output::{Cell, Tone};
+use crate::output::{Cell, TextStyle};
 
 /// Help for every argument that names a node.
 pub(crate) const HELP: &str = "A node's name, its id, or a prefix of its id";
 
 /// A node that a command-line argument can refer to by name or id.
-pub(crate) trait Named {
+pub(crate) trait NamedNode {
     fn id(&self) -> Uuid;
     fn name(&self) -> &str;
     /// Returns whether to prefer this node when several nodes have the same name.
     fn is_preferred_match(&self) -> bool;
 }
 
-impl Named for Member {
+impl NamedNode for Member {
     fn id(&self) -> Uuid {
         self.id
     }
@@ -33,28 +33,31 @@ impl Named for Member {
 }
 
 /// Finds the member that `text` refers to. Exact ids and names take precedence over id prefixes.
-pub(crate) fn resolve<'a, T: Named>(text: &str, members: &'a [T]) -> Result<&'a T, Failure> {
+pub(crate) fn find_by_name_or_id<'a, T: NamedNode>(text: &str, members: &'a [T]) -> Result<&'a T, Failure> {
     if text.is_empty() {
         // Reject an empty argument. It may come from an unset shell variable, and would match a member with an empty
         // name.
-        return Err(Failure::new(Status::Usage, "the name of the node is empty; nothing was changed"));
+        return Err(Failure::new(Status::Usage, "the node name is empty; nothing was changed"));
     }
     let found = matching_members(text, members);
     match found.as_slice() {
         [one] => Ok(one),
         [] => {
-            let known = members.iter().map(Named::name).collect::<Vec<_>>().join(", ");
-            Err(Failure::new(Status::NotFound, format!("there is no member `{text}`; the members are: {known}")))
+            let known = members.iter().map(NamedNode::name).collect::<Vec<_>>().join(", ");
+            Err(Failure::new(Status::NotFound, format!("member `{text}` not found; the members are: {known}")))
         }
         several => {
             let ids = several.iter().map(|member| member.id().to_string()).collect::<Vec<_>>().join(", ");
-            Err(Failure::new(Status::Usage, format!("`{text}` is ambiguous; write more of one of these ids: {ids}")))
+            Err(Failure::new(
+                Status::Usage,
+                format!("`{text}` is ambiguous; use a longer prefix of one of these ids: {ids}"),
+            ))
         }
     }
 }
 
 /// Returns the members that match `text` in the most specific way: by id, by name, or by id prefix.
-fn matching_members<'a, T: Named>(text: &str, members: &'a [T]) -> Vec<&'a T> {
+fn matching_members<'a, T: NamedNode>(text: &str, members: &'a [T]) -> Vec<&'a T> {
     if let Ok(id) = text.parse::<Uuid>() {
         let by_id: Vec<&T> = members.iter().filter(|member| member.id() == id).collect();
         if !by_id.is_empty() {
@@ -77,12 +80,12 @@ fn matching_members<'a, T: Named>(text: &str, members: &'a [T]) -> Vec<&'a T> {
 
 pub(crate) fn state_cell(state: MemberState) -> Cell {
     let tone = match state {
-        MemberState::Alive => Tone::Good,
-        MemberState::Suspect => Tone::Warning,
-        MemberState::Failed => Tone::Bad,
-        MemberState::Left => Tone::Plain,
+        MemberState::Alive => TextStyle::Good,
+        MemberState::Suspect => TextStyle::Warning,
+        MemberState::Failed => TextStyle::Bad,
+        MemberState::Left => TextStyle::Plain,
     };
-    Cell::new(state_text(state), tone)
+    Cell::new(member_state_name(state), tone)
 }
 
 pub(crate) fn role_name(role: Option<Role>) -> &'static str {
@@ -121,18 +124,18 @@ mod tests {
         let n2 = member(0xa200_0000 << 96, "n2", MemberState::Alive);
         let members = [n1.clone(), n2.clone()];
         for text in ["n1", "a1", "A100", &n1.id.to_string()] {
-            assert_eq!(resolve(text, &members).unwrap().name, "n1", "{text}");
+            assert_eq!(find_by_name_or_id(text, &members).unwrap().name, "n1", "{text}");
         }
         for text in ["a", "n3", ""] {
-            assert!(resolve(text, &members).is_err(), "{text}");
+            assert!(find_by_name_or_id(text, &members).is_err(), "{text}");
         }
     }
 
     #[test]
     fn a_member_that_left_does_not_keep_its_name() {
         let members = [member(1, "n1", MemberState::Left), member(2, "n1", MemberState::Alive)];
-        assert_eq!(resolve("n1", &members).unwrap().id, Uuid::from_u128(2));
+        assert_eq!(find_by_name_or_id("n1", &members).unwrap().id, Uuid::from_u128(2));
         let twins = [member(1, "n1", MemberState::Alive), member(2, "n1", MemberState::Alive)];
-        assert!(resolve("n1", &twins).is_err());
+        assert!(find_by_name_or_id("n1", &twins).is_err());
     }
 }

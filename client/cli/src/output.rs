@@ -4,7 +4,7 @@
 
 use std::io::{self, IsTerminal, Write};
 
-pub(crate) use muster_doctor::words::{ago, count};
+pub(crate) use muster_doctor::words::{format_age, format_count};
 use serde::Serialize;
 
 /// Limits the padding of a column, so that one long key does not widen every row.
@@ -24,7 +24,7 @@ pub(crate) enum Format {
 
 /// The meaning of a cell, which decides its colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Tone {
+pub(crate) enum TextStyle {
     Plain,
     Strong,
     Good,
@@ -36,52 +36,52 @@ pub(crate) enum Tone {
 #[derive(Debug, Clone)]
 pub(crate) struct Cell {
     text: String,
-    tone: Tone,
+    tone: TextStyle,
 }
 
 impl Cell {
-    pub(crate) fn new(text: impl Into<String>, tone: Tone) -> Self {
+    pub(crate) fn new(text: impl Into<String>, tone: TextStyle) -> Self {
         Self { text: text.into(), tone }
     }
 }
 
 impl<T: Into<String>> From<T> for Cell {
     fn from(text: T) -> Self {
-        Self::new(text, Tone::Plain)
+        Self::new(text, TextStyle::Plain)
     }
 }
 
-/// Adds context to an output error to say that the command itself succeeded, since commands print their result after
-/// making their change.
+/// Rewords an output error to say that the command itself succeeded. Commands print their result only after they have
+/// made their change.
 fn with_output_context(result: io::Result<()>) -> io::Result<()> {
-    let what = "the command is done, but its result cannot be written to standard output";
+    let what = "the command succeeded, but failed to write its result to standard output";
     result.map_err(|error| io::Error::new(error.kind(), format!("{what}: {error}")))
 }
 
 /// Prints a line.
-pub(crate) fn line(text: &str) -> io::Result<()> {
+pub(crate) fn print_line(text: &str) -> io::Result<()> {
     with_output_context(writeln!(io::stdout().lock(), "{text}"))
 }
 
 /// Prints a line to standard error, which keeps standard output free for data.
-pub(crate) fn note_to_stderr(text: &str) {
+pub(crate) fn print_to_stderr(text: &str) {
     let _: Result<_, _> = writeln!(io::stderr(), "{text}");
 }
 
 /// Prints a value as one line of JSON.
-pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {
-    line(&serde_json::to_string(value)?)
+pub(crate) fn print_json(value: &impl Serialize) -> io::Result<()> {
+    print_line(&serde_json::to_string(value)?)
 }
 
 /// Prints bytes unchanged. On a terminal, adds a missing final newline, so that the shell prompt starts on a new line.
-pub(crate) fn bytes(value: &[u8]) -> io::Result<()> {
+pub(crate) fn print_bytes(value: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     let end: &[u8] = if out.is_terminal() && !value.ends_with(b"\n") { b"\n" } else { b"" };
     with_output_context(out.write_all(value).and_then(|()| out.write_all(end)).and_then(|()| out.flush()))
 }
 
 /// Prints one page of a table. The heading is printed only if `first` is set.
-pub(crate) fn table<const N: usize>(heading: [&str; N], rows: &[[Cell; N]], first: bool) -> io::Result<()> {
+pub(crate) fn print_table<const N: usize>(heading: [&str; N], rows: &[[Cell; N]], first: bool) -> io::Result<()> {
     let mut widths = heading.map(|cell| cell.chars().count());
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(row) {
@@ -89,14 +89,14 @@ pub(crate) fn table<const N: usize>(heading: [&str; N], rows: &[[Cell; N]], firs
         }
     }
     let colour = supports_colour(&io::stdout());
-    let heading = first.then(|| format_row(&heading.map(|text| Cell::new(text, Tone::Strong)), &widths, colour));
+    let heading = first.then(|| format_row(&heading.map(|text| Cell::new(text, TextStyle::Strong)), &widths, colour));
     let mut lines = heading.into_iter().chain(rows.iter().map(|row| format_row(row, &widths, colour)));
     let mut out = io::BufWriter::new(io::stdout().lock());
     with_output_context(lines.try_for_each(|line| writeln!(out, "{line}")).and_then(|()| out.flush()))
 }
 
 /// Prints a page of a list in any format. JSON has one line for each item.
-pub(crate) fn page<T: Serialize, const N: usize>(
+pub(crate) fn print_page<T: Serialize, const N: usize>(
     format: Format,
     heading: [&str; N],
     items: &[T],
@@ -104,22 +104,24 @@ pub(crate) fn page<T: Serialize, const N: usize>(
     first: bool,
 ) -> io::Result<()> {
     match format {
-        Format::Json => items.iter().try_for_each(json),
-        Format::Plain => items.iter().map(row).try_for_each(tab_separated),
-        Format::Table => table(heading, &Vec::from_iter(items.iter().map(|item| row(item).map(Cell::from))), first),
+        Format::Json => items.iter().try_for_each(print_json),
+        Format::Plain => items.iter().map(row).try_for_each(print_tab_separated),
+        Format::Table => {
+            print_table(heading, &Vec::from_iter(items.iter().map(|item| row(item).map(Cell::from))), first)
+        }
     }
 }
 
 /// Prints values on one line, separated by tabs.
-pub(crate) fn tab_separated<const N: usize>(cells: [String; N]) -> io::Result<()> {
-    line(&cells.join("\t"))
+pub(crate) fn print_tab_separated<const N: usize>(cells: [String; N]) -> io::Result<()> {
+    print_line(&cells.join("\t"))
 }
 
 fn format_row(row: &[Cell], widths: &[usize], colour: bool) -> String {
     let last = row.len().saturating_sub(1);
     let cells = row.iter().zip(widths).enumerate().map(|(index, (cell, width))| {
         let padding = if index == last { 0 } else { width.saturating_sub(cell.text.chars().count()) };
-        format!("{}{}", paint(&cell.text, cell.tone, colour), " ".repeat(padding))
+        format!("{}{}", colourize(&cell.text, cell.tone, colour), " ".repeat(padding))
     });
     cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
 }
@@ -130,19 +132,19 @@ pub(crate) fn supports_colour(stream: &impl IsTerminal) -> bool {
     stream.is_terminal() && !set("NO_COLOR") && std::env::var_os("TERM").is_none_or(|term| term != "dumb")
 }
 
-pub(crate) fn paint(text: &str, tone: Tone, colour: bool) -> String {
+pub(crate) fn colourize(text: &str, tone: TextStyle, colour: bool) -> String {
     let code = match tone {
-        Tone::Plain => return text.to_owned(),
-        Tone::Strong => 1,
-        Tone::Good => 32,
-        Tone::Warning => 33,
-        Tone::Bad => 31,
+        TextStyle::Plain => return text.to_owned(),
+        TextStyle::Strong => 1,
+        TextStyle::Good => 32,
+        TextStyle::Warning => 33,
+        TextStyle::Bad => 31,
     };
     if colour { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
 }
 
 /// Escapes and truncates a value for display in a table cell.
-pub(crate) fn value_preview(value: &[u8]) -> String {
+pub(crate) fn format_value_preview(value: &[u8]) -> String {
     let text = String::from_utf8_lossy(value);
     let mut shown: String = text.chars().take(MAX_COLUMN_WIDTH).flat_map(escape_if_unprintable).collect();
     if text.chars().nth(MAX_COLUMN_WIDTH).is_some() {
@@ -153,7 +155,7 @@ pub(crate) fn value_preview(value: &[u8]) -> String {
 
 /// Escapes control characters, and bytes that are not UTF-8, which could break a table or control the terminal. It also
 /// doubles backslashes, so that different values never look the same.
-pub(crate) fn escaped(value: &[u8]) -> String {
+pub(crate) fn escape_bytes(value: &[u8]) -> String {
     let mut text = String::new();
     for chunk in value.utf8_chunks() {
         text += &escape_control_chars(&chunk.valid().replace('\\', r"\\"));
@@ -200,11 +202,11 @@ mod tests {
 
     #[test]
     fn cells_are_short_and_without_control_characters() {
-        assert_eq!(value_preview(b"a\nb\x1b[31m"), "a\\nb\\u{1b}[31m");
-        assert_eq!(value_preview(&[b'x'; 100]).chars().count(), 61);
-        assert_eq!(escaped(&[b'\t'; 100]).len(), 200);
-        assert_ne!(escaped(b"a\nb"), escaped(br"a\nb"));
-        assert_eq!(escaped("a\u{202e}b ä".as_bytes()), "a\\u{202e}b ä");
+        assert_eq!(format_value_preview(b"a\nb\x1b[31m"), "a\\nb\\u{1b}[31m");
+        assert_eq!(format_value_preview(&[b'x'; 100]).chars().count(), 61);
+        assert_eq!(escape_bytes(&[b'\t'; 100]).len(), 200);
+        assert_ne!(escape_bytes(b"a\nb"), escape_bytes(br"a\nb"));
+        assert_eq!(escape_bytes("a\u{202e}b ä".as_bytes()), "a\\u{202e}b ä");
     }
 
     #[test]
@@ -215,15 +217,15 @@ mod tests {
 
     #[test]
     fn colour_does_not_shift_columns() {
-        let row = [Cell::new("a", Tone::Bad), "b".into()];
+        let row = [Cell::new("a", TextStyle::Bad), "b".into()];
         assert_eq!(format_row(&row, &[3, 3], false), "a    b");
         assert_eq!(format_row(&row, &[3, 3], true), "\x1b[31ma\x1b[0m    b");
     }
 
     #[test]
     fn quantities_are_short() {
-        assert_eq!(ago(Duration::from_millis(340)), "340ms");
-        assert_eq!(ago(Duration::from_secs(7_200)), "2h");
+        assert_eq!(format_age(Duration::from_millis(340)), "340ms");
+        assert_eq!(format_age(Duration::from_secs(7_200)), "2h");
         assert_eq!(
             (format_size(17), format_size(1536), format_size(64 << 20)),
             ("17 B".into(), "1.5 KiB".into(), "64 MiB".into())

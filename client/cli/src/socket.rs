@@ -15,8 +15,8 @@ pub(crate) trait Socket: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Socket for T {}
 
 /// Connects to `host:port`, `http://host:port` or `https://host:port`. `protocol` is the ALPN protocol for TLS.
-pub(crate) async fn open(url: &str, credentials: &Credentials, protocol: &str) -> io::Result<Box<dyn Socket>> {
-    let address = crate::survey::host_and_port(url).trim_end_matches('/');
+pub(crate) async fn connect(url: &str, credentials: &Credentials, protocol: &str) -> io::Result<Box<dyn Socket>> {
+    let address = crate::survey::strip_scheme(url).trim_end_matches('/');
     let stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     if credentials.scheme(Some(url)) == "http" {

@@ -8,21 +8,21 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use muster_client::{Client, Error};
-use muster_doctor::views::{NodeView, current_members, up_elsewhere};
+use muster_doctor::views::{NodeView, current_members, nodes_reachable_only_via_peers};
 use uuid::Uuid;
 
 /// The timeout for querying one node. Nodes respond from memory, so a slower node is unhealthy.
 pub(crate) const NODE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The maximum number of rounds of queries. Each round queries the members discovered in the previous one, and two
+/// The maximum number of rounds of queries. Each round queries the members discovered in the previous round, and two
 /// rounds normally find all of them.
 const ROUNDS: usize = 3;
 /// The maximum number of addresses that a survey queries.
 const MAX_ADDRESSES: usize = 256;
 
 /// Queries the client's endpoints, the addresses in `more`, and the members that those nodes list. Returns one view for
-/// each node that responds, and one for each unresponsive address whose node was not reached another way.
-pub(crate) async fn survey(client: &Client, more: impl IntoIterator<Item = String>) -> Vec<NodeView> {
-    let mut addresses: BTreeSet<String> = client.endpoints().iter().map(|url| host_and_port(url).to_owned()).collect();
+/// each node that responds, and one view for each unresponsive address whose node was not reached another way.
+pub(crate) async fn query_all_nodes(client: &Client, more: impl IntoIterator<Item = String>) -> Vec<NodeView> {
+    let mut addresses: BTreeSet<String> = client.endpoints().iter().map(|url| strip_scheme(url).to_owned()).collect();
     addresses.extend(more);
     let mut asked: BTreeMap<String, NodeView> = BTreeMap::new();
     for _ in 0..ROUNDS {
@@ -45,10 +45,10 @@ pub(crate) async fn survey(client: &Client, more: impl IntoIterator<Item = Strin
     dedup_by_node(asked.into_values())
 }
 
-/// Asks a reachable node to probe the other members, and returns those that do not respond to that node. Returns `None`
-/// if this command has reached every member that is reported up, or if no node can do the probing.
-pub(crate) async fn silent_peers(client: &Client, views: &[NodeView]) -> Option<BTreeSet<Uuid>> {
-    if up_elsewhere(views).is_empty() {
+/// Asks a reachable node to probe the other members, and returns the members that do not respond to that node. Returns
+/// `None` if this command has reached every member that is reported up, or if no node can do the probing.
+pub(crate) async fn find_unresponsive_peers(client: &Client, views: &[NodeView]) -> Option<BTreeSet<Uuid>> {
+    if nodes_reachable_only_via_peers(views).is_empty() {
         return None;
     }
     let reached = views.iter().find(|view| view.status.as_ref().is_ok_and(|status| status.leader.is_some()))?;
@@ -59,7 +59,7 @@ pub(crate) async fn silent_peers(client: &Client, views: &[NodeView]) -> Option<
 }
 
 /// Strips the scheme from a URL such as `http://host:port`.
-pub(crate) fn host_and_port(url: &str) -> &str {
+pub(crate) fn strip_scheme(url: &str) -> &str {
     url.split_once("://").map_or(url, |(_, rest)| rest)
 }
 
@@ -82,25 +82,29 @@ async fn query_node(client: &Client, address: &str) -> NodeView {
     let address = address.to_owned();
     let node = match client.at(&address) {
         Ok(node) => node,
-        Err(error) => return NodeView::silent(address, error_without_address(&error)),
+        Err(error) => return NodeView::unreachable(address, format_error_without_address(&error)),
     };
     // Give each request its own timeout, because a node without a cluster may fail some requests but still reports its
     // health.
-    let ring = async { with_timeout(node.ring().layout()).await.ok().filter(|ring| ring.version > 0) };
-    let (status, members, health, ring) =
-        tokio::join!(with_timeout(node.status()), with_timeout(node.members()), with_timeout(node.readiness()), ring);
+    let ring = async { with_node_timeout(node.ring().layout()).await.ok().filter(|ring| ring.version > 0) };
+    let (status, members, health, ring) = tokio::join!(
+        with_node_timeout(node.status()),
+        with_node_timeout(node.members()),
+        with_node_timeout(node.readiness()),
+        ring
+    );
     NodeView { address, status, members, health: health.ok(), ring }
 }
 
-async fn with_timeout<T>(answer: impl Future<Output = Result<T, Error>>) -> Result<T, String> {
+async fn with_node_timeout<T>(answer: impl Future<Output = Result<T, Error>>) -> Result<T, String> {
     match tokio::time::timeout(NODE_TIMEOUT, answer).await {
-        Ok(answer) => answer.map_err(|error| error_without_address(&error)),
-        Err(_) => Err(format!("no answer within {} s", NODE_TIMEOUT.as_secs())),
+        Ok(answer) => answer.map_err(|error| format_error_without_address(&error)),
+        Err(_) => Err(format!("no response within {} s", NODE_TIMEOUT.as_secs())),
     }
 }
 
 /// Formats the error without the address, which the caller shows anyway.
-pub(crate) fn error_without_address(error: &Error) -> String {
+pub(crate) fn format_error_without_address(error: &Error) -> String {
     match error {
         Error::NoResponse { tried, .. } if !tried.is_empty() => tried[tried.len() - 1].reason.clone(),
         other => other.to_string(),

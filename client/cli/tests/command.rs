@@ -152,7 +152,7 @@ async fn exit_statuses_tell_what_happened() {
     assert_eq!(status_at(at, &["get", ""]).await.0, Some(2));
     assert_eq!(status_at(at, &["get"]).await.0, Some(2));
     let (status, said) = status_at(at, &["list", "--limit", "0"]).await;
-    assert!(status == Some(2) && said.contains("a whole number from 1"), "{said}");
+    assert!(status == Some(2) && said.contains("a positive integer"), "{said}");
     assert_eq!(status_at(at, &["get", "absent"]).await.0, Some(3));
     assert_eq!(status_at(at, &["ring", "get", "absent"]).await.0, Some(3));
     assert_eq!(status_at(at, &["put", "guarded", "v", "--if-absent"]).await.0, Some(4));
@@ -183,7 +183,7 @@ async fn a_silent_registry_is_not_taken_for_dead_nodes() {
     let silent = nobody().await;
     let get = run(&["get", "k", "-r", &silent]).await;
     let said = String::from_utf8(get.stderr).unwrap();
-    assert!(get.status.code() == Some(5) && said.contains("the nodes may be running"), "{said}");
+    assert!(get.status.code() == Some(5) && said.contains("the nodes may still be running"), "{said}");
     let doctor = run(&["doctor", "-r", &silent]).await;
     let said = String::from_utf8(doctor.stdout).unwrap();
     assert!(doctor.status.code() == Some(5) && said.contains("The nodes may be running"), "{said}");
@@ -236,7 +236,7 @@ async fn a_full_output_does_not_hide_the_write() {
     let mut put = muster(&["put", "k", "v", "--endpoint", &node.address]);
     let output = put.stdout(full).stderr(Stdio::piped()).spawn().unwrap().wait_with_output().await.unwrap();
     let said = String::from_utf8(output.stderr).unwrap();
-    assert!(output.status.code() == Some(1) && said.contains("the command is done"), "{said}");
+    assert!(output.status.code() == Some(1) && said.contains("the command succeeded"), "{said}");
 }
 
 #[tokio::test]
@@ -471,13 +471,13 @@ async fn wait_says_what_it_saw_last() {
     let silent = nobody().await;
     let in_vain = [
         ("leader=n2", 4, "n1 leads"),
-        ("leader=n3", 3, "there is no member `n3`"),
+        ("leader=n3", 3, "member `n3` not found"),
         ("members=3", 4, "2 members are alive: n1, n2"),
         ("voters=3", 4, "2 members vote: n1, n2"),
         ("down=n2", 4, "the state of n2 is alive"),
-        ("key=absent", 4, "there is no key absent"),
+        ("key=absent", 4, "key absent not found"),
         ("key=greeting=bye", 4, "the value of greeting is hello"),
-        ("leader", 5, "no node answered"),
+        ("leader", 5, "no node responded"),
     ];
     let waits = in_vain.map(async |(condition, status, seen)| {
         let at = if condition == "leader" { &silent } else { &node.address };

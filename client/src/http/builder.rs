@@ -7,7 +7,8 @@ use super::credentials::Credentials;
 use super::error::Error;
 use super::transport::Transport;
 
-/// The default timeout of a call, including retries. It covers two elections of half a second each and a slow disk.
+/// The default timeout of a call, including retries. This is enough for two leader elections of half a second each,
+/// plus a slow disk.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// The default timeout of one attempt: six times the default election timeout. A node that takes longer is down or
 /// partitioned, because a node that is merely waiting for a leader responds earlier.
@@ -16,13 +17,13 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The default delay before a request is hedged: one election timeout, or about a hundred normal calls.
 const HEDGE_AFTER: Duration = Duration::from_millis(300);
-/// How long a write may be retried. The cluster deduplicates writes for ten minutes. The other two minutes are a
-/// margin, because a node may need that long to receive a large value and wait for a leader.
+/// How long a write may be retried. The cluster deduplicates writes for ten minutes. The client stops two minutes
+/// earlier, because a node may need that long to receive a large value and wait for a leader.
 pub(crate) const DEDUP_WINDOW: Duration = Duration::from_secs(8 * 60);
 /// The default cluster name. Nodes and registries use the same default.
 const CLUSTER: &str = "muster";
 
-/// The settings of a [`Client`]. It needs at least one endpoint or one registry.
+/// Builds a [`Client`]. Building requires at least one endpoint or one registry.
 #[derive(Debug, Clone)]
 #[must_use = "it does nothing until `build`"]
 pub struct Builder {
@@ -71,7 +72,7 @@ impl Builder {
         self
     }
 
-    /// Adds a registry, `http://host:port`. The client asks it for nodes when it knows none.
+    /// Adds a registry, `http://host:port`. The client queries the registry when it knows no node addresses.
     pub fn registry(mut self, url: impl Into<String>) -> Self {
         self.registries.push(url.into());
         self
@@ -127,15 +128,15 @@ impl Builder {
         self
     }
 
-    /// Sets whether the client discovers other nodes through the ones it knows. This is on by default, and adds only
-    /// addresses that the client can reach. Turn it off to use only the configured endpoints.
+    /// Sets whether the client discovers the other members from the nodes that it already knows. Discovery is on by
+    /// default, and adds only addresses that the client can reach. Turn it off to use only the configured endpoints.
     pub fn discovery(mut self, on: bool) -> Self {
         self.settings.discovery = on;
         self
     }
 
     /// Sets whether local reads wait until the node has applied everything that this client and its clones have seen.
-    /// Default: yes. Without it, a read from another node may miss the client's own last write.
+    /// This is on by default. If it is off, a read from another node may miss the client's own last write.
     pub fn read_your_writes(mut self, on: bool) -> Self {
         self.settings.read_your_writes = on;
         self
@@ -153,15 +154,16 @@ impl Builder {
         let first = self.endpoints.first().or(secure).map(String::as_str);
         let Settings { connect_timeout, attempt_timeout, .. } = self.settings;
         let transport = Transport::new(connect_timeout, attempt_timeout, &self.credentials, first)?;
-        let checked = |urls: &[String]| urls.iter().map(|url| transport.endpoint(url)).collect::<Result<Vec<_>, _>>();
+        let checked =
+            |urls: &[String]| urls.iter().map(|url| transport.parse_endpoint(url)).collect::<Result<Vec<_>, _>>();
         let endpoints = checked(&self.endpoints)?;
         let registries = checked(&self.registries)?;
         if endpoints.is_empty() && registries.is_empty() {
-            let nothing = "neither an endpoint nor a registry is given; name a node's client port or a registry";
+            let nothing = "no endpoints configured; specify the address of at least one node or registry";
             return Err(Error::Invalid(nothing.to_owned()));
         }
         if self.cluster.is_some() && registries.is_empty() {
-            let unused = "a cluster name only selects nodes in a registry; add a registry, or leave out the name";
+            let unused = "a cluster name requires a registry; add a registry address, or remove the cluster name";
             return Err(Error::Invalid(unused.to_owned()));
         }
         let cluster = self.cluster.unwrap_or_else(|| CLUSTER.to_owned());
@@ -181,7 +183,7 @@ mod tests {
     use super::*;
 
     fn endpoint(url: &str) -> Result<std::sync::Arc<str>, Error> {
-        Transport::new(CONNECT_TIMEOUT, ATTEMPT_TIMEOUT, &Credentials::default(), None)?.endpoint(url)
+        Transport::new(CONNECT_TIMEOUT, ATTEMPT_TIMEOUT, &Credentials::default(), None)?.parse_endpoint(url)
     }
 
     #[test]

@@ -11,15 +11,15 @@ use super::builder::Builder;
 use super::clock::ClockReading;
 use super::error::{Error, FailedAttempt};
 use super::routing::discovery::Discovery;
-use super::routing::hedge::Budget;
-use super::routing::owners::Owners;
+use super::routing::hedge::HedgeBudget;
+use super::routing::owners::SlotTableCache;
 use super::routing::pin::ClusterPin;
-use super::routing::retry::{self, Next};
+use super::routing::retry::{self, RetryDecision};
 use super::routing::routes::{Destination, Endpoint, Routes};
-use super::routing::seen::Seen;
+use super::routing::seen::SeenRevision;
 use super::routing::session::WriteSession;
-use super::transport::target::add_query;
-use super::transport::{Limits, Request, Response, Server, Transport, response_margin};
+use super::transport::target::append_query_param;
+use super::transport::{AttemptTimeouts, Request, Response, ServerKind, Transport, time_reserved_for_response};
 use crate::api::{ErrorCode, Outcome, header};
 
 /// Stands in for "no timeout". A year is longer than any caller waits, and cannot overflow an `Instant`.
@@ -28,13 +28,13 @@ pub(crate) const FOREVER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// A client of one Muster cluster.
 ///
 /// Cloning is cheap. Clones share their connections, the known nodes, and the highest revision that any of them has
-/// seen. So each of them reads the writes of all others.
+/// seen. So a read through one clone sees the writes of all other clones.
 ///
-/// If the future of a write is dropped before it is done, the outcome is unknown.
+/// If the future of a write is dropped before it completes, the write may or may not be applied.
 #[derive(Debug, Clone)]
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
-    /// Whether this clone belongs to a task of the library, whose errors the application does not see.
+    /// Whether this clone is used by a background task of the library, whose errors the application does not see.
     pub(crate) is_background: bool,
 }
 
@@ -44,12 +44,12 @@ pub(crate) struct Shared {
     pub(crate) settings: Settings,
     routes: Mutex<Routes>,
     pub(crate) discovery: Discovery,
-    pub(crate) owners: Owners,
-    pub(crate) hedges: Budget,
+    pub(crate) owners: SlotTableCache,
+    pub(crate) hedge_budget: HedgeBudget,
     /// The highest revision seen so far. The single-node clients from [`Client::at`] share it too.
-    pub(crate) seen: Arc<Seen>,
+    pub(crate) seen: Arc<SeenRevision>,
     /// Whether any node has ever responded. If none has, the address is probably wrong, so calls fail without retrying.
-    answered: AtomicBool,
+    has_any_node_responded: AtomicBool,
     pub(crate) session: WriteSession,
     pub(crate) pin: ClusterPin,
 }
@@ -80,35 +80,36 @@ impl Client {
         transport: Transport,
         settings: Settings,
         endpoints: Vec<Endpoint>,
-        seen: Arc<Seen>,
+        seen: Arc<SeenRevision>,
     ) -> Self {
         let shared = Shared {
             transport,
             settings,
             routes: Mutex::new(Routes::new(endpoints, rand::random::<u32>() as usize)),
             discovery: Discovery::default(),
-            owners: Owners::default(),
-            hedges: Budget::default(),
+            owners: SlotTableCache::default(),
+            hedge_budget: HedgeBudget::default(),
             seen,
-            answered: AtomicBool::new(false),
+            has_any_node_responded: AtomicBool::new(false),
             session: WriteSession::default(),
             pin: ClusterPin::default(),
         };
         Self { shared: Arc::new(shared), is_background: false }
     }
 
-    /// Returns a clone for a task whose errors the application does not see. Its calls leave the report of a replaced
-    /// cluster to the application's next call.
+    /// Returns a clone for a task whose errors the application does not see. Calls through this clone do not consume a
+    /// pending [`Error::ClusterReplaced`], so the application still gets that error on its next call.
     pub(crate) fn for_background_task(&self) -> Self {
         Self { shared: self.shared.clone(), is_background: true }
     }
 
-    /// Returns a client that asks only the given node, to inspect that node. Reads and writes need the whole cluster.
+    /// Returns a client that sends all requests to the given node, for example to query its status. It cannot fail
+    /// over, so do not use it for ordinary reads and writes.
     ///
     /// # Errors
     /// [`Error::Invalid`] if the address is malformed.
     pub fn at(&self, node: impl AsRef<str>) -> Result<Self, Error> {
-        let node = self.shared.transport.endpoint(node.as_ref())?;
+        let node = self.shared.transport.parse_endpoint(node.as_ref())?;
         let settings = Settings {
             registries: Vec::new(),
             discovery: false,
@@ -118,19 +119,19 @@ impl Client {
         Ok(Self::from_parts(self.shared.transport.clone(), settings, vec![node], self.shared.seen.clone()))
     }
 
-    /// The highest revision that this client and its clones have seen; 0 at first. Another process that reads with it
-    /// ([`Get::min_revision`](super::Get::min_revision)) sees at least the same writes. It decreases only if the
-    /// cluster was replaced.
+    /// The highest revision that this client and its clones have seen; 0 at first. Another process that passes this
+    /// revision to [`Get::min_revision`](super::Get::min_revision) sees at least the same writes. The revision
+    /// decreases only if the cluster was replaced.
     pub fn revision(&self) -> u64 {
         self.shared.seen.revision()
     }
 
-    /// The known addresses, beginning with the one that the client asks first.
+    /// Returns the known node addresses, in the order in which the client tries them.
     pub fn endpoints(&self) -> Vec<String> {
-        self.routes().endpoints().iter().map(ToString::to_string).collect()
+        self.lock_routes().endpoints().iter().map(ToString::to_string).collect()
     }
 
-    /// Whether the client uses the addresses that nodes know of each other (see [`Builder::discovery`]).
+    /// Returns whether node discovery is enabled (see [`Builder::discovery`]).
     pub fn discovers(&self) -> bool {
         self.shared.settings.discovery
     }
@@ -140,21 +141,21 @@ impl Client {
         self.shared.settings.registries.iter().map(ToString::to_string).collect()
     }
 
-    pub(crate) fn routes(&self) -> MutexGuard<'_, Routes> {
+    pub(crate) fn lock_routes(&self) -> MutexGuard<'_, Routes> {
         // Ignoring a poisoned lock is safe, because no panic can leave the routes inconsistent.
         self.shared.routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Remembers a revision, so that later reads see at least this one.
+    /// Records a revision from a response, so that later reads never return an older state.
     pub(crate) fn observe_revision(&self, revision: Option<u64>) {
         if let Some(revision) = revision {
-            self.shared.seen.add(revision);
+            self.shared.seen.observe(revision);
         }
     }
 
     /// Sends a request, retrying where that is safe, until it succeeds or the timeout expires. A 404 response to a read
     /// counts as success. If `within` is set, it replaces the client's default timeout.
-    pub(crate) async fn call(
+    pub(crate) async fn send_with_retries(
         &self,
         request: &Request,
         mut destination: Destination,
@@ -162,14 +163,16 @@ impl Client {
     ) -> Result<Response, Error> {
         let timeout = within.unwrap_or(self.shared.settings.timeout).min(FOREVER);
         let deadline = Instant::now() + timeout;
-        let mut attempts = Attempts::default();
-        if request.writes {
-            attempts.latest = Some(deadline - response_margin(timeout));
+        let mut attempts = RetryState::default();
+        if request.is_write {
+            attempts.latest_attempt_start = Some(deadline - time_reserved_for_response(timeout));
         }
         let mut cluster = None;
-        // Ask the registries which cluster to use. A client without endpoints learns that during discovery below.
-        if !self.shared.settings.registries.is_empty() && !self.routes().is_empty() && self.cluster_id().is_none() {
-            self.look_up_cluster(deadline).await;
+        // Ask the registries which cluster to use. A client without endpoints gets the cluster id during discovery
+        // below.
+        if !self.shared.settings.registries.is_empty() && !self.lock_routes().is_empty() && self.cluster_id().is_none()
+        {
+            self.pin_cluster_from_registries(deadline).await;
         }
         loop {
             // Stop once the cluster might no longer deduplicate the write.
@@ -179,21 +182,26 @@ impl Client {
 
             // Pick a node, unless the cluster has been replaced during this call.
             let now = Instant::now();
-            if self.routes().is_empty() {
-                self.discover(deadline).await?;
+            if self.lock_routes().is_empty() {
+                self.discover_nodes(deadline).await?;
             }
-            if let Err(replaced) = self.check_not_replaced(&mut cluster) {
+            if let Err(replaced) = self.check_cluster_not_replaced(&mut cluster) {
                 return Err(attempts.into_error(Some(replaced)));
             }
-            let Some(node) = self.routes().pick_endpoint(destination, now) else {
+            let Some(node) = self.lock_routes().pick_endpoint(destination, now) else {
                 return Err(attempts.into_error(None));
             };
 
-            // Send the request. A ring write must state its age when it is retried, so that the owners deduplicate it.
-            let since = *attempts.since.get_or_insert_with(ClockReading::now);
+            // Send the request. A retried ring write must say how long ago it was first sent, so that the key's owners
+            // can deduplicate it.
+            let since = *attempts.dedup_window_start.get_or_insert_with(ClockReading::now);
             let mut outgoing = Request { cluster, ..request.clone() };
-            if request.reports_age && attempts.unknown {
-                add_query(&mut outgoing.target, "sent_before", format_args!("{}ms", since.age().as_millis() + 1));
+            if request.sends_age_on_retry && attempts.is_outcome_unknown {
+                append_query_param(
+                    &mut outgoing.target,
+                    "sent_before",
+                    format_args!("{}ms", since.elapsed().as_millis() + 1),
+                );
             }
             let (node, failed) = match self.send_hedged(node, &outgoing, destination, deadline, &mut attempts).await {
                 Ok(response) => return Ok(response),
@@ -201,17 +209,19 @@ impl Client {
             };
 
             // Record the failure. If no attempt so far can have been applied, restart the deduplication window.
-            let pause = self.handle_failure(&node, request, destination, &failed, &mut attempts);
-            destination = self.routes().without_owner(destination, &node);
-            let is_wrong_address = attempts.all_unreachable && !self.shared.answered.load(Ordering::Relaxed);
+            let pause = self.handle_failed_attempt(&node, request, destination, &failed, &mut attempts);
+            destination = self.lock_routes().exclude_owner(destination, &node);
+            let is_wrong_address =
+                attempts.all_unreachable && !self.shared.has_any_node_responded.load(Ordering::Relaxed);
             let refusal = attempts.record_failure(&node, request, failed);
-            if !attempts.unknown {
-                attempts.since = None;
+            if !attempts.is_outcome_unknown {
+                attempts.dedup_window_start = None;
             }
 
             // Give up if the error is final, or if no time would be left after the backoff.
             let Some(pause) = pause else { return Err(attempts.into_error(refusal)) };
-            let latest = if attempts.unknown { deadline } else { attempts.latest.unwrap_or(deadline) };
+            let latest =
+                if attempts.is_outcome_unknown { deadline } else { attempts.latest_attempt_start.unwrap_or(deadline) };
             // Require a minimum of time for the next attempt. With less, the attempt would time out, and the timeout
             // would hide the real error.
             let least_time = (timeout / 10).min(Duration::from_millis(500));
@@ -228,96 +238,100 @@ impl Client {
     /// Sends a request to one node without retries, and returns the response whatever its status.
     pub(crate) async fn send_once(&self, request: &Request) -> Result<Response, Error> {
         let Settings { timeout, attempt_timeout, .. } = self.shared.settings;
-        let limit = if request.slow { timeout.min(FOREVER) } else { attempt_timeout };
-        if self.routes().is_empty() {
-            self.discover(Instant::now() + limit).await?;
+        let limit = if request.ignores_attempt_timeout { timeout.min(FOREVER) } else { attempt_timeout };
+        if self.lock_routes().is_empty() {
+            self.discover_nodes(Instant::now() + limit).await?;
         }
         let none = || Error::NoResponse { outcome: Outcome::NotApplied, tried: Vec::new() };
-        let node = self.routes().pick_endpoint(Destination::Any, Instant::now()).ok_or_else(none)?;
-        let sent = self.shared.transport.send(&node, request, Limits { begin: limit, end: limit }).await;
+        let node = self.lock_routes().pick_endpoint(Destination::Any, Instant::now()).ok_or_else(none)?;
+        let sent =
+            self.shared.transport.send(&node, request, AttemptTimeouts { first_byte: limit, last_byte: limit }).await;
         sent.map_err(|lost| {
-            self.routes().record_failure(&node, Instant::now(), rand::random());
-            lost.into_error(&node, request.writes)
+            self.lock_routes().record_failure(&node, Instant::now(), rand::random());
+            lost.into_error(&node, request.is_write)
         })
     }
 
-    /// Makes one attempt at one node, and learns the leader and the revision from its response.
-    pub(crate) async fn attempt_once(
+    /// Sends the request to one node once, and records the leader and the revision that the response reports.
+    pub(crate) async fn send_attempt(
         &self,
         node: &Endpoint,
         request: &Request,
         destination: Destination,
         deadline: Instant,
-    ) -> Result<Response, Failed> {
+    ) -> Result<Response, AttemptError> {
         let left = deadline.saturating_duration_since(Instant::now());
-        let head_timeout =
-            if request.slow { left } else { self.shared.settings.attempt_timeout + request.upload_allowance() };
-        let limits = Limits { begin: left.min(head_timeout), end: left };
+        let head_timeout = if request.ignores_attempt_timeout {
+            left
+        } else {
+            self.shared.settings.attempt_timeout + request.extra_time_for_upload()
+        };
+        let limits = AttemptTimeouts { first_byte: left.min(head_timeout), last_byte: left };
         match self.shared.transport.send(node, request, limits).await {
-            Ok(response) if let Some(theirs) = self.foreign_cluster(&response, request) => {
-                Err(Box::pin(self.reject_foreign(node, request, response, theirs, deadline)).await)
+            Ok(response) if let Some(theirs) = self.foreign_cluster_id(&response, request) => {
+                Err(Box::pin(self.reject_foreign_response(node, request, response, theirs, deadline)).await)
             }
             Ok(response) => {
                 if response.is_from_node() {
-                    self.shared.answered.store(true, Ordering::Relaxed);
+                    self.shared.has_any_node_responded.store(true, Ordering::Relaxed);
                 }
-                self.routes().record_response(
+                self.lock_routes().record_response(
                     node,
                     destination,
-                    response.header_id(header::NODE),
-                    response.header_id(header::LEADER),
+                    response.header_uuid(header::NODE),
+                    response.header_uuid(header::LEADER),
                 );
                 self.observe_revision(response.header_number(header::REVISION));
                 if response.status == reqwest::StatusCode::PRECONDITION_FAILED && response.is_from_node() {
                     // The ETag of a failed condition reveals a newer write. Remember its revision, so that later reads
                     // do not show an older state.
-                    self.observe_revision(response.etag());
+                    self.observe_revision(response.etag_revision());
                 }
                 self.refresh_members_when_due(node);
                 let absent =
-                    response.status == reqwest::StatusCode::NOT_FOUND && !request.writes && response.is_from_node();
+                    response.status == reqwest::StatusCode::NOT_FOUND && !request.is_write && response.is_from_node();
                 if response.status.is_success() || absent {
                     return Ok(response);
                 }
-                let error = response.into_error(request.writes, Server::Node);
+                let error = response.into_error(request.is_write, ServerKind::Node);
                 if error.code() == Some(ErrorCode::TooStale) {
-                    self.verify_seen_revision(node);
+                    self.spawn_seen_revision_check(node);
                 }
                 // `NoResponse` here means that the address belongs to a registry, so no node has seen the request.
                 let unsent = matches!(error, Error::NoResponse { .. });
-                Err(Failed { unsent, error })
+                Err(AttemptError { unsent, error })
             }
-            Err(lost) => Err(Failed { unsent: lost.unsent, error: lost.into_error(node, request.writes) }),
+            Err(lost) => Err(AttemptError { unsent: lost.unsent, error: lost.into_error(node, request.is_write) }),
         }
     }
 
     /// Returns the responding node's cluster id if it differs from the cluster that the request was meant for.
-    fn foreign_cluster(&self, response: &Response, request: &Request) -> Option<Uuid> {
-        let theirs = response.header_id(header::CLUSTER)?;
+    fn foreign_cluster_id(&self, response: &Response, request: &Request) -> Option<Uuid> {
+        let theirs = response.header_uuid(header::CLUSTER)?;
         let is_ours = match request.cluster {
             Some(ours) => ours == theirs,
-            None => self.accepts_cluster(theirs),
+            None => self.pin_or_check_cluster(theirs),
         };
         if is_ours { None } else { Some(theirs) }
     }
 
-    /// Converts a response from a node of another cluster into a failed attempt. Also switches the client to that
-    /// cluster if it has replaced the client's cluster.
-    async fn reject_foreign(
+    /// Converts a response from a node of another cluster into a failed attempt. If the other cluster has replaced the
+    /// client's cluster, also switches the client to it.
+    async fn reject_foreign_response(
         &self,
         node: &Endpoint,
         request: &Request,
         response: Response,
         theirs: Uuid,
         deadline: Instant,
-    ) -> Failed {
-        let is_replacement = response.into_error(false, Server::Node).code() == Some(ErrorCode::ClusterReplaced);
+    ) -> AttemptError {
+        let is_replacement = response.into_error(false, ServerKind::Node).code() == Some(ErrorCode::ClusterReplaced);
         let _: Result<_, _> = timeout_at(deadline, self.handle_foreign_node(node, theirs, is_replacement)).await;
         let ours = request.cluster.or(self.cluster_id()).unwrap_or_default();
-        let why = if self.shared.settings.registries.is_empty() { "" } else { ", which the registry records" };
+        let why = if self.shared.settings.registries.is_empty() { "" } else { ", as recorded in the registry" };
         // A node rejects a request that names another cluster. But a client's first requests carry no cluster id, so
         // the node may have applied such a write.
-        let may_be_applied = request.writes && request.cluster.is_none();
+        let may_be_applied = request.is_write && request.cluster.is_none();
         let error = Error::Refused {
             code: ErrorCode::WrongCluster,
             message: format!("this node belongs to cluster {theirs}, but the client uses cluster {ours}{why}"),
@@ -325,20 +339,21 @@ impl Client {
             endpoint: node.to_string(),
             retry_after: None,
         };
-        Failed { unsent: !may_be_applied, error }
+        AttemptError { unsent: !may_be_applied, error }
     }
 
-    /// Updates the routes after a failed attempt. Returns how long to wait before the next one, or `None` to give up.
-    pub(crate) fn handle_failure(
+    /// Updates the routes after a failed attempt. Returns how long to wait before the next attempt, or `None` to give
+    /// up.
+    pub(crate) fn handle_failed_attempt(
         &self,
         node: &Endpoint,
         request: &Request,
         destination: Destination,
-        failed: &Failed,
-        attempts: &mut Attempts,
+        failed: &AttemptError,
+        attempts: &mut RetryState,
     ) -> Option<Duration> {
         let now = Instant::now();
-        let mut routes = self.routes();
+        let mut routes = self.lock_routes();
         if matches!(failed.error.code(), Some(ErrorCode::NoLeader | ErrorCode::TooFewCopies))
             && !request.waits_for_quorum
         {
@@ -352,15 +367,15 @@ impl Client {
         };
         let backed_off =
             |attempt| retry::backoff_delay(attempt, rand::random(), asked, self.shared.settings.attempt_timeout);
-        match attempts.next_step(request, &failed.error, attempts.unknown) {
-            Next::GiveUp => None,
-            Next::Elsewhere => {
+        match attempts.decide_retry(request, &failed.error, attempts.is_outcome_unknown) {
+            RetryDecision::GiveUp => None,
+            RetryDecision::TryAnotherNode => {
                 routes.record_failure(node, now, rand::random());
                 let another = routes.has_usable_endpoint(now);
                 attempts.all_unreachable = failed.unsent && !another;
                 Some(if another { Duration::ZERO } else { backed_off(attempts.count) })
             }
-            Next::BackOff => {
+            RetryDecision::BackOff => {
                 // This node may be on the minority side of a partition, so try another one first.
                 routes.deprioritize_endpoint(node, destination);
                 Some(backed_off(attempts.count))
@@ -370,7 +385,7 @@ impl Client {
 }
 
 /// An attempt that did not succeed.
-pub(crate) struct Failed {
+pub(crate) struct AttemptError {
     /// Whether the request certainly reached no node.
     unsent: bool,
     pub(crate) error: Error,
@@ -378,54 +393,56 @@ pub(crate) struct Failed {
 
 /// The state of one call across all its attempts.
 #[derive(Default)]
-pub(crate) struct Attempts {
+pub(crate) struct RetryState {
     pub(crate) count: u32,
     /// Whether an earlier attempt of a write may have been applied. If so, the outcome is unknown until a node responds
     /// to a retry.
-    pub(crate) unknown: bool,
+    pub(crate) is_outcome_unknown: bool,
     /// The last moment at which a write attempt may start. A later attempt would probably time out, and turn a clean
     /// failure into an unknown outcome. The limit no longer applies once the outcome is unknown anyway.
-    pub(crate) latest: Option<Instant>,
+    pub(crate) latest_attempt_start: Option<Instant>,
     /// When the first attempt started that may have been applied or is still in flight. The deduplication window is
     /// measured from this moment.
-    since: Option<ClockReading>,
+    dedup_window_start: Option<ClockReading>,
     /// Whether every known address has failed to accept a connection.
     all_unreachable: bool,
     /// The last failure of each address.
-    tried: Vec<FailedAttempt>,
-    /// The last error that a node returned, which is more informative than a timeout.
-    refused: Option<Error>,
+    failures: Vec<FailedAttempt>,
+    /// The last error response from a node. It is reported in preference to a timeout, because it says more.
+    last_error_response: Option<Error>,
 }
 
-impl Attempts {
+impl RetryState {
     /// Returns whether the request may be sent or resent. A write may be resent only while the cluster would
     /// deduplicate it. After that it could be applied a second time and overwrite newer data.
     pub(crate) fn may_send(&self, request: &Request, dedup_window: Duration) -> bool {
-        !request.writes || self.since.is_none_or(|since| since.age() < dedup_window)
+        !request.is_write || self.dedup_window_start.is_none_or(|since| since.elapsed() < dedup_window)
     }
 
-    /// Decides what to do after an error. If the write may already have been applied, a rejected session does not
-    /// settle its outcome, so the client asks another node.
-    pub(crate) fn next_step(&self, request: &Request, error: &Error, may_be_applied: bool) -> Next {
-        match retry::next_step(error, request.repeatable, self.count) {
-            Next::GiveUp if may_be_applied && retry::is_session_rejection(error) => Next::Elsewhere,
+    /// Decides what to do after an error. If a node rejects the session of a write that may already have been applied,
+    /// the outcome is still unknown, so the client retries on another node.
+    pub(crate) fn decide_retry(&self, request: &Request, error: &Error, may_be_applied: bool) -> RetryDecision {
+        match retry::decide_retry(error, request.is_idempotent, self.count) {
+            RetryDecision::GiveUp if may_be_applied && retry::is_session_rejection(error) => {
+                RetryDecision::TryAnotherNode
+            }
             next => next,
         }
     }
 
     /// Records a failed attempt. Returns the attempt's error if a server responded, and `None` if there was no
     /// response.
-    pub(crate) fn record_failure(&mut self, node: &Endpoint, request: &Request, failed: Failed) -> Option<Error> {
+    pub(crate) fn record_failure(&mut self, node: &Endpoint, request: &Request, failed: AttemptError) -> Option<Error> {
         self.count = self.count.saturating_add(1);
-        self.unknown |= request.writes && failed.error.outcome() == Outcome::Unknown;
+        self.is_outcome_unknown |= request.is_write && failed.error.outcome() == Outcome::Unknown;
         match failed.error {
             Error::NoResponse { tried, .. } => {
-                self.tried.retain(|old| *old.endpoint != **node);
-                self.tried.extend(tried);
+                self.failures.retain(|old| *old.endpoint != **node);
+                self.failures.extend(tried);
                 None
             }
             error => {
-                self.refused = Some(error.clone());
+                self.last_error_response = Some(error.clone());
                 Some(error)
             }
         }
@@ -433,9 +450,10 @@ impl Attempts {
 
     /// Returns the error for the whole call.
     fn into_error(self, last: Option<Error>) -> Error {
-        let error =
-            last.or(self.refused).unwrap_or(Error::NoResponse { outcome: Outcome::NotApplied, tried: self.tried });
-        if self.unknown { error.with_unknown_outcome() } else { error }
+        let error = last
+            .or(self.last_error_response)
+            .unwrap_or(Error::NoResponse { outcome: Outcome::NotApplied, tried: self.failures });
+        if self.is_outcome_unknown { error.with_unknown_outcome() } else { error }
     }
 }
 

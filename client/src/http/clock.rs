@@ -7,20 +7,20 @@ use tokio::time::Instant;
 /// A reading of both the monotonic clock, which stops while the machine is suspended, and the wall clock.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ClockReading {
-    steady: Instant,
+    monotonic: Instant,
     wall: SystemTime,
 }
 
 impl ClockReading {
     /// Reads both clocks.
     pub(crate) fn now() -> Self {
-        Self { steady: Instant::now(), wall: SystemTime::now() }
+        Self { monotonic: Instant::now(), wall: SystemTime::now() }
     }
 
-    /// Returns the longer of the two elapsed times. If the wall clock jumped forward, this overestimates, which is safe
-    /// for a deadline.
-    pub(crate) fn age(self) -> Duration {
-        self.steady.elapsed().max(self.wall.elapsed().unwrap_or_default())
+    /// Returns the time elapsed since this reading, according to whichever clock has advanced more. If the wall clock
+    /// has jumped forward, the result is too high, which is safe for a deadline.
+    pub(crate) fn elapsed(self) -> Duration {
+        self.monotonic.elapsed().max(self.wall.elapsed().unwrap_or_default())
     }
 }
 
@@ -33,7 +33,7 @@ mod tests {
         let hour = Duration::from_secs(3600);
         let now = ClockReading::now();
         let wall = SystemTime::now();
-        assert!(ClockReading { wall: wall - hour, ..now }.age() >= hour);
-        assert!(ClockReading { wall: wall + hour, ..now }.age() < hour);
+        assert!(ClockReading { wall: wall - hour, ..now }.elapsed() >= hour);
+        assert!(ClockReading { wall: wall + hour, ..now }.elapsed() < hour);
     }
 }

@@ -40,7 +40,7 @@ pub struct Credentials {
     pub login: Option<Login>,
     /// The registry token, which is sent only to registries.
     pub registry_token: Option<Source>,
-    /// The cluster's secret, which only Muster's own programs have. With it, all addresses use TLS.
+    /// The cluster's secret, which only Muster's own programs have. If it is set, all connections use TLS.
     pub issuer: Option<Arc<dyn Issuer>>,
 }
 
@@ -91,20 +91,21 @@ impl Credentials {
     /// [`Error::Invalid`] if a file cannot be read, a certificate or key is malformed, or the two do not match.
     pub fn tls(&self) -> Result<ClientConfig, Error> {
         let cas = self.ca.clone().map(|source| {
-            Reloading::new(source.paths(), move || tls::ca_certificates(&source).map(Arc::unwrap_or_clone))
+            Reloading::new(source.paths(), move || tls::load_ca_certificates(&source).map(Arc::unwrap_or_clone))
         });
-        let verifier = Verifier {
+        let verifier = ServerVerifier {
             cas: cas.transpose().map_err(Error::from_file_error)?,
             issuer: self.issuer.clone(),
-            algorithms: tls::provider().signature_verification_algorithms,
+            algorithms: tls::crypto_provider().signature_verification_algorithms,
         };
-        let builder = ClientConfig::builder_with_provider(tls::provider()).with_safe_default_protocol_versions();
+        let builder = ClientConfig::builder_with_provider(tls::crypto_provider()).with_safe_default_protocol_versions();
         #[expect(clippy::expect_used, reason = "the provider is fixed, so this does not depend on any input")]
         let builder = builder.expect("the provider supports the default TLS versions");
         let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         let identity = match (self.identity.clone(), self.issuer.clone()) {
             (Some((cert, key)), _) => {
-                let identity = Reloading::new([cert.paths(), key.paths()].concat(), move || tls::identity(&cert, &key));
+                let identity =
+                    Reloading::new([cert.paths(), key.paths()].concat(), move || tls::load_certified_key(&cert, &key));
                 Identity::Given(identity.map_err(Error::from_file_error)?)
             }
             (None, Some(issuer)) => Identity::Issued(issuer),
@@ -138,8 +139,10 @@ impl Login {
         }
     }
 
-    pub(crate) fn header(&self) -> Result<HeaderValue, Error> {
-        let invalid = |_| Error::Invalid("the token has characters that no token has".to_owned());
+    pub(crate) fn to_header_value(&self) -> Result<HeaderValue, Error> {
+        let invalid = |_| {
+            Error::Invalid("invalid token: it contains characters that are not allowed in an HTTP header".to_owned())
+        };
         let mut header = HeaderValue::try_from(self.authorization()).map_err(invalid)?;
         header.set_sensitive(true);
         Ok(header)
@@ -164,7 +167,7 @@ impl ResolvesClientCert for Identity {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         match self {
             Self::Given(identity) => Some(identity.current()),
-            Self::Issued(issuer) => issuer.identity().map(Arc::new),
+            Self::Issued(issuer) => issuer.issue_client_certificate().map(Arc::new),
         }
     }
 
@@ -175,18 +178,18 @@ impl ResolvesClientCert for Identity {
 
 fn build_webpki_verifier(roots: Arc<RootCertStore>) -> Result<Arc<WebPkiServerVerifier>, rustls::Error> {
     let none = |_| rustls::Error::General("no CA is trusted; specify one with --ca".to_owned());
-    WebPkiServerVerifier::builder_with_provider(roots, tls::provider()).build().map_err(none)
+    WebPkiServerVerifier::builder_with_provider(roots, tls::crypto_provider()).build().map_err(none)
 }
 
-/// Selects the CAs in `all` that were derived from a cluster secret. Only those are trusted to sign the name
+/// Selects the CAs in `all` that were derived from a cluster secret. Only these CAs are trusted to sign the name
 /// [`ANY_SERVER`], because a corporate CA might issue a certificate with that name to any of its users.
 fn cas_from_cluster_secret(all: &RootCertStore) -> Arc<RootCertStore> {
     let roots = all.roots.iter().filter(|root| String::from_utf8_lossy(&root.subject).contains(CA_PREFIX));
     Arc::new(roots.cloned().collect())
 }
 
-/// Verifies against the system's CAs. Loading them takes milliseconds, so it happens on first use.
-static SYSTEM: LazyLock<Result<Arc<WebPkiServerVerifier>, rustls::Error>> = LazyLock::new(|| {
+/// The verifier for the system's CAs. It is created lazily, because loading the CAs takes several milliseconds.
+static SYSTEM_VERIFIER: LazyLock<Result<Arc<WebPkiServerVerifier>, rustls::Error>> = LazyLock::new(|| {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     build_webpki_verifier(Arc::new(roots))
@@ -194,14 +197,14 @@ static SYSTEM: LazyLock<Result<Arc<WebPkiServerVerifier>, rustls::Error>> = Lazy
 
 /// The standard rustls verification, with CAs that can be reloaded.
 #[derive(Debug)]
-struct Verifier {
+struct ServerVerifier {
     /// The trusted CAs, or `None` to use the system's CAs.
     cas: Option<Reloading<RootCertStore>>,
     issuer: Option<Arc<dyn Issuer>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-impl ServerCertVerifier for Verifier {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         certificate: &CertificateDer<'_>,
@@ -221,11 +224,11 @@ impl ServerCertVerifier for Verifier {
         };
         let by_cas = || match &self.cas {
             Some(given) => verify(given.current()),
-            None => SYSTEM.clone()?.verify_server_cert(certificate, chain, name, ocsp, now),
+            None => SYSTEM_VERIFIER.clone()?.verify_server_cert(certificate, chain, name, ocsp, now),
         };
         let Some(issuer) = &self.issuer else { return by_cas() };
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(issuer.authorities());
+        roots.add_parsable_certificates(issuer.trusted_cas());
         match verify(Arc::new(roots)) {
             Err(_) if self.cas.is_some() => by_cas(),
             by_secret => by_secret,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use muster_common::tls::FileError;
 use uuid::Uuid;
 
-use super::routing::retry::{self, Next};
+use super::routing::retry::{self, RetryDecision};
 use crate::api::key::KeyError;
 use crate::api::{ErrorCode, Outcome};
 
@@ -18,8 +18,8 @@ use crate::api::{ErrorCode, Outcome};
 /// # Common errors
 ///
 /// Each method documents the errors that are specific to it, where an [`ErrorCode`] stands for [`Error::Refused`] with
-/// that code. In addition, any call to the cluster can fail as follows. The client has then already retried the
-/// temporary failures, as far as that is safe and the timeout allows.
+/// that code. In addition, any call to the cluster can fail with the errors below. Before it returns a temporary error,
+/// the client retries the call as far as that is safe and the timeout allows.
 ///
 /// | error | cause |
 /// |---|---|
@@ -55,9 +55,9 @@ pub enum Error {
         current: Option<u64>,
     },
     /// The requested revision has been compacted. Read the keys again, and continue from the revision of that read.
-    #[error("the history no longer has this revision; the oldest one that is available is {oldest}")]
+    #[error("the requested revision has been compacted; the oldest available revision is {oldest}")]
     Compacted {
-        /// The oldest revision for which the same call works.
+        /// The oldest revision that is still available.
         oldest: u64,
     },
     /// The cluster was replaced by a restore, a recovery or a new bootstrap. Data that the client has seen may be gone,
@@ -86,7 +86,7 @@ pub enum Error {
         retry_after: Option<Duration>,
     },
     /// No node responded in time.
-    #[error("no node answered: {}", format_failed_attempts(tried))]
+    #[error("no node responded: {}", format_failed_attempts(tried))]
     NoResponse {
         /// Whether a write may have been applied.
         outcome: Outcome,
@@ -94,7 +94,7 @@ pub enum Error {
         tried: Vec<FailedAttempt>,
     },
     /// The response did not come from a Muster server, so the address is probably wrong.
-    #[error("{endpoint} does not answer like a Muster server: {reason}")]
+    #[error("invalid response from {endpoint}, which may not be a Muster server: {reason}")]
     InvalidResponse {
         /// The address that sent the response.
         endpoint: String,
@@ -136,7 +136,7 @@ impl fmt::Display for FailedAttempt {
 
 fn format_failed_attempts(tried: &[FailedAttempt]) -> String {
     if tried.is_empty() {
-        return "no address is known".to_owned();
+        return "no endpoints available".to_owned();
     }
     tried.iter().map(FailedAttempt::to_string).collect::<Vec<_>>().join("; ")
 }
@@ -148,18 +148,18 @@ impl From<KeyError> for Error {
 }
 
 impl Error {
-    /// Converts the error for an unusable certificate, key or token.
+    /// Converts a failure to load a certificate, key or token into [`Error::Invalid`].
     pub(crate) fn from_file_error(error: FileError) -> Self {
         Self::Invalid(error.to_string())
     }
 
     /// Returns whether retrying an idempotent call might succeed.
     pub(crate) fn is_temporary(&self) -> bool {
-        retry::next_step(self, true, 0) != Next::GiveUp
+        retry::decide_retry(self, true, 0) != RetryDecision::GiveUp
     }
 
-    /// Returns whether a background task would get this error again even if it started over, until someone changes a
-    /// permission or an argument.
+    /// Returns whether the error persists until someone changes a permission or an argument, so that restarting a
+    /// background task would not help.
     pub(crate) fn needs_intervention(&self) -> bool {
         !self.is_temporary() && !matches!(self, Self::Compacted { .. } | Self::ClusterReplaced { .. })
     }
@@ -188,21 +188,22 @@ impl Error {
 
     /// Whether the caller may repeat the call.
     pub fn retry(&self) -> Retry {
-        /// The suggested delay if the node gives none. It is long enough for an election to finish.
-        const SOON: Duration = Duration::from_secs(1);
+        /// The suggested delay if the node sends no `Retry-After`. It is long enough for an election to finish.
+        const DEFAULT_RETRY_DELAY: Duration = Duration::from_secs(1);
         if self.outcome() == Outcome::Unknown || matches!(self, Self::ClusterReplaced { .. }) {
             return Retry::AfterReading;
         }
-        match (retry::next_step(self, true, 0), self) {
+        match (retry::decide_retry(self, true, 0), self) {
             // An invalid response means that the address is probably wrong, so retrying would not help.
-            (Next::GiveUp, _) | (_, Self::InvalidResponse { .. }) => Retry::Never,
+            (RetryDecision::GiveUp, _) | (_, Self::InvalidResponse { .. }) => Retry::Never,
             (_, Self::Refused { retry_after: Some(wait), .. }) => Retry::After(*wait),
-            _ => Retry::After(SOON),
+            _ => Retry::After(DEFAULT_RETRY_DELAY),
         }
     }
 
     /// Marks the outcome as unknown, because an earlier attempt of the same call may have been applied. A failed
-    /// condition stays definite, since the cluster responds to a retry with the outcome of the first attempt.
+    /// condition keeps its known outcome, because the cluster responds to a retry with the outcome of the first
+    /// attempt.
     pub(crate) fn with_unknown_outcome(mut self) -> Self {
         match &mut self {
             Self::Invalid(_) | Self::ConditionFailed { .. } | Self::Compacted { .. } => {}

@@ -11,8 +11,8 @@ use uuid::Uuid;
 use super::credentials::Credentials;
 use super::error::Error;
 use super::routing::routes::Endpoint;
-use super::transport::target::Target;
-use super::transport::{Limits, Request, Response, Server, Transport};
+use super::transport::target::RequestTarget;
+use super::transport::{AttemptTimeouts, Request, Response, ServerKind, Transport};
 use crate::api::ErrorCode;
 use crate::api::health::Health;
 use crate::api::registry::{
@@ -20,7 +20,7 @@ use crate::api::registry::{
     RegistrationResponse, Seed, Seeds,
 };
 
-/// A registry.
+/// A client for one registry.
 ///
 /// # Errors
 ///
@@ -48,7 +48,8 @@ pub enum RecordOutcome {
 
 impl Registry {
     /// The default timeout for connecting and for a response. A registry responds from memory or after one fsync. A
-    /// node renews its 5 s lease three times per period, so it can afford to lose one request.
+    /// node renews its 5 s registration lease three times per TTL, so one request can time out without the lease
+    /// expiring.
     pub const TIMEOUT: Duration = Duration::from_secs(1);
 
     /// Returns a client for the registry at `http://host:port`. Sends nothing.
@@ -65,7 +66,7 @@ impl Registry {
     /// [`Error::Invalid`] if the address is malformed, or the credentials cannot be used.
     pub fn with_credentials(url: &str, credentials: &Credentials) -> Result<Self, Error> {
         let transport = Transport::new(Self::TIMEOUT, Self::TIMEOUT, credentials, Some(url))?;
-        Ok(Self::with_transport(transport.endpoint(url)?, transport))
+        Ok(Self::with_transport(transport.parse_endpoint(url)?, transport))
     }
 
     /// Creates a registry client that shares the connections of a [`Client`](super::Client).
@@ -93,7 +94,7 @@ impl Registry {
         self.request_json(Request::json_write(Method::PUT, format!("/nodes/{id}"), registration)?).await
     }
 
-    /// Deletes a node's registration. Returns whether there was one.
+    /// Deletes a node's registration. Returns whether it existed.
     ///
     /// # Errors
     /// Only the [errors of every registry call](Registry#errors).
@@ -106,7 +107,7 @@ impl Registry {
     /// # Errors
     /// [`ErrorCode::BadRequest`] for an invalid cluster name, and the [errors of every registry call](Registry#errors).
     pub async fn nodes(&self, cluster: &str) -> Result<Vec<Node>, Error> {
-        let target = Target::new("/nodes").query("cluster", cluster);
+        let target = RequestTarget::new("/nodes").with_query("cluster", cluster);
         let Nodes { nodes, .. } = self.request_json(Request::get(target.into_string())).await?;
         Ok(nodes)
     }
@@ -117,7 +118,7 @@ impl Registry {
     /// [`ErrorCode::BadRequest`] for an invalid cluster name or limit, and the
     /// [errors of every registry call](Registry#errors).
     pub async fn seeds(&self, cluster: &str, limit: usize) -> Result<Vec<Seed>, Error> {
-        let target = Target::new("/seeds").query("cluster", cluster).query("limit", limit);
+        let target = RequestTarget::new("/seeds").with_query("cluster", cluster).with_query("limit", limit);
         let Seeds { seeds, .. } = self.request_json(Request::get(target.into_string())).await?;
         Ok(seeds)
     }
@@ -139,27 +140,27 @@ impl Registry {
     ///   this one.
     /// - The [errors of every registry call](Registry#errors).
     pub async fn record(&self, cluster: &str, record: &BootstrapRecord) -> Result<RecordOutcome, Error> {
-        let target = Target::new("/clusters").segment(cluster).into_string();
-        let response = self.send(&Request::json_write(Method::PUT, target, record)?).await?;
+        let target = RequestTarget::new("/clusters").with_path_segment(cluster).into_string();
+        let response = self.send_once(&Request::json_write(Method::PUT, target, record)?).await?;
         if response.status == StatusCode::CONFLICT
-            && let Ok(conflict) = response.json::<BootstrapConflict>(true)
+            && let Ok(conflict) = response.parse_json::<BootstrapConflict>(true)
         {
             return Ok(RecordOutcome::Conflict(conflict.existing));
         }
         if response.status.is_success() {
             Ok(RecordOutcome::Stored)
         } else {
-            Err(response.into_error(true, Server::Registry))
+            Err(response.into_error(true, ServerKind::Registry))
         }
     }
 
-    /// Deletes the bootstrap record, so that a new cluster can take the name. Returns whether there was one.
+    /// Deletes the bootstrap record, so that a new cluster can take the name. Returns whether it existed.
     ///
     /// # Errors
     /// [`ErrorCode::BadRequest`] for an invalid cluster name, [`ErrorCode::DiskFull`], and the
     /// [errors of every registry call](Registry#errors).
     pub async fn forget_cluster(&self, cluster: &str) -> Result<bool, Error> {
-        self.send_delete(Target::new("/clusters").segment(cluster).into_string()).await
+        self.send_delete(RequestTarget::new("/clusters").with_path_segment(cluster).into_string()).await
     }
 
     /// Deletes the bootstrap record only if it belongs to `cluster_id`. This frees the name after a bootstrap that
@@ -168,7 +169,7 @@ impl Registry {
     /// # Errors
     /// As for [`Self::forget_cluster`].
     pub async fn release(&self, cluster: &str, cluster_id: Uuid) -> Result<bool, Error> {
-        let target = Target::new("/clusters").segment(cluster).query("cluster_id", cluster_id);
+        let target = RequestTarget::new("/clusters").with_path_segment(cluster).with_query("cluster_id", cluster_id);
         match self.send_delete(target.into_string()).await {
             Err(error) if error.code() == Some(ErrorCode::Conflict) => Ok(false),
             response => response,
@@ -178,28 +179,28 @@ impl Registry {
     /// Returns the registry's readiness checks.
     ///
     /// # Errors
-    /// [`Error::NoResponse`] or [`Error::InvalidResponse`]. A registry that is not ready is no error.
+    /// [`Error::NoResponse`] or [`Error::InvalidResponse`]. A registry that is not ready is not an error.
     pub async fn readiness(&self) -> Result<Health, Error> {
-        self.send(&Request::get("/readyz".to_owned())).await?.json(false)
+        self.send_once(&Request::get("/readyz".to_owned())).await?.parse_json(false)
     }
 
     async fn send_delete(&self, target: String) -> Result<bool, Error> {
-        let request = Request { method: Method::DELETE, writes: true, ..Request::get(target) };
+        let request = Request { method: Method::DELETE, is_write: true, ..Request::get(target) };
         Ok(self.request_json::<ForgetResponse>(request).await?.existed)
     }
 
     async fn request_json<T: DeserializeOwned>(&self, request: Request) -> Result<T, Error> {
-        let response = self.send(&request).await?;
+        let response = self.send_once(&request).await?;
         if response.status.is_success() {
-            response.json(request.writes)
+            response.parse_json(request.is_write)
         } else {
-            Err(response.into_error(request.writes, Server::Registry))
+            Err(response.into_error(request.is_write, ServerKind::Registry))
         }
     }
 
-    async fn send(&self, request: &Request) -> Result<Response, Error> {
-        let limits = Limits { begin: self.timeout, end: self.timeout };
+    async fn send_once(&self, request: &Request) -> Result<Response, Error> {
+        let limits = AttemptTimeouts { first_byte: self.timeout, last_byte: self.timeout };
         let sent = self.transport.with_registry_token().send(&self.endpoint, request, limits).await;
-        sent.map_err(|lost| lost.into_error(&self.endpoint, request.writes))
+        sent.map_err(|lost| lost.into_error(&self.endpoint, request.is_write))
     }
 }

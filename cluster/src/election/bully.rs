@@ -2,7 +2,7 @@
 
 use uuid::Uuid;
 
-use super::core::{Election, Next, Phase};
+use super::core::{Election, NextStep, Phase};
 use super::io::{Activity, Output};
 use super::message::{Message, Stance};
 use super::rank::Rank;
@@ -10,16 +10,17 @@ use crate::time::Mono;
 
 impl Election {
     pub(super) fn handle_message(&mut self, now: Mono, from: Uuid, message: Message) {
-        // The transport has identified the sender. A message with another id is forged or misrouted.
+        // The transport has identified the sender as `from`. A message that claims a different id is forged or
+        // misrouted.
         if message.sender() != from || from == self.rank.id {
             return;
         }
-        self.electorate.set_rank(message.rank());
+        self.electorate.record_peer_rank(message.rank());
         match message {
             Message::Election { round, rank, .. } => self.handle_election_message(now, round, rank),
-            Message::Answer { round, rank, stance, .. } => self.handle_answer(now, round, rank, stance),
-            // Only a new victory counts. Otherwise a leader could stay in power through announcements alone, even
-            // though its log entries no longer arrive.
+            Message::Answer { round, rank, stance, .. } => self.handle_answer_message(now, round, rank, stance),
+            // Only accept a `Victory` message for a new term. Otherwise a leader could stay in power through
+            // announcements alone, even though its log entries no longer arrive.
             Message::Victory { term, rank } if term > self.term => {
                 self.try_follow_leader(now, rank.id, term);
             }
@@ -29,18 +30,19 @@ impl Election {
 
     /// Handles an `Election` message, in which a leaderless peer asks which nodes outrank it.
     fn handle_election_message(&mut self, now: Mono, round: u64, asker: Rank) {
-        if !self.electorate.contains(asker.id) || !self.electorate.includes_me() || matches!(self.phase, Phase::Idle) {
+        if !self.electorate.contains(asker.id) || !self.electorate.contains_self() || matches!(self.phase, Phase::Idle)
+        {
             return;
         }
         if self.leader == Some(asker.id) {
             // A leader that sends an `Election` message is no longer leading, for example because it was restarted.
-            self.forget_leader();
-            self.pause(now, self.config.base_answer_timeout(), Activity::Pausing);
+            self.clear_leader();
+            self.pause_before_election(now, self.config.base_answer_timeout(), Activity::Pausing);
         }
         // Always answer, even to a higher-ranked peer, so that it does not have to wait for a timeout.
         let stance = match self.leader {
             Some(leader) => Stance::Follows { leader, term: self.term },
-            None if self.electorate.reaches_majority() => Stance::Contends,
+            None if self.electorate.can_reach_quorum() => Stance::Contends,
             None => Stance::Abstains,
         };
         let message = Message::Answer { round, term: self.term, rank: self.rank, stance };
@@ -52,11 +54,12 @@ impl Election {
                     self.suspect_leader(leader);
                 }
             }
-            // The asker outranks this node. A node that already defers does not restart its wait.
+            // The asking peer outranks this node, so let that peer campaign. The `Deferring` phase is left out here, so
+            // that repeated messages cannot extend the wait.
             (Phase::Pausing { .. } | Phase::Asking { .. } | Phase::Campaigning { .. }, true) => {
-                self.wait_for_other_candidate(now, Next::Campaign);
+                self.wait_for_other_candidate(now, NextStep::Campaign);
             }
-            (Phase::Pausing { then: Next::Ask, .. }, false) if self.electorate.reaches_majority() => {
+            (Phase::Pausing { then: NextStep::Ask, .. }, false) if self.electorate.can_reach_quorum() => {
                 self.shorten_pause(now)
             }
             (
@@ -71,39 +74,40 @@ impl Election {
         }
     }
 
-    fn handle_answer(&mut self, now: Mono, round: u64, rank: Rank, stance: Stance) {
+    fn handle_answer_message(&mut self, now: Mono, round: u64, rank: Rank, stance: Stance) {
         let Phase::Asking { answers, .. } = &mut self.phase else { return };
         if round != self.round || !self.electorate.contains(rank.id) {
             return;
         }
-        // A peer may still follow the dead leader, or this node from before it stopped leading.
-        let dead = self.death.map(|death| death.id);
+        // Treat the peer as abstaining if the leader that it follows is known to be dead, or is this node, which no
+        // longer leads.
+        let dead = self.dead_leader.map(|death| death.id);
         let stance = match stance {
             Stance::Follows { leader, .. } if Some(leader) == dead || leader == self.rank.id => Stance::Abstains,
             other @ (Stance::Follows { .. } | Stance::Contends | Stance::Abstains) => other,
         };
         answers.insert(rank.id, stance);
         match stance {
-            Stance::Contends if rank > self.rank => self.wait_for_other_candidate(now, Next::Campaign),
+            Stance::Contends if rank > self.rank => self.wait_for_other_candidate(now, NextStep::Campaign),
             // The peer follows a leader that this node has not heard from yet.
-            Stance::Follows { term, .. } if term > self.term => self.wait_for_other_candidate(now, Next::Ask),
-            Stance::Contends | Stance::Abstains | Stance::Follows { .. } => self.decide_if_all_answered(now),
+            Stance::Follows { term, .. } if term > self.term => self.wait_for_other_candidate(now, NextStep::Ask),
+            Stance::Contends | Stance::Abstains | Stance::Follows { .. } => self.decide_if_all_peers_replied(now),
         }
     }
 
-    /// Enters the deferring phase, in which this node waits for another node to win. `then` is the next step if none
-    /// does in time.
-    fn wait_for_other_candidate(&mut self, now: Mono, then: Next) {
+    /// Enters the deferring phase, in which this node waits for another node to win. `then` is the next step if no node
+    /// wins in time.
+    fn wait_for_other_candidate(&mut self, now: Mono, then: NextStep) {
         let until = now + self.vote_timeout(self.config.base_victory_timeout()) + self.rank_based_delay();
         self.phase = Phase::Deferring { until, then };
     }
 
     /// Whether a reachable peer has not yet answered this node's `Election` message.
-    fn is_answer_missing(&self) -> bool {
+    fn is_awaiting_reply(&self) -> bool {
         let Phase::Asking { answers, .. } = &self.phase else { return false };
-        let dead = self.death.map(|death| death.id);
-        // The first attempt does not wait for the old leader, whose silence triggered the election, provided that at
-        // least one peer has answered.
+        let dead = self.dead_leader.map(|death| death.id);
+        // The old leader's silence triggered this election, so on the first attempt, don't wait for its reply once any
+        // other peer has replied.
         let silent = if self.attempts == 0 && !answers.is_empty() { self.last_leader } else { None };
         self.electorate
             .peers()
@@ -111,34 +115,34 @@ impl Election {
             .any(|id| !answers.contains_key(&id))
     }
 
-    pub(super) fn decide_if_all_answered(&mut self, now: Mono) {
-        if matches!(self.phase, Phase::Asking { .. }) && !self.is_answer_missing() {
+    pub(super) fn decide_if_all_peers_replied(&mut self, now: Mono) {
+        if matches!(self.phase, Phase::Asking { .. }) && !self.is_awaiting_reply() {
             self.decide_whether_to_campaign(now);
         }
     }
 
-    /// Decides whether to campaign, once all answers are in or the wait for them is over. At this point, no contending
-    /// peer is known to outrank this node.
+    /// Decides whether to campaign, after all peers have replied or the wait has timed out. At this point, no
+    /// contending peer is known to outrank this node.
     pub(super) fn decide_whether_to_campaign(&mut self, now: Mono) {
-        let missing = self.is_answer_missing();
+        let missing = self.is_awaiting_reply();
         let Phase::Asking { answers, .. } = &self.phase else { return };
         let unanswered = answers.is_empty() && missing;
         let following = answers.values().filter(|stance| matches!(stance, Stance::Follows { .. })).count();
         let cannot_win = self.electorate.len() - following < self.electorate.majority();
         if cannot_win {
             // Voters that still follow a leader would refuse their vote, and too few others remain.
-            self.back_off(now, Activity::OthersFollow);
-        } else if unanswered && !self.fell_back {
+            self.pause_with_backoff(now, Activity::OthersFollow);
+        } else if unanswered && !self.waited_for_missing_replies {
             // No peer has answered although some are reachable. Wait longer once, then campaign anyway.
-            self.fell_back = true;
-            let until = now + self.config.unanswered_pause() + self.rank_based_delay();
-            self.phase = Phase::Pausing { until, then: Next::Campaign, why: Activity::Unanswered };
+            self.waited_for_missing_replies = true;
+            let until = now + self.config.no_reply_delay() + self.rank_based_delay();
+            self.phase = Phase::Pausing { until, then: NextStep::Campaign, why: Activity::Unanswered };
         } else if missing {
             // A peer that has not answered may outrank this node and be starting its own election, so let it go first.
             let until = now + self.rank_based_delay();
-            self.phase = Phase::Pausing { until, then: Next::Campaign, why: Activity::Pausing };
+            self.phase = Phase::Pausing { until, then: NextStep::Campaign, why: Activity::Pausing };
         } else {
-            self.campaign(now);
+            self.start_campaign(now);
         }
     }
 }

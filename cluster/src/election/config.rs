@@ -5,15 +5,15 @@
 
 use std::time::Duration;
 
-/// The settings of an election core.
+/// The settings of an election state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
     /// How often the leader sends a heartbeat. Several may be lost within a lease.
     pub heartbeat: Duration,
-    /// How long a voter trusts a leader after its last heartbeat. The voter refuses its vote to other nodes until then,
-    /// so only a confirmed death starts an election sooner.
+    /// How long a voter trusts a leader after the leader's last heartbeat. During this lease, the voter refuses to vote
+    /// for other nodes, so an election starts sooner only if the leader is known to be dead.
     pub lease: Duration,
-    /// The seed of all random waits. The same seed and inputs give the same outputs, so each node needs its own seed.
+    /// The seed for the random delays. The same seed and inputs give the same outputs, so each node needs its own seed.
     pub seed: u64,
 }
 
@@ -23,7 +23,7 @@ pub enum ConfigError {
     /// The heartbeat interval is zero.
     #[error("the heartbeat interval must not be zero")]
     NoHeartbeat,
-    /// A single late heartbeat could end the lease.
+    /// The heartbeat interval is so long that a single late heartbeat could let the lease expire.
     #[error("the heartbeat interval is {heartbeat:?}: the maximum is half of the election timeout, {lease:?}")]
     HeartbeatTooLong {
         /// The heartbeat interval.
@@ -34,8 +34,8 @@ pub enum ConfigError {
 }
 
 impl Config {
-    /// The defaults: a heartbeat every 50 ms and a lease of 300 ms.
-    pub fn standard(seed: u64) -> Self {
+    /// Returns the default settings: a heartbeat every 50 ms and a lease of 300 ms.
+    pub fn with_default_timing(seed: u64) -> Self {
         Self { heartbeat: Duration::from_millis(50), lease: Duration::from_millis(300), seed }
     }
 
@@ -52,43 +52,46 @@ impl Config {
         Ok(())
     }
 
-    /// How long a leader may be silent before that alone starts an election: 400 ms. The extra 100 ms allow for
-    /// scheduling delays. If gossip or a peer suspects the leader as well, the lease is enough.
-    pub fn window(&self) -> Duration {
+    /// Returns how long the leader may be silent before this node starts an election: 400 ms by default, which is the
+    /// lease plus 100 ms for scheduling delays. If gossip or a peer also suspects the leader, the node waits only for
+    /// the lease.
+    pub fn leader_silence_timeout(&self) -> Duration {
         self.lease + self.heartbeat * 2
     }
 
-    /// How long a node waits for the answers to its question: 50 ms. It stops waiting once every peer has answered.
+    /// Returns how long a node waits for replies to its `Election` message: 50 ms by default. The wait ends early once
+    /// every peer has replied.
     pub(super) fn base_answer_timeout(&self) -> Duration {
         self.heartbeat
     }
 
-    /// How long an outranked node waits for the victory of another before it campaigns itself: 300 ms. This leaves the
-    /// other node time for its question and its campaign.
+    /// Returns how long a node waits for a higher-ranked peer to win before it campaigns itself: 300 ms by default.
+    /// This gives the peer time to send its own `Election` message and run a vote.
     pub(super) fn base_victory_timeout(&self) -> Duration {
         self.lease
     }
 
-    /// How long the caller's vote may take before it counts as failed: 150 ms, for two rounds of messages with two
-    /// fsyncs each.
+    /// Returns how long a Raft vote may take before it counts as failed: 150 ms by default, enough for two rounds of
+    /// messages with two fsyncs each.
     pub(super) fn base_campaign_timeout(&self) -> Duration {
         self.lease / 2
     }
 
-    /// The shortest pause between two attempts: 30 ms. Several attempts fit into the lease of the slowest voter.
+    /// Returns the minimum pause between two election attempts: 30 ms by default. This allows several attempts before
+    /// the last voter's lease on the old leader expires.
     pub(super) fn min_retry_pause(&self) -> Duration {
         self.lease / 10
     }
 
-    /// How much longer a node waits for each peer that outranks it: 10 ms. This gives the peer's `Election` message
-    /// time to arrive. The jitter of each wait has the same length.
+    /// Returns the extra delay for each peer that outranks this node: 10 ms by default. This gives the peer's
+    /// `Election` message time to arrive first. The same duration is the maximum random jitter of a wait.
     pub(super) fn delay_per_rank(&self) -> Duration {
         self.heartbeat / 5
     }
 
-    /// How long a node waits before it campaigns although no peer answered: 200 ms. It is connected to a quorum, so
-    /// most likely only the election messages were lost.
-    pub(super) fn unanswered_pause(&self) -> Duration {
+    /// Returns how long a node waits before campaigning when no peer has replied: 200 ms by default. The node is
+    /// connected to a quorum, so most likely only the election messages were lost.
+    pub(super) fn no_reply_delay(&self) -> Duration {
         self.heartbeat * 4
     }
 }

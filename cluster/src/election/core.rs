@@ -1,4 +1,4 @@
-//! The state of an election core, and how it reacts to the caller's reports and to timers.
+//! The state of an election state machine, and how it reacts to the caller's reports and to timers.
 //!
 //! ```text
 //!            leader heard                no peer outranks this node               won
@@ -9,7 +9,8 @@
 //!       +---------------------+   Deferring -- no victory in time --+    Pausing --> Asking
 //! ```
 //!
-//! `bully.rs` handles the messages between cores and decides whether to campaign. `waits.rs` computes the waits.
+//! `bully.rs` handles the messages between nodes and decides whether to campaign. `waits.rs` computes the timeouts and
+//! delays.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -27,7 +28,7 @@ use crate::time::Mono;
 
 /// The maximum number of outputs queued for [`Election::poll`], in addition to one message per peer. If the caller
 /// stops polling and the queue fills up, the oldest message is dropped.
-const QUEUE: usize = 256;
+const MAX_QUEUED_OUTPUTS: usize = 256;
 
 #[derive(Clone, Debug)]
 pub(super) enum Phase {
@@ -41,7 +42,7 @@ pub(super) enum Phase {
     /// This node waits before its next step.
     Pausing {
         until: Mono,
-        then: Next,
+        then: NextStep,
         why: Activity,
     },
     /// This node has asked its peers for their ranks.
@@ -52,29 +53,29 @@ pub(super) enum Phase {
     /// A peer that outranks this node is about to win.
     Deferring {
         until: Mono,
-        then: Next,
+        then: NextStep,
     },
-    /// The caller runs a vote.
+    /// The caller is running a Raft vote with this node as the candidate.
     Campaigning {
         until: Mono,
     },
 }
 
-/// The step after a wait.
+/// What this node does when its current wait ends: ask its peers for their ranks, or campaign.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum NextStep {
     Ask,
     Campaign,
 }
 
-/// A leader that is certainly dead.
+/// A former leader whose process is known to have exited, and when that was reported.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Death {
+pub(super) struct DeadLeader {
     pub(super) id: Uuid,
     pub(super) at: Mono,
 }
 
-/// The election core of one node. The [module](super) shows how to drive it.
+/// The election state machine of one node. The [module](super) shows how to drive it.
 #[derive(Debug)]
 pub struct Election {
     pub(super) config: Config,
@@ -88,24 +89,24 @@ pub struct Election {
     /// The last leader, even after this node has stopped following it.
     pub(super) last_leader: Option<Uuid>,
     /// When the leader was last heard from.
-    heard: Mono,
+    leader_last_heard: Mono,
     /// Whether the leader has sent a heartbeat, as opposed to only announcing its victory.
     confirmed: bool,
     /// Whether gossip or a peer suspects the leader.
     suspected: bool,
-    pub(super) death: Option<Death>,
+    pub(super) dead_leader: Option<DeadLeader>,
     /// The number of failed election attempts since this node last had a leader.
     pub(super) attempts: u32,
     /// The number of timeouts that have expired since a leader last sent a heartbeat. Each one doubles later timeouts,
     /// because the other nodes may only be slow.
     pub(super) timeouts: u32,
     /// The fsync latency of this node's disk.
-    pub(super) sync_time: Duration,
+    pub(super) fsync_latency: Duration,
     /// See [`Input::RoundTrip`].
     pub(super) round_trip: Duration,
     /// Whether this node has already taken the extra pause for unanswered `Election` messages since it last had a
     /// leader. The pause is taken only once.
-    pub(super) fell_back: bool,
+    pub(super) waited_for_missing_replies: bool,
     /// The round number of the last `Election` message that this node sent.
     pub(super) round: u64,
     pub(super) phase: Phase,
@@ -113,37 +114,37 @@ pub struct Election {
 }
 
 impl Election {
-    /// Creates a core for the node `me`, with an empty electorate. It does nothing before [`Input::Start`].
+    /// Creates the state machine for the node `me`, with no voters. It does nothing until it receives [`Input::Start`].
     pub fn new(me: Uuid, config: Config) -> Result<Self, ConfigError> {
         config.validate()?;
         let mut rng = StdRng::seed_from_u64(config.seed);
-        // Start at a random round, so that answers to a question from before a restart do not match.
+        // Start at a random round number, so that replies to an `Election` message from before a restart are ignored.
         let round = rng.random::<u64>() >> 1;
         Ok(Self {
             config,
             rng,
             started: false,
             electorate: Electorate::new(me),
-            rank: Rank::of_id(me),
+            rank: Rank::with_empty_log(me),
             term: 0,
             leader: None,
             last_leader: None,
-            heard: Mono::default(),
+            leader_last_heard: Mono::default(),
             confirmed: false,
             suspected: false,
-            death: None,
+            dead_leader: None,
             attempts: 0,
             timeouts: 0,
-            sync_time: Duration::ZERO,
+            fsync_latency: Duration::ZERO,
             round_trip: Duration::ZERO,
-            fell_back: false,
+            waited_for_missing_replies: false,
             round,
             phase: Phase::Idle,
             outputs: VecDeque::new(),
         })
     }
 
-    /// Handles one event. If `now` goes back, the core only waits longer.
+    /// Handles one input. If `now` moves backward, timeouts merely expire later.
     pub fn handle(&mut self, now: Mono, input: Input) {
         match input {
             Input::Start => self.start(now),
@@ -153,12 +154,14 @@ impl Election {
                 self.electorate.set_majority(majority);
                 self.resume_if_quorum_is_back(now);
             }
-            Input::Rank { freshness, priority } => self.rank = Rank { freshness, priority, id: self.rank.id },
-            Input::SyncTime(time) => self.sync_time = time,
+            Input::Rank { last_log: freshness, priority } => {
+                self.rank = Rank { last_log: freshness, priority, id: self.rank.id }
+            }
+            Input::FsyncLatency(time) => self.fsync_latency = time,
             Input::RoundTrip(time) => self.round_trip = time,
             Input::LeaderHeard { leader, term } => {
                 if self.try_follow_leader(now, leader, term) {
-                    self.confirm_leader();
+                    self.mark_leader_confirmed();
                 }
             }
             Input::LeaderSuspected { leader } => self.suspect_leader(leader),
@@ -170,12 +173,12 @@ impl Election {
             Input::Won { term } => self.handle_victory(term),
             Input::CampaignFailed => {
                 if matches!(self.phase, Phase::Campaigning { .. }) {
-                    self.back_off(now, Activity::Pausing);
+                    self.pause_with_backoff(now, Activity::Pausing);
                 }
             }
             Input::SteppedDown => {
                 if matches!(self.phase, Phase::Leading) {
-                    self.forget_leader();
+                    self.clear_leader();
                     self.wait_for_existing_leader(now);
                 }
             }
@@ -183,7 +186,7 @@ impl Election {
         }
     }
 
-    /// Returns the next piece of work. After each [`Election::handle`], call it until it returns `None`.
+    /// Returns the next output. After each [`Election::handle`], call this method until it returns `None`.
     pub fn poll(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
@@ -193,8 +196,8 @@ impl Election {
         match self.phase {
             Phase::Idle | Phase::Leading => None,
             Phase::Following { stagger } => {
-                let silence = if self.suspected { self.config.lease } else { self.config.window() };
-                Some(self.heard + self.leader_timeout(silence) + stagger)
+                let silence = if self.suspected { self.config.lease } else { self.config.leader_silence_timeout() };
+                Some(self.leader_last_heard + self.leader_timeout(silence) + stagger)
             }
             Phase::Pausing { until, .. }
             | Phase::Asking { until, .. }
@@ -208,7 +211,7 @@ impl Election {
         self.leader.map(|leader| (leader, self.term))
     }
 
-    /// The current activity of the core.
+    /// The current activity of the state machine.
     pub fn activity(&self) -> Activity {
         match self.phase {
             Phase::Idle => Activity::Idle,
@@ -226,35 +229,35 @@ impl Election {
             return;
         }
         self.started = true;
-        // A single voter may have won before it was started.
+        // The only voter of a cluster may already have won a vote before `Input::Start`, and then stays the leader.
         if matches!(self.phase, Phase::Idle) {
             self.wait_for_existing_leader(now);
         }
     }
 
-    /// Waits for the heartbeat of an existing leader before the first question.
+    /// Pauses before the first `Election` message, to give an existing leader's heartbeat time to arrive.
     fn wait_for_existing_leader(&mut self, now: Mono) {
-        if !self.electorate.includes_me() {
+        if !self.electorate.contains_self() {
             self.phase = Phase::Idle;
             return;
         }
         let wait = if self.electorate.is_sole_voter() {
             Duration::ZERO
         } else {
-            self.config.window() + self.rank_based_delay()
+            self.config.leader_silence_timeout() + self.rank_based_delay()
         };
-        self.phase = Phase::Pausing { until: now + wait, then: Next::Ask, why: Activity::Listening };
+        self.phase = Phase::Pausing { until: now + wait, then: NextStep::Ask, why: Activity::Listening };
     }
 
     fn handle_electorate(&mut self, now: Mono, members: BTreeSet<Uuid>) {
-        self.electorate.replace(members);
+        self.electorate.set_voters(members);
         if !self.started {
             return;
         }
-        let is_voter = self.electorate.includes_me();
+        let is_voter = self.electorate.contains_self();
         match self.phase {
             Phase::Idle if is_voter => self.wait_for_existing_leader(now),
-            // The caller's vote decides when a removed leader has to stop.
+            // A leader that was removed from the voters keeps leading here, because Raft decides when it steps down.
             Phase::Idle | Phase::Leading => {}
             Phase::Following { .. } => {
                 if let Some(leader) = self.leader.filter(|leader| !self.electorate.contains(*leader)) {
@@ -265,7 +268,7 @@ impl Election {
                 if !is_voter {
                     self.phase = Phase::Idle;
                 } else if self.electorate.is_sole_voter() {
-                    self.pause(now, Duration::ZERO, Activity::Pausing);
+                    self.pause_before_election(now, Duration::ZERO, Activity::Pausing);
                 }
             }
         }
@@ -273,8 +276,8 @@ impl Election {
     }
 
     fn handle_tick(&mut self, now: Mono) {
-        // Each step may set a timer that is already due. A single voter takes three steps at once: listen, ask,
-        // campaign.
+        // Loop, because each step may set a deadline that is already due. For example, a sole voter goes from listening
+        // through asking to campaigning in one tick.
         for _ in 0..4 {
             if self.next_deadline().is_none_or(|at| at > now) {
                 return;
@@ -283,53 +286,53 @@ impl Election {
                 Phase::Idle | Phase::Leading => {}
                 Phase::Following { .. } => {
                     self.timeouts = self.timeouts.saturating_add(u32::from(!self.confirmed));
-                    self.forget_leader();
+                    self.clear_leader();
                     self.ask_peers_for_ranks(now);
                 }
                 Phase::Asking { .. } => self.decide_whether_to_campaign(now),
                 Phase::Pausing { then, .. } | Phase::Deferring { then, .. } => match then {
-                    Next::Ask => self.ask_peers_for_ranks(now),
-                    Next::Campaign => self.campaign(now),
+                    NextStep::Ask => self.ask_peers_for_ranks(now),
+                    NextStep::Campaign => self.start_campaign(now),
                 },
                 Phase::Campaigning { .. } => {
                     self.timeouts = self.timeouts.saturating_add(1);
-                    self.back_off(now, Activity::Pausing);
+                    self.pause_with_backoff(now, Activity::Pausing);
                 }
             }
         }
     }
 
-    pub(super) fn forget_leader(&mut self) {
+    pub(super) fn clear_leader(&mut self) {
         self.suspected = false;
         self.leader = None;
     }
 
     /// Asks all peers for their ranks.
     pub(super) fn ask_peers_for_ranks(&mut self, now: Mono) {
-        if !self.electorate.includes_me() {
+        if !self.electorate.contains_self() {
             self.phase = Phase::Idle;
         } else if self.electorate.is_sole_voter() {
-            self.campaign(now);
-        } else if !self.electorate.reaches_majority() {
-            self.pause(now, self.config.window(), Activity::NoMajority);
+            self.start_campaign(now);
+        } else if !self.electorate.can_reach_quorum() {
+            self.pause_before_election(now, self.config.leader_silence_timeout(), Activity::NoMajority);
         } else {
             self.round = self.round.wrapping_add(1);
             self.phase = Phase::Asking { until: now + self.answer_timeout(), answers: BTreeMap::new() };
-            let dead = self.death.map(|death| death.id);
+            let dead = self.dead_leader.map(|death| death.id);
             let message = Message::Election { round: self.round, term: self.term, rank: self.rank };
             self.send_to_peers(message, dead);
-            // The only other voter may be the dead one.
-            self.decide_if_all_answered(now);
+            // There may be no reply to wait for, if the only other voter is the dead leader.
+            self.decide_if_all_peers_replied(now);
         }
     }
 
-    /// Tells the caller to run a vote.
-    pub(super) fn campaign(&mut self, now: Mono) {
-        if self.electorate.reaches_majority() {
+    /// Tells the caller to run a Raft vote, or pauses if this node cannot reach a quorum.
+    pub(super) fn start_campaign(&mut self, now: Mono) {
+        if self.electorate.can_reach_quorum() {
             self.phase = Phase::Campaigning { until: now + self.vote_timeout(self.config.base_campaign_timeout()) };
             self.push_output(Output::Campaign);
         } else {
-            self.pause(now, self.config.window(), Activity::NoMajority);
+            self.pause_before_election(now, self.config.leader_silence_timeout(), Activity::NoMajority);
         }
     }
 
@@ -338,17 +341,18 @@ impl Election {
         let is_new = term > self.term || (term == self.term && self.leader.is_none());
         if is_new {
             self.set_leader(self.rank.id, term);
-            self.confirm_leader();
+            self.mark_leader_confirmed();
             self.phase = Phase::Leading;
             self.send_to_peers(Message::Victory { term, rank: self.rank }, None);
         }
     }
 
-    /// Follows a leader that was heard from, unless the report is outdated. Returns whether this node follows it now.
+    /// Starts or continues following `leader`, unless the report about it is outdated. Returns whether this node now
+    /// follows that leader.
     pub(super) fn try_follow_leader(&mut self, now: Mono, leader: Uuid, term: u64) -> bool {
-        // A heartbeat may arrive late from the socket of a dead leader.
+        // Ignore a leader that has just died, because its last heartbeats may still be in flight.
         let died_recently = self
-            .death
+            .dead_leader
             .is_some_and(|death| death.id == leader && term <= self.term && now < death.at + self.config.heartbeat * 2);
         // A vote elects one leader for each term, so a second leader in the same term is a bug in the sender.
         let is_second = term == self.term && self.leader.is_some_and(|current| current != leader);
@@ -360,7 +364,7 @@ impl Election {
             self.set_leader(leader, term);
             self.phase = Phase::Following { stagger: self.rank_based_delay() };
         }
-        self.heard = now;
+        self.leader_last_heard = now;
         self.suspected = false;
         true
     }
@@ -370,13 +374,13 @@ impl Election {
         self.last_leader = Some(leader);
         self.term = term;
         self.suspected = false;
-        self.death = None;
+        self.dead_leader = None;
         self.attempts = 0;
         self.confirmed = false;
-        self.fell_back = false;
+        self.waited_for_missing_replies = false;
     }
 
-    fn confirm_leader(&mut self) {
+    fn mark_leader_confirmed(&mut self) {
         self.confirmed = true;
         self.timeouts = 0;
     }
@@ -395,27 +399,27 @@ impl Election {
         if !was_last || is_replaced || matches!(self.phase, Phase::Leading) {
             return;
         }
-        if self.death.is_none_or(|known| known.id != leader) {
+        if self.dead_leader.is_none_or(|known| known.id != leader) {
             self.push_output(Output::DropLease { dead: leader });
         }
-        self.death = Some(Death { id: leader, at: now });
+        self.dead_leader = Some(DeadLeader { id: leader, at: now });
         match self.phase {
             Phase::Following { .. } => {
-                self.forget_leader();
-                self.pause(now, Duration::ZERO, Activity::Pausing);
+                self.clear_leader();
+                self.pause_before_election(now, Duration::ZERO, Activity::Pausing);
             }
-            Phase::Pausing { then: Next::Ask, .. } => self.shorten_pause(now),
-            Phase::Asking { .. } => self.decide_if_all_answered(now),
+            Phase::Pausing { then: NextStep::Ask, .. } => self.shorten_pause(now),
+            Phase::Asking { .. } => self.decide_if_all_peers_replied(now),
             Phase::Idle
             | Phase::Leading
-            | Phase::Pausing { then: Next::Campaign, .. }
+            | Phase::Pausing { then: NextStep::Campaign, .. }
             | Phase::Deferring { .. }
             | Phase::Campaigning { .. } => {}
         }
     }
 
     fn resume_if_quorum_is_back(&mut self, now: Mono) {
-        if matches!(self.phase, Phase::Pausing { why: Activity::NoMajority, .. }) && self.electorate.reaches_majority()
+        if matches!(self.phase, Phase::Pausing { why: Activity::NoMajority, .. }) && self.electorate.can_reach_quorum()
         {
             self.shorten_pause(now);
         }
@@ -429,7 +433,7 @@ impl Election {
     }
 
     pub(super) fn push_output(&mut self, output: Output) {
-        if self.outputs.len() >= QUEUE + self.electorate.len() {
+        if self.outputs.len() >= MAX_QUEUED_OUTPUTS + self.electorate.len() {
             let oldest = self.outputs.iter().position(|output| matches!(output, Output::Send { .. }));
             self.outputs.remove(oldest.unwrap_or(0));
         }

@@ -1,6 +1,6 @@
 //! The voters, as one node sees them: their ranks, and which of them it can reach.
 //!
-//! The caller provides the set of voters. It must be the committed one, not the gossip view.
+//! The caller provides the set of voters, which must come from the committed Raft membership, not from gossip.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ impl Electorate {
         Self { me, members: BTreeSet::new(), majority: 1, reachable: BTreeSet::new(), ranks: BTreeMap::new() }
     }
 
-    pub(super) fn replace(&mut self, members: BTreeSet<Uuid>) {
+    pub(super) fn set_voters(&mut self, members: BTreeSet<Uuid>) {
         self.ranks.retain(|id, _| members.contains(id));
         self.reachable.retain(|id| members.contains(id));
         self.majority = members.len() / 2 + 1;
@@ -37,12 +37,12 @@ impl Electorate {
         self.members.contains(&id)
     }
 
-    pub(super) fn includes_me(&self) -> bool {
+    pub(super) fn contains_self(&self) -> bool {
         self.members.contains(&self.me)
     }
 
     pub(super) fn is_sole_voter(&self) -> bool {
-        self.members.len() == 1 && self.includes_me()
+        self.members.len() == 1 && self.contains_self()
     }
 
     /// All voters except this node, sorted by id.
@@ -72,11 +72,11 @@ impl Electorate {
 
     /// Whether this node and the peers that it can reach form a quorum. A peer is unreachable until the caller says
     /// otherwise.
-    pub(super) fn reaches_majority(&self) -> bool {
-        self.includes_me() && self.reachable.len() + 1 >= self.majority()
+    pub(super) fn can_reach_quorum(&self) -> bool {
+        self.contains_self() && self.reachable.len() + 1 >= self.majority()
     }
 
-    pub(super) fn set_rank(&mut self, rank: Rank) {
+    pub(super) fn record_peer_rank(&mut self, rank: Rank) {
         if self.contains(rank.id) && rank.id != self.me {
             self.ranks.insert(rank.id, rank);
         }
@@ -104,28 +104,28 @@ mod tests {
     #[test]
     fn a_majority_counts_this_node_and_reachable_peers() {
         let mut electorate = Electorate::new(id(1));
-        assert!(!electorate.reaches_majority(), "an empty electorate has no majority");
-        electorate.replace((1..=4).map(id).collect());
+        assert!(!electorate.can_reach_quorum(), "an empty electorate has no majority");
+        electorate.set_voters((1..=4).map(id).collect());
         electorate.set_reachable(id(2), true);
-        assert!(!electorate.reaches_majority(), "two of four are half");
+        assert!(!electorate.can_reach_quorum(), "two of four are half");
         electorate.set_reachable(id(9), true);
-        assert!(!electorate.reaches_majority(), "a node outside of the electorate does not count");
+        assert!(!electorate.can_reach_quorum(), "a node outside of the electorate does not count");
         electorate.set_reachable(id(3), true);
-        assert!(electorate.reaches_majority());
+        assert!(electorate.can_reach_quorum());
         electorate.set_reachable(id(3), false);
         electorate.set_majority(2);
-        assert!(electorate.reaches_majority(), "the voters change from 1, 2, 3 to 1, 2, 4: two of each are enough");
-        electorate.replace((2..=4).map(id).collect());
-        assert!(!electorate.reaches_majority(), "this node was removed");
+        assert!(electorate.can_reach_quorum(), "the voters change from 1, 2, 3 to 1, 2, 4: two of each are enough");
+        electorate.set_voters((2..=4).map(id).collect());
+        assert!(!electorate.can_reach_quorum(), "this node was removed");
     }
 
     #[test]
     fn peers_of_unknown_rank_are_compared_by_id() {
         let mut electorate = Electorate::new(id(2));
-        electorate.replace((1..=4).map(id).collect());
-        let mine = Rank::of_id(id(2));
+        electorate.set_voters((1..=4).map(id).collect());
+        let mine = Rank::with_empty_log(id(2));
         assert_eq!(electorate.count_higher_ranked_peers(mine, None), 2);
-        electorate.set_rank(Rank { priority: -1, ..Rank::of_id(id(4)) });
+        electorate.record_peer_rank(Rank { priority: -1, ..Rank::with_empty_log(id(4)) });
         assert_eq!(electorate.count_higher_ranked_peers(mine, None), 1);
         assert_eq!(electorate.count_higher_ranked_peers(mine, Some(id(3))), 0);
     }

@@ -1,25 +1,26 @@
-//! The entry points of the fuzzers for the election's decoder and core.
+//! The fuzz targets for the election's message decoder and state machine.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::{Config, Election, Freshness, Input, MAX_TERM, Message, Output};
+use super::{Config, Election, Input, LastLogPosition, MAX_TERM, Message, Output};
 use crate::time::Mono;
 
-/// Decodes one message. Every message has exactly one encoding.
-pub(crate) fn message(data: &[u8]) {
+/// Decodes one message, and checks that encoding it again yields the same bytes.
+pub(crate) fn fuzz_message(data: &[u8]) {
     if let Ok(message) = Message::decode(data) {
-        assert_eq!(message.encode(), data, "the message has a second encoding");
+        assert_eq!(message.encode(), data, "re-encoding the message produced different bytes");
     }
 }
 
-/// Runs a core on a script: the seed of its waits, then inputs of two bytes each.
-pub(crate) fn core(data: &[u8]) {
+/// Runs the election state machine on fuzzer bytes. The first byte is the random seed, and each following pair of bytes
+/// selects an input.
+pub(crate) fn fuzz_state_machine(data: &[u8]) {
     let id = |number: u8| Uuid::from_u128(u128::from(number % 5) + 1);
     let [seed, rest @ ..] = data else { return };
-    let Ok(mut election) = Election::new(id(0), Config::standard(u64::from(*seed))) else { return };
+    let Ok(mut election) = Election::new(id(0), Config::with_default_timing(u64::from(*seed))) else { return };
     let mut now = Mono::ZERO;
     election.handle(now, Input::Electorate((0..3).map(id).collect::<BTreeSet<_>>()));
     election.handle(now, Input::Start);
@@ -39,7 +40,7 @@ pub(crate) fn core(data: &[u8]) {
                 Input::Message { from: message.sender(), message }
             }
             5 => Input::Electorate((0..=*number % 5).map(id).collect()),
-            6 => Input::Rank { freshness: Freshness { term, index: term }, priority: i32::from(*number) },
+            6 => Input::Rank { last_log: LastLogPosition { term, index: term }, priority: i32::from(*number) },
             7 => Input::LeaderHeard { leader: id(*number), term: term / 4 },
             8 => Input::LeaderSuspected { leader: id(*number) },
             9 => Input::LeaderDead { leader: id(*number) },
@@ -55,7 +56,7 @@ pub(crate) fn core(data: &[u8]) {
             outputs += 1;
             assert!(outputs < 1_000, "one input caused too many outputs");
             if let Output::Send { message, .. } = output {
-                assert_eq!(Message::decode(&message.encode()), Ok(message), "peers refuse the message");
+                assert_eq!(Message::decode(&message.encode()), Ok(message), "a sent message failed to decode");
             }
         }
         assert!(election.leader().is_none_or(|(_, term)| term <= MAX_TERM), "the term is too high");

@@ -1,4 +1,4 @@
-//! The inputs and outputs of an election core.
+//! The inputs and outputs of an election state machine.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -6,12 +6,12 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::message::Message;
-use super::rank::Freshness;
+use super::rank::LastLogPosition;
 
 /// An event that the caller reports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Input {
-    /// Starts the core. Until then, it neither sends nor answers `Election` messages.
+    /// Starts the state machine. Before this input, the node neither sends nor replies to `Election` messages.
     Start,
     /// A message arrived from a peer.
     Message {
@@ -22,21 +22,21 @@ pub enum Input {
     },
     /// The voters changed. A node that is not among them follows the leader and never campaigns.
     Electorate(BTreeSet<Uuid>),
-    /// The quorum size: the smallest number of voters that can win a vote. Each [`Input::Electorate`] resets it to more
-    /// than half. While the membership changes, the old and the new voters each need a majority, which may be fewer
-    /// than half of all voters.
+    /// Sets the quorum size, which is the smallest number of voters that can win a vote. Each [`Input::Electorate`]
+    /// resets the size to a simple majority. Joint consensus needs this override, because a majority of the old voters
+    /// plus a majority of the new voters can be fewer than half of all voters.
     Majority(usize),
     /// This node's log or priority changed. Report it before any input that may start an election.
     Rank {
-        /// The end of the log.
-        freshness: Freshness,
-        /// The operator's preference.
+        /// The term and index of this node's last log entry.
+        last_log: LastLogPosition,
+        /// The election priority that the operator has configured.
         priority: i32,
     },
-    /// The current fsync latency of this node's disk, taken as zero until this is reported. With slow disks, the core
-    /// waits longer for a leader and for a vote.
-    SyncTime(Duration),
-    /// How long a round trip to the most distant voter takes. The core waits longer for distant peers.
+    /// The current fsync latency of this node's disk, taken as zero until this is reported. With slow disks, the state
+    /// machine waits longer for a leader and for a vote.
+    FsyncLatency(Duration),
+    /// How long a round trip to the most distant voter takes. The state machine waits longer for distant peers.
     RoundTrip(Duration),
     /// This node received a heartbeat or an entry from the leader.
     LeaderHeard {
@@ -45,13 +45,14 @@ pub enum Input {
         /// Its term.
         term: u64,
     },
-    /// Gossip suspects a node. If it is the leader, the core shortens its wait until it hears from it again.
+    /// Gossip suspects a node. If that node is the leader, the leader timeout is shortened until the next heartbeat
+    /// arrives.
     LeaderSuspected {
         /// The suspected node.
         leader: Uuid,
     },
-    /// A leader's process has certainly ended: its connections were reset and its host refuses a new one. The core does
-    /// not wait for the lease then.
+    /// A leader's process is known to have exited, because its connections were reset and its host refuses new
+    /// connections. The election then starts without waiting for the lease to expire.
     LeaderDead {
         /// The dead node.
         leader: Uuid,
@@ -63,12 +64,12 @@ pub enum Input {
         /// Whether the connections to it work.
         reachable: bool,
     },
-    /// This node won a vote. The caller may report it at any time.
+    /// This node won a vote. The caller may report a victory at any time, even without an [`Output::Campaign`].
     Won {
         /// The term that it won.
         term: u64,
     },
-    /// This node lost a vote, or the vote failed. The core tries again by itself.
+    /// This node lost a vote, or the vote failed. The state machine retries after a backoff.
     CampaignFailed,
     /// This node no longer leads.
     SteppedDown,
@@ -76,7 +77,7 @@ pub enum Input {
     Tick,
 }
 
-/// Work for the caller.
+/// An action for the caller to execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
     /// Send a message to a peer. It may be lost.
@@ -88,18 +89,18 @@ pub enum Output {
     },
     /// Run a pre-vote and a vote among the electorate, then report [`Input::Won`] or [`Input::CampaignFailed`].
     Campaign,
-    /// The leader is certainly dead, so end this node's own lease on it. Otherwise this node would refuse the next
-    /// pre-vote. Every other voter has to find out for itself.
+    /// Expire this node's leader lease, because the leader is known to be dead. Otherwise this node would reject the
+    /// next pre-vote. This affects only the local node: every other voter has to detect the death itself.
     DropLease {
         /// The dead leader.
         dead: Uuid,
     },
 }
 
-/// The current activity of the core. It shows an operator why there is no leader.
+/// What the node is currently doing in the election. This tells an operator why there is no leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Activity {
-    /// The core has not started, or this node is not a voter and knows no leader.
+    /// The state machine has not started, or this node is not a voter and knows no leader.
     Idle,
     /// This node follows a leader.
     Following,
@@ -111,7 +112,8 @@ pub enum Activity {
     NoMajority,
     /// This node does not campaign because too many voters still follow a leader.
     OthersFollow,
-    /// No peer answered, although some are reachable. This node campaigns after a longer wait.
+    /// No peer has replied to the `Election` message, although some peers are reachable. This node campaigns after a
+    /// longer wait.
     Unanswered,
     /// This node pauses before the next attempt.
     Pausing,

@@ -1,4 +1,4 @@
-//! The messages between election cores, and their encoding.
+//! The messages between election state machines, and their encoding.
 //!
 //! All numbers are little-endian. No message is longer than [`Message::MAX_LEN`].
 //!
@@ -12,12 +12,12 @@
 //! | 54 | 1 | answer only: stance: 0 contends, 1 abstains, 2 follows |
 //! | 55 | 24 | answer that follows only: leader's id (16), leader's term (8) |
 //!
-//! The messages are neither encrypted nor signed. The transport identifies the sender, and the core ignores a message
-//! whose rank carries another id.
+//! The messages are neither encrypted nor signed. The transport identifies the sender, and the state machine ignores a
+//! message whose rank carries another id.
 
 use uuid::Uuid;
 
-use super::rank::{Freshness, Rank};
+use super::rank::{LastLogPosition, Rank};
 
 /// The highest term that is accepted from a peer. Without this limit, a corrupt term could exhaust the counter.
 pub const MAX_TERM: u64 = 1 << 62;
@@ -31,7 +31,7 @@ const CONTENDS: u8 = 0;
 const ABSTAINS: u8 = 1;
 const FOLLOWS: u8 = 2;
 
-/// What a peer intends to do, as reported in its answer.
+/// What a peer intends to do in the election, as reported in its `Answer` message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stance {
     /// The peer has no leader and will campaign itself. The asking node waits for the peer if the peer ranks higher.
@@ -47,7 +47,7 @@ pub enum Stance {
     },
 }
 
-/// A message between two election cores. `rank` is always the sender's rank.
+/// A message between two election state machines. `rank` is always the sender's rank.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Message {
     /// The sender has no leader and asks which peers outrank it.
@@ -59,7 +59,7 @@ pub enum Message {
         /// The sender's rank.
         rank: Rank,
     },
-    /// The answer to [`Message::Election`]. Peers of lower rank answer as well.
+    /// The reply to [`Message::Election`]. Unlike in the classic bully algorithm, lower-ranked peers reply too.
     Answer {
         /// The `round` of the `Election` message that is being answered.
         round: u64,
@@ -70,7 +70,7 @@ pub enum Message {
         /// What the sender intends to do.
         stance: Stance,
     },
-    /// The sender leads.
+    /// The sender has won a vote and is now the leader.
     Victory {
         /// The term that was won.
         term: u64,
@@ -79,23 +79,23 @@ pub enum Message {
     },
 }
 
-/// Why bytes from a peer are not a message.
+/// The reason why an election message failed to decode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
     /// The bytes end before the message does.
     #[error("the message is truncated")]
     Truncated,
-    /// There are more bytes than the message has.
+    /// Extra bytes follow the end of the message.
     #[error("the message has trailing bytes")]
     Trailing,
     /// This build does not know the version.
-    #[error("unknown version {0}")]
+    #[error("unknown election message version {0}")]
     UnknownVersion(u8),
     /// This build does not know the kind.
-    #[error("unknown kind {0}")]
+    #[error("unknown election message kind {0}")]
     UnknownKind(u8),
-    /// This build does not know the stance.
-    #[error("unknown stance {0}")]
+    /// The [`Stance`] field has an unknown value.
+    #[error("invalid election reply: unknown candidacy status {0}")]
     UnknownStance(u8),
     /// A term above [`MAX_TERM`].
     #[error("term {0} is too high: the maximum is {MAX_TERM}")]
@@ -128,8 +128,8 @@ impl Message {
         };
         out.extend([VERSION, kind]);
         out.extend(term.to_le_bytes());
-        out.extend(rank.freshness.term.to_le_bytes());
-        out.extend(rank.freshness.index.to_le_bytes());
+        out.extend(rank.last_log.term.to_le_bytes());
+        out.extend(rank.last_log.index.to_le_bytes());
         out.extend(rank.priority.to_le_bytes());
         out.extend(rank.id.as_bytes());
         match *self {
@@ -154,19 +154,19 @@ impl Message {
     /// Decodes a message that fills `bytes` exactly.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut input = Reader { rest: bytes };
-        let version = input.byte()?;
+        let version = input.read_u8()?;
         if version != VERSION {
             return Err(DecodeError::UnknownVersion(version));
         }
-        let kind = input.byte()?;
+        let kind = input.read_u8()?;
         if !(ELECTION..=VICTORY).contains(&kind) {
             return Err(DecodeError::UnknownKind(kind));
         }
-        let term = input.term()?;
-        let rank = input.rank()?;
+        let term = input.read_term()?;
+        let rank = input.read_rank()?;
         let message = match kind {
-            ELECTION => Self::Election { round: input.u64()?, term, rank },
-            ANSWER => Self::Answer { round: input.u64()?, term, rank, stance: input.stance()? },
+            ELECTION => Self::Election { round: input.read_u64()?, term, rank },
+            ANSWER => Self::Answer { round: input.read_u64()?, term, rank, stance: input.read_stance()? },
             _ => Self::Victory { term, rank },
         };
         if input.rest.is_empty() { Ok(message) } else { Err(DecodeError::Trailing) }
@@ -179,36 +179,36 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn take<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
+    fn read_array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         let (head, rest) = self.rest.split_first_chunk::<N>().ok_or(DecodeError::Truncated)?;
         self.rest = rest;
         Ok(*head)
     }
 
-    fn byte(&mut self) -> Result<u8, DecodeError> {
-        self.take::<1>().map(|[byte]| byte)
+    fn read_u8(&mut self) -> Result<u8, DecodeError> {
+        self.read_array::<1>().map(|[byte]| byte)
     }
 
-    fn u64(&mut self) -> Result<u64, DecodeError> {
-        self.take().map(u64::from_le_bytes)
+    fn read_u64(&mut self) -> Result<u64, DecodeError> {
+        self.read_array().map(u64::from_le_bytes)
     }
 
-    fn term(&mut self) -> Result<u64, DecodeError> {
-        let term = self.u64()?;
+    fn read_term(&mut self) -> Result<u64, DecodeError> {
+        let term = self.read_u64()?;
         if term > MAX_TERM { Err(DecodeError::TermTooHigh(term)) } else { Ok(term) }
     }
 
-    fn rank(&mut self) -> Result<Rank, DecodeError> {
-        let freshness = Freshness { term: self.term()?, index: self.u64()? };
-        let priority = i32::from_le_bytes(self.take()?);
-        Ok(Rank { freshness, priority, id: Uuid::from_bytes(self.take()?) })
+    fn read_rank(&mut self) -> Result<Rank, DecodeError> {
+        let freshness = LastLogPosition { term: self.read_term()?, index: self.read_u64()? };
+        let priority = i32::from_le_bytes(self.read_array()?);
+        Ok(Rank { last_log: freshness, priority, id: Uuid::from_bytes(self.read_array()?) })
     }
 
-    fn stance(&mut self) -> Result<Stance, DecodeError> {
-        match self.byte()? {
+    fn read_stance(&mut self) -> Result<Stance, DecodeError> {
+        match self.read_u8()? {
             CONTENDS => Ok(Stance::Contends),
             ABSTAINS => Ok(Stance::Abstains),
-            FOLLOWS => Ok(Stance::Follows { leader: Uuid::from_bytes(self.take()?), term: self.term()? }),
+            FOLLOWS => Ok(Stance::Follows { leader: Uuid::from_bytes(self.read_array()?), term: self.read_term()? }),
             other => Err(DecodeError::UnknownStance(other)),
         }
     }
@@ -222,7 +222,7 @@ mod tests {
 
     fn ranks() -> impl Strategy<Value = Rank> {
         (0..=MAX_TERM, any::<u64>(), any::<i32>(), any::<u128>()).prop_map(|(term, index, priority, id)| Rank {
-            freshness: Freshness { term, index },
+            last_log: LastLogPosition { term, index },
             priority,
             id: Uuid::from_u128(id),
         })
@@ -278,7 +278,7 @@ mod tests {
 
     #[test]
     fn the_encoding_matches_the_table() {
-        let rank = Rank { freshness: Freshness { term: 2, index: 3 }, priority: -1, id: Uuid::from_u128(7) };
+        let rank = Rank { last_log: LastLogPosition { term: 2, index: 3 }, priority: -1, id: Uuid::from_u128(7) };
         let bytes = Message::Victory { term: 5, rank }.encode();
         assert_eq!(bytes.len(), 46);
         assert_eq!(bytes[..10], [1, 3, 5, 0, 0, 0, 0, 0, 0, 0]);
@@ -288,7 +288,7 @@ mod tests {
 
     #[test]
     fn an_absurd_term_is_refused() {
-        let bytes = Message::Victory { term: u64::MAX, rank: Rank::of_id(Uuid::nil()) }.encode();
+        let bytes = Message::Victory { term: u64::MAX, rank: Rank::with_empty_log(Uuid::nil()) }.encode();
         assert_eq!(Message::decode(&bytes), Err(DecodeError::TermTooHigh(u64::MAX)));
     }
 }

@@ -1,7 +1,7 @@
 //! Decides when a node campaigns to become the leader.
 //!
-//! This core has no sockets, clocks or threads. It follows the bully algorithm, in which the highest-ranked live node
-//! wins, with two changes that make it safe under partitions:
+//! The state machine has no sockets, clocks or threads. It follows the bully algorithm, in which the highest-ranked
+//! live node wins, with two changes that make it safe under partitions:
 //!
 //! - The algorithm only chooses who campaigns, and when. The caller then runs a majority vote, as in Raft, so there is
 //!   one leader per term.
@@ -21,7 +21,7 @@
 //! timer.reset(election.next_deadline());                // then Input::Tick
 //! ```
 //!
-//! The caller finds the members, notices failures and stores the terms.
+//! The caller is responsible for discovering members, detecting failures and persisting terms.
 
 mod bully;
 mod config;
@@ -41,5 +41,5 @@ pub use core::Election;
 pub use config::{Config, ConfigError};
 pub use io::{Activity, Input, Output};
 pub use message::{DecodeError, MAX_TERM, Message, Stance};
-pub use rank::{Freshness, Rank};
+pub use rank::{LastLogPosition, Rank};
 pub use waits::{ROUND_TRIPS_OF_SILENCE, ROUND_TRIPS_PER_VOTE, SYNCS_OF_SILENCE, SYNCS_PER_VOTE};

@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 /// The term and index of a node's last log entry, compared in that order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Freshness {
+pub struct LastLogPosition {
     /// The term of the last entry.
     pub term: u64,
     /// The index of the last entry.
@@ -17,7 +17,7 @@ pub struct Freshness {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Rank {
     /// The term and index of the candidate's last log entry.
-    pub freshness: Freshness,
+    pub last_log: LastLogPosition,
     /// The priority that the operator has configured for the candidate. Higher values win.
     pub priority: i32,
     /// The candidate's id, which breaks ties.
@@ -26,8 +26,8 @@ pub struct Rank {
 
 impl Rank {
     /// The rank of a node with an empty log and the default priority.
-    pub fn of_id(id: Uuid) -> Self {
-        Self { freshness: Freshness::default(), priority: 0, id }
+    pub fn with_empty_log(id: Uuid) -> Self {
+        Self { last_log: LastLogPosition::default(), priority: 0, id }
     }
 }
 
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     fn rank(term: u64, index: u64, priority: i32, id: u128) -> Rank {
-        Rank { freshness: Freshness { term, index }, priority, id: Uuid::from_u128(id) }
+        Rank { last_log: LastLogPosition { term, index }, priority, id: Uuid::from_u128(id) }
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::{Activity, Config, Election, Freshness, Input, Message, Output, Rank, Stance};
+use super::{Activity, Config, Election, Input, LastLogPosition, Message, Output, Rank, Stance};
 use crate::time::Mono;
 
 fn id(n: u128) -> Uuid {
@@ -17,7 +17,7 @@ fn at(ms: u64) -> Mono {
 
 /// Node `me` of a cluster with nodes 1 to `nodes`, started at 1 s. It can reach all others.
 fn started(me: u128, nodes: u128) -> Election {
-    let mut election = Election::new(id(me), Config::standard(1)).unwrap();
+    let mut election = Election::new(id(me), Config::with_default_timing(1)).unwrap();
     election.handle(at(1_000), Input::Electorate((1..=nodes).map(id).collect()));
     for peer in (1..=nodes).filter(|peer| *peer != me) {
         election.handle(at(1_000), Input::Reachable { peer: id(peer), reachable: true });
@@ -43,7 +43,7 @@ fn hear(election: &mut Election, now: Mono, from: u128, message: Message) {
 }
 
 fn victory(term: u64, from: u128) -> Message {
-    Message::Victory { term, rank: Rank::of_id(id(from)) }
+    Message::Victory { term, rank: Rank::with_empty_log(id(from)) }
 }
 
 /// The round of the question among these outputs.
@@ -83,7 +83,8 @@ fn a_node_campaigns_once_all_peers_have_answered() {
     let mut election = started(3, 3);
     let now = tick(&mut election);
     let round = round(&outputs(&mut election));
-    let answer = |from| Message::Answer { round, term: 0, rank: Rank::of_id(id(from)), stance: Stance::Contends };
+    let answer =
+        |from| Message::Answer { round, term: 0, rank: Rank::with_empty_log(id(from)), stance: Stance::Contends };
     hear(&mut election, now, 1, answer(1));
     assert!(outputs(&mut election).is_empty());
     hear(&mut election, now, 2, answer(2));
@@ -95,7 +96,7 @@ fn an_outranked_node_defers_for_a_limited_time() {
     let mut election = started(2, 3);
     let now = tick(&mut election);
     let round = round(&outputs(&mut election));
-    let rank = Rank { freshness: Freshness { term: 1, index: 9 }, ..Rank::of_id(id(1)) };
+    let rank = Rank { last_log: LastLogPosition { term: 1, index: 9 }, ..Rank::with_empty_log(id(1)) };
     let answer = Message::Answer { round, term: 1, rank, stance: Stance::Contends };
     hear(&mut election, now, 1, answer);
     assert_eq!(election.activity(), Activity::Deferring);
@@ -116,7 +117,7 @@ fn the_old_leader_delays_only_an_election_between_two() {
     };
     let (mut election, now, round) = ask(3);
     let follows = Stance::Follows { leader: id(1), term: 1 };
-    hear(&mut election, now, 3, Message::Answer { round, term: 1, rank: Rank::of_id(id(3)), stance: follows });
+    hear(&mut election, now, 3, Message::Answer { round, term: 1, rank: Rank::with_empty_log(id(3)), stance: follows });
     assert!(outputs(&mut election).contains(&Output::Campaign));
     let (mut election, now, _) = ask(2);
     assert!(outputs(&mut election).is_empty() && election.next_deadline().is_some_and(|at| at > now));
@@ -127,7 +128,7 @@ fn a_node_does_not_defer_to_a_peer_that_stands_aside() {
     let mut election = started(1, 2);
     let now = tick(&mut election);
     let round = round(&outputs(&mut election));
-    let answer = Message::Answer { round, term: 0, rank: Rank::of_id(id(2)), stance: Stance::Abstains };
+    let answer = Message::Answer { round, term: 0, rank: Rank::with_empty_log(id(2)), stance: Stance::Abstains };
     hear(&mut election, now, 2, answer);
     assert_eq!(outputs(&mut election), [Output::Campaign]);
 }
@@ -188,7 +189,7 @@ fn a_repeated_announcement_does_not_replace_a_heartbeat() {
 
 #[test]
 fn a_node_that_is_no_voter_never_campaigns() {
-    let mut election = Election::new(id(9), Config::standard(1)).unwrap();
+    let mut election = Election::new(id(9), Config::with_default_timing(1)).unwrap();
     election.handle(at(0), Input::Electorate([id(1), id(2)].into()));
     election.handle(at(0), Input::Start);
     assert_eq!(election.next_deadline(), None);
@@ -204,7 +205,7 @@ fn a_node_that_is_no_voter_never_campaigns() {
 fn the_output_queue_is_bounded() {
     let mut election = started(1, 3);
     for round in 0..10_000_u64 {
-        let message = Message::Election { round, term: 0, rank: Rank::of_id(id(2)) };
+        let message = Message::Election { round, term: 0, rank: Rank::with_empty_log(id(2)) };
         hear(&mut election, at(1_001), 2, message);
     }
     assert!(outputs(&mut election).len() < 300);
@@ -219,7 +220,7 @@ fn campaigns_get_more_time_until_a_leader_is_confirmed() {
             break election.next_deadline().expect("it ends").since_origin() - began.since_origin();
         }
     };
-    let usual = Config::standard(1).base_campaign_timeout();
+    let usual = Config::with_default_timing(1).base_campaign_timeout();
     for times in [1, 2, 4, 8, 16, 16] {
         assert_eq!(campaign(&mut election), usual * times);
     }
@@ -229,6 +230,6 @@ fn campaigns_get_more_time_until_a_leader_is_confirmed() {
     let now = tick(&mut election);
     election.handle(now, Input::LeaderHeard { leader: id(1), term: 10 });
     assert_eq!(campaign(&mut election), usual);
-    election.handle(now, Input::SyncTime(usual));
+    election.handle(now, Input::FsyncLatency(usual));
     assert_eq!(campaign(&mut election), usual * 8, "the disk is slow");
 }

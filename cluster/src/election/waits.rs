@@ -1,10 +1,10 @@
-//! The waits of an election. Each has random jitter, so that two nodes rarely act at the same time.
+//! The timeouts and delays of an election. Delays have random jitter, so that two nodes rarely act at the same time.
 
 use std::time::Duration;
 
 use rand::RngExt;
 
-use super::core::{Election, Next, Phase};
+use super::core::{Election, NextStep, Phase};
 use super::io::Activity;
 use crate::time::Mono;
 
@@ -13,25 +13,26 @@ use crate::time::Mono;
 const MAX_STAGGER_STEPS: u32 = 8;
 
 /// The maximum number of times that the pause between attempts doubles, from 30 ms to 480 ms by default. The pause is
-/// also capped at `Config::window`.
+/// also capped at `Config::leader_silence_timeout`.
 const MAX_BACK_OFF_DOUBLINGS: u32 = 4;
 
-/// The maximum number of times that a wait for other nodes doubles.
+/// The maximum number of times that the reply, vote and leader timeouts are doubled after they expire.
 const MAX_WAIT_DOUBLINGS: u32 = 4;
 
 /// The upper limit for a doubled timeout, as a multiple of the lease: 2.4 s by default.
 const MAX_LEASES: u32 = 8;
 
-/// The number of sequential fsyncs allowed for a vote. The candidate persists its vote, the voters persist theirs, and
-/// the candidate persists its victory. Each step takes two fsyncs, and two more are a safety margin.
+/// The number of sequential fsyncs that the vote timeout allows for. A vote has three steps of two fsyncs each: the
+/// candidate persists its vote, the voters persist theirs, and the candidate persists its victory. Two more fsyncs are
+/// a safety margin.
 pub const SYNCS_PER_VOTE: u32 = 8;
 
-/// How many fsyncs a healthy node may need before it responds, since it first persists its vote and its entries. The
-/// leader timeout allows for this many.
+/// The number of fsyncs that the leader timeout allows for. A healthy node may need this many to persist its vote and
+/// its log entries before it responds.
 pub const SYNCS_OF_SILENCE: u32 = 4;
 
-/// How many round trips may pass before a healthy leader is heard from. A new leader needs up to four to open its
-/// connections, and one to have a heartbeat answered.
+/// The number of round trips that the leader timeout allows for. A new leader needs up to four to open its connections,
+/// and one more for its first heartbeat.
 pub const ROUND_TRIPS_OF_SILENCE: u32 = 6;
 
 /// The number of round trips allowed for a vote: one each for the `Election` message, the pre-vote and the vote, plus
@@ -52,18 +53,19 @@ impl Election {
         self.with_timeout_backoff(usual).max(self.estimated_io_time(SYNCS_PER_VOTE, ROUND_TRIPS_PER_VOTE))
     }
 
-    /// How long a node waits for the next heartbeat of the leader.
+    /// Returns how long to wait for the leader's next heartbeat. This is `usual`, extended after earlier timeouts and
+    /// for slow disks or networks.
     pub(super) fn leader_timeout(&self, usual: Duration) -> Duration {
         self.with_timeout_backoff(usual).max(self.estimated_io_time(SYNCS_OF_SILENCE, ROUND_TRIPS_OF_SILENCE))
     }
 
-    /// Returns how long this node waits for the answers to its `Election` message.
+    /// Returns how long this node waits for replies to its `Election` message.
     pub(super) fn answer_timeout(&self) -> Duration {
         self.with_timeout_backoff(self.config.base_answer_timeout()).max(self.estimated_io_time(0, 2))
     }
 
     fn estimated_io_time(&self, syncs: u32, round_trips: u32) -> Duration {
-        self.sync_time.saturating_mul(syncs).saturating_add(self.round_trip.saturating_mul(round_trips))
+        self.fsync_latency.saturating_mul(syncs).saturating_add(self.round_trip.saturating_mul(round_trips))
     }
 
     /// Shortens the current pause so that it ends after only the rank-based delay.
@@ -75,22 +77,23 @@ impl Election {
     }
 
     /// Pauses for at least `wait` before sending the next `Election` message.
-    pub(super) fn pause(&mut self, now: Mono, wait: Duration, why: Activity) {
-        self.phase = Phase::Pausing { until: now + wait + self.rank_based_delay(), then: Next::Ask, why };
+    pub(super) fn pause_before_election(&mut self, now: Mono, wait: Duration, why: Activity) {
+        self.phase = Phase::Pausing { until: now + wait + self.rank_based_delay(), then: NextStep::Ask, why };
     }
 
-    /// Waits for a random time that grows with each failed attempt.
-    pub(super) fn back_off(&mut self, now: Mono, why: Activity) {
+    /// Pauses before the next election attempt, for a random time that grows with each failed attempt.
+    pub(super) fn pause_with_backoff(&mut self, now: Mono, why: Activity) {
         let retry = self.config.min_retry_pause();
         let longest = retry * 2_u32.pow(self.attempts.min(MAX_BACK_OFF_DOUBLINGS)) + retry;
         self.attempts = self.attempts.saturating_add(1);
-        let wait = self.random_duration(retry, longest).min(self.config.window());
-        self.pause(now, wait, why);
+        let wait = self.random_duration(retry, longest).min(self.config.leader_silence_timeout());
+        self.pause_before_election(now, wait, why);
     }
 
-    /// The delay that lets higher-ranked peers act first.
+    /// Returns a jittered delay that grows with the number of peers that outrank this node, so that those peers act
+    /// first.
     pub(super) fn rank_based_delay(&mut self) -> Duration {
-        let except = self.leader.or(self.death.map(|death| death.id));
+        let except = self.leader.or(self.dead_leader.map(|death| death.id));
         let position = self.electorate.count_higher_ranked_peers(self.rank, except).min(MAX_STAGGER_STEPS);
         let step = self.config.delay_per_rank();
         step * position + self.random_duration(Duration::ZERO, step)

@@ -6,10 +6,11 @@ use std::fmt::Write;
 
 use super::{Entry, KEY_LEN, Key, Keyring, MAX_KEYS};
 
-/// The name of [`Entry::Plain`].
+/// The word that stands for [`Entry::Plain`] in a key file.
 pub(super) const PLAIN: &str = "plain";
 
-/// Why a key file is invalid. The message names the line but never shows it, because it may be a mistyped key.
+/// The reason why a key file is invalid. The message gives the line number but never the line's content, which may be a
+/// mistyped key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeyFileError {
@@ -20,15 +21,15 @@ pub enum KeyFileError {
         line: usize,
     },
     /// Two lines have the same entry.
-    #[error("line {line} is the same as line {before}")]
+    #[error("duplicate entry: line {line} repeats line {before}")]
     Twice {
         /// The number of the line, from 1.
         line: usize,
         /// The number of the earlier line.
         before: usize,
     },
-    /// All bytes of a key are equal, so it is a placeholder.
-    #[error("line {line} is a key that is easy to guess; create one with `openssl rand -base64 32`")]
+    /// All bytes of a key are equal, which suggests a placeholder instead of a random key.
+    #[error("the key on line {line} is too weak; generate a key with `openssl rand -base64 32`")]
     Weak {
         /// The number of the line, from 1.
         line: usize,
@@ -36,8 +37,8 @@ pub enum KeyFileError {
     /// There are more entries than [`MAX_KEYS`].
     #[error("too many keys: the maximum is {MAX_KEYS}")]
     TooMany,
-    /// There is no entry.
-    #[error("it contains no key; create one with `openssl rand -base64 32`")]
+    /// The file has no entries.
+    #[error("the file contains no key; generate a key with `openssl rand -base64 32`")]
     Empty,
 }
 
@@ -78,7 +79,7 @@ impl Keyring {
         }
     }
 
-    /// Returns the content of the key file. Keep it secret.
+    /// Formats the keyring as a key file. The result contains the secret keys.
     #[must_use]
     pub fn to_text(&self) -> String {
         let mut text = String::new();
@@ -98,7 +99,7 @@ fn parse_key(text: &str) -> Option<Key> {
     (decode_hex(text, &mut bytes) || decode_base64(text, &mut bytes)).then(|| Key::new(bytes))
 }
 
-/// Returns a key in base64. Keep it secret.
+/// Encodes a key as base64. The result is secret.
 #[must_use]
 pub fn encode_key(key: &Key) -> String {
     let mut out = String::with_capacity(44);
@@ -171,7 +172,7 @@ mod tests {
         assert_eq!(key.secret()[31], 31);
         assert_eq!(encode_key(&key), BASE64);
         let ring = Keyring::parse(&format!("# ours\n\n  {HEX}  # the first\nplain\n")).unwrap();
-        assert_eq!((ring.sealing(), ring.accepts_plain()), (Some(&key), true));
+        assert_eq!((ring.encryption_key(), ring.accepts_plaintext()), (Some(&key), true));
     }
 
     #[test]
@@ -196,12 +197,12 @@ mod tests {
         #[test]
         fn keyrings_round_trip(secret: [u8; 32], plain: bool) {
             prop_assume!(secret.iter().any(|byte| *byte != secret[0]));
-            let mut ring = Keyring::sealed(Key::new(secret));
+            let mut ring = Keyring::from_key(Key::new(secret));
             if plain {
-                ring = ring.after(&super::super::Change::Add(Entry::Plain)).unwrap();
+                ring = ring.with_change(&super::super::Change::Add(Entry::Plain)).unwrap();
             }
             let back = Keyring::parse(&ring.to_text()).unwrap();
-            prop_assert_eq!(back.sealing().unwrap().secret(), &secret);
+            prop_assert_eq!(back.encryption_key().unwrap().secret(), &secret);
             prop_assert_eq!(back, ring);
         }
 

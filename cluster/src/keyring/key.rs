@@ -26,8 +26,8 @@ impl fmt::Display for KeyName {
     }
 }
 
-/// A cluster key. Its debug output is only its name. All clones share one copy, which is wiped when the last one is
-/// dropped.
+/// A cluster key. The `Debug` output shows only the key's name. All clones share one copy of the secret, which is
+/// zeroed when the last clone is dropped.
 #[derive(Clone)]
 pub struct Key(Arc<Inner>);
 
@@ -41,16 +41,16 @@ struct Inner {
 }
 
 impl Key {
-    /// A key from 32 random bytes.
+    /// Creates a key from 32 random bytes.
     #[must_use]
     pub fn new(bytes: [u8; KEY_LEN]) -> Self {
         let bytes = Zeroizing::new(bytes);
-        let packets = derive(&bytes, b"muster: packets, 1");
+        let packets = derive_subkey(&bytes, b"muster: packets, 1");
         let mut name = [0; KeyName::LEN];
-        name.copy_from_slice(&derive(&bytes, b"muster: name, 1")[..KeyName::LEN]);
+        name.copy_from_slice(&derive_subkey(&bytes, b"muster: name, 1")[..KeyName::LEN]);
         let packets = XChaCha20Poly1305::new(packets.as_slice().into());
         #[cfg(feature = "runtime")]
-        let streams = derive(&bytes, b"muster: streams, 1");
+        let streams = derive_subkey(&bytes, b"muster: streams, 1");
         Self(Arc::new(Inner {
             bytes,
             name: KeyName(name),
@@ -66,7 +66,7 @@ impl Key {
         self.0.name
     }
 
-    /// The secret bytes. Write them only to the key file.
+    /// Returns the secret bytes, which must never be written anywhere except to the key file.
     #[must_use]
     pub fn secret(&self) -> &[u8; KEY_LEN] {
         &self.0.bytes
@@ -82,8 +82,8 @@ impl Key {
     }
 }
 
-/// Derives a separate key for each purpose.
-fn derive(key: &[u8; KEY_LEN], purpose: &[u8]) -> Zeroizing<[u8; KEY_LEN]> {
+/// Derives a subkey from `key` that is specific to `purpose`.
+fn derive_subkey(key: &[u8; KEY_LEN], purpose: &[u8]) -> Zeroizing<[u8; KEY_LEN]> {
     let mut mac = <blake2::Blake2sMac<U32> as KeyInit>::new(key.into());
     Mac::update(&mut mac, purpose);
     Zeroizing::new(mac.finalize().into_bytes().into())

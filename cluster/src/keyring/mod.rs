@@ -6,11 +6,11 @@
 //!   plain    also accepts packets and streams that are not encrypted
 //! ```
 //!
-//! `plain` is an entry like a key. If it is the first one, this member sends without encryption. A cluster without keys
-//! has `plain` alone.
+//! The word `plain` is a keyring entry, just like a key. If `plain` is the first entry, this member sends without
+//! encryption. In a cluster without keys, `plain` is the only entry.
 //!
-//! A new key is introduced in three steps, each on all members: add the new key, use it, remove the old one. Encryption
-//! is introduced in the same way, with `plain` as the old key.
+//! A key rotation has three steps, each of which must finish on all members before the next begins: add the new key,
+//! encrypt with it, and remove the old key. Encryption is turned on in the same way, with `plain` as the old key.
 //!
 //! This module does no I/O. `file` describes the format of the key file.
 
@@ -52,7 +52,7 @@ impl Entry {
 pub enum EntryName {
     /// The name of a key.
     Key(KeyName),
-    /// `plain`.
+    /// The `plain` entry, which stands for no encryption.
     Plain,
 }
 
@@ -81,24 +81,25 @@ pub enum Change {
 #[non_exhaustive]
 pub enum ChangeError {
     /// The entry to use is missing.
-    #[error("{0} is not in the keyring; add it first")]
+    #[error("key {0} not found in the keyring; add it first")]
     Unknown(EntryName),
     /// The entry to remove is in use.
-    #[error("{0} is in use; use another key first")]
+    #[error("cannot remove key {0} while it is used for encryption; switch to another key first")]
     InUse(EntryName),
     /// There are too many entries.
     #[error("the keyring already has the maximum of {MAX_KEYS} entries; remove one first")]
     Full,
 }
 
-/// The keys of one member, in order. It is never empty, and cheap to clone.
+/// The ordered keys of one member. The first entry is used for sending, and all entries are accepted when receiving. A
+/// keyring is never empty, and is cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Keyring {
     entries: Vec<Entry>,
 }
 
 impl Default for Keyring {
-    /// No encryption.
+    /// Returns a keyring without keys, which disables encryption.
     fn default() -> Self {
         Self { entries: vec![Entry::Plain] }
     }
@@ -107,7 +108,7 @@ impl Default for Keyring {
 impl Keyring {
     /// Creates a keyring with one key, which rejects unencrypted traffic.
     #[must_use]
-    pub fn sealed(key: Key) -> Self {
+    pub fn from_key(key: Key) -> Self {
         Self { entries: vec![Entry::Key(key)] }
     }
 
@@ -119,19 +120,19 @@ impl Keyring {
 
     /// The names of the entries in order. They reveal nothing about the keys, so they are safe to show.
     #[must_use]
-    pub fn names(&self) -> Vec<String> {
+    pub fn entry_names(&self) -> Vec<String> {
         self.entries.iter().map(|entry| entry.name().to_string()).collect()
     }
 
     /// Whether the keyring contains no key, so that nothing is encrypted.
     #[must_use]
-    pub fn is_open(&self) -> bool {
+    pub fn has_no_keys(&self) -> bool {
         self.keys().next().is_none()
     }
 
-    /// The key that encrypts, if any.
+    /// Returns the key that encrypts outgoing traffic, or `None` if traffic is sent in plaintext.
     #[must_use]
-    pub fn sealing(&self) -> Option<&Key> {
+    pub fn encryption_key(&self) -> Option<&Key> {
         match self.entries.first() {
             Some(Entry::Key(key)) => Some(key),
             Some(Entry::Plain) | None => None,
@@ -148,7 +149,7 @@ impl Keyring {
 
     /// The key with this name.
     #[must_use]
-    pub fn key(&self, name: KeyName) -> Option<&Key> {
+    pub fn find_key(&self, name: KeyName) -> Option<&Key> {
         self.keys().find(|key| key.name() == name)
     }
 
@@ -160,15 +161,15 @@ impl Keyring {
 
     /// Whether packets and streams without encryption are accepted.
     #[must_use]
-    pub fn accepts_plain(&self) -> bool {
+    pub fn accepts_plaintext(&self) -> bool {
         self.entries.contains(&Entry::Plain)
     }
 
-    /// Returns the keyring after a change.
+    /// Returns a copy of the keyring with `change` applied.
     ///
     /// # Errors
-    /// If the change is not possible.
-    pub fn after(&self, change: &Change) -> Result<Self, ChangeError> {
+    /// If the keyring is full, the entry to use is missing, or the entry to remove is in use.
+    pub fn with_change(&self, change: &Change) -> Result<Self, ChangeError> {
         let mut entries = self.entries.clone();
         let position = |name| entries.iter().position(|entry| entry.name() == name);
         match change {
@@ -206,11 +207,11 @@ mod tests {
         let a = key(1);
         let b = key(2);
         let mut ring = Keyring::default();
-        assert!(ring.is_open() && ring.accepts_plain() && ring.sealing().is_none());
+        assert!(ring.has_no_keys() && ring.accepts_plaintext() && ring.encryption_key().is_none());
         let mut expect = |change: Change, sealing: Option<&Key>, plain: bool, keys: usize| {
-            ring = ring.after(&change).unwrap();
+            ring = ring.with_change(&change).unwrap();
             assert_eq!(
-                (ring.sealing(), ring.accepts_plain(), ring.keys().count()),
+                (ring.encryption_key(), ring.accepts_plaintext(), ring.keys().count()),
                 (sealing, plain, keys),
                 "{change:?}"
             );
@@ -228,16 +229,16 @@ mod tests {
 
     #[test]
     fn invalid_changes_are_refused() {
-        let ring = Keyring::sealed(key(1));
+        let ring = Keyring::from_key(key(1));
         let first = EntryName::Key(key(1).name());
         let other = EntryName::Key(key(2).name());
-        assert_eq!(ring.after(&Change::Use(other)), Err(ChangeError::Unknown(other)));
-        assert_eq!(ring.after(&Change::Remove(first)), Err(ChangeError::InUse(first)));
-        assert_eq!(ring.after(&Change::Remove(other)), Ok(ring.clone()));
+        assert_eq!(ring.with_change(&Change::Use(other)), Err(ChangeError::Unknown(other)));
+        assert_eq!(ring.with_change(&Change::Remove(first)), Err(ChangeError::InUse(first)));
+        assert_eq!(ring.with_change(&Change::Remove(other)), Ok(ring.clone()));
         let mut full = ring;
         for byte in 2..=16 {
-            full = full.after(&Change::Add(Entry::Key(key(byte)))).unwrap();
+            full = full.with_change(&Change::Add(Entry::Key(key(byte)))).unwrap();
         }
-        assert_eq!(full.after(&Change::Add(Entry::Plain)), Err(ChangeError::Full));
+        assert_eq!(full.with_change(&Change::Add(Entry::Plain)), Err(ChangeError::Full));
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the two clocks of this machine. No other part of the driver does.
+//! Reads the monotonic clock and the wall clock on behalf of the SWIM state machine.
 
 use std::time::Duration;
 

@@ -14,11 +14,13 @@ use uuid::Uuid;
 
 use super::clock::Clock;
 use super::counters::{Counters, Metrics};
-use super::driver::{self, Command, Driver, INCOMING, Pending, TIMESTAMPS};
+use super::driver::{self, Command, Driver, PendingWork, STREAM_EVENT_QUEUE_CAPACITY, TIMESTAMP_QUEUE_CAPACITY};
 use super::options::Options;
 use super::reporter::Reporter;
 use super::seeds::{self, BadSeed, Resolver};
-use super::streams::accept::{self, Acceptor, Handshakes, IncomingStream, PROBES, PROOFS_PER_PREFACE};
+use super::streams::accept::{
+    self, Acceptor, IncomingStream, KEY_PROOF_LIMIT_FACTOR, MAX_INCOMING_PROBES, PendingHandshakes,
+};
 use super::streams::dial::{Dialler, OpenError, Peer};
 use super::streams::keys::SharedKeyring;
 use super::streams::stream::PeerStream;
@@ -30,11 +32,11 @@ use crate::world::net::{TcpListener, UdpSocket};
 use crate::world::{self, spawn_blocking};
 
 /// The capacity of the command queue from the handles to the driver. When it is full, the caller waits.
-const COMMANDS: usize = 256;
+const COMMAND_QUEUE_CAPACITY: usize = 256;
 
 /// The capacity of the event queue. When a slow receiver lets it fill up, the oldest event is dropped, and the receiver
 /// learns how many it has missed.
-const EVENTS: usize = 1_024;
+const EVENT_QUEUE_CAPACITY: usize = 1_024;
 
 /// A snapshot of the member list.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,7 +57,7 @@ impl View {
     }
 
     /// The members that are alive or suspected, including this one.
-    pub fn live(&self) -> impl Iterator<Item = &Member> {
+    pub fn live_members(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().filter(|member| member.state.is_live())
     }
 }
@@ -71,7 +73,7 @@ pub enum StartError {
     #[error(transparent)]
     Seed(#[from] BadSeed),
     /// The two sockets have different ports.
-    #[error("the UDP socket is bound to {udp} and the TCP socket to {tcp}: they must share one port")]
+    #[error("the UDP socket ({udp}) and the TCP socket ({tcp}) must be bound to the same port")]
     Ports {
         /// The UDP socket.
         udp: SocketAddr,
@@ -79,10 +81,10 @@ pub enum StartError {
         tcp: SocketAddr,
     },
     /// The last timestamp cannot be read.
-    #[error("cannot read the last gossip timestamp: {0}")]
+    #[error("failed to read the last gossip timestamp: {0}")]
     Timestamp(#[source] io::Error),
     /// The address of a socket cannot be read.
-    #[error("cannot read the socket's local address: {0}")]
+    #[error("failed to get the socket's local address: {0}")]
     Socket(#[source] io::Error),
 }
 
@@ -105,7 +107,7 @@ pub enum RequestError {
 /// Why leaving did not complete. This member has stopped anyway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum LeaveError {
-    /// No other member confirmed the leave in time. The others will see it as left or failed.
+    /// No other member confirmed the leave in time. The others will see this member as either left or failed.
     #[error("timed out waiting for other members to confirm the leave")]
     TimedOut,
     /// This member had already stopped.
@@ -129,7 +131,8 @@ struct Inner {
     commands: mpsc::Sender<Command>,
     view: watch::Receiver<Arc<View>>,
     events: broadcast::WeakSender<Event>,
-    /// A receiver created at startup. The first caller of [`Cluster::events`] gets it, and therefore misses no event.
+    /// A receiver created at startup. The first caller of [`Cluster::subscribe_events`] gets this receiver, and
+    /// therefore misses no event.
     first_events: Mutex<Option<broadcast::Receiver<Event>>>,
     seeds: watch::Sender<Vec<String>>,
     stop: watch::Sender<bool>,
@@ -139,8 +142,8 @@ struct Inner {
 }
 
 impl Cluster {
-    /// Starts a member on two sockets that the caller has bound to the same port. The receiver delivers incoming
-    /// application streams. If the caller drops it, this member refuses them.
+    /// Starts a member on a UDP and a TCP socket that the caller has bound to the same port. The returned receiver
+    /// delivers incoming application streams. If the caller drops the receiver, this member refuses such streams.
     ///
     /// # Errors
     /// If an option is invalid, or the last timestamp cannot be read.
@@ -161,11 +164,11 @@ impl Cluster {
             return Err(StartError::Ports { udp: udp_address, tcp: tcp_address });
         }
         names.iter().try_for_each(|name| seeds::validate_seed(name))?;
-        // Passing the seeds through `extend` removes duplicates and enforces their limit.
+        // Rebuild the seed list with `add_to_seed_list`, which removes duplicates and enforces the size limit.
         let first = std::mem::take(&mut names);
         seeds::add_to_seed_list(&mut names, first);
 
-        // Load the last timestamp, and create the core from it.
+        // Load the last persisted timestamp, and create the SWIM state machine.
         let loaded = spawn_blocking(move || {
             let timestamp = timestamps.load();
             (timestamps, timestamp)
@@ -191,18 +194,19 @@ impl Cluster {
         // Create the channels between the handle, the driver and its helper tasks.
         let stopping = Arc::new(AtomicBool::new(false));
 
-        let (commands, command_queue) = mpsc::channel(COMMANDS);
-        let (incoming_sender, incoming) = mpsc::channel(INCOMING);
+        let (commands, command_queue) = mpsc::channel(COMMAND_QUEUE_CAPACITY);
+        let (incoming_sender, incoming) = mpsc::channel(STREAM_EVENT_QUEUE_CAPACITY);
         let (stream_sender, streams) = mpsc::channel(limits.incoming_streams);
-        let (to_store, timestamp_queue) = mpsc::channel(TIMESTAMPS);
-        let (stored_sender, stored) = mpsc::channel(TIMESTAMPS);
+        let (to_store, timestamp_queue) = mpsc::channel(TIMESTAMP_QUEUE_CAPACITY);
+        let (stored_sender, stored) = mpsc::channel(TIMESTAMP_QUEUE_CAPACITY);
         let first_view = View { local: id, at: clock.now().mono, members: swim.members() };
         let (view_sender, view) = watch::channel(Arc::new(first_view));
-        let (events, first_events) = broadcast::channel(EVENTS);
+        let (events, first_events) = broadcast::channel(EVENT_QUEUE_CAPACITY);
         let (stop, stop_receiver) = watch::channel(false);
         let (running_sender, running) = watch::channel(());
 
-        // The core needs the addresses of the seeds for its first step.
+        // Resolve the seeds before the driver starts, because the state machine needs their addresses in its first
+        // step.
         let mut resolver = Resolver::default();
         let (address_sender, addresses) = watch::channel(resolver.resolve_all(&names).await);
         let (name_sender, name_receiver) = watch::channel(names);
@@ -210,12 +214,12 @@ impl Cluster {
         let acceptor = Arc::new(Acceptor {
             cluster: dialler.cluster,
             me: id,
-            awaiting_preface: Handshakes::new(&limits, 1),
-            awaiting_proof: Handshakes::new(&limits, PROOFS_PER_PREFACE),
+            awaiting_preface: PendingHandshakes::new(&limits, 1),
+            awaiting_proof: PendingHandshakes::new(&limits, KEY_PROOF_LIMIT_FACTOR),
             handshake_timeout: limits.handshake_timeout,
             exchange_timeout,
             exchanges: Semaphore::new(limits.exchanges),
-            probes: Semaphore::new(PROBES),
+            probes: Semaphore::new(MAX_INCOMING_PROBES),
             driver: incoming_sender.clone(),
             streams: stream_sender,
             stopping: Arc::clone(&stopping),
@@ -226,7 +230,7 @@ impl Cluster {
         let mut tasks = JoinSet::new();
         tasks.spawn(accept::accept_connections(acceptor, tcp));
         tasks.spawn(seeds::resolve_periodically(resolver, name_receiver, address_sender, seed_interval));
-        tasks.spawn(driver::store_timestamps(timestamps, timestamp_queue, stored_sender, Arc::clone(&counters)));
+        tasks.spawn(driver::run_timestamp_writer(timestamps, timestamp_queue, stored_sender, Arc::clone(&counters)));
 
         let weak_events = events.downgrade();
         let driver = Driver {
@@ -249,7 +253,7 @@ impl Cluster {
             counters: Arc::clone(&counters),
             reporter: Reporter::new(),
             tasks,
-            pending: Pending::new(),
+            pending: PendingWork::new(),
         };
         tokio::spawn(async move {
             driver.run().await;
@@ -288,33 +292,33 @@ impl Cluster {
     }
 
     /// Returns a watch receiver that provides the latest member list and signals each change.
-    pub fn members(&self) -> watch::Receiver<Arc<View>> {
+    pub fn watch_members(&self) -> watch::Receiver<Arc<View>> {
         self.inner.view.clone()
     }
 
-    /// The latest view.
+    /// Returns the latest snapshot of the member list.
     pub fn view(&self) -> Arc<View> {
         Arc::clone(&self.inner.view.borrow())
     }
 
-    /// A receiver for events. The first caller also gets all events since the start, so that an application misses
-    /// none.
+    /// Returns a receiver for membership events. The first caller also gets all events since startup, so that the
+    /// application misses none.
     ///
     /// A slow receiver loses the oldest events and gets the error [`Lagged`](broadcast::error::RecvError::Lagged) with
     /// their number. The channel closes when this member has stopped.
-    pub fn events(&self) -> broadcast::Receiver<Event> {
+    pub fn subscribe_events(&self) -> broadcast::Receiver<Event> {
         let first = self.inner.first_events.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(first) = first {
             return first;
         }
         match self.inner.events.upgrade() {
             Some(sender) => sender.subscribe(),
-            // The member has stopped. A channel without a sender reports that.
+            // The member has stopped, so return a receiver whose channel is already closed.
             None => broadcast::channel(1).1,
         }
     }
 
-    /// The complete replicated state of the membership.
+    /// Returns a copy of the replicated membership data.
     ///
     /// # Errors
     /// If this member has stopped.
@@ -322,24 +326,24 @@ impl Cluster {
         self.send_command(Command::State).await
     }
 
-    /// All counters.
+    /// Returns the counters of the driver and of the SWIM protocol.
     ///
     /// # Errors
     /// If this member has stopped.
     pub async fn metrics(&self) -> Result<Metrics, Stopped> {
         let swim: Stats = self.send_command(Command::Stats).await?;
-        Ok(self.inner.counters.read(swim))
+        Ok(self.inner.counters.snapshot(swim))
     }
 
-    /// The current queues, round trips, accusations and estimates.
+    /// Returns a snapshot of the queue lengths, round-trip times, accusation counts and estimates.
     ///
     /// # Errors
     /// If this member has stopped.
-    pub async fn report(&self) -> Result<Report, Stopped> {
+    pub async fn metrics_report(&self) -> Result<Report, Stopped> {
         self.send_command(Command::Report).await
     }
 
-    /// Replaces this member's metadata. Unlike a broadcast, it eventually reaches every member.
+    /// Replaces this member's metadata. Unlike a broadcast, metadata is guaranteed to reach every member eventually.
     ///
     /// # Errors
     /// If the metadata is too long, or this member is leaving or has stopped.
@@ -374,7 +378,7 @@ impl Cluster {
     /// Adds seeds. If there are more than [`MAX_SEEDS`](crate::swim::MAX_SEEDS), the oldest are removed.
     ///
     /// # Errors
-    /// If one of them is not of the form `host:port`. Then none is added.
+    /// If any seed is not of the form `host:port`, in which case no seed is added.
     pub fn add_seeds(&self, more: Vec<String>) -> Result<(), BadSeed> {
         more.iter().try_for_each(|name| seeds::validate_seed(name))?;
         self.inner.seeds.send_if_modified(|names| seeds::add_to_seed_list(names, more));
@@ -383,7 +387,7 @@ impl Cluster {
 
     /// The current keys.
     pub fn keys(&self) -> Keyring {
-        self.inner.dialler.keys.ring()
+        self.inner.dialler.keys.keyring()
     }
 
     /// Replaces the keys of this member only. Streams that use a removed key are closed. [`crate::keyring`] describes
@@ -415,7 +419,8 @@ impl Cluster {
     /// Leaves the cluster and stops. Waits for other members to confirm the leave, and returns how many did.
     ///
     /// # Errors
-    /// If no member confirmed it in time, or this member had already stopped. It has stopped in any case.
+    /// If no member confirmed the leave in time, or this member had already stopped. The member is stopped in either
+    /// case.
     pub async fn leave(&self, at_most: Duration) -> Result<usize, LeaveError> {
         let left = timeout(at_most, self.send_command(Command::Leave)).await;
         self.stop().await;

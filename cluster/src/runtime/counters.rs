@@ -9,23 +9,23 @@ use crate::swim::wire::{Refusal, StreamKind};
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// The counters since the start.
+        /// The counters of a running member since it started.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
         #[non_exhaustive]
         pub struct Metrics {
-            /// The counters of the membership core.
+            /// The counters of the SWIM state machine.
             pub swim: Stats,
             $($(#[$doc])* pub $name: u64,)*
         }
 
-        /// The counters behind [`Metrics`].
+        /// The atomic counters from which [`Metrics`] snapshots are taken.
         #[derive(Debug, Default)]
         pub(super) struct Counters {
             $(pub(super) $name: Counter,)*
         }
 
         impl Counters {
-            pub(super) fn read(&self, swim: Stats) -> Metrics {
+            pub(super) fn snapshot(&self, swim: Stats) -> Metrics {
                 Metrics { swim, $($name: self.$name.value(),)* }
             }
         }
@@ -69,7 +69,7 @@ counters! {
     probe_streams_accepted,
     /// Connections accepted.
     connections,
-    /// Connections that were closed during the handshake because there were too many.
+    /// Connections that were evicted during their handshake because too many handshakes were pending.
     connections_crowded_out,
     /// Connections that could not be accepted, probably for lack of file descriptors.
     accept_errors,
@@ -87,7 +87,7 @@ counters! {
     streams_corrupt,
     /// Streams refused because they belong to another cluster.
     refused_other_cluster,
-    /// Streams refused because they were for another member.
+    /// Streams refused because the dialler expected a different member at this address.
     refused_not_me,
     /// Streams refused because there is no common protocol version.
     refused_version,
@@ -102,7 +102,7 @@ counters! {
 }
 
 impl Counters {
-    /// Counts the result of a write to a stream.
+    /// Adds the bytes of a completed stream write to the counter, and passes the result through.
     pub(super) fn count_bytes_written(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if let Poll::Ready(Ok(bytes)) = &written {
             self.stream_bytes_sent.add(*bytes);
@@ -129,9 +129,9 @@ impl Counters {
     pub(super) fn count_refusal(&self, why: Refusal) {
         match why {
             Refusal::OtherCluster => self.refused_other_cluster.add(1),
-            Refusal::NotMe => self.refused_not_me.add(1),
+            Refusal::WrongMember => self.refused_not_me.add(1),
             Refusal::Version => self.refused_version.add(1),
-            Refusal::Kind => self.refused_kind.add(1),
+            Refusal::UnsupportedKind => self.refused_kind.add(1),
             Refusal::Busy => self.refused_busy.add(1),
             Refusal::Stopping | Refusal::Other(_) => {}
         }

@@ -1,4 +1,4 @@
-//! The task that owns the membership core. It feeds the core its inputs and executes its outputs.
+//! The driver task, which owns the SWIM state machine, feeds it inputs and executes its outputs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -19,7 +19,7 @@ use super::cluster::View;
 use super::counters::Counters;
 use super::reporter::Reporter;
 use super::streams::dial::Dialler;
-use super::streams::exchange::{self, Incoming, OUTGOING, Outgoing};
+use super::streams::exchange::{self, OUTGOING_QUEUE_CAPACITY, OutgoingFrame, StreamEvent};
 use super::timestamp::TimestampStore;
 use crate::keyring::Keyring;
 use crate::swim::wire::StreamKind;
@@ -30,9 +30,9 @@ use crate::world::spawn_blocking;
 /// The maximum number of datagrams that the driver reads in a row before it handles other events.
 const DATAGRAMS_AT_ONCE: usize = 64;
 
-/// The size of the receive buffer. It fits the longest possible UDP datagram, so that the core can recognize and count
-/// oversized ones.
-const DATAGRAM: usize = 64 * 1024;
+/// The size of the receive buffer. It fits the longest possible UDP datagram, so that the state machine can recognize
+/// and count oversized ones.
+const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
 
 /// How long to wait for space in the socket's send buffer before dropping a datagram.
 const SEND_TIMEOUT: Duration = Duration::from_millis(10);
@@ -42,33 +42,33 @@ const RECEIVE_PAUSE: Duration = Duration::from_millis(10);
 
 /// How often the view is republished when no event has occurred, to keep its round-trip times and last-contact times
 /// current.
-const REFRESH: Duration = Duration::from_secs(1);
+const VIEW_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause after publishing a view, as a multiple of the time that publishing took. Each view is a copy of all
 /// members, so publishing after every change would be too expensive in a large cluster.
-const VIEW_PAUSE: u32 = 20;
+const VIEW_PAUSE_FACTOR: u32 = 20;
 
 /// The upper limit for the pause after publishing a view.
 const MAX_VIEW_PAUSE: Duration = Duration::from_millis(100);
 
-/// The number of pending events that forces the next view to be published early. Events are otherwise delayed until
-/// that view is due.
-const EVENTS: usize = 1_024;
+/// Events are normally held back until the next view is published. Once this many events are pending, the view is
+/// published early.
+const MAX_PENDING_EVENTS: usize = 1_024;
 
-/// The capacity of the queue of timestamps to persist. The core requests only one at a time.
-pub(super) const TIMESTAMPS: usize = 64;
+/// The capacity of the queue of timestamps to persist. The state machine requests only one at a time.
+pub(super) const TIMESTAMP_QUEUE_CAPACITY: usize = 64;
 
 /// The delay before retrying a failed save of a timestamp. It is short because a suspected member has only a few
 /// seconds to refute with a new timestamp.
 const STORE_RETRY: Duration = Duration::from_millis(500);
 
 /// The capacity of the frame queue from the exchange tasks to the driver. When it is full, the tasks wait.
-pub(super) const INCOMING: usize = 32;
+pub(super) const STREAM_EVENT_QUEUE_CAPACITY: usize = 32;
 
-/// A request of a [`Cluster`](super::Cluster) handle.
+/// A request from a [`Cluster`](super::Cluster) handle to the driver.
 #[derive(Debug)]
 pub(super) enum Command {
-    /// Pass an input to the core.
+    /// Pass an input to the state machine.
     Input(Input, oneshot::Sender<Result<(), Refused>>),
     State(oneshot::Sender<State>),
     Stats(oneshot::Sender<Stats>),
@@ -86,8 +86,8 @@ pub(super) struct Driver {
     pub(super) commands: mpsc::Receiver<Command>,
     pub(super) stop: watch::Receiver<bool>,
     pub(super) stopping: Arc<AtomicBool>,
-    pub(super) incoming: mpsc::Receiver<Incoming>,
-    pub(super) incoming_sender: mpsc::Sender<Incoming>,
+    pub(super) incoming: mpsc::Receiver<StreamEvent>,
+    pub(super) incoming_sender: mpsc::Sender<StreamEvent>,
     pub(super) seeds: watch::Receiver<Vec<SocketAddr>>,
     pub(super) keys: watch::Receiver<Keyring>,
     pub(super) to_store: mpsc::Sender<HlcTimestamp>,
@@ -96,16 +96,17 @@ pub(super) struct Driver {
     pub(super) events: broadcast::Sender<Event>,
     pub(super) counters: Arc<Counters>,
     pub(super) reporter: Reporter,
-    /// The accept, seed and timestamp tasks, and the exchanges that this member opened. They end with the driver.
+    /// The helper tasks, which accept connections, resolve seeds, persist timestamps and run outgoing exchanges. They
+    /// are aborted when the driver stops.
     pub(super) tasks: JoinSet<()>,
-    pub(super) pending: Pending,
+    pub(super) pending: PendingWork,
 }
 
-/// The driver's open streams, and the events and replies that it has yet to deliver.
-pub(super) struct Pending {
-    streams: BTreeMap<StreamId, mpsc::Sender<Outgoing>>,
-    /// Streams that failed while the driver was executing outputs, and whose failure has not been reported to the core
-    /// yet.
+/// The driver's open streams, and the events and replies that it has not delivered yet.
+pub(super) struct PendingWork {
+    streams: BTreeMap<StreamId, mpsc::Sender<OutgoingFrame>>,
+    /// Streams that failed while the driver was executing outputs, and whose failure has not been reported to the state
+    /// machine yet.
     failed: VecDeque<StreamId>,
     leaving: Vec<oneshot::Sender<usize>>,
     events: Vec<Event>,
@@ -113,7 +114,7 @@ pub(super) struct Pending {
     next_view: Instant,
 }
 
-impl Pending {
+impl PendingWork {
     pub(super) fn new() -> Self {
         Self {
             streams: BTreeMap::new(),
@@ -130,32 +131,32 @@ impl Pending {
     }
 
     fn is_publish_due(&self) -> bool {
-        !self.view_changed || self.next_view <= Instant::now() || self.events.len() >= EVENTS
+        !self.view_changed || self.next_view <= Instant::now() || self.events.len() >= MAX_PENDING_EVENTS
     }
 }
 
 impl Driver {
     /// Runs the driver's event loop until a stop is requested or all handles are dropped.
     pub(super) async fn run(mut self) {
-        let mut buffer = vec![0; DATAGRAM];
+        let mut buffer = vec![0; RECEIVE_BUFFER_BYTES];
         let mut refresh = Instant::now();
         let keys = self.keys.borrow_and_update().clone();
         self.handle_input(Input::Keys(keys));
         let seeds = self.seeds.borrow_and_update().clone();
         self.handle_input(Input::Seeds(seeds));
         loop {
-            // Execute the core's outputs, then publish the view and the events if they are due.
-            self.drain_outputs().await;
+            // Execute the state machine's outputs, then publish the view and the events if they are due.
+            self.execute_outputs().await;
             if refresh <= Instant::now() {
                 self.pending.view_changed = true;
                 self.reporter.report_if_due(&self.swim, &self.counters);
-                refresh = Instant::now() + REFRESH;
+                refresh = Instant::now() + VIEW_REFRESH_INTERVAL;
             }
             if self.pending.has_unpublished_changes() && self.pending.is_publish_due() {
                 self.publish_view_and_events();
             }
             while self.tasks.try_join_next().is_some() {}
-            // Wait for the next input, the core's next deadline, or the next time to publish.
+            // Wait for the next input, the state machine's next deadline, or the next time to publish.
             let wake =
                 if self.pending.has_unpublished_changes() { refresh.min(self.pending.next_view) } else { refresh };
             let deadline = self.swim.next_deadline().map_or(wake, |at| self.clock.to_instant(at));
@@ -189,7 +190,8 @@ impl Driver {
             }
         }
         self.publish_view_and_events();
-        // `Cluster::stop` returns after this, so all sockets must be closed by then.
+        // Wait for the helper tasks to end, because `Cluster::stop` promises that all sockets are closed when it
+        // returns.
         self.tasks.shutdown().await;
     }
 
@@ -222,13 +224,13 @@ impl Driver {
         }
     }
 
-    fn handle_stream_event(&mut self, incoming: Incoming) {
+    fn handle_stream_event(&mut self, incoming: StreamEvent) {
         match incoming {
-            Incoming::Opened { stream, frames } => {
+            StreamEvent::Opened { stream, frames } => {
                 self.pending.streams.insert(stream, frames);
             }
-            Incoming::Frame { stream, bytes } => self.handle_input(Input::Frame { stream, bytes }),
-            Incoming::Closed { stream } => {
+            StreamEvent::Frame { stream, bytes } => self.handle_input(Input::Frame { stream, bytes }),
+            StreamEvent::Closed { stream } => {
                 self.pending.streams.remove(&stream);
                 self.handle_input(Input::StreamClosed { stream });
             }
@@ -249,7 +251,7 @@ impl Driver {
                 let _ = reply.send(self.swim.stats());
             }
             Command::Report(reply) => {
-                let _ = reply.send(self.swim.report());
+                let _ = reply.send(self.swim.metrics_report());
             }
             Command::Leave(reply) => {
                 self.stopping.store(true, Ordering::Relaxed);
@@ -259,9 +261,9 @@ impl Driver {
         }
     }
 
-    /// Executes all outputs of the core. Events are only queued, and are delivered by
+    /// Executes all outputs of the state machine. Events are only queued, and are delivered by
     /// [`Driver::publish_view_and_events`].
-    async fn drain_outputs(&mut self) {
+    async fn execute_outputs(&mut self) {
         loop {
             while let Some(output) = self.swim.poll() {
                 match output {
@@ -279,7 +281,7 @@ impl Driver {
                     Output::PersistTimestamp { timestamp } => {
                         if self.to_store.try_send(timestamp).is_err() {
                             self.counters.timestamp_errors.add(1);
-                            log::error!("cannot queue a gossip timestamp for saving, so it will not be used");
+                            log::error!("failed to queue a gossip timestamp for saving; it will not be used");
                         }
                     }
                     Output::Event(event) => {
@@ -301,11 +303,11 @@ impl Driver {
             let begin = Instant::now();
             let view = View { local: self.swim.id(), at: self.clock.now().mono, members: self.swim.members() };
             self.view.send_replace(Arc::new(view));
-            let pause = begin.elapsed().saturating_mul(VIEW_PAUSE).min(MAX_VIEW_PAUSE);
+            let pause = begin.elapsed().saturating_mul(VIEW_PAUSE_FACTOR).min(MAX_VIEW_PAUSE);
             self.pending.next_view = Instant::now() + pause;
         }
         for event in self.pending.events.drain(..) {
-            // Sending fails if there is no receiver.
+            // Ignore the error, which only means that nobody is subscribed.
             let _ = self.events.send(event);
         }
     }
@@ -317,7 +319,7 @@ impl Driver {
                     let _ = waiting.send(*heard_by);
                 }
             }
-            Event::RolledBack { heard, held } => {
+            Event::RolledBack { seen_by_cluster: heard, on_disk: held } => {
                 log::error!(
                     event = "disk_rolled_back";
                     "this member's disk was rolled back: its last gossip timestamp is {held}, but the cluster has \
@@ -337,7 +339,7 @@ impl Driver {
             | Event::Failed(_)
             | Event::Left(_)
             | Event::Forgotten { .. } => {}
-            // These do not change the view.
+            // These events do not change the member list.
             Event::Broadcast { .. } | Event::Message { .. } | Event::Synced { .. } => return,
         }
         self.pending.view_changed = true;
@@ -370,9 +372,9 @@ impl Driver {
         frame: Bytes,
         kind: StreamKind,
     ) {
-        let (frames, outgoing) = mpsc::channel(OUTGOING);
-        // The channel is empty, so this succeeds.
-        let _ = frames.try_send(Outgoing { frame, last: false });
+        let (frames, outgoing) = mpsc::channel(OUTGOING_QUEUE_CAPACITY);
+        // The channel was just created, so this send cannot fail.
+        let _ = frames.try_send(OutgoingFrame { frame, last: false });
         self.pending.streams.insert(stream, frames);
         let dialler = self.dialler.clone();
         let limit = self.exchange_timeout;
@@ -387,7 +389,7 @@ impl Driver {
                 Err(error) => {
                     counters.count_failed_dial(kind);
                     log::debug!(error:%; "failed to open a stream of kind {kind:?}: {error}");
-                    let _ = driver.send(Incoming::Closed { stream }).await;
+                    let _ = driver.send(StreamEvent::Closed { stream }).await;
                 }
             }
         });
@@ -395,7 +397,7 @@ impl Driver {
 
     fn send_frame(&mut self, stream: StreamId, frame: Bytes, last: bool) {
         let Some(frames) = self.pending.streams.get(&stream) else { return };
-        let sent = frames.try_send(Outgoing { frame, last }).is_ok();
+        let sent = frames.try_send(OutgoingFrame { frame, last }).is_ok();
         if !sent || last {
             self.pending.streams.remove(&stream);
         }
@@ -405,9 +407,9 @@ impl Driver {
     }
 }
 
-/// Saves timestamps one after another on a blocking thread. After an error it tries again, because the core requests no
-/// other timestamp before this one is saved.
-pub(super) async fn store_timestamps(
+/// Persists timestamps one at a time on a blocking thread. A failed write is retried until it succeeds, because the
+/// state machine does not request another timestamp in the meantime.
+pub(super) async fn run_timestamp_writer(
     mut store: Box<dyn TimestampStore>,
     mut timestamps: mpsc::Receiver<HlcTimestamp>,
     stored: mpsc::Sender<HlcTimestamp>,

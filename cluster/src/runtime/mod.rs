@@ -1,19 +1,19 @@
-//! The tokio driver: runs a [`Swim`](crate::swim::Swim) core on real sockets.
+//! The tokio driver, which runs a [`Swim`](crate::swim::Swim) state machine on real sockets.
 //!
 //! ```text
 //!   Cluster (a cheap handle) --commands--> driver task <--datagrams--> UDP
-//!        ^  watch: View                      | runs the Swim core
+//!        ^  watch: View                      | owns the Swim state machine
 //!        +- broadcast: Event ----------------+  ^ frames
 //!                                               |
 //!   open_stream --dial--> PeerStream          exchange tasks
 //!   IncomingStream <------- accept task <------- TCP, on the same port
 //! ```
 //!
-//! One task owns the core, so it needs no lock. Every stream begins with a preface, in which both sides agree on the
-//! identities, the purpose and the protocol version. Streams of kinds 0 to 15 belong to the membership. Kinds 16 to 255
-//! are for the application.
+//! A single task owns the state machine, so no lock is needed. Every stream begins with a preface, in which both sides
+//! agree on their identities, the stream's purpose and the protocol version. Stream kinds 0 to 15 are reserved for the
+//! membership protocol, and kinds 16 to 255 are for the application.
 //!
-//! The caller binds the two sockets. If the cluster has keys, the core encrypts datagrams, and
+//! The caller binds the two sockets. If the cluster has keys, the state machine encrypts datagrams, and
 //! `streams::sealed` encrypts streams.
 
 mod clock;
@@ -29,8 +29,8 @@ mod timestamp;
 /// The fuzzers' entry points, see [`crate::fuzz`].
 #[cfg(feature = "fuzzing")]
 pub(crate) mod fuzz {
-    pub(crate) use super::streams::sealed::fuzz::{head as stream_head, records as stream_records};
-    pub(crate) use super::timestamp::fuzz as timestamp;
+    pub(crate) use super::streams::sealed::fuzz::{fuzz_stream_handshake, fuzz_stream_records};
+    pub(crate) use super::timestamp::fuzz_timestamp_file;
 }
 
 pub use cluster::{Cluster, LeaveError, RequestError, StartError, Stopped, View};

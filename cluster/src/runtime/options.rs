@@ -26,14 +26,14 @@ pub struct Options {
     pub seeds: Vec<String>,
     /// The cluster's keys. By default there are none, and nothing is encrypted.
     pub keys: Keyring,
-    /// Saves this member's last timestamp.
+    /// The storage in which this member persists its last HLC timestamp.
     pub timestamps: Box<dyn TimestampStore>,
-    /// Bounds for the streams of other members.
+    /// Limits on incoming streams.
     pub limits: Limits,
 }
 
 impl Options {
-    /// Options without metadata, seeds and keys.
+    /// Creates options with no metadata, seeds or keys.
     pub fn new(config: swim::Config, id: Uuid, address: SocketAddr, timestamps: impl TimestampStore) -> Self {
         Self {
             config,
@@ -62,13 +62,14 @@ impl std::fmt::Debug for Options {
     }
 }
 
-/// Bounds for the streams that other members open. The defaults suit most uses; tests lower them. None may be zero.
+/// Limits on the streams that other members open. The defaults suit most uses, and tests lower them. All limits must be
+/// greater than zero.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// The maximum number of connections that have not sent their preface yet: 64 by default. A further connection
     /// evicts the oldest one.
     pub handshakes: usize,
-    /// The limit of handshakes for one IP address: 16 by default.
+    /// The maximum number of pending handshakes from one IP address: 16 by default.
     pub handshakes_per_address: usize,
     /// How long a preface or its response may take: 2 s by default. That is enough to retransmit one lost packet.
     pub handshake_timeout: Duration,

@@ -18,21 +18,22 @@ pub(super) struct Reporter {
     next_report: Instant,
     next_warning: Instant,
     /// The number of TCP-only probes that earlier warnings have already reported.
-    by_stream: u64,
+    reported_tcp_only_probes: u64,
     next_key_warning: Instant,
-    other_keys: OtherKeys,
+    reported_key_rejections: KeyRejections,
 }
 
-/// The packets and streams that were dropped because of their keys.
+/// Counts of the packets and streams that were dropped because they were unencrypted, used an unknown key, or failed to
+/// decrypt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-struct OtherKeys {
+struct KeyRejections {
     unsealed: u64,
     unknown: u64,
     broken: u64,
 }
 
-impl OtherKeys {
-    fn of(metrics: &Metrics) -> Self {
+impl KeyRejections {
+    fn from_metrics(metrics: &Metrics) -> Self {
         let swim = &metrics.swim;
         Self {
             unsealed: swim.unsealed + metrics.streams_unsealed,
@@ -48,27 +49,27 @@ impl Reporter {
         Self {
             next_report: now + REPORT_EVERY,
             next_warning: now,
-            by_stream: 0,
+            reported_tcp_only_probes: 0,
             next_key_warning: now,
-            other_keys: OtherKeys::default(),
+            reported_key_rejections: KeyRejections::default(),
         }
     }
 
     /// Logs the messages that are due. The driver calls this about once a second.
     pub(super) fn report_if_due(&mut self, swim: &Swim, counters: &Counters) {
         let now = Instant::now();
-        self.warn_about_keys(now, OtherKeys::of(&counters.read(swim.stats())));
+        self.warn_about_rejected_keys(now, KeyRejections::from_metrics(&counters.snapshot(swim.stats())));
         if now >= self.next_report {
             self.next_report = now + REPORT_EVERY;
-            log::info!("gossip: {}", swim.report());
+            log::info!("gossip: {}", swim.metrics_report());
         }
         let stats = swim.stats();
         if now >= self.next_warning
-            && stats.probes_stream > self.by_stream
+            && stats.probes_stream > self.reported_tcp_only_probes
             && let Some(last) = stats.last_by_stream
         {
-            let count = stats.probes_stream - self.by_stream;
-            self.by_stream = stats.probes_stream;
+            let count = stats.probes_stream - self.reported_tcp_only_probes;
+            self.reported_tcp_only_probes = stats.probes_stream;
             self.next_warning = now + WARNING_PAUSE;
             log::warn!(
                 event = "udp_blocked", peer_id:% = last, count;
@@ -78,10 +79,10 @@ impl Reporter {
         }
     }
 
-    fn warn_about_keys(&mut self, now: Instant, seen: OtherKeys) {
-        let before = self.other_keys;
+    fn warn_about_rejected_keys(&mut self, now: Instant, seen: KeyRejections) {
+        let before = self.reported_key_rejections;
         if now >= self.next_key_warning && seen != before {
-            self.other_keys = seen;
+            self.reported_key_rejections = seen;
             self.next_key_warning = now + WARNING_PAUSE;
             log::warn!(
                 event = "peer_key_rejected";

@@ -78,7 +78,7 @@ impl Resolver {
                 Ok(addresses) if !addresses.is_empty() => {
                     self.known.insert(name.clone(), addresses);
                 }
-                Ok(_) | Err(_) => log::debug!(address:% = name; "cannot resolve the seed {name}"),
+                Ok(_) | Err(_) => log::debug!(address:% = name; "failed to resolve seed {name}"),
             }
         }
         let mut all: Vec<SocketAddr> = Vec::new();

@@ -1,8 +1,8 @@
 //! Persists a member's last HLC timestamp, which is its incarnation number.
 //!
-//! A member must never use a timestamp twice, not even after a restart. So it saves each timestamp before it uses it.
-//! No other state of the membership has to survive a restart. An application with a database can implement
-//! [`TimestampStore`]; others use [`TimestampFile`].
+//! A member must never use a timestamp twice, not even after a restart, so it persists each timestamp before using it.
+//! No other membership state has to survive a restart. An application with a database can implement [`TimestampStore`];
+//! others use [`TimestampFile`].
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -11,12 +11,12 @@ use std::path::{Path, PathBuf};
 use crate::swim::HlcTimestamp;
 use crate::swim::wire::fnv1a;
 
-/// Saves one timestamp. The driver calls it on a blocking thread.
+/// Durable storage for a member's last timestamp. The driver calls these methods on a blocking thread.
 pub trait TimestampStore: Send + 'static {
     /// Returns the last saved timestamp, or [`HlcTimestamp::ZERO`] if there is none.
     ///
     /// # Errors
-    /// If the timestamp cannot be read. The member does not start then, because it could use a timestamp again.
+    /// If the timestamp cannot be read. The member then refuses to start, because it might reuse a timestamp.
     fn load(&mut self) -> io::Result<HlcTimestamp>;
 
     /// Replaces the saved timestamp. Returns once the new one would survive a power failure.
@@ -26,7 +26,8 @@ pub trait TimestampStore: Send + 'static {
     fn store(&mut self, timestamp: HlcTimestamp) -> io::Result<()>;
 }
 
-/// A file of 24 bytes: a magic number with the version of the format, the timestamp, and a checksum over both.
+/// A [`TimestampStore`] backed by a 24-byte file, which holds a magic number with the format version, the timestamp,
+/// and a checksum over both.
 #[derive(Debug, Clone)]
 pub struct TimestampFile {
     path: PathBuf,
@@ -36,7 +37,7 @@ const MAGIC: [u8; 8] = *b"MSTAMP\x00\x01";
 const LEN: usize = 24;
 
 impl TimestampFile {
-    /// The timestamp file at this path. Its directory must exist.
+    /// Creates a store that uses the file at `path`. The file's directory must exist.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into() }
     }
@@ -57,14 +58,14 @@ impl TimestampStore for TimestampFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(HlcTimestamp::ZERO),
             Err(error) => return Err(error),
         };
-        let bytes: [u8; LEN] = bytes.try_into().map_err(|_| self.corruption_error("its length is wrong"))?;
+        let bytes: [u8; LEN] = bytes.try_into().map_err(|_| self.corruption_error("invalid length"))?;
         let (head, sum) = bytes.split_at(LEN - 8);
         if sum != checksum(head) {
-            return Err(self.corruption_error("its checksum is wrong"));
+            return Err(self.corruption_error("checksum mismatch"));
         }
         let (magic, timestamp) = head.split_at(8);
         if magic != MAGIC {
-            return Err(self.corruption_error("this version does not know its format"));
+            return Err(self.corruption_error("unknown format version"));
         }
         let mut bits = [0; 8];
         bits.copy_from_slice(timestamp);
@@ -95,9 +96,10 @@ fn checksum(bytes: &[u8]) -> [u8; 8] {
     fnv1a(bytes).to_le_bytes()
 }
 
-/// The fuzzers' entry point for the timestamp file. A file is accepted only if it is exactly as it was written.
+/// The fuzz target for the timestamp file. It checks that well-formed files load correctly and that all others are
+/// rejected.
 #[cfg(feature = "fuzzing")]
-pub(crate) fn fuzz(data: &[u8]) {
+pub(crate) fn fuzz_timestamp_file(data: &[u8]) {
     thread_local! {
         static PATH: PathBuf = {
             let thread = format!("{:?}", std::thread::current().id());
@@ -106,7 +108,7 @@ pub(crate) fn fuzz(data: &[u8]) {
     }
     let load = |bytes: &[u8]| {
         PATH.with(|path| {
-            fs::write(path, bytes).unwrap_or_else(|error| panic!("cannot write the file: {error}"));
+            fs::write(path, bytes).unwrap_or_else(|error| panic!("failed to write the timestamp file: {error}"));
             let loaded = TimestampFile::new(path).load();
             let _: io::Result<()> = fs::remove_file(path);
             loaded
@@ -118,7 +120,7 @@ pub(crate) fn fuzz(data: &[u8]) {
         Err(error) => assert!(!is_valid(bytes) && error.kind() == io::ErrorKind::InvalidData, "{error}: {bytes:?}"),
     };
     check(data);
-    // Almost no input has a valid checksum, so add one.
+    // Random input almost never has a valid checksum, so test it again with a correct checksum.
     let mut bytes = data.to_vec();
     bytes.resize(LEN, 0);
     let sum = checksum(&bytes[..16]);

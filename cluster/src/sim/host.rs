@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::network::nanos;
-use super::slices::{Hold, Slices};
+use super::network::duration_to_nanos;
+use super::slices::{ProcessState, TimeSlices};
 use crate::keyring::Keyring;
 use crate::swim::{HlcTimestamp, Input, Output, Swim};
 use crate::time::{Mono, Now, Wall};
@@ -16,32 +16,34 @@ use crate::time::{Mono, Now, Wall};
 /// The correct wall clock at the start of a run, in milliseconds since the Unix epoch.
 pub const EPOCH_MS: u64 = 1_800_000_000_000;
 
-/// Datagrams that fit into a socket's buffer. This is the default of Linux for the typical packets of this protocol.
-pub(super) const SOCKET: usize = 256;
+/// How many datagrams fit into a socket's receive buffer. This matches the Linux default for this protocol's typical
+/// packet size.
+pub(super) const SOCKET_BUFFER_DATAGRAMS: usize = 256;
 
-/// The two clocks of a host.
+/// The monotonic clock and the wall clock of a simulated host.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Clock {
-    /// How far the wall clock is ahead.
+    /// How far the wall clock is ahead of the correct time, in milliseconds.
     pub ahead_ms: i64,
-    /// The speed error of both clocks in millionths. Quartz clocks are within 100, and -500,000 is half speed.
+    /// The drift of both clocks, in parts per million. Quartz clocks stay within 100, and -500,000 means half speed.
     ppm: i64,
-    /// When the speed last changed, by the correct clock and by this one, in nanoseconds.
+    /// The moment when the drift last changed, in nanoseconds: first in simulation time, then as shown by this clock.
     since: (u64, u64),
 }
 
 impl Clock {
-    /// The monotonic clock at this time.
-    fn mono(&self, time: u64) -> u64 {
+    /// Returns the reading of the monotonic clock at the simulation time `time`, in nanoseconds.
+    fn monotonic_nanos_at(&self, time: u64) -> u64 {
         let passed = time.saturating_sub(self.since.0);
         let extra = i128::from(passed) * i128::from(self.ppm) / 1_000_000;
         let read = i128::from(self.since.1) + i128::from(passed) + extra;
         u64::try_from(read).unwrap_or(0)
     }
 
-    /// When the monotonic clock shows `mono`, up to two nanoseconds late.
-    pub(super) fn when(&self, mono: Mono) -> u64 {
-        let shown = nanos(mono.since_origin());
+    /// Returns the simulation time at which the monotonic clock shows `mono`. The result may be up to two nanoseconds
+    /// late.
+    pub(super) fn to_simulation_time(&self, mono: Mono) -> u64 {
+        let shown = duration_to_nanos(mono.since_origin());
         if self.ppm == 0 {
             return shown.saturating_sub(self.since.1).saturating_add(self.since.0);
         }
@@ -50,55 +52,58 @@ impl Clock {
         u64::try_from(passed).unwrap_or(u64::MAX).saturating_add(self.since.0)
     }
 
-    /// Changes the speed, to between a tenth and ten times the correct one.
+    /// Sets the drift in parts per million, clamped so that the clock runs at between a tenth and ten times the correct
+    /// speed.
     pub(super) fn set_rate(&mut self, time: u64, ppm: i64) {
-        self.since = (time, self.mono(time));
+        self.since = (time, self.monotonic_nanos_at(time));
         self.ppm = ppm.clamp(-900_000, 9_000_000);
     }
 
     pub(super) fn now(&self, time: u64) -> Now {
-        let mono = self.mono(time);
+        let mono = self.monotonic_nanos_at(time);
         let wall = (EPOCH_MS + mono / 1_000_000).saturating_add_signed(self.ahead_ms);
         Now { mono: Mono::new(Duration::from_nanos(mono)), wall: Wall::from_millis(wall) }
     }
 }
 
-/// A host.
+/// A simulated machine that runs at most one member.
 #[derive(Debug)]
 pub struct Host {
     /// The id of the member that runs here.
     pub id: Uuid,
-    /// Its address. Changes take effect at the next start.
+    /// The member's address. A change takes effect at the next start.
     pub address: SocketAddr,
-    /// The metadata for its next start.
+    /// The metadata that the member uses at its next start.
     pub metadata: Bytes,
-    /// The keys for its next start. [`Sim::set_keys`](super::Sim::set_keys) also rekeys a running member.
+    /// The keys that the member uses at its next start. [`Sim::set_keys`](super::Sim::set_keys) also rekeys a running
+    /// member.
     pub keys: Keyring,
-    /// The timestamp on its disk.
+    /// The timestamp that is persisted on the host's disk.
     pub disk: HlcTimestamp,
-    /// The timestamp that was on its disk before, for rollbacks.
+    /// The previously persisted timestamp, which a disk rollback restores.
     pub previous_disk: HlcTimestamp,
     /// The member, if the host is up.
     pub swim: Option<Swim>,
-    /// The number of starts. Packets for an earlier process are lost.
+    /// How often a process has been started on this host. Frames and disk completions for an earlier process are
+    /// discarded.
     pub starts: u64,
     /// Whether the member left the cluster.
     pub left: bool,
-    /// Its clocks.
+    /// The host's clocks.
     pub clock: Clock,
-    /// When its next timer expires, in nanoseconds.
-    pub(super) wake: u64,
-    pub(super) hold: Hold,
-    /// A timer expired while the process was suspended.
-    pub(super) overslept: bool,
-    /// Inputs that wait for the process, and how many of them are datagrams.
+    /// The simulation time at which the member's next timer expires, in nanoseconds.
+    pub(super) next_wakeup: u64,
+    pub(super) process_state: ProcessState,
+    /// Whether a timer expired while the process was suspended or busy.
+    pub(super) missed_timer: bool,
+    /// The inputs that the process has not handled yet. The field `unread` counts the datagrams among them.
     pub(super) inbox: VecDeque<Input>,
     pub(super) unread: usize,
-    /// Delayed outputs.
+    /// The outputs that are held back while the process is muted.
     pub(super) outbox: Vec<Output>,
-    pub(super) slices: Option<Slices>,
-    /// Counts changes of the schedule. Events of an earlier schedule are stale.
-    pub(super) plan: u64,
+    pub(super) slices: Option<TimeSlices>,
+    /// Incremented whenever the CPU schedule changes, so that events queued under an earlier schedule can be ignored.
+    pub(super) schedule_generation: u64,
 }
 
 impl Host {
@@ -114,24 +119,24 @@ impl Host {
             starts: 0,
             left: false,
             clock: Clock::default(),
-            wake: u64::MAX,
-            hold: Hold::None,
-            overslept: false,
+            next_wakeup: u64::MAX,
+            process_state: ProcessState::Running,
+            missed_timer: false,
             inbox: VecDeque::new(),
             unread: 0,
             outbox: Vec::new(),
             slices: None,
-            plan: 0,
+            schedule_generation: 0,
         }
     }
 
-    /// Whether there is a process, even if it is suspended.
+    /// Whether a process exists on this host, even a suspended process.
     #[must_use]
     pub const fn is_up(&self) -> bool {
         self.swim.is_some()
     }
 
-    /// The timestamp of the running member, or zero.
+    /// Returns the incarnation timestamp of the running member, or zero if there is none.
     #[must_use]
     pub fn timestamp(&self) -> HlcTimestamp {
         let own = self.swim.as_ref().and_then(|swim| swim.member(self.id));
@@ -139,16 +144,16 @@ impl Host {
     }
 
     /// Ends the process.
-    pub(super) fn end(&mut self) {
+    pub(super) fn terminate_process(&mut self) {
         self.swim = None;
-        self.wake = u64::MAX;
-        self.hold = Hold::None;
-        self.overslept = false;
+        self.next_wakeup = u64::MAX;
+        self.process_state = ProcessState::Running;
+        self.missed_timer = false;
         self.inbox.clear();
         self.unread = 0;
         self.outbox.clear();
         self.slices = None;
-        self.plan += 1;
+        self.schedule_generation += 1;
     }
 }
 
@@ -171,7 +176,7 @@ mod tests {
                 last = now;
             }
             let alarm = last + Duration::from_millis(1_234);
-            let at = clock.when(alarm);
+            let at = clock.to_simulation_time(alarm);
             assert!(clock.now(at).mono >= alarm, "{ppm}: woken too early");
             assert!(clock.now(at.saturating_sub(40)).mono < alarm, "{ppm}: woken too late");
         }

@@ -1,12 +1,12 @@
 //! A simulated network of members in virtual time (feature `sim`). The same seed gives the same run.
 //!
 //! ```text
-//!    your test or benchmark: start, crash, cut links, ...       Watch: counts, records, checks
+//!    your test or benchmark: start, crash, cut links, ...       SimObserver: counts, records, checks
 //!            |                                                     ^
 //!   +--------v-----------------------------------------------------+---+
 //!   | Sim: hosts (disk, clocks, process), streams, a queue of events      |
 //!   |        Input |  ^ Output          Network: latency, loss, cuts     |
-//!   |        the production core of each host                            |
+//!   |        the production state machine of each host                   |
 //!   +--------------------------------------------------------------------+
 //! ```
 //!
@@ -20,12 +20,12 @@
 //!
 //! let mut sim = Sim::new(Parameters::LAN, 42, ());
 //! for _ in 0..5 {
-//!     sim.add_next();
+//!     sim.add_next_host();
 //! }
 //! let seeds = vec![sim.host(0).address];
 //! (0..5).for_each(|host| sim.start(host, seeds.clone()));
 //! sim.run(Duration::from_secs(5));
-//! assert_eq!(sim.agree(), Ok(()));
+//! assert_eq!(sim.check_views_agree(), Ok(()));
 //! ```
 //!
 //! Streams are simulated without the bytes of their prefaces and encryption, but the target and the key are checked.
@@ -49,18 +49,18 @@ use std::time::Duration;
 
 pub use faults::Fault;
 pub use host::{Clock, EPOCH_MS, Host};
-use network::nanos;
+use network::duration_to_nanos;
 pub use network::{Latency, Network};
-use perform::Due;
+use perform::ScheduledEvent;
 pub use queue::Queue;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
-use slices::Hold;
-pub use slices::Slices;
+use slices::ProcessState;
+pub use slices::TimeSlices;
 use streams::Streams;
-pub use trial::{CONVERGES_WITHIN, Outcome, trial};
+pub use trial::{CONVERGES_WITHIN, Outcome, run_random_trial};
 use uuid::Uuid;
-pub use watch::{Observation, Record, Watch};
+pub use watch::{Observation, Recorder, SimObserver};
 
 use crate::keyring::Keyring;
 use crate::swim::{
@@ -68,7 +68,7 @@ use crate::swim::{
 };
 use crate::time::Now;
 
-/// The port of the hosts that [`Sim::add_next`] adds.
+/// The port of the hosts that [`Sim::add_next_host`] adds.
 const PORT: u16 = 7_000;
 
 /// A simulated network.
@@ -76,35 +76,35 @@ const PORT: u16 = 7_000;
 pub struct Sim<W> {
     /// The parameters of members that are started from now on.
     pub parameters: Parameters,
-    /// The network. Its faults can change at any time.
+    /// The network model. Tests may change its faults at any time.
     pub network: Network,
     /// How long a disk takes to fsync a timestamp.
     pub disk: Latency,
     /// The observer of the run.
-    pub watch: W,
+    pub observer: W,
     hosts: Vec<Host>,
     /// The host that listens at each address.
-    listens: HashMap<SocketAddr, usize>,
+    host_by_address: HashMap<SocketAddr, usize>,
     /// Nanoseconds since the start of the run.
     time: u64,
-    queue: Queue<Due>,
+    queue: Queue<ScheduledEvent>,
     streams: Streams,
     rng: Xoshiro256PlusPlus,
-    /// A reusable buffer.
+    /// A reusable buffer for the outputs of one step.
     outputs: Vec<Output>,
     steps: u64,
 }
 
-impl<W: Watch> Sim<W> {
-    /// A network without hosts. The same seed and calls give the same run.
+impl<W: SimObserver> Sim<W> {
+    /// Creates a simulation with no hosts. The same seed and the same calls always produce the same run.
     pub fn new(parameters: Parameters, seed: u64, watch: W) -> Self {
         Self {
             parameters,
             network: Network::default(),
             disk: Latency::LAN,
-            watch,
+            observer: watch,
             hosts: Vec::new(),
-            listens: HashMap::new(),
+            host_by_address: HashMap::new(),
             time: 0,
             queue: Queue::default(),
             streams: Streams::default(),
@@ -115,20 +115,20 @@ impl<W: Watch> Sim<W> {
     }
 
     /// Adds a host that is down and has an empty disk. Returns its number.
-    pub fn add(&mut self, id: Uuid, address: SocketAddr) -> usize {
+    pub fn add_host(&mut self, id: Uuid, address: SocketAddr) -> usize {
         self.hosts.push(Host::new(id, address));
         self.hosts.len() - 1
     }
 
     /// Adds a host with the next id and address. Host 0 has id 1 and `10.0.0.1:7000`.
-    pub fn add_next(&mut self) -> usize {
+    pub fn add_next_host(&mut self) -> usize {
         let number = u32::try_from(self.hosts.len() + 1).unwrap_or(u32::MAX);
-        self.add(Uuid::from_u128(number.into()), Self::address(number))
+        self.add_host(Uuid::from_u128(number.into()), Self::address_for_number(number))
     }
 
-    /// The address with this number, from 1: `10.0.0.1:7000` and so on.
+    /// Returns the simulated address with this number, counting from 1 for `10.0.0.1:7000`.
     #[must_use]
-    pub fn address(number: u32) -> SocketAddr {
+    pub fn address_for_number(number: u32) -> SocketAddr {
         SocketAddr::from((Ipv4Addr::from(0x0a00_0000 | (number & 0x00ff_ffff)), PORT))
     }
 
@@ -144,16 +144,16 @@ impl<W: Watch> Sim<W> {
         self.hosts.is_empty()
     }
 
-    /// A host.
+    /// Returns the host with this number.
     ///
     /// # Panics
-    /// There is no host with this number. The same applies to every method that takes a host number.
+    /// If there is no host with this number. The same applies to every method that takes a host number.
     #[must_use]
     pub fn host(&self, host: usize) -> &Host {
         &self.hosts[host]
     }
 
-    /// A host, for changes of its disk, clock or next address.
+    /// Returns a host mutably, so that a test can change its disk, its clock or its next address.
     pub fn host_mut(&mut self, host: usize) -> &mut Host {
         &mut self.hosts[host]
     }
@@ -165,7 +165,7 @@ impl<W: Watch> Sim<W> {
 
     /// The numbers of the hosts that are up.
     #[must_use]
-    pub fn up(&self) -> Vec<usize> {
+    pub fn running_hosts(&self) -> Vec<usize> {
         (0..self.hosts.len()).filter(|host| self.hosts[*host].is_up()).collect()
     }
 
@@ -175,45 +175,46 @@ impl<W: Watch> Sim<W> {
         Duration::from_nanos(self.time)
     }
 
-    /// The clocks of a host.
+    /// Returns the current time as shown by a host's clocks.
     #[must_use]
     pub fn now(&self, host: usize) -> Now {
         self.hosts[host].clock.now(self.time)
     }
 
-    /// The number of inputs to members, including ticks. It measures the cost of a run.
+    /// Returns how many inputs the members have handled, including ticks. This measures the cost of a run.
     #[must_use]
-    pub const fn steps(&self) -> u64 {
+    pub const fn step_count(&self) -> u64 {
         self.steps
     }
 
-    /// The random numbers of the run, for faults that follow from the same seed.
+    /// Returns the run's random number generator, so that a test can derive its faults from the same seed.
     pub const fn rng(&mut self) -> &mut Xoshiro256PlusPlus {
         &mut self.rng
     }
 
-    /// Starts a member from its disk. If it is running, it crashes first.
+    /// Starts the member on a host, using the timestamp on the host's disk. If the member is already running, it is
+    /// crashed first.
     pub fn start(&mut self, host: usize, seeds: Vec<SocketAddr>) {
         if self.hosts[host].is_up() {
             self.crash(host);
         }
-        self.create(host);
+        self.create_process(host);
         let keys = self.hosts[host].keys.clone();
-        if !keys.is_open() {
-            let _ = self.ask(host, Input::Keys(keys));
+        if !keys.has_no_keys() {
+            let _ = self.submit_request(host, Input::Keys(keys));
         }
-        // Seeds are never refused.
-        let _ = self.ask(host, Input::Seeds(seeds));
+        // Ignore the result, because `Input::Seeds` never fails.
+        let _ = self.submit_request(host, Input::Seeds(seeds));
     }
 
-    /// Starts all hosts that are down as a cluster whose members know each other already. The observer is told only
-    /// that they started.
+    /// Starts all hosts that are down as an already converged cluster. The observer sees the members start, but sees no
+    /// join events.
     pub fn start_as_cluster(&mut self) {
         let hosts: Vec<usize> = (0..self.hosts.len()).filter(|host| !self.hosts[*host].is_up()).collect();
         let identities: Vec<Identity> = hosts
             .iter()
             .map(|host| {
-                let timestamp = HlcTimestamp::at(self.now(*host).wall).max(self.hosts[*host].disk.next());
+                let timestamp = HlcTimestamp::from_wall(self.now(*host).wall).max(self.hosts[*host].disk.next());
                 let boot = self.rng.random();
                 let machine = &mut self.hosts[*host];
                 machine.previous_disk = std::mem::replace(&mut machine.disk, timestamp);
@@ -230,16 +231,17 @@ impl<W: Watch> Sim<W> {
             let timestamp = identity.last_timestamp;
             let seed = self.rng.random();
             let now = self.now(host);
-            self.put_in(host, boot, Swim::with_known_members(self.config(), identity, seed, now, &all));
-            self.watch.note(self.time(), &Observation::Persisted { host, id, timestamp });
-            // This also schedules its first timer.
+            self.install_process(host, boot, Swim::with_known_members(self.config(), identity, seed, now, &all));
+            self.observer.observe(self.time(), &Observation::Persisted { host, id, timestamp });
+            // Feed the member a first input, which also schedules its first timer.
             let keys = self.hosts[host].keys.clone();
-            let _ = self.step(host, if keys.is_open() { Input::Tick } else { Input::Keys(keys) });
+            let _ = self.feed_input(host, if keys.has_no_keys() { Input::Tick } else { Input::Keys(keys) });
         }
     }
 
-    /// Creates the process of a host. Its first outputs are performed with the next input.
-    fn create(&mut self, host: usize) {
+    /// Creates the member process on a host. The member's first outputs are executed together with those of its first
+    /// input.
+    fn create_process(&mut self, host: usize) {
         let seed = self.rng.random();
         let boot = self.rng.random();
         let now = self.now(host);
@@ -248,14 +250,14 @@ impl<W: Watch> Sim<W> {
         let address = machine.address;
         let metadata = machine.metadata.clone();
         let identity = Identity { id, boot, address, metadata, last_timestamp: machine.disk };
-        self.put_in(host, boot, Swim::new(self.config(), identity, seed, now));
+        self.install_process(host, boot, Swim::new(self.config(), identity, seed, now));
     }
 
     fn config(&self) -> Config {
-        Config::lan("simulated").with(self.parameters)
+        Config::lan("simulated").with_parameters(self.parameters)
     }
 
-    fn put_in(&mut self, host: usize, boot: u64, made: Result<Swim, ConfigError>) {
+    fn install_process(&mut self, host: usize, boot: u64, made: Result<Swim, ConfigError>) {
         let machine = &mut self.hosts[host];
         machine.starts += 1;
         machine.left = false;
@@ -264,30 +266,30 @@ impl<W: Watch> Sim<W> {
             Err(error) => panic!("invalid configuration: {error}"),
         }
         let id = machine.id;
-        self.listens.insert(machine.address, host);
-        self.watch.note(self.time(), &Observation::Started { host, id, boot });
+        self.host_by_address.insert(machine.address, host);
+        self.observer.observe(self.time(), &Observation::Started { host, id, boot });
     }
 
-    /// Kills a process. Its disk remains.
+    /// Kills the process on a host, leaving the host's disk intact.
     pub fn crash(&mut self, host: usize) {
         if !self.hosts[host].is_up() {
             return;
         }
-        self.end(host);
-        for other in self.streams.end_all(host) {
-            if self.network.carries_stream(host, other.host) {
-                self.close_later(other);
+        self.terminate_process(host);
+        for other in self.streams.close_all_on_host(host) {
+            if self.network.can_deliver_stream(host, other.host) {
+                self.schedule_close_notification(other);
             }
         }
     }
 
-    fn end(&mut self, host: usize) {
+    fn terminate_process(&mut self, host: usize) {
         let machine = &mut self.hosts[host];
-        machine.end();
-        if self.listens.get(&machine.address) == Some(&host) {
-            self.listens.remove(&machine.address);
+        machine.terminate_process();
+        if self.host_by_address.get(&machine.address) == Some(&host) {
+            self.host_by_address.remove(&machine.address);
         }
-        self.watch.note(self.time(), &Observation::Ended { host });
+        self.observer.observe(self.time(), &Observation::Ended { host });
     }
 
     /// Empties the disk of a host that is down.
@@ -300,79 +302,80 @@ impl<W: Watch> Sim<W> {
         self.hosts[host].disk = self.hosts[host].previous_disk;
     }
 
-    /// Passes an application request to its member, if that is running.
+    /// Passes an application request to the member on a host. Does nothing if the host is down.
     ///
     /// # Errors
-    /// The core refused it.
-    pub fn ask(&mut self, host: usize, input: Input) -> Result<(), Refused> {
+    /// If the member rejects the request.
+    pub fn submit_request(&mut self, host: usize, input: Input) -> Result<(), Refused> {
         if !self.hosts[host].is_up() {
             return Ok(());
         }
         if let Input::Address(address) = &input {
-            self.listens.insert(*address, host);
+            self.host_by_address.insert(*address, host);
             let before = std::mem::replace(&mut self.hosts[host].address, *address);
-            if before != *address && self.listens.get(&before) == Some(&host) {
-                self.listens.remove(&before);
+            if before != *address && self.host_by_address.get(&before) == Some(&host) {
+                self.host_by_address.remove(&before);
             }
         }
-        self.watch.note(self.time(), &Observation::Asked { host, input: &input });
-        self.step(host, input)
+        self.observer.observe(self.time(), &Observation::RequestSubmitted { host, input: &input });
+        self.feed_input(host, input)
     }
 
     /// Suspends a process, like SIGSTOP. Timers are delayed, and packets wait in the socket's buffer.
     pub fn pause(&mut self, host: usize) {
-        self.hold(host, Hold::Stopped);
+        self.set_process_state(host, ProcessState::Stopped);
     }
 
     /// Delays all packets from and to a process, while its timers continue.
-    pub fn mute(&mut self, host: usize) {
-        self.hold(host, Hold::Mute);
+    pub fn delay_packets(&mut self, host: usize) {
+        self.set_process_state(host, ProcessState::Mute);
     }
 
     /// Ends a pause. The process first reads the packets that waited, and then its late timers expire.
     pub fn resume(&mut self, host: usize) {
-        self.hold(host, Hold::None);
+        self.set_process_state(host, ProcessState::Running);
     }
 
     /// Whether a process is suspended or its packets are delayed.
     #[must_use]
-    pub fn is_held(&self, host: usize) -> bool {
-        matches!(self.hosts[host].hold, Hold::Stopped | Hold::Mute)
+    pub fn is_stalled(&self, host: usize) -> bool {
+        matches!(self.hosts[host].process_state, ProcessState::Stopped | ProcessState::Mute)
     }
 
-    /// Makes a process run in time slices, or continuously again. A restart ends this, too.
-    pub fn set_slices(&mut self, host: usize, slices: Option<Slices>) {
+    /// Makes a process run in time slices, or continuously if `slices` is `None`. A restart also resets the process to
+    /// continuous running.
+    pub fn set_time_slices(&mut self, host: usize, slices: Option<TimeSlices>) {
         let machine = &mut self.hosts[host];
-        machine.plan += 1;
+        machine.schedule_generation += 1;
         machine.slices = slices;
         match slices {
             Some(_) => {
-                let plan = machine.plan;
-                self.next_slice(host, plan);
+                let plan = machine.schedule_generation;
+                self.advance_time_slice(host, plan);
             }
             None => self.resume(host),
         }
     }
 
-    /// Changes the speed of both clocks of a host by this many millionths.
+    /// Sets the drift of a host's monotonic and wall clocks, in parts per million.
     pub fn set_clock_rate(&mut self, host: usize, ppm: i64) {
         let time = self.time;
         self.hosts[host].clock.set_rate(time, ppm);
-        self.plan_wake(host);
+        self.schedule_wakeup(host);
     }
 
     /// Runs the simulation for this long.
     pub fn run(&mut self, duration: Duration) {
-        let end = self.time.saturating_add(nanos(duration));
-        while let Some((at, due)) = self.queue.pop_until(end) {
+        let end = self.time.saturating_add(duration_to_nanos(duration));
+        while let Some((at, due)) = self.queue.pop_due(end) {
             self.time = self.time.max(at);
-            self.perform_due(due);
+            self.handle_scheduled_event(due);
         }
         self.time = end;
     }
 
-    /// Runs the simulation until `done`, which is checked every `step`, but at most for `max`. Returns whether it was
-    /// done.
+    /// Runs the simulation until `done` returns true, checking it after every `step`. Returns false if that has not
+    /// happened after the duration `max`.
     pub fn run_until(&mut self, max: Duration, step: Duration, mut done: impl FnMut(&Self) -> bool) -> bool {
         let end = self.time() + max;
         loop {
@@ -389,6 +392,6 @@ impl<W: Watch> Sim<W> {
     /// Changes the keys of a host.
     pub fn set_keys(&mut self, host: usize, keys: Keyring) {
         self.hosts[host].keys = keys.clone();
-        let _ = self.ask(host, Input::Keys(keys));
+        let _ = self.submit_request(host, Input::Keys(keys));
     }
 }

@@ -1,4 +1,4 @@
-//! Performs the outputs of members, and delivers events to them.
+//! Executes the outputs of members, and delivers scheduled events to them.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -7,109 +7,110 @@ use bytes::Bytes;
 use uuid::Uuid;
 
 use super::Sim;
-use super::host::SOCKET;
-use super::network::nanos;
-use super::slices::Hold;
-use super::streams::End;
-use super::watch::{Observation, Watch};
+use super::host::SOCKET_BUFFER_DATAGRAMS;
+use super::network::duration_to_nanos;
+use super::slices::ProcessState;
+use super::streams::StreamEnd;
+use super::watch::{Observation, SimObserver};
 use crate::swim::{Event, HlcTimestamp, Input, Output, Refused};
 
-/// A future event.
+/// An event that is scheduled for a future simulation time.
 #[derive(Debug)]
-pub(super) enum Due {
-    /// The next timer of a member expires. Stale if another time is scheduled.
+pub(super) enum ScheduledEvent {
+    /// A member's next timer expires. Ignored if the wakeup has been rescheduled since.
     Wake { host: usize },
     /// A datagram arrives at an address.
     Packet { from: usize, source: SocketAddr, to: SocketAddr, bytes: Bytes },
     /// A frame or the end of a stream arrives at a process.
-    Stream { to: End, with: usize, frame: Option<Bytes> },
+    Stream { to: StreamEnd, with: usize, frame: Option<Bytes> },
     /// A timestamp is on disk.
-    Synced { host: usize, start: u64, timestamp: HlcTimestamp },
-    /// A time slice begins or ends. Stale if the schedule has changed.
+    TimestampPersisted { host: usize, start: u64, timestamp: HlcTimestamp },
+    /// A CPU time slice begins or ends. Ignored if the host's schedule has changed since.
     Slice { host: usize, plan: u64 },
-    /// A process has finished an input. Stale if the schedule has changed.
-    Worked { host: usize, plan: u64 },
+    /// A process has finished handling an input. Ignored if the host's schedule has changed since.
+    InputProcessed { host: usize, plan: u64 },
 }
 
-impl<W: Watch> Sim<W> {
-    pub(super) fn perform_due(&mut self, due: Due) {
+impl<W: SimObserver> Sim<W> {
+    pub(super) fn handle_scheduled_event(&mut self, due: ScheduledEvent) {
         match due {
-            Due::Wake { host } => {
+            ScheduledEvent::Wake { host } => {
                 let machine = &mut self.hosts[host];
-                if machine.wake != self.time {
+                if machine.next_wakeup != self.time {
                     return;
                 }
-                machine.wake = u64::MAX;
+                machine.next_wakeup = u64::MAX;
                 let mute = machine.slices.is_some_and(|slices| slices.mute);
-                match machine.hold {
-                    Hold::Stopped => machine.overslept = true,
-                    Hold::Busy if !mute => machine.overslept = true,
-                    Hold::Busy | Hold::Mute => self.hand_in(host, Input::Tick),
-                    Hold::None => self.work(host, Input::Tick),
+                match machine.process_state {
+                    ProcessState::Stopped => machine.missed_timer = true,
+                    ProcessState::Busy if !mute => machine.missed_timer = true,
+                    ProcessState::Busy | ProcessState::Mute => self.feed_external_input(host, Input::Tick),
+                    ProcessState::Running => self.process_input(host, Input::Tick),
                 }
             }
-            Due::Packet { from, source, to, bytes } => self.arrive(from, source, to, bytes),
-            Due::Stream { to, with, frame } => {
+            ScheduledEvent::Packet { from, source, to, bytes } => self.deliver_datagram(from, source, to, bytes),
+            ScheduledEvent::Stream { to, with, frame } => {
                 let machine = &self.hosts[to.host];
-                if machine.starts != to.start || !machine.is_up() || !self.network.carries_stream(with, to.host) {
+                if machine.starts != to.start || !machine.is_up() || !self.network.can_deliver_stream(with, to.host) {
                     return;
                 }
                 let input = match frame {
                     Some(bytes) => Input::Frame { stream: to.stream, bytes },
                     None => Input::StreamClosed { stream: to.stream },
                 };
-                self.receive(to.host, input);
+                self.deliver_or_queue_input(to.host, input);
             }
-            Due::Synced { host, start, timestamp } => {
+            ScheduledEvent::TimestampPersisted { host, start, timestamp } => {
                 let machine = &mut self.hosts[host];
                 if machine.starts != start || !machine.is_up() {
                     return;
                 }
                 machine.previous_disk = std::mem::replace(&mut machine.disk, timestamp);
                 let id = machine.id;
-                self.watch.note(self.time(), &Observation::Persisted { host, id, timestamp });
-                self.receive(host, Input::TimestampPersisted { timestamp });
+                self.observer.observe(self.time(), &Observation::Persisted { host, id, timestamp });
+                self.deliver_or_queue_input(host, Input::TimestampPersisted { timestamp });
             }
-            Due::Slice { host, plan } => self.next_slice(host, plan),
-            Due::Worked { host, plan } => {
-                if self.hosts[host].plan == plan {
-                    self.work_on(host);
+            ScheduledEvent::Slice { host, plan } => self.advance_time_slice(host, plan),
+            ScheduledEvent::InputProcessed { host, plan } => {
+                if self.hosts[host].schedule_generation == plan {
+                    self.process_next_queued_input(host);
                 }
             }
         }
     }
 
-    fn arrive(&mut self, from: usize, source: SocketAddr, to: SocketAddr, bytes: Bytes) {
-        let Some(host) = self.listens.get(&to).copied() else { return };
-        let full = self.hosts[host].hold != Hold::None && self.hosts[host].unread >= SOCKET;
-        if full || !self.network.carries_datagram(from, host) {
-            self.watch.note(self.time(), &Observation::Lost { host: from });
+    fn deliver_datagram(&mut self, from: usize, source: SocketAddr, to: SocketAddr, bytes: Bytes) {
+        let Some(host) = self.host_by_address.get(&to).copied() else { return };
+        let full = self.hosts[host].process_state != ProcessState::Running
+            && self.hosts[host].unread >= SOCKET_BUFFER_DATAGRAMS;
+        if full || !self.network.can_deliver_datagram(from, host) {
+            self.observer.observe(self.time(), &Observation::Lost { host: from });
             return;
         }
-        self.watch.note(self.time(), &Observation::Arrived { host });
-        self.receive(host, Input::Datagram { from: source, bytes });
+        self.observer.observe(self.time(), &Observation::Arrived { host });
+        self.deliver_or_queue_input(host, Input::Datagram { from: source, bytes });
     }
 
-    /// Passes an input to a process now, or later if it is held.
-    fn receive(&mut self, host: usize, input: Input) {
+    /// Passes an input to a process, or queues the input if the process is suspended, muted or busy.
+    fn deliver_or_queue_input(&mut self, host: usize, input: Input) {
         let machine = &mut self.hosts[host];
-        if machine.hold == Hold::None {
-            self.work(host, input);
+        if machine.process_state == ProcessState::Running {
+            self.process_input(host, input);
             return;
         }
         machine.unread += usize::from(matches!(input, Input::Datagram { .. }));
         machine.inbox.push_back(input);
     }
 
-    /// Passes in an input from the network, the disk or a clock, which the core must not refuse.
-    pub(super) fn hand_in(&mut self, host: usize, input: Input) {
-        if let Err(refused) = self.step(host, input) {
+    /// Passes a member an input from the network, the disk or a clock. Panics if the member rejects the input.
+    pub(super) fn feed_external_input(&mut self, host: usize, input: Input) {
+        if let Err(refused) = self.feed_input(host, input) {
             panic!("host {host} refused an input from outside at {:?}: {refused}", self.time());
         }
     }
 
-    /// Passes in an input and performs the outputs.
-    pub(super) fn step(&mut self, host: usize, input: Input) -> Result<(), Refused> {
+    /// Passes an input to a member, and executes the resulting outputs.
+    pub(super) fn feed_input(&mut self, host: usize, input: Input) -> Result<(), Refused> {
         let now = self.now(host);
         let machine = &mut self.hosts[host];
         let Some(swim) = machine.swim.as_mut() else { return Ok(()) };
@@ -121,135 +122,140 @@ impl<W: Watch> Sim<W> {
         }
         if !outputs.is_empty() {
             let at = Duration::from_nanos(self.time);
-            self.watch.stepped(at, host, swim, machine.disk);
+            self.observer.after_step(at, host, swim, machine.disk);
         }
         for output in outputs.drain(..) {
-            // A member that has left ends at once, without its remaining outputs.
+            // A member's process ends as soon as it has left the cluster, so drop its remaining outputs.
             if self.hosts[host].is_up() {
-                self.perform(host, output);
+                self.execute_output(host, output);
             }
         }
         self.outputs = outputs;
-        self.plan_wake(host);
+        self.schedule_wakeup(host);
         done
     }
 
-    /// Schedules the next timer, if it is earlier than the scheduled one. Later timers are found when that expires.
-    pub(super) fn plan_wake(&mut self, host: usize) {
+    /// Schedules a wakeup for the member's next deadline, unless an earlier wakeup is already scheduled. In that case,
+    /// the deadline is checked again at the earlier wakeup.
+    pub(super) fn schedule_wakeup(&mut self, host: usize) {
         let machine = &mut self.hosts[host];
         let Some(deadline) = machine.swim.as_ref().and_then(|swim| swim.next_deadline()) else { return };
-        let at = machine.clock.when(deadline).max(self.time);
-        if at < machine.wake {
-            machine.wake = at;
-            self.queue.put(at, Due::Wake { host });
+        let at = machine.clock.to_simulation_time(deadline).max(self.time);
+        if at < machine.next_wakeup {
+            machine.next_wakeup = at;
+            self.queue.schedule(at, ScheduledEvent::Wake { host });
         }
     }
 
-    pub(super) fn perform(&mut self, host: usize, output: Output) {
-        if self.hosts[host].hold == Hold::Mute && !matches!(output, Output::Event(_) | Output::PersistTimestamp { .. })
+    pub(super) fn execute_output(&mut self, host: usize, output: Output) {
+        if self.hosts[host].process_state == ProcessState::Mute
+            && !matches!(output, Output::Event(_) | Output::PersistTimestamp { .. })
         {
             self.hosts[host].outbox.push(output);
             return;
         }
         let start = self.hosts[host].starts;
         match output {
-            Output::Datagram { to, bytes } => self.send(host, to, bytes),
+            Output::Datagram { to, bytes } => self.send_datagram(host, to, bytes),
             Output::OpenStream { stream, to, target, frame } => {
-                self.watch.note(self.time(), &Observation::Framed { host, bytes: &frame });
-                self.open_stream(End { host, start, stream }, to, target, frame);
+                self.observer.observe(self.time(), &Observation::FrameSent { host, bytes: &frame });
+                self.open_stream(StreamEnd { host, start, stream }, to, target, frame);
             }
             Output::ProbeStream { stream, to, target, frame } => {
-                self.watch.note(self.time(), &Observation::Framed { host, bytes: &frame });
-                self.open_stream(End { host, start, stream }, to, Some(target), frame);
+                self.observer.observe(self.time(), &Observation::FrameSent { host, bytes: &frame });
+                self.open_stream(StreamEnd { host, start, stream }, to, Some(target), frame);
             }
             Output::SendFrame { stream, frame, last } => {
-                self.watch.note(self.time(), &Observation::Framed { host, bytes: &frame });
-                let end = End { host, start, stream };
+                self.observer.observe(self.time(), &Observation::FrameSent { host, bytes: &frame });
+                let end = StreamEnd { host, start, stream };
                 if !self.streams.is_open(end) {
                     return;
                 }
-                let at = self.time + nanos(self.network.latency.draw(&mut self.rng));
-                if let Some((to, at)) = self.streams.send(end, at) {
-                    self.queue.put(at, Due::Stream { to, with: host, frame: Some(frame) });
+                let at = self.time + duration_to_nanos(self.network.latency.sample(&mut self.rng));
+                if let Some((to, at)) = self.streams.schedule_frame(end, at) {
+                    self.queue.schedule(at, ScheduledEvent::Stream { to, with: host, frame: Some(frame) });
                     if last {
                         self.close_stream(end, at);
                     }
                 }
             }
             Output::CloseStream { stream } => {
-                let end = End { host, start, stream };
+                let end = StreamEnd { host, start, stream };
                 if self.streams.is_open(end) {
-                    let at = self.time + nanos(self.network.latency.draw(&mut self.rng));
+                    let at = self.time + duration_to_nanos(self.network.latency.sample(&mut self.rng));
                     self.close_stream(end, at);
                 }
             }
             Output::PersistTimestamp { timestamp } => {
-                let at = self.time + nanos(self.disk.draw(&mut self.rng));
-                self.queue.put(at, Due::Synced { host, start, timestamp });
+                let at = self.time + duration_to_nanos(self.disk.sample(&mut self.rng));
+                self.queue.schedule(at, ScheduledEvent::TimestampPersisted { host, start, timestamp });
             }
             Output::Event(event) => {
-                self.watch.note(self.time(), &Observation::Heard { host, event: &event });
+                self.observer.observe(self.time(), &Observation::EventEmitted { host, event: &event });
                 if matches!(event, Event::LeaveDone { .. }) {
                     self.hosts[host].left = true;
-                    self.end(host);
+                    self.terminate_process(host);
                 }
             }
         }
     }
 
-    fn send(&mut self, host: usize, to: SocketAddr, bytes: Bytes) {
-        self.watch.note(self.time(), &Observation::Sent { host, to, bytes: &bytes });
+    fn send_datagram(&mut self, host: usize, to: SocketAddr, bytes: Bytes) {
+        self.observer.observe(self.time(), &Observation::Sent { host, to, bytes: &bytes });
         let source = self.hosts[host].address;
-        let [first, second] = self.network.fate(&mut self.rng);
+        let [first, second] = self.network.sample_delivery_delays(&mut self.rng);
         if first.is_none() {
-            self.watch.note(self.time(), &Observation::Lost { host });
+            self.observer.observe(self.time(), &Observation::Lost { host });
         }
         if let Some(delay) = second {
-            let packet = Due::Packet { from: host, source, to, bytes: bytes.clone() };
-            self.queue.put(self.time + nanos(delay), packet);
+            let packet = ScheduledEvent::Packet { from: host, source, to, bytes: bytes.clone() };
+            self.queue.schedule(self.time + duration_to_nanos(delay), packet);
         }
         if let Some(delay) = first {
-            self.queue.put(self.time + nanos(delay), Due::Packet { from: host, source, to, bytes });
+            self.queue.schedule(
+                self.time + duration_to_nanos(delay),
+                ScheduledEvent::Packet { from: host, source, to, bytes },
+            );
         }
     }
 
-    fn open_stream(&mut self, dialler: End, to: SocketAddr, target: Option<Uuid>, frame: Bytes) {
-        let Some(other) = self.listens.get(&to).copied() else {
-            // Connection refused.
-            self.close_later(dialler);
+    fn open_stream(&mut self, dialler: StreamEnd, to: SocketAddr, target: Option<Uuid>, frame: Bytes) {
+        let Some(other) = self.host_by_address.get(&to).copied() else {
+            // Nothing listens at the address, so simulate a refused connection.
+            self.schedule_close_notification(dialler);
             return;
         };
-        if !self.network.carries_stream(dialler.host, other) {
-            // No response. The core has a timeout.
-            self.watch.note(self.time(), &Observation::Lost { host: dialler.host });
+        if !self.network.can_deliver_stream(dialler.host, other) {
+            // The link is cut, so the dialler gets no response and has to time out.
+            self.observer.observe(self.time(), &Observation::Lost { host: dialler.host });
             return;
         }
         let theirs = &self.hosts[dialler.host].keys;
         let ours = &self.hosts[other].keys;
-        let fits = theirs.sealing().map_or(ours.accepts_plain(), |key| ours.key(key.name()).is_some());
+        let fits = theirs.encryption_key().map_or(ours.accepts_plaintext(), |key| ours.find_key(key.name()).is_some());
         if !fits || target.is_some_and(|target| target != self.hosts[other].id) {
-            // Refused by the preface or the handshake.
-            self.close_later(dialler);
+            // The real handshake would fail, because the key or the target id does not match.
+            self.schedule_close_notification(dialler);
             return;
         }
-        let at = self.time + nanos(self.network.latency.draw(&mut self.rng));
+        let at = self.time + duration_to_nanos(self.network.latency.sample(&mut self.rng));
         let acceptor = self.streams.open(dialler, other, self.hosts[other].starts);
-        if let Some((to, at)) = self.streams.send(dialler, at) {
+        if let Some((to, at)) = self.streams.schedule_frame(dialler, at) {
             debug_assert_eq!(to, acceptor);
-            self.queue.put(at, Due::Stream { to, with: dialler.host, frame: Some(frame) });
+            self.queue.schedule(at, ScheduledEvent::Stream { to, with: dialler.host, frame: Some(frame) });
         }
     }
 
-    fn close_stream(&mut self, end: End, at: u64) {
+    fn close_stream(&mut self, end: StreamEnd, at: u64) {
         if let Some((to, at)) = self.streams.close(end, at) {
-            self.queue.put(at, Due::Stream { to, with: end.host, frame: None });
+            self.queue.schedule(at, ScheduledEvent::Stream { to, with: end.host, frame: None });
         }
     }
 
-    /// Tells one end after a while that the stream is closed.
-    pub(super) fn close_later(&mut self, end: End) {
-        let at = self.time + nanos(self.network.latency.draw(&mut self.rng));
-        // Cut links do not delay this.
-        self.queue.put(at, Due::Stream { to: end, with: end.host, frame: None });
+    /// Notifies one end of a stream, after the network latency, that the stream is closed.
+    pub(super) fn schedule_close_notification(&mut self, end: StreamEnd) {
+        let at = self.time + duration_to_nanos(self.network.latency.sample(&mut self.rng));
+        // Name the receiver as its own peer, so that a cut link cannot drop the notification.
+        self.queue.schedule(at, ScheduledEvent::Stream { to: end, with: end.host, frame: None });
     }
 }

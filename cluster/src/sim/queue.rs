@@ -3,25 +3,26 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// A queue of future events. The heap contains small keys, and the events are in a table whose slots are reused.
+/// A priority queue of future events. To keep the heap entries small, the events themselves are stored in a separate
+/// table.
 #[derive(Debug)]
 pub struct Queue<T> {
     keys: BinaryHeap<Reverse<(u64, u64, usize)>>,
     table: Vec<Option<T>>,
     free: Vec<usize>,
-    put: u64,
+    next_sequence: u64,
 }
 
 impl<T> Default for Queue<T> {
     fn default() -> Self {
-        Self { keys: BinaryHeap::new(), table: Vec::new(), free: Vec::new(), put: 0 }
+        Self { keys: BinaryHeap::new(), table: Vec::new(), free: Vec::new(), next_sequence: 0 }
     }
 }
 
 impl<T> Queue<T> {
     /// Adds an event at a time in nanoseconds.
-    pub fn put(&mut self, at: u64, what: T) {
-        self.put += 1;
+    pub fn schedule(&mut self, at: u64, what: T) {
+        self.next_sequence += 1;
         let slot = match self.free.pop() {
             Some(slot) => {
                 self.table[slot] = Some(what);
@@ -32,11 +33,11 @@ impl<T> Queue<T> {
                 self.table.len() - 1
             }
         };
-        self.keys.push(Reverse((at, self.put, slot)));
+        self.keys.push(Reverse((at, self.next_sequence, slot)));
     }
 
-    /// Removes the first event, if its time is at most `end`. Returns it with its time.
-    pub fn pop_until(&mut self, end: u64) -> Option<(u64, T)> {
+    /// Removes the earliest event and returns it with its time, unless that time is later than `end`.
+    pub fn pop_due(&mut self, end: u64) -> Option<(u64, T)> {
         if self.keys.peek()?.0.0 > end {
             return None;
         }
@@ -66,15 +67,15 @@ mod tests {
     fn events_are_ordered_by_time_and_insertion() {
         let mut queue = Queue::default();
         for (at, what) in [(5, 'b'), (3, 'a'), (5, 'c'), (9, 'd')] {
-            queue.put(at, what);
+            queue.schedule(at, what);
         }
-        assert_eq!(queue.pop_until(2), None);
-        let got: String = std::iter::from_fn(|| queue.pop_until(5)).map(|(_, what)| what).collect();
+        assert_eq!(queue.pop_due(2), None);
+        let got: String = std::iter::from_fn(|| queue.pop_due(5)).map(|(_, what)| what).collect();
         assert_eq!(got, "abc");
-        queue.put(9, 'e');
+        queue.schedule(9, 'e');
         assert_eq!(queue.table.len(), 4, "a slot was not reused");
-        assert_eq!(queue.pop_until(u64::MAX), Some((9, 'd')));
-        assert_eq!(queue.pop_until(u64::MAX), Some((9, 'e')));
+        assert_eq!(queue.pop_due(u64::MAX), Some((9, 'd')));
+        assert_eq!(queue.pop_due(u64::MAX), Some((9, 'e')));
         assert!(queue.is_empty());
     }
 }

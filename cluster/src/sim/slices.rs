@@ -3,75 +3,76 @@
 use std::time::Duration;
 
 use super::Sim;
-use super::network::{Latency, nanos};
-use super::perform::Due;
-use super::watch::{Observation, Watch};
+use super::network::{Latency, duration_to_nanos};
+use super::perform::ScheduledEvent;
+use super::watch::{Observation, SimObserver};
 use crate::swim::Input;
 
-/// Why a process does not handle inputs.
+/// Whether a process can handle inputs, and if not, why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Hold {
-    /// The process is not held.
-    None,
-    /// It is suspended.
+pub(super) enum ProcessState {
+    /// The process handles inputs normally.
+    Running,
+    /// The process is suspended, as if by SIGSTOP.
     Stopped,
-    /// Its packets are delayed, but its timers continue, as in the experiments of the Lifeguard paper.
+    /// The process's packets are delayed, but its timers keep running, as in the experiments of the Lifeguard paper.
     Mute,
-    /// It is busy with another input.
+    /// The process is still busy with the previous input.
     Busy,
 }
 
-/// A schedule for a process on an overloaded machine.
+/// The CPU schedule of a process on an overloaded machine.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Slices {
+pub struct TimeSlices {
     /// The length of a time slice.
     pub run: Latency,
     /// The time between two slices.
     pub wait: Latency,
-    /// Whether only packets are delayed between two slices, while timers continue.
+    /// If true, the process is not fully suspended between slices: its packets are delayed, but its timers keep
+    /// running.
     pub mute: bool,
-    /// The processor time for each input. With zero, the process handles all waiting inputs in one slice. An input
-    /// that has begun is finished in the same slice.
+    /// The CPU time that each input takes. If this is zero, the process handles all waiting inputs in one slice. An
+    /// input is never split across slices.
     pub work: Duration,
 }
 
-impl<W: Watch> Sim<W> {
-    pub(super) fn next_slice(&mut self, host: usize, plan: u64) {
+impl<W: SimObserver> Sim<W> {
+    pub(super) fn advance_time_slice(&mut self, host: usize, plan: u64) {
         let machine = &mut self.hosts[host];
         let Some(slices) = machine.slices else { return };
-        if machine.plan != plan || !machine.is_up() {
+        if machine.schedule_generation != plan || !machine.is_up() {
             return;
         }
-        let (hold, length) = match machine.hold {
-            Hold::None | Hold::Busy if slices.mute => (Hold::Mute, slices.wait),
-            Hold::None | Hold::Busy => (Hold::Stopped, slices.wait),
-            Hold::Stopped | Hold::Mute => (Hold::None, slices.run),
+        let (hold, length) = match machine.process_state {
+            ProcessState::Running | ProcessState::Busy if slices.mute => (ProcessState::Mute, slices.wait),
+            ProcessState::Running | ProcessState::Busy => (ProcessState::Stopped, slices.wait),
+            ProcessState::Stopped | ProcessState::Mute => (ProcessState::Running, slices.run),
         };
-        machine.plan += 1;
-        let plan = machine.plan;
-        self.hold(host, hold);
-        let at = self.time + nanos(length.draw(&mut self.rng)).max(1);
-        self.queue.put(at, Due::Slice { host, plan });
+        machine.schedule_generation += 1;
+        let plan = machine.schedule_generation;
+        self.set_process_state(host, hold);
+        let at = self.time + duration_to_nanos(length.sample(&mut self.rng)).max(1);
+        self.queue.schedule(at, ScheduledEvent::Slice { host, plan });
     }
 
-    pub(super) fn hold(&mut self, host: usize, hold: Hold) {
+    pub(super) fn set_process_state(&mut self, host: usize, hold: ProcessState) {
         let machine = &mut self.hosts[host];
-        if !machine.is_up() || machine.hold == hold {
+        if !machine.is_up() || machine.process_state == hold {
             return;
         }
-        machine.hold = hold;
-        let held = hold != Hold::None;
-        debug_assert_ne!(hold, Hold::Busy, "set by `work` only");
-        self.watch.note(Duration::from_nanos(self.time), &Observation::Held { host, held });
+        machine.process_state = hold;
+        let held = hold != ProcessState::Running;
+        debug_assert_ne!(hold, ProcessState::Busy, "only `process_input` may mark a process as busy");
+        self.observer.observe(Duration::from_nanos(self.time), &Observation::StallChanged { host, held });
         if held {
             return;
         }
         let machine = &mut self.hosts[host];
         for output in std::mem::take(&mut machine.outbox) {
-            self.perform(host, output);
+            self.execute_output(host, output);
         }
         if self.hosts[host].slices.is_some_and(|slices| !slices.work.is_zero()) {
-            self.work_on(host);
+            self.process_next_queued_input(host);
             return;
         }
         let start = self.hosts[host].starts;
@@ -79,37 +80,37 @@ impl<W: Watch> Sim<W> {
         self.hosts[host].unread = 0;
         for input in waiting.drain(..) {
             if self.hosts[host].starts == start {
-                self.hand_in(host, input);
+                self.feed_external_input(host, input);
             }
         }
-        if std::mem::take(&mut self.hosts[host].overslept) {
-            self.hand_in(host, Input::Tick);
+        if std::mem::take(&mut self.hosts[host].missed_timer) {
+            self.feed_external_input(host, Input::Tick);
         }
     }
 
-    /// A free process handles an input, which may keep it busy for a while.
-    pub(super) fn work(&mut self, host: usize, input: Input) {
+    /// Lets an idle process handle an input, and marks the process as busy for the configured CPU time.
+    pub(super) fn process_input(&mut self, host: usize, input: Input) {
         let machine = &mut self.hosts[host];
-        let work = machine.slices.map_or(0, |slices| nanos(slices.work));
-        if work > 0 && machine.hold == Hold::None {
-            machine.hold = Hold::Busy;
-            let plan = machine.plan;
-            self.queue.put(self.time + work, Due::Worked { host, plan });
+        let work = machine.slices.map_or(0, |slices| duration_to_nanos(slices.work));
+        if work > 0 && machine.process_state == ProcessState::Running {
+            machine.process_state = ProcessState::Busy;
+            let plan = machine.schedule_generation;
+            self.queue.schedule(self.time + work, ScheduledEvent::InputProcessed { host, plan });
         }
-        self.hand_in(host, input);
+        self.feed_external_input(host, input);
     }
 
-    /// Handles the oldest waiting input. This also handles expired timers, because the core checks them after every
-    /// input.
-    pub(super) fn work_on(&mut self, host: usize) {
+    /// Handles the oldest waiting input. This also handles expired timers, because the state machine checks them after
+    /// every input.
+    pub(super) fn process_next_queued_input(&mut self, host: usize) {
         let machine = &mut self.hosts[host];
-        machine.hold = Hold::None;
-        let overslept = std::mem::take(&mut machine.overslept);
+        machine.process_state = ProcessState::Running;
+        let overslept = std::mem::take(&mut machine.missed_timer);
         if let Some(input) = machine.inbox.pop_front() {
             machine.unread -= usize::from(matches!(input, Input::Datagram { .. }));
-            self.work(host, input);
+            self.process_input(host, input);
         } else if overslept {
-            self.work(host, Input::Tick);
+            self.process_input(host, Input::Tick);
         }
     }
 }
@@ -117,30 +118,33 @@ impl<W: Watch> Sim<W> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::sim::Record;
+    use crate::sim::Recorder;
     use crate::swim::{Event, Parameters};
 
     const MS: Duration = Duration::from_millis(1);
 
     /// When a slow process receives each of 40 messages that were sent at once.
     fn heard(work: Duration, mute: bool) -> Vec<Duration> {
-        let mut sim = Sim::new(Parameters::LAN, 7, Record::default());
-        let other = sim.add_next();
-        let busy = sim.add_next();
+        let mut sim = Sim::new(Parameters::LAN, 7, Recorder::default());
+        let other = sim.add_next_host();
+        let busy = sim.add_next_host();
         sim.start_as_cluster();
         sim.run(100 * MS);
-        sim.set_slices(busy, Some(Slices { run: Latency::Fixed(4 * MS), wait: Latency::Fixed(96 * MS), mute, work }));
+        sim.set_time_slices(
+            busy,
+            Some(TimeSlices { run: Latency::Fixed(4 * MS), wait: Latency::Fixed(96 * MS), mute, work }),
+        );
         let to = sim.host(busy).id;
         let begun = sim.time();
         for number in 0..40_u8 {
             let message = Input::Message { to, payload: vec![number].into() };
-            assert!(sim.ask(other, message).is_ok());
+            assert!(sim.submit_request(other, message).is_ok());
         }
         sim.run(3_000 * MS);
         let of = |(at, host, event): &(Duration, usize, Event)| {
             (*host == busy && matches!(event, Event::Message { .. })).then(|| *at - begun)
         };
-        sim.watch.events.iter().filter_map(of).collect()
+        sim.observer.events.iter().filter_map(of).collect()
     }
 
     #[test]
@@ -168,17 +172,17 @@ mod tests {
     #[test]
     fn timers_continue_while_packets_are_delayed() {
         for (mute, probed) in [(true, true), (false, false)] {
-            let mut sim = Sim::new(Parameters::LAN, 7, Record::default());
-            let other = sim.add_next();
-            let busy = sim.add_next();
+            let mut sim = Sim::new(Parameters::LAN, 7, Recorder::default());
+            let other = sim.add_next_host();
+            let busy = sim.add_next_host();
             sim.start_as_cluster();
             let wait = Latency::Fixed(60_000 * MS);
-            sim.set_slices(busy, Some(Slices { run: Latency::Fixed(4 * MS), wait, mute, work: MS }));
+            sim.set_time_slices(busy, Some(TimeSlices { run: Latency::Fixed(4 * MS), wait, mute, work: MS }));
             sim.run(30_000 * MS);
             let accused = |(_, host, event): &(Duration, usize, Event)| {
                 *host == busy && matches!(event, Event::Suspected(member) if member.id == sim.host(other).id)
             };
-            assert_eq!(sim.watch.events.iter().any(accused), probed);
+            assert_eq!(sim.observer.events.iter().any(accused), probed);
         }
     }
 }

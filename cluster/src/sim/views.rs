@@ -4,16 +4,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use uuid::Uuid;
 
-use super::{Sim, Watch};
+use super::{Sim, SimObserver};
 use crate::swim::{HlcTimestamp, MemberState};
 
-impl<W: Watch> Sim<W> {
-    /// Checks that the running members see exactly each other as alive, with the same timestamps.
+impl<W: SimObserver> Sim<W> {
+    /// Checks that every running member sees exactly the running members as alive, each with its current timestamp.
     ///
     /// # Errors
-    /// The first difference.
-    pub fn agree(&self) -> Result<(), String> {
-        let hosts = self.up();
+    /// A description of the first member whose view is wrong.
+    pub fn check_views_agree(&self) -> Result<(), String> {
+        let hosts = self.running_hosts();
         let live: BTreeMap<Uuid, HlcTimestamp> =
             hosts.iter().map(|host| (self.host(*host).id, self.host(*host).timestamp())).collect();
         for host in &hosts {
@@ -27,15 +27,15 @@ impl<W: Watch> Sim<W> {
             if seen != live {
                 let more: Vec<_> = seen.iter().filter(|(id, timestamp)| live.get(id) != Some(timestamp)).collect();
                 let less: Vec<_> = live.iter().filter(|(id, timestamp)| seen.get(id) != Some(timestamp)).collect();
-                return Err(format!("host {host} wrongly sees as alive {more:?}, and does not see {less:?}"));
+                return Err(format!("host {host} has a wrong view: unexpected {more:?}, missing {less:?}"));
             }
         }
         Ok(())
     }
 
-    /// The number of different replicated states.
+    /// Returns how many distinct versions of the replicated data the running members have.
     #[must_use]
-    pub fn different_states(&self) -> usize {
+    pub fn count_distinct_states(&self) -> usize {
         let swims = self.hosts().filter_map(|host| host.swim.as_ref());
         swims.map(|swim| format!("{:?}", swim.state())).collect::<BTreeSet<_>>().len()
     }

@@ -18,7 +18,7 @@ pub enum Observation<'a> {
         host: usize,
         /// The member.
         id: Uuid,
-        /// The random number of this start.
+        /// The boot number of the new process.
         boot: u64,
     },
     /// A process ended, by a crash or after the member left.
@@ -26,24 +26,24 @@ pub enum Observation<'a> {
         /// The host.
         host: usize,
     },
-    /// A process was suspended, or its packets are delayed, or this has ended.
-    Held {
+    /// A process became stalled, by being suspended or having its packets delayed, or it resumed.
+    StallChanged {
         /// The host.
         host: usize,
-        /// Whether the process is held now.
+        /// True if the process is now stalled, and false if it has resumed.
         held: bool,
     },
-    /// A timestamp is on a disk.
+    /// A member's timestamp was persisted to its disk.
     Persisted {
         /// The host.
         host: usize,
-        /// The member or sender.
+        /// The member's id.
         id: Uuid,
         /// The timestamp.
         timestamp: HlcTimestamp,
     },
     /// An application passed a request to its member.
-    Asked {
+    RequestSubmitted {
         /// The host.
         host: usize,
         /// The request.
@@ -60,7 +60,7 @@ pub enum Observation<'a> {
     },
     /// A datagram was lost.
     Lost {
-        /// The member or sender.
+        /// The sending host.
         host: usize,
     },
     /// A datagram arrived at a member.
@@ -69,14 +69,14 @@ pub enum Observation<'a> {
         host: usize,
     },
     /// A frame was sent on a stream.
-    Framed {
+    FrameSent {
         /// The sender.
         host: usize,
         /// Its body.
         bytes: &'a Bytes,
     },
     /// A member reported an event to its application.
-    Heard {
+    EventEmitted {
         /// The host.
         host: usize,
         /// The event.
@@ -84,38 +84,39 @@ pub enum Observation<'a> {
     },
 }
 
-/// An observer.
-pub trait Watch {
-    /// An event happened at this time since the start of the run.
-    fn note(&mut self, at: Duration, observation: &Observation<'_>) {
+/// An observer of a simulation, which can count, record or check its events.
+pub trait SimObserver {
+    /// Called for each event. `at` is the time since the start of the run.
+    fn observe(&mut self, at: Duration, observation: &Observation<'_>) {
         let _ = (at, observation);
     }
 
-    /// A member handled an input and has outputs, which are performed next. `disk` is the timestamp on its disk.
-    fn stepped(&mut self, at: Duration, host: usize, swim: &Swim, disk: HlcTimestamp) {
+    /// Called after a member has handled an input that produced outputs, before those outputs are executed. `disk` is
+    /// the timestamp on the member's disk.
+    fn after_step(&mut self, at: Duration, host: usize, swim: &Swim, disk: HlcTimestamp) {
         let _ = (at, host, swim, disk);
     }
 }
 
 /// Ignores all events.
-impl Watch for () {}
+impl SimObserver for () {}
 
 /// Both observers receive all events.
-impl<A: Watch, B: Watch> Watch for (A, B) {
-    fn note(&mut self, at: Duration, observation: &Observation<'_>) {
-        self.0.note(at, observation);
-        self.1.note(at, observation);
+impl<A: SimObserver, B: SimObserver> SimObserver for (A, B) {
+    fn observe(&mut self, at: Duration, observation: &Observation<'_>) {
+        self.0.observe(at, observation);
+        self.1.observe(at, observation);
     }
 
-    fn stepped(&mut self, at: Duration, host: usize, swim: &Swim, disk: HlcTimestamp) {
-        self.0.stepped(at, host, swim, disk);
-        self.1.stepped(at, host, swim, disk);
+    fn after_step(&mut self, at: Duration, host: usize, swim: &Swim, disk: HlcTimestamp) {
+        self.0.after_step(at, host, swim, disk);
+        self.1.after_step(at, host, swim, disk);
     }
 }
 
 /// Records the events of members, and a fingerprint of the whole run.
 #[derive(Debug, Default)]
-pub struct Record {
+pub struct Recorder {
     /// The time, the host and the event.
     pub events: Vec<(Duration, usize, Event)>,
     /// Datagrams sent.
@@ -125,32 +126,32 @@ pub struct Record {
     trace: DefaultHasher,
 }
 
-impl Record {
-    /// Two runs with equal fingerprints had the same events.
+impl Recorder {
+    /// Returns a hash of all events so far, used to check that a seed reproduces the run.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         self.trace.finish()
     }
 }
 
-impl Watch for Record {
-    fn note(&mut self, at: Duration, observation: &Observation<'_>) {
+impl SimObserver for Recorder {
+    fn observe(&mut self, at: Duration, observation: &Observation<'_>) {
         match observation {
             Observation::Sent { host, to, bytes } => {
                 self.sent += 1;
                 (at, host, to, bytes).hash(&mut self.trace);
             }
-            Observation::Framed { host, bytes } => (at, host, bytes).hash(&mut self.trace),
+            Observation::FrameSent { host, bytes } => (at, host, bytes).hash(&mut self.trace),
             Observation::Lost { .. } => self.lost += 1,
-            Observation::Heard { host, event } => {
+            Observation::EventEmitted { host, event } => {
                 (at, host, format!("{event:?}")).hash(&mut self.trace);
                 self.events.push((at, *host, (*event).clone()));
             }
             Observation::Started { .. }
             | Observation::Ended { .. }
-            | Observation::Held { .. }
+            | Observation::StallChanged { .. }
             | Observation::Persisted { .. }
-            | Observation::Asked { .. }
+            | Observation::RequestSubmitted { .. }
             | Observation::Arrived { .. } => (at, format!("{observation:?}")).hash(&mut self.trace),
         }
     }

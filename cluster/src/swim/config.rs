@@ -16,8 +16,8 @@ pub struct Config {
 }
 
 impl Config {
-    /// Settings for members in one data center. The cluster's name has 1 to 255 bytes. Members drop packets of
-    /// clusters with another name.
+    /// Creates the settings for members in one data center. The cluster name must be 1 to 255 bytes long. Members drop
+    /// packets that carry a different cluster name.
     #[must_use]
     pub fn lan(cluster: impl Into<String>) -> Self {
         Self { cluster: cluster.into(), parameters: Parameters::LAN }
@@ -26,7 +26,7 @@ impl Config {
     /// Replaces the protocol parameters.
     #[cfg(any(feature = "sim", feature = "fuzzing"))]
     #[must_use]
-    pub fn with(self, parameters: Parameters) -> Self {
+    pub fn with_parameters(self, parameters: Parameters) -> Self {
         Self { parameters, ..self }
     }
 
@@ -39,18 +39,18 @@ impl Config {
 /// The protocol's tuning parameters. Members with different parameters can be in one cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Parameters {
-    /// The protocol period, in which each member probes one other.
+    /// The length of a protocol period. Each member probes one other member per period.
     pub probe_interval: Duration,
     /// The longest wait for a direct ack before other members are asked to probe.
     pub probe_timeout: Duration,
     /// The minimum wait for a direct ack. Between the two bounds, the timeout follows the measured round trips.
     pub probe_timeout_min: Duration,
-    /// How many members are asked to probe (k in SWIM).
+    /// How many members are asked to probe the target indirectly when a direct probe times out (k in SWIM).
     pub indirect_probes: usize,
     /// Whether to also probe over TCP, in parallel with the indirect probes. This reaches members whose UDP is blocked.
     pub stream_probes: bool,
-    /// A suspect has at least `suspicion_multiplier * max(1, log10(n + 1)) * probe_interval` to refute (α in
-    /// Lifeguard).
+    /// Scales the suspicion timeout (α in Lifeguard). In a cluster of n members, a suspect has at least
+    /// `suspicion_multiplier * max(1, log10(n + 1)) * probe_interval` to refute the suspicion.
     pub suspicion_multiplier: u32,
     /// Which parts of Lifeguard are on.
     pub lifeguard: Lifeguard,
@@ -70,14 +70,15 @@ pub struct Parameters {
     /// How often a member contacts a seed that is not a live member, to find the other half of a cluster after a long
     /// partition.
     pub seed_interval: Duration,
-    /// How long a leaving member waits for confirmations.
+    /// How long a leaving member waits for other members to confirm its departure.
     pub leave_timeout: Duration,
-    /// How long the removal of a member is remembered. It must outlive several full-state exchanges, or dead members
-    /// come back.
+    /// How long the tombstone of a failed or departed member is kept. Tombstones must outlive several full-state
+    /// exchanges, or dead members would reappear.
     pub tombstone_ttl: Duration,
 }
 
-/// The parts of Lifeguard (section IV), which work independently of each other, and one extension.
+/// Switches for the three Lifeguard features (section IV of the paper), which work independently of each other, and for
+/// one extension of our own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lifeguard {
     /// LHA-Probe: a member that appears to be slow itself probes less often and waits longer.
@@ -85,9 +86,11 @@ pub struct Lifeguard {
     /// LHA-Suspicion: the suspicion timeout starts long and shrinks as other members confirm the suspicion. Without it,
     /// the minimum timeout always applies, as in plain SWIM.
     pub suspicion: bool,
-    /// Buddy System: every packet to a suspect first tells it that it is suspected.
+    /// Buddy System: every packet to a suspected member begins with the suspicion, so that the member can refute it
+    /// early.
     pub buddy: bool,
-    /// Not in the paper: a late timer is a sign that this member is slow. Has no effect without `probe`.
+    /// Whether a timer that fires late counts as a sign that this member is slow. This is our extension of Lifeguard,
+    /// and has no effect unless `probe` is enabled.
     pub lateness: bool,
 }
 
@@ -95,13 +98,13 @@ impl Lifeguard {
     /// Enables all parts of Lifeguard.
     pub const ALL: Self = Self { probe: true, suspicion: true, buddy: true, lateness: true };
 
-    /// No part: plain SWIM with suspicion.
+    /// Disables all parts of Lifeguard, which leaves plain SWIM with suspicion.
     #[cfg(feature = "sim")]
     pub const NONE: Self = Self { probe: false, suspicion: false, buddy: false, lateness: false };
 }
 
 impl Parameters {
-    /// For members in one data center.
+    /// The parameters for members in one data center.
     pub const LAN: Self = Self {
         // The interval and the timeout allow for twice the round-trip time of a congested data center.
         probe_interval: Duration::from_secs(1),
@@ -111,10 +114,10 @@ impl Parameters {
         // With 10 % packet loss, a live member misses all three relays in less than 1 of 100 periods.
         indirect_probes: 3,
         stream_probes: true,
-        // In four periods the suspect hears of the suspicion, and its refutation comes back by gossip.
+        // Four periods are enough for the suspect to learn of the suspicion, and for gossip to spread its refutation.
         suspicion_multiplier: 4,
         lifeguard: Lifeguard::ALL,
-        // Five rounds a period, three members each: 1,000 members know an update within two periods.
+        // With five gossip rounds per period and a fanout of three, an update reaches 1,000 members within two periods.
         gossip_interval: Duration::from_millis(200),
         gossip_fanout: 3,
         // Each update is sent 8 times in a cluster of 3 members, and 16 times in a cluster of 30.
@@ -129,7 +132,7 @@ impl Parameters {
         tombstone_ttl: Duration::from_secs(24 * 3600),
     };
 
-    /// For members on one machine: detects crashes within a second or two.
+    /// The parameters for members on one machine, which detect a crash within a second or two.
     #[cfg(any(feature = "sim", feature = "fuzzing"))]
     pub const LOCAL: Self = Self {
         probe_interval: Duration::from_millis(250),
@@ -159,7 +162,7 @@ pub(crate) const HEALTH_MAX: u32 = 8;
 /// less.
 pub(crate) const DRIFT_BOUND: Duration = Duration::from_millis(500);
 
-/// The maximum number of members in the table, the dead included. Further members are ignored and counted. This is
+/// The maximum number of members in the table, including dead ones. Further members are ignored and counted. This is
 /// twice the largest cluster that the protocol is designed for.
 pub(crate) const MAX_MEMBERS: usize = 32_768;
 
@@ -175,24 +178,23 @@ pub(crate) const BROADCAST_AGE: Duration = Duration::from_secs(30);
 #[non_exhaustive]
 pub enum ConfigError {
     /// The name is empty or too long.
-    #[error("the cluster name is {len} bytes long, but must be 1 to {} bytes", wire::MAX_CLUSTER_NAME)]
+    #[error("invalid cluster name: must be 1 to {} bytes long, but is {len}", wire::MAX_CLUSTER_NAME)]
     ClusterName {
-        /// Its length in bytes.
+        /// The length of the name in bytes.
         len: usize,
     },
     /// The persisted timestamp is so far in the future that other members would reject it.
     #[error(
-        "the last gossip timestamp, {timestamp} (milliseconds since 1970), is more than ten years ahead of both this \
-         machine's clock and 2026, so other members would reject this member. If the clock is wrong now, correct it \
-         and restart. If it was wrong when the timestamp was saved, no member has heard from this one since, and it \
-         must rejoin as a new member without the saved timestamp"
+        "the saved gossip timestamp {timestamp} (milliseconds since 1970) is more than ten years ahead of the system \
+         clock, so other members would reject it. If the clock is wrong, correct it and restart. Otherwise, discard \
+         the saved timestamp and rejoin as a new member"
     )]
     Clock {
         /// The timestamp.
         timestamp: HlcTimestamp,
     },
     /// The member's [`Identity`](super::Identity) is invalid.
-    #[error("the member's {what}")]
+    #[error("invalid member identity: {what}")]
     Identity {
         /// The rule that the value breaks.
         what: &'static str,

@@ -1,4 +1,4 @@
-//! The events that an application receives from its membership.
+//! The events that the membership protocol reports to the application.
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -6,7 +6,8 @@ use uuid::Uuid;
 use super::membership::hlc::HlcTimestamp;
 use super::membership::member::Member;
 
-/// A membership event. Events about one member arrive in order. They concern other members unless stated otherwise.
+/// A membership event. Events about the same member arrive in order. Unless stated otherwise, an event is about another
+/// member, not the local one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// A member joined, or returned after it had failed or left.
@@ -17,7 +18,7 @@ pub enum Event {
     Suspected(Member),
     /// A suspected member proved that it is alive.
     Refuted(Member),
-    /// A suspected member did not refute in time.
+    /// A suspected member did not refute the suspicion in time, and was declared failed.
     Failed(Member),
     /// A member left the cluster.
     Left(Member),
@@ -40,7 +41,7 @@ pub enum Event {
         /// Its content.
         payload: Bytes,
     },
-    /// A state exchange finished. A voter waits for the first such event at startup.
+    /// A state exchange with another member finished. At startup, a Raft voter waits for the first such event.
     Synced {
         /// The other member.
         with: Uuid,
@@ -49,12 +50,12 @@ pub enum Event {
     /// disk is an old copy or a clone. The member must not vote. It should leave and return under a new id.
     RolledBack {
         /// The timestamp that the cluster has seen.
-        heard: HlcTimestamp,
-        /// The timestamp on disk at the start.
-        held: HlcTimestamp,
+        seen_by_cluster: HlcTimestamp,
+        /// The timestamp that was on disk when this member started.
+        on_disk: HlcTimestamp,
     },
-    /// Two processes run under one id, which may be this member's. Trust neither until one of them has been gone for
-    /// a minute.
+    /// Two processes are running under the same id, which may be the local member's id. Neither process should be
+    /// trusted until one of the two has been gone for a minute.
     Duplicate {
         /// The id.
         id: Uuid,
@@ -64,7 +65,7 @@ pub enum Event {
     /// **This member** has left: other members confirmed it, or the leave timed out. This is the last event, and
     /// nothing more is sent.
     LeaveDone {
-        /// How many members confirmed it.
+        /// How many members confirmed the departure.
         heard_by: usize,
     },
 }

@@ -1,4 +1,4 @@
-//! The interface of the core: inputs, outputs and counters.
+//! The interface of the state machine: inputs, outputs and counters.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,14 +22,15 @@ pub enum Input {
         /// The whole datagram.
         bytes: Bytes,
     },
-    /// A frame arrived on a stream of the membership.
+    /// A frame arrived on an exchange stream or a probe stream.
     Frame {
         /// The stream.
         stream: StreamId,
         /// The frame's body, without its length prefix.
         bytes: Bytes,
     },
-    /// A stream ended or failed, or could not be opened. Not needed after [`Output::CloseStream`] or a last frame.
+    /// A stream ended, failed, or could not be opened. The driver need not report this after [`Output::CloseStream`],
+    /// or after it has sent a frame marked as `last`.
     StreamClosed {
         /// The stream.
         stream: StreamId,
@@ -40,10 +41,10 @@ pub enum Input {
         timestamp: HlcTimestamp,
     },
     /// Replaces the seeds, which are the addresses at which to look for other members. At most [`MAX_SEEDS`] are kept,
-    /// and this member's own is ignored.
+    /// and this member's own address is ignored.
     ///
-    /// A member that has seeds first receives the full state from one of them and then announces itself. So pass them
-    /// in at the start, before you perform the first outputs. An empty list means that this member starts alone.
+    /// A member with seeds fetches the full state from a seed before it announces itself, so pass the seeds in at
+    /// startup, before you execute the first outputs. An empty list means that this member starts alone.
     Seeds(Vec<SocketAddr>),
     /// This member's metadata changed.
     Metadata(Bytes),
@@ -58,13 +59,13 @@ pub enum Input {
         /// The message.
         payload: Bytes,
     },
-    /// Encrypt and decrypt packets with these keys. Pass them in at the start, before you perform the first outputs.
+    /// Encrypt and decrypt packets with these keys. Pass them in at startup, before you execute the first outputs.
     Keys(Keyring),
     /// Leave the cluster. [`Event::LeaveDone`] follows. To return, create a new [`Swim`](super::Swim).
     Leave,
 }
 
-/// An action for the driver. Perform outputs in order.
+/// An action for the driver to execute. Outputs must be executed in order.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// Send a datagram.
@@ -81,7 +82,7 @@ pub enum Output {
         stream: StreamId,
         /// The address to connect to.
         to: SocketAddr,
-        /// The member to reach, for the preface.
+        /// The id of the expected peer, which the driver puts into the stream's preface.
         target: Option<Uuid>,
         /// The body of the first frame.
         frame: Bytes,
@@ -94,7 +95,7 @@ pub enum Output {
         stream: StreamId,
         /// The address to connect to.
         to: SocketAddr,
-        /// The member to reach, for the preface.
+        /// The id of the expected peer, which the driver puts into the stream's preface.
         target: Uuid,
         /// The frame's body.
         frame: Bytes,
@@ -115,8 +116,8 @@ pub enum Output {
     },
     /// Write this timestamp to disk in place of the previous one, fsync it, and pass in [`Input::TimestampPersisted`].
     ///
-    /// If the disk reports an error, retry until it succeeds. Until then the member keeps its current timestamp and
-    /// cannot refute. A member without a timestamp sends nothing.
+    /// If the disk reports an error, retry until the write succeeds. Meanwhile, the member keeps its current timestamp
+    /// and cannot refute suspicions. A member that has no timestamp yet sends nothing.
     PersistTimestamp {
         /// The timestamp to pass in as [`Identity::last_timestamp`](super::Identity::last_timestamp) at the next start.
         timestamp: HlcTimestamp,
@@ -125,22 +126,22 @@ pub enum Output {
     Event(Event),
 }
 
-/// A stream of the membership: an exchange or a probe.
+/// Identifies a stream that carries a state exchange or a TCP probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum StreamId {
-    /// Opened by this member. The core assigns the number.
+    /// Opened by this member. The state machine assigns the number.
     Dialled(u64),
     /// Opened by another member. The driver assigns the number and never reuses it.
     Accepted(u64),
 }
 
-/// Why the core refused a request of the application. The request changed nothing. Inputs from the network are never
-/// refused: bad ones are dropped and counted.
+/// The reason why a request from the application was rejected. The request changed nothing. Inputs from the network
+/// never cause this error: invalid ones are dropped and counted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Refused {
     /// The data does not fit into a packet. Send a reference to the data instead.
-    #[error("{what} has {len} bytes: the maximum is {max}")]
+    #[error("{what} is too large: {len} bytes, but the maximum is {max}")]
     TooLarge {
         /// The kind of data.
         what: &'static str,
@@ -150,13 +151,13 @@ pub enum Refused {
         max: usize,
     },
     /// No live member has this id.
-    #[error("no live member has the id {0}")]
+    #[error("member {0} is unknown or not alive")]
     UnknownMember(Uuid),
     /// Other members could not reach this address.
-    #[error("other members cannot reach the address {0}: give a specific IP address and port")]
+    #[error("invalid address {0}: specify an IP address and port that other members can reach")]
     Unreachable(SocketAddr),
     /// This member has left or is leaving.
-    #[error("this member is leaving")]
+    #[error("this member is leaving the cluster")]
     Leaving,
 }
 
@@ -169,7 +170,7 @@ pub const MAX_MESSAGE: usize = 1_024;
 /// The maximum number of seeds.
 pub const MAX_SEEDS: usize = 64;
 
-/// The replicated data of the membership.
+/// The replicated membership data, as a last-writer-wins element set.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct State {
     /// The latest incarnation of each member: its address and timestamp.
@@ -178,7 +179,7 @@ pub struct State {
     pub remove_set: BTreeMap<Uuid, (Option<SocketAddr>, HlcTimestamp)>,
 }
 
-/// Counters since the start.
+/// The protocol's counters since the member started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Stats {
     /// Datagrams sent.
@@ -228,7 +229,7 @@ pub struct Stats {
     pub probes_indirect: u64,
     /// Probes whose first ack came over a stream. Many of these mean that datagrams are blocked.
     pub probes_stream: u64,
-    /// The last member whose first ack came over a stream.
+    /// The target of the most recent probe whose first ack came over a stream.
     pub last_by_stream: Option<Uuid>,
     /// Probes of live members that got no ack.
     pub probes_failed: u64,
@@ -243,6 +244,7 @@ pub struct Stats {
     /// The current health score of this member. 0 is healthy. Probe intervals and timeouts are multiplied by the
     /// score plus one.
     pub health: u32,
-    /// Requests dropped because of a limit: on relayed probes, on exchanges, or on requests in one packet.
+    /// Requests that were dropped because there were too many relayed probes, too many exchanges, or too many requests
+    /// in one packet.
     pub overloaded: u64,
 }

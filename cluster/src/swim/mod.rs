@@ -56,14 +56,14 @@ pub mod wire;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use anti_entropy::differences::Comparison;
+use anti_entropy::differences::DigestTracker;
 use anti_entropy::exchange::Exchanges;
 use anti_entropy::merge::MergeQueue;
 #[cfg(feature = "sim")]
 pub(crate) use config::SUSPICION_MAX_MULTIPLIER;
 pub use config::{Config, ConfigError, Lifeguard, Parameters};
 use config::{HEALTH_MAX, MAX_MEMBERS};
-use detection::health::Health;
+use detection::health::HealthScore;
 use detection::probe::Probes;
 use detection::probe_order::ProbeOrder;
 use detection::relay::RelayedProbes;
@@ -72,22 +72,22 @@ use detection::suspicion::Suspicions;
 pub use event::Event;
 use gossip::buffers::Buffers;
 use gossip::dissemination::Dissemination;
-use gossip::seal::Seals;
-use gossip::seen::Seen;
+use gossip::seal::PacketCrypto;
+use gossip::seen::DuplicateFilter;
 pub use io::{Input, MAX_BROADCAST, MAX_MESSAGE, MAX_SEEDS, Output, Refused, State, Stats, StreamId};
-use membership::apply::{Peer, Record};
+use membership::apply::{MemberHistory, PeerStats};
 use membership::hlc::Hlc;
 pub use membership::hlc::HlcTimestamp;
 #[cfg(feature = "sim")]
 pub use membership::known::KnownMembers;
-use membership::leave::Leaving;
+use membership::leave::LeaveState;
 pub use membership::member::{Identity, Member, MemberState};
-use membership::own::Own;
+use membership::own::LocalMember;
 use membership::seeds::Seeds;
 use membership::table::{Slot, Table};
 use metrics::accusations::AccusationLog;
-pub use metrics::accusations::{Accusations, Verdicts};
-use metrics::estimates::Loss;
+pub use metrics::accusations::{AccusationCounts, Accusations};
+use metrics::estimates::LossEstimator;
 pub use metrics::report::{Histogram, Report};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -96,11 +96,11 @@ use uuid::Uuid;
 
 use crate::time::{Mono, Now};
 
-/// A member of a cluster, as a state machine.
+/// The SWIM state machine of one cluster member.
 #[derive(Debug)]
 pub struct Swim {
     parameters: Parameters,
-    /// [`MAX_MEMBERS`], or fewer in tests.
+    /// The capacity of the member table: [`MAX_MEMBERS`], or fewer in tests.
     max_members: usize,
     cluster: wire::ClusterHash,
     /// This member's identity. Its address and metadata change with [`Input::Address`] and [`Input::Metadata`].
@@ -111,26 +111,26 @@ pub struct Swim {
     outputs: VecDeque<Output>,
     stats: Stats,
 
-    /// The replicated data. The row of this member contains its own statements only.
+    /// The replicated member list. The local member's row contains only statements that this member issued itself.
     table: Table,
-    /// Local data about members that have contacted this one. Each has a row in `table`.
-    peers: BTreeMap<Slot, Peer>,
-    /// Local data about members that were removed or restarted. Each has a row in `table`.
-    records: BTreeMap<Uuid, Record>,
+    /// Unreplicated statistics about the members that have contacted this member. Each of them has a row in `table`.
+    peers: BTreeMap<Slot, PeerStats>,
+    /// Unreplicated data about the members that were removed or restarted. Each of them has a row in `table`.
+    records: BTreeMap<Uuid, MemberHistory>,
     /// The members in state [`MemberState::Failed`].
     failed: BTreeSet<Uuid>,
-    own: Own,
+    own: LocalMember,
     seeds: Seeds,
-    leaving: Leaving,
+    leaving: LeaveState,
 
     probe_order: ProbeOrder,
     probes: Probes,
     relayed_probes: RelayedProbes,
     suspicions: Suspicions,
-    health: Health,
-    /// Round-trip times across all members. Per-member times are in [`Peer`].
+    health: HealthScore,
+    /// Round-trip times across all members. Per-member times are in [`PeerStats`].
     round_trips: OverallRoundTrips,
-    loss: Loss,
+    loss: LossEstimator,
     accusation_log: AccusationLog,
 
     dissemination: Dissemination,
@@ -139,28 +139,29 @@ pub struct Swim {
     /// Whether the gossip queues ran empty after the last gossip round.
     gossip_idle: bool,
     /// The ids of the broadcasts already received, used to drop duplicates.
-    seen: Seen,
+    seen_broadcasts: DuplicateFilter,
     next_broadcast: u64,
-    seals: Seals,
+    crypto: PacketCrypto,
     buffers: Buffers,
 
     exchanges: Exchanges,
     merge_queue: MergeQueue,
-    comparison: Comparison,
+    digest_tracker: DigestTracker,
 }
 
 impl Swim {
-    /// Creates a member. The same `seed` and inputs give the same outputs. Different members need different seeds.
+    /// Creates a member. `seed` initializes the random number generator: the same seed and inputs give the same
+    /// outputs, so each member needs a different seed.
     ///
     /// # Errors
-    /// The configuration or the identity is not usable.
+    /// If the configuration or the identity is invalid.
     pub fn new(config: Config, identity: Identity, seed: u64, now: Now) -> Result<Self, ConfigError> {
-        let mut swim = Self::build(config, identity, seed, now)?;
-        swim.request_timestamp(now);
+        let mut swim = Self::new_without_timestamp(config, identity, seed, now)?;
+        swim.request_new_timestamp(now);
         Ok(swim)
     }
 
-    fn build(config: Config, identity: Identity, seed: u64, now: Now) -> Result<Self, ConfigError> {
+    fn new_without_timestamp(config: Config, identity: Identity, seed: u64, now: Now) -> Result<Self, ConfigError> {
         config.validate()?;
         identity.validate(now.wall)?;
         let parameters = config.parameters;
@@ -168,7 +169,7 @@ impl Swim {
         let mut swim = Self {
             parameters,
             max_members: MAX_MEMBERS,
-            cluster: wire::ClusterHash::of(&config.cluster),
+            cluster: wire::ClusterHash::from_name(&config.cluster),
             clock: Hlc::new(identity.last_timestamp),
             timers: Timers::default(),
             outputs: VecDeque::new(),
@@ -177,27 +178,27 @@ impl Swim {
             peers: BTreeMap::new(),
             records: BTreeMap::new(),
             failed: BTreeSet::new(),
-            own: Own::default(),
+            own: LocalMember::default(),
             seeds: Seeds::default(),
-            leaving: Leaving::No,
+            leaving: LeaveState::No,
             probe_order: ProbeOrder::default(),
             probes: Probes::new(rng.random()),
             relayed_probes: RelayedProbes::default(),
             suspicions: Suspicions::default(),
-            health: Health::new(if parameters.lifeguard.probe { HEALTH_MAX } else { 0 }),
+            health: HealthScore::new(if parameters.lifeguard.probe { HEALTH_MAX } else { 0 }),
             round_trips: OverallRoundTrips::new(),
-            loss: Loss::default(),
+            loss: LossEstimator::default(),
             accusation_log: AccusationLog::default(),
             dissemination: Dissemination::default(),
             gossip_scheduled: false,
             gossip_idle: true,
-            seen: Seen::default(),
+            seen_broadcasts: DuplicateFilter::default(),
             next_broadcast: 0,
-            seals: Seals::default(),
+            crypto: PacketCrypto::default(),
             buffers: Buffers::default(),
             exchanges: Exchanges::default(),
             merge_queue: MergeQueue::default(),
-            comparison: Comparison::default(),
+            digest_tracker: DigestTracker::default(),
             identity,
             rng,
         };
@@ -224,11 +225,11 @@ impl Swim {
             Input::StreamClosed { stream } => self.handle_stream_closed(stream),
             Input::TimestampPersisted { timestamp } => self.handle_timestamp_persisted(now, timestamp),
             Input::Seeds(addresses) => self.handle_seeds(now, addresses),
-            Input::Metadata(metadata) => result = self.handle_metadata(now, metadata),
-            Input::Address(address) => result = self.handle_address(now, address),
+            Input::Metadata(metadata) => result = self.set_own_metadata(now, metadata),
+            Input::Address(address) => result = self.set_own_address(now, address),
             Input::Broadcast(payload) => result = self.start_broadcast(now, payload),
             Input::Message { to, payload } => result = self.send_message(now, to, payload),
-            Input::Keys(ring) => self.seals.set(ring, self.identity.boot, &mut self.rng),
+            Input::Keys(ring) => self.crypto.set_keyring(ring, self.identity.boot, &mut self.rng),
             Input::Leave => self.handle_leave(now),
         }
         // Fire timers after handling the input, so that an ack that was waiting in the socket during a process pause
@@ -257,12 +258,12 @@ impl Swim {
             return;
         }
         let enabled = self.parameters.gossip_fanout > 0 || self.leaving.has_begun();
-        if !enabled || self.dissemination.is_empty() || self.probe_order.is_empty() || self.leaving.is_over() {
+        if !enabled || self.dissemination.is_empty() || self.probe_order.is_empty() || self.leaving.is_finished() {
             self.gossip_idle = true;
             return;
         }
         self.gossip_scheduled = true;
-        let mut wait = self.jittered(self.parameters.gossip_interval);
+        let mut wait = self.add_jitter(self.parameters.gossip_interval);
         if std::mem::take(&mut self.gossip_idle) {
             // Start at a random phase, as if the timer had been running. If every member waited a full interval, an
             // update would take 50 % longer to spread (benchmark `gossip/convergence`).
@@ -271,7 +272,8 @@ impl Swim {
         self.timers.set(now.mono + wait, Timer::Gossip);
     }
 
-    /// Returns the timers that have a fixed interval. The probe interval varies with the health score.
+    /// Returns the timers that have a fixed interval. The probe timer is not among them, because its interval varies
+    /// with the health score.
     fn periodic_timers(&self) -> [(Duration, Timer); 3] {
         [
             (self.parameters.exchange_interval, Timer::Exchange),
@@ -284,7 +286,7 @@ impl Swim {
         // Reschedule from now, not from the deadline, so that a suspended process does not catch up on missed
         // intervals.
         if let Some((every, _)) = self.periodic_timers().into_iter().find(|(_, periodic)| *periodic == timer) {
-            let every = self.jittered(every);
+            let every = self.add_jitter(every);
             self.timers.set(now.mono + every, timer);
         }
         match timer {
@@ -292,11 +294,11 @@ impl Swim {
             Timer::ProbeTimeout { seq } => self.probe_indirectly(now, seq),
             Timer::ProbeEnds { seq } => self.end_probe(now, due, seq),
             Timer::RelayNack { seq } => self.send_nack(now, seq),
-            Timer::RelayEnds { seq } => self.relayed_probes.end(seq),
+            Timer::RelayEnds { seq } => self.relayed_probes.remove(seq),
             Timer::SuspicionEnds { id, timestamp } => self.handle_suspicion_timeout(now, due, id, timestamp),
             Timer::Gossip => {
                 self.gossip_scheduled = false;
-                self.gossip(now);
+                self.run_gossip_round(now);
             }
             Timer::Exchange => self.exchange_with_random_member(now),
             Timer::DeadProbe => self.probe_failed_member(now),
@@ -310,7 +312,7 @@ impl Swim {
     }
 
     /// Adds up to 10 % of jitter in either direction, so that members do not synchronize.
-    fn jittered(&mut self, duration: Duration) -> Duration {
+    fn add_jitter(&mut self, duration: Duration) -> Duration {
         duration.saturating_mul(self.rng.random_range(900..=1_100)) / 1_000
     }
 

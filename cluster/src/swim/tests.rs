@@ -8,7 +8,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use uuid::Uuid;
 
-use super::membership::lww::{Incarnation, Reason, Removal};
+use super::membership::lww::{Incarnation, Removal, RemovalReason};
 use super::wire::{self, Envelope, Message, Statement};
 use super::*;
 use crate::time::Wall;
@@ -48,7 +48,7 @@ pub(crate) fn member() -> Swim {
 fn a_last_timestamp_far_ahead_is_refused() {
     let year = 365 * 24 * 3_600_000;
     let held = |years: u64| Identity {
-        last_timestamp: HlcTimestamp::at(Wall::from_millis(BIRTH + years * year)),
+        last_timestamp: HlcTimestamp::from_wall(Wall::from_millis(BIRTH + years * year)),
         ..identity(1)
     };
     let start =
@@ -79,7 +79,7 @@ pub(crate) fn persist(swim: &mut Swim, at: Now) -> Vec<Output> {
 }
 
 pub(crate) fn packet(sender: u128, messages: &[Message]) -> Bytes {
-    let mut out = wire::head(wire::ClusterHash::of("test"), id(sender));
+    let mut out = wire::encode_header(wire::ClusterHash::from_name("test"), id(sender));
     for message in messages {
         out.extend_from_slice(&message.encode());
     }
@@ -89,7 +89,7 @@ pub(crate) fn packet(sender: u128, messages: &[Message]) -> Bytes {
 fn datagram(sender: u8, packet: &[u8]) -> Input {
     let mut bytes = packet.to_vec();
     if bytes.len() >= wire::ENVELOPE_HEAD {
-        wire::sum::put(&mut bytes);
+        wire::sum::insert_checksum(&mut bytes);
     }
     Input::Datagram { from: address(sender), bytes: bytes.into() }
 }
@@ -117,7 +117,7 @@ pub(crate) fn tell(swim: &mut Swim, at: Now, sender: u8, messages: &[Message]) {
 pub(crate) fn acquainted() -> Swim {
     let mut swim = member();
     persist(&mut swim, now(0));
-    tell(&mut swim, now(1), 2, &[alive(2, HlcTimestamp::at(now(0).wall))]);
+    tell(&mut swim, now(1), 2, &[alive(2, HlcTimestamp::from_wall(now(0).wall))]);
     persist(&mut swim, now(1));
     swim
 }
@@ -150,12 +150,12 @@ fn a_member_that_left_ignores_packets() {
         _ => None,
     });
     let max_plausible = HlcTimestamp::from_bits(u64::MAX);
-    let goodbye = Envelope::open(&goodbye.expect("said"), swim.cluster, max_plausible, Vec::new()).expect("sound");
+    let goodbye = Envelope::decode(&goodbye.expect("said"), swim.cluster, max_plausible, Vec::new()).expect("sound");
     let Some(Message::Ping { seq, .. }) = goodbye.messages.first() else { panic!("it begins with a ping") };
     // The confirmation, and other messages behind it in the same packet.
     let late = Message::Direct { to: id(1), payload: "late".into() };
-    let lost = Message::Statement(Statement::suspect(id(1), HlcTimestamp::at(now(20).wall), id(2)));
-    let word = [Message::Ack { seq: *seq, subject: id(2) }, alive(3, HlcTimestamp::at(now(5).wall)), late, lost];
+    let lost = Message::Statement(Statement::new_suspicion(id(1), HlcTimestamp::from_wall(now(20).wall), id(2)));
+    let word = [Message::Ack { seq: *seq, subject: id(2) }, alive(3, HlcTimestamp::from_wall(now(5).wall)), late, lost];
     tell(&mut swim, now(20), 2, &word);
     assert_eq!(outputs(&mut swim), [Output::Event(Event::LeaveDone { heard_by: 1 })]);
     assert_eq!(swim.next_deadline(), None);
@@ -165,7 +165,7 @@ fn a_member_that_left_ignores_packets() {
 fn only_the_first_request_of_a_packet_is_answered() {
     let ping = Message::Ping { seq: 7, target: id(1) };
     let relay = Message::PingReq { seq: 7, target: id(3), address: address(3) };
-    let full = wire::PACKET_ROOM / ping.encode().len();
+    let full = wire::MAX_MESSAGE_BYTES_PER_PACKET / ping.encode().len();
     let longest = 65_000 / ping.encode().len();
     for (question, times, answers) in [(&ping, 1, 1), (&ping, full, 1), (&relay, 40, 1), (&ping, longest, 0)] {
         let mut swim = acquainted();
@@ -201,9 +201,9 @@ fn long_payloads_and_bad_addresses_are_refused() {
 fn a_refutation_has_a_higher_timestamp() {
     let mut swim = acquainted();
     let ours = swim.member(id(1)).expect("we are there").incarnation;
-    let far = HlcTimestamp::at(Wall::from_millis(START + 1_000_000_000));
+    let far = HlcTimestamp::from_wall(Wall::from_millis(START + 1_000_000_000));
     for timestamp in [ours, far] {
-        let removal = Removal { timestamp, reason: Reason::Failed };
+        let removal = Removal { timestamp, reason: RemovalReason::Failed };
         let removed = Statement::Removed { id: id(1), removal, age_secs: 0 };
         tell(&mut swim, now(3), 2, &[Message::Statement(removed)]);
         let said = persist(&mut swim, now(3));
@@ -233,7 +233,7 @@ fn the_table_is_bounded() {
     swim.max_members = 3;
     persist(&mut swim, now(0));
     for number in 2..10 {
-        tell(&mut swim, now(1), 2, &[alive(number, HlcTimestamp::at(now(0).wall))]);
+        tell(&mut swim, now(1), 2, &[alive(number, HlcTimestamp::from_wall(now(0).wall))]);
     }
     assert_eq!(swim.members().len(), 3);
     assert_eq!(swim.stats().members_refused, 6);
@@ -271,10 +271,10 @@ fn hostile() -> impl Strategy<Value = Message> {
             })
         }),
         (number.clone(), timestamp.clone()).prop_map(|(number, timestamp)| {
-            Message::Statement(Statement::suspect(id(number.into()), timestamp, id(2)))
+            Message::Statement(Statement::new_suspicion(id(number.into()), timestamp, id(2)))
         }),
         (number.clone(), timestamp, any::<bool>(), any::<u32>()).prop_map(|(number, timestamp, left, age_secs)| {
-            let reason = if left { Reason::Left } else { Reason::Failed };
+            let reason = if left { RemovalReason::Left } else { RemovalReason::Failed };
             Message::Statement(Statement::Removed {
                 id: id(number.into()),
                 removal: Removal { timestamp, reason },

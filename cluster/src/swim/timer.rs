@@ -1,4 +1,4 @@
-//! The core's timers. They cannot be cancelled: each handler must detect that its timer is stale.
+//! The state machine's timers. They cannot be cancelled: each handler must detect that its timer is stale.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -13,15 +13,15 @@ use crate::time::Mono;
 pub(crate) enum Timer {
     /// Begin a protocol period.
     Probe,
-    /// The direct ack is overdue, so probe through relays. Ignored if the probe was acked in the meantime.
+    /// Probe through relays, because the direct ack is overdue. Ignored if the probe was acked in the meantime.
     ProbeTimeout { seq: u32 },
-    /// End the probe.
+    /// End a probe, and suspect its target if no ack arrived.
     ProbeEnds { seq: u32 },
-    /// Send a nack for a relayed probe. Stale once the probe was acked.
+    /// Send a nack for a relayed probe. Ignored if the probe was acked in the meantime.
     RelayNack { seq: u32 },
     /// End a relayed probe.
     RelayEnds { seq: u32 },
-    /// Declare a suspect failed. Stale if this incarnation is no longer suspected.
+    /// Declare a suspect failed. Ignored if this incarnation is no longer suspected.
     SuspicionEnds { id: Uuid, timestamp: HlcTimestamp },
     /// Send updates to random members.
     Gossip,
@@ -29,11 +29,11 @@ pub(crate) enum Timer {
     Exchange,
     /// Ping one of the failed members.
     DeadProbe,
-    /// Contact seeds. Stale if the list of seeds has changed since.
+    /// Contact the seeds. Ignored if the seed list has changed since the timer was set.
     Seeds { round: u64 },
-    /// Abort an exchange. Stale once it finished.
+    /// Abort an exchange that has timed out. Ignored if the exchange has finished.
     StreamEnds { stream: u64 },
-    /// Merge the next slice of received frames.
+    /// Merge the next batch of statements from received frames.
     Merge,
     /// Send a refutation that was delayed because a duplicate process was detected.
     Refute,
@@ -48,13 +48,13 @@ pub(crate) enum Timer {
 #[derive(Debug, Default)]
 pub(crate) struct Timers {
     running: BinaryHeap<Reverse<(Mono, u64, Timer)>>,
-    set: u64,
+    next_sequence: u64,
 }
 
 impl Timers {
     pub(crate) fn set(&mut self, at: Mono, timer: Timer) {
-        self.set += 1;
-        self.running.push(Reverse((at, self.set, timer)));
+        self.next_sequence += 1;
+        self.running.push(Reverse((at, self.next_sequence, timer)));
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Mono> {

@@ -1,4 +1,4 @@
-//! Read access to the membership.
+//! Read-only accessors for the member list and the counters.
 
 use bytes::Bytes;
 use uuid::Uuid;
@@ -47,7 +47,7 @@ impl Swim {
 
     /// The number of live members, including this one.
     #[must_use]
-    pub fn live(&self) -> usize {
+    pub fn live_member_count(&self) -> usize {
         self.probe_order.len() + 1
     }
 
@@ -67,7 +67,7 @@ impl Swim {
         state
     }
 
-    /// Counters since the start.
+    /// Returns the counters since the member started.
     #[must_use]
     pub const fn stats(&self) -> Stats {
         Stats { health: self.health.score(), ..self.stats }
@@ -76,7 +76,7 @@ impl Swim {
     fn row_to_member(&self, id: Uuid, row: &Row) -> Option<Member> {
         let incarnation = row.incarnation.as_ref()?;
         let state = row.state()?;
-        let peer = self.table.slot(&id).and_then(|slot| self.peers.get(&slot));
+        let peer = self.table.slot_of(&id).and_then(|slot| self.peers.get(&slot));
         let duplicate_until = if id == self.identity.id {
             self.own.duplicate_until
         } else {
@@ -97,13 +97,14 @@ impl Swim {
         })
     }
 
-    /// Checks the core's invariants. For tests.
+    /// Checks the state machine's invariants. For tests.
     ///
     /// # Errors
-    /// The first violation.
+    /// A description of the first violated invariant.
     #[doc(hidden)]
     pub fn check_invariants(&self) -> Result<(), String> {
-        let mut probe_order: Vec<Uuid> = self.probe_order.iter().filter_map(|slot| self.table.id_at(slot)).collect();
+        let mut probe_order: Vec<Uuid> =
+            self.probe_order.iter().filter_map(|slot| self.table.id_at_slot(slot)).collect();
         probe_order.sort();
         let live: Vec<Uuid> = self
             .table
@@ -116,7 +117,9 @@ impl Swim {
         }
         for (id, row) in self.table.iter() {
             let suspected = self.suspicions.get(id).map(|suspicion| suspicion.timestamp);
-            if suspected != row.suspicion().and(row.incarnation.as_ref()).map(|incarnation| incarnation.timestamp) {
+            if suspected
+                != row.active_suspicion().and(row.incarnation.as_ref()).map(|incarnation| incarnation.timestamp)
+            {
                 return Err(format!("the suspicion of {id} does not match {row:?}"));
             }
             let has_age = self.records.get(&id).is_some_and(|record| record.removed.is_some());
@@ -128,14 +131,14 @@ impl Swim {
             return Err("the digest does not match the rows".to_owned());
         }
         if self.table.len() > self.max_members
-            || self.peers.keys().any(|slot| self.table.at(*slot).is_none())
+            || self.peers.keys().any(|slot| self.table.get_by_slot(*slot).is_none())
             || self.records.keys().any(|id| !self.table.contains_key(id))
         {
-            return Err("there are too many members, or records of unknown ones".to_owned());
+            return Err("the table is over capacity, or local data refers to an unknown member".to_owned());
         }
         let own = self.table.get(&self.identity.id).and_then(|row| row.incarnation.as_ref());
         if own != self.own.incarnation.as_ref() {
-            return Err("the table has another incarnation of this member".to_owned());
+            return Err("the table does not contain this member's current incarnation".to_owned());
         }
         Ok(())
     }

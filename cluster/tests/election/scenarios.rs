@@ -27,7 +27,7 @@ fn inject_faults(world: &mut World) {
         let node = world.rng.random_range(0..nodes);
         match world.rng.random_range(0..9) {
             0 => {
-                world.network.heal();
+                world.network.restore_links();
                 for node in 0..nodes {
                     world.network.put_in_group(node, world.rng.random_range(0..2));
                 }
@@ -38,7 +38,7 @@ fn inject_faults(world: &mut World) {
                 world.connections_changed();
             }
             2 => {
-                world.network.heal();
+                world.network.restore_links();
                 world.connections_changed();
             }
             3 | 4 => {
@@ -70,7 +70,7 @@ fn inject_faults(world: &mut World) {
 }
 
 fn repair(world: &mut World) {
-    world.network.repair();
+    world.network.clear_all_faults();
     world.network.latency = up_to(ms(5));
     for node in 0..world.plan.nodes {
         if !world.nodes[node].up {
@@ -188,7 +188,7 @@ fn failed_campaigns(seed: u64, ranks_by_log: bool) -> u64 {
     while world.nodes[fresh].voter.disk.last() <= world.nodes[highest].voter.disk.last() {
         world.run(ms(10));
     }
-    world.network.heal();
+    world.network.restore_links();
     let before = world.failed_campaigns;
     world.power_off(leader);
     world.run_until_agreed(BOUND).expect("a second leader");
@@ -242,7 +242,7 @@ fn an_isolated_node_does_not_disturb_the_others() {
         world.run(ms(3_000));
         assert_eq!(world.campaigns, before, "seed {seed}: the isolated node campaigned");
         assert_eq!(world.nodes[isolated].election.leader(), None);
-        world.network.heal();
+        world.network.restore_links();
         world.connections_changed();
         world.run(ms(500));
         assert_eq!(world.agreed(), first, "seed {seed}: its return changed the leader");

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use muster_cluster::election::Freshness;
+use muster_cluster::election::LastLogPosition;
 use muster_cluster::time::Mono;
 
 /// A defect of the vote.
@@ -24,7 +24,7 @@ pub(crate) enum Ballot {
         real: bool,
         campaign: u64,
         term: u64,
-        last: Freshness,
+        last: LastLogPosition,
     },
     Reply {
         real: bool,
@@ -59,8 +59,8 @@ pub(crate) struct Disk {
 }
 
 impl Disk {
-    pub(crate) fn last(&self) -> Freshness {
-        Freshness { term: self.log.last().copied().unwrap_or(0), index: self.log.len() as u64 }
+    pub(crate) fn last(&self) -> LastLogPosition {
+        LastLogPosition { term: self.log.last().copied().unwrap_or(0), index: self.log.len() as u64 }
     }
 }
 
@@ -101,7 +101,7 @@ impl Voter {
         from: usize,
         real: bool,
         term: u64,
-        last: Freshness,
+        last: LastLogPosition,
         flaw: Flaw,
     ) -> bool {
         let is_fresh = last >= self.disk.last() || flaw == Flaw::IgnoresLogs;

@@ -131,12 +131,12 @@ impl World {
 
     fn new_core(&self, node: usize, start: u32) -> Election {
         let seed = self.plan.seed.wrapping_mul(31).wrapping_add((node as u64) << 32 | u64::from(start));
-        Election::new(id(node), Config::standard(seed)).expect("valid settings")
+        Election::new(id(node), Config::with_default_timing(seed)).expect("valid settings")
     }
 
     fn schedule(&mut self, after: Duration, event: Event) {
         let at = (self.now + after).since_origin();
-        self.queue.put(u64::try_from(at.as_nanos()).expect("a short run"), event);
+        self.queue.schedule(u64::try_from(at.as_nanos()).expect("a short run"), event);
     }
 
     /// Starts a node from its disk.
@@ -158,7 +158,7 @@ impl World {
     pub(crate) fn kill(&mut self, node: usize) {
         self.nodes[node].up = false;
         for other in 0..self.plan.nodes {
-            if self.nodes[other].up && self.network.carries_stream(node, other) {
+            if self.nodes[other].up && self.network.can_deliver_stream(node, other) {
                 let after = ms(self.rng.random_range(1..8));
                 self.report(other, after, Input::LeaderDead { leader: id(node) });
             }
@@ -191,7 +191,7 @@ impl World {
                 if !self.nodes[node].up {
                     continue;
                 }
-                let reachable = self.nodes[peer].up && self.network.carries_stream(node, peer);
+                let reachable = self.nodes[peer].up && self.network.can_deliver_stream(node, peer);
                 let after = ms(self.rng.random_range(2..60));
                 self.report(node, after, Input::Reachable { peer: id(peer), reachable });
             }
@@ -199,12 +199,12 @@ impl World {
     }
 
     fn is_connected(&self, from: usize, to: usize) -> bool {
-        self.nodes[from].up && self.nodes[to].up && self.network.carries_datagram(from, to)
+        self.nodes[from].up && self.nodes[to].up && self.network.can_deliver_datagram(from, to)
     }
 
     fn send(&mut self, from: usize, to: usize, packet: Packet) {
         let is_dropped = matches!(packet, Packet::Election(_)) && !self.plan.delivers_messages;
-        let copies = self.network.fate(&mut self.rng);
+        let copies = self.network.sample_delivery_delays(&mut self.rng);
         if is_dropped || copies[0].is_none() || !self.is_connected(from, to) {
             self.lost += 1;
             return;
@@ -225,7 +225,7 @@ impl World {
     pub(crate) fn run(&mut self, duration: Duration) {
         let end = self.now + duration;
         let nanos = u64::try_from(end.since_origin().as_nanos()).expect("a short run");
-        while let Some((at, event)) = self.queue.pop_until(nanos) {
+        while let Some((at, event)) = self.queue.pop_due(nanos) {
             self.now = Mono::new(Duration::from_nanos(at));
             self.handle(event);
         }
@@ -278,7 +278,7 @@ impl World {
     fn report_rank(&mut self, node: usize) {
         if self.plan.ranks_by_log {
             let freshness = self.nodes[node].voter.disk.last();
-            self.input(node, Input::Rank { freshness, priority: 0 });
+            self.input(node, Input::Rank { last_log: freshness, priority: 0 });
         }
     }
 

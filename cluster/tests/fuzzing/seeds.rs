@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
-use muster_cluster::election::{Freshness, MAX_TERM, Message, Rank, Stance};
+use muster_cluster::election::{LastLogPosition, MAX_TERM, Message, Rank, Stance};
 use muster_cluster::keyring::{Key, encode_key};
 #[cfg(feature = "runtime")]
 use muster_cluster::runtime::TimestampFile;
 #[cfg(feature = "runtime")]
 use muster_cluster::runtime::TimestampStore;
-use muster_cluster::sim::{Observation, Sim, Watch};
+use muster_cluster::sim::{Observation, Sim, SimObserver};
 use muster_cluster::swim::wire::{ClusterHash, Preface, PrefaceResponse, Refusal, StreamKind};
 use muster_cluster::swim::{Input, Parameters};
 use uuid::Uuid;
@@ -55,9 +55,9 @@ impl Listen {
     }
 }
 
-impl Watch for Listen {
-    fn note(&mut self, _: Duration, observation: &Observation<'_>) {
-        if let Observation::Sent { bytes, .. } | Observation::Framed { bytes, .. } = observation {
+impl SimObserver for Listen {
+    fn observe(&mut self, _: Duration, observation: &Observation<'_>) {
+        if let Observation::Sent { bytes, .. } | Observation::FrameSent { bytes, .. } = observation {
             self.keep(bytes);
         }
     }
@@ -65,25 +65,25 @@ impl Watch for Listen {
 
 fn listen() -> Listen {
     let mut sim = Sim::new(Parameters::LOCAL, 1, Listen::default());
-    let seeds = vec![Sim::<()>::address(1)];
+    let seeds = vec![Sim::<()>::address_for_number(1)];
     for _ in 0..4 {
-        let host = sim.add_next();
+        let host = sim.add_next_host();
         sim.start(host, seeds.clone());
     }
     sim.run(Duration::from_secs(2));
     let to = sim.host(1).id;
     for input in [Input::Broadcast("all".into()), Input::Message { to, payload: "you".into() }, Input::Leave] {
-        sim.ask(3, input).expect("granted");
+        sim.submit_request(3, input).expect("granted");
         sim.run(Duration::from_secs(2));
     }
     sim.crash(2);
     sim.network.loss = 0.3;
     sim.run(Duration::from_secs(30));
-    sim.watch
+    sim.observer
 }
 
 fn elections() -> Vec<Vec<u8>> {
-    let rank = Rank { freshness: Freshness { term: 2, index: 3 }, priority: -1, id: Uuid::from_u128(2) };
+    let rank = Rank { last_log: LastLogPosition { term: 2, index: 3 }, priority: -1, id: Uuid::from_u128(2) };
     let leader = Uuid::from_u128(3);
     let mut all = vec![Message::Election { round: 7, term: 5, rank }, Message::Victory { term: MAX_TERM, rank }];
     for stance in [Stance::Contends, Stance::Abstains, Stance::Follows { leader, term: 4 }] {
@@ -95,10 +95,10 @@ fn elections() -> Vec<Vec<u8>> {
 fn prefaces() -> Vec<Vec<u8>> {
     let me = Uuid::from_u128(1);
     let you = Uuid::from_u128(2);
-    let cluster = ClusterHash::of("fuzz");
+    let cluster = ClusterHash::from_name("fuzz");
     let preface = Preface::new(StreamKind::Exchange, cluster, you, Some(me));
     let dialled = [preface, Preface::new(StreamKind::from_byte(16), cluster, you, None)];
-    let answers = [preface.respond(cluster, me), PrefaceResponse::refuse(Refusal::NotMe, me)];
+    let answers = [preface.build_response(cluster, me), PrefaceResponse::new_refusal(Refusal::WrongMember, me)];
     dialled.iter().map(|preface| preface.encode().to_vec()).chain(answers.iter().map(|a| a.encode().to_vec())).collect()
 }
 

@@ -27,7 +27,7 @@ async fn a_member_without_datagrams_stays_in_the_cluster() {
     for node in &nodes {
         node.sees_one(blocked.id(), MemberState::Alive).await;
     }
-    let mut events = nodes[0].cluster.events();
+    let mut events = nodes[0].cluster.subscribe_events();
     nodes[0].counts("ten probes over streams", |metrics| metrics.swim.probes_stream >= 10).await;
     assert_eq!(nodes[0].metrics().await.swim.last_by_stream, Some(blocked.id()));
     assert!(nodes[0].metrics().await.probe_streams_dialled >= 10);
@@ -40,6 +40,6 @@ async fn a_member_without_datagrams_stays_in_the_cluster() {
     }
     assert!(failed.is_empty(), "{failed:?}");
     nodes[0].sees(3, MemberState::Alive).await;
-    let report = nodes[0].cluster.report().await.expect("it runs");
+    let report = nodes[0].cluster.metrics_report().await.expect("it runs");
     assert!(report.round_trip_p99.is_some() && report.live == 3, "{report}");
 }

@@ -72,7 +72,7 @@ impl Plan {
 
 /// The settings for members on one machine, twice as fast.
 pub(crate) fn config(name: &str) -> Config {
-    Config::lan(name).with(Parameters {
+    Config::lan(name).with_parameters(Parameters {
         probe_interval: Duration::from_millis(120),
         probe_timeout: Duration::from_millis(60),
         gossip_interval: Duration::from_millis(30),
@@ -112,7 +112,7 @@ impl Node {
 
     /// Waits until the view fulfils a condition.
     pub(crate) async fn view_is(&self, what: &str, condition: impl Fn(&View) -> bool) {
-        let mut views = self.cluster.members();
+        let mut views = self.cluster.watch_members();
         let wait = timeout(DEADLINE, views.wait_for(|view| condition(view))).await;
         if wait.is_err() {
             panic!("{what}: {:#?}", self.cluster.view());

@@ -38,7 +38,7 @@ async fn exchange_datagrams(nodes: &[Node; 2]) {
 /// Changes the keys of one member after the other, so that they gossip with different keyrings in between.
 async fn change_keys(nodes: &[Node; 2], change: Change) {
     for node in nodes {
-        node.cluster.replace_keys(&node.cluster.keys().after(&change).expect("a valid change"));
+        node.cluster.replace_keys(&node.cluster.keys().with_change(&change).expect("a valid change"));
         exchange_datagrams(nodes).await;
     }
 }
@@ -50,10 +50,10 @@ fn broken(metrics: &Metrics) -> [u64; 3] {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_accept_only_others_with_the_same_key() {
-    let mut nodes = two_with(&Keyring::sealed(key(1))).await;
+    let mut nodes = two_with(&Keyring::from_key(key(1))).await;
     let to = nodes[0].cluster.local_address();
     let open = Plan::new(3).seeds([to]).start().await;
-    let other = Plan { keys: Keyring::sealed(key(2)), ..Plan::new(4) }.seeds([to]).start().await;
+    let other = Plan { keys: Keyring::from_key(key(2)), ..Plan::new(4) }.seeds([to]).start().await;
     let refused = |metrics: &Metrics| metrics.streams_unsealed > 2 && metrics.streams_unknown_key > 2;
     nodes[0].counts("repeated refusals", refused).await;
     for outsider in [&open, &other] {
@@ -74,9 +74,9 @@ async fn members_accept_only_others_with_the_same_key() {
     );
 
     let mut stream = nodes[1].cluster.open_stream(nodes[0].id(), 16).await.expect("members are accepted");
-    assert!(stream.is_sealed());
+    assert!(stream.is_encrypted());
     let mut incoming = within("the stream", nodes[0].streams.recv()).await.expect("it arrives").stream;
-    assert!(incoming.is_sealed());
+    assert!(incoming.is_encrypted());
     stream.write_all(b"secret").await.expect("the peer reads");
     stream.shutdown().await.expect("the peer reads");
     let mut heard = Vec::new();
@@ -98,9 +98,9 @@ async fn answer_to(node: &Node, bytes: &[u8]) -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_without_a_key_get_no_answer() {
     let mine = key(1);
-    let sealed = Plan { keys: Keyring::sealed(mine.clone()), ..Plan::new(1) }.start().await;
+    let sealed = Plan { keys: Keyring::from_key(mine.clone()), ..Plan::new(1) }.start().await;
     let open = Plan::new(2).start().await;
-    let cluster = ClusterHash::of("test");
+    let cluster = ClusterHash::from_name("test");
     for byte in 0..=u8::MAX {
         let kind = StreamKind::from_byte(byte);
         let to = |node: &Node| Preface::new(kind, cluster, Uuid::from_u128(9), Some(node.id())).encode();
@@ -131,10 +131,10 @@ async fn streams_without_a_key_get_no_answer() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_key_request_of_release_3_8_is_refused() {
     let node = Plan::new(1).start().await;
-    let request = Preface::new(StreamKind::from_byte(2), ClusterHash::of("test"), Uuid::from_u128(9), None);
+    let request = Preface::new(StreamKind::from_byte(2), ClusterHash::from_name("test"), Uuid::from_u128(9), None);
     let response = answer_to(&node, &request.encode()).await;
     let response = PrefaceResponse::decode(response.as_slice().try_into().expect("one response"));
-    assert_eq!(response.expect("a valid response").verdict, Err(Refusal::Kind));
+    assert_eq!(response.expect("a valid response").result, Err(Refusal::UnsupportedKind));
 }
 
 /// The length of the first message of an encrypted stream: head, ephemeral key, preface and tag.
@@ -144,7 +144,7 @@ const FIRST: usize = 24 + 32 + Preface::LEN + 16;
 async fn replayed_prefaces_do_not_lock_members_out() {
     // The handshakes do not time out during the test.
     let limits = Limits { incoming_streams: 4, handshake_timeout: 3 * DEADLINE, ..Limits::default() };
-    let keys = Keyring::sealed(key(1));
+    let keys = Keyring::from_key(key(1));
     let mut node = Plan { keys: keys.clone(), limits, ..Plan::new(1) }.start().await;
     let to = node.cluster.local_address();
     let member = Plan { keys, ..Plan::new(2) }.start().await;
@@ -177,7 +177,7 @@ async fn replayed_prefaces_do_not_lock_members_out() {
 async fn keys_change_while_members_run() {
     let old = key(1);
     let new = key(2);
-    let mut nodes = two_with(&Keyring::sealed(old.clone())).await;
+    let mut nodes = two_with(&Keyring::from_key(old.clone())).await;
     let mut on_old = nodes[1].cluster.open_stream(nodes[0].id(), 16).await.expect("it opens");
     let mut far = within("the stream", nodes[0].streams.recv()).await.expect("it arrives").stream;
     change_keys(&nodes, Change::Add(Entry::Key(new.clone()))).await;

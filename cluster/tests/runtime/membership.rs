@@ -17,7 +17,7 @@ use crate::fixture::{DEADLINE, Node, Plan, bind, config, event, start_all, withi
 async fn members_find_each_other_and_notice_a_failure() {
     let mut nodes = start_all(5).await;
     let victim = nodes.remove(4);
-    let mut events = nodes[3].cluster.events();
+    let mut events = nodes[3].cluster.subscribe_events();
     victim.cluster.stop().await;
     for node in &nodes {
         node.sees_one(victim.id(), MemberState::Failed).await;
@@ -77,8 +77,8 @@ async fn a_restarted_member_has_a_newer_timestamp() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn metadata_broadcasts_and_messages_arrive() {
     let nodes = start_all(3).await;
-    let mut first = nodes[0].cluster.events();
-    let mut second = nodes[1].cluster.events();
+    let mut first = nodes[0].cluster.subscribe_events();
+    let mut second = nodes[1].cluster.subscribe_events();
 
     nodes[2].cluster.set_metadata("role=learner").await.expect("a valid length");
     let id = nodes[2].id();
@@ -161,7 +161,7 @@ async fn a_member_stops_with_its_last_handle() {
     let nodes = start_all(2).await;
     let [stays, goes] = <[_; 2]>::try_from(nodes).unwrap_or_else(|_| unreachable!("two were started"));
     let id = goes.id();
-    let mut events = goes.cluster.events();
+    let mut events = goes.cluster.subscribe_events();
     drop(goes);
     within("the end of its events", async { while events.recv().await.is_ok() {} }).await;
     stays.sees_one(id, MemberState::Failed).await;

@@ -55,8 +55,8 @@ async fn every_failure_to_open_a_stream_has_its_own_error() {
     assert!(matches!(cluster.open_stream(outsider, 16).await, Err(OpenError::UnknownMember(id)) if id == outsider));
 
     let wrong = cluster.open_stream(Peer::Member { id: outsider, address: other }, 16).await;
-    let Err(OpenError::WrongMember { expected, answered, .. }) = wrong else { panic!("{wrong:?}") };
-    assert_eq!((expected, answered), (outsider, nodes[1].id()));
+    let Err(OpenError::WrongMember { expected, actual, .. }) = wrong else { panic!("{wrong:?}") };
+    assert_eq!((expected, actual), (outsider, nodes[1].id()));
 
     let unused = TcpListener::bind("127.0.0.1:0").await.expect("a port").local_addr().expect("an address");
     let gone = cluster.open_stream(unused, 16).await;
@@ -103,7 +103,7 @@ async fn streams_are_refused_while_the_queue_is_full() {
     node.streams.close();
     while node.streams.recv().await.is_some() {}
     let unserved = dialler.cluster.open_stream(to, 16).await;
-    assert!(matches!(unserved, Err(OpenError::Refused { reason: Refusal::Kind, .. })), "{unserved:?}");
+    assert!(matches!(unserved, Err(OpenError::Refused { reason: Refusal::UnsupportedKind, .. })), "{unserved:?}");
     let metrics = node.metrics().await;
     assert_eq!((metrics.streams_accepted, metrics.refused_busy, metrics.refused_kind), (2, 1, 1));
 }
@@ -162,7 +162,7 @@ async fn silent_connections_do_not_lock_members_out() {
 async fn prefaces_that_have_arrived_are_read_before_eviction() {
     let (udp, tcp) = bind().await;
     let to = tcp.local_addr().expect("an address");
-    let preface = Preface::new(StreamKind::Application(16), ClusterHash::of("test"), Uuid::from_u128(2), None);
+    let preface = Preface::new(StreamKind::Application(16), ClusterHash::from_name("test"), Uuid::from_u128(2), None);
     let mut callers = Vec::new();
     for _ in 0..40 {
         let mut caller = TcpStream::connect(to).await.expect("the socket listens");
@@ -190,28 +190,29 @@ async fn send_preface(node: &Node, preface: Preface) -> (TcpStream, PrefaceRespo
 async fn exchanges_are_limited_in_number_and_length() {
     let limits = Limits { exchanges: 1, ..Limits::default() };
     let node = Plan { limits, ..Plan::new(1) }.start().await;
-    let preface = Preface::new(StreamKind::Exchange, ClusterHash::of("test"), Uuid::from_u128(2), Some(node.id()));
+    let preface =
+        Preface::new(StreamKind::Exchange, ClusterHash::from_name("test"), Uuid::from_u128(2), Some(node.id()));
     let (mut first, response) = send_preface(&node, preface).await;
-    assert_eq!((response.verdict, response.sender), (Ok(VERSIONS.max), node.id()));
+    assert_eq!((response.result, response.sender), (Ok(VERSIONS.max), node.id()));
     let (_, response) = send_preface(&node, preface).await;
-    assert_eq!(response.verdict, Err(Refusal::Busy));
+    assert_eq!(response.result, Err(Refusal::Busy));
 
     first.write_all(&u32::MAX.to_le_bytes()).await.expect("the member reads");
     node.counts("the broken exchange", |metrics| metrics.exchanges_broken == 1).await;
     assert_eq!(within("its end", first.read(&mut [0; 1])).await.ok(), Some(0), "the connection is still open");
     // The place becomes free shortly after the stream is closed.
-    within("a free place", async { while send_preface(&node, preface).await.1.verdict.is_err() {} }).await;
+    within("a free place", async { while send_preface(&node, preface).await.1.result.is_err() {} }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_highest_common_version_is_chosen() {
     let node = Plan::new(1).start().await;
-    let preface = Preface::new(StreamKind::Application(16), ClusterHash::of("test"), Uuid::from_u128(2), None);
+    let preface = Preface::new(StreamKind::Application(16), ClusterHash::from_name("test"), Uuid::from_u128(2), None);
     let both = Preface { versions: VersionRange { min: 1, max: 250 }, ..preface };
-    assert_eq!(send_preface(&node, both).await.1.verdict, Ok(VERSIONS.max));
+    assert_eq!(send_preface(&node, both).await.1.result, Ok(VERSIONS.max));
     let newer = Preface { versions: VersionRange { min: 240, max: 250 }, ..preface };
     let (_, response) = send_preface(&node, newer).await;
-    assert_eq!((response.verdict, response.versions), (Err(Refusal::Version), VERSIONS));
+    assert_eq!((response.result, response.versions), (Err(Refusal::Version), VERSIONS));
     let reserved = Preface { kind: StreamKind::Reserved(3), ..preface };
-    assert_eq!(send_preface(&node, reserved).await.1.verdict, Err(Refusal::Kind));
+    assert_eq!(send_preface(&node, reserved).await.1.result, Err(Refusal::UnsupportedKind));
 }

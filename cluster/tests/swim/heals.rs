@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-use muster_cluster::sim::checkers::{Checks, converges};
-use muster_cluster::sim::{Network, Record, Sim};
+use muster_cluster::sim::checkers::{Checks, run_until_converged};
+use muster_cluster::sim::{Network, Recorder, Sim};
 use muster_cluster::swim::Parameters;
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt, SeedableRng};
@@ -77,25 +77,26 @@ fn heals(parameters: Parameters, shape: Shape, size: usize, seed: u64) -> Durati
     let period = parameters.probe_interval;
     let bound = parameters.dead_probe_interval * BOUND;
     let mut chance = Xoshiro256PlusPlus::seed_from_u64(seed);
-    let watch = (Record::default(), Checks::all(parameters));
+    let watch = (Recorder::default(), Checks::with_all_checkers(parameters));
     let mut sim = Sim::new(parameters, seed, watch);
     (0..size).for_each(|_| {
-        sim.add_next();
+        sim.add_next_host();
     });
     sim.start_as_cluster();
     sim.run(period * 8);
     shape(&mut sim.network, size, &mut chance);
     // From unnoticed to much longer than all timeouts.
     sim.run(period.mul_f64(chance.random_range(2.0..160.0)));
-    sim.network.heal();
-    let took = converges(&mut sim, bound).unwrap_or_else(|broken| panic!("{size} members, seed {seed}: {broken}"));
+    sim.network.restore_links();
+    let took =
+        run_until_converged(&mut sim, bound).unwrap_or_else(|broken| panic!("{size} members, seed {seed}: {broken}"));
     let now = sim.time();
     sim.run(period * 40);
-    sim.watch.1.check_quiescent(now);
-    if let Err(broken) = sim.watch.1.verdict() {
+    sim.observer.1.check_quiescent(now);
+    if let Err(broken) = sim.observer.1.ensure_no_violations() {
         panic!("{size} members, seed {seed}: {broken}");
     }
-    assert_eq!(sim.agree(), Ok(()), "{size} members, seed {seed}: they agreed only for a while");
+    assert_eq!(sim.check_views_agree(), Ok(()), "{size} members, seed {seed}: they agreed only for a while");
     took
 }
 

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use muster_cluster::sim::{CONVERGES_WITHIN, Fault, Outcome, Record, Sim, trial};
+use muster_cluster::sim::{CONVERGES_WITHIN, Fault, Outcome, Recorder, Sim, run_random_trial};
 use muster_cluster::swim::{Event, Parameters};
 use uuid::Uuid;
 
 fn passed(seed: u64) -> Outcome {
-    trial(seed).unwrap_or_else(|broken| panic!("seed {seed}: {broken}"))
+    run_random_trial(seed).unwrap_or_else(|broken| panic!("seed {seed}: {broken}"))
 }
 
 fn check_all(seeds: Range<u64>) -> Vec<Outcome> {
@@ -85,37 +85,37 @@ fn all_members_forget_a_tombstone_together() {
 fn forget(seed: u64) {
     let ttl = Duration::from_secs(40);
     let parameters = Parameters { tombstone_ttl: ttl, ..Parameters::LOCAL };
-    let mut sim = Sim::new(parameters, seed, Record::default());
-    let seeds = vec![Sim::<()>::address(1), Sim::<()>::address(2)];
+    let mut sim = Sim::new(parameters, seed, Recorder::default());
+    let seeds = vec![Sim::<()>::address_for_number(1), Sim::<()>::address_for_number(2)];
     for _ in 0..5 {
-        let host = sim.add_next();
+        let host = sim.add_next_host();
         sim.start(host, seeds.clone());
     }
     let last = 4;
     let dead = sim.host(last).id;
     sim.run(Duration::from_secs(5));
     sim.crash(last);
-    let crashed_at = sim.watch.events.len();
+    let crashed_at = sim.observer.events.len();
     sim.run(Duration::from_secs(20));
     // A new member receives the tombstone with its age.
-    let late = sim.add(Uuid::from_u128(6), Sim::<()>::address(6));
+    let late = sim.add_host(Uuid::from_u128(6), Sim::<()>::address_for_number(6));
     sim.start(late, seeds);
     sim.run(Duration::from_secs(5));
     let knows =
-        |sim: &Sim<Record>, host: usize| sim.host(host).swim.as_ref().is_some_and(|swim| swim.member(dead).is_some());
-    for host in sim.up() {
+        |sim: &Sim<Recorder>, host: usize| sim.host(host).swim.as_ref().is_some_and(|swim| swim.member(dead).is_some());
+    for host in sim.running_hosts() {
         assert!(knows(&sim, host), "host {host} has forgotten too early");
     }
     // The lifetime and one sweep.
     sim.run(ttl);
-    for host in sim.up() {
+    for host in sim.running_hosts() {
         assert!(!knows(&sim, host), "host {host} still remembers");
     }
     sim.run(Duration::from_secs(60));
-    assert_eq!(sim.agree(), Ok(()));
-    assert_eq!(sim.different_states(), 1);
-    assert!(sim.up().iter().all(|host| !knows(&sim, *host)), "it was brought back");
-    for (time, host, event) in &sim.watch.events[crashed_at..] {
+    assert_eq!(sim.check_views_agree(), Ok(()));
+    assert_eq!(sim.count_distinct_states(), 1);
+    assert!(sim.running_hosts().iter().all(|host| !knows(&sim, *host)), "it was brought back");
+    for (time, host, event) in &sim.observer.events[crashed_at..] {
         let returned = matches!(event, Event::Joined(member) if member.id == dead);
         assert!(!returned, "seed {seed}: host {host} saw it return at {time:?}");
     }

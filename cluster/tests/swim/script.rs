@@ -20,12 +20,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_cluster::sim::checkers::Checks;
-use muster_cluster::sim::{EPOCH_MS, Host, Record, Sim};
+use muster_cluster::sim::{EPOCH_MS, Host, Recorder, Sim};
 use muster_cluster::swim::{Event, HlcTimestamp, Input, MemberState, Parameters};
 use uuid::Uuid;
 
 struct Run {
-    sim: Sim<(Record, Checks)>,
+    sim: Sim<(Recorder, Checks)>,
     /// The numbers of the hosts.
     names: BTreeMap<String, usize>,
     told: usize,
@@ -73,7 +73,7 @@ fn text(bytes: &Bytes) -> String {
 impl Run {
     fn new() -> Self {
         let parameters = Parameters::LAN;
-        let watch = (Record::default(), Checks::all(parameters));
+        let watch = (Recorder::default(), Checks::with_all_checkers(parameters));
         Self {
             sim: Sim::new(parameters, 1, watch),
             names: BTreeMap::new(),
@@ -99,7 +99,7 @@ impl Run {
                 }
             }
             ["block", a, b] => self.sim.network.block_datagrams(self.names[*a], self.names[*b]),
-            ["heal"] => self.sim.network.heal(),
+            ["heal"] => self.sim.network.restore_links(),
             ["loss", percent] => self.sim.network.loss = percent.parse::<f64>().expect("a number") / 100.0,
             ["run", duration] => {
                 self.sim.run(seconds(duration));
@@ -108,8 +108,8 @@ impl Run {
             ["members", name] => return self.members(name),
             ["state", name] => return self.state(name),
             ["agree"] => {
-                return match self.sim.agree() {
-                    Ok(()) => format!("all {} see exactly each other as alive\n", self.sim.up().len()),
+                return match self.sim.check_views_agree() {
+                    Ok(()) => format!("all {} see exactly each other as alive\n", self.sim.running_hosts().len()),
                     Err(_) => "they do not agree\n".to_owned(),
                 };
             }
@@ -124,7 +124,7 @@ impl Run {
     }
 
     fn ask(&mut self, name: &str, input: Input) {
-        self.sim.ask(self.names[name], input).expect("a valid request");
+        self.sim.submit_request(self.names[name], input).expect("a valid request");
     }
 
     fn node(&mut self, name: &str) -> &mut Host {
@@ -133,7 +133,7 @@ impl Run {
 
     fn start(&mut self, name: &str, options: &[&str]) {
         if !self.names.contains_key(name) {
-            let host = self.sim.add(id(name), address(name));
+            let host = self.sim.add_host(id(name), address(name));
             self.names.insert(name.to_owned(), host);
         }
         let host = self.names[name];
@@ -161,7 +161,7 @@ impl Run {
     fn events(&mut self) -> String {
         let mut out = String::new();
         let names: BTreeMap<usize, &String> = self.names.iter().map(|(name, host)| (*host, name)).collect();
-        for (time, host, event) in &self.sim.watch.0.events[self.told..] {
+        for (time, host, event) in &self.sim.observer.0.events[self.told..] {
             let what = match event {
                 Event::Joined(m) => format!("{} joined {}", called(m.id), timestamp(m.incarnation)),
                 Event::Updated(m) => {
@@ -189,7 +189,7 @@ impl Run {
                     self.synced.push(start);
                     format!("first synced with {}", called(*with))
                 }
-                Event::RolledBack { heard, held } => {
+                Event::RolledBack { seen_by_cluster: heard, on_disk: held } => {
                     format!("was rolled back: the cluster has {}, the disk {}", timestamp(*heard), timestamp(*held))
                 }
                 Event::Duplicate { id, .. } => format!("{} runs twice", called(*id)),
@@ -197,7 +197,7 @@ impl Run {
             };
             writeln!(out, "{:>8.3} {}: {what}", time.as_secs_f64(), names[host]).expect("a string");
         }
-        self.told = self.sim.watch.0.events.len();
+        self.told = self.sim.observer.0.events.len();
         out
     }
 
@@ -243,7 +243,7 @@ fn transcript(script: &str) -> String {
             writeln!(out, "{line}").expect("a string");
         }
     }
-    if let Err(broken) = run.sim.watch.1.verdict() {
+    if let Err(broken) = run.sim.observer.1.ensure_no_violations() {
         panic!("{broken}");
     }
     out

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_cluster::keyring::{Change, Entry, EntryName, Key, Keyring};
 use muster_cluster::sim::checkers::Checks;
-use muster_cluster::sim::{Observation, Record, Sim, Watch};
+use muster_cluster::sim::{Observation, Recorder, Sim, SimObserver};
 use muster_cluster::swim::{Event, Input, MAX_MESSAGE, Parameters, State, Stats, wire};
 use muster_cluster::time::{Mono, Now, Wall};
 
@@ -25,8 +25,8 @@ struct Tape {
     longest: usize,
 }
 
-impl Watch for Tape {
-    fn note(&mut self, _: Duration, observation: &Observation<'_>) {
+impl SimObserver for Tape {
+    fn observe(&mut self, _: Duration, observation: &Observation<'_>) {
         if let Observation::Sent { host, to, bytes } = observation {
             self.longest = self.longest.max(bytes.len());
             if self.on {
@@ -36,19 +36,19 @@ impl Watch for Tape {
     }
 }
 
-type Net = Sim<((Record, Tape), Checks)>;
+type Net = Sim<((Recorder, Tape), Checks)>;
 
 fn net(seed: u64) -> Net {
     let parameters = Parameters::LOCAL;
-    let watch = ((Record::default(), Tape::default()), Checks::all(parameters));
+    let watch = ((Recorder::default(), Tape::default()), Checks::with_all_checkers(parameters));
     Sim::new(parameters, seed, watch)
 }
 
 fn add(net: &mut Net, ring: &Keyring) -> usize {
-    let host = net.add_next();
+    let host = net.add_next_host();
     net.host_mut(host).metadata = Bytes::from_static(SECRET);
     net.host_mut(host).keys = ring.clone();
-    net.start(host, vec![Net::address(1), Net::address(2)]);
+    net.start(host, vec![Net::address_for_number(1), Net::address_for_number(2)]);
     host
 }
 
@@ -59,20 +59,20 @@ fn cluster(size: usize, ring: &Keyring, seed: u64) -> Net {
         add(&mut net, ring);
     }
     net.run(Duration::from_secs(5));
-    assert_eq!(net.agree(), Ok(()));
+    assert_eq!(net.check_views_agree(), Ok(()));
     net
 }
 
 fn tape(net: &mut Net) -> &mut Tape {
-    &mut net.watch.0.1
+    &mut net.observer.0.1
 }
 
-fn record(net: &Net) -> &Record {
-    &net.watch.0.0
+fn record(net: &Net) -> &Recorder {
+    &net.observer.0.0
 }
 
 fn ask(net: &mut Net, host: usize, input: Input) {
-    net.ask(host, input).expect("never refused");
+    net.submit_request(host, input).expect("never refused");
 }
 
 fn state(net: &Net, host: usize) -> State {
@@ -98,12 +98,12 @@ fn encrypted_packets_are_unreadable_and_repeatable() {
         tape(&mut net).on = true;
         net.network.loss = 0.1;
         for _ in 0..5 {
-            add(&mut net, &Keyring::sealed(key(1)));
+            add(&mut net, &Keyring::from_key(key(1)));
         }
         net.run(Duration::from_secs(20));
         net.network.loss = 0.0;
         net.run(Duration::from_secs(20));
-        assert_eq!(net.agree(), Ok(()));
+        assert_eq!(net.check_views_agree(), Ok(()));
         net
     };
     let mut net = run();
@@ -120,8 +120,8 @@ fn encrypted_packets_are_unreadable_and_repeatable() {
 
 #[test]
 fn members_without_the_key_are_excluded() {
-    let mut net = cluster(3, &Keyring::sealed(key(1)), 2);
-    let outsiders = [add(&mut net, &Keyring::default()), add(&mut net, &Keyring::sealed(key(2)))];
+    let mut net = cluster(3, &Keyring::from_key(key(1)), 2);
+    let outsiders = [add(&mut net, &Keyring::default()), add(&mut net, &Keyring::from_key(key(2)))];
     net.run(Duration::from_secs(20));
     for host in 0..3 {
         assert_eq!(state(&net, host).add_set.len(), 3);
@@ -137,12 +137,12 @@ fn members_without_the_key_are_excluded() {
         other.run(Duration::from_secs(2));
         tape(&mut other).all.swap_remove(0).2
     };
-    let from = Net::address(77);
+    let from = Net::address_for_number(77);
     let before = stats(&net, 0);
-    for ring in [Keyring::default(), Keyring::sealed(key(2))] {
+    for ring in [Keyring::default(), Keyring::from_key(key(2))] {
         ask(&mut net, 0, Input::Datagram { from, bytes: packet_of(ring) });
     }
-    let mut broken = packet_of(Keyring::sealed(key(1))).to_vec();
+    let mut broken = packet_of(Keyring::from_key(key(1))).to_vec();
     *broken.last_mut().expect("not empty") ^= 1;
     ask(&mut net, 0, Input::Datagram { from, bytes: broken.into() });
     let now = stats(&net, 0);
@@ -165,7 +165,7 @@ fn keys_change_without_suspicions() {
         Change::Use(b),
         Change::Remove(a),
     ] {
-        ring = ring.after(&change).expect("a change that makes sense");
+        ring = ring.with_change(&change).expect("a change that makes sense");
         for host in 0..5 {
             net.set_keys(host, ring.clone());
             // Long enough for probes between members with different keyrings.
@@ -173,7 +173,7 @@ fn keys_change_without_suspicions() {
         }
     }
     net.run(Duration::from_secs(5));
-    assert_eq!(net.agree(), Ok(()));
+    assert_eq!(net.check_views_agree(), Ok(()));
     assert_eq!(failures(&net), 0);
     for host in 0..5 {
         let stats = stats(&net, host);
@@ -183,7 +183,7 @@ fn keys_change_without_suspicions() {
 
 #[test]
 fn replayed_packets_have_no_effect() {
-    let mut net = cluster(4, &Keyring::sealed(key(1)), 5);
+    let mut net = cluster(4, &Keyring::from_key(key(1)), 5);
     tape(&mut net).on = true;
     let to = net.host(1).id;
     ask(&mut net, 0, Input::Message { to, payload: Bytes::from_static(b"pay 100") });
@@ -198,7 +198,7 @@ fn replayed_packets_have_no_effect() {
     for host in [1, 2] {
         net.crash(host);
         net.run(Duration::from_millis(100));
-        net.start(host, vec![Net::address(1)]);
+        net.start(host, vec![Net::address_for_number(1)]);
         net.run(Duration::from_secs(10));
     }
     let heard = |net: &Net| {
@@ -215,7 +215,7 @@ fn replayed_packets_have_no_effect() {
             for host in 0..3 {
                 // Replays the packet to its receiver from the original address, and to the others from another one.
                 let meant = net.host(host).address == *to;
-                let from = if meant { net.host(*from).address } else { Net::address(77) };
+                let from = if meant { net.host(*from).address } else { Net::address_for_number(77) };
                 ask(&mut net, host, Input::Datagram { from, bytes: bytes.clone() });
             }
         }
@@ -232,7 +232,7 @@ fn replayed_packets_have_no_effect() {
 
 #[test]
 fn encrypted_packets_stay_within_the_budget() {
-    let mut net = cluster(3, &Keyring::sealed(key(1)), 6);
+    let mut net = cluster(3, &Keyring::from_key(key(1)), 6);
     let to = net.host(1).id;
     for len in 700..=MAX_MESSAGE {
         // There is always a long update to fill the packet.

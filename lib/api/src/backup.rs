@@ -24,7 +24,7 @@ pub const MAGIC: &[u8; 8] = b"MUSTRBAK";
 pub const FORMAT: u16 = 2;
 /// The payload of the frame that marks the end of a keyspace's data.
 pub const END: &[u8] = &[0];
-/// The size limit for a frame. It exceeds the largest possible item, a key of the ring with all its siblings.
+/// The size limit for a frame. The limit is above the largest possible item, which is a ring key with all its siblings.
 pub const MAX_FRAME: usize = 64 << 20;
 
 /// The summary of a backup.
@@ -110,7 +110,7 @@ pub fn read_format(file: &mut impl Read) -> io::Result<Option<u16>> {
 /// Reads the next length-prefixed frame from `file`, and returns its payload.
 ///
 /// # Errors
-/// When the file cannot be read, or ends in the frame.
+/// When the file cannot be read, or ends in the middle of the frame.
 pub fn read_frame(file: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut read = |length: usize| {
         let mut bytes = Vec::new();

@@ -154,7 +154,7 @@ impl TransferRequest {
     }
 }
 
-/// Response to `GET /cluster/status`: this node.
+/// Response to `GET /cluster/status`: the status of the responding node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
@@ -190,9 +190,10 @@ pub struct Status {
     pub applied_index: u64,
     /// The latest revision that this node has applied.
     pub revision: u64,
-    /// The oldest revision that can be read; `null` until a new or restored cluster has begun its history.
+    /// The oldest revision that can be read; `null` until a new or restored cluster has started to record its history.
     pub oldest_revision: Option<u64>,
-    /// The number of keys in `/kv`; `null` while the node counts them after its start, and before release 3.8.
+    /// The number of keys in `/kv`; `null` while the node is still counting the keys after a start, and from nodes
+    /// before release 3.8.
     pub keys: Option<u64>,
     /// The members that vote.
     pub voters: Vec<Replica>,
@@ -202,7 +203,7 @@ pub struct Status {
     pub failures_tolerated: u32,
     /// How many more voters may fail before writes to `/kv` stop. Releases before 3.6 leave it out.
     pub voter_failures_tolerated: Option<u32>,
-    /// The health of each replica and each owner of slots. Releases before 4.0 leave it out.
+    /// The health of each replica and of each node that owns ring slots. Releases before 4.0 leave it out.
     #[serde(default)]
     pub health: Vec<MemberHealth>,
     /// Disk metrics.
@@ -213,7 +214,8 @@ pub struct Status {
     pub security: Option<Security>,
     /// The cluster's wall-clock time, in milliseconds since 1970. Releases before 4.0 leave it out.
     pub time_ms: Option<u64>,
-    /// The milliseconds since the cluster was bootstrapped or restored; `null` if a release before 4.0 did that.
+    /// The milliseconds since the cluster was bootstrapped or restored; `null` if the cluster was created by a release
+    /// before 4.0.
     pub cluster_age_ms: Option<u64>,
     /// The cluster version, which says which releases can read the data: 4 for release 3.8, and 5 for 4.0. `null` from
     /// a node before 4.0.
@@ -239,12 +241,14 @@ pub struct Security {
     pub encrypts_peers: bool,
     /// The names of the secrets in the file of `--secret`. There are two during a rotation.
     pub secrets: Vec<String>,
-    /// The names of the keys in the file of `--keys-file`. The first one encrypts. Releases before 4.0 leave it out.
+    /// The names of the keys in the file of `--keys-file`. The first key is used for encryption. Releases before 4.0
+    /// leave it out.
     #[serde(default)]
     pub peer_keys: Vec<String>,
     /// Why the file of `--secret` or `--keys-file` cannot be reloaded. The node still uses its earlier content.
     pub reload_error: Option<String>,
-    /// The time until `--tls-cert` expires. It is negative afterwards, and `null` without that flag.
+    /// The time until `--tls-cert` expires. The value is negative once the certificate has expired, and `null` if the
+    /// flag is not set.
     pub certificate_seconds_left: Option<i64>,
 }
 
@@ -270,10 +274,10 @@ pub struct Replica {
     pub id: Uuid,
     /// The replica's name; empty if gossip does not know it.
     pub name: String,
-    /// The index of the last log entry that the replica has stored; `null` unless the leader responds.
+    /// The index of the last log entry that the replica has stored; `null` unless the responding node is the leader.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub matched_index: Option<u64>,
-    /// How many entries the replica is behind the leader; `null` unless the leader responds.
+    /// How many entries the replica is behind the leader; `null` unless the responding node is the leader.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub lag: Option<u64>,
     /// The replica's liveness according to gossip.
@@ -307,7 +311,7 @@ pub struct Disk {
     pub applied_bytes: u64,
     /// The median duration of recent fsyncs of the log, in milliseconds.
     pub sync_ms_p50: f64,
-    /// The 99th percentile of those fsync durations.
+    /// The 99th percentile duration of recent fsyncs of the log, in milliseconds.
     pub sync_ms_p99: f64,
     /// Whether the node refuses writes because the disk is full.
     pub full: bool,
@@ -331,7 +335,7 @@ pub struct Link {
     /// The round trip of gossip's probes, in milliseconds.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub round_trip_ms: Option<f64>,
-    /// Why the stream is not open, or that the peer belongs to another cluster of the same name.
+    /// Why the stream is not open. It also reports a peer that belongs to another cluster of the same name.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub last_error: Option<String>,
 }
@@ -374,7 +378,7 @@ impl ConfigValue {
     }
 }
 
-/// Response to `GET /cluster/activity`: the last ten minutes of this node.
+/// Response to `GET /cluster/activity`: this node's request rates and latencies over the last ten minutes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
@@ -385,7 +389,7 @@ pub struct Activity {
     pub samples: Vec<ActivitySample>,
 }
 
-/// One step of `Activity`.
+/// The measurements for one interval of `Activity`.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
@@ -404,8 +408,8 @@ pub struct ActivitySample {
     pub write_percentiles: Option<Percentiles>,
     /// The latency percentiles of the reads that this node served.
     pub read_percentiles: Option<Percentiles>,
-    /// On the leader, the entries that the slowest replica lacks. On other nodes, committed entries that are not
-    /// applied.
+    /// On the leader, the number of log entries that the slowest replica lacks. On other nodes, the number of committed
+    /// entries that are not yet applied.
     pub lag: u64,
     /// The replication lag in milliseconds, ignoring replicas that are down. It includes the time since the last
     /// heartbeat.

@@ -22,7 +22,7 @@ pub struct ErrorDetail {
     /// The outcome of a write; `null` for a read.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub outcome: Option<Outcome>,
-    /// With the code `compacted`: the oldest revision for which the same call works.
+    /// The oldest revision that is still available. It is set only with the code `compacted`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub oldest_revision: Option<u64>,
@@ -47,7 +47,7 @@ pub enum Outcome {
     Unknown,
 }
 
-/// Why a call failed, for programs. Treat an unknown code by its HTTP status.
+/// The machine-readable reason why a call failed. If a code is unknown to you, fall back to the HTTP status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
@@ -55,7 +55,7 @@ pub enum Outcome {
 pub enum ErrorCode {
     /// 400: the request is malformed.
     BadRequest,
-    /// 400: the ring keyspace cannot do this; the log keyspace can.
+    /// 400: the ring does not support this operation; use `/kv` instead.
     UseKv,
     /// 401: the password, the token or the client certificate is missing or wrong.
     Unauthenticated,
@@ -63,13 +63,13 @@ pub enum ErrorCode {
     Forbidden,
     /// 404: there is no such key, lease, member or path.
     NotFound,
-    /// 405: the path does not have this method.
+    /// 405: the path does not support this method.
     MethodNotAllowed,
     /// 408: the body did not arrive in time.
     RequestTimeout,
     /// 409: the request conflicts with the current state, or the session of a write is unknown.
     Conflict,
-    /// 409: the idempotency key, or the number in the session, was used for another request.
+    /// 409: the idempotency key, or the session's sequence number, was used for another request.
     IdempotencyMismatch,
     /// 410: the history no longer has the revision.
     Compacted,

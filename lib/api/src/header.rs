@@ -7,7 +7,7 @@ pub const NODE: &str = "muster-node";
 pub const CLUSTER: &str = "muster-cluster";
 /// The id of the leader, if the responding node knows it.
 pub const LEADER: &str = "muster-leader";
-/// The revision that the responding node had applied when it read.
+/// The revision that the responding node had applied when it served the read.
 pub const REVISION: &str = "muster-revision";
 /// The revision that created the key.
 pub const CREATE_REVISION: &str = "muster-create-revision";
@@ -15,7 +15,8 @@ pub const CREATE_REVISION: &str = "muster-create-revision";
 pub const KEY_VERSION: &str = "muster-key-version";
 /// The lease of the key, if it has one.
 pub const LEASE: &str = "muster-lease";
-/// The oldest revision that can be read; on listings. It is absent until the history has begun.
+/// The oldest revision that can be read. Listings include this header once the cluster has started to record its
+/// history.
 pub const OLDEST_REVISION: &str = "muster-oldest-revision";
 /// The revision at which a key was read, if the request has `revision` or `time`.
 pub const READ_REVISION: &str = "muster-read-revision";

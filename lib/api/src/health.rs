@@ -74,12 +74,12 @@ pub struct MemberHealth {
     pub lag_ms: u64,
     /// The bytes of the log that the member lacks or has not applied.
     pub lag_bytes: u64,
-    /// How many milliseconds the member's clock is ahead of the majority's; `null` if that is not known.
+    /// How many milliseconds the member's clock is ahead of the majority's; `null` if the offset is unknown.
     pub clock_offset_ms: Option<i64>,
     /// The member's faults. A member with a fault does not count toward the failures that the cluster can tolerate.
     pub faults: Vec<Fault>,
     /// Whether both keyspaces have a healthy quorum without the member. Confirm with `/cluster/safe-to-stop` before you
-    /// stop it.
+    /// stop the member.
     pub may_stop: bool,
 }
 
@@ -90,7 +90,7 @@ pub struct MemberHealth {
 pub struct Fault {
     /// The kind of the fault.
     pub kind: FaultKind,
-    /// Completes a sentence that begins with the node's name, such as "has a full disk".
+    /// A description of the fault, worded to follow the node's name, such as "has a full disk".
     pub message: String,
 }
 
@@ -100,7 +100,7 @@ pub struct Fault {
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum FaultKind {
-    /// The node refuses new values.
+    /// The node's disk is full, so the node refuses new values.
     DiskFull,
     /// A read has found one of the node's files corrupt, truncated or missing.
     Corruption,
@@ -134,7 +134,7 @@ impl FaultKind {
 pub enum Level {
     /// Nothing is wrong.
     Note,
-    /// The cluster works, but badly or not for long.
+    /// The cluster works, but is degraded or at risk.
     Warning,
     /// Writes or reads fail.
     Critical,
@@ -164,19 +164,20 @@ pub struct Finding {
     pub advice: String,
 }
 
-/// Response to `GET /cluster/health`: the whole cluster, as far as the responding node reaches it.
+/// Response to `GET /cluster/health`: the health of all nodes that the responding node can reach.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ClusterHealth {
     /// The id of the responding node, which queried the other nodes.
     pub local: uuid::Uuid,
-    /// The findings of `muster doctor`, the worst first. They leave out the registries.
+    /// The findings of `muster doctor`, the worst first. Registries are not checked.
     pub findings: Vec<Finding>,
     /// The current members of the cluster.
     pub members: Vec<Member>,
     /// The status of each member that has responded.
     pub statuses: Vec<Status>,
-    /// Always empty since release 4.0. Release 3.8 lists the live members that it did not ask, because they are older.
+    /// Always empty since release 4.0. Release 3.8 lists the live members that it did not query because they run an
+    /// older release.
     pub unasked: Vec<uuid::Uuid>,
 }

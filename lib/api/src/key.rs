@@ -25,7 +25,7 @@ pub const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remov
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key(Bytes);
 
-/// Why some bytes are not a key.
+/// Why a key is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum KeyError {
@@ -38,7 +38,7 @@ pub enum KeyError {
     /// The key is `.` or `..`, which HTTP clients remove from paths.
     #[error("`.` and `..` cannot be keys, because HTTP clients remove them from paths")]
     Dots,
-    /// The key is not UTF-8, and the ring keyspace needs that.
+    /// The key is not valid UTF-8, which the ring keyspace requires.
     #[error("the decoded key is not UTF-8")]
     NotUtf8,
     /// A `%` is not followed by two hex digits.

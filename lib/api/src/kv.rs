@@ -66,8 +66,8 @@ pub struct PutResponse {
 pub struct DeleteResponse {
     /// The decoded key.
     pub key: Key,
-    /// The revision of this write. If the key was absent, the delete creates no revision, and this is the store's
-    /// current one.
+    /// The revision of this write. If the key was absent, the delete creates no revision, and this field is the store's
+    /// current revision.
     pub revision: u64,
     /// Whether the key existed.
     pub existed: bool,
@@ -78,7 +78,7 @@ pub struct DeleteResponse {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct DeletePrefixResponse {
-    /// The revision of this write. If it found no key, the revision of the store.
+    /// The revision of this write. If no key matched, this field is the store's current revision.
     pub revision: u64,
     /// How many keys were deleted.
     pub deleted: u64,
@@ -116,9 +116,10 @@ pub struct Item {
     pub content_type: Option<String>,
     /// The revision that created the key.
     pub create_revision: u64,
-    /// The revision that last wrote it. `If-Match` compares it.
+    /// The revision that last modified the key. `If-Match` is compared with this revision.
     pub modify_revision: u64,
-    /// The number of writes since the key was created, from 1. Releases up to 3.0 did not count.
+    /// The number of writes since the key was created, starting at 1. Writes made by releases up to 3.0 are not
+    /// counted.
     pub version: u64,
     /// The lease that the key is attached to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -155,7 +156,8 @@ impl CompactRequest {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct CompactResponse {
-    /// The oldest revision that can be read. It is higher than the requested one after an earlier compaction.
+    /// The oldest revision that can be read. It is higher than the requested revision if an earlier compaction went
+    /// further.
     pub oldest_revision: u64,
 }
 

@@ -23,7 +23,7 @@ pub const LOCKS: &str = "_locks/";
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema), schema(value_type = String, pattern = "^[0-9a-f]{16}$"))]
 pub struct LeaseId(pub NonZeroU64);
 
-/// A text is not a [`LeaseId`].
+/// The error for a string that is not a valid [`LeaseId`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid lease id `{0:.40}`: write the 16 hexadecimal digits that the grant returned")]
 pub struct LeaseIdError(String);
@@ -100,7 +100,7 @@ pub struct LeaseInfo {
     pub id: LeaseId,
     /// The lease's time to live.
     pub ttl: Span,
-    /// The milliseconds that are left without a renewal. A change of leader may add some.
+    /// The milliseconds that are left without a renewal. A leader change may extend this time.
     pub remaining_ms: u64,
     /// Up to 1,000 of the keys that are attached to the lease, in byte order.
     pub keys: Vec<Key>,
@@ -109,12 +109,13 @@ pub struct LeaseInfo {
     pub next: Option<Key>,
 }
 
-/// Response to `GET /leases`. A user who may not read all keys sees a lease only if it has keys, and all are readable.
+/// Response to `GET /leases`. A user without read access to the whole keyspace sees only leases that have keys, all of
+/// which the user may read.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct LeasePage {
-    /// In order of their ids, each with up to three keys.
+    /// The leases, sorted by id. Each lease lists up to three of its keys.
     pub leases: Vec<LeaseInfo>,
     /// The `start_after` of the next page; `null` on the last page.
     #[cfg_attr(feature = "openapi", schema(required))]
@@ -126,7 +127,7 @@ pub struct LeasePage {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct LockPage {
-    /// In order of their prefixes.
+    /// The locks, sorted by key prefix.
     pub locks: Vec<HeldLock>,
     /// The `start_after` of the next page; `null` on the last page.
     #[cfg_attr(feature = "openapi", schema(required))]
@@ -155,7 +156,7 @@ pub struct HeldLock {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct RevokeResponse {
-    /// The revision that deleted the keys. If the lease had none, the revision of the store.
+    /// The revision that deleted the keys. If the lease had no keys, this field is the store's current revision.
     pub revision: u64,
     /// How many keys were deleted.
     pub deleted: u64,
@@ -174,10 +175,10 @@ pub struct AcquireRequest {
     /// so the client can repeat the request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseId>,
-    /// How long to wait for other holders, up to a minute. Without it the node does not wait.
+    /// How long to wait for other holders, up to a minute. By default, the node does not wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wait: Option<Span>,
-    /// Tells other clients about the holder, for example its address.
+    /// A value that other clients can read from the holder, such as its address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<crate::openapi::Base64>))]
     pub value: Option<Value>,
@@ -198,7 +199,7 @@ impl AcquireRequest {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Holder {
-    /// The fencing token. Each holder has a higher one than all before it.
+    /// The fencing token. Each holder's token is higher than the tokens of all earlier holders.
     pub token: u64,
     /// The holder's lease. The lock is released when this lease expires or is revoked.
     pub lease: LeaseId,

@@ -1,6 +1,8 @@
-//! The parts that the OpenAPI descriptions of the node and the registry share. Only their tests enable this module.
+//! The parts that the OpenAPI descriptions of the node and the registry share. Only the tests of those two programs
+//! enable this module.
 //!
-//! The doc comments of this crate's types become the descriptions of their schemas. So they state limits as numbers.
+//! The doc comments of this crate's types become the descriptions of their schemas. So those comments state limits as
+//! numbers instead of linking to constants.
 
 use std::collections::BTreeSet;
 

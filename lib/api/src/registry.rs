@@ -10,7 +10,7 @@ use crate::ErrorDetail;
 /// The longest name, in bytes. Names appear in paths, labels and log lines.
 pub const MAX_NAME: usize = 128;
 
-/// The text cannot be the name of a cluster or a node.
+/// The error for an invalid cluster name or node name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a name has 1 to {MAX_NAME} bytes, no `/` and no control characters, and is not `.` or `..`")]
 pub struct NameError;
@@ -49,17 +49,18 @@ pub struct Registration {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(min_length = 1, max_length = 254, pattern = r"^[A-Za-z0-9._:\[\]-]+$"))]
     pub advertise: Option<String>,
-    /// How many nodes without a cluster must register before one of them bootstraps it; at least 1.
+    /// How many nodes without a cluster must register before one of them bootstraps the cluster; at least 1.
     #[serde(default = "default_bootstrap_expect")]
     #[cfg_attr(feature = "openapi", schema(minimum = 1, default = 1))]
     pub bootstrap_expect: u32,
-    /// The clusters that the node's cluster replaced in a recovery. It takes over their bootstrap record once none of
-    /// their nodes is registered. Only the first 16 are used.
+    /// The clusters that the node's cluster replaced in a recovery. The node's cluster takes over their bootstrap
+    /// record once none of their nodes is registered. Only the first 16 ids are used.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(default = json!([])))]
     pub replaces: Vec<Uuid>,
-    /// Whether the node was restored from a backup. Without a `cluster_id`, it is preferred as the bootstrap node, and
-    /// may take over the record of a cluster in `replaces` once none of that cluster's nodes is registered.
+    /// Whether the node was restored from a backup. If such a node has no `cluster_id`, it is preferred as the
+    /// bootstrap node, and may take over the record of a cluster in `replaces` once none of that cluster's nodes is
+    /// registered.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(default = false))]
     pub restored: bool,
@@ -141,7 +142,7 @@ pub struct Seed {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Seeds {
-    /// In random order, members of a cluster first.
+    /// The seed nodes in random order, except that nodes that have joined a cluster come first.
     pub seeds: Vec<Seed>,
 }
 
@@ -150,7 +151,7 @@ pub struct Seeds {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Nodes {
-    /// In order of their ids.
+    /// The registered nodes, sorted by id.
     pub nodes: Vec<Node>,
 }
 
@@ -242,7 +243,7 @@ pub struct ForgetResponse {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Clusters {
-    /// In order of their names.
+    /// The clusters, sorted by name.
     pub clusters: Vec<Cluster>,
 }
 

@@ -10,7 +10,7 @@ use uuid::Uuid;
 pub struct Siblings {
     /// Identifies these values. A write with this context replaces them and no others.
     pub context: String,
-    /// The latest first.
+    /// The concurrent values, latest first.
     pub siblings: Vec<Sibling>,
 }
 
@@ -40,7 +40,7 @@ pub struct RingWriteResponse {
     pub key: String,
     /// Identifies the written value. A write with this context keeps the value's siblings.
     pub context: String,
-    /// How many owners have the write on their disks, when the response was sent.
+    /// How many owners had the write on disk when the response was sent.
     pub copies: usize,
 }
 
@@ -70,13 +70,14 @@ pub struct Ring {
     pub version: u64,
     /// How many nodes own each key, unless the cluster has fewer nodes.
     pub copies: usize,
-    /// The number of slots. Each has the keys of one range of hashes.
+    /// The number of slots. Each slot holds the keys of one hash range.
     pub slots: usize,
     /// Slots that are moving to other owners.
     pub moving: usize,
     /// The number of slots that are waiting for the current moves to finish before they move.
     pub waiting: usize,
-    /// Milliseconds since this node last saw a new layout, or started. Each step of a move makes a new one.
+    /// Milliseconds since this node last saw the layout change, or since the node started. Each step of a slot move
+    /// creates a new layout.
     pub unchanged_ms: u64,
     /// Slots without a live majority of their owners. Their keys can only be used with `consistency=one`, if at all.
     pub unavailable: usize,
@@ -91,7 +92,7 @@ pub struct Ring {
     /// The tombstone horizon, in milliseconds since 1970. All earlier deletes have reached every node, so their
     /// tombstones can be removed. 0 means that there is no horizon yet.
     pub horizon_ms: u64,
-    /// The nodes that own slots, or will, or may have data that belongs to others; in order of their names.
+    /// The nodes that own slots, are about to own slots, or may still have data to hand over, sorted by name.
     pub nodes: Vec<RingNode>,
 }
 
@@ -101,8 +102,8 @@ pub struct Ring {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ForgetRequest {
-    /// Forget the member although it still owns slots. Their other owners continue alone. A write is lost once all
-    /// owners that had it are forgotten.
+    /// Forget the member although it still owns slots. The other owners of those slots continue without the member. A
+    /// write is lost once all owners that had it are forgotten.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(default = false))]
     pub force: bool,
@@ -115,8 +116,8 @@ impl ForgetRequest {
     }
 }
 
-/// Deletes that some nodes may not have received. Until all have, the owners keep a small tombstone for each deleted
-/// key.
+/// The tombstones that a node stores. The owners keep a small tombstone for each deleted key until all nodes have
+/// received the delete.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
@@ -147,8 +148,8 @@ pub struct RingNode {
     pub target: usize,
     /// How many additional slots the node is currently copying from their owners.
     pub filling: usize,
-    /// All data that the node had before this time has reached all owners; in milliseconds since 1970. The minimum over
-    /// all nodes is the horizon.
+    /// The time, in milliseconds since 1970, up to which all of this node's data has been replicated to all owners. The
+    /// minimum over all nodes is the tombstone horizon.
     pub settled_ms: u64,
     /// The node's repair statistics; `null` if the node was not queried or did not respond. `?show=repair` queries all
     /// nodes.
@@ -164,29 +165,30 @@ pub struct Repair {
     /// The number of keys on the node, including tombstones; `null` until the node has counted them after its start.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub keys: Option<u64>,
-    /// Records that differed from those of another owner, and that the node has repaired since its start.
+    /// The number of records that the node has repaired since it started, because they differed from another owner's
+    /// copy.
     pub repaired: u64,
     /// Hinted writes that the node has not yet delivered to the owners that missed them. A key counts once per owner.
     pub hints: u64,
-    /// Milliseconds since the node's last complete comparison with all other owners began; `null`: none since its
-    /// start.
+    /// Milliseconds since the node's last complete comparison with all other owners began; `null` if the node has not
+    /// completed a comparison since it started.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub compared_ms: Option<u64>,
 }
 
-/// The response to `GET /cluster/ring?show=slots`: with it, a client finds the owners of any key.
+/// The response to `GET /cluster/ring?show=slots`: the table in which a client looks up the owners of a key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct SlotTable {
-    /// The version of the layout; 0: there is no ring yet.
+    /// The version of the layout, or 0 if the ring has not been created yet.
     pub version: u64,
     /// The ring's id, whose 16 bytes are the SipHash-1-3 key for hashing keys. The leading bits of a key's hash are its
     /// slot number.
     pub ring: Uuid,
     /// The ids of the nodes that serve slots.
     pub nodes: Vec<Uuid>,
-    /// The owners of each slot, as indexes into `nodes`. The first live one carries out the writes.
+    /// The owners of each slot, as indexes into `nodes`. The first live owner coordinates the writes.
     pub slots: Vec<Vec<usize>>,
 }
 

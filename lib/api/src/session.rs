@@ -32,7 +32,7 @@ pub struct WriteId {
     pub settled_below: u64,
 }
 
-/// Why a text is not a [`WriteId`].
+/// The error for a string that is not a valid [`WriteId`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a session is written as SESSION-NUMBER-SETTLED: 32 hex digits, then two whole numbers with 1 <= SETTLED <= NUMBER"

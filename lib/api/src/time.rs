@@ -7,7 +7,7 @@ use jiff::Timestamp;
 
 use crate::quantity::Span;
 
-/// A time in the past: `10m` ago, or `2026-12-29T09:30:00+01:00`. It counts in whole seconds.
+/// A time in the past: `10m` ago, or `2026-12-29T09:30:00+01:00`. The resolution is one second.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Time {
     /// This long before now.
@@ -16,7 +16,7 @@ pub enum Time {
     At(u64),
 }
 
-/// Why a text is not a [`Time`].
+/// Why a string is not a valid [`Time`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages say it")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]

@@ -22,7 +22,7 @@ pub struct Txn {
     /// The conditions. They see the keys as they are before the transaction.
     #[serde(rename = "if")]
     pub conditions: Vec<Condition>,
-    /// The operations if all conditions hold. Each one sees the writes before it.
+    /// The operations if all conditions hold. Each operation sees the writes of the earlier operations.
     pub then: Vec<Operation>,
     /// The operations if a condition does not hold.
     #[serde(rename = "else")]
@@ -31,7 +31,7 @@ pub struct Txn {
 
 /// A condition. It has `key` or `prefix`, and exactly one field to compare.
 ///
-/// The revisions and the version of an absent key are 0. A condition on its value never holds.
+/// The revisions and the version of an absent key are 0. A condition on the value of an absent key is always false.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(default, deny_unknown_fields)]
@@ -40,8 +40,8 @@ pub struct Condition {
     /// The key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<Key>,
-    /// The condition must hold for every key with this prefix. Without any such key, it is checked as for an absent
-    /// key.
+    /// The condition must hold for every key with this prefix. If no key has the prefix, the condition is evaluated as
+    /// for an absent key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefix: Option<Key>,
     /// Whether the key exists.
@@ -66,24 +66,24 @@ pub struct Condition {
     /// The value as UTF-8 text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
-    /// How the key's field must relate to the given one.
+    /// The operator that compares the key's field with the value in this condition.
     pub is: Relation,
 }
 
-/// How a key's field must relate to the one in a `Condition`.
+/// The comparison operator of a `Condition`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[serde(rename_all = "snake_case")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum Relation {
-    /// They are equal.
+    /// The key's field equals the given value.
     #[default]
     Equal,
-    /// They differ.
+    /// The key's field differs from the given value.
     NotEqual,
-    /// The key's field is less.
+    /// The key's field is less than the given value.
     Less,
-    /// The key's field is greater.
+    /// The key's field is greater than the given value.
     Greater,
 }
 
@@ -151,7 +151,7 @@ pub struct Put {
 pub struct List {
     /// Only keys with this prefix.
     pub prefix: Key,
-    /// Only keys after this one.
+    /// Lists only the keys that sort after this key.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_after: Option<Key>,
     /// The maximum number of keys, 1 to 1,000. Default: 100.

@@ -1,4 +1,4 @@
-//! Which prefixes are big, and which prefixes and clients are busy: `/usage` and `/cluster/traffic`.
+//! Data sizes by prefix, and request rates by prefix and by client: `/usage` and `/cluster/traffic`.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,9 +16,9 @@ pub const MAX_TRAFFIC_DEPTH: usize = 3;
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Usage {
-    /// The largest groups first.
+    /// The groups of keys, largest first.
     pub groups: Vec<KeyGroup>,
-    /// All keys, also those that `groups` leaves out.
+    /// The total over all keys, including the keys that `groups` omits.
     pub total: DataSize,
 }
 
@@ -41,7 +41,7 @@ pub struct KeyGroup {
 pub struct DataSize {
     /// The number of keys.
     pub keys: u64,
-    /// The bytes of their names and values, in one copy and without the history.
+    /// The total size of the keys and their values in bytes, not counting replicas or the history.
     pub bytes: u64,
 }
 
@@ -51,9 +51,9 @@ pub struct DataSize {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Traffic {
-    /// The busiest first.
+    /// The request rates by prefix, busiest first.
     pub prefixes: Vec<PrefixTraffic>,
-    /// The busiest first.
+    /// The request rates by client, busiest first.
     pub clients: Vec<ClientTraffic>,
     /// The names of the nodes that have not responded. Their requests are missing.
     pub silent: Vec<String>,
@@ -81,7 +81,7 @@ pub struct ClientTraffic {
     /// The user, if there is one.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub user: Option<String>,
-    /// The IP address; `null` for the sum of many quiet clients.
+    /// The IP address; `null` in the row that sums up the clients with little traffic.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub address: Option<String>,
     /// The client's requests.

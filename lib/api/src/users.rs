@@ -50,7 +50,7 @@ pub struct Permission {
     pub access: Access,
     /// The keys.
     pub keys: Scope,
-    /// Their keyspace.
+    /// The keyspace of the keys.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(default = "kv"))]
     pub keyspace: KeyspaceKind,
@@ -72,7 +72,7 @@ pub enum Access {
     Read,
     /// Puts and deletes.
     Write,
-    /// Both.
+    /// Both reads and writes.
     ReadWrite,
 }
 
@@ -102,7 +102,7 @@ pub enum Scope {
     Range {
         /// The first key.
         start: Key,
-        /// The first key that is outside. If it is absent or `null`, the range has no end.
+        /// The exclusive end of the range. If it is absent or `null`, the range has no end.
         end: Option<Key>,
     },
 }
@@ -115,7 +115,7 @@ pub enum Scope {
 #[allow(missing_docs, reason = "the fields are the names of a user and a role, a password and a permission")]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum Change {
-    /// Adds a user. The first one must be `root`; from then on, requests need a user. A password has 1 to 72 bytes.
+    /// Adds a user. The first user must be `root`, and adding it enables authentication. A password has 1 to 72 bytes.
     AddUser { user: String, password: Option<String> },
     /// Deletes a user.
     DeleteUser { user: String },
@@ -131,7 +131,7 @@ pub enum Change {
     AddRole { role: String },
     /// Deletes a role, and takes it from all users.
     DeleteRole { role: String },
-    /// Gives a permission to a role. It replaces one for the same keys.
+    /// Gives a permission to a role. It replaces any existing permission for the same keys.
     Allow { role: String, permission: Permission },
     /// Takes the permission for exactly these keys from a role.
     Disallow {
@@ -167,7 +167,7 @@ impl TokenRequest {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Token {
-    /// For `Authorization: Bearer`. Every node accepts it.
+    /// The token to send as `Authorization: Bearer`. Every node accepts it.
     pub token: String,
     /// How long the token is valid.
     pub ttl: Span,

@@ -14,7 +14,7 @@ pub struct Event {
     #[serde(rename = "type")]
     pub kind: EventKind,
     /// The key after the change. `modify_revision` is the revision of the change. After a delete there is no value, and
-    /// the other numbers are 0.
+    /// `create_revision` and `version` are 0.
     #[serde(flatten)]
     pub item: Item,
     /// The key before the change, with `previous=true`; absent if the change created it.
@@ -58,7 +58,7 @@ pub enum EventKind {
 pub struct Progress {
     /// The watch has sent all its events up to this revision.
     pub revision: u64,
-    /// The leader that the node follows. Without one, the node may miss writes until it is in contact again.
+    /// The leader that the node follows. A node without a leader may not see new writes until it finds a leader again.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub leader: Option<Uuid>,
     /// The id of the cluster. Revisions of different clusters are unrelated. Releases before 4.0 leave it out.
@@ -71,7 +71,7 @@ pub struct Progress {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Events {
-    /// The `from` of the next poll.
+    /// The revision to pass as `from` in the next poll.
     pub next: u64,
     /// The events, oldest first. A revision is never split across responses. Empty if nothing changed within `wait`.
     pub events: Vec<Event>,

@@ -40,7 +40,7 @@ impl<R: Read> Verifier<R> {
         self.sum.update(self.tail.drain(..settled).as_slice());
     }
 
-    /// Reads the rest, and verifies the checksum.
+    /// Reads the rest of the file, and verifies the checksum.
     ///
     /// # Errors
     /// When the file cannot be read, or its checksum is wrong.
@@ -49,7 +49,7 @@ impl<R: Read> Verifier<R> {
         let written = self.tail.split_off(self.tail.len().saturating_sub(LENGTH));
         self.sum.update(&self.tail);
         if self.sum.finish().as_ref() != written {
-            return Err(io::Error::other("its checksum is wrong, so it is incomplete or corrupt"));
+            return Err(io::Error::other("checksum mismatch: the backup is incomplete or corrupt"));
         }
         let short_checksum = written.first_chunk().copied().map_or(0, u64::from_be_bytes);
         Ok(Verified { last_block: self.tail, short_checksum })

@@ -4,7 +4,7 @@
 //! variable counts as unset. A list (`value_delimiter`) may have spaces around its values and a comma at its end. An
 //! empty list on the command line is an error, because it usually comes from an unset shell variable.
 //!
-//! clap implements the precedence, because the values of the file become each flag's default values.
+//! The values in the file are passed to clap as the flags' defaults, so clap itself applies this precedence.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -28,9 +28,9 @@ pub fn parse<T: CommandFactory + FromArgMatches>() -> T {
 pub fn try_parse<T: CommandFactory + FromArgMatches>(
     args: impl IntoIterator<Item = OsString>,
 ) -> Result<T, clap::Error> {
-    let mut command = without_empty_variables(T::command());
+    let mut command = ignore_empty_env_vars(T::command());
     let args = normalize_list_flags(&mut command, args)?;
-    if let Some((path, source)) = config_path(&command, &args) {
+    if let Some((path, source)) = find_config_path(&command, &args) {
         command = with_defaults_from_file(command, &path, source)?;
     }
     command = with_list_defaults_from_env(command);
@@ -39,17 +39,17 @@ pub fn try_parse<T: CommandFactory + FromArgMatches>(
 }
 
 /// Parses a nonzero count, with a clearer error message than the standard library's.
-pub fn count<T: FromStr>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|_| "write a whole number from 1".to_owned())
+pub fn parse_positive_count<T: FromStr>(text: &str) -> Result<T, String> {
+    text.parse().map_err(|_| "must be a positive integer".to_owned())
 }
 
-/// Treats empty environment variables as unset. A Compose file sets `MUSTER_JOIN=` when the variable behind it is
-/// unset.
-fn without_empty_variables(command: Command) -> Command {
+/// Treats empty environment variables as unset, because Docker Compose expands `MUSTER_JOIN=${JOIN}` to an empty value
+/// when `JOIN` is not set.
+fn ignore_empty_env_vars(command: Command) -> Command {
     let is_empty = |arg: &Arg| env_value_of(arg).is_some_and(|value| value.to_string_lossy().trim().is_empty());
     command
         .mut_args(|arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg })
-        .mut_subcommands(without_empty_variables)
+        .mut_subcommands(ignore_empty_env_vars)
 }
 
 fn env_value_of(arg: &Arg) -> Option<OsString> {
@@ -66,13 +66,13 @@ fn normalize_list_flags(
     args: impl IntoIterator<Item = OsString>,
 ) -> Result<Vec<OsString>, clap::Error> {
     let takes_list = |flag: &str| {
-        let is_it = |arg: &Arg| match flag.strip_prefix("--") {
+        let matches_flag = |arg: &Arg| match flag.strip_prefix("--") {
             Some(long) => arg.get_long() == Some(long),
             None => arg.get_short().is_some_and(|short| flag.chars().eq(['-', short])),
         };
-        command.get_arguments().any(|arg| arg.get_value_delimiter().is_some() && is_it(arg))
+        command.get_arguments().any(|arg| arg.get_value_delimiter().is_some() && matches_flag(arg))
     };
-    let mut tidy = Vec::new();
+    let mut normalized = Vec::new();
     let mut args = args.into_iter();
     while let Some(word) = args.next() {
         let text = word.to_string_lossy().into_owned();
@@ -80,15 +80,15 @@ fn normalize_list_flags(
         // Early documentation used `-ra URL`, which clap would read as `-r a URL`.
         let flag = if flag == "-ra" { "--registry-address" } else { flag };
         if flag == "--" {
-            tidy.push(word);
+            normalized.push(word);
             break;
         }
         if !takes_list(flag) {
-            tidy.push(word);
+            normalized.push(word);
             continue;
         }
         let Some(list) = value.map(OsString::from).or_else(|| args.next()) else {
-            tidy.push(word);
+            normalized.push(word);
             break;
         };
         let list = split_comma_list(&list.to_string_lossy()).collect::<Vec<_>>().join(",");
@@ -96,10 +96,10 @@ fn normalize_list_flags(
             let why = format!("the value of {flag} is empty; provide a value or omit {flag}");
             return Err(command.error(ErrorKind::InvalidValue, why));
         }
-        tidy.push(format!("{flag}={list}").into());
+        normalized.push(format!("{flag}={list}").into());
     }
-    tidy.extend(args);
-    Ok(tidy)
+    normalized.extend(args);
+    Ok(normalized)
 }
 
 /// Turns list values from environment variables into the flags' defaults, replacing those from the file. The lists are
@@ -116,9 +116,10 @@ fn with_list_defaults_from_env(command: Command) -> Command {
 
 /// Finds the configuration file with a lenient first parse, so that the file's values can become the defaults of the
 /// real parse.
-fn config_path(command: &Command, args: &[OsString]) -> Option<(PathBuf, ValueSource)> {
+fn find_config_path(command: &Command, args: &[OsString]) -> Option<(PathBuf, ValueSource)> {
     let lenient = command.clone().ignore_errors(true).disable_help_flag(true).disable_version_flag(true);
-    // Ignore all other variables, because an invalid one would stop the parse before `MUSTER_CONFIG` is read.
+    // Ignore all other environment variables, because an invalid value would stop the parse before `MUSTER_CONFIG` is
+    // read.
     let lenient = lenient.mut_args(|arg| if arg.get_id() == "config" { arg } else { arg.env(Resettable::Reset) });
     let matches = lenient.try_get_matches_from(args).ok()?;
     let path = matches.try_get_one::<PathBuf>("config").ok().flatten().cloned()?;
@@ -141,7 +142,7 @@ fn with_defaults_from_file(mut command: Command, path: &Path, source: ValueSourc
                 ValueSource::EnvVariable => "; if the file is meant for another program, add --config /dev/null",
                 _ => "",
             };
-            return Err(refuse(&mut command, format!("there is no flag --{long}{hint}")));
+            return Err(refuse(&mut command, format!("unknown flag --{long}{hint}")));
         };
         let Some(values) = toml_value_to_strings(value) else {
             return Err(refuse(

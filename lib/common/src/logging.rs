@@ -20,12 +20,12 @@ use log::kv::{self, VisitSource, VisitValue};
 use log::{LevelFilter, Record};
 use serde_json::Value;
 
-/// Libraries that log more than an operator can use, and their log levels unless `RUST_LOG` names them.
-const QUIET: [(&str, LevelFilter); 5] = [
+/// The default log levels of libraries that are too verbose for operators. `RUST_LOG` can override these levels.
+const NOISY_LIBRARIES: [(&str, LevelFilter); 5] = [
     // actix_http logs a warning for every malformed request.
     ("actix_http", LevelFilter::Off),
     ("actix_server", LevelFilter::Warn),
-    // The storage layer reports these errors itself.
+    // The storage layer logs lsm-tree's errors itself.
     ("lsm_tree", LevelFilter::Off),
     // openraft warns several times a second while a node is dead.
     ("openraft", LevelFilter::Off),
@@ -53,7 +53,7 @@ struct NodeFields {
 static NODE: RwLock<NodeFields> = RwLock::new(NodeFields { name: None, id: None, cluster: None });
 
 /// Starts logging to standard error at `level`, unless `RUST_LOG` overrides it.
-pub fn start(level: LevelFilter, format: LogFormat) {
+pub fn init_logger(level: LevelFilter, format: LogFormat) {
     let mut builder = logger_builder(level, &std::env::var("RUST_LOG").unwrap_or_default());
     if format == LogFormat::Json {
         builder.format(|out, record| {
@@ -65,17 +65,17 @@ pub fn start(level: LevelFilter, format: LogFormat) {
     builder.init();
 }
 
-/// Sets the field `node` of all later lines.
+/// Sets the field `node` in all subsequent JSON log lines.
 pub fn set_node_name(name: &str) {
     NODE.write().unwrap_or_else(PoisonError::into_inner).name = Some(name.to_owned());
 }
 
-/// Sets the field `node_id` of all later lines.
+/// Sets the field `node_id` in all subsequent JSON log lines.
 pub fn set_node_id(id: impl Display) {
     NODE.write().unwrap_or_else(PoisonError::into_inner).id = Some(id.to_string());
 }
 
-/// Sets the field `cluster` of all later lines, or removes it if the node belongs to no cluster.
+/// Sets the field `cluster` in all subsequent JSON log lines, or removes it if the node belongs to no cluster.
 pub fn set_cluster_id(id: Option<impl Display>) {
     NODE.write().unwrap_or_else(PoisonError::into_inner).cluster = id.map(|id| id.to_string());
 }
@@ -86,7 +86,7 @@ fn logger_builder(level: LevelFilter, wanted: &str) -> Builder {
     let general = directives.filter_map(|directive| directive.trim().parse().ok()).next_back().unwrap_or(level);
     let mut builder = Builder::new();
     builder.filter_level(general);
-    for (library, quiet) in QUIET {
+    for (library, quiet) in NOISY_LIBRARIES {
         builder.filter_module(library, quiet.min(general));
     }
     builder.parse_filters(wanted);
@@ -110,7 +110,7 @@ fn format_json(time: impl Display, node: &NodeFields, record: &Record<'_>) -> St
     format!("{{{}}}", fields.join(","))
 }
 
-/// The fields of a line, in order. A `serde_json::Map` would sort them by name.
+/// The fields of a JSON log line, in insertion order. This is not a `serde_json::Map`, which would sort them by name.
 #[derive(Debug, Default)]
 struct JsonLine {
     fields: Vec<(String, Value)>,
@@ -135,7 +135,7 @@ impl<'kvs> VisitSource<'kvs> for JsonLine {
     }
 }
 
-/// Converts the value of a key-value to JSON. Anything but a number, a boolean or `None` becomes a string.
+/// Converts the value of a structured log field to JSON. Anything but a number, a boolean or `None` becomes a string.
 struct JsonValue(Value);
 
 impl VisitValue<'_> for JsonValue {

@@ -26,14 +26,14 @@ const COMPLETIONS: [(Shell, &str); 3] = [
 /// If the command line is `--write-manual DIR`, writes the files and returns the program's exit status.
 ///
 /// Only packagers need this flag, so it is not among the flags of `command`.
-pub fn write_if_asked(command: fn() -> Command) -> Option<ExitCode> {
+pub fn write_manual_if_requested(command: fn() -> Command) -> Option<ExitCode> {
     let args = Vec::from_iter(env::args_os());
     let dir = match &args[..] {
         [_, flag, dir] if flag == "--write-manual" => Path::new(dir),
         _ => return None,
     };
     if let Err(error) = write_pages_and_completions(command(), dir) {
-        let _: Result<_, _> = writeln!(io::stderr(), "cannot write the manual to {}: {error}", dir.display());
+        let _: Result<_, _> = writeln!(io::stderr(), "failed to write the manual to {}: {error}", dir.display());
         return Some(ExitCode::FAILURE);
     }
     Some(ExitCode::SUCCESS)
@@ -45,7 +45,7 @@ fn write_pages_and_completions(mut command: Command, dir: &Path) -> io::Result<(
     clap_mangen::generate_to(command.clone(), pages)?;
     let name = command.get_name().to_owned();
     for (shell, directory) in COMPLETIONS {
-        // The generator panics if it cannot write, so it writes to memory first.
+        // Generate the script in memory first, because clap_complete panics on a write error.
         let mut script = Vec::new();
         clap_complete::generate(shell, &mut command, &name, &mut script);
         // Work around a bug in clap_complete 4.6: its bash script encodes a hyphen in the program's name in two

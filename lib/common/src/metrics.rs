@@ -1,8 +1,8 @@
 //! The page behind `/metrics`, which `prometheus_client` encodes.
 //!
 //! ```
-//! let mut page = muster_common::metrics::Page::default();
-//! page.counters("probes_total", "Finished probes.", "result", [("direct", 7), ("failed", 1)]);
+//! let mut page = muster_common::metrics::MetricsPage::default();
+//! page.add_labeled_counters("probes_total", "Finished probes.", "result", [("direct", 7), ("failed", 1)]);
 //! assert!(page.encode().contains("probes_total{result=\"failed\"} 1\n"));
 //! ```
 //!
@@ -29,31 +29,36 @@ const BUCKETS: [f64; 14] = [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01,
 
 /// The metrics of one scrape. Names are given in full, so the name of a counter ends with `_total`.
 #[derive(Debug, Default)]
-pub struct Page(Registry);
+pub struct MetricsPage(Registry);
 
 /// A histogram of the durations of requests. It takes no memory and has no samples before the first request.
 #[derive(Debug, Default)]
-pub struct Latencies(OnceLock<Histogram>);
+pub struct LatencyHistogram(OnceLock<Histogram>);
 
-impl Page {
+impl MetricsPage {
     /// Adds a counter without labels.
-    pub fn counter(&mut self, name: &str, help: &str, value: impl EncodeCounterValue + Debug + Send + Sync + 'static) {
+    pub fn add_counter(
+        &mut self,
+        name: &str,
+        help: &str,
+        value: impl EncodeCounterValue + Debug + Send + Sync + 'static,
+    ) {
         self.register(name, help, ConstCounter::new(value));
     }
 
     /// Adds a counter for each value of a label.
-    pub fn counters(
+    pub fn add_labeled_counters(
         &mut self,
         name: &str,
         help: &str,
         label: &'static str,
         counts: impl IntoIterator<Item = (&'static str, u64)>,
     ) {
-        self.counters_by(name, help, [label], counts.into_iter().map(|(value, count)| ([value], count)));
+        self.add_multi_label_counters(name, help, [label], counts.into_iter().map(|(value, count)| ([value], count)));
     }
 
     /// Adds a counter for each combination of the values of several labels.
-    pub fn counters_by<const N: usize>(
+    pub fn add_multi_label_counters<const N: usize>(
         &mut self,
         name: &str,
         help: &str,
@@ -65,12 +70,12 @@ impl Page {
     }
 
     /// Adds a gauge without labels.
-    pub fn gauge(&mut self, name: &str, help: &str, value: impl EncodeGaugeValue + Debug + Send + Sync + 'static) {
+    pub fn add_gauge(&mut self, name: &str, help: &str, value: impl EncodeGaugeValue + Debug + Send + Sync + 'static) {
         self.register(name, help, ConstGauge::new(value));
     }
 
     /// Adds a gauge for each value of a label.
-    pub fn gauges(
+    pub fn add_labeled_gauges(
         &mut self,
         name: &str,
         help: &str,
@@ -81,20 +86,28 @@ impl Page {
         self.register(name, help, ConstFamily { kind: MetricType::Gauge, series: series.collect() });
     }
 
-    /// Adds a histogram from the caller's bucket counts. The `buckets` have upper bounds, and are not cumulative.
-    pub fn histogram(&mut self, name: &str, help: &str, buckets: &[(Duration, u64)], beyond: u64, sum: Duration) {
+    /// Adds a histogram from the caller's bucket counts. Each of `buckets` is an upper bound with a non-cumulative
+    /// count. `overflow_count` counts the samples above the last bound.
+    pub fn add_histogram(
+        &mut self,
+        name: &str,
+        help: &str,
+        buckets: &[(Duration, u64)],
+        overflow_count: u64,
+        sum: Duration,
+    ) {
         let bounded = buckets.iter().map(|(bound, count)| (bound.as_secs_f64(), *count));
-        let buckets = bounded.chain([(f64::INFINITY, beyond)]).collect();
+        let buckets = bounded.chain([(f64::INFINITY, overflow_count)]).collect();
         self.register(name, help, ConstHistogram { buckets, sum: sum.as_secs_f64() });
     }
 
     /// Adds one latency histogram per value of `label`, skipping those that have not recorded a request.
-    pub fn latencies<'a>(
+    pub fn add_latency_histograms<'a>(
         &mut self,
         name: &str,
         help: &str,
         label: &'static str,
-        all: impl IntoIterator<Item = (&'static str, &'a Latencies)>,
+        all: impl IntoIterator<Item = (&'static str, &'a LatencyHistogram)>,
     ) {
         let series = all.into_iter().filter_map(|(value, latencies)| {
             let histogram = latencies.0.get()?;
@@ -104,15 +117,15 @@ impl Page {
     }
 
     /// Adds the metrics of this process. A system without `/proc`, such as macOS, has none.
-    pub fn process(&mut self) {
-        if let Some(bytes) = resident_bytes() {
-            self.gauge("process_resident_memory_bytes", "Resident memory.", bytes);
+    pub fn add_process_metrics(&mut self) {
+        if let Some(bytes) = read_resident_memory_bytes() {
+            self.add_gauge("process_resident_memory_bytes", "Resident memory.", bytes);
         }
-        if let Some(seconds) = cpu_seconds() {
-            self.counter("process_cpu_seconds_total", "User and system processor time.", seconds);
+        if let Some(seconds) = read_process_cpu_seconds() {
+            self.add_counter("process_cpu_seconds_total", "User and system processor time.", seconds);
         }
         if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
-            self.gauge("process_open_fds", "Open file descriptors.", open.count());
+            self.add_gauge("process_open_fds", "Open file descriptors.", open.count());
         }
     }
 
@@ -130,10 +143,10 @@ impl Page {
     }
 }
 
-impl Latencies {
-    /// Counts a request.
-    pub fn observe(&self, took: Duration) {
-        self.0.get_or_init(|| Histogram::new(BUCKETS)).observe(took.as_secs_f64());
+impl LatencyHistogram {
+    /// Records the duration of a request.
+    pub fn observe(&self, duration: Duration) {
+        self.0.get_or_init(|| Histogram::new(BUCKETS)).observe(duration.as_secs_f64());
     }
 }
 
@@ -181,17 +194,17 @@ impl EncodeMetric for ConstHistogram {
     }
 }
 
-fn resident_bytes() -> Option<u64> {
+fn read_resident_memory_bytes() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
     let resident = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kibibytes: u64 = resident.trim().trim_end_matches(" kB").parse().ok()?;
     Some(kibibytes * 1024)
 }
 
-fn cpu_seconds() -> Option<f64> {
+fn read_process_cpu_seconds() -> Option<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
-    // The second field is the program's name in parentheses and may contain anything. The 14th and 15th fields are user
-    // and system time in ticks. Linux reports 100 ticks a second on every machine.
+    // In `/proc/self/stat`, the second field is the program's name in parentheses and may contain anything. The 14th
+    // and 15th fields are user and system time in ticks. Linux reports 100 ticks a second on every machine.
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(11);
     let user: u64 = fields.next()?.parse().ok()?;
     let system: u64 = fields.next()?.parse().ok()?;
@@ -204,17 +217,17 @@ mod tests {
 
     #[test]
     fn names_and_help_texts_stay_as_given() {
-        let mut page = Page::default();
-        page.counters_by("a_total", "A.", ["y", "x"], [(["1", ""], 3)]);
+        let mut page = MetricsPage::default();
+        page.add_multi_label_counters("a_total", "A.", ["y", "x"], [(["1", ""], 3)]);
         assert_eq!(page.encode(), "# HELP a_total A.\n# TYPE a_total counter\na_total{y=\"1\",x=\"\"} 3\n");
     }
 
     #[test]
     fn latencies_appear_with_their_first_request() {
-        let used = Latencies::default();
+        let used = LatencyHistogram::default();
         used.observe(Duration::from_secs(1));
-        let mut page = Page::default();
-        page.latencies("t", "T.", "call", [("used", &used), ("idle", &Latencies::default())]);
+        let mut page = MetricsPage::default();
+        page.add_latency_histograms("t", "T.", "call", [("used", &used), ("idle", &LatencyHistogram::default())]);
         let text = page.encode();
         assert!(text.contains("t_bucket{call=\"used\",le=\"0.5\"} 0\nt_bucket{call=\"used\",le=\"1\"} 1\n"), "{text}");
         assert!(!text.contains("idle"), "{text}");
@@ -222,8 +235,8 @@ mod tests {
 
     #[test]
     fn only_linux_has_metrics_of_the_process() {
-        let mut page = Page::default();
-        page.process();
+        let mut page = MetricsPage::default();
+        page.add_process_metrics();
         let text = page.encode();
         for name in ["process_resident_memory_bytes", "process_cpu_seconds_total", "process_open_fds"] {
             assert_eq!(text.contains(&format!("\n{name} ")), cfg!(target_os = "linux"), "{name} in {text}");

@@ -23,20 +23,20 @@ pub struct Progress {
 
 /// A reader or a writer whose bytes count as progress.
 #[derive(Debug)]
-pub struct Counted<T>(T, Progress);
+pub struct ProgressStream<T>(T, Progress);
 
 impl Progress {
-    /// Counts keys. `activity` is a word such as "exporting".
-    pub fn of_keys(activity: &'static str, total: Option<u64>) -> Self {
+    /// Creates a progress indicator that counts keys. `activity` is a word such as "exporting".
+    pub fn for_keys(activity: &'static str, total: Option<u64>) -> Self {
         let is_terminal = io::stderr().is_terminal();
         Self { activity, unit: ("keys", 1), done: 0, total, last_shown: Instant::now(), is_terminal }
     }
 
-    /// Counts the bytes that pass through a reader or a writer.
-    pub fn of_bytes<T>(activity: &'static str, total: Option<u64>, stream: T) -> Counted<T> {
-        let mut progress = Self::of_keys(activity, total);
+    /// Wraps a reader or a writer in a progress indicator that counts the bytes passing through it.
+    pub fn wrap_stream<T>(activity: &'static str, total: Option<u64>, stream: T) -> ProgressStream<T> {
+        let mut progress = Self::for_keys(activity, total);
         progress.unit = ("MiB", 1 << 20);
-        Counted(stream, progress)
+        ProgressStream(stream, progress)
     }
 
     /// Adds to the count, and prints it if an update is due.
@@ -49,12 +49,12 @@ impl Progress {
         let (unit, size) = self.unit;
         let total = self.total.map(|total| format!(" of {}", total / size)).unwrap_or_default();
         let end = if self.is_terminal { "" } else { "\n" };
-        self.erase();
+        self.erase_line();
         let _: Result<_, _> = write!(io::stderr(), "{}: {}{total} {unit}{end}", self.activity, self.done / size);
     }
 
     /// Erases the progress line, so that other output can be printed.
-    pub fn erase(&self) {
+    pub fn erase_line(&self) {
         if self.is_terminal {
             let _: Result<_, _> = io::stderr().write_all(ERASE.as_bytes());
         }
@@ -63,17 +63,17 @@ impl Progress {
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        self.erase();
+        self.erase_line();
     }
 }
 
-impl<T: Read> Read for Counted<T> {
+impl<T: Read> Read for ProgressStream<T> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.0.read(buffer).inspect(|length| self.1.advance(*length))
     }
 }
 
-impl<T: Write> Write for Counted<T> {
+impl<T: Write> Write for ProgressStream<T> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.write(bytes).inspect(|length| self.1.advance(*length))
     }

@@ -5,7 +5,7 @@
 //!
 //! static FAILED_LOGINS: LogRateLimit = LogRateLimit::new();
 //!
-//! if let Some(suppressed) = FAILED_LOGINS.admit() {
+//! if let Some(suppressed) = FAILED_LOGINS.try_acquire() {
 //!     log::warn!(suppressed; "a login failed{suppressed}");
 //! }
 //! ```
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use log::kv::{ToValue, Value};
 
 const PERIOD: Duration = Duration::from_secs(10);
-const LINES: u64 = 10;
+const MAX_LINES_PER_PERIOD: u64 = 10;
 
 /// Limits one kind of warning to ten lines in ten seconds.
 #[derive(Debug, Default)]
@@ -37,20 +37,21 @@ impl LogRateLimit {
         Self { period: Mutex::new(None) }
     }
 
-    /// Counts a warning. Returns `None` if it must be suppressed, and otherwise the count to report with it.
-    pub fn admit(&self) -> Option<Suppressed> {
-        self.admit_at(Instant::now())
+    /// Asks for permission to log a warning. Returns `None` if the warning must be suppressed, and otherwise the number
+    /// of earlier warnings that were suppressed.
+    pub fn try_acquire(&self) -> Option<Suppressed> {
+        self.try_acquire_at(Instant::now())
     }
 
-    fn admit_at(&self, now: Instant) -> Option<Suppressed> {
+    fn try_acquire_at(&self, now: Instant) -> Option<Suppressed> {
         let mut period = self.period.lock().unwrap_or_else(PoisonError::into_inner);
         let ended = period.take_if(|(began, _)| now - *began >= PERIOD);
         let (_, count) = period.get_or_insert((now, 0));
         *count += 1;
-        if *count > LINES {
+        if *count > MAX_LINES_PER_PERIOD {
             return None;
         }
-        Some(Suppressed(ended.map_or(0, |(_, count)| count.saturating_sub(LINES))))
+        Some(Suppressed(ended.map_or(0, |(_, count)| count.saturating_sub(MAX_LINES_PER_PERIOD))))
     }
 }
 
@@ -80,7 +81,7 @@ mod tests {
     fn the_next_line_counts_the_suppressed_warnings() {
         let limit = LogRateLimit::new();
         let now = Instant::now();
-        assert_eq!(Vec::from_iter((0..25).filter_map(|_| limit.admit_at(now))), [Suppressed(0); 10]);
-        assert_eq!(limit.admit_at(now + PERIOD), Some(Suppressed(15)));
+        assert_eq!(Vec::from_iter((0..25).filter_map(|_| limit.try_acquire_at(now))), [Suppressed(0); 10]);
+        assert_eq!(limit.try_acquire_at(now + PERIOD), Some(Suppressed(15)));
     }
 }

@@ -17,8 +17,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a check of the files may take before it counts as hanging.
 const HANG_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A name in the certificate of every server that uses a cluster secret. No public CA signs such a name, so Muster's
-/// clients accept it for any address, even one that a proxy or a published port has changed.
+/// A DNS name that every server with a cluster secret puts in its certificate. Muster's clients accept this name
+/// whatever address they connected to, so that proxies and port mappings work. That is safe because no public CA signs
+/// a name under `.invalid`.
 pub const ANY_SERVER: &str = "server.muster.invalid";
 
 /// The prefix of the name of a CA that is derived from a cluster secret.
@@ -27,15 +28,15 @@ pub const CA_PREFIX: &str = "Muster authority ";
 /// Issues client certificates on demand.
 pub trait Issuer: fmt::Debug + Send + Sync {
     /// Returns the CA certificates that the client trusts.
-    fn authorities(&self) -> Vec<CertificateDer<'static>>;
+    fn trusted_cas(&self) -> Vec<CertificateDer<'static>>;
 
     /// Returns the client certificate for a new connection.
-    fn identity(&self) -> Option<CertifiedKey>;
+    fn issue_client_certificate(&self) -> Option<CertifiedKey>;
 }
 
 /// Appends the likely cause and fix to a TLS error. It matches on the error's text, because HTTP libraries hide the
 /// error's type.
-pub fn with_advice(error: &str) -> String {
+pub fn append_tls_error_hint(error: &str) -> String {
     const ADVICE: [(&str, &str); 12] = [
         ("InvalidContentType", "the server does not use TLS; use http://"),
         (
@@ -47,7 +48,7 @@ pub fn with_advice(error: &str) -> String {
         ("CaUsedAsEndEntity", "this is a CA certificate; use a certificate signed by that CA instead"),
         ("UnsupportedCertVersion", "X.509 v1 is unsupported; reissue it with an extension such as extendedKeyUsage"),
         ("UnsupportedSignatureAlgorithm", "reissue the certificate with SHA-256 and an RSA, P-256 or P-384 CA key"),
-        ("not valid for name", "connect with a name that the certificate lists, or add this name to it"),
+        ("not valid for name", "connect with a name that the certificate lists, or add this name to the certificate"),
         ("not valid yet", "check the clocks of both machines"),
         ("certificate expired", "renew it, or check the clock of this machine"),
         ("CertificateExpired", "the peer rejected our certificate as expired; renew it, or check the clocks"),
@@ -76,7 +77,7 @@ pub enum ReloadError {
     #[error(transparent)]
     Invalid(FileError),
     /// A read of the named files does not return, as on an unreachable network file system.
-    #[error("reading {0} has been hanging for more than {HANG_TIMEOUT:?}")]
+    #[error("timed out reading {0}: blocked for more than {HANG_TIMEOUT:?}")]
     Hanging(String),
 }
 
@@ -101,7 +102,7 @@ impl Source {
         Self::Memory(content.into())
     }
 
-    /// Returns the files to watch for changes: one, or none for content in memory.
+    /// Returns the paths to watch for changes. The list is empty for content in memory.
     pub fn paths(&self) -> Vec<PathBuf> {
         match self {
             Self::File(path) => vec![path.clone()],
@@ -115,17 +116,17 @@ impl Source {
     /// When the file cannot be read.
     pub fn read(&self) -> Result<Vec<u8>, FileError> {
         match self {
-            Self::File(path) => std::fs::read(path).map_err(|error| self.unusable(error)),
+            Self::File(path) => std::fs::read(path).map_err(|error| self.file_error(error)),
             Self::Memory(content) => Ok(content.clone()),
         }
     }
 
-    fn unusable(&self, why: impl Into<Box<dyn Error + Send + Sync>>) -> FileError {
+    fn file_error(&self, why: impl Into<Box<dyn Error + Send + Sync>>) -> FileError {
         FileError { origin: self.to_string(), source: why.into().into() }
     }
 }
 
-/// Never prints the content, which may be a private key.
+/// Displays the path or the size, but never the content, which may be a private key.
 impl fmt::Display for Source {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -151,12 +152,12 @@ pub struct Reloading<T> {
     state: Arc<RwLock<ReloadState<T>>>,
 }
 
-/// What a [`Reloading`] shares with its thread. The lock is never held during I/O.
+/// The state that a [`Reloading`] shares with its background thread. The lock is never held during I/O.
 struct ReloadState<T> {
     value: Arc<T>,
     /// Why the latest change of the files was rejected.
     error: Option<FileError>,
-    /// When the check that is in progress began.
+    /// When the thread began its current check of the files, or `None` between checks.
     checking_since: Option<Instant>,
 }
 
@@ -192,7 +193,7 @@ impl<T> Reloading<T> {
         self.state.read().unwrap_or_else(PoisonError::into_inner).value.clone()
     }
 
-    /// Returns why the files cannot be reloaded at the moment, if there is a reason. Never touches the disk.
+    /// Returns the error that currently prevents a reload of the files, if any. Never touches the disk.
     pub fn reload_error(&self) -> Option<ReloadError> {
         let state = self.state.read().unwrap_or_else(PoisonError::into_inner);
         if state.checking_since.is_some_and(|since| since.elapsed() > HANG_TIMEOUT) {
@@ -208,7 +209,7 @@ impl<T> fmt::Debug for Reloading<T> {
     }
 }
 
-/// Reloads the value whenever its files change, until it is dropped.
+/// Reloads the value whenever its files change, until the [`Reloading`] is dropped.
 fn reload_on_change<T>(
     paths: &[PathBuf],
     mut known: Vec<Option<Vec<u8>>>,
@@ -224,7 +225,7 @@ fn reload_on_change<T>(
         if current != known {
             known = current;
             let loaded = match paths.iter().find(|path| !path.is_file()) {
-                Some(path) => Err(FileError::of(path, "it is missing or not a regular file")),
+                Some(path) => Err(FileError::new(path, "file not found, or not a regular file")),
                 None => make(),
             };
             lock().error = loaded.as_ref().err().cloned();
@@ -255,22 +256,24 @@ fn format_paths(paths: &[PathBuf]) -> String {
 
 /// Returns the rustls crypto provider.
 #[expect(deprecated, reason = "the other provider adds post-quantum key exchange, but takes minutes to compile")]
-pub fn provider() -> Arc<CryptoProvider> {
+pub fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
 /// Reads a certificate with its chain, and its private key. Both are in PEM.
 ///
 /// # Errors
-/// When a file cannot be read, or the two do not belong together.
-pub fn identity(cert: &Source, key: &Source) -> Result<CertifiedKey, FileError> {
+/// When a file cannot be read, or the key does not match the certificate.
+pub fn load_certified_key(cert: &Source, key: &Source) -> Result<CertifiedKey, FileError> {
     let chain = read_certificates(cert)?;
     let private = PrivateKeyDer::from_pem_slice(&key.read()?)
-        .map_err(|_| key.unusable("it contains no unencrypted private key in PEM format"))?;
-    CertifiedKey::from_der(chain, private, &provider()).map_err(|error| match error {
-        rustls::Error::InconsistentKeys(_) => key.unusable(format!("it is not the key of {cert}")),
-        error @ rustls::Error::InvalidCertificate(_) => cert.unusable(with_advice(&error.to_string())),
-        error => key.unusable(with_advice(&error.to_string())),
+        .map_err(|_| key.file_error("no unencrypted private key found in PEM format"))?;
+    CertifiedKey::from_der(chain, private, &crypto_provider()).map_err(|error| match error {
+        rustls::Error::InconsistentKeys(_) => {
+            key.file_error(format!("the private key does not match the certificate {cert}"))
+        }
+        error @ rustls::Error::InvalidCertificate(_) => cert.file_error(append_tls_error_hint(&error.to_string())),
+        error => key.file_error(append_tls_error_hint(&error.to_string())),
     })
 }
 
@@ -278,12 +281,12 @@ pub fn identity(cert: &Source, key: &Source) -> Result<CertifiedKey, FileError> 
 ///
 /// # Errors
 /// When the file cannot be read or contains no certificate.
-pub fn ca_certificates(source: &Source) -> Result<Arc<RootCertStore>, FileError> {
+pub fn load_ca_certificates(source: &Source) -> Result<Arc<RootCertStore>, FileError> {
     let mut roots = RootCertStore::empty();
     read_certificates(source)?
         .into_iter()
         .try_for_each(|one| roots.add(one))
-        .map_err(|error| source.unusable(error))?;
+        .map_err(|error| source.file_error(error))?;
     Ok(Arc::new(roots))
 }
 
@@ -291,23 +294,26 @@ pub fn ca_certificates(source: &Source) -> Result<Arc<RootCertStore>, FileError>
 ///
 /// # Errors
 /// When the file cannot be read or does not contain a valid token.
-pub fn token(source: &Source) -> Result<String, FileError> {
+pub fn load_registry_token(source: &Source) -> Result<String, FileError> {
     match source.read()?.trim_ascii() {
         word if word.len() >= 16 && word.iter().all(u8::is_ascii_graphic) => Ok(String::from_utf8_lossy(word).into()),
-        _ => Err(source.unusable("a token is one word of at least 16 characters; `openssl rand -hex 16` makes one")),
+        _ => {
+            Err(source
+                .file_error("invalid token: expected one word of at least 16 characters; try `openssl rand -hex 16`"))
+        }
     }
 }
 
 fn read_certificates(source: &Source) -> Result<Vec<CertificateDer<'static>>, FileError> {
     match CertificateDer::pem_slice_iter(&source.read()?).collect::<Result<Vec<_>, _>>() {
         Ok(all) if !all.is_empty() => Ok(all),
-        _ => Err(source.unusable("it contains no certificate in PEM format")),
+        _ => Err(source.file_error("no PEM certificate found")),
     }
 }
 
 impl FileError {
     /// Creates an error that says why the file at `path` cannot be used.
-    pub fn of(path: &Path, why: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+    pub fn new(path: &Path, why: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self { origin: path.display().to_string(), source: Arc::from(why.into()) }
     }
 }

@@ -13,20 +13,20 @@ use muster_api::ring::{Ring, RingNode};
 use uuid::Uuid;
 
 use super::Evidence;
-use crate::views::{self, up_elsewhere};
-use crate::words::{ago, count, describe_tombstones, name_or_short_id, short};
+use crate::views::{self, nodes_reachable_only_via_peers};
+use crate::words::{describe_tombstones, format_age, format_count, format_short_id, name_or_short_id};
 
 /// A move of ring slots is reported as stuck after this long without progress. One step of a move usually takes less
 /// than a second.
-const STUCK_MS: u64 = 120_000;
+const STUCK_MOVE_MS: u64 = 120_000;
 /// The age at which a tombstone in the ring causes a warning. Tombstones are usually removed after a minute or two.
-const KEPT_LONG_MS: u64 = 86_400_000;
+const OLD_TOMBSTONE_MS: u64 = 86_400_000;
 
 /// The text in `no_leader_reason` that identifies a node whose disk was rolled back to an older state.
 const OLD_COPY: &str = " is an old copy";
 /// Precedes the names of the missing voters in the status message of a node without a leader.
 const NOT_SEEN: &str = "not seen: ";
-const NO_SPARE: &str = "; no further failure is tolerated";
+const NO_TOLERANCE_SUFFIX: &str = "; no further failure is tolerated";
 const NOTHING_LOST: &str =
     "No data is lost meanwhile. (If their disks are permanently lost, see docs/operations/recovery.md.)";
 /// The normal start of the message of the `cluster` check in `/readyz`. If the check passes with any other message, the
@@ -42,7 +42,7 @@ pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     report.check_cluster_ids(evidence);
     report.check_leadership(evidence);
     report.check_ring_outage(evidence);
-    report.check_unreachable(evidence);
+    report.check_unreachable_nodes(evidence);
     report.check_disks(evidence);
     report.check_faults(evidence);
     report.check_peer_connections(evidence);
@@ -65,11 +65,12 @@ struct Report<'a> {
     /// The status of the leader, or of the most up-to-date node if there is no leader. This status has the latest voter
     /// set.
     best: Option<&'a Status>,
-    /// Every member that any node reported. If the reports differ, that of the node in `best` is used.
+    /// Every member that any node reported. If the member lists differ, the list of the node in `best` takes
+    /// precedence.
     members: Vec<Member>,
     /// The nodes that responded.
     reached: BTreeSet<Uuid>,
-    /// The nodes that did not respond, but are up (see [`up_elsewhere`]).
+    /// The nodes that did not respond to the doctor, but are connected to a node that did.
     up_elsewhere: BTreeSet<Uuid>,
     /// The nodes that know no leader and must not vote, because their disks are old copies.
     old_disks: BTreeSet<Uuid>,
@@ -81,7 +82,7 @@ struct Report<'a> {
 
 impl<'a> Report<'a> {
     fn new(evidence: &'a Evidence) -> Self {
-        let best = statuses(evidence)
+        let best = node_statuses(evidence)
             .max_by_key(|status| (status.leader == Some(status.id), status.term, status.last_log_index));
         let mut lists: Vec<&Members> = evidence.nodes.iter().filter_map(|node| node.members.as_ref().ok()).collect();
         lists.sort_by_key(|list| best.is_none_or(|best| best.id != list.local));
@@ -94,9 +95,9 @@ impl<'a> Report<'a> {
             findings: Vec::new(),
             best,
             members: members.into_values().collect(),
-            reached: statuses(evidence).map(|status| status.id).collect(),
-            up_elsewhere: &up_elsewhere(&evidence.nodes) - &evidence.silent_peers,
-            old_disks: statuses(evidence).filter(is_old).map(|status| status.id).collect(),
+            reached: node_statuses(evidence).map(|status| status.id).collect(),
+            up_elsewhere: &nodes_reachable_only_via_peers(&evidence.nodes) - &evidence.unresponsive_peers,
+            old_disks: node_statuses(evidence).filter(is_old).map(|status| status.id).collect(),
             explained: BTreeSet::new(),
             no_leader: None,
         }
@@ -108,9 +109,9 @@ impl<'a> Report<'a> {
 
     /// Adds a finding about the unhealthy member `id`, so that later checks skip that member. If the cluster cannot
     /// tolerate another failure, the message says so.
-    fn add_member_problem(&mut self, id: Uuid, level: Level, mut what: String, advice: impl Into<String>) {
+    fn add_member_finding(&mut self, id: Uuid, level: Level, mut what: String, advice: impl Into<String>) {
         if self.no_leader.is_none() && self.best.is_some_and(|best| self.tolerates_no_failure(best)) {
-            what += NO_SPARE;
+            what += NO_TOLERANCE_SUFFIX;
         }
         self.explained.insert(id);
         self.add_finding(level, what, advice);
@@ -124,19 +125,19 @@ impl<'a> Report<'a> {
     }
 
     fn tolerates_no_failure(&self, best: &Status) -> bool {
-        best.failures_tolerated == 0 || self.spare_voters(best) == 0
+        best.failures_tolerated == 0 || self.tolerated_voter_failures(best) == 0
     }
 
     /// Returns how many more voters may fail without losing quorum. This can be fewer than `best` reports, because the
     /// doctor may have seen a failure that this node has not noticed yet.
-    fn spare_voters(&self, best: &Status) -> usize {
+    fn tolerated_voter_failures(&self, best: &Status) -> usize {
         let up = best.voters.iter().filter(|voter| self.is_up(voter.id)).count();
         up.saturating_sub(best.voters.len() / 2 + 1).min(best.spare_voters())
     }
 
     /// Formats a member's name and short id. The id is needed because names and addresses can be reused.
     fn name_and_id(&self, id: Uuid) -> String {
-        format!("{} ({})", self.member_name(id), short(id))
+        format!("{} ({})", self.member_name(id), format_short_id(id))
     }
 
     fn member_name(&self, id: Uuid) -> String {
@@ -154,7 +155,7 @@ impl<'a> Report<'a> {
     fn check_cluster_ids(&mut self, evidence: &Evidence) {
         let mut clusters: BTreeMap<Uuid, Vec<&Status>> = BTreeMap::new();
         let mut waiting = Vec::new();
-        for status in statuses(evidence) {
+        for status in node_statuses(evidence) {
             match status.cluster_id {
                 Some(id) => clusters.entry(id).or_default().push(status),
                 None => waiting.push(status.name.as_str()),
@@ -174,7 +175,7 @@ impl<'a> Report<'a> {
         }
         if !waiting.is_empty() {
             let verb = if waiting.len() == 1 { "is" } else { "are" };
-            let mut new = statuses(evidence).filter(|status| status.cluster_id.is_none());
+            let mut new = node_statuses(evidence).filter(|status| status.cluster_id.is_none());
             let advice =
                 new.find_map(|status| Some(format!("{} says: {}", status.name, status.no_leader_reason.as_ref()?)));
             let advice = advice.unwrap_or_default();
@@ -182,26 +183,26 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// Reports other clusters with the same name. A node that finds one through gossip or a registry stays ready, but
-    /// mentions it in `/readyz`.
+    /// Reports other clusters with the same name. A node that discovers such a cluster through gossip or a registry
+    /// stays ready, but mentions the conflict in `/readyz`.
     fn check_other_clusters(&mut self, evidence: &Evidence) {
-        let mut told: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        let mut reporters: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for node in &evidence.nodes {
             let Ok(status) = &node.status else { continue };
             let Some(health) = &node.health else { continue };
             let check = health.checks.get("cluster").filter(|check| check.ok);
             if let Some(check) = check.filter(|check| !check.message.starts_with(ONE_CLUSTER)) {
-                told.entry(&check.message).or_default().push(&status.name);
+                reporters.entry(&check.message).or_default().push(&status.name);
             }
         }
-        for (message, names) in told {
+        for (message, names) in reporters {
             let what = format!("two clusters have the same name, according to {}: {message}", names.join(", "));
             self.add_finding(Level::Critical, what, "");
         }
     }
 
     fn check_leadership(&mut self, evidence: &Evidence) {
-        let all: Vec<&Status> = statuses(evidence).filter(|status| status.cluster_id.is_some()).collect();
+        let all: Vec<&Status> = node_statuses(evidence).filter(|status| status.cluster_id.is_some()).collect();
         if all.is_empty() {
             return;
         }
@@ -211,7 +212,7 @@ impl<'a> Report<'a> {
             None => false,
         };
         if !all.iter().any(leads) {
-            let what = self.explain_no_leader(&all);
+            let what = self.describe_missing_leader(&all);
             let advice = self.advice_for_no_leader();
             self.no_leader = Some(self.findings.len());
             return self.add_finding(Level::Critical, what, advice);
@@ -229,20 +230,20 @@ impl<'a> Report<'a> {
     }
 
     fn check_nodes_without_leader(&mut self, evidence: &Evidence) {
-        for status in statuses(evidence) {
+        for status in node_statuses(evidence) {
             if self.no_leader.is_none() && status.cluster_id.is_some() && status.leader.is_none() {
                 let why = status.no_leader_reason.as_deref().map_or(String::new(), |why| format!(": {why}"));
-                let what = format!("{} knows no leader, but other nodes do{why}", self.name_and_id(status.id));
+                let what = format!("{} has no leader, although other nodes have one{why}", self.name_and_id(status.id));
                 self.warn_unless_explained(
                     status.id,
                     what,
-                    "It only serves local reads. Check which nodes it cannot reach.",
+                    "The node only serves local reads. Check which nodes it cannot reach.",
                 );
             }
         }
     }
 
-    fn explain_no_leader(&self, all: &[&Status]) -> String {
+    fn describe_missing_leader(&self, all: &[&Status]) -> String {
         let named: BTreeSet<Uuid> = all.iter().filter_map(|status| status.leader).collect();
         if let Some(gone) = named.difference(&self.reached).next() {
             let name = self.member_name(*gone);
@@ -268,8 +269,8 @@ impl<'a> Report<'a> {
                 `witness` in every data directory, and start them (docs/internals/storage.md)."
                 .to_owned();
         }
-        // Check the node's own reason as well as the count of voters, because a node that is down may have a newer
-        // voter set than any node that is up.
+        // Counting the voters that are up is not enough, because a node that is down may have a newer voter set than
+        // any node that is up. So also check whether the most up-to-date node reports missing voters.
         let lacks_quorum =
             self.best.and_then(|best| best.no_leader_reason.as_ref()).is_some_and(|why| why.contains(NOT_SEEN));
         if voters.is_empty() || voters.len() - missing.len() - old >= needed {
@@ -296,11 +297,14 @@ impl<'a> Report<'a> {
         let Some(best) = self.best.filter(|best| best.leader.is_some() && self.no_leader.is_none()) else { return };
         let voters = best.voters.len();
         let up = best.voters.iter().filter(|voter| self.is_up(voter.id)).count();
+        let verb = if up == 1 { "is" } else { "are" };
         // Don't repeat the warning if an earlier finding is critical, or already says that no further failure is
         // tolerated.
-        let is_explained =
-            self.findings.iter().any(|finding| finding.level == Level::Critical || finding.what.ends_with(NO_SPARE));
-        match (voters, self.spare_voters(best)) {
+        let is_explained = self
+            .findings
+            .iter()
+            .any(|finding| finding.level == Level::Critical || finding.what.ends_with(NO_TOLERANCE_SUFFIX));
+        match (voters, self.tolerated_voter_failures(best)) {
             (0, _) => {}
             (1, _) => self.add_finding(
                 Level::Note,
@@ -310,7 +314,7 @@ impl<'a> Report<'a> {
             (_, 0) if is_explained => {}
             (_, 0) => self.add_finding(
                 Level::Warning,
-                format!("no failure is tolerated now: {up} of {voters} voters are up"),
+                format!("no failure is tolerated now: {up} of {voters} voters {verb} up"),
                 match voters {
                     2 => "Start another node: three voters tolerate one failure.",
                     _ => {
@@ -342,7 +346,7 @@ impl<'a> Report<'a> {
     fn check_zones(&mut self, status: &Status, evidence: &Evidence) {
         let up: Vec<&Member> = self.members.iter().filter(|member| self.is_up(member.id)).collect();
         let zones: BTreeSet<&String> = up.iter().map(|member| &member.zone).filter(|zone| !zone.is_empty()).collect();
-        let ring_needs = views::latest_ring(&evidence.nodes).unwrap_or_default().needed_zones;
+        let ring_needs = views::merge_ring_reports(&evidence.nodes).unwrap_or_default().needed_zones;
         let votes = |member: &Member| {
             status.voters.iter().any(|voter| voter.id == member.id)
                 && views::member_faults(&evidence.nodes, member.id).is_empty()
@@ -360,11 +364,12 @@ impl<'a> Report<'a> {
         }
         let (level, advice) = match zones.len() {
             _ if !self.explained.is_empty() => (Level::Note, ""),
-            ..=1 => (Level::Note, "It takes three zones to survive the loss of one."),
-            2 => (Level::Warning, "It takes three zones to survive the loss of one. Start nodes in another zone."),
-            _ => {
-                (Level::Warning, "Votes and slots spread by themselves. Bring back or replace the nodes that are down.")
-            }
+            ..=1 => (Level::Note, "Surviving a zone failure requires three zones."),
+            2 => (Level::Warning, "Surviving a zone failure requires three zones. Start nodes in another zone."),
+            _ => (
+                Level::Warning,
+                "Voters and slots are spread across zones automatically. Restart or replace the nodes that are down.",
+            ),
         };
         if !needed.is_empty() {
             self.add_finding(level, format!("writes stop if one of these zones fails: {}", needed.join(", ")), advice);
@@ -375,8 +380,9 @@ impl<'a> Report<'a> {
     }
 
     fn check_ring_outage(&mut self, evidence: &Evidence) {
-        let Some(ring) = views::latest_ring(&evidence.nodes).filter(|ring| ring.unavailable > 0) else { return };
-        let slots = format!("{} of {} slots of the ring have too few live owners", ring.unavailable, ring.slots);
+        let Some(ring) = views::merge_ring_reports(&evidence.nodes).filter(|ring| ring.unavailable > 0) else { return };
+        let verb = if ring.unavailable == 1 { "has" } else { "have" };
+        let slots = format!("{} of {} slots of the ring {verb} too few live owners", ring.unavailable, ring.slots);
         let down: Vec<&RingNode> = down_slot_owners(&ring).collect();
         if let Some(at) = self.no_leader
             && down.iter().all(|owner| self.explained.contains(&owner.id))
@@ -385,7 +391,8 @@ impl<'a> Report<'a> {
             return;
         }
         self.explained.extend(down.iter().map(|owner| owner.id));
-        let labels: Vec<String> = down.iter().map(|owner| format!("{} ({})", owner.name, short(owner.id))).collect();
+        let labels: Vec<String> =
+            down.iter().map(|owner| format!("{} ({})", owner.name, format_short_id(owner.id))).collect();
         let (cause, them) = match &labels[..] {
             [] => ("some nodes are down".to_owned(), "them"),
             [one] => (format!("{one} is down"), "it"),
@@ -403,15 +410,15 @@ impl<'a> Report<'a> {
     }
 
     fn check_ring(&mut self, evidence: &Evidence) {
-        let Some(ring) = views::latest_ring(&evidence.nodes) else { return };
+        let Some(ring) = views::merge_ring_reports(&evidence.nodes) else { return };
         // An owner that was replaced or removed is no longer a member, but keeps its slots until they have moved.
         if ring.failures_tolerated == 0 {
             for owner in down_slot_owners(&ring) {
                 let what = format!(
-                    "{} ({}) is down and still owns {} slots of the ring{NO_SPARE}",
+                    "{} ({}) is down and still owns {} of the ring{NO_TOLERANCE_SUFFIX}",
                     owner.name,
-                    short(owner.id),
-                    owner.slots
+                    format_short_id(owner.id),
+                    format_count(owner.slots, "slot", "slots")
                 );
                 self.warn_unless_explained(
                     owner.id,
@@ -420,17 +427,17 @@ impl<'a> Report<'a> {
                 );
             }
         }
-        match count(ring.moving + ring.waiting, "slot of the ring is", "slots of the ring are") {
+        match format_count(ring.moving + ring.waiting, "slot of the ring is", "slots of the ring are") {
             _ if ring.moving + ring.waiting == 0 => {}
-            slots if ring.unchanged_ms > STUCK_MS && ring.unavailable == 0 => {
+            slots if ring.unchanged_ms > STUCK_MOVE_MS && ring.unavailable == 0 => {
                 let what = format!("{slots} still to move, but none has moved for {} min", ring.unchanged_ms / 60_000);
-                let advice = "A move needs a leader, the new owners, and a majority of the old ones. If all of them \
-                    are up, their logs say what fails.";
+                let advice = "A move needs a leader, the new owners, and a majority of the old owners. If these \
+                    nodes are up, check their logs for errors.";
                 self.add_finding(Level::Warning, what, advice);
             }
             slots => self.add_finding(Level::Note, format!("{slots} still to move"), ""),
         }
-        if let Some(kept) = ring.kept_deletes.as_ref().filter(|kept| kept.oldest_ms > KEPT_LONG_MS) {
+        if let Some(kept) = ring.kept_deletes.as_ref().filter(|kept| kept.oldest_ms > OLD_TOMBSTONE_MS) {
             let advice = "Each deleted key takes some space until all nodes have received the delete. If a node is \
                 permanently gone, use `muster remove` and then `muster ring forget`.";
             self.add_finding(Level::Warning, format!("in the ring, {}", describe_tombstones(kept)), advice);
@@ -442,13 +449,13 @@ impl<'a> Report<'a> {
             let Some(health) = &node.health else { continue };
             // If the missing leader has already been reported, skip the readiness checks that fail only for that
             // reason.
-            let is_news = |name: &str, check: &Check| {
+            let is_unexplained = |name: &str, check: &Check| {
                 let needs_leader =
                     ["leader", "replica", "takeover"].contains(&name) || check.message.contains(OLD_COPY);
                 let is_consequence = needs_leader && self.no_leader.is_some();
                 !check.ok && !is_consequence
             };
-            let failed = health.checks.iter().filter(|(name, check)| is_news(name, check));
+            let failed = health.checks.iter().filter(|(name, check)| is_unexplained(name, check));
             let failed: Vec<String> = failed.map(|(name, check)| format!("{name}: {}", check.message)).collect();
             if failed.is_empty() {
                 continue;
@@ -457,8 +464,8 @@ impl<'a> Report<'a> {
             match &node.status {
                 // `check_cluster_ids` has already reported why this node has no cluster.
                 Ok(status) if status.cluster_id.is_none() => {}
-                // A new node is unready until it has taken over from the nodes that are down, which are already
-                // reported.
+                // A new node is not ready until it has replaced the nodes that are down. Earlier findings already
+                // report those nodes.
                 Ok(_) if failed.starts_with("takeover") && self.explained.iter().any(|id| !self.is_up(*id)) => {}
                 Ok(status) => self.warn_unless_explained(
                     status.id,
@@ -472,15 +479,19 @@ impl<'a> Report<'a> {
 
     fn check_versions(&mut self, evidence: &Evidence) {
         let mut versions: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        for status in statuses(evidence) {
+        for status in node_statuses(evidence) {
             versions.entry(&status.version).or_default().push(&status.name);
         }
         if versions.len() > 1 {
             let sides = versions.iter().map(|(version, names)| format!("{version} on {}", names.join(", ")));
             let what = format!("the nodes run different versions: {}", sides.collect::<Vec<_>>().join("; "));
-            self.add_finding(Level::Note, what, "This is fine during an upgrade. Finish it.");
+            self.add_finding(
+                Level::Note,
+                what,
+                "This is expected during a rolling upgrade. Upgrade the remaining nodes.",
+            );
         }
-        if statuses(evidence).any(|status| status.holds_upgrade) {
+        if node_statuses(evidence).any(|status| status.holds_upgrade) {
             let what = "the upgrade is held by --hold-version, so the features of the new release are off";
             let advice =
                 "Run `muster finalize-upgrade` to commit to the new release, or roll back to the previous one.";
@@ -489,7 +500,7 @@ impl<'a> Report<'a> {
     }
 
     fn check_learners(&mut self, evidence: &Evidence) {
-        let leader = statuses(evidence).filter(|s| s.role == Some(Role::Leader)).max_by_key(|s| s.term);
+        let leader = node_statuses(evidence).filter(|s| s.role == Some(Role::Leader)).max_by_key(|s| s.term);
         for learner in leader.iter().flat_map(|leader| &leader.learners) {
             let name = self.member_name(learner.id);
             match (learner.snapshot_percent, learner.lag) {
@@ -497,7 +508,8 @@ impl<'a> Report<'a> {
                     self.add_finding(Level::Note, format!("{name} is receiving a snapshot: {percent} %"), "")
                 }
                 (None, Some(lag)) if lag > 0 && !self.explained.contains(&learner.id) => {
-                    self.add_finding(Level::Note, format!("{name} is catching up: {lag} entries behind"), "");
+                    let lag = format_count(lag as usize, "entry", "entries");
+                    self.add_finding(Level::Note, format!("{name} is catching up: {lag} behind"), "");
                 }
                 _ => {}
             }
@@ -505,15 +517,16 @@ impl<'a> Report<'a> {
     }
 
     fn check_registries(&mut self, evidence: &Evidence) {
-        let ids: BTreeSet<Uuid> = statuses(evidence).filter_map(|status| status.cluster_id).collect();
-        let list = |ids: &mut dyn Iterator<Item = &Uuid>| ids.map(|id| short(*id)).collect::<Vec<_>>().join(", ");
+        let ids: BTreeSet<Uuid> = node_statuses(evidence).filter_map(|status| status.cluster_id).collect();
+        let list =
+            |ids: &mut dyn Iterator<Item = &Uuid>| ids.map(|id| format_short_id(*id)).collect::<Vec<_>>().join(", ");
         for view in &evidence.registries {
-            let known = match &view.answer {
+            let known = match &view.response {
                 Ok(known) => known,
                 Err(why) => {
                     let what = format!("the registry {} does not respond: {why}", view.address);
                     let advice =
-                        "A running cluster does not need it, but new nodes need one (or --join) to find their peers.";
+                        "A running cluster needs no registry, but new nodes need a registry or --join to find peers.";
                     self.add_finding(Level::Warning, what, advice);
                     continue;
                 }
@@ -532,10 +545,11 @@ impl<'a> Report<'a> {
                 let what = format!(
                     "the registry {} records the cluster {} under this name, but the nodes belong to {}",
                     view.address,
-                    short(record.cluster_id),
+                    format_short_id(record.cluster_id),
                     list(&mut ids.iter())
                 );
-                // With the cluster id, the suggested command cannot delete a newer record if it is run twice.
+                // Include the cluster id in the suggested command, so that running it twice cannot delete a newer
+                // record.
                 let advice = format!(
                     "New nodes would look for the wrong cluster. Delete the record with `muster registry -r {} \
                      --cluster {:?} --forget {}`.",
@@ -553,16 +567,16 @@ fn describe_cluster(id: Uuid, nodes: &[&Status]) -> String {
     let names: Vec<&str> = nodes.iter().map(|status| status.name.as_str()).collect();
     let max = |number: fn(&Status) -> Option<u64>| nodes.iter().filter_map(|status| number(status)).max();
     let age = match max(|status| status.cluster_age_ms) {
-        Some(ms) => format!("{} old", ago(Duration::from_millis(ms))),
+        Some(ms) => format!("{} old", format_age(Duration::from_millis(ms))),
         None => "of unknown age".to_owned(),
     };
     let revision = max(|status| Some(status.revision)).unwrap_or_default();
-    let keys =
-        max(|status| status.keys).map_or("uncounted keys".to_owned(), |keys| count(keys as usize, "key", "keys"));
+    let keys = max(|status| status.keys)
+        .map_or("uncounted keys".to_owned(), |keys| format_count(keys as usize, "key", "keys"));
     let bytes = max(|status| Some(status.disk.state_bytes.saturating_add(status.disk.ring_bytes))).unwrap_or_default();
     format!(
         "{} on {} is {age}, at revision {revision}, with {keys} and {} MiB",
-        short(id),
+        format_short_id(id),
         names.join(", "),
         bytes >> 20
     )
@@ -573,7 +587,7 @@ fn down_slot_owners(ring: &Ring) -> impl Iterator<Item = &RingNode> {
     ring.nodes.iter().filter(|node| !node.alive && node.slots + node.filling > 0)
 }
 
-fn statuses(evidence: &Evidence) -> impl Iterator<Item = &Status> {
+fn node_statuses(evidence: &Evidence) -> impl Iterator<Item = &Status> {
     evidence.nodes.iter().filter_map(|node| node.status.as_ref().ok())
 }
 

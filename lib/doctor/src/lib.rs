@@ -26,5 +26,5 @@ pub struct Evidence {
     pub registries: Vec<RegistryView>,
     /// The members that did not respond when another node queried them. They count as down, even though gossip may list
     /// them as alive for a few more seconds.
-    pub silent_peers: BTreeSet<Uuid>,
+    pub unresponsive_peers: BTreeSet<Uuid>,
 }

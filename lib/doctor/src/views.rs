@@ -30,7 +30,7 @@ pub struct RegistryView {
     /// The registry's URL.
     pub address: String,
     /// The registry's records for the cluster, or the reason why the request failed.
-    pub answer: Result<Registered, String>,
+    pub response: Result<Registered, String>,
     /// Whether the registry serves clients that have no credentials.
     pub is_open: bool,
 }
@@ -48,14 +48,14 @@ pub struct Registered {
 
 impl NodeView {
     /// Creates the view of a node that did not respond. `why` is the error message.
-    pub fn silent(address: String, why: String) -> Self {
+    pub fn unreachable(address: String, why: String) -> Self {
         Self { address, status: Err(why.clone()), members: Err(why), health: None, ring: None }
     }
 }
 
 /// Returns the nodes that did not respond to the caller, but are connected to a node that did. Such nodes are up,
 /// although the caller cannot reach their addresses.
-pub fn up_elsewhere(views: &[NodeView]) -> BTreeSet<Uuid> {
+pub fn nodes_reachable_only_via_peers(views: &[NodeView]) -> BTreeSet<Uuid> {
     let responses = || views.iter().filter_map(|view| Some((view.status.as_ref().ok()?, view.members.as_ref().ok()?)));
     let mut up = BTreeSet::new();
     for (status, list) in responses() {
@@ -86,7 +86,7 @@ pub fn member_faults(views: &[NodeView], id: Uuid) -> Vec<&Fault> {
 
 /// Merges the nodes' reports on the ring. The result is the report with the newest layout, except that `kept_deletes`
 /// comes from the node with the oldest tombstone, because each node knows only its own tombstones.
-pub fn latest_ring(views: &[NodeView]) -> Option<Ring> {
+pub fn merge_ring_reports(views: &[NodeView]) -> Option<Ring> {
     let rings = || views.iter().filter_map(|view| view.ring.as_ref());
     let kept_deletes = rings().filter_map(|ring| ring.kept_deletes.clone()).max_by_key(|kept| kept.oldest_ms);
     rings().max_by_key(|ring| ring.version).map(|latest| Ring { kept_deletes, ..latest.clone() })

@@ -7,18 +7,18 @@ use muster_api::ring::Tombstones;
 use uuid::Uuid;
 
 /// The first eight digits of an id, which suffice to tell a cluster's nodes apart.
-pub fn short(id: Uuid) -> String {
+pub fn format_short_id(id: Uuid) -> String {
     id.to_string().chars().take(8).collect()
 }
 
 /// The name of a member, or its short id if the name is unknown.
 pub fn name_or_short_id(id: Uuid, members: &[Member]) -> String {
     let named = members.iter().find(|member| member.id == id).map(|member| member.name.clone());
-    named.filter(|name| !name.is_empty()).unwrap_or_else(|| short(id))
+    named.filter(|name| !name.is_empty()).unwrap_or_else(|| format_short_id(id))
 }
 
 /// Returns the name of a member state, spelled as in JSON.
-pub fn state_text(state: MemberState) -> &'static str {
+pub fn member_state_name(state: MemberState) -> &'static str {
     match state {
         MemberState::Alive => "alive",
         MemberState::Suspect => "suspect",
@@ -28,12 +28,12 @@ pub fn state_text(state: MemberState) -> &'static str {
 }
 
 /// Formats `number` followed by the singular noun `one` or the plural noun `many`, such as "3 keys".
-pub fn count(number: usize, one: &str, many: &str) -> String {
+pub fn format_count(number: usize, one: &str, many: &str) -> String {
     format!("{number} {}", if number == 1 { one } else { many })
 }
 
 /// Formats a duration in a single unit with at most three digits, such as `340ms`, `12s` or `3m`.
-pub fn ago(duration: Duration) -> String {
+pub fn format_age(duration: Duration) -> String {
     match duration.as_secs() {
         0 => format!("{}ms", duration.as_millis()),
         seconds @ 1..120 => format!("{seconds}s"),
@@ -45,5 +45,5 @@ pub fn ago(duration: Duration) -> String {
 
 /// Describes how long the ring's oldest tombstone has existed, and why it cannot be removed yet.
 pub fn describe_tombstones(kept: &Tombstones) -> String {
-    format!("deletes have been kept for {}, because {}", ago(Duration::from_millis(kept.oldest_ms)), kept.reason)
+    format!("deletes have been kept for {}, because {}", format_age(Duration::from_millis(kept.oldest_ms)), kept.reason)
 }

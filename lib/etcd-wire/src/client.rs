@@ -7,7 +7,7 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderValue, Request};
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::grpc::{self, Inbox};
+use crate::grpc::{self, MessageReader};
 use crate::{Code, Message, Method, Status};
 
 /// The maximum size of a response message: 2 GiB, as in etcd's own client.
@@ -29,7 +29,7 @@ pub struct Client {
 pub struct Stream {
     requests: SendStream<Bytes>,
     head: ResponseFuture,
-    responses: Option<Inbox>,
+    responses: Option<MessageReader>,
 }
 
 impl Client {
@@ -53,23 +53,23 @@ impl Client {
     /// Makes a unary call.
     ///
     /// # Errors
-    /// The status of the server, or [`Code::Unavailable`] when the connection breaks.
-    pub async fn call<R: Message>(&self, method: Method, request: &impl Message) -> Result<R, Status> {
-        let mut stream = self.ask(method, request).await?;
+    /// The error status that the server returned, or [`Code::Unavailable`] when the connection breaks.
+    pub async fn call_unary<R: Message>(&self, method: Method, request: &impl Message) -> Result<R, Status> {
+        let mut stream = self.start_server_stream(method, request).await?;
         let response = stream.next().await?;
         stream.next::<R>().await?;
         response.ok_or_else(|| Status::new(Code::Internal, "the call ended without a response"))
     }
 
-    /// Starts a server-streaming call. Fails like [`Self::call`].
-    pub async fn ask(&self, method: Method, request: &impl Message) -> Result<Stream, Status> {
-        let mut stream = self.open(method).await?;
-        stream.send_bytes(grpc::frame(request), true);
+    /// Starts a server-streaming call. Fails like [`Self::call_unary`].
+    pub async fn start_server_stream(&self, method: Method, request: &impl Message) -> Result<Stream, Status> {
+        let mut stream = self.start_bidi_stream(method).await?;
+        stream.send_bytes(grpc::encode_frame(request), true);
         Ok(stream)
     }
 
-    /// Starts a bidirectional streaming call. Fails like [`Self::call`].
-    pub async fn open(&self, method: Method) -> Result<Stream, Status> {
+    /// Starts a bidirectional streaming call. Fails like [`Self::call_unary`].
+    pub async fn start_bidi_stream(&self, method: Method) -> Result<Stream, Status> {
         let request = Request::post([&self.origin, method.grpc_path()].concat()).body(());
         let mut request = request.map_err(|error| Status::new(Code::InvalidArgument, error.to_string()))?;
         request.headers_mut().clone_from(&self.metadata);
@@ -83,7 +83,7 @@ impl Stream {
     ///
     /// The queue has no limit of its own. A caller with many requests must wait for their responses from time to time.
     pub fn send(&mut self, request: &impl Message) {
-        self.send_bytes(grpc::frame(request), false);
+        self.send_bytes(grpc::encode_frame(request), false);
     }
 
     /// Like [`Self::send`], but for raw bytes. `is_last` closes the request stream.
@@ -94,9 +94,9 @@ impl Stream {
     /// Returns the next response, or `None` at the end. Cancel-safe. Do not call it again after `None` or an error.
     ///
     /// # Errors
-    /// Like [`Client::call`].
+    /// Like [`Client::call_unary`].
     pub async fn next<R: Message>(&mut self) -> Result<Option<R>, Status> {
-        self.next_bytes().await?.map(grpc::decode).transpose()
+        self.next_bytes().await?.map(grpc::decode_message).transpose()
     }
 
     /// Like [`Self::next`], but leaves the response encoded.
@@ -108,12 +108,12 @@ impl Stream {
                 if let Some(result) = grpc::read_status(&head.headers) {
                     return result.map(|()| None);
                 }
-                self.responses.insert(Inbox::new(body, MAX_RESPONSE))
+                self.responses.insert(MessageReader::new(body, MAX_RESPONSE))
             }
         };
         match responses.next(|_| Ok(())).await? {
             Some(bytes) => Ok(Some(bytes)),
-            None => match grpc::read_status(&responses.trailers().await?) {
+            None => match grpc::read_status(&responses.read_trailers().await?) {
                 Some(result) => result.map(|()| None),
                 None => Err(Status::new(Code::Unavailable, "the response ended without a gRPC status")),
             },
@@ -140,7 +140,7 @@ mod tests {
             }
         });
         let client = Client::new(near, "http://test").await.unwrap();
-        let mut stream = client.open(Method::Watch).await.unwrap();
+        let mut stream = client.start_bidi_stream(Method::Watch).await.unwrap();
         poll_fn(|cx| stream.requests.poll_reset(cx)).await.unwrap();
         stream.send(&Empty {});
         stream.send_bytes(Bytes::new(), true);

@@ -26,16 +26,16 @@ const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
 /// Returns the prefix for a message of `length` bytes.
-pub fn prefix(length: u32) -> [u8; PREFIX] {
+pub fn encode_length_prefix(length: u32) -> [u8; PREFIX] {
     let [a, b, c, d] = length.to_be_bytes();
     [0, a, b, c, d]
 }
 
 /// Encodes a message with its prefix. The message must be smaller than 4 GiB.
-pub fn frame(message: &impl Message) -> Bytes {
+pub fn encode_frame(message: &impl Message) -> Bytes {
     let length = message.encoded_len();
     let mut frame = Vec::with_capacity(PREFIX + length);
-    frame.extend(prefix(length as u32));
+    frame.extend(encode_length_prefix(length as u32));
     // Encoding into a vector cannot fail.
     let _ = message.encode(&mut frame);
     frame.into()
@@ -44,8 +44,8 @@ pub fn frame(message: &impl Message) -> Bytes {
 /// Decodes a message without its prefix.
 ///
 /// # Errors
-/// When the bytes are not that message.
-pub fn decode<M: Message>(bytes: Bytes) -> Result<M, Status> {
+/// When the bytes are not a valid message of type `M`.
+pub fn decode_message<M: Message>(bytes: Bytes) -> Result<M, Status> {
     M::decode(bytes).map_err(|error| Status::new(Code::InvalidArgument, format!("{:.300}", error.to_string())))
 }
 
@@ -60,15 +60,15 @@ impl Deframer {
     }
 
     /// The number of buffered bytes that have not been returned as a message yet.
-    pub fn pending(&self) -> usize {
+    pub fn buffered_len(&self) -> usize {
         self.0.len()
     }
 
     /// Returns the next message if it is complete.
     ///
     /// # Errors
-    /// As soon as its prefix says that it is compressed or longer than `limit`.
-    pub fn poll(&mut self, limit: usize) -> Result<Option<Bytes>, Status> {
+    /// As soon as the prefix shows that the message is compressed or longer than `limit`.
+    pub fn try_next_message(&mut self, limit: usize) -> Result<Option<Bytes>, Status> {
         let Some(&[compressed, a, b, c, d]) = self.0.first_chunk() else { return Ok(None) };
         let length = u32::from_be_bytes([a, b, c, d]) as usize;
         if compressed != 0 {
@@ -92,31 +92,31 @@ impl Deframer {
 
 /// Reads gRPC messages from the receiving side of an HTTP/2 stream.
 #[derive(Debug)]
-pub struct Inbox {
+pub struct MessageReader {
     stream: RecvStream,
     deframer: Deframer,
     limit: usize,
 }
 
-impl Inbox {
-    /// Creates an inbox for messages of up to `limit` bytes.
+impl MessageReader {
+    /// Creates a reader for messages of up to `limit` bytes.
     pub fn new(stream: RecvStream, limit: usize) -> Self {
         Self { stream, deframer: Deframer::default(), limit }
     }
 
-    /// Returns the next message, or `None` at the end. `admit` receives the size of each chunk that arrives, and may
-    /// reject it. Cancel-safe.
+    /// Returns the next message, or `None` at the end. `admit` is called with the size of each chunk that arrives, and
+    /// may reject the chunk. Cancel-safe.
     ///
     /// # Errors
     /// When the stream breaks, or a message is refused.
     pub async fn next(&mut self, mut admit: impl FnMut(usize) -> Result<(), Status>) -> Result<Option<Bytes>, Status> {
         loop {
-            if let Some(message) = self.deframer.poll(self.limit)? {
+            if let Some(message) = self.deframer.try_next_message(self.limit)? {
                 return Ok(Some(message));
             }
             let Some(data) = self.stream.data().await.transpose()? else {
                 let cut = Status::new(Code::InvalidArgument, "the stream ended in the middle of a message");
-                return if self.deframer.pending() == 0 { Ok(None) } else { Err(cut) };
+                return if self.deframer.buffered_len() == 0 { Ok(None) } else { Err(cut) };
             };
             self.stream.flow_control().release_capacity(data.len())?;
             admit(data.len())?;
@@ -125,12 +125,12 @@ impl Inbox {
     }
 
     /// The number of buffered bytes that have not been returned as a message yet.
-    pub fn pending(&self) -> usize {
-        self.deframer.pending()
+    pub fn buffered_len(&self) -> usize {
+        self.deframer.buffered_len()
     }
 
-    /// The trailers after the last message.
-    pub(crate) async fn trailers(&mut self) -> Result<HeaderMap, Status> {
+    /// Waits for the trailers that follow the last message.
+    pub(crate) async fn read_trailers(&mut self) -> Result<HeaderMap, Status> {
         Ok(self.stream.trailers().await?.unwrap_or_default())
     }
 }
@@ -148,7 +148,7 @@ pub fn write_status(result: &Result<(), Status>, into: &mut HeaderMap) {
     }
 }
 
-/// The inverse of [`write_status`]; `None` if the headers have no status.
+/// Parses the gRPC status that [`write_status`] adds. Returns `None` if the headers have no status.
 pub fn read_status(headers: &HeaderMap) -> Option<Result<(), Status>> {
     let number = headers.get(STATUS)?.to_str().ok()?.parse::<usize>().ok()?;
     let code = Code::ALL.get(number).unwrap_or(&Code::Unknown);
@@ -157,7 +157,7 @@ pub fn read_status(headers: &HeaderMap) -> Option<Result<(), Status>> {
 }
 
 /// Parses a `grpc-timeout` header, such as `500m`.
-pub fn timeout(text: &[u8]) -> Option<Duration> {
+pub fn parse_timeout_header(text: &[u8]) -> Option<Duration> {
     let (unit, number) = text.split_last()?;
     let unit = match unit {
         b'H' => Duration::from_secs(3_600),

@@ -155,7 +155,7 @@ messages! {
 }
 
 /// The `range_end` that covers all keys with a prefix.
-pub fn prefix_end(prefix: &[u8]) -> Bytes {
+pub fn range_end_for_prefix(prefix: &[u8]) -> Bytes {
     match prefix.iter().rposition(|byte| *byte < u8::MAX) {
         Some(last) => [&prefix[..last], &[prefix[last] + 1]].concat().into(),
         None => Bytes::from_static(&[0]),

@@ -104,17 +104,17 @@ methods! {
 
 impl Method {
     /// Looks up a call by its gRPC path.
-    pub fn of_grpc(path: &str) -> Option<Self> {
+    pub fn from_grpc_path(path: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|method| method.grpc_path() == path)
     }
 
     /// Looks up a call by its JSON gateway path after `/v3/`.
-    pub fn of_json(path: &str) -> Option<Self> {
+    pub fn from_json_path(path: &str) -> Option<Self> {
         Self::ALL.iter().copied().find(|method| method.json_paths().contains(&path))
     }
 
     /// Whether the server responds with a stream.
-    pub fn streams(self) -> bool {
+    pub fn has_streaming_response(self) -> bool {
         use Method::{HealthWatch, LeaseKeepAlive, Observe, RangeStream, Snapshot, Watch};
         matches!(self, RangeStream | Watch | LeaseKeepAlive | Snapshot | Observe | HealthWatch)
     }

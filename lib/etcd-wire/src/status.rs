@@ -16,7 +16,7 @@ macro_rules! codes {
             pub const ALL: &[Self] = &[$(Self::$code,)*];
 
             /// The HTTP status in the JSON gateway.
-            pub fn http(self) -> u16 {
+            pub fn http_status(self) -> u16 {
                 match self { $(Self::$code => $http,)* }
             }
         }

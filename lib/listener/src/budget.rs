@@ -7,8 +7,9 @@
 //!                                 ends here         ends here
 //! ```
 //!
-//! - An address may hold as much of the reserve as it leaves free, and a connection a third of that.
-//! - Taking from the open part costs one atomic operation. Consumers are tracked only for the reserve.
+//! - An IP address may hold at most as much of the reserve as remains free, and a single connection a third of that
+//!   amount.
+//! - Below 3/4 of the limit, acquiring a share costs one atomic operation. Consumers are tracked only for the reserve.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -21,14 +22,14 @@ use futures_util::{Stream, StreamExt};
 use parking_lot::Mutex;
 
 /// The remote address of a connection, by which budgets tell clients apart.
-pub type Remote = Option<SocketAddr>;
+pub type RemoteAddr = Option<SocketAddr>;
 
 /// A pool of bytes or permits. Clones share the same pool.
 #[derive(Debug, Clone)]
-pub struct Budget(Arc<Ledger>);
+pub struct Budget(Arc<BudgetState>);
 
 #[derive(Debug)]
-struct Ledger {
+struct BudgetState {
     limit: usize,
     used: AtomicUsize,
     /// How much of the reserve each consumer holds.
@@ -39,16 +40,16 @@ struct Ledger {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Consumer {
     /// One connection.
-    Connection(Remote),
+    Connection(RemoteAddr),
     /// All connections from one IP address.
     Address(Option<IpAddr>),
 }
 
 /// A reservation of part of a [`Budget`]. The reserved amount is returned to the budget on drop.
 #[derive(Debug)]
-pub struct Share {
+pub struct BudgetShare {
     budget: Budget,
-    client: Remote,
+    client: RemoteAddr,
     amount: usize,
     /// The part of `amount` that came from the reserve.
     reserved: usize,
@@ -56,23 +57,23 @@ pub struct Share {
 
 /// The client has exhausted its part of a budget. It may retry shortly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NoRoom;
+pub struct BudgetExceeded;
 
-/// A stream that holds a guard, such as a [`Share`], until the stream is dropped.
+/// A stream that holds a guard, such as a [`BudgetShare`], until the stream is dropped.
 #[derive(Debug)]
-pub struct Guarded<S, G> {
+pub struct GuardedStream<S, G> {
     stream: S,
     _guard: G,
 }
 
-impl<S, G> Guarded<S, G> {
+impl<S, G> GuardedStream<S, G> {
     /// Wraps `stream`, so that `guard` is dropped together with it.
     pub fn new(stream: S, guard: G) -> Self {
         Self { stream, _guard: guard }
     }
 }
 
-impl<S: Stream + Unpin, G: Unpin> Stream for Guarded<S, G> {
+impl<S: Stream + Unpin, G: Unpin> Stream for GuardedStream<S, G> {
     type Item = S::Item;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<S::Item>> {
@@ -84,7 +85,7 @@ impl Budget {
     /// Creates a budget that allows up to `limit` for one client address, and 1.25 times `limit` for all clients
     /// together.
     pub fn new(limit: usize) -> Self {
-        Self(Arc::new(Ledger { limit, used: AtomicUsize::new(0), reserve: Mutex::default() }))
+        Self(Arc::new(BudgetState { limit, used: AtomicUsize::new(0), reserve: Mutex::default() }))
     }
 
     /// The maximum amount that one client address may reserve.
@@ -98,28 +99,28 @@ impl Budget {
     }
 
     /// Whether more than three quarters of the limit are in use, so that per-client fairness limits apply.
-    pub fn is_tight(&self) -> bool {
+    pub fn is_nearly_exhausted(&self) -> bool {
         self.used() > self.unreserved_limit()
     }
 
     /// Whether `client` could reserve `amount` now.
-    pub fn has_room(&self, client: Remote, amount: usize) -> bool {
+    pub fn has_capacity(&self, client: RemoteAddr, amount: usize) -> bool {
         let used = self.used().saturating_add(amount);
         used <= self.unreserved_limit() || self.leaves_enough_reserve(&self.0.reserve.lock(), client, amount)
     }
 
-    /// Creates an empty reservation for `client`, which can be enlarged with [`Share::grow`].
-    pub fn share(&self, client: Remote) -> Share {
-        Share { budget: self.clone(), client, amount: 0, reserved: 0 }
+    /// Creates an empty reservation for `client`, which can be enlarged with [`BudgetShare::try_grow`].
+    pub fn empty_share(&self, client: RemoteAddr) -> BudgetShare {
+        BudgetShare { budget: self.clone(), client, amount: 0, reserved: 0 }
     }
 
-    /// Reserves `amount` for `client` until the returned [`Share`] is dropped.
+    /// Reserves `amount` for `client` until the returned [`BudgetShare`] is dropped.
     ///
     /// # Errors
-    /// If that would exceed the client's part of the budget.
-    pub fn take(&self, client: Remote, amount: usize) -> Result<Share, NoRoom> {
-        let mut share = self.share(client);
-        share.grow(amount)?;
+    /// If the client would exceed its fair part of the budget.
+    pub fn try_acquire(&self, client: RemoteAddr, amount: usize) -> Result<BudgetShare, BudgetExceeded> {
+        let mut share = self.empty_share(client);
+        share.try_grow(amount)?;
         Ok(share)
     }
 
@@ -128,51 +129,52 @@ impl Budget {
     }
 
     /// Whether `client` can take `amount` and still leave enough of the budget's reserve for other clients.
-    fn leaves_enough_reserve(&self, reserve: &HashMap<Consumer, usize>, client: Remote, amount: usize) -> bool {
+    fn leaves_enough_reserve(&self, reserve: &HashMap<Consumer, usize>, client: RemoteAddr, amount: usize) -> bool {
         let beyond = self.used().saturating_add(amount).saturating_sub(self.unreserved_limit());
         let Some(free) = (self.0.limit / 2).checked_sub(beyond) else { return false };
         let held = |consumer| reserve.get(&consumer).unwrap_or(&0) + amount.min(beyond);
-        let [connection, address] = Consumer::of(client).map(held);
+        let [connection, address] = Consumer::for_client(client).map(held);
         connection <= free / 3 && address <= free
     }
 }
 
 impl Consumer {
     /// Returns the two consumers that a client is charged as: its connection and its IP address.
-    pub fn of(client: Remote) -> [Self; 2] {
+    pub fn for_client(client: RemoteAddr) -> [Self; 2] {
         [Self::Connection(client), Self::Address(client.map(|client| client.ip()))]
     }
 }
 
-impl Share {
+impl BudgetShare {
     /// Adds `amount` to this reservation.
     ///
     /// # Errors
-    /// If that would exceed the client's part of the budget.
-    pub fn grow(&mut self, amount: usize) -> Result<(), NoRoom> {
-        self.add(amount, true)
+    /// If the client would exceed its fair part of the budget.
+    pub fn try_grow(&mut self, amount: usize) -> Result<(), BudgetExceeded> {
+        self.add_to_share(amount, true)
     }
 
     /// Grows the share even if that exceeds the budget. Use this for memory that is already allocated.
-    pub fn charge(&mut self, amount: usize) {
-        let _: Result<_, _> = self.add(amount, false);
+    pub fn force_grow(&mut self, amount: usize) {
+        let _: Result<_, _> = self.add_to_share(amount, false);
     }
 
-    fn add(&mut self, amount: usize, needs_room: bool) -> Result<(), NoRoom> {
+    fn add_to_share(&mut self, amount: usize, enforce_limit: bool) -> Result<(), BudgetExceeded> {
         let ledger = &self.budget.0;
         let open_part = self.budget.unreserved_limit();
         let within_open_part = |used: usize| used.checked_add(amount).filter(|used| *used <= open_part);
-        // Try the open part first, and fall back to the reserve. Relaxed, because the count guards no other data.
+        // Try the unreserved part of the budget first, and fall back to the reserve. Relaxed ordering is enough,
+        // because the counter guards no other data.
         if ledger.used.try_update(Ordering::Relaxed, Ordering::Relaxed, within_open_part).is_err() && amount > 0 {
             let mut reserve = ledger.reserve.lock();
-            if needs_room && !self.budget.leaves_enough_reserve(&reserve, self.client, amount) {
-                return Err(NoRoom);
+            if enforce_limit && !self.budget.leaves_enough_reserve(&reserve, self.client, amount) {
+                return Err(BudgetExceeded);
             }
             let used = ledger.used.fetch_add(amount, Ordering::Relaxed) + amount;
-            // Record at least 1. A share with `reserved == 0` skips the cleanup on drop, which would leave the map
-            // entries below behind.
+            // Count at least 1 as taken from the reserve. `drop` skips its cleanup if `reserved` is 0, and would leak
+            // the map entries that are inserted below.
             let reserved = used.saturating_sub(open_part).clamp(1, amount);
-            for consumer in Consumer::of(self.client) {
+            for consumer in Consumer::for_client(self.client) {
                 *reserve.entry(consumer).or_default() += reserved;
             }
             self.reserved += reserved;
@@ -182,7 +184,7 @@ impl Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for BudgetShare {
     fn drop(&mut self) {
         let ledger = &self.budget.0;
         ledger.used.fetch_sub(self.amount, Ordering::Relaxed);
@@ -190,7 +192,7 @@ impl Drop for Share {
             return;
         }
         let mut reserve = ledger.reserve.lock();
-        for consumer in Consumer::of(self.client) {
+        for consumer in Consumer::for_client(self.client) {
             if let Some(held) = reserve.remove(&consumer).filter(|held| *held > self.reserved) {
                 reserve.insert(consumer, held - self.reserved);
             }
@@ -209,8 +211,8 @@ mod tests {
         let mut take_all = |host: u8, ports: std::ops::Range<u16>| {
             for port in ports {
                 let client = Some(SocketAddr::from(([10, 0, 0, host], port)));
-                shares.extend(std::iter::from_fn(|| budget.take(client, 1).ok()));
-                assert!(!budget.has_room(client, 1));
+                shares.extend(std::iter::from_fn(|| budget.try_acquire(client, 1).ok()));
+                assert!(!budget.has_capacity(client, 1));
             }
             budget.used()
         };
@@ -218,8 +220,8 @@ mod tests {
         assert_eq!(take_all(1, 1..100), 800, "one address");
         assert_eq!(take_all(2, 0..100), 900);
         assert!((3..100).all(|host| take_all(host, 0..100) <= 1_000));
-        shares[0].charge(5_000);
-        assert!(!budget.has_room(None, 0));
+        shares[0].force_grow(5_000);
+        assert!(!budget.has_capacity(None, 0));
         drop(shares);
         assert_eq!(budget.used(), 0);
         assert!(budget.0.reserve.lock().is_empty());

@@ -8,8 +8,8 @@ use actix_web::{HttpRequest, HttpResponse};
 ///
 /// # Errors
 /// When the text is not a scheme, a host and an optional port.
-pub fn origin(text: &str) -> Result<String, &'static str> {
-    const INVALID: &str = "write an origin such as https://app.example.com:3000, without a path or wildcards";
+pub fn parse_origin(text: &str) -> Result<String, &'static str> {
+    const INVALID: &str = "expected an origin such as https://app.example.com:3000, without a path or wildcards";
     let text = text.trim_end_matches('/').to_ascii_lowercase();
     let (host, default_port) = match text.split_once("://") {
         Some(("http", host)) => (host, ":80"),
@@ -58,9 +58,9 @@ mod tests {
 
     #[test]
     fn an_origin_is_named_exactly() {
-        assert_eq!(origin("HTTPS://App.example:443/").as_deref(), Ok("https://app.example"));
+        assert_eq!(parse_origin("HTTPS://App.example:443/").as_deref(), Ok("https://app.example"));
         for invalid in ["*", "null", "app.example", "https://*.example", "https://app.example/page", "http://"] {
-            assert!(origin(invalid).is_err(), "{invalid}");
+            assert!(parse_origin(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Endless responses, such as Server-Sent Events.
 //!
-//! actix keeps 20 KiB for each connection and does not notice when a client disconnects. It therefore sends only the
-//! head of such a response. Then its dispatcher is dropped, and a small loop writes the body to the socket. In HTTP/2,
-//! `bridge` sends the body.
+//! actix keeps 20 KiB for each connection and does not notice when a client disconnects. So actix sends only the
+//! headers of such a response. The connection's task then drops actix's dispatcher, and writes the body to the socket
+//! itself. In HTTP/2, `bridge` sends the body.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -19,21 +19,21 @@ use futures_util::stream::{self, LocalBoxStream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::connection::tls::{self, Socket};
-use crate::{Outgoing, Parts};
+use crate::{MessageParts, ResponseBudget};
 
 /// The body of an endless response.
-pub(crate) struct Endless {
-    pub(crate) messages: LocalBoxStream<'static, Parts>,
+pub(crate) struct EndlessBody {
+    pub(crate) messages: LocalBoxStream<'static, MessageParts>,
     /// The memory budget that `messages` are charged to. It also determines how long the client may leave them unread.
-    pub(crate) outgoing: Outgoing,
+    pub(crate) outgoing: ResponseBudget,
 }
 
 thread_local! {
     /// Passes an endless body from actix to the connection's task. The body stores itself here when actix first polls
     /// it, and the task takes it out within the same poll, so no other connection can see it.
-    static BEGUN: Cell<Option<Endless>> = const { Cell::new(None) };
+    static STARTED_BODY: Cell<Option<EndlessBody>> = const { Cell::new(None) };
     /// How many more endless responses this worker accepts.
-    static ROOM: Cell<usize> = const { Cell::new(0) };
+    static FREE_STREAM_PERMITS: Cell<usize> = const { Cell::new(0) };
 }
 
 /// This worker has too many endless responses. The client may try again later, or on another server.
@@ -49,30 +49,30 @@ pub struct TooManyStreams;
 /// # Errors
 /// If endless responses already take three quarters of the worker's connections. The rest is reserved for other
 /// requests.
-pub fn endless(
+pub fn build_endless_response(
     request: &HttpRequest,
     mut head: HttpResponseBuilder,
-    outgoing: &Outgoing,
-    messages: LocalBoxStream<'static, Parts>,
+    outgoing: &ResponseBudget,
+    messages: LocalBoxStream<'static, MessageParts>,
 ) -> Result<HttpResponse, TooManyStreams> {
     let outgoing = outgoing.clone();
     if request.version() == Version::HTTP_2 {
-        head.extensions_mut().insert(Endless { messages, outgoing });
+        head.extensions_mut().insert(EndlessBody { messages, outgoing });
         return Ok(head.body(Body(None)));
     }
-    let messages = crate::Guarded::new(messages, StreamPermit::take()?);
+    let messages = crate::GuardedStream::new(messages, StreamPermit::try_acquire()?);
     let has_chunks = request.version() == Version::HTTP_11;
     let messages = if has_chunks {
-        messages.chain(stream::iter([Parts::new()])).map(frame_as_chunk).boxed_local()
+        messages.chain(stream::iter([MessageParts::new()])).map(frame_as_chunk).boxed_local()
     } else {
         messages.boxed_local()
     };
-    let mut response = head.force_close().body(Body(Some(Endless { messages, outgoing })));
+    let mut response = head.force_close().body(Body(Some(EndlessBody { messages, outgoing })));
     response.head_mut().no_chunking(!has_chunks);
     Ok(response)
 }
 
-fn frame_as_chunk(mut message: Parts) -> Parts {
+fn frame_as_chunk(mut message: MessageParts) -> MessageParts {
     let length: usize = message.iter().map(Bytes::len).sum();
     message.insert(0, format!("{length:x}\r\n").into());
     message.push(Bytes::from_static(b"\r\n"));
@@ -82,16 +82,19 @@ fn frame_as_chunk(mut message: Parts) -> Parts {
 /// Limits this worker's endless responses to three quarters of `connections`, its connection limit. If the worker
 /// serves several sockets, the largest limit applies.
 pub(crate) fn set_stream_limit(connections: usize) {
-    ROOM.set(ROOM.get().max(connections - connections / 4));
+    FREE_STREAM_PERMITS.set(FREE_STREAM_PERMITS.get().max(connections - connections / 4));
 }
 
 /// Takes the endless body that actix has just started to send on this thread, if there is one.
-pub(crate) fn take_started_body() -> Option<Endless> {
-    BEGUN.take()
+pub(crate) fn take_started_body() -> Option<EndlessBody> {
+    STARTED_BODY.take()
 }
 
 /// Writes a body until it ends or the client disconnects.
-pub(crate) async fn send(mut stream: Socket, Endless { mut messages, outgoing }: Endless) -> io::Result<()> {
+pub(crate) async fn write_endless_body(
+    mut stream: Socket,
+    EndlessBody { mut messages, outgoing }: EndlessBody,
+) -> io::Result<()> {
     loop {
         let message = tokio::select! {
             message = messages.next() => match message {
@@ -111,31 +114,31 @@ pub(crate) async fn send(mut stream: Socket, Endless { mut messages, outgoing }:
             let written = tokio::select! {
                 biased;
                 written = write => written?,
-                () = outgoing.wait_for_stall_timeout() => return tls::tcp(&stream).set_zero_linger(),
+                () = outgoing.wait_for_stall_timeout() => return tls::underlying_tcp_stream(&stream).set_zero_linger(),
             };
             IoSlice::advance_slices(&mut left, written);
         }
     }
 }
 
-/// Counts one endless response against this worker's limit ([`ROOM`]) until it is dropped.
+/// Counts one endless response against this worker's limit ([`FREE_STREAM_PERMITS`]) until it is dropped.
 struct StreamPermit;
 
 impl StreamPermit {
-    fn take() -> Result<Self, TooManyStreams> {
-        let left = ROOM.get().checked_sub(1).ok_or(TooManyStreams)?;
-        ROOM.set(left);
+    fn try_acquire() -> Result<Self, TooManyStreams> {
+        let left = FREE_STREAM_PERMITS.get().checked_sub(1).ok_or(TooManyStreams)?;
+        FREE_STREAM_PERMITS.set(left);
         Ok(Self)
     }
 }
 
 impl Drop for StreamPermit {
     fn drop(&mut self) {
-        ROOM.set(ROOM.get() + 1);
+        FREE_STREAM_PERMITS.set(FREE_STREAM_PERMITS.get() + 1);
     }
 }
 
-struct Body(Option<Endless>);
+struct Body(Option<EndlessBody>);
 
 impl MessageBody for Body {
     type Error = Infallible;
@@ -146,7 +149,7 @@ impl MessageBody for Body {
 
     fn poll_next(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Bytes, Infallible>>> {
         if let Some(endless) = self.0.take() {
-            BEGUN.set(Some(endless));
+            STARTED_BODY.set(Some(endless));
         }
         Poll::Pending
     }

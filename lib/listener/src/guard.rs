@@ -9,7 +9,7 @@
 //!   are not its own. A server in a container cannot tell that its port is published on loopback, so it needs
 //!   `--allowed-hosts`.
 //!
-//! Other programs send neither header. The first rule is the same as in Go's `http.CrossOriginProtection`.
+//! Clients other than browsers send neither header. The first rule is the same as in Go's `http.CrossOriginProtection`.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -19,13 +19,13 @@ use actix_web::{HttpRequest, HttpResponse};
 use muster_api::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
 use subtle::ConstantTimeEq;
 
-use crate::{Site, Tls, cors};
+use crate::{SiteConfig, Tls, cors};
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// Checks requests before they reach the routes.
 #[derive(Debug, Clone)]
-pub(crate) struct Guard {
+pub(crate) struct RequestGuard {
     /// The server's host names, or `None` if it accepts every name.
     names: Option<Vec<String>>,
     /// The other sites whose pages may use the server.
@@ -34,10 +34,10 @@ pub(crate) struct Guard {
     is_for_metrics: bool,
 }
 
-impl Guard {
+impl RequestGuard {
     /// Creates the guard for a server that listens on `address`.
-    pub(crate) fn new(address: SocketAddr, site: &Site) -> Self {
-        let names = || [&site.names[..], &site.allowed_hosts, &["localhost".to_owned()]].concat();
+    pub(crate) fn new(address: SocketAddr, site: &SiteConfig) -> Self {
+        let names = || [&site.host_names[..], &site.allowed_hosts, &["localhost".to_owned()]].concat();
         let checks_names = address.ip().to_canonical().is_loopback() || !site.allowed_hosts.is_empty();
         Self { names: checks_names.then(names), origins: site.allowed_origins.clone(), is_for_metrics: false }
     }
@@ -49,11 +49,11 @@ impl Guard {
 
     /// Returns an error response if the request must be rejected: for missing TLS or credentials, an unknown host name,
     /// a cross-site write, or a path that the metrics port does not serve.
-    pub(crate) fn rejection_response(&self, request: &HttpRequest, site: &Site) -> Option<HttpResponse> {
-        let missing = if is_health_check(request.path()) { None } else { missing_credential(request, site) };
+    pub(crate) fn rejection_response(&self, request: &HttpRequest, site: &SiteConfig) -> Option<HttpResponse> {
+        let missing = if is_health_check(request.path()) { None } else { missing_credential_message(request, site) };
         let (mut head, code, message) = match missing {
             Some(reason) => (HttpResponse::Unauthorized(), ErrorCode::Unauthenticated, reason.to_owned()),
-            None if self.is_for_metrics && !is_public(request.path()) => (
+            None if self.is_for_metrics && !is_public_path(request.path()) => (
                 HttpResponse::NotFound(),
                 ErrorCode::NotFound,
                 "this port serves only /livez, /readyz and /metrics".to_owned(),
@@ -63,7 +63,7 @@ impl Guard {
                 (HttpResponse::Forbidden(), ErrorCode::Forbidden, reason)
             }
         };
-        let outcome = (!is_read(request.method())).then_some(Outcome::NotApplied);
+        let outcome = (!is_read_method(request.method())).then_some(Outcome::NotApplied);
         Some(head.json(ErrorBody { error: ErrorDetail::new(code, message, outcome) }))
     }
 
@@ -76,11 +76,11 @@ impl Guard {
         {
             let host: String = host.chars().take(100).collect();
             return Some(format!(
-                "this server does not know the host name `{host}`; use localhost or an IP address, or add it to --allowed-hosts"
+                "host name `{host}` is not allowed; use localhost or an IP address, or add it to --allowed-hosts"
             ));
         }
         let is_foreign = match (text(SEC_FETCH_SITE), text(ORIGIN)) {
-            _ if is_read(method) || cors::allowed_origin(headers, &self.origins).is_some() => false,
+            _ if is_read_method(method) || cors::allowed_origin(headers, &self.origins).is_some() => false,
             (Some(site), _) => !matches!(site, "same-origin" | "none"),
             // Browsers omit `Sec-Fetch-Site` unless the URL uses HTTPS or localhost.
             (None, Some(origin)) => {
@@ -96,20 +96,20 @@ impl Guard {
 ///
 /// # Errors
 /// When the text is not a plain host name.
-pub fn host_name(text: &str) -> Result<String, &'static str> {
+pub fn parse_host_name(text: &str) -> Result<String, &'static str> {
     let is_name = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte));
-    if is_name { Ok(text.to_owned()) } else { Err("write a host name, without a scheme, a port or wildcards") }
+    if is_name { Ok(text.to_owned()) } else { Err("expected a host name, without a scheme, a port or wildcards") }
 }
 
 /// Returns an error message if the request lacks a credential that the server requires.
-fn missing_credential(request: &HttpRequest, site: &Site) -> Option<&'static str> {
-    if let Some(reason) = crate::peer(request).and_then(|peer| peer.missing_credential) {
+fn missing_credential_message(request: &HttpRequest, site: &SiteConfig) -> Option<&'static str> {
+    if let Some(reason) = crate::request_peer(request).and_then(|peer| peer.missing_credential) {
         return Some(reason);
     }
-    if let Some(reason) = missing_secret(request, site) {
+    if let Some(reason) = missing_secret_message(request, site) {
         return Some(reason);
     }
-    if is_public(request.path()) {
+    if is_public_path(request.path()) {
         return None;
     }
     let token = site.token.as_ref()?.current();
@@ -117,17 +117,17 @@ fn missing_credential(request: &HttpRequest, site: &Site) -> Option<&'static str
     if bool::from(given.unwrap_or_default().ct_eq(token.as_bytes())) {
         return None;
     }
-    Some("the token is missing or wrong; pass its file with --registry-token")
+    Some("missing or invalid registry token; pass the token file with --registry-token")
 }
 
 /// Returns an error message if the request lacks a certificate derived from the cluster secret. This applies only to a
 /// service without its own users, where any such certificate may read, but only a root certificate may write.
-fn missing_secret(request: &HttpRequest, site: &Site) -> Option<&'static str> {
-    if site.has_users || is_public(request.path()) || !site.tls.as_ref().is_some_and(Tls::is_secret_enforced) {
+fn missing_secret_message(request: &HttpRequest, site: &SiteConfig) -> Option<&'static str> {
+    if site.has_users || is_public_path(request.path()) || !site.tls.as_ref().is_some_and(Tls::is_secret_enforced) {
         return None;
     }
-    let peer = crate::peer(request).unwrap_or_default();
-    if is_read(request.method()) {
+    let peer = crate::request_peer(request).unwrap_or_default();
+    if is_read_method(request.method()) {
         peer.name.is_none().then_some("this call needs --profile or --secret")
     } else {
         (!peer.is_root()).then_some("this call needs the cluster's secret; pass its file with --secret")
@@ -135,7 +135,7 @@ fn missing_secret(request: &HttpRequest, site: &Site) -> Option<&'static str> {
 }
 
 /// Whether a path may be open to clients without credentials.
-pub(crate) fn is_public(path: &str) -> bool {
+pub(crate) fn is_public_path(path: &str) -> bool {
     is_health_check(path) || path == "/metrics"
 }
 
@@ -144,7 +144,7 @@ fn is_health_check(path: &str) -> bool {
     matches!(path, "/livez" | "/readyz" | "/health") || path.starts_with("/livez/") || path.starts_with("/readyz/")
 }
 
-fn is_read(method: &Method) -> bool {
+fn is_read_method(method: &Method) -> bool {
     matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS)
 }
 
@@ -167,8 +167,10 @@ mod tests {
     use super::*;
 
     fn refuses(listens: &str, method: Method, given: &[(HeaderName, &'static str)]) -> bool {
-        let guard =
-            Guard::new(listens.parse().unwrap(), &Site { names: vec!["Node.example".to_owned()], ..Site::default() });
+        let guard = RequestGuard::new(
+            listens.parse().unwrap(),
+            &SiteConfig { host_names: vec!["Node.example".to_owned()], ..SiteConfig::default() },
+        );
         let mut headers = HeaderMap::new();
         for (name, value) in given {
             headers.insert(name.clone(), HeaderValue::from_static(value));

@@ -34,30 +34,31 @@ use actix_web::dev::{AppConfig, Service, ServiceResponse};
 use actix_web::http::header::{CACHE_CONTROL, HeaderMap, HeaderValue};
 use actix_web::web::ServiceConfig;
 use actix_web::{App, HttpMessage, HttpRequest};
-pub use budget::{Budget, Consumer, Guarded, NoRoom, Remote, Share};
-use connection::idle::{IdleMonitor, Progress, Watched};
+pub use budget::{Budget, BudgetExceeded, BudgetShare, Consumer, GuardedStream, RemoteAddr};
+use connection::idle::{ConnectionState, IdleMonitor, MonitoredConnection};
 pub use connection::peer::Peer;
 use connection::stream::WatchedStream;
 pub use connection::tls::{Tls, TlsFlags};
 use connection::{tls, untrusted};
-pub use cors::origin;
-pub use endless::{TooManyStreams, endless};
+pub use cors::parse_origin;
+pub use endless::{TooManyStreams, build_endless_response};
 pub use error::SecurityError;
 use futures_util::FutureExt;
-use guard::Guard;
-pub use guard::host_name;
-pub use http2::{Grpc, send, unless_reset};
+use guard::RequestGuard;
+pub use guard::parse_host_name;
+pub use http2::{GrpcHandler, await_unless_stream_reset, send_with_backpressure};
 use muster_common::tls::Reloading;
-pub use outgoing::{Outgoing, Parts, TooMuchUnread};
+pub use outgoing::{MessageParts, ResponseBudget, TooMuchUnread};
 use socket2::{SockRef, TcpKeepalive};
 pub use system::files::{check_file_limit, raise_file_limit};
 pub use system::io_cause::IoCause;
 pub use system::private::{make_new_files_private, warn_unless_private};
-pub use system::secured::{mark_secured, stay_secured};
+pub use system::secured::{mark_data_dir_secured, prevent_security_downgrade};
 use tokio::net::TcpStream;
 
 /// The kernel's send buffer for each connection, which the kernel may double. The default of 4 MiB would take 40 GiB
-/// for ten thousand clients that do not read. 256 KiB saturates a 100 Mbit/s link up to a round trip of 20 ms.
+/// for ten thousand clients that do not read. 256 KiB is enough to saturate a 100 Mbit/s link with a round-trip time of
+/// up to 20 ms.
 const SEND_BUFFER: usize = 256 * 1024;
 
 /// The idle time after which the kernel sends TCP keepalive probes.
@@ -68,14 +69,14 @@ const METRICS_CONNECTIONS: usize = 32;
 
 /// The settings of a server, other than its routes.
 #[derive(Clone, Default)]
-pub struct Site {
+pub struct SiteConfig {
     /// On loopback, the server accepts only requests for localhost, IP addresses and these host names.
-    pub names: Vec<String>,
+    pub host_names: Vec<String>,
     /// Additional host names. If there are any, the server checks host names even when it is not on loopback.
     pub allowed_hosts: Vec<String>,
     /// The origins of the web pages that may use the server.
     pub allowed_origins: Vec<String>,
-    /// An extra socket that serves only health checks and `/metrics`, without TLS. See [`bind_metrics`].
+    /// An extra socket that serves only health checks and `/metrics`, without TLS. See [`bind_metrics_socket`].
     pub metrics_socket: Option<Arc<TcpListener>>,
     /// Adds headers to every response.
     pub add_headers: Option<AddHeaders>,
@@ -83,10 +84,10 @@ pub struct Site {
     pub tls: Option<Tls>,
     /// The bearer token that all requests need, except health checks and `/metrics`.
     pub token: Option<Arc<Reloading<String>>>,
-    /// Whether the service authenticates clients and calls [`Peer::trust`] itself.
+    /// Whether the service authenticates clients and calls [`Peer::mark_trusted`] itself.
     pub has_users: bool,
-    /// The handler for gRPC. Without a handler, the routes get these calls too.
-    pub grpc: Option<Grpc>,
+    /// The handler for gRPC. If it is `None`, gRPC calls go to the HTTP routes.
+    pub grpc: Option<GrpcHandler>,
 }
 
 /// Adds headers to a response.
@@ -97,22 +98,22 @@ pub type AddHeaders = Arc<dyn Fn(&mut HeaderMap) + Send + Sync>;
 pub struct Limits {
     /// The number of worker threads, or `None` for one per core.
     pub workers: Option<usize>,
-    /// The connection limit of each worker. At seven eighths of it, the worker starts evicting untrusted and idle
-    /// connections.
+    /// The connection limit of each worker. At seven eighths of this limit, the worker starts evicting untrusted and
+    /// idle connections.
     pub connections_per_worker: usize,
     /// File descriptors reserved for the service itself. If the system's limit is too low, the connection limit is
     /// reduced.
-    pub own_files: usize,
-    /// How long the head of a connection's first request may take.
-    pub head: Duration,
+    pub reserved_files: usize,
+    /// The timeout for receiving the headers of a connection's first request.
+    pub header_timeout: Duration,
     /// How long an idle connection is kept.
     pub keep_alive: Duration,
     /// The timeout from a request's first byte to the start of its response, with a resolution of one second.
-    pub response: Duration,
+    pub response_timeout: Duration,
     /// How many bytes a client may send before a response starts.
     pub max_pending_bytes: u64,
     /// How long a client may stop reading a response.
-    pub stall: Duration,
+    pub stall_timeout: Duration,
     /// How long the server keeps reading after its last response, so that a TCP reset does not discard that response.
     pub linger: Duration,
     /// How long in-flight requests may continue when the server stops, in whole seconds.
@@ -125,8 +126,8 @@ pub struct Limits {
 /// Every response carries `Cache-Control: no-store`, since a cached response may be older than an acknowledged write.
 ///
 /// # Errors
-/// When the system refuses a setting of the socket, or too few files may be open.
-pub fn serve<R>(listener: TcpListener, mut limits: Limits, mut site: Site, routes: R) -> io::Result<Server>
+/// When a socket option cannot be set, or the open file limit is too low.
+pub fn serve<R>(listener: TcpListener, mut limits: Limits, mut site: SiteConfig, routes: R) -> io::Result<Server>
 where
     R: Fn(&mut ServiceConfig) + Clone + Send + 'static,
 {
@@ -135,7 +136,7 @@ where
     limits.workers = Some(workers);
     raise_file_limit();
     limits.connections_per_worker =
-        system::files::connections_per_worker(limits.connections_per_worker, workers, limits.own_files);
+        system::files::connection_limit_per_worker(limits.connections_per_worker, workers, limits.reserved_files);
     check_file_limit(workers)?;
     let mut server = Server::build()
         .disable_signals()
@@ -144,31 +145,31 @@ where
         .shutdown_timeout(limits.shutdown_seconds);
     if let Some(socket) = site.metrics_socket.take() {
         let limits = Limits { connections_per_worker: METRICS_CONNECTIONS, ..limits.clone() };
-        let site = Site { add_headers: site.add_headers.clone(), ..Site::default() };
-        server = add_listener(server, socket.try_clone()?, limits, site, Guard::for_metrics(), routes.clone())?;
+        let site = SiteConfig { add_headers: site.add_headers.clone(), ..SiteConfig::default() };
+        server = add_listener(server, socket.try_clone()?, limits, site, RequestGuard::for_metrics(), routes.clone())?;
     }
-    let guard = Guard::new(listener.local_addr()?, &site);
+    let guard = RequestGuard::new(listener.local_addr()?, &site);
     Ok(add_listener(server, listener, limits, site, guard, routes)?.run())
 }
 
 /// Binds the socket of `--metrics-http`.
 ///
 /// # Errors
-/// When the system refuses the address.
-pub fn bind_metrics(address: SocketAddr) -> io::Result<Arc<TcpListener>> {
+/// When the address cannot be bound.
+pub fn bind_metrics_socket(address: SocketAddr) -> io::Result<Arc<TcpListener>> {
     let socket = TcpListener::bind(address)?;
     let address = socket.local_addr()?;
     log::info!(address:%; "health checks and metrics are also served on {address}");
     Ok(Arc::new(socket))
 }
 
-/// Adds a socket to a server.
+/// Adds a listening socket to `server`, with the service that handles its connections.
 fn add_listener(
     server: ServerBuilder,
     listener: TcpListener,
     limits: Limits,
-    site: Site,
-    guard: Guard,
+    site: SiteConfig,
+    guard: RequestGuard,
     routes: impl Fn(&mut ServiceConfig) + Clone + Send + 'static,
 ) -> io::Result<ServerBuilder> {
     // Accepted sockets inherit these options from the listening socket.
@@ -194,14 +195,14 @@ fn add_listener(
             let stopping = stopping.clone();
             let http = HttpService::build()
                 .keep_alive(KeepAlive::Timeout(limits.keep_alive))
-                .client_request_timeout(limits.head)
+                .client_request_timeout(limits.header_timeout)
                 .client_disconnect_timeout(limits.linger)
                 .graceful_shutdown_signal(move || {
                     let stopping = stopping.clone();
                     async move { stopping.notified().await }
                 })
                 .on_connect_ext(|stream: &WatchedStream, data| {
-                    data.insert(Rc::clone(&stream.progress));
+                    data.insert(Rc::clone(&stream.state));
                     data.insert(Rc::clone(&stream.peer));
                 })
                 .finish(app());
@@ -216,12 +217,12 @@ fn add_listener(
                     let http = Rc::clone(&http);
                     let worker = Rc::clone(&worker);
                     let stopping = own_stopping.clone();
-                    let watched = monitor.enter(stream.peer_addr().ok().map(|address| address.ip()));
+                    let watched = monitor.register_connection(stream.peer_addr().ok().map(|address| address.ip()));
                     async move {
                         // For each connection, finish the TLS handshake and detect the HTTP version.
                         let (stream, is_http2) = tokio::select! {
                             biased;
-                            opened = Box::pin(handshake_and_detect_protocol(&worker.site, stream, &watched, worker.limits.head)) => opened?,
+                            opened = Box::pin(handshake_and_detect_protocol(&worker.site, stream, &watched, worker.limits.header_timeout)) => opened?,
                             () = stopping.notified() => return Ok(()),
                         };
                         let peer = Rc::clone(&stream.peer);
@@ -249,8 +250,8 @@ fn add_listener(
 /// Wraps the routes with the guard, CORS and the common response headers.
 fn build_app(
     routes: impl FnOnce(&mut ServiceConfig),
-    guard: Guard,
-    site: Rc<Site>,
+    guard: RequestGuard,
+    site: Rc<SiteConfig>,
 ) -> impl ServiceFactory<Request, Config = (), Response = ServiceResponse, Error = actix_web::Error, InitError = ()> {
     let app = App::new().configure(routes).wrap_fn(move |request, app| {
         let site = Rc::clone(&site);
@@ -259,10 +260,10 @@ fn build_app(
         let routed = match preflight.or_else(|| guard.rejection_response(request.request(), &site)) {
             None => {
                 if !site.has_users
-                    && !guard::is_public(request.path())
-                    && let Some(peer) = peer(request.request())
+                    && !guard::is_public_path(request.path())
+                    && let Some(peer) = request_peer(request.request())
                 {
-                    peer.trust();
+                    peer.mark_trusted();
                 }
                 Ok(app.call(request))
             }
@@ -288,7 +289,7 @@ fn build_app(
 
 /// The state that the connections of one thread share.
 struct Worker<S> {
-    site: Rc<Site>,
+    site: Rc<SiteConfig>,
     limits: Limits,
     call_budgets: http2::CallBudgets,
     routes: S,
@@ -299,49 +300,53 @@ impl<S: Service<Request, Response = ServiceResponse, Error = actix_web::Error>> 
     async fn serve_http2(&self, stream: WatchedStream, stopping: impl Future<Output = ()>) -> io::Result<()> {
         let handler = |request, respond, peer| match &self.site.grpc {
             Some(grpc) if http2::is_grpc(&request) => grpc(request, respond, peer),
-            _ => http2::bridge::handle(&self.routes, &self.limits, request, respond, peer).map(drop).boxed_local(),
+            _ => http2::bridge::handle_plain_request(&self.routes, &self.limits, request, respond, peer)
+                .map(drop)
+                .boxed_local(),
         };
-        http2::serve(stream, handler, &self.call_budgets, self.limits.head, stopping).await.map_err(io::Error::other)
+        http2::serve_connection(stream, handler, &self.call_budgets, self.limits.header_timeout, stopping)
+            .await
+            .map_err(io::Error::other)
     }
 }
 
 /// Waits until the client has closed its side of the connection, which actix would otherwise hide from the handler. In
 /// HTTP/2, this never returns, because the handler is dropped instead.
-pub async fn client_disconnected(request: &HttpRequest) {
-    let Some(progress) = request.conn_data::<Rc<Progress>>() else { return std::future::pending().await };
-    let _: Result<_, _> = progress.disconnected.subscribe().wait_for(|disconnected| *disconnected).await;
+pub async fn wait_for_client_disconnect(request: &HttpRequest) {
+    let Some(state) = request.conn_data::<Rc<ConnectionState>>() else { return std::future::pending().await };
+    let _: Result<_, _> = state.disconnected.subscribe().wait_for(|disconnected| *disconnected).await;
 }
 
-/// Exempts a request from the [`Limits::response`] timeout. Call it after the body was read. The caller must limit the
+/// Exempts a request from the [`Limits::response_timeout`]. Call it after the body was read. The caller must limit the
 /// number of such requests itself.
-pub fn lift_response_timeout(request: &HttpRequest) {
-    if let Some(progress) = request.conn_data::<Rc<Progress>>() {
-        progress.begin_waiting();
+pub fn disable_response_timeout(request: &HttpRequest) {
+    if let Some(state) = request.conn_data::<Rc<ConnectionState>>() {
+        state.disable_response_timeout();
     }
 }
 
 /// Returns the address and TLS identity of the client that sent `request`.
-pub fn peer(request: &HttpRequest) -> Option<Rc<Peer>> {
+pub fn request_peer(request: &HttpRequest) -> Option<Rc<Peer>> {
     request.conn_data().cloned().or_else(|| request.extensions().get().cloned())
 }
 
 /// Waits up to `limit` for the TLS handshake and the first bytes. Also returns whether the client uses HTTP/2.
 async fn handshake_and_detect_protocol(
-    site: &Site,
+    site: &SiteConfig,
     stream: TcpStream,
-    watched: &Watched,
+    watched: &MonitoredConnection,
     limit: Duration,
 ) -> io::Result<(WatchedStream, bool)> {
     // Responses are written whole, so Nagle's algorithm would only delay them.
     let _ = stream.set_nodelay(true);
     let opened = async {
-        let (socket, peer) = tls::accept(site.tls.as_ref(), stream).await?;
-        let mut stream = WatchedStream::new(socket, peer, Rc::clone(&watched.progress));
-        stream.is_http2().await.map(|is_http2| (stream, is_http2))
+        let (socket, peer) = tls::accept_with_optional_tls(site.tls.as_ref(), stream).await?;
+        let mut stream = WatchedStream::new(socket, peer, Rc::clone(&watched.state));
+        stream.detect_http2().await.map(|is_http2| (stream, is_http2))
     };
     tokio::select! {
         opened = tokio::time::timeout(limit, opened) => opened?,
-        () = watched.progress.wait_until_evicted() => Err(io::ErrorKind::TimedOut.into()),
+        () = watched.state.wait_until_evicted() => Err(io::ErrorKind::TimedOut.into()),
     }
 }
 
@@ -350,34 +355,34 @@ async fn serve_http1<S>(http: Rc<S>, stream: WatchedStream) -> Result<(), Dispat
 where
     S: Service<Incoming, Response = (), Error = DispatchError>,
 {
-    let progress = Rc::clone(&stream.progress);
+    let state = Rc::clone(&stream.state);
     let from = stream.peer.address;
     // Box actix's dispatcher, so that its memory can be freed while an endless body is still being sent.
     let mut dispatcher = Box::pin(http.call((stream, Protocol::Http1, from)));
     let mut endless = None;
     poll_fn(|cx| {
-        if progress.is_evicted() {
+        if state.is_evicted() {
             return Poll::Ready(Ok(()));
         }
-        progress.register_waker(cx);
-        progress.allowance.set(progress.read_limit(u64::MAX, untrusted::HTTP1_READ));
+        state.register_waker(cx);
+        state.read_allowance.set(state.read_limit_for_poll(u64::MAX, untrusted::HTTP1_READ_LIMIT));
         let polled = dispatcher.as_mut().poll(cx);
-        if progress.allowance.get() == 0 {
+        if state.read_allowance.get() == 0 {
             cx.waker().wake_by_ref();
         }
         endless = endless.take().or_else(endless::take_started_body);
         // An endless body has started. If the socket is not blocked, actix has written the response headers, so stop
         // polling actix and take over the connection.
-        if polled.is_pending() && endless.is_some() && !progress.is_blocked() {
-            progress.begin_endless();
+        if polled.is_pending() && endless.is_some() && !state.is_blocked() {
+            state.begin_endless_response();
             return Poll::Ready(Ok(()));
         }
         polled
     })
     .await?;
     drop(dispatcher);
-    match (progress.take_stream(), endless) {
-        (Some(stream), Some(body)) => Ok(Box::pin(endless::send(stream, body)).await?),
+    match (state.take_socket(), endless) {
+        (Some(stream), Some(body)) => Ok(Box::pin(endless::write_endless_body(stream, body)).await?),
         _ => Ok(()),
     }
 }

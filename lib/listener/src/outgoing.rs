@@ -4,9 +4,9 @@
 //! read therefore holds the memory of its response plus one piece. The budget bounds this across all clients.
 //!
 //! - A single response that does not fit is rejected before it starts.
-//! - A stream is never rejected. It waits for room, and streams whose clients do not read are
-//!   [closed](Outgoing::wait_for_stall_timeout).
-//! - Bytes that many streams send are [shared](Outgoing::charge_shared) and counted only once.
+//! - A stream is never rejected. It waits for capacity, and streams whose clients do not read are
+//!   [closed](ResponseBudget::wait_for_stall_timeout).
+//! - Bytes that many streams send are [shared](ResponseBudget::charge_shared) and counted only once.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -20,29 +20,29 @@ use actix_web::web::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
-use crate::{Budget, Remote, Share};
+use crate::{Budget, BudgetShare, RemoteAddr};
 
 /// Bodies larger than this are charged to the budget and sent in pieces of this size. actix copies each piece, so
 /// larger pieces would dominate a connection's memory use.
-const LONG: usize = 64 * 1024;
+const PIECE_BYTES: usize = 64 * 1024;
 /// Messages up to this size are not charged to the budget, because the limit on concurrent calls already bounds their
 /// total memory.
-const SHORT: usize = 4 * 1024;
-/// How long a client may leave a stream unread before it is closed. [`TIGHT_STALL`] applies instead while the budget is
-/// nearly used up.
-const STALL: Duration = Duration::from_secs(600);
-const TIGHT_STALL: Duration = Duration::from_secs(5);
+const MAX_UNCHARGED_BYTES: usize = 4 * 1024;
+/// How long a client may leave a stream unread before it is closed. [`SHORT_STALL_TIMEOUT`] applies instead while the
+/// budget is nearly used up.
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
+const SHORT_STALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The initial delay of the exponential backoff with which a stream polls for free budget. Polling is cheaper than
 /// waking thousands of streams whenever a message is freed.
 const FIRST_PAUSE: Duration = Duration::from_millis(10);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 /// One message of a stream, as a list of buffers. Large buffers may be shared with other streams.
-pub type Parts = Vec<Bytes>;
+pub type MessageParts = Vec<Bytes>;
 
 /// The budget for large responses that clients have not read yet, across all connections. Clones share the budget.
 #[derive(Debug, Clone)]
-pub struct Outgoing {
+pub struct ResponseBudget {
     budget: Budget,
     overdraft: Arc<Semaphore>,
 }
@@ -51,7 +51,7 @@ pub struct Outgoing {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TooMuchUnread;
 
-impl Outgoing {
+impl ResponseBudget {
     /// Creates a budget of `limit` bytes.
     pub fn new(limit: usize) -> Self {
         Self { budget: Budget::new(limit), overdraft: Arc::new(Semaphore::new(1)) }
@@ -66,22 +66,26 @@ impl Outgoing {
     ///
     /// # Errors
     /// When the body would not fit.
-    pub fn has_room(&self, client: Remote, bytes: usize) -> Result<(), TooMuchUnread> {
-        let fits = bytes <= LONG || self.budget.has_room(client, bytes);
+    pub fn check_capacity(&self, client: RemoteAddr, bytes: usize) -> Result<(), TooMuchUnread> {
+        let fits = bytes <= PIECE_BYTES || self.budget.has_capacity(client, bytes);
         if fits { Ok(()) } else { Err(TooMuchUnread) }
     }
 
-    /// Builds a body that is charged to the budget. Bodies of up to 64 KiB are not counted.
+    /// Builds a body that is charged to the budget. Bodies of up to 64 KiB are not charged.
     ///
     /// # Errors
-    /// When it does not fit the budget now.
-    pub fn body(&self, client: Remote, bytes: Bytes) -> Result<BoxBody, TooMuchUnread> {
-        Ok(if bytes.len() <= LONG { BoxBody::new(bytes) } else { Self::in_pieces(self.try_charge(client, bytes)?) })
+    /// When the body does not fit the budget now.
+    pub fn try_build_body(&self, client: RemoteAddr, bytes: Bytes) -> Result<BoxBody, TooMuchUnread> {
+        Ok(if bytes.len() <= PIECE_BYTES {
+            BoxBody::new(bytes)
+        } else {
+            Self::body_from_charged_bytes(self.try_charge(client, bytes)?)
+        })
     }
 
-    /// Builds a body from bytes that are already counted.
-    pub fn in_pieces(bytes: Bytes) -> BoxBody {
-        BoxBody::new(Long { left: bytes })
+    /// Builds a body from bytes that are already charged to the budget. The body is sent in pieces.
+    pub fn body_from_charged_bytes(bytes: Bytes) -> BoxBody {
+        BoxBody::new(PiecewiseBody { left: bytes })
     }
 
     /// Charges `bytes` to the budget, and returns an equal buffer that releases the charge when its last slice is
@@ -89,57 +93,59 @@ impl Outgoing {
     ///
     /// # Errors
     /// When the bytes do not fit the budget now.
-    pub fn try_charge(&self, client: Remote, bytes: Bytes) -> Result<Bytes, TooMuchUnread> {
-        if bytes.len() <= SHORT {
+    pub fn try_charge(&self, client: RemoteAddr, bytes: Bytes) -> Result<Bytes, TooMuchUnread> {
+        if bytes.len() <= MAX_UNCHARGED_BYTES {
             return Ok(bytes);
         }
-        let share = self.budget.take(client, bytes.len()).map_err(|_| TooMuchUnread)?;
-        Ok(Bytes::from_owner(Counted { _share: share, bytes }))
+        let share = self.budget.try_acquire(client, bytes.len()).map_err(|_| TooMuchUnread)?;
+        Ok(Bytes::from_owner(ChargedBytes { _share: share, bytes }))
     }
 
     /// Like [`Self::try_charge`], but succeeds even if that exceeds the budget. Use it for a stream that has already
     /// waited for capacity.
-    pub fn force_charge(&self, client: Remote, bytes: Bytes) -> Bytes {
-        if bytes.len() <= SHORT {
+    pub fn force_charge(&self, client: RemoteAddr, bytes: Bytes) -> Bytes {
+        if bytes.len() <= MAX_UNCHARGED_BYTES {
             return bytes;
         }
-        let mut share = self.budget.share(client);
-        share.charge(bytes.len());
-        Bytes::from_owner(Counted { _share: share, bytes })
+        let mut share = self.budget.empty_share(client);
+        share.force_grow(bytes.len());
+        Bytes::from_owner(ChargedBytes { _share: share, bytes })
     }
 
     /// Prepares a buffer that many streams will send. A large buffer is charged to the budget once, now, and
     /// [`Self::assemble_message`] later neither copies it nor charges it again.
-    pub fn charge_shared(&self, client: Remote, bytes: Bytes) -> Bytes {
-        if Self::is_shared(&bytes) { self.force_charge(client, bytes) } else { bytes }
+    pub fn charge_shared(&self, client: RemoteAddr, bytes: Bytes) -> Bytes {
+        if Self::is_large_enough_to_share(&bytes) { self.force_charge(client, bytes) } else { bytes }
     }
 
     /// Whether `bytes` is large enough for [`Self::charge_shared`] to charge it.
-    pub fn is_shared(bytes: &Bytes) -> bool {
-        bytes.len() > LONG
+    pub fn is_large_enough_to_share(bytes: &Bytes) -> bool {
+        bytes.len() > PIECE_BYTES
     }
 
     /// Builds a message from `parts`. Adjacent small parts are concatenated and charged to the budget. Large parts are
     /// used as they are, and must come from [`Self::charge_shared`].
-    pub fn assemble_message(&self, client: Remote, parts: &[Bytes]) -> Parts {
-        let runs = parts.chunk_by(|one, next| !Self::is_shared(one) && !Self::is_shared(next));
+    pub fn assemble_message(&self, client: RemoteAddr, parts: &[Bytes]) -> MessageParts {
+        let runs =
+            parts.chunk_by(|one, next| !Self::is_large_enough_to_share(one) && !Self::is_large_enough_to_share(next));
         let join = |run: &[Bytes]| match run {
-            [long] if Self::is_shared(long) => long.clone(),
+            [long] if Self::is_large_enough_to_share(long) => long.clone(),
             short => self.force_charge(client, short.concat().into()),
         };
         runs.map(join).collect()
     }
 
-    /// Waits until the budget lets `client` be sent a message of `bytes` bytes. Small messages never wait.
-    pub async fn wait_for_capacity(&self, client: Remote, bytes: usize) {
-        poll_with_backoff(|| (bytes <= SHORT || self.budget.has_room(client, 0)).then_some(())).await;
+    /// Waits until `client` has capacity in the budget. Returns immediately if the message size `bytes` is too small to
+    /// be charged.
+    pub async fn wait_for_capacity(&self, client: RemoteAddr, bytes: usize) {
+        poll_with_backoff(|| (bytes <= MAX_UNCHARGED_BYTES || self.budget.has_capacity(client, 0)).then_some(())).await;
     }
 
     /// Runs `next` to produce a stream's next item, but only while `client` has capacity in the budget, so that a
     /// blocked stream buffers nothing. `next` is cancelled and restarted if the capacity runs out, so it must be
     /// cancel-safe.
-    pub async fn run_when_capacity_allows<T>(&self, client: Remote, mut next: impl AsyncFnMut() -> T) -> T {
-        let has_room = || self.budget.has_room(client, 0);
+    pub async fn run_when_capacity_allows<T>(&self, client: RemoteAddr, mut next: impl AsyncFnMut() -> T) -> T {
+        let has_room = || self.budget.has_capacity(client, 0);
         loop {
             poll_with_backoff(|| has_room().then_some(())).await;
             tokio::select! {
@@ -155,9 +161,9 @@ impl Outgoing {
     /// Waits until a stream may add to a message that it has partly built. Partial messages could fill the budget and
     /// deadlock, so one stream at a time may exceed the budget. That stream gets a permit, which it must keep until its
     /// message is complete.
-    pub async fn wait_for_capacity_or_overdraft(&self, client: Remote) -> Option<OwnedSemaphorePermit> {
+    pub async fn wait_for_capacity_or_overdraft(&self, client: RemoteAddr) -> Option<OwnedSemaphorePermit> {
         poll_with_backoff(|| {
-            if self.budget.has_room(client, 0) {
+            if self.budget.has_capacity(client, 0) {
                 return Some(None);
             }
             let permit = self.overdraft.clone().try_acquire_owned().ok()?;
@@ -169,10 +175,10 @@ impl Outgoing {
     /// Completes when a stalled stream should be closed: after ten minutes, or within five seconds if the budget is
     /// nearly used up.
     pub async fn wait_for_stall_timeout(&self) {
-        let end = Instant::now() + STALL;
+        let end = Instant::now() + STALL_TIMEOUT;
         loop {
-            sleep(TIGHT_STALL).await;
-            if self.budget.is_tight() || Instant::now() >= end {
+            sleep(SHORT_STALL_TIMEOUT).await;
+            if self.budget.is_nearly_exhausted() || Instant::now() >= end {
                 return;
             }
         }
@@ -192,23 +198,23 @@ async fn poll_with_backoff<T>(mut check: impl FnMut() -> Option<T>) -> T {
 }
 
 #[derive(Debug)]
-struct Counted {
-    _share: Share,
+struct ChargedBytes {
+    _share: BudgetShare,
     bytes: Bytes,
 }
 
-impl AsRef<[u8]> for Counted {
+impl AsRef<[u8]> for ChargedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
 #[derive(Debug)]
-struct Long {
+struct PiecewiseBody {
     left: Bytes,
 }
 
-impl MessageBody for Long {
+impl MessageBody for PiecewiseBody {
     type Error = Infallible;
 
     fn size(&self) -> BodySize {
@@ -216,7 +222,7 @@ impl MessageBody for Long {
     }
 
     fn poll_next(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Bytes, Infallible>>> {
-        let piece = self.left.len().min(LONG);
+        let piece = self.left.len().min(PIECE_BYTES);
         Poll::Ready((piece > 0).then(|| Ok(self.left.split_to(piece))))
     }
 }
@@ -227,33 +233,36 @@ mod tests {
 
     #[test]
     fn a_long_body_comes_whole_and_is_counted_until_it_is_gone() {
-        let outgoing = Outgoing::new(LONG * 3);
-        let bytes = Bytes::from((0..LONG * 2 + 1).map(|n| n as u8).collect::<Vec<_>>());
-        let mut body = Box::pin(outgoing.body(None, bytes.clone()).unwrap());
+        let outgoing = ResponseBudget::new(PIECE_BYTES * 3);
+        let bytes = Bytes::from((0..PIECE_BYTES * 2 + 1).map(|n| n as u8).collect::<Vec<_>>());
+        let mut body = Box::pin(outgoing.try_build_body(None, bytes.clone()).unwrap());
         assert_eq!(body.size(), BodySize::Sized(bytes.len() as u64));
         let mut got = Vec::new();
         let mut context = Context::from_waker(std::task::Waker::noop());
         while let Poll::Ready(Some(piece)) = body.as_mut().poll_next(&mut context) {
             let piece = piece.unwrap();
-            assert!(piece.len() <= LONG);
+            assert!(piece.len() <= PIECE_BYTES);
             got.extend_from_slice(&piece);
             assert_eq!(outgoing.budget.used(), bytes.len());
             if got.len() < bytes.len() {
-                assert!(outgoing.body(None, bytes.clone()).is_err() && outgoing.has_room(None, bytes.len()).is_err());
+                assert!(
+                    outgoing.try_build_body(None, bytes.clone()).is_err()
+                        && outgoing.check_capacity(None, bytes.len()).is_err()
+                );
             }
         }
         assert_eq!(got, bytes);
-        outgoing.body(None, bytes.slice(..LONG)).unwrap();
+        outgoing.try_build_body(None, bytes.slice(..PIECE_BYTES)).unwrap();
         drop(body);
         assert_eq!(outgoing.budget.used(), 0);
-        outgoing.has_room(None, bytes.len()).unwrap();
-        outgoing.body(None, bytes).unwrap();
+        outgoing.check_capacity(None, bytes.len()).unwrap();
+        outgoing.try_build_body(None, bytes).unwrap();
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_stream_waits_until_a_stalled_one_makes_way() {
-        let outgoing = Outgoing::new(LONG * 4);
-        let event = outgoing.charge_shared(None, vec![0; LONG * 4].into());
+        let outgoing = ResponseBudget::new(PIECE_BYTES * 4);
+        let event = outgoing.charge_shared(None, vec![0; PIECE_BYTES * 4].into());
         let unread = [(); 100].map(|()| outgoing.assemble_message(None, &["head".into(), event.clone()]));
         assert_eq!(outgoing.budget.used(), event.len());
 
@@ -266,9 +275,9 @@ mod tests {
         };
         let waiting = outgoing.run_when_capacity_allows(None, async || start.elapsed());
         let ((), waited, second_permit) = tokio::join!(stalled, waiting, outgoing.wait_for_capacity_or_overdraft(None));
-        assert!((TIGHT_STALL..=TIGHT_STALL + MAX_PAUSE).contains(&waited) && second_permit.is_none());
+        assert!((SHORT_STALL_TIMEOUT..=SHORT_STALL_TIMEOUT + MAX_PAUSE).contains(&waited) && second_permit.is_none());
 
         outgoing.wait_for_stall_timeout().await;
-        assert!(start.elapsed() > STALL, "with room, a client has more time");
+        assert!(start.elapsed() > STALL_TIMEOUT, "with room, a client has more time");
     }
 }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use actix_web::web::{self, Bytes};
 use actix_web::{HttpRequest, HttpResponse, rt};
 use futures_util::{StreamExt, stream};
-use muster_listener::{Limits, Outgoing};
+use muster_listener::{Limits, ResponseBudget};
 
 const GOOD: &str = "GET /short HTTP/1.1\r\nHost: localhost\r\n\r\n";
 /// More than the buffers of both sockets hold.
@@ -18,13 +18,13 @@ const FOR_EVER: Duration = Duration::from_secs(20);
 
 async fn endless(request: HttpRequest) -> HttpResponse {
     let pieces = stream::iter([vec![Bytes::from("first")]]).chain(stream::pending()).boxed_local();
-    muster_listener::endless(&request, HttpResponse::Ok(), &Outgoing::new(LONG), pieces)
+    muster_listener::build_endless_response(&request, HttpResponse::Ok(), &ResponseBudget::new(LONG), pieces)
         .unwrap_or_else(|_| HttpResponse::ServiceUnavailable().body("first"))
 }
 
 /// Answers after twice the limit.
 async fn late(request: HttpRequest) -> HttpResponse {
-    muster_listener::lift_response_timeout(&request);
+    muster_listener::disable_response_timeout(&request);
     rt::time::sleep(Duration::from_secs(4)).await;
     HttpResponse::Ok().finish()
 }
@@ -35,12 +35,12 @@ fn served(connections_per_worker: usize) -> SocketAddr {
     let limits = Limits {
         workers: Some(1),
         connections_per_worker,
-        own_files: 10,
-        head: Duration::from_secs(1),
+        reserved_files: 10,
+        header_timeout: Duration::from_secs(1),
         keep_alive: Duration::from_secs(60),
-        response: Duration::from_secs(2),
+        response_timeout: Duration::from_secs(2),
         max_pending_bytes: 4 << 20,
-        stall: Duration::from_secs(2),
+        stall_timeout: Duration::from_secs(2),
         linger: Duration::from_secs(1),
         shutdown_seconds: 1,
     };

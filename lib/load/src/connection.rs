@@ -1,7 +1,7 @@
 //! A connection that spends as little CPU time as possible on each request.
 //!
-//! A client library needs several times as much CPU time, so a benchmark that used one would measure the library
-//! instead of the server.
+//! A client library needs several times as much CPU time, so a benchmark built on a client library would measure the
+//! library instead of the server.
 
 use std::time::Duration;
 use std::{io, mem};
@@ -46,8 +46,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
     ///
     /// # Errors
     /// When the stream breaks, or the response is late or malformed. Do not use the connection again after that.
-    pub async fn exchange(&mut self, request: &[u8]) -> io::Result<Response> {
-        timeout(RESPONSE_TIMEOUT, self.exchange_without_timeout(request)).await?
+    pub async fn send_request(&mut self, request: &[u8]) -> io::Result<Response> {
+        timeout(RESPONSE_TIMEOUT, self.send_request_without_timeout(request)).await?
     }
 
     /// The body of the last response, if the protocol is HTTP/1.1.
@@ -55,7 +55,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<S> {
         &self.buffer[response.length - response.body_length..response.length]
     }
 
-    async fn exchange_without_timeout(&mut self, request: &[u8]) -> io::Result<Response> {
+    async fn send_request_without_timeout(&mut self, request: &[u8]) -> io::Result<Response> {
         self.buffer.drain(..mem::take(&mut self.consumed));
         self.stream.write_all(request).await?;
         self.stream.flush().await?;

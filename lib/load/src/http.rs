@@ -9,14 +9,14 @@ use crate::Response;
 const MAX_HEAD: usize = 64 << 10;
 
 /// Replaces the content of `request` with a GET. Each line of `headers` ends with CRLF.
-pub fn get(request: &mut Vec<u8>, target: impl Display, headers: &str) {
+pub fn encode_get_request(request: &mut Vec<u8>, target: impl Display, headers: &str) {
     request.clear();
     // Writing to a vector does not fail.
     let _ = write!(request, "GET {target} HTTP/1.1\r\n{headers}\r\n");
 }
 
-/// Like [`get`], for a PUT.
-pub fn put(request: &mut Vec<u8>, target: impl Display, headers: &str, body: &[u8]) {
+/// Like [`encode_get_request`], but for a PUT with `body`.
+pub fn encode_put_request(request: &mut Vec<u8>, target: impl Display, headers: &str, body: &[u8]) {
     request.clear();
     let _ = write!(request, "PUT {target} HTTP/1.1\r\n{headers}Content-Length: {}\r\n\r\n", body.len());
     request.extend_from_slice(body);
@@ -26,7 +26,7 @@ pub fn put(request: &mut Vec<u8>, target: impl Display, headers: &str, body: &[u
 ///
 /// # Errors
 /// If the bytes are not the beginning of a valid response from a node.
-pub fn parse(bytes: &[u8]) -> io::Result<Option<Response>> {
+pub fn parse_response(bytes: &[u8]) -> io::Result<Option<Response>> {
     let invalid = |why: &str| io::Error::new(io::ErrorKind::InvalidData, why);
     let Some(head_end) = bytes.windows(4).position(|four| four == b"\r\n\r\n") else {
         return if bytes.len() > MAX_HEAD { Err(invalid("the response headers are too long")) } else { Ok(None) };
@@ -66,9 +66,9 @@ mod tests {
     #[test]
     fn a_response_is_complete_at_its_last_byte() {
         let whole = b"HTTP/1.1 201 Created\r\nX: y\r\ncontent-LENGTH: 4\r\n\r\nbody";
-        assert_eq!(parse(whole).unwrap(), Some(Response { status: 201, length: whole.len(), body_length: 4 }));
+        assert_eq!(parse_response(whole).unwrap(), Some(Response { status: 201, length: whole.len(), body_length: 4 }));
         for cut in 0..whole.len() {
-            assert_eq!(parse(&whole[..cut]).unwrap(), None, "{cut}");
+            assert_eq!(parse_response(&whole[..cut]).unwrap(), None, "{cut}");
         }
     }
 
@@ -82,7 +82,7 @@ mod tests {
             "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\nxy",
             &"x".repeat(MAX_HEAD + 1),
         ] {
-            assert!(parse(malformed.as_bytes()).is_err(), "{malformed}");
+            assert!(parse_response(malformed.as_bytes()).is_err(), "{malformed}");
         }
     }
 }

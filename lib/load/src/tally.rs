@@ -53,22 +53,23 @@ impl Tally {
     }
 
     /// The number of successful requests.
-    pub fn succeeded(&self) -> u64 {
+    pub fn success_count(&self) -> u64 {
         self.writes.len() + self.reads.len()
     }
 
     /// The number of failed requests.
-    pub fn failed(&self) -> u64 {
+    pub fn failure_count(&self) -> u64 {
         self.errors.values().sum()
     }
 
     /// Successful requests per second.
-    pub fn rate(&self) -> f64 {
-        self.succeeded() as f64 / self.elapsed.as_secs_f64()
+    pub fn successes_per_second(&self) -> f64 {
+        self.success_count() as f64 / self.elapsed.as_secs_f64()
     }
 
-    /// A quantile of the latencies of writes and reads together, in milliseconds. It is NaN if no request succeeded.
-    pub fn millis(&self, quantile: f64) -> f64 {
+    /// A quantile of the latencies of writes and reads together, in milliseconds. The result is NaN if no request
+    /// succeeded.
+    pub fn latency_quantile_ms(&self, quantile: f64) -> f64 {
         let all = self.writes.clone() + &self.reads;
         if all.is_empty() { f64::NAN } else { all.value_at_quantile(quantile) as f64 / 1e3 }
     }

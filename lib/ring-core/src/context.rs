@@ -16,27 +16,27 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 
-use crate::record::{Actor, Dot, MAX_SIBLINGS, Record, Version, VersionVector, timestamp};
+use crate::record::{Actor, Dot, MAX_SIBLINGS, Record, Version, VersionVector, timestamp_from_millis};
 
 /// The maximum number of (actor id, timestamp) pairs in a context. It is enough for [`MAX_SIBLINGS`] siblings on each
 /// side of a partition.
 pub(crate) const MAX_PAIRS: usize = 2 * MAX_SIBLINGS;
-/// How many additional actor ids a context includes whose versions have all been replaced. They are included because a
-/// lagging owner may still have those versions.
+/// The maximum number of former actors in a context. A former actor is an actor whose versions of the key have all been
+/// replaced. It is included because a lagging owner may still have those versions.
 const FORMER_ACTORS: usize = 4;
 
-const THROUGH: u8 = 1;
-const ONLY: u8 = 2;
-const PAIR: usize = 16;
-const CHECKSUM: usize = 4;
-/// How far ahead of the wall clock a context's timestamps may be: a century, to tolerate wrong clocks. The limit is
-/// relative to the clock because a write's timestamp exceeds those in its context. With a fixed limit, a forged context
-/// just below it would make all later contexts of the key invalid.
+const FORM_VECTOR: u8 = 1;
+const FORM_DOT_LIST: u8 = 2;
+const PAIR_BYTES: usize = 16;
+const CHECKSUM_BYTES: usize = 4;
+/// How far ahead of the wall clock a context's timestamps may be: a century, to tolerate wrong clocks. The limit must
+/// advance with the clock, because each write gets a timestamp above those in its context. With a fixed limit, a forged
+/// context just below the limit would push the key's timestamps over it for good.
 const MAX_AHEAD_MS: u64 = 100 * 365 * 24 * 3_600 * 1_000;
 
 /// The versions that a write replaces.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Seen {
+pub enum CausalContext {
     /// All current versions: the client has sent no context.
     All,
     /// The versions that this vector covers.
@@ -54,24 +54,24 @@ pub struct ContextError;
 impl Record {
     /// Returns the context string to give a client that has read the versions of `key` for which `knows` returns true.
     /// The context also covers all deletions.
-    pub fn context(&self, key: &[u8], knows: impl Fn(&Version) -> bool) -> String {
+    pub fn encode_client_context(&self, key: &[u8], knows: impl Fn(&Version) -> bool) -> String {
         let known = self.versions().iter().filter(|version| version.value.is_none() || knows(version));
         let known: Vec<Dot> = known.map(|version| version.dot).collect();
         if known.len() < self.versions().len() {
-            return encode_context(ONLY, known, key);
+            return encode_context(FORM_DOT_LIST, known, key);
         }
-        let latest = self.vector().iter().map(|(actor, timestamp)| Dot { timestamp, actor });
+        let latest = self.version_vector().iter().map(|(actor, timestamp)| Dot { timestamp, actor });
         let (mut pairs, mut former): (Vec<Dot>, Vec<Dot>) =
             latest.partition(|latest| known.iter().any(|dot| dot.actor == latest.actor));
         former.sort_by_key(|dot| Reverse(*dot));
         pairs.extend(former.into_iter().take(FORMER_ACTORS));
-        encode_context(THROUGH, pairs, key)
+        encode_context(FORM_VECTOR, pairs, key)
     }
 }
 
-impl Seen {
+impl CausalContext {
     /// Returns a context that covers no version, so that a write with it replaces nothing and adds a sibling.
-    pub fn nothing() -> Self {
+    pub fn empty() -> Self {
         Self::Through(VersionVector::default())
     }
 
@@ -84,24 +84,26 @@ impl Seen {
         }
     }
 
-    /// Parses a [`Record::context`]. `now_ms` is the wall-clock time in milliseconds since 1970.
+    /// Parses a context from [`Record::encode_client_context`]. `now_ms` is the wall-clock time in milliseconds since
+    /// 1970.
     ///
     /// # Errors
     /// When the text is corrupt or too long, or belongs to another key or release.
-    pub fn from_context(text: &str, key: &[u8], now_ms: u64) -> Result<Self, ContextError> {
+    pub fn parse(text: &str, key: &[u8], now_ms: u64) -> Result<Self, ContextError> {
         let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| ContextError)?;
-        let (content, sum) = bytes.split_last_chunk::<CHECKSUM>().ok_or(ContextError)?;
+        let (content, sum) = bytes.split_last_chunk::<CHECKSUM_BYTES>().ok_or(ContextError)?;
         let (form, pairs) = content.split_first().ok_or(ContextError)?;
-        let (pairs, []) = pairs.as_chunks::<PAIR>() else { return Err(ContextError) };
+        let (pairs, []) = pairs.as_chunks::<PAIR_BYTES>() else { return Err(ContextError) };
         let number = |bytes: &[u8]| bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
         let dots = || pairs.iter().map(|pair| Dot { actor: Actor(number(&pair[..8])), timestamp: number(&pair[8..]) });
-        let limit = timestamp(now_ms.saturating_add(MAX_AHEAD_MS));
-        if checksum(key, content) != *sum || pairs.len() > MAX_PAIRS || dots().any(|dot| dot.timestamp > limit) {
+        let limit = timestamp_from_millis(now_ms.saturating_add(MAX_AHEAD_MS));
+        if context_checksum(key, content) != *sum || pairs.len() > MAX_PAIRS || dots().any(|dot| dot.timestamp > limit)
+        {
             return Err(ContextError);
         }
         match *form {
-            THROUGH => Ok(Self::Through(dots().map(|dot| (dot.actor, dot.timestamp)).collect())),
-            ONLY => Ok(Self::Only(dots().collect())),
+            FORM_VECTOR => Ok(Self::Through(dots().map(|dot| (dot.actor, dot.timestamp)).collect())),
+            FORM_DOT_LIST => Ok(Self::Only(dots().collect())),
             _ => Err(ContextError),
         }
     }
@@ -115,11 +117,11 @@ fn encode_context(form: u8, pairs: Vec<Dot>, key: &[u8]) -> String {
         bytes.extend(actor.0.to_be_bytes());
         bytes.extend(timestamp.to_be_bytes());
     }
-    bytes.extend(checksum(key, &bytes));
+    bytes.extend(context_checksum(key, &bytes));
     URL_SAFE_NO_PAD.encode(bytes)
 }
 
-fn checksum(key: &[u8], content: &[u8]) -> [u8; CHECKSUM] {
+fn context_checksum(key: &[u8], content: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(key);
     hasher.update(content);
@@ -135,11 +137,11 @@ mod tests {
 
     const KEY: &[u8] = b"cart/7";
 
-    fn put(record: &mut Record, id: u64, actor: u64, seen: Seen) {
+    fn put(record: &mut Record, id: u64, actor: u64, seen: CausalContext) {
         let value = Some("value".into());
         let actor = Actor(actor);
         record
-            .write(Write { id, is_repeated: false, actor, now: 0, seen, value, metadata: Default::default() })
+            .apply_write(Write { id, is_repeated: false, actor, now: 0, seen, value, metadata: Default::default() })
             .unwrap();
     }
 
@@ -148,10 +150,10 @@ mod tests {
         fn a_context_covers_exactly_the_known_values(writes in prop::collection::vec((0..9_u64, any::<bool>()), 0..12)) {
             let mut record = Record::default();
             for (id, (actor, _)) in (0..).zip(&writes) {
-                put(&mut record, id, *actor, Seen::nothing());
+                put(&mut record, id, *actor, CausalContext::empty());
             }
             let knows = |version: &Version| writes[version.write as usize].1;
-            let seen = Seen::from_context(&record.context(KEY, knows), KEY, 0).unwrap();
+            let seen = CausalContext::parse(&record.encode_client_context(KEY, knows), KEY, 0).unwrap();
             prop_assert!(record.versions().iter().all(|version| seen.covers(version.dot) == knows(version)));
         }
     }
@@ -160,37 +162,37 @@ mod tests {
     fn neither_many_actors_nor_forged_ones_make_a_long_context() {
         let mut record = Record::default();
         for id in 0..1_000 {
-            let forged = (1..100).map(|number| (Actor(number << 32 | id), 1)).chain(record.vector().iter());
-            let seen = Seen::Through(forged.collect());
+            let forged = (1..100).map(|number| (Actor(number << 32 | id), 1)).chain(record.version_vector().iter());
+            let seen = CausalContext::Through(forged.collect());
             put(&mut record, id, id, seen);
         }
-        assert_eq!(record.context(KEY, |_| true).len(), 114);
-        assert!(record.vector().iter().count() <= 1_000 + MAX_PAIRS);
+        assert_eq!(record.encode_client_context(KEY, |_| true).len(), 114);
+        assert!(record.version_vector().iter().count() <= 1_000 + MAX_PAIRS);
     }
 
     #[test]
     fn older_releases_read_a_vector_as_before() {
         let vector = VersionVector::from_iter([(Actor(3), 4)]);
-        assert_eq!(postcard::to_stdvec(&Seen::Through(vector.clone())), postcard::to_stdvec(&Some(vector)));
-        assert_eq!(postcard::to_stdvec(&Seen::All), postcard::to_stdvec(&None::<VersionVector>));
+        assert_eq!(postcard::to_stdvec(&CausalContext::Through(vector.clone())), postcard::to_stdvec(&Some(vector)));
+        assert_eq!(postcard::to_stdvec(&CausalContext::All), postcard::to_stdvec(&None::<VersionVector>));
     }
 
     #[test]
     fn a_damaged_or_foreign_context_is_refused() {
-        let text = encode_context(THROUGH, vec![Dot { actor: Actor(3), timestamp: 4 }], KEY);
+        let text = encode_context(FORM_VECTOR, vec![Dot { actor: Actor(3), timestamp: 4 }], KEY);
         assert_eq!(text.len(), 28);
         for at in 0..text.len() {
             let mut corrupt = text.clone().into_bytes();
             corrupt[at] = if corrupt[at] == b'A' { b'B' } else { b'A' };
-            assert_eq!(Seen::from_context(&String::from_utf8(corrupt).unwrap(), KEY, 0), Err(ContextError), "{at}");
+            assert_eq!(CausalContext::parse(&String::from_utf8(corrupt).unwrap(), KEY, 0), Err(ContextError), "{at}");
         }
-        assert_eq!(Seen::from_context(&text, b"cart/8", 0), Err(ContextError));
-        let forged = encode_context(THROUGH, vec![Dot { actor: Actor(3), timestamp: i64::MAX as u64 }], KEY);
-        let mut long = vec![THROUGH; 1 + PAIR * (MAX_PAIRS + 1)];
-        long.extend(checksum(KEY, &long));
+        assert_eq!(CausalContext::parse(&text, b"cart/8", 0), Err(ContextError));
+        let forged = encode_context(FORM_VECTOR, vec![Dot { actor: Actor(3), timestamp: i64::MAX as u64 }], KEY);
+        let mut long = vec![FORM_VECTOR; 1 + PAIR_BYTES * (MAX_PAIRS + 1)];
+        long.extend(context_checksum(KEY, &long));
         let long = URL_SAFE_NO_PAD.encode(long);
         for wrong in ["", "none", "AAAA", "=", &text[..20], &format!("{text}AAAA"), &forged, &long] {
-            assert_eq!(Seen::from_context(wrong, KEY, 0), Err(ContextError), "{wrong}");
+            assert_eq!(CausalContext::parse(wrong, KEY, 0), Err(ContextError), "{wrong}");
         }
     }
 }

@@ -54,9 +54,9 @@ pub struct Layout {
     /// The cluster that this layout was made for. After a recovery from one disk, it differs from the current cluster
     /// id.
     pub cluster: Uuid,
-    /// Chosen at random for the first layout. It seeds the hash of the keys.
+    /// The ring's id, which is chosen at random for the first layout and seeds the key hash.
     pub ring: Uuid,
-    /// Incremented by each change. Version 0 is the initial, empty layout.
+    /// The layout's version, which each change increments. Version 0 is the initial, empty layout.
     pub version: u64,
     /// The garbage collection horizon. Every node has received all deletes older than this timestamp, so no older value
     /// of those keys can remain, and their tombstones can be removed.
@@ -125,8 +125,8 @@ pub struct HashRange {
 }
 
 impl HashRange {
-    /// The range that contains a hash. The leading bits of the hash are its number.
-    pub fn of(hash: u64, count: usize) -> Self {
+    /// The range that contains a hash. The leading bits of the hash are the range's number.
+    pub fn containing(hash: u64, count: usize) -> Self {
         Self { number: ((u128::from(hash) * count as u128) >> 64) as usize, count }
     }
 
@@ -144,7 +144,7 @@ pub struct LayoutChange {
     pub cluster: Uuid,
     /// The id of the ring. The first change sets it, and later changes repeat it.
     pub ring: Uuid,
-    /// The layout version after the change. The change can only be applied to the version directly before that.
+    /// The layout version after the change. The change can only be applied to a layout with the preceding version.
     pub version: u64,
     /// How many nodes own a slot.
     pub copies: usize,
@@ -158,7 +158,7 @@ pub struct LayoutChange {
 
 impl Layout {
     /// Applies a change. Returns false, and changes nothing, if the change is for another version, or is invalid.
-    pub fn apply(&mut self, change: LayoutChange) -> bool {
+    pub fn try_apply_change(&mut self, change: LayoutChange) -> bool {
         let count = change.slot_count;
         if change.version != self.version + 1 || !(count == 0 || count.is_power_of_two()) || count > MAX_SLOTS {
             return false;
@@ -185,7 +185,7 @@ impl Layout {
     }
 
     /// Returns an empty change to the next version, for the caller to fill in.
-    pub fn change(&self) -> LayoutChange {
+    pub fn empty_change(&self) -> LayoutChange {
         let ring = self.ring;
         let version = self.version + 1;
         let copies = self.copies;
@@ -193,61 +193,61 @@ impl Layout {
         LayoutChange { cluster: self.cluster, ring, version, copies, slot_count, ..LayoutChange::default() }
     }
 
-    /// The hash of a key. It is keyed with the ring's id, so there is no fixed set of keys that overloads one slot in
+    /// Hashes a key. The hash is seeded with the ring's random id, so no fixed set of keys can overload one slot in
     /// every ring.
-    pub fn hash(&self, key: &[u8]) -> u64 {
-        hash(self.ring, key)
+    pub fn hash_key(&self, key: &[u8]) -> u64 {
+        hash_key(self.ring, key)
     }
 
     /// The number of the slot that holds keys with this hash. The layout must have slots.
-    pub fn slot_of(&self, hash: u64) -> usize {
-        HashRange::of(hash, self.slots.len()).number
+    pub fn slot_index_for_hash(&self, hash: u64) -> usize {
+        HashRange::containing(hash, self.slots.len()).number
     }
 
     /// The slot that holds keys with this hash, or `None` if there are no slots yet.
-    pub fn slot(&self, hash: u64) -> Option<&Slot> {
-        self.slots.get(self.slot_of(hash))
+    pub fn slot_for_hash(&self, hash: u64) -> Option<&Slot> {
+        self.slots.get(self.slot_index_for_hash(hash))
     }
 
     /// Whether the slot that contains `hash` is currently in `epoch`.
     pub fn is_in_epoch(&self, hash: u64, epoch: u64) -> bool {
-        self.slot(hash).is_some_and(|slot| slot.epoch == epoch)
+        self.slot_for_hash(hash).is_some_and(|slot| slot.epoch == epoch)
     }
 
     /// Returns the inclusive start and exclusive end of a slot's hashes. The last slot has no end.
-    pub fn hashes(&self, slot: usize) -> (u64, Option<u64>) {
+    pub fn slot_hash_bounds(&self, slot: usize) -> (u64, Option<u64>) {
         HashRange { number: slot, count: self.slots.len() }.bounds()
     }
 
     /// Returns the anti-entropy hash range with this `number`. Each slot consists of one or more such ranges.
-    pub fn range(&self, number: usize) -> HashRange {
+    pub fn anti_entropy_range(&self, number: usize) -> HashRange {
         HashRange { number, count: self.slots.len().max(MIN_RANGES) }
     }
 
     /// Returns the anti-entropy hash ranges that make up `slot`.
-    pub fn ranges(&self, slot: usize) -> impl Iterator<Item = HashRange> {
-        let count = self.range(0).count / self.slots.len().max(1);
-        (slot * count..(slot + 1) * count).map(move |number| self.range(number))
+    pub fn anti_entropy_ranges_of_slot(&self, slot: usize) -> impl Iterator<Item = HashRange> {
+        let count = self.anti_entropy_range(0).count / self.slots.len().max(1);
+        (slot * count..(slot + 1) * count).map(move |number| self.anti_entropy_range(number))
     }
 
     /// The number of the member with this id. If the node has lost its disk and rejoined, this is its latest number.
-    pub fn number(&self, id: Uuid) -> Option<NodeNumber> {
+    pub fn node_number(&self, id: Uuid) -> Option<NodeNumber> {
         self.members.iter().rev().find(|(_, member)| member.id == id).map(|(number, _)| *number)
     }
 
     /// The id of the member with this number.
-    pub fn id(&self, node: NodeNumber) -> Option<Uuid> {
+    pub fn node_id(&self, node: NodeNumber) -> Option<Uuid> {
         self.members.get(&node).map(|member| member.id)
     }
 
     /// The name of a member, or its number if there is no such member.
-    pub fn name(&self, node: NodeNumber) -> String {
+    pub fn node_name(&self, node: NodeNumber) -> String {
         self.members.get(&node).map_or_else(|| node.to_string(), |member| member.name.clone())
     }
 
     /// Returns the member with this `id`. If the node has rejoined under a new number, returns its latest entry.
     pub fn member(&self, id: Uuid) -> Option<&Member> {
-        self.members.get(&self.number(id)?)
+        self.members.get(&self.node_number(id)?)
     }
 
     /// Whether a node may hold the only copy of some data.
@@ -256,16 +256,16 @@ impl Layout {
     }
 
     /// The members that should own slots.
-    pub fn candidates(&self) -> Vec<Candidate<'_>> {
+    pub fn placement_candidates(&self) -> Vec<Candidate<'_>> {
         let members = self.members.iter().filter(|(_, member)| member.left.is_none());
         members.map(|(node, member)| Candidate { node: *node, zone: &member.zone }).collect()
     }
 
     /// The owners that each slot should have.
-    pub fn target(&self) -> Vec<Vec<NodeNumber>> {
+    pub fn compute_target_owners(&self) -> Vec<Vec<NodeNumber>> {
         // Treat moves in progress as complete.
         let current: Vec<&[NodeNumber]> = self.slots.iter().map(Slot::latest_owners).collect();
-        placement::assign(&self.candidates(), self.copies, &current)
+        placement::assign_slot_owners(&self.placement_candidates(), self.copies, &current)
     }
 }
 
@@ -276,56 +276,57 @@ impl Member {
     }
 
     /// Whether the node should own slots, or may still have data to hand off.
-    pub fn is_present(&self) -> bool {
+    pub fn is_active_or_has_data(&self) -> bool {
         self.left.is_none() || self.may_have_data()
     }
 }
 
 impl Slot {
-    /// The owners after the current move.
+    /// Returns the owners that the slot will have after its move, or the current owners if it is not moving.
     pub fn latest_owners(&self) -> &[NodeNumber] {
         self.next.as_ref().map_or(&self.owners, |next| &next.owners)
     }
 
     /// The nodes that serve reads. A quorum of them has to respond.
-    pub fn readers(&self) -> &[NodeNumber] {
+    pub fn read_group(&self) -> &[NodeNumber] {
         match &self.next {
             Some(Move { owners, step: Step::Switch }) => owners,
             Some(Move { step: Step::Fill, .. }) | None => &self.owners,
         }
     }
 
-    /// The nodes that take part in a write: a quorum of each group has to store it.
-    pub fn writers(&self) -> impl Iterator<Item = &[NodeNumber]> {
+    /// Returns the groups of nodes that take part in a write: the owners and, during a move, the next owners. A quorum
+    /// of each group has to store the write.
+    pub fn write_groups(&self) -> impl Iterator<Item = &[NodeNumber]> {
         [Some(&self.owners[..]), self.next.as_ref().map(|next| &next.owners[..])].into_iter().flatten()
     }
 
-    /// Returns how many more failures the slot can tolerate before it loses its write quorum, or `None` if it already
-    /// has.
-    pub fn spare(&self, is_alive: impl Fn(NodeNumber) -> bool) -> Option<usize> {
+    /// Returns how many more failures the slot can tolerate before it loses its write quorum, or `None` if the quorum
+    /// is already lost.
+    pub fn tolerated_failures(&self, is_alive: impl Fn(NodeNumber) -> bool) -> Option<usize> {
         let alive = |group: &[NodeNumber]| group.iter().filter(|node| is_alive(**node)).count();
-        self.writers().map(|group| alive(group).checked_sub(majority(group.len()))).min().flatten()
+        self.write_groups().map(|group| alive(group).checked_sub(majority(group.len()))).min().flatten()
     }
 
-    /// Whether enough of its nodes are alive to move the slot.
+    /// Whether the slot can move, which needs a live majority of its owners and of the nodes that serve its reads.
     pub fn can_move(&self, is_alive: impl Fn(NodeNumber) -> bool) -> bool {
         let has_majority =
             |group: &[NodeNumber]| group.iter().filter(|node| is_alive(**node)).count() >= majority(group.len());
-        has_majority(&self.owners) && has_majority(self.readers())
+        has_majority(&self.owners) && has_majority(self.read_group())
     }
 
-    /// All nodes that may hold data of the slot, each once.
-    pub fn holders(&self) -> BTreeSet<NodeNumber> {
-        self.writers().flatten().copied().collect()
+    /// Returns all nodes that may hold the slot's data: its owners and, during a move, its next owners.
+    pub fn data_holders(&self) -> BTreeSet<NodeNumber> {
+        self.write_groups().flatten().copied().collect()
     }
 
-    /// Whether a node is one of the [holders](Self::holders).
+    /// Whether a node is one of the [holders](Self::data_holders).
     pub fn is_held_by(&self, node: NodeNumber) -> bool {
-        self.writers().any(|group| group.contains(&node))
+        self.write_groups().any(|group| group.contains(&node))
     }
 
     /// Returns the nodes that must copy the slot's data before they may serve it.
-    pub fn newcomers(&self) -> impl Iterator<Item = NodeNumber> {
+    pub fn receiving_nodes(&self) -> impl Iterator<Item = NodeNumber> {
         let next = self.next.iter().flat_map(|next| &next.owners).copied();
         // If the slot shrinks so much that the next owners could all have missed a quorum write, for example from three
         // owners to one, then even existing owners have to copy it.
@@ -334,8 +335,8 @@ impl Slot {
     }
 }
 
-/// [`Layout::hash`] for a client, which knows only the id of the ring.
-pub fn hash(ring: Uuid, key: &[u8]) -> u64 {
+/// Hashes a key like [`Layout::hash_key`]. This is for clients, which know the id of the ring but have no layout.
+pub fn hash_key(ring: Uuid, key: &[u8]) -> u64 {
     let mut hasher = SipHasher13::new_with_key(ring.as_bytes());
     hasher.write(key);
     hasher.finish()
@@ -349,7 +350,13 @@ mod tests {
         let mut layout = Layout::default();
         let slots =
             (0..slots).map(|at| (at, Slot { owners: vec![NodeNumber(at as u32)], ..Slot::default() })).collect();
-        assert!(layout.apply(LayoutChange { version: 1, copies: 3, slot_count: 4, slots, ..LayoutChange::default() }));
+        assert!(layout.try_apply_change(LayoutChange {
+            version: 1,
+            copies: 3,
+            slot_count: 4,
+            slots,
+            ..LayoutChange::default()
+        }));
         layout
     }
 
@@ -357,12 +364,12 @@ mod tests {
     fn a_split_slot_keeps_its_keys_and_owners() {
         let before = layout(4);
         let mut after = before.clone();
-        assert!(after.apply(LayoutChange { slot_count: 16, ..before.change() }));
+        assert!(after.try_apply_change(LayoutChange { slot_count: 16, ..before.empty_change() }));
         for key in 0..1000u32 {
-            let hash = before.hash(&key.to_le_bytes());
-            let old = before.slot_of(hash);
-            let new = after.slot_of(hash);
-            let (first, end) = before.hashes(old);
+            let hash = before.hash_key(&key.to_le_bytes());
+            let old = before.slot_index_for_hash(hash);
+            let new = after.slot_index_for_hash(hash);
+            let (first, end) = before.slot_hash_bounds(old);
             assert!(first <= hash && end.is_none_or(|end| hash < end));
             assert_eq!(new / 4, old);
             assert_eq!(before.slots[old], after.slots[new]);
@@ -373,14 +380,15 @@ mod tests {
     fn each_hash_is_in_one_range_of_its_slot() {
         for slots in [1, 1 << 10, MIN_RANGES, 1 << 14] {
             let layout = Layout { slots: vec![Slot::default(); slots], ..Layout::default() };
-            let ranges: Vec<(usize, HashRange)> =
-                (0..slots).flat_map(|slot| layout.ranges(slot).map(move |range| (slot, range))).collect();
+            let ranges: Vec<(usize, HashRange)> = (0..slots)
+                .flat_map(|slot| layout.anti_entropy_ranges_of_slot(slot).map(move |range| (slot, range)))
+                .collect();
             assert_eq!(ranges.len(), slots.max(MIN_RANGES));
-            for hash in (0..1000).map(|key: u32| layout.hash(&key.to_le_bytes())).chain([0, u64::MAX]) {
-                let (slot, range) = ranges[HashRange::of(hash, ranges.len()).number];
+            for hash in (0..1000).map(|key: u32| layout.hash_key(&key.to_le_bytes())).chain([0, u64::MAX]) {
+                let (slot, range) = ranges[HashRange::containing(hash, ranges.len()).number];
                 let (first, end) = range.bounds();
                 assert!(first <= hash && end.is_none_or(|end| hash < end));
-                assert_eq!(slot, layout.slot_of(hash));
+                assert_eq!(slot, layout.slot_index_for_hash(hash));
             }
         }
     }
@@ -390,7 +398,7 @@ mod tests {
         let owners = |numbers: [u32; 3]| numbers.map(NodeNumber).to_vec();
         let next = Move { owners: owners([2, 3, 4]), step: Step::Fill };
         let slot = Slot { epoch: 1, owners: owners([1, 2, 3]), next: Some(next) };
-        let spare = |away: &[u32]| slot.spare(|node| !away.contains(&node.0));
+        let spare = |away: &[u32]| slot.tolerated_failures(|node| !away.contains(&node.0));
         assert_eq!((spare(&[]), spare(&[4]), spare(&[1, 4])), (Some(1), Some(0), Some(0)));
         assert_eq!((spare(&[3, 4]), spare(&[1, 2])), (None, None));
     }
@@ -399,7 +407,7 @@ mod tests {
     fn the_last_of_three_owners_copies_the_slot() {
         let newcomers = |(before, after)| {
             let next = Move { owners: (0..after).map(NodeNumber).collect(), step: Step::Fill };
-            Slot { epoch: 1, owners: (0..before).map(NodeNumber).collect(), next: Some(next) }.newcomers().count()
+            Slot { epoch: 1, owners: (0..before).map(NodeNumber).collect(), next: Some(next) }.receiving_nodes().count()
         };
         assert_eq!([(3, 1), (3, 2), (2, 1), (1, 3)].map(newcomers), [1, 0, 0, 2]);
     }
@@ -407,9 +415,9 @@ mod tests {
     #[test]
     fn a_change_applies_once() {
         let mut layout = layout(4);
-        let change = layout.change();
-        assert!(layout.apply(change.clone()));
-        assert!(!layout.apply(change));
+        let change = layout.empty_change();
+        assert!(layout.try_apply_change(change.clone()));
+        assert!(!layout.try_apply_change(change));
         assert_eq!(layout.version, 2);
     }
 }

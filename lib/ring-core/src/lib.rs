@@ -15,7 +15,7 @@
 //! - All owners that acknowledge a write do so in the same epoch of the slot. So each acknowledged write reached a
 //!   quorum within one step of a move.
 //! - A new owner serves a slot only after it has copied the slot from a quorum of the old owners. Only an operator can
-//!   remove lost owners without a move ([`plan::forget`]).
+//!   remove lost owners without a move ([`plan::plan_forget_member`]).
 //! - Only an owner assigns a write its [`Dot`], and it handles one write of a key at a time.
 //! - Quorum reads and writes of a key are linearizable. Concurrent writes are kept until a later write replaces them.
 
@@ -29,9 +29,9 @@ pub mod quorum;
 pub mod recent;
 pub mod record;
 
-pub use context::{ContextError, Seen};
+pub use context::{CausalContext, ContextError};
 pub use layout::{HashRange, Layout, LayoutChange, Member, Move, NodeNumber, Slot, Step};
 pub use metadata::Metadata;
 pub use operation::{Coordinator, Operation, Output, Reply};
-pub use recent::{Attempt, Recall, Recent};
+pub use recent::{Attempt, DedupStatus, RecentWrites};
 pub use record::{Actor, Dot, Record, Version, VersionVector, Write};

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize, Serializer};
 pub struct Metadata {
     /// The `Content-Type` for reads.
     pub content_type: Option<String>,
-    /// After this [timestamp](crate::record::timestamp) of the wall clock, the value counts as deleted.
+    /// The wall-clock [timestamp](crate::record::timestamp_from_millis) after which the value counts as deleted.
     pub expires: Option<u64>,
 }
 

@@ -1,8 +1,8 @@
 //! Replica placement: decides which nodes should own each slot.
 //!
 //! Every node gets the same number of replicas, give or take one, and as few replicas as possible move when nodes join
-//! or leave. The replicas of a slot are on different nodes, and in as many zones as possible. If a zone has too few
-//! nodes for both, its nodes own more than others.
+//! or leave. The replicas of a slot are on different nodes, and in as many zones as possible. If these goals conflict
+//! because a zone has few nodes, the nodes of that zone own more replicas than the others.
 //!
 //! 1. Compute each node's share.
 //! 2. Keep the replicas of nodes that are still candidates.
@@ -27,7 +27,11 @@ pub struct Candidate<'a> {
 type Zone<'a> = (&'a str, Option<NodeNumber>);
 
 /// Computes the target owners of each slot from its `current` owners. The result is deterministic.
-pub fn assign(candidates: &[Candidate<'_>], copies: usize, current: &[&[NodeNumber]]) -> Vec<Vec<NodeNumber>> {
+pub fn assign_slot_owners(
+    candidates: &[Candidate<'_>],
+    copies: usize,
+    current: &[&[NodeNumber]],
+) -> Vec<Vec<NodeNumber>> {
     let mut plan = Plan::new(candidates, copies.min(candidates.len()), current);
     plan.remove_excess_replicas();
     plan.assign_missing_replicas();
@@ -107,13 +111,13 @@ impl<'a> Plan<'a> {
         for (node, zone) in &self.zones {
             zones.entry(*zone).or_default().push(*node);
         }
-        // Compute the most replicas of one slot that a single zone may have: what remains after every other required
-        // zone has got one.
+        // A single zone may hold at most the replicas of a slot that remain after every other required zone has
+        // received one.
         let most = self.copies - self.spread + usize::from(self.spread > 0);
         let few_zones = zones.len() == self.spread;
-        let parts: Vec<Part> = zones
+        let parts: Vec<WeightedPart> = zones
             .values()
-            .map(|nodes| Part {
+            .map(|nodes| WeightedPart {
                 weight: nodes.len(),
                 least: if few_zones { slots } else { 0 },
                 most: slots * most.min(nodes.len()),
@@ -123,8 +127,8 @@ impl<'a> Plan<'a> {
         let totals = divide_by_weight(slots * self.copies, &parts);
         let mut shares = BTreeMap::new();
         for (nodes, total) in zones.values().zip(totals) {
-            let part = |node: &NodeNumber| Part { weight: 1, least: 0, most: slots, held: held[node] };
-            let parts: Vec<Part> = nodes.iter().map(part).collect();
+            let part = |node: &NodeNumber| WeightedPart { weight: 1, least: 0, most: slots, held: held[node] };
+            let parts: Vec<WeightedPart> = nodes.iter().map(part).collect();
             shares.extend(
                 nodes.iter().copied().zip(divide_by_weight(total, &parts).into_iter().map(|share| share as i64)),
             );
@@ -153,8 +157,8 @@ impl<'a> Plan<'a> {
     }
 
     fn assign_missing_replicas(&mut self) {
-        // Sort the nodes so that the one that lacks the most replicas comes last. Ties are broken by a hash that
-        // changes with the count, so that the same nodes do not always end up owning slots together.
+        // Sort the nodes by the number of replicas that they lack, in ascending order. Ties are broken by a hash of
+        // that number and the node, so that the same nodes do not always end up owning slots together.
         let place = |missing: i64, node: NodeNumber| (missing, hash_with_node(missing as u64, node), node);
         let mut needy: BTreeSet<_> = self.missing.iter().map(|(node, missing)| place(*missing, *node)).collect();
         for slot in 0..self.slots.len() {
@@ -178,8 +182,9 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Makes one pass of replacements, and returns whether there were any. Each replacement lowers the sum of the
-    /// squares of `missing`, so repeated passes terminate.
+    /// Makes one pass over the slots, replacing owners that are above their share with nodes that are below it. Returns
+    /// whether any owner was replaced. Each replacement lowers the sum of the squares of `missing`, so repeated passes
+    /// terminate.
     fn replace_overloaded_owners(&mut self, may_move: impl Fn(usize, NodeNumber) -> bool) -> bool {
         let mut replaced = false;
         let most = self.missing.values().copied().max().unwrap_or_default();
@@ -209,7 +214,7 @@ impl<'a> Plan<'a> {
 }
 
 /// A zone, or a node within a zone, that receives a share of the replicas in [`divide_by_weight`].
-struct Part {
+struct WeightedPart {
     weight: usize,
     least: usize,
     most: usize,
@@ -219,8 +224,9 @@ struct Part {
 
 /// Divides `total` replicas among `parts` by weight, within each part's limits. The remainder goes to the parts that
 /// currently have the most replicas above their share.
-fn divide_by_weight(total: usize, parts: &[Part]) -> Vec<usize> {
-    let share = |part: &Part, scale: usize, unit: usize| (part.weight * scale / unit).clamp(part.least, part.most);
+fn divide_by_weight(total: usize, parts: &[WeightedPart]) -> Vec<usize> {
+    let share =
+        |part: &WeightedPart, scale: usize, unit: usize| (part.weight * scale / unit).clamp(part.least, part.most);
     // Binary search for the largest scale that hands out at most `total`, in units of 1/65,536 of a replica per weight.
     const UNIT: usize = 1 << 16;
     let sum = |scale: usize| parts.iter().map(|part| share(part, scale, UNIT)).sum::<usize>();
@@ -267,7 +273,7 @@ mod tests {
 
     fn assign_to(nodes: &[(u32, &str)], copies: usize, current: &Slots) -> Slots {
         let candidates: Vec<_> = nodes.iter().map(|(node, zone)| Candidate { node: NodeNumber(*node), zone }).collect();
-        assign(&candidates, copies, &current.iter().map(Vec::as_slice).collect::<Vec<_>>())
+        assign_slot_owners(&candidates, copies, &current.iter().map(Vec::as_slice).collect::<Vec<_>>())
     }
 
     fn loads(slots: &Slots) -> BTreeMap<NodeNumber, usize> {

@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use crate::layout::{FIRST_SLOTS, Layout, LayoutChange, Member, Move, NO_DATA, NodeNumber, Slot, Step};
 use crate::quorum::majority;
-use crate::record::timestamp;
+use crate::record::timestamp_from_millis;
 
 /// The maximum number of slots that may be moving to one node at a time. The limit keeps each move short, and with it
 /// the time during which a slot has two sets of owners.
@@ -23,13 +23,13 @@ const MOVES_PER_NODE: usize = 128;
 /// The minimum average number of slot replicas per node. Below this number, the leader splits every slot in two.
 const MIN_REPLICAS: usize = 16;
 
-const MINUTE: u64 = timestamp(60_000);
+const MINUTE: u64 = timestamp_from_millis(60_000);
 
 /// How long a member may be gone before it is forgotten and tombstones are removed without waiting for it. A forgotten
 /// member that returns quarantines its data, which may contain values that were deleted in the meantime.
 const FORGET_AFTER: u64 = 30 * 24 * 60 * MINUTE;
 
-/// The report of a node to the leader.
+/// A node's report to the leader on its layout version, copied slots and tombstones.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// The version of the layout that the node is using.
@@ -47,7 +47,7 @@ pub struct Report {
 }
 
 /// The nodes that should be members, with their zones.
-pub type Wanted = BTreeMap<Uuid, String>;
+pub type WantedMembers = BTreeMap<Uuid, String>;
 
 /// The planner's input: the cluster as its leader sees it.
 #[derive(Debug, Clone, Default)]
@@ -62,9 +62,9 @@ pub struct PlannerInput {
     /// How many nodes should own a slot.
     pub copies: usize,
     /// The nodes that should be members.
-    pub wanted: Wanted,
+    pub wanted: WantedMembers,
     /// The nodes that are down. No slot moves to them.
-    pub absent: BTreeSet<Uuid>,
+    pub down_nodes: BTreeSet<Uuid>,
     /// The names of the wanted nodes.
     pub names: BTreeMap<Uuid, String>,
     /// The reports of the members that responded.
@@ -90,14 +90,14 @@ impl PlannerInput {
 }
 
 /// Returns the next layout change, or `None` if nothing has to change now.
-pub fn next_change(layout: &Layout, input: &PlannerInput) -> Option<LayoutChange> {
+pub fn plan_next_layout_change(layout: &Layout, input: &PlannerInput) -> Option<LayoutChange> {
     if layout.version > 0 && layout.cluster != input.cluster {
-        return Some(change_after_recovery(layout, input));
+        return Some(plan_change_after_recovery(layout, input));
     }
     // Start with the membership changes. `planned` is the layout as it would be after `change`.
     let copies = input.copies;
-    let members = changed_members(layout, input);
-    let mut change = LayoutChange { cluster: input.cluster, copies, members, ..layout.change() };
+    let members = plan_member_changes(layout, input);
+    let mut change = LayoutChange { cluster: input.cluster, copies, members, ..layout.empty_change() };
     let mut planned = layout.clone();
     if layout.slots.is_empty() {
         // A node that is still joining knows no members, and must not create a ring without owners.
@@ -106,8 +106,8 @@ pub fn next_change(layout: &Layout, input: &PlannerInput) -> Option<LayoutChange
         }
         change.slot_count = FIRST_SLOTS;
     }
-    planned.apply(change.clone());
-    let members = planned.candidates().len();
+    planned.try_apply_change(change.clone());
+    let members = planned.placement_candidates().len();
     // Split slots only while none is moving, because reports refer to slots by number and a split renumbers them.
     let no_slot_moves = layout.slots.iter().all(|slot| slot.next.is_none());
     while no_slot_moves && change.slot_count * copies < members * MIN_REPLICAS {
@@ -115,17 +115,17 @@ pub fn next_change(layout: &Layout, input: &PlannerInput) -> Option<LayoutChange
     }
     if change.slot_count != planned.slots.len() {
         planned = layout.clone();
-        planned.apply(change.clone());
+        planned.try_apply_change(change.clone());
     }
     // Finally, assign the slots or advance their moves.
     change.slots =
-        if layout.slots.is_empty() { assign_initial_owners(&planned) } else { changed_slots(&planned, input) };
-    if change == layout.change() { None } else { Some(change) }
+        if layout.slots.is_empty() { assign_initial_owners(&planned) } else { plan_slot_changes(&planned, input) };
+    if change == layout.empty_change() { None } else { Some(change) }
 }
 
 /// Plans the change after a recovery from one disk, which gives all slots to the surviving node. Other nodes may return
 /// with their data and hand it off.
-fn change_after_recovery(layout: &Layout, input: &PlannerInput) -> LayoutChange {
+fn plan_change_after_recovery(layout: &Layout, input: &PlannerInput) -> LayoutChange {
     // A forgotten member quarantines its data at every start, so it must not own anything again.
     let survivor = input.survivor.filter(|number| layout.members.get(number).is_some_and(Member::may_have_data));
     let survivor = survivor.unwrap_or_else(|| next_node_number(layout));
@@ -142,7 +142,7 @@ fn change_after_recovery(layout: &Layout, input: &PlannerInput) -> LayoutChange 
     members.push((survivor, Member { id, name, zone: String::new(), left: None, settled }));
     let slot = Slot { epoch: layout.version + 1, owners: vec![survivor], next: None };
     let slots = (0..layout.slots.len()).map(|at| (at, slot.clone())).collect();
-    LayoutChange { cluster: input.cluster, members, slots, ..layout.change() }
+    LayoutChange { cluster: input.cluster, members, slots, ..layout.empty_change() }
 }
 
 fn next_node_number(layout: &Layout) -> NodeNumber {
@@ -150,20 +150,20 @@ fn next_node_number(layout: &Layout) -> NodeNumber {
 }
 
 /// Returns the members that are new, or whose `name`, `zone`, `left` or `settled` field has changed.
-fn changed_members(layout: &Layout, input: &PlannerInput) -> Vec<(NodeNumber, Member)> {
+fn plan_member_changes(layout: &Layout, input: &PlannerInput) -> Vec<(NodeNumber, Member)> {
     let settled = compute_settled_timestamps(layout, input);
     let mut changed = Vec::new();
     let mut new = input.wanted.clone();
     for (number, member) in &layout.members {
-        // A node that has left completely, or was forgotten, returns as a new member. So `zone` is `Some` only if this
-        // entry is the node's current one and the node is still wanted.
-        let is_current = layout.number(member.id) == Some(*number) && member.is_present();
+        // A node that has left and handed off its data, or was forgotten, rejoins under a new number. So an entry stays
+        // active (`zone` is `Some`) only if it is the node's latest entry and the node should still be a member.
+        let is_current = layout.node_number(member.id) == Some(*number) && member.is_active_or_has_data();
         let zone = if is_current { input.wanted.get(&member.id) } else { None };
         if zone.is_some() {
             new.remove(&member.id);
         }
-        // A returning node may report `NO_DATA` because it had handed off everything. Ignore that report, since it is
-        // about to own data again.
+        // A returning node may report `NO_DATA` because it had handed off everything. Ignore that report, since the
+        // node is about to own data again.
         let reported = settled.get(number).copied().filter(|now| zone.is_none() || *now != NO_DATA);
         let settled = reported.unwrap_or(member.settled);
         let zone_now = zone.unwrap_or(&member.zone).clone();
@@ -206,12 +206,12 @@ fn compute_settled_timestamps(layout: &Layout, input: &PlannerInput) -> BTreeMap
     settled
 }
 
-/// Why [`forget`] refused to forget a member.
+/// Why [`plan_forget_member`] refused to forget a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ForgetError {
-    /// There is no such member.
+    /// The layout has no member with this id.
     Unknown,
-    /// The node is part of the cluster.
+    /// The node is still an active member of the cluster.
     Member,
     /// The node has left or was removed, but still owns this many slots.
     Owner(usize),
@@ -225,8 +225,8 @@ pub enum ForgetError {
 ///
 /// # Errors
 /// When the data may still be needed.
-pub fn forget(layout: &Layout, id: Uuid, force: bool) -> Result<Option<LayoutChange>, ForgetError> {
-    let number = layout.number(id).ok_or(ForgetError::Unknown)?;
+pub fn plan_forget_member(layout: &Layout, id: Uuid, force: bool) -> Result<Option<LayoutChange>, ForgetError> {
+    let number = layout.node_number(id).ok_or(ForgetError::Unknown)?;
     let member = layout.members.get(&number).ok_or(ForgetError::Unknown)?;
     let held = || layout.slots.iter().enumerate().filter(|(_, slot)| slot.is_held_by(number));
     match (member.left, held().count()) {
@@ -234,11 +234,11 @@ pub fn forget(layout: &Layout, id: Uuid, force: bool) -> Result<Option<LayoutCha
         (Some(_), slots @ 1..) if !force => Err(ForgetError::Owner(slots)),
         (Some(_), 0) if !member.may_have_data() => Ok(None),
         (left, _) => {
-            let change = layout.change();
+            let change = layout.empty_change();
             let forgotten = Member { settled: NO_DATA, left: left.or(Some(layout.horizon)), ..member.clone() };
             let mut rest = layout.clone();
             rest.members.insert(number, forgotten.clone());
-            let target = rest.target();
+            let target = rest.compute_target_owners();
             let slots =
                 held().map(|(at, slot)| (at, slot_without_node(slot, number, &target[at], change.version))).collect();
             Ok(Some(LayoutChange { members: vec![(number, forgotten)], slots, ..change }))
@@ -261,22 +261,22 @@ fn slot_without_node(slot: &Slot, lost: NodeNumber, target: &[NodeNumber], epoch
 /// Assigns the initial owners. There is no data yet, so no moves are needed.
 fn assign_initial_owners(layout: &Layout) -> Vec<(usize, Slot)> {
     let slot = |owners| Slot { epoch: layout.version, owners, next: None };
-    layout.target().into_iter().map(slot).enumerate().collect()
+    layout.compute_target_owners().into_iter().map(slot).enumerate().collect()
 }
 
 /// Begins, advances, retargets or cancels moves. Returns the slots that change.
-fn changed_slots(layout: &Layout, input: &PlannerInput) -> Vec<(usize, Slot)> {
-    let is_up = |node| layout.id(node).is_some_and(|id| !input.absent.contains(&id));
+fn plan_slot_changes(layout: &Layout, input: &PlannerInput) -> Vec<(usize, Slot)> {
+    let is_up = |node| layout.node_id(node).is_some_and(|id| !input.down_nodes.contains(&id));
     let has_left = |node: &NodeNumber| layout.members.get(node).is_none_or(|member| member.left.is_some());
-    let can_fill = |slot: &Slot| slot.can_move(is_up) && slot.newcomers().all(is_up);
+    let can_fill = |slot: &Slot| slot.can_move(is_up) && slot.receiving_nodes().all(is_up);
     // Count the slots that each node is already receiving.
     let mut busy: BTreeMap<NodeNumber, usize> = BTreeMap::new();
-    for node in layout.slots.iter().flat_map(Slot::newcomers) {
+    for node in layout.slots.iter().flat_map(Slot::receiving_nodes) {
         *busy.entry(node).or_default() += 1;
     }
-    let mut slots: Vec<_> = layout.slots.iter().zip(layout.target()).enumerate().collect();
+    let mut slots: Vec<_> = layout.slots.iter().zip(layout.compute_target_owners()).enumerate().collect();
     // Move the slots that can tolerate the fewest further failures first.
-    slots.sort_by_key(|(_, (slot, _))| slot.spare(is_up));
+    slots.sort_by_key(|(_, (slot, _))| slot.tolerated_failures(is_up));
     let mut changed = Vec::new();
     for (at, (slot, wanted)) in slots {
         let towards_target = plan_move(slot, wanted).filter(can_fill);
@@ -304,10 +304,10 @@ fn plan_move(slot: &Slot, wanted: Vec<NodeNumber>) -> Option<Slot> {
 
 /// Returns `moving` and counts the move in `busy`, unless a new owner is already receiving [`MOVES_PER_NODE`] slots.
 fn begin_move_unless_busy(moving: Slot, busy: &mut BTreeMap<NodeNumber, usize>) -> Option<Slot> {
-    if moving.newcomers().any(|node| busy.get(&node).is_some_and(|moves| *moves >= MOVES_PER_NODE)) {
+    if moving.receiving_nodes().any(|node| busy.get(&node).is_some_and(|moves| *moves >= MOVES_PER_NODE)) {
         return None;
     }
-    for node in moving.newcomers() {
+    for node in moving.receiving_nodes() {
         *busy.entry(node).or_default() += 1;
     }
     Some(moving)
@@ -320,7 +320,7 @@ fn advance_move(slot: &Slot, at: usize, next: &Move, reports: &BTreeMap<NodeNumb
             let is_filled =
                 |node: NodeNumber| reports.get(&node).is_some_and(|report| report.filled.contains(&(at, slot.epoch)));
             let switched = Move { step: Step::Switch, ..next.clone() };
-            slot.newcomers().all(is_filled).then(|| Slot { next: Some(switched), ..slot.clone() })
+            slot.receiving_nodes().all(is_filled).then(|| Slot { next: Some(switched), ..slot.clone() })
         }
         Step::Switch => {
             // The old owners that have not seen the switch must not be able to form a quorum.
@@ -354,24 +354,26 @@ mod tests {
         }
     }
 
-    fn input(wanted: &Wanted) -> PlannerInput {
+    fn input(wanted: &WantedMembers) -> PlannerInput {
         PlannerInput { copies: 3, wanted: wanted.clone(), ..PlannerInput::default() }
     }
 
-    fn ids(ids: &[u128]) -> Wanted {
+    fn ids(ids: &[u128]) -> WantedMembers {
         ids.iter().map(|id| (Uuid::from_u128(*id), String::new())).collect()
     }
 
     /// Commits changes until there is none left. Every node reports honestly.
-    fn settle(layout: &mut Layout, wanted: &Wanted) -> usize {
+    fn settle(layout: &mut Layout, wanted: &WantedMembers) -> usize {
         for round in 0..500 {
             let slots = layout.slots.iter().enumerate();
             let filled: BTreeSet<(usize, u64)> = slots.map(|(at, slot)| (at, slot.epoch)).collect();
             let report = Report { version: layout.version, filled, ..Report::default() };
             let reports = layout.members.keys().map(|node| (*node, report.clone())).collect();
-            let Some(change) = next_change(layout, &PlannerInput { reports, ..input(wanted) }) else { return round };
+            let Some(change) = plan_next_layout_change(layout, &PlannerInput { reports, ..input(wanted) }) else {
+                return round;
+            };
             let before = layout.clone();
-            assert!(layout.apply(change.clone()));
+            assert!(layout.try_apply_change(change.clone()));
             let split = layout.slots.len() / before.slots.len().max(1);
             for (at, slot) in change.slots.iter().filter(|_| !before.slots.is_empty()) {
                 assert!(may_follow(&before.slots[at / split], slot), "{:?} to {slot:?}", before.slots[at / split]);
@@ -388,9 +390,9 @@ mod tests {
         fn the_ring_follows_its_members(steps in prop::collection::vec(prop::collection::btree_set(0..12u128, 1..12), 1..5)) {
             let mut layout = Layout::default();
             for step in steps {
-                let wanted: Wanted = step.iter().map(|id| (Uuid::from_u128(*id), String::new())).collect();
+                let wanted: WantedMembers = step.iter().map(|id| (Uuid::from_u128(*id), String::new())).collect();
                 settle(&mut layout, &wanted);
-                let members: BTreeSet<NodeNumber> = layout.candidates().iter().map(|member| member.node).collect();
+                let members: BTreeSet<NodeNumber> = layout.placement_candidates().iter().map(|member| member.node).collect();
                 prop_assert_eq!(members.len(), wanted.len());
                 let copies = members.len().min(3);
                 let share = layout.slots.len() * copies / members.len();
@@ -408,7 +410,7 @@ mod tests {
 
     #[test]
     fn no_ring_is_created_without_members() {
-        assert_eq!(next_change(&Layout::default(), &input(&ids(&[]))), None);
+        assert_eq!(plan_next_layout_change(&Layout::default(), &input(&ids(&[]))), None);
     }
 
     #[test]
@@ -416,9 +418,9 @@ mod tests {
         let mut layout = Layout::default();
         let many = input(&ids(&Vec::from_iter(1..=200)));
         settle(&mut layout, &ids(&[1, 2, 3]));
-        assert_eq!(next_change(&layout, &many).unwrap().slot_count, 2 * FIRST_SLOTS);
-        assert!(layout.apply(next_change(&layout, &input(&ids(&[1, 2, 3, 4]))).unwrap()));
-        assert_eq!(next_change(&layout, &many).unwrap().slot_count, FIRST_SLOTS);
+        assert_eq!(plan_next_layout_change(&layout, &many).unwrap().slot_count, 2 * FIRST_SLOTS);
+        assert!(layout.try_apply_change(plan_next_layout_change(&layout, &input(&ids(&[1, 2, 3, 4]))).unwrap()));
+        assert_eq!(plan_next_layout_change(&layout, &many).unwrap().slot_count, FIRST_SLOTS);
     }
 
     #[test]
@@ -429,12 +431,12 @@ mod tests {
         let mut wanted = VecDeque::from([ids(&[1, 2, 3, 4]), ids(&[1, 2, 3, 5])]);
         while let Some(now) = wanted.pop_front() {
             for _ in 0..3 {
-                if let Some(change) = next_change(&layout, &input(&now)) {
-                    assert!(layout.apply(change));
+                if let Some(change) = plan_next_layout_change(&layout, &input(&now)) {
+                    assert!(layout.try_apply_change(change));
                 }
             }
         }
-        let gone = layout.number(Uuid::from_u128(4)).unwrap();
+        let gone = layout.node_number(Uuid::from_u128(4)).unwrap();
         assert!(layout.slots.iter().all(|slot| !slot.is_held_by(gone)));
         settle(&mut layout, &ids(&[1, 2, 3, 5]));
     }
@@ -444,11 +446,11 @@ mod tests {
         let mut layout = Layout::default();
         settle(&mut layout, &ids(&[1, 2, 3]));
         let mut seen = input(&ids(&[1, 2, 3, 4]));
-        assert!(layout.apply(next_change(&layout, &seen).unwrap()));
-        seen.absent.insert(Uuid::from_u128(4));
-        assert!(layout.apply(next_change(&layout, &seen).unwrap()));
+        assert!(layout.try_apply_change(plan_next_layout_change(&layout, &seen).unwrap()));
+        seen.down_nodes.insert(Uuid::from_u128(4));
+        assert!(layout.try_apply_change(plan_next_layout_change(&layout, &seen).unwrap()));
         assert!(layout.slots.iter().all(|slot| slot.next.is_none()));
-        assert_eq!(next_change(&layout, &seen), None);
+        assert_eq!(plan_next_layout_change(&layout, &seen), None);
     }
 
     #[test]
@@ -456,9 +458,9 @@ mod tests {
         let mut layout = Layout::default();
         settle(&mut layout, &ids(&[1, 2, 3, 4, 5, 6]));
         let down = Uuid::from_u128(6);
-        let seen = PlannerInput { absent: [down].into(), ..input(&ids(&[1, 2, 3, 4, 5, 7, 8])) };
-        let moves = next_change(&layout, &seen).unwrap().slots;
-        assert!(moves.iter().all(|(_, slot)| slot.is_held_by(layout.number(down).unwrap())));
+        let seen = PlannerInput { down_nodes: [down].into(), ..input(&ids(&[1, 2, 3, 4, 5, 7, 8])) };
+        let moves = plan_next_layout_change(&layout, &seen).unwrap().slots;
+        assert!(moves.iter().all(|(_, slot)| slot.is_held_by(layout.node_number(down).unwrap())));
     }
 
     #[test]
@@ -471,31 +473,31 @@ mod tests {
             |settled, oldest_tombstone| Report { version: u64::MAX, settled, oldest_tombstone, ..Report::default() };
         let numbers: Vec<NodeNumber> = layout.members.keys().copied().collect();
         seen.reports = numbers.iter().map(|node| (*node, report(5 * MINUTE, None))).collect();
-        assert_eq!(next_change(&layout, &seen), None, "there is nothing to remove");
+        assert_eq!(plan_next_layout_change(&layout, &seen), None, "there is nothing to remove");
         seen.reports.insert(numbers[0], report(6 * MINUTE, Some(4 * MINUTE)));
         let away = seen.reports.remove(&numbers[2]).unwrap();
-        assert_eq!(next_change(&layout, &seen), None, "one has not answered");
+        assert_eq!(plan_next_layout_change(&layout, &seen), None, "one has not answered");
         seen.reports.insert(numbers[2], away);
-        assert!(layout.apply(next_change(&layout, &seen).unwrap()));
+        assert!(layout.try_apply_change(plan_next_layout_change(&layout, &seen).unwrap()));
         assert_eq!(layout.horizon, 5 * MINUTE);
-        assert_eq!(next_change(&layout, &seen), None);
+        assert_eq!(plan_next_layout_change(&layout, &seen), None);
 
         // A member that is gone may return with its data, until it is forgotten.
         seen.reports = numbers[..2].iter().map(|node| (*node, report(9 * MINUTE, Some(8 * MINUTE)))).collect();
         seen.wanted = ids(&[1, 2]);
         let mut without = layout.clone();
-        while let Some(change) = next_change(&without, &seen) {
-            assert!(without.apply(change));
+        while let Some(change) = plan_next_layout_change(&without, &seen) {
+            assert!(without.try_apply_change(change));
             assert_eq!(without.horizon, 5 * MINUTE);
         }
         seen.now += FORGET_AFTER + 1;
-        assert_eq!(next_change(&without, &seen), None, "only the clock of the leader says so");
+        assert_eq!(plan_next_layout_change(&without, &seen), None, "only the clock of the leader says so");
         seen.reports.values_mut().for_each(|report| report.now = seen.now);
-        assert!(without.apply(next_change(&without, &seen).unwrap()));
+        assert!(without.try_apply_change(plan_next_layout_change(&without, &seen).unwrap()));
         assert_eq!((without.horizon, without.members[&numbers[2]].settled), (9 * MINUTE, NO_DATA));
         seen.wanted = ids(&[1, 2, 3]);
-        assert!(without.apply(next_change(&without, &seen).unwrap()));
-        let again = without.number(Uuid::from_u128(3)).unwrap();
+        assert!(without.try_apply_change(plan_next_layout_change(&without, &seen).unwrap()));
+        let again = without.node_number(Uuid::from_u128(3)).unwrap();
         assert!(again != numbers[2] && without.members[&again].settled == 9 * MINUTE);
     }
 
@@ -504,10 +506,10 @@ mod tests {
         let mut layout = Layout::default();
         settle(&mut layout, &ids(&[1, 2, 3]));
         settle(&mut layout, &ids(&[1, 2]));
-        let back = layout.number(Uuid::from_u128(3)).unwrap();
+        let back = layout.node_number(Uuid::from_u128(3)).unwrap();
         let mut seen = input(&ids(&[1, 2, 3]));
         seen.reports.insert(back, Report { settled: NO_DATA, ..Report::default() });
-        assert!(layout.apply(next_change(&layout, &seen).unwrap()));
+        assert!(layout.try_apply_change(plan_next_layout_change(&layout, &seen).unwrap()));
         assert_eq!((layout.members[&back].left, layout.members[&back].settled), (None, 0));
     }
 
@@ -516,19 +518,19 @@ mod tests {
         let mut layout = Layout::default();
         settle(&mut layout, &ids(&[1, 2, 3, 4]));
         let gone = Uuid::from_u128(3);
-        assert_eq!(forget(&layout, Uuid::from_u128(9), true), Err(ForgetError::Unknown));
-        assert_eq!(forget(&layout, gone, false), Err(ForgetError::Member));
+        assert_eq!(plan_forget_member(&layout, Uuid::from_u128(9), true), Err(ForgetError::Unknown));
+        assert_eq!(plan_forget_member(&layout, gone, false), Err(ForgetError::Member));
         // No node reports, so its slots have not moved yet.
-        assert!(layout.apply(next_change(&layout, &input(&ids(&[1, 2, 4]))).unwrap()));
-        assert_eq!(forget(&layout, gone, false), Err(ForgetError::Owner(768)));
+        assert!(layout.try_apply_change(plan_next_layout_change(&layout, &input(&ids(&[1, 2, 4]))).unwrap()));
+        assert_eq!(plan_forget_member(&layout, gone, false), Err(ForgetError::Owner(768)));
         settle(&mut layout, &ids(&[1, 2, 4]));
         for member in layout.members.values_mut().filter(|member| member.id != gone) {
             member.settled = 5 * MINUTE;
         }
         assert_eq!(layout.horizon, 0);
-        let change = forget(&layout, gone, false).unwrap().unwrap();
-        assert!(layout.apply(change));
-        assert_eq!((layout.horizon, forget(&layout, gone, false)), (5 * MINUTE, Ok(None)));
+        let change = plan_forget_member(&layout, gone, false).unwrap().unwrap();
+        assert!(layout.try_apply_change(change));
+        assert_eq!((layout.horizon, plan_forget_member(&layout, gone, false)), (5 * MINUTE, Ok(None)));
     }
 
     #[test]
@@ -537,15 +539,17 @@ mod tests {
         settle(&mut layout, &ids(&[1, 2, 3, 4, 5, 6]));
         let before = layout.clone();
         let wanted = ids(&[1, 2, 3]);
-        assert!(layout.apply(next_change(&layout, &input(&wanted)).unwrap()));
+        assert!(layout.try_apply_change(plan_next_layout_change(&layout, &input(&wanted)).unwrap()));
         for lost in [4, 5, 6] {
-            assert!(layout.apply(forget(&layout, Uuid::from_u128(lost), true).unwrap().unwrap()));
+            assert!(
+                layout.try_apply_change(plan_forget_member(&layout, Uuid::from_u128(lost), true).unwrap().unwrap())
+            );
         }
         let is_left = |node: &NodeNumber| wanted.contains_key(&layout.members[node].id);
         for (before, after) in before.slots.iter().zip(&layout.slots) {
             let survivors: Vec<NodeNumber> = before.owners.iter().copied().filter(is_left).collect();
             assert!(survivors.is_empty() || after.owners == survivors, "{before:?} to {after:?}");
-            assert!(after.spare(|node| is_left(&node)).is_some(), "{after:?}");
+            assert!(after.tolerated_failures(|node| is_left(&node)).is_some(), "{after:?}");
             assert!(after == before || after.epoch > before.epoch);
         }
         settle(&mut layout, &wanted);
@@ -556,13 +560,13 @@ mod tests {
     fn a_recovered_cluster_goes_on_with_the_survivor() {
         let mut layout = Layout::default();
         settle(&mut layout, &ids(&[1, 2, 3]));
-        let survivor = layout.number(Uuid::from_u128(2));
+        let survivor = layout.node_number(Uuid::from_u128(2));
         let seen =
             PlannerInput { cluster: Uuid::from_u128(9), leader: Uuid::from_u128(4), survivor, ..input(&ids(&[4])) };
-        assert!(layout.apply(next_change(&layout, &seen).unwrap()));
-        assert_eq!(layout.number(seen.leader), survivor);
+        assert!(layout.try_apply_change(plan_next_layout_change(&layout, &seen).unwrap()));
+        assert_eq!(layout.node_number(seen.leader), survivor);
         assert!(layout.slots.iter().all(|slot| slot.owners == survivor.into_iter().collect::<Vec<_>>()));
-        assert_eq!(next_change(&layout, &seen), None);
+        assert_eq!(plan_next_layout_change(&layout, &seen), None);
     }
 
     #[test]
@@ -571,9 +575,10 @@ mod tests {
         let leader = Uuid::from_u128(2);
         settle(&mut layout, &ids(&[1, 2, 3]));
         settle(&mut layout, &ids(&[1, 3]));
-        assert!(layout.apply(forget(&layout, leader, false).unwrap().unwrap()));
-        let seen = PlannerInput { cluster: Uuid::max(), leader, survivor: layout.number(leader), ..input(&ids(&[2])) };
-        assert!(layout.apply(next_change(&layout, &seen).unwrap()));
+        assert!(layout.try_apply_change(plan_forget_member(&layout, leader, false).unwrap().unwrap()));
+        let seen =
+            PlannerInput { cluster: Uuid::max(), leader, survivor: layout.node_number(leader), ..input(&ids(&[2])) };
+        assert!(layout.try_apply_change(plan_next_layout_change(&layout, &seen).unwrap()));
         assert!(layout.may_have_data(leader));
     }
 }

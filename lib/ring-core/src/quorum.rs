@@ -12,10 +12,10 @@ pub const fn majority(nodes: usize) -> usize {
 /// How many owners a request waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum Consistency {
-    /// A majority: reads see every earlier write.
+    /// Waits for a majority of the owners, so that reads see every earlier write.
     #[default]
     Quorum,
-    /// Every owner.
+    /// Waits for every owner.
     All,
     /// Waits for the given number of owners, or for all if there are fewer. With less than a majority, both sides of a
     /// partition may accept writes.
@@ -24,7 +24,7 @@ pub enum Consistency {
 
 impl Consistency {
     /// Returns how many responses are needed from a group with the given number of `owners`.
-    pub fn needed(self, owners: usize) -> usize {
+    pub fn required_responses(self, owners: usize) -> usize {
         match self {
             Self::Quorum => majority(owners),
             Self::All => owners,
@@ -32,19 +32,19 @@ impl Consistency {
         }
     }
 
-    /// Whether the nodes for which `answered` is true satisfy this consistency level. `groups` has the slot's owners,
-    /// and during a move also its next owners. A level of at least a majority must be met in both groups, and a lower
-    /// level in either one.
+    /// Whether the nodes for which `has_responded` is true satisfy this consistency level. `groups` has the slot's
+    /// owners, and during a move also its next owners. A level of at least a majority must be met in both groups, and a
+    /// lower level in either one.
     pub fn is_met<'a>(
         self,
         groups: impl Iterator<Item = &'a [NodeNumber]>,
-        answered: impl Fn(NodeNumber) -> bool,
+        has_responded: impl Fn(NodeNumber) -> bool,
     ) -> bool {
         let mut by_one = false;
         let mut by_all = true;
         for group in groups {
-            let needed = self.needed(group.len());
-            let is_enough = group.iter().filter(|node| answered(**node)).count() >= needed;
+            let needed = self.required_responses(group.len());
+            let is_enough = group.iter().filter(|node| has_responded(**node)).count() >= needed;
             by_one |= is_enough && needed < majority(group.len());
             by_all &= is_enough;
         }
@@ -84,8 +84,10 @@ mod tests {
 
     /// Whether every quorum read at one step shares a node with every quorum write at another.
     fn intersect(read: &Slot, write: &Slot) -> bool {
-        let writes = quorums(Consistency::Quorum, write.writers());
-        quorums(Consistency::Quorum, [read.readers()]).iter().all(|read| writes.iter().all(|write| read & write != 0))
+        let writes = quorums(Consistency::Quorum, write.write_groups());
+        quorums(Consistency::Quorum, [read.read_group()])
+            .iter()
+            .all(|read| writes.iter().all(|write| read & write != 0))
     }
 
     proptest! {
@@ -120,8 +122,8 @@ mod tests {
     /// For each set of answers of the nodes 0 to 3: whether they suffice while a slot moves between these groups.
     fn sufficient(consistency: Consistency, groups: [&[u32]; 2]) -> Vec<bool> {
         let groups = groups.map(|group| group.iter().copied().map(NodeNumber).collect::<Vec<_>>());
-        let answered = |set: u32| move |node: NodeNumber| set & 1 << node.0 != 0;
-        (0..16).map(|set| consistency.is_met(groups.iter().map(Vec::as_slice), answered(set))).collect()
+        let has_responded = |set: u32| move |node: NodeNumber| set & 1 << node.0 != 0;
+        (0..16).map(|set| consistency.is_met(groups.iter().map(Vec::as_slice), has_responded(set))).collect()
     }
 
     #[test]

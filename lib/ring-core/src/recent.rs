@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! n1 votes for attempt 0, and fails      n2 and n3 vote for attempt 1    ──> n2 applies the write
-//! n1 and n3 store the write              n3 recalls it                   ──> n2 stores n3's copy at a quorum
+//! n1 and n3 store the write              n3 reports the write as stored  ──> n2 stores n3's copy at a quorum
 //! n1 and n3 vote for attempt 0           only n2 votes for attempt 1     ──> the outcome is unknown
 //! ```
 
@@ -17,12 +17,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::record::Record;
 
-/// The maximum duration of a request. Each write is remembered at least this long, unless [`MAX_WRITES`] others follow
-/// it sooner.
+/// The maximum duration of a request. An owner remembers each write for at least this long, unless [`MAX_WRITES`] newer
+/// writes arrive first.
 pub const MAX_REQUEST: Duration = Duration::from_secs(60);
 
-/// The number of writes per generation of [`Recent`], which takes about 18 MB. An owner remembers at most two
-/// generations.
+/// The maximum number of writes in each of the two generations of [`RecentWrites`]. A full generation takes about 18
+/// MB.
 pub const MAX_WRITES: usize = 900_000;
 
 /// One of the attempts to apply a write.
@@ -39,7 +39,7 @@ pub struct Attempt {
 
 /// Whether an owner has seen a write before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub enum Recall {
+pub enum DedupStatus {
     /// The owner has seen no other attempt of the write.
     #[default]
     New,
@@ -50,23 +50,23 @@ pub enum Recall {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Noted {
+enum WriteState {
     Voted(u32),
     Stored,
 }
 
 /// The ids of the writes that an owner has voted for or stored in the last one to two minutes.
 #[derive(Debug)]
-pub struct Recent {
+pub struct RecentWrites {
     /// The time since which every write is recorded in `older` or `newer`.
     since: Duration,
-    older: HashMap<u64, Noted>,
+    older: HashMap<u64, WriteState>,
     newer_since: Duration,
-    newer: HashMap<u64, Noted>,
+    newer: HashMap<u64, WriteState>,
     max_writes: usize,
 }
 
-impl Recent {
+impl RecentWrites {
     /// Creates an empty set. `now` must come from a monotonic clock.
     pub fn new(now: Duration) -> Self {
         Self::with_limit(now, MAX_WRITES)
@@ -78,34 +78,34 @@ impl Recent {
     }
 
     /// Records the writes contained in a stored copy.
-    pub fn note(&mut self, copy: &Record, now: Duration) {
-        self.expire(now);
-        self.newer.extend(copy.versions().iter().map(|version| (version.write, Noted::Stored)));
+    pub fn record_stored_writes(&mut self, copy: &Record, now: Duration) {
+        self.expire_old_writes(now);
+        self.newer.extend(copy.versions().iter().map(|version| (version.write, WriteState::Stored)));
     }
 
     /// Returns whether this owner has stored the write, or has voted for another attempt.
-    pub fn recall(&self, attempt: Attempt, now: Duration) -> Recall {
+    pub fn dedup_status(&self, attempt: Attempt, now: Duration) -> DedupStatus {
         match self.newer.get(&attempt.write).or_else(|| self.older.get(&attempt.write)) {
-            Some(Noted::Stored) => Recall::Known,
-            Some(Noted::Voted(number)) if *number == attempt.number => Recall::New,
-            None if now.saturating_sub(self.since) >= attempt.age => Recall::New,
-            Some(Noted::Voted(_)) | None => Recall::Unsure,
+            Some(WriteState::Stored) => DedupStatus::Known,
+            Some(WriteState::Voted(number)) if *number == attempt.number => DedupStatus::New,
+            None if now.saturating_sub(self.since) >= attempt.age => DedupStatus::New,
+            Some(WriteState::Voted(_)) | None => DedupStatus::Unsure,
         }
     }
 
-    /// Like [`Self::recall`], but if the result is [`Recall::New`], also records a vote for `attempt`. Other attempts
-    /// of the same write can then no longer get that result.
-    pub fn vote(&mut self, attempt: Attempt, now: Duration) -> Recall {
-        self.expire(now);
-        let recall = self.recall(attempt, now);
-        if recall == Recall::New {
-            self.newer.insert(attempt.write, Noted::Voted(attempt.number));
+    /// Like [`Self::dedup_status`], but if the result is [`DedupStatus::New`], also records a vote for `attempt`. Other
+    /// attempts of the same write can then no longer get that result.
+    pub fn vote_for_attempt(&mut self, attempt: Attempt, now: Duration) -> DedupStatus {
+        self.expire_old_writes(now);
+        let recall = self.dedup_status(attempt, now);
+        if recall == DedupStatus::New {
+            self.newer.insert(attempt.write, WriteState::Voted(attempt.number));
         }
         recall
     }
 
     /// Forgets old writes. Call this periodically, so that an idle owner frees their memory.
-    pub fn expire(&mut self, now: Duration) {
+    pub fn expire_old_writes(&mut self, now: Duration) {
         if now.saturating_sub(self.newer_since) > MAX_REQUEST || self.newer.len() >= self.max_writes {
             let capacity = self.newer.len();
             self.older = std::mem::replace(&mut self.newer, HashMap::with_capacity(capacity));
@@ -118,7 +118,7 @@ impl Recent {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Actor, Seen, Write};
+    use crate::{Actor, CausalContext, Write};
 
     const AT: fn(u64) -> Duration = Duration::from_secs;
 
@@ -131,37 +131,37 @@ mod tests {
         let actor = Actor(1);
         let mut record = Record::default();
         record
-            .write(Write {
+            .apply_write(Write {
                 id: 7,
                 is_repeated: false,
                 actor,
                 now: 1,
-                seen: Seen::All,
+                seen: CausalContext::All,
                 value: None,
                 metadata: Default::default(),
             })
             .unwrap();
-        let mut recent = Recent::new(AT(100));
-        recent.note(&record, AT(110));
-        assert_eq!(recent.recall(attempt(8, 1, 5), AT(111)), Recall::New);
-        assert_eq!(recent.recall(attempt(8, 1, 12), AT(111)), Recall::Unsure, "sent before the start");
-        assert_eq!(recent.vote(attempt(7, 1, 59), AT(169)), Recall::Known);
-        assert_eq!(recent.vote(attempt(7, 1, 130), AT(240)), Recall::Unsure);
+        let mut recent = RecentWrites::new(AT(100));
+        recent.record_stored_writes(&record, AT(110));
+        assert_eq!(recent.dedup_status(attempt(8, 1, 5), AT(111)), DedupStatus::New);
+        assert_eq!(recent.dedup_status(attempt(8, 1, 12), AT(111)), DedupStatus::Unsure, "sent before the start");
+        assert_eq!(recent.vote_for_attempt(attempt(7, 1, 59), AT(169)), DedupStatus::Known);
+        assert_eq!(recent.vote_for_attempt(attempt(7, 1, 130), AT(240)), DedupStatus::Unsure);
     }
 
     #[test]
     fn an_owner_votes_for_one_attempt() {
-        let mut recent = Recent::new(AT(0));
-        let votes = [1, 0, 1].map(|number| recent.vote(attempt(7, number, 0), AT(5)));
-        assert_eq!(votes, [Recall::New, Recall::Unsure, Recall::New]);
+        let mut recent = RecentWrites::new(AT(0));
+        let votes = [1, 0, 1].map(|number| recent.vote_for_attempt(attempt(7, number, 0), AT(5)));
+        assert_eq!(votes, [DedupStatus::New, DedupStatus::Unsure, DedupStatus::New]);
     }
 
     #[test]
     fn an_owner_without_room_knows_that_it_has_forgotten() {
-        let mut recent = Recent::new(AT(0));
-        recent.vote(attempt(0, 0, 0), AT(1));
-        (1..=2 * MAX_WRITES as u64).for_each(|write| _ = recent.vote(attempt(write, 0, 0), AT(2)));
+        let mut recent = RecentWrites::new(AT(0));
+        recent.vote_for_attempt(attempt(0, 0, 0), AT(1));
+        (1..=2 * MAX_WRITES as u64).for_each(|write| _ = recent.vote_for_attempt(attempt(write, 0, 0), AT(2)));
         assert_eq!(recent.older.len() + recent.newer.len(), MAX_WRITES + 1);
-        assert_eq!(recent.recall(attempt(0, 1, 2), AT(3)), Recall::Unsure);
+        assert_eq!(recent.dedup_status(attempt(0, 1, 2), AT(3)), DedupStatus::Unsure);
     }
 }

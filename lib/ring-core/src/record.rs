@@ -21,7 +21,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 use smallvec::SmallVec;
 
-use crate::context::{MAX_PAIRS, Seen};
+use crate::context::{CausalContext, MAX_PAIRS};
 use crate::metadata::Metadata;
 
 /// The maximum number of siblings (concurrent values) of a key. Only clients that write without reading reach this
@@ -33,12 +33,12 @@ pub const MAX_SIBLINGS: usize = 64;
 pub const MAX_SIBLING_BYTES: usize = 8 << 20;
 
 /// Converts wall-clock milliseconds to a timestamp. The low 16 bits of a timestamp are a counter, which starts at 0.
-pub const fn timestamp(milliseconds: u64) -> u64 {
+pub const fn timestamp_from_millis(milliseconds: u64) -> u64 {
     milliseconds << 16
 }
 
-/// The inverse of [`timestamp`].
-pub const fn milliseconds(timestamp: u64) -> u64 {
+/// Converts a timestamp to wall-clock milliseconds.
+pub const fn timestamp_to_millis(timestamp: u64) -> u64 {
     timestamp >> 16
 }
 
@@ -88,7 +88,7 @@ impl VersionVector {
     }
 
     /// Returns the highest timestamp in the vector, or 0 if the vector is empty.
-    pub fn latest(&self) -> u64 {
+    pub fn max_timestamp(&self) -> u64 {
         self.iter().map(|(_, timestamp)| timestamp).max().unwrap_or_default()
     }
 
@@ -139,8 +139,8 @@ pub struct Write {
     /// The coordinator's current time, as a timestamp.
     pub now: u64,
     /// The versions that the client has read and now replaces.
-    pub seen: Seen,
-    /// `None` deletes the key.
+    pub seen: CausalContext,
+    /// The new value, or `None` to delete the key.
     pub value: Option<Bytes>,
     /// The content type and the expiry of the value.
     pub metadata: Metadata,
@@ -186,7 +186,7 @@ impl Record<&[u8]> {
     ///
     /// # Panics
     /// When the record was not decoded from `encoded`.
-    pub fn share(self, encoded: &Bytes) -> Record {
+    pub fn into_slices_of(self, encoded: &Bytes) -> Record {
         let share = |Version { dot, write, value, metadata }| Version {
             dot,
             write,
@@ -199,7 +199,7 @@ impl Record<&[u8]> {
 
 impl Record {
     /// Returns the version vector, which covers every write that this record has seen.
-    pub fn vector(&self) -> &VersionVector {
+    pub fn version_vector(&self) -> &VersionVector {
         &self.vector
     }
 
@@ -235,12 +235,13 @@ impl Record {
     ///
     /// # Errors
     /// If the versions that the writer has not seen are too many or too large. Nothing changes then.
-    pub fn write(&mut self, write: Write) -> Result<Dot, TooManySiblings> {
+    pub fn apply_write(&mut self, write: Write) -> Result<Dot, TooManySiblings> {
         let Write { id, actor, now, seen, value, metadata, .. } = write;
         let mut kept = self.versions.clone();
         kept.retain(|version| !seen.covers(version.dot));
         if !is_within_sibling_limits(&kept) {
-            // No reader sees deletes and expired values, so they must not block a write.
+            // Drop tombstones and expired values. Readers never see them, so they must not make a write exceed the
+            // sibling limits.
             kept.retain(|version| version.value.is_some() && version.metadata.expires.is_none_or(|end| end >= now));
         }
         if !is_within_sibling_limits(&kept) {
@@ -250,12 +251,12 @@ impl Record {
         // Merge the client's context, because the client may have read writes that this owner has not seen. Skip the
         // merge if the vector would grow too long, since clients can invent actor ids. In that case, versions that the
         // client read elsewhere reappear as siblings.
-        if let Seen::Through(seen) = &seen
+        if let CausalContext::Through(seen) = &seen
             && self.vector.0.len() + seen.0.len() <= MAX_PAIRS
         {
             self.vector.merge(seen);
         }
-        let dot = Dot { timestamp: now.max(self.vector.latest().saturating_add(1)), actor };
+        let dot = Dot { timestamp: now.max(self.vector.max_timestamp().saturating_add(1)), actor };
         self.vector.extend([(actor, dot.timestamp)]);
         self.versions.push(Version { dot, write: id, value, metadata });
         self.sort_and_dedup_versions();
@@ -263,7 +264,7 @@ impl Record {
     }
 
     /// Whether the newest version has a value, so that a read would find the key.
-    pub fn is_present(&self) -> bool {
+    pub fn has_live_value(&self) -> bool {
         self.versions.first().is_some_and(|latest| latest.value.is_some())
     }
 
@@ -274,7 +275,9 @@ impl Record {
 
     /// Returns the timestamp since which the key has been deleted, or `None` if any version still has a value.
     pub fn deleted_at(&self) -> Option<u64> {
-        self.versions.iter().try_fold(self.vector.latest(), |last, version| Some(last.max(version.deleted_at()?)))
+        self.versions
+            .iter()
+            .try_fold(self.vector.max_timestamp(), |last, version| Some(last.max(version.deleted_at()?)))
     }
 
     /// Returns the earliest expiry timestamp among the record's values.
@@ -285,7 +288,7 @@ impl Record {
 
     /// Turns the values that expired before `now` into deletions. Each version keeps its dot, so the record's digest
     /// does not change and the deletion cannot hide a concurrent write that renewed the value.
-    pub fn expire(&mut self, now: u64) {
+    pub fn expire_values(&mut self, now: u64) {
         for version in &mut self.versions {
             if version.metadata.expires.is_some_and(|expires| expires < now) {
                 version.value = None;
@@ -297,16 +300,17 @@ impl Record {
     /// Whether merging this record could resurrect a deleted value. That is possible if the garbage collection horizon
     /// has advanced from `then` to `horizon` and the record has a value older than `horizon`, whose tombstone may be
     /// gone.
-    pub fn may_be_deleted(&self, then: u64, horizon: u64) -> bool {
+    pub fn may_resurrect_deleted_value(&self, then: u64, horizon: u64) -> bool {
         let is_old = |version: &Version| version.value.is_some() && version.dot.timestamp < horizon;
         then < horizon && self.versions.iter().any(is_old)
     }
 
     /// Removes tombstones older than `horizon`, so that a deleted key counts as never written. If the key also has a
-    /// value, an old tombstone stays only if it is the latest version, because reads would find the value without it.
-    pub fn forget_deletes(&mut self, horizon: u64) {
+    /// value, old tombstones are kept as long as a tombstone is the latest version, because removing it would make the
+    /// older value visible again.
+    pub fn remove_old_tombstones(&mut self, horizon: u64) {
         let is_old = |version: &Version| version.deleted_at().is_some_and(|deleted| deleted < horizon);
-        if self.is_present() {
+        if self.has_live_value() {
             self.versions.retain(|version| !is_old(version));
         }
         if self.deleted_at().is_some_and(|deleted| deleted < horizon) {
@@ -357,7 +361,7 @@ mod tests {
     const COPIES: usize = 4;
 
     fn write(id: u64, actor: u64, seen: Option<VersionVector>) -> Write {
-        let seen = seen.map_or(Seen::All, Seen::Through);
+        let seen = seen.map_or(CausalContext::All, CausalContext::Through);
         Write { id, is_repeated: false, actor: Actor(actor), now: 0, seen, value: None, metadata: Default::default() }
     }
 
@@ -399,7 +403,7 @@ mod tests {
                                 copies[at].0.merge(&record);
                                 copies[at].1.known.extend(&model.known);
                                 copies[at].1.replaced.extend(&model.replaced);
-                                Some(record.vector().clone())
+                                Some(record.version_vector().clone())
                             }
                         };
                         let (record, model) = &mut copies[at];
@@ -407,7 +411,7 @@ mod tests {
                             None => model.known.iter().copied().collect(),
                             Some(seen) => model.known.iter().copied().filter(|dot| seen.covers(*dot)).collect(),
                         };
-                        let Ok(dot) = record.write(write(id, at as u64, context)) else { continue };
+                        let Ok(dot) = record.apply_write(write(id, at as u64, context)) else { continue };
                         prop_assert!(model.known.iter().all(|known| *known < dot));
                         model.replaced.extend(replaced);
                         model.known.insert(dot);
@@ -438,18 +442,18 @@ mod tests {
         let metadata = Metadata { expires: Some(1_000), ..Metadata::default() };
         for id in 0..MAX_SIBLINGS as u64 {
             let value = Some(Bytes::new());
-            record.write(Write { value, metadata: metadata.clone(), ..write(id, 1, none.clone()) }).unwrap();
+            record.apply_write(Write { value, metadata: metadata.clone(), ..write(id, 1, none.clone()) }).unwrap();
         }
-        assert_eq!(record.write(write(1000, 1, none.clone())), Err(TooManySiblings));
+        assert_eq!(record.apply_write(write(1000, 1, none.clone())), Err(TooManySiblings));
         assert_eq!(record.versions().len(), MAX_SIBLINGS);
         let after_expiry = Write { now: 1_001, ..write(1000, 1, none) };
-        record.clone().write(after_expiry).unwrap();
-        record.write(write(1000, 1, None)).unwrap();
+        record.clone().apply_write(after_expiry).unwrap();
+        record.apply_write(write(1000, 1, None)).unwrap();
         assert_eq!(record.versions().len(), 1);
         let value = Some(Bytes::from(vec![0u8; MAX_SIBLING_BYTES + 1]));
         let long = Write { value, ..write(1001, 1, Some(VersionVector::default())) };
-        record.write(long.clone()).unwrap();
-        assert_eq!(record.write(long), Err(TooManySiblings));
+        record.apply_write(long.clone()).unwrap();
+        assert_eq!(record.apply_write(long), Err(TooManySiblings));
     }
 
     #[test]
@@ -457,17 +461,20 @@ mod tests {
         let none = Some(VersionVector::default());
         let value = Some(Bytes::from_static(b"red"));
         let mut record = Record::default();
-        record.write(Write { value, ..write(1, 1, none.clone()) }).unwrap();
-        record.write(write(2, 2, none)).unwrap();
-        assert!(!record.is_present());
+        record.apply_write(Write { value, ..write(1, 1, none.clone()) }).unwrap();
+        record.apply_write(write(2, 2, none)).unwrap();
+        assert!(!record.has_live_value());
         let before = record.clone();
-        record.forget_deletes(u64::MAX);
+        record.remove_old_tombstones(u64::MAX);
         assert_eq!(record, before);
         // A later value hides the older one as well.
         record
-            .write(Write { value: Some(Bytes::from_static(b"blue")), ..write(3, 3, Some(VersionVector::default())) })
+            .apply_write(Write {
+                value: Some(Bytes::from_static(b"blue")),
+                ..write(3, 3, Some(VersionVector::default()))
+            })
             .unwrap();
-        record.forget_deletes(u64::MAX);
+        record.remove_old_tombstones(u64::MAX);
         assert_eq!(record.versions().iter().map(|version| version.write).collect::<Vec<_>>(), [3, 1]);
     }
 
@@ -478,38 +485,43 @@ mod tests {
             Write { value: Some("red".into()), metadata, ..write(id, id, Some(VersionVector::default())) }
         };
         let mut record = Record::default();
-        record.write(put(1, Some(200))).unwrap();
-        record.write(put(2, Some(100))).unwrap();
+        record.apply_write(put(1, Some(200))).unwrap();
+        record.apply_write(put(2, Some(100))).unwrap();
         let mut refreshed = record.clone();
-        refreshed.write(put(3, None)).unwrap();
-        record.expire(101);
-        record.forget_deletes(150);
-        assert_eq!((record.is_present(), record.next_expiry()), (false, Some(200)), "the older sibling stays hidden");
-        record.expire(201);
+        refreshed.apply_write(put(3, None)).unwrap();
+        record.expire_values(101);
+        record.remove_old_tombstones(150);
+        assert_eq!(
+            (record.has_live_value(), record.next_expiry()),
+            (false, Some(200)),
+            "the older sibling stays hidden"
+        );
+        record.expire_values(201);
         refreshed.merge(&record);
-        assert!(refreshed.is_present());
-        record.forget_deletes(200);
+        assert!(refreshed.has_live_value());
+        record.remove_old_tombstones(200);
         assert_eq!(record.deleted_at(), Some(200));
-        record.forget_deletes(201);
+        record.remove_old_tombstones(201);
         assert_eq!(record, Record::default());
     }
 
     #[test]
     fn only_old_values_may_have_been_deleted_meanwhile() {
         let mut record = Record::default();
-        record.write(Write { now: 10, value: Some(Bytes::from_static(b"red")), ..write(1, 1, None) }).unwrap();
-        let may_be_deleted = [(5, 5), (5, 10), (5, 11), (11, 11)].map(|(then, now)| record.may_be_deleted(then, now));
+        record.apply_write(Write { now: 10, value: Some(Bytes::from_static(b"red")), ..write(1, 1, None) }).unwrap();
+        let may_be_deleted =
+            [(5, 5), (5, 10), (5, 11), (11, 11)].map(|(then, now)| record.may_resurrect_deleted_value(then, now));
         assert_eq!(may_be_deleted, [false, false, true, false]);
-        record.write(write(2, 1, None)).unwrap();
-        assert!(!record.may_be_deleted(5, 20), "a tombstone brings nothing back");
+        record.apply_write(write(2, 1, None)).unwrap();
+        assert!(!record.may_resurrect_deleted_value(5, 20), "a tombstone brings nothing back");
     }
 
     #[test]
     fn two_versions_of_one_write_count_once() {
         let mut one = Record::default();
         let mut other = Record::default();
-        one.write(write(7, 1, None)).unwrap();
-        other.write(write(7, 2, None)).unwrap();
+        one.apply_write(write(7, 1, None)).unwrap();
+        other.apply_write(write(7, 2, None)).unwrap();
         one.merge(&other);
         assert_eq!(one.versions(), other.versions());
     }

@@ -7,14 +7,14 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use bytes::Bytes;
-use muster_ring_core::plan::{PlannerInput, Report, next_change};
-use muster_ring_core::{Actor, Layout, NodeNumber, Record, Seen, Slot, VersionVector, Write};
+use muster_ring_core::plan::{PlannerInput, Report, plan_next_layout_change};
+use muster_ring_core::{Actor, CausalContext, Layout, NodeNumber, Record, Slot, VersionVector, Write};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use uuid::Uuid;
 
 const OWNERS: usize = 3;
-const MINUTE: u64 = muster_ring_core::record::timestamp(60_000);
+const MINUTE: u64 = muster_ring_core::record::timestamp_from_millis(60_000);
 
 /// A rule that a control breaks.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -54,7 +54,7 @@ struct World {
 
 fn values(record: &Record) -> (bool, Vec<u64>) {
     let values = record.versions().iter().filter(|version| version.value.is_some());
-    (record.is_present(), values.map(|version| version.write).collect())
+    (record.has_live_value(), values.map(|version| version.write).collect())
 }
 
 impl World {
@@ -67,18 +67,20 @@ impl World {
     fn write(&mut self, at: usize, id: u64, value: Option<Bytes>, seen: Option<VersionVector>) {
         let actor = Actor(at as u64);
         let now = self.timestamp(at);
-        let seen = seen.map_or(Seen::All, Seen::Through);
+        let seen = seen.map_or(CausalContext::All, CausalContext::Through);
         let write = Write { id, is_repeated: false, actor, now, seen, value, metadata: Default::default() };
         let copy = &mut self.owners[at].copy;
-        copy.record.write(write.clone()).unwrap();
-        copy.model.write(write).unwrap();
+        copy.record.apply_write(write.clone()).unwrap();
+        copy.model.apply_write(write).unwrap();
         self.sent.push(copy.clone());
     }
 
     /// Returns whether the owner takes the copy.
     fn receive(&mut self, at: usize, sent: &Replica) -> bool {
         let own = &mut self.owners[at].copy;
-        if sent.record.may_be_deleted(sent.horizon, own.horizon) && self.flaw != Some(Flaw::LateMessagesTaken) {
+        if sent.record.may_resurrect_deleted_value(sent.horizon, own.horizon)
+            && self.flaw != Some(Flaw::LateMessagesTaken)
+        {
             return false;
         }
         own.record.merge(&sent.record);
@@ -89,7 +91,11 @@ impl World {
     fn forget_deletes(&mut self, at: usize) {
         let Replica { record, horizon, .. } = &mut self.owners[at].copy;
         let before = record.versions().len();
-        record.forget_deletes(if self.flaw == Some(Flaw::TombstonesRemovedAtOnce) { u64::MAX } else { *horizon });
+        record.remove_old_tombstones(if self.flaw == Some(Flaw::TombstonesRemovedAtOnce) {
+            u64::MAX
+        } else {
+            *horizon
+        });
         self.removed += u64::from(record.versions().len() < before);
     }
 
@@ -121,10 +127,11 @@ impl World {
         let present = (0..).zip(&self.owners).filter(|(_, owner)| !owner.is_away);
         let reports = present.map(|(number, owner)| (NodeNumber(number), report(owner))).collect();
         let wanted = (0..OWNERS).map(|id| (Uuid::from_u128(id as u128), String::new())).collect();
-        if let Some(change) =
-            next_change(&self.layout, &PlannerInput { copies: OWNERS, wanted, reports, ..PlannerInput::default() })
-        {
-            assert!(self.layout.apply(change));
+        if let Some(change) = plan_next_layout_change(
+            &self.layout,
+            &PlannerInput { copies: OWNERS, wanted, reports, ..PlannerInput::default() },
+        ) {
+            assert!(self.layout.try_apply_change(change));
         }
     }
 
@@ -168,7 +175,7 @@ fn run(seed: u64, flaw: Option<Flaw>) -> Result<u64, String> {
             // Writes pause, so that the horizon can pass the last one.
             0 if step % 200 >= 50 => {}
             0 => {
-                let seen = rng.random_bool(0.3).then(|| earlier.record.vector().clone());
+                let seen = rng.random_bool(0.3).then(|| earlier.record.version_vector().clone());
                 world.write(at, step, rng.random_bool(0.5).then(Bytes::new), seen);
             }
             1 => world.owners[at].is_away = rng.random_bool(0.2),

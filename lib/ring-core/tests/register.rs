@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_ring_core::operation::Failure;
-use muster_ring_core::plan::{PlannerInput, Report, Wanted, next_change};
+use muster_ring_core::plan::{PlannerInput, Report, WantedMembers, plan_next_layout_change};
 use muster_ring_core::quorum::{Consistency, majority};
 use muster_ring_core::{
-    Actor, Attempt, Coordinator, Dot, Layout, LayoutChange, Member, NodeNumber, Operation, Output, Recall, Recent,
-    Record, Reply, Seen, Slot, Write,
+    Actor, Attempt, CausalContext, Coordinator, DedupStatus, Dot, Layout, LayoutChange, Member, NodeNumber, Operation,
+    Output, RecentWrites, Record, Reply, Slot, Write,
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -95,7 +95,7 @@ struct Node {
     layout: Layout,
     record: Record,
     start: u32,
-    recent: Recent,
+    recent: RecentWrites,
     /// When it began to use the current epoch of the slot.
     epoch_since: usize,
     filled: BTreeSet<(usize, u64)>,
@@ -105,16 +105,16 @@ struct Node {
 impl Node {
     fn merge(&mut self, record: &Record, at: usize) {
         self.record.merge(record);
-        self.recent.note(record, time(at));
+        self.recent.record_stored_writes(record, time(at));
     }
 
-    fn recall(&mut self, request: Request, votes: bool, broken: Broken, at: usize) -> Recall {
+    fn recall(&mut self, request: Request, votes: bool, broken: Broken, at: usize) -> DedupStatus {
         let age = time(at - request.first_sent);
         let attempt = Attempt { write: request.operation as u64, number: request.number, age };
         match broken {
-            Broken::Recall => Recall::New,
-            _ if votes && broken != Broken::Votes => self.recent.vote(attempt, time(at)),
-            _ => self.recent.recall(attempt, time(at)),
+            Broken::Recall => DedupStatus::New,
+            _ if votes && broken != Broken::Votes => self.recent.vote_for_attempt(attempt, time(at)),
+            _ => self.recent.dedup_status(attempt, time(at)),
         }
     }
 }
@@ -153,7 +153,7 @@ struct World {
     changes: Vec<LayoutChange>,
     latest: Layout,
     nodes: BTreeMap<NodeNumber, Node>,
-    wanted: Wanted,
+    wanted: WantedMembers,
     network: Vec<Sent>,
     /// By attempt. An owner may still carry out an operation that was sent to another one since.
     running: BTreeMap<u32, Running>,
@@ -170,7 +170,7 @@ fn node_without_data() -> Node {
         layout: Layout::default(),
         record: Record::default(),
         start: 0,
-        recent: Recent::new(Duration::ZERO),
+        recent: RecentWrites::new(Duration::ZERO),
         epoch_since: 0,
         filled: BTreeSet::new(),
         sources: BTreeMap::new(),
@@ -208,7 +208,7 @@ impl World {
             slots: vec![(0, Slot { epoch: 1, owners: (0..3).map(NodeNumber).collect(), next: None })],
             ..LayoutChange::default()
         };
-        assert!(world.latest.apply(first.clone()));
+        assert!(world.latest.try_apply_change(first.clone()));
         world.changes.push(first);
         let first = world.latest.clone();
         world.nodes.values_mut().for_each(|node| node.layout = first.clone());
@@ -225,14 +225,14 @@ impl World {
             reports.values_mut().for_each(|report| _ = report.filled.insert((0, epoch)));
         }
         let input = PlannerInput { copies: 3, wanted: self.wanted.clone(), reports, ..PlannerInput::default() };
-        let Some(mut change) = next_change(&self.latest, &input) else { return };
+        let Some(mut change) = plan_next_layout_change(&self.latest, &input) else { return };
         // A small layout has the same rules.
         change.slots.retain(|(slot, _)| *slot == 0);
         change.slot_count = 1;
         if change.slots.is_empty() && change.members.is_empty() {
             return;
         }
-        assert!(self.latest.apply(change.clone()));
+        assert!(self.latest.try_apply_change(change.clone()));
         self.changes.push(change);
     }
 
@@ -270,7 +270,7 @@ impl World {
         let owners = self
             .nodes
             .iter()
-            .filter(|(number, node)| slot(&node.layout).readers().contains(number) && !busy.contains(number));
+            .filter(|(number, node)| slot(&node.layout).read_group().contains(number) && !busy.contains(number));
         let owners: Vec<NodeNumber> = owners.map(|(number, _)| *number).collect();
         let Some(&me) = owners.choose(&mut self.random) else { return };
         let node = &self.nodes[&me];
@@ -280,11 +280,12 @@ impl World {
             actor: Actor::new(me.0, node.start),
             // Clocks differ.
             now: u64::from(me.0) * 100 + at as u64,
-            seen: Seen::All,
+            seen: CausalContext::All,
             value: Some(Bytes::copy_from_slice(&(id as u32 + 1).to_le_bytes())),
             metadata: Default::default(),
         });
-        let coordinator = Coordinator { me, away: [NodeNumber(self.random.random_range(0..2 * NODES))].into() };
+        let coordinator =
+            Coordinator { me, suspected_down: [NodeNumber(self.random.random_range(0..2 * NODES))].into() };
         let operation = Operation::new(coordinator, slot(&node.layout).clone(), Consistency::Quorum, write);
         self.attempts += 1;
         self.last.insert(id, self.attempts);
@@ -303,8 +304,8 @@ impl World {
     /// An attempt has failed, and the client tries again.
     fn fail(&mut self, attempt: u32, at: usize) {
         let Running { id, coordinator, operation, first_sent, number, .. } = self.running.remove(&attempt).unwrap();
-        self.nodes.get_mut(&coordinator).unwrap().start += u32::from(operation.is_in_doubt());
-        match operation.may_apply() {
+        self.nodes.get_mut(&coordinator).unwrap().start += u32::from(operation.has_offer_with_unknown_outcome());
+        match operation.may_still_take_effect() {
             _ if self.last[&id] != attempt || self.random.random_bool(0.1) => {}
             true => self.repeat(id, first_sent, at),
             false => self.start(id, at, if number == 0 { at } else { first_sent }, number),
@@ -316,11 +317,11 @@ impl World {
             let now = slot(&self.nodes[&running.coordinator].layout);
             if running.moved && now.epoch > running.operation.epoch() {
                 running.moved = false;
-                if !running.operation.restart(now.clone()) {
+                if !running.operation.resume_in_new_epoch(now.clone()) {
                     return self.fail(attempt, at);
                 }
             }
-            let Some(output) = running.operation.poll() else { return };
+            let Some(output) = running.operation.poll_output() else { return };
             let me = running.coordinator;
             let id = running.id;
             let is_write = self.events[running.id].is_write;
@@ -331,12 +332,16 @@ impl World {
                 first_sent,
                 attempt,
                 number: running.number,
-                round: running.operation.round(),
+                round: running.operation.phase_number(),
             };
             match output {
                 // Other owners may have voted in an earlier epoch.
                 Output::Vote(to) if to == me && first_sent < self.nodes[&me].epoch_since => {
-                    running.operation.handle(me, request.round, Reply::Copy(Record::default(), Recall::Unsure));
+                    running.operation.handle_reply(
+                        me,
+                        request.round,
+                        Reply::Copy(Record::default(), DedupStatus::Unsure),
+                    );
                 }
                 Output::Read(to) | Output::Vote(to) => {
                     self.send(at, (me, to), epoch, Message::Read { request, votes: output == Output::Vote(to) });
@@ -355,7 +360,7 @@ impl World {
                     self.send(at, (me, to), epoch, Message::Store { request, record, is_offer: false });
                 }
                 Output::End(Ok(answer)) => self.finish(attempt, at, &answer.record),
-                Output::End(Err(Failure::Moved)) => running.moved = true,
+                Output::End(Err(Failure::SlotMoved)) => running.moved = true,
                 Output::End(Err(_)) => self.fail(attempt, at),
             }
         }
@@ -389,7 +394,7 @@ impl World {
         match message {
             Message::Reply { request, reply } => {
                 if let Some(running) = self.running.get_mut(&request.attempt) {
-                    running.operation.handle(from, request.round, reply);
+                    running.operation.handle_reply(from, request.round, reply);
                     self.drive(request.attempt, at);
                 }
             }
@@ -413,15 +418,16 @@ impl World {
             Message::Copy => {}
             Message::Read { request, votes } => {
                 let recall = node.recall(request, votes && in_step, self.broken, at);
-                let reply = if in_step { Reply::Copy(node.record.clone(), recall) } else { Reply::Later };
+                let reply = if in_step { Reply::Copy(node.record.clone(), recall) } else { Reply::NewerEpoch };
                 self.send(at, (to, from), epoch, Message::Reply { request, reply });
             }
             Message::Store { request, record, is_offer } => {
                 let recall = node.recall(request, false, self.broken, at);
-                let covers = record.vector().covers_all(node.record.vector()) || self.broken == Broken::Offer;
+                let covers =
+                    record.version_vector().covers_all(node.record.version_vector()) || self.broken == Broken::Offer;
                 let reply = if !in_step {
-                    Reply::Later
-                } else if is_offer && !(covers && recall == Recall::New) {
+                    Reply::NewerEpoch
+                } else if is_offer && !(covers && recall == DedupStatus::New) {
                     Reply::Copy(node.record.clone(), recall)
                 } else {
                     node.merge(&record, at);
@@ -439,7 +445,7 @@ impl World {
     fn learn(&mut self, number: NodeNumber, at: usize) {
         let node = self.nodes.get_mut(&number).unwrap();
         let Some(change) = self.changes.get(node.layout.version as usize) else { return };
-        assert!(node.layout.apply(change.clone()));
+        assert!(node.layout.try_apply_change(change.clone()));
         let now = slot(&node.layout).clone();
         if now.epoch == node.layout.version {
             node.epoch_since = at;
@@ -447,10 +453,10 @@ impl World {
         if !now.is_held_by(number) && node.record != Record::default() {
             // It gives its copy up. If it becomes an owner again, it is another actor.
             node.record = Record::default();
-            node.recent = Recent::new(time(at));
+            node.recent = RecentWrites::new(time(at));
             node.start += 1;
         }
-        if now.newcomers().any(|newcomer| newcomer == number) {
+        if now.receiving_nodes().any(|newcomer| newcomer == number) {
             for owner in &now.owners {
                 self.send(at, (number, *owner), now.epoch, Message::Copy);
             }
@@ -461,7 +467,7 @@ impl World {
     fn restart(&mut self, number: NodeNumber, at: usize) {
         let node = self.nodes.get_mut(&number).unwrap();
         node.start += 1;
-        node.recent = Recent::new(time(at));
+        node.recent = RecentWrites::new(time(at));
         let lost = self.network.extract_if(.., |sent| sent.to == number).collect::<Vec<_>>();
         for Sent { from, epoch, message, .. } in lost {
             if let Message::Read { request, .. } | Message::Store { request, .. } = message {
@@ -493,8 +499,8 @@ impl World {
                 let first_sent = running.first_sent;
                 self.repeat(id, first_sent, at);
             }
-            1 => running.operation.hurry(),
-            _ => running.operation.give_up(),
+            1 => running.operation.mark_replies_late(),
+            _ => running.operation.end_with_failure(),
         }
     }
 

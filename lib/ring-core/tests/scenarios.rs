@@ -26,19 +26,20 @@ use std::path::Path;
 
 use bytes::Bytes;
 use muster_ring_core::operation::Failure;
-use muster_ring_core::plan::{self, PlannerInput, Report, Wanted};
+use muster_ring_core::plan::{self, PlannerInput, Report, WantedMembers};
 use muster_ring_core::quorum::Consistency;
 use muster_ring_core::{
-    Actor, Coordinator, Layout, NodeNumber, Operation, Output, Recall, Record, Reply, Seen, Slot, Step, Write,
+    Actor, CausalContext, Coordinator, DedupStatus, Layout, NodeNumber, Operation, Output, Record, Reply, Slot, Step,
+    Write,
 };
 use uuid::Uuid;
 
-const MINUTE: u64 = muster_ring_core::record::timestamp(60_000);
+const MINUTE: u64 = muster_ring_core::record::timestamp_from_millis(60_000);
 
 #[derive(Default)]
 struct Run {
     layout: Layout,
-    wanted: Wanted,
+    wanted: WantedMembers,
     away: BTreeSet<NodeNumber>,
     silent: BTreeSet<NodeNumber>,
     now: u64,
@@ -71,7 +72,7 @@ fn shown(record: &Record) -> String {
         let value = String::from_utf8_lossy(version.value.as_deref().unwrap_or(b"tombstone"));
         format!("{value}@{}", dot((version.dot.actor, version.dot.timestamp)))
     });
-    format!("{} vector {}", list(versions), list(record.vector().iter().map(dot)))
+    format!("{} vector {}", list(versions), list(record.version_vector().iter().map(dot)))
 }
 
 impl Run {
@@ -92,10 +93,11 @@ impl Run {
                 return self.operate(number(node), consistency, Some(write));
             }
             ["write", node, value, ref client @ ..] => {
-                let seen =
-                    client.first().map_or(Seen::All, |client| Seen::Through(self.read[*client].0.vector().clone()));
+                let seen = client.first().map_or(CausalContext::All, |client| {
+                    CausalContext::Through(self.read[*client].0.version_vector().clone())
+                });
                 let write = Write { seen, ..self.write(node, value) };
-                self.copy(number(node)).write(write).unwrap();
+                self.copy(number(node)).apply_write(write).unwrap();
                 return self.show(number(node));
             }
             ["read", node, client] => {
@@ -106,7 +108,7 @@ impl Run {
                 let delayed = self.read.get(from).cloned();
                 let horizon = self.layout.horizon;
                 let (copy, then) = delayed.unwrap_or_else(|| (self.copy(number(from)).clone(), horizon));
-                if copy.may_be_deleted(then, horizon) {
+                if copy.may_resurrect_deleted_value(then, horizon) {
                     return "refused: the value may have been deleted\n".to_owned();
                 }
                 self.copy(number(to)).merge(&copy);
@@ -116,11 +118,11 @@ impl Run {
                 self.now += MINUTE;
                 self.settled.extend(nodes.iter().map(|node| (number(node), self.now)));
             }
-            ["forget", node] => match plan::forget(&self.layout, id(node), false) {
-                Ok(change) => assert!(self.layout.apply(change.unwrap())),
+            ["forget", node] => match plan::plan_forget_member(&self.layout, id(node), false) {
+                Ok(change) => assert!(self.layout.try_apply_change(change.unwrap())),
                 Err(needed) => return format!("refused: {needed:?}\n"),
             },
-            ["copies"] => return self.slot().holders().into_iter().map(|node| self.show(node)).collect(),
+            ["copies"] => return self.slot().data_holders().into_iter().map(|node| self.show(node)).collect(),
             _ => panic!("unknown command: {line}"),
         }
         String::new()
@@ -133,7 +135,7 @@ impl Run {
 
     fn copy(&mut self, node: NodeNumber) -> &mut Record {
         let copy = self.copies.entry(node).or_default();
-        copy.forget_deletes(self.layout.horizon);
+        copy.remove_old_tombstones(self.layout.horizon);
         copy
     }
 
@@ -151,7 +153,7 @@ impl Run {
             is_repeated: false,
             actor,
             now: self.now,
-            seen: Seen::All,
+            seen: CausalContext::All,
             value,
             metadata: Default::default(),
         }
@@ -174,7 +176,7 @@ impl Run {
         let reports = present.map(|node| (*node, report(node))).collect();
         let input =
             PlannerInput { copies: 3, wanted: self.wanted.clone(), reports, now: self.now, ..PlannerInput::default() };
-        plan::next_change(&self.layout, &input).is_some_and(|change| self.layout.apply(change))
+        plan::plan_next_layout_change(&self.layout, &input).is_some_and(|change| self.layout.try_apply_change(change))
     }
 
     fn progress(&self) -> String {
@@ -183,8 +185,9 @@ impl Run {
         let fill = at(Step::Fill);
         let switch = at(Step::Switch);
         let horizon = horizon / MINUTE;
-        let readers = list(self.slot().readers().iter().map(name));
-        let writers = Vec::from_iter(self.slot().writers().map(|group| list(group.iter().map(name)))).join(" and ");
+        let readers = list(self.slot().read_group().iter().map(name));
+        let writers =
+            Vec::from_iter(self.slot().write_groups().map(|group| list(group.iter().map(name)))).join(" and ");
         format!("layout {version}: {fill} fill, {switch} switch, horizon {horizon}; read {readers}, write {writers}\n")
     }
 
@@ -203,21 +206,21 @@ impl Run {
             "all" => Consistency::All,
             other => panic!("unknown consistency: {other}"),
         };
-        let coordinator = Coordinator { me, away: BTreeSet::new() };
+        let coordinator = Coordinator { me, suspected_down: BTreeSet::new() };
         let mut operation = Operation::new(coordinator, self.slot().clone(), consistency, write);
         let mut out = String::new();
         let mut sent = VecDeque::new();
         let mut hurried_round = None;
         loop {
-            while let Some(output) = operation.poll() {
+            while let Some(output) = operation.poll_output() {
                 match output {
-                    Output::Read(to) => sent.push_back((operation.round(), "read", to, None)),
-                    Output::Vote(to) => sent.push_back((operation.round(), "vote", to, None)),
-                    Output::Offer(to, record) => sent.push_back((operation.round(), "offer", to, Some(record))),
-                    Output::Store(to, record) => sent.push_back((operation.round(), "store", to, Some(record))),
+                    Output::Read(to) => sent.push_back((operation.phase_number(), "read", to, None)),
+                    Output::Vote(to) => sent.push_back((operation.phase_number(), "vote", to, None)),
+                    Output::Offer(to, record) => sent.push_back((operation.phase_number(), "offer", to, Some(record))),
+                    Output::Store(to, record) => sent.push_back((operation.phase_number(), "store", to, Some(record))),
                     Output::End(Ok(answer)) => out += &format!("ok at {}: {}\n", answer.copies, shown(&answer.record)),
-                    Output::End(Err(Failure::TooFew(missing))) => {
-                        let may_apply = operation.may_apply();
+                    Output::End(Err(Failure::NoQuorum(missing))) => {
+                        let may_apply = operation.may_still_take_effect();
                         out +=
                             &format!("too few: missing {}, may apply: {may_apply}\n", list(missing.iter().map(name)));
                     }
@@ -228,11 +231,11 @@ impl Run {
                 if operation.has_ended() {
                     return out;
                 }
-                if hurried_round == Some(operation.round()) {
-                    operation.give_up();
+                if hurried_round == Some(operation.phase_number()) {
+                    operation.end_with_failure();
                 } else {
-                    hurried_round = Some(operation.round());
-                    operation.hurry();
+                    hurried_round = Some(operation.phase_number());
+                    operation.mark_replies_late();
                 }
                 continue;
             };
@@ -244,14 +247,14 @@ impl Run {
             let own = self.copy(to);
             let (reply, text) = match record {
                 _ if is_away => (Reply::Failed, "no answer".to_owned()),
-                Some(record) if call == "store" || record.vector().covers_all(own.vector()) => {
+                Some(record) if call == "store" || record.version_vector().covers_all(own.version_vector()) => {
                     own.merge(&record);
                     (Reply::Stored, "stored".to_owned())
                 }
-                _ => (Reply::Copy(own.clone(), Recall::New), format!("has {}", shown(own))),
+                _ => (Reply::Copy(own.clone(), DedupStatus::New), format!("has {}", shown(own))),
             };
             out += &format!("  {call} {}: {text}\n", name(&to));
-            operation.handle(to, round, reply);
+            operation.handle_reply(to, round, reply);
         }
     }
 }
@@ -286,7 +289,7 @@ fn joins_move_little_and_leave_equal_shares() {
             run.wanted = (0..size).map(|id| (Uuid::from_u128(id as u128), String::new())).collect();
             while run.plan() {
                 let is_copied = |slot: &&Slot| slot.next.as_ref().is_some_and(|next| next.step == Step::Switch);
-                copied += run.layout.slots.iter().filter(is_copied).flat_map(Slot::newcomers).count();
+                copied += run.layout.slots.iter().filter(is_copied).flat_map(Slot::receiving_nodes).count();
             }
             let replicas = 3 * run.layout.slots.len();
             let necessary = replicas * joining / size;

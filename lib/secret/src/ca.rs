@@ -22,10 +22,10 @@ pub const GENERATION: &str = "muster generation ";
 
 /// Certificates are backdated by a day and stay valid for at least a day, to allow for clock skew.
 const DAY: Duration = Duration::from_secs(24 * 3_600);
-/// The lifetime of a server certificate. A server issues itself a new one every day.
+/// The lifetime of a server certificate. A server issues itself a new certificate every day.
 const SERVER_DAYS: u32 = 30;
 /// The lifetime of the client certificate in a profile. It is long because an expiry would break applications
-/// unexpectedly. To end a profile, an operator revokes it.
+/// unexpectedly. An operator revokes a profile that is no longer needed.
 const PROFILE_DAYS: u32 = 3_650;
 
 /// A CA that is derived from a cluster secret, and issues server and client certificates.
@@ -35,13 +35,13 @@ pub struct CertificateAuthority {
 }
 
 /// A certificate with its private key.
-pub struct Issued {
+pub struct IssuedCertificate {
     certificate: Certificate,
     key: KeyPair,
 }
 
 impl CertificateAuthority {
-    pub(crate) fn derive(secret: &Key) -> Result<Self, SecretError> {
+    pub(crate) fn derive_from_secret(secret: &Key) -> Result<Self, SecretError> {
         let derive = || {
             let mut params = CertificateParams::default();
             params.distinguished_name.push(DnType::CommonName, ca_common_name(secret.name()));
@@ -71,43 +71,53 @@ impl CertificateAuthority {
     /// until 30 days after.
     ///
     /// # Errors
-    /// When a name is not ASCII, or the system has no random numbers.
-    pub fn issue_to_server(&self, names: &[String], now: SystemTime) -> Result<Issued, SecretError> {
+    /// When a name is not ASCII, or the system's random number generator fails.
+    pub fn issue_server_certificate(
+        &self,
+        names: &[String],
+        now: SystemTime,
+    ) -> Result<IssuedCertificate, SecretError> {
         let params = CertificateParams::new([names, &[ANY_SERVER.to_owned()]].concat());
-        self.issue(params.map_err(SecretError::certificate)?, "Muster server", ServerAuth, now, SERVER_DAYS)
+        self.issue_certificate(
+            params.map_err(SecretError::from_certificate_error)?,
+            "Muster server",
+            ServerAuth,
+            now,
+            SERVER_DAYS,
+        )
     }
 
     /// Issues a client certificate for `user`. Servers accept it as long as the user's credential version equals
     /// `generation`.
     ///
     /// # Errors
-    /// When the system has no random numbers.
-    pub fn issue_to_user(&self, user: &str, generation: &str) -> Result<Issued, SecretError> {
+    /// When the system's random number generator fails.
+    pub fn issue_user_certificate(&self, user: &str, generation: &str) -> Result<IssuedCertificate, SecretError> {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::OrganizationalUnitName, format!("{GENERATION}{generation}"));
-        self.issue(params, user, ClientAuth, SystemTime::now(), PROFILE_DAYS)
+        self.issue_certificate(params, user, ClientAuth, SystemTime::now(), PROFILE_DAYS)
     }
 
-    pub(crate) fn issue_to_root(&self) -> Result<Issued, SecretError> {
-        self.issue(CertificateParams::default(), ROOT, ClientAuth, SystemTime::now(), 1)
+    pub(crate) fn issue_root_user_certificate(&self) -> Result<IssuedCertificate, SecretError> {
+        self.issue_certificate(CertificateParams::default(), ROOT, ClientAuth, SystemTime::now(), 1)
     }
 
-    fn issue(
+    fn issue_certificate(
         &self,
         mut params: CertificateParams,
         name: &str,
         purpose: ExtendedKeyUsagePurpose,
         now: SystemTime,
         days: u32,
-    ) -> Result<Issued, SecretError> {
+    ) -> Result<IssuedCertificate, SecretError> {
         params.distinguished_name.push(DnType::CommonName, name);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![purpose];
         params.use_authority_key_identifier_extension = true;
         params.not_before = (now - DAY).into();
         params.not_after = (now + days * DAY).into();
-        let sign = |key| Ok(Issued { certificate: params.signed_by(&key, &self.issuer)?, key });
-        KeyPair::generate().and_then(sign).map_err(SecretError::certificate)
+        let sign = |key| Ok(IssuedCertificate { certificate: params.signed_by(&key, &self.issuer)?, key });
+        KeyPair::generate().and_then(sign).map_err(SecretError::from_certificate_error)
     }
 }
 
@@ -121,18 +131,18 @@ fn derive_key(secret: &Key) -> Result<KeyPair, Box<dyn Error + Send + Sync>> {
     let mut scalar = [0; 32];
     let extracted = Salt::new(HKDF_SHA256, b"muster secret").extract(secret.secret());
     let expanded = extracted.expand(&[b"authority"], HKDF_SHA256).and_then(|key| key.fill(&mut scalar));
-    expanded.map_err(|_| "HKDF has failed")?;
+    expanded.map_err(|_| "HKDF key derivation failed")?;
     Ok(KeyPair::try_from(p256::SecretKey::from_slice(&scalar)?.to_pkcs8_der()?.as_bytes())?)
 }
 
-/// Omits the private key.
+/// Prints only the CA's name, never its private key.
 impl std::fmt::Debug for CertificateAuthority {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.name())
     }
 }
 
-impl Issued {
+impl IssuedCertificate {
     /// The certificate and the key in PEM.
     pub fn to_pem(&self) -> (String, String) {
         (self.certificate.pem(), self.key.serialize_pem())
@@ -143,7 +153,7 @@ impl Issued {
     /// # Errors
     /// When rustls does not support the key.
     pub fn into_identity(self) -> Result<CertifiedKey, SecretError> {
-        CertifiedKey::from_der(vec![self.certificate.into()], self.key.into(), &tls::provider())
-            .map_err(SecretError::certificate)
+        CertifiedKey::from_der(vec![self.certificate.into()], self.key.into(), &tls::crypto_provider())
+            .map_err(SecretError::from_certificate_error)
     }
 }

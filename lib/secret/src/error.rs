@@ -15,7 +15,7 @@ pub enum SecretError {
     #[error(transparent)]
     Rotation(#[from] ChangeError),
     /// The file has no secret, or more than two.
-    #[error("it must hold one secret, or two in a rotation; `muster secret new` makes one")]
+    #[error("expected one secret, or two during a rotation; create a secret file with `muster secret new`")]
     SecretCount,
     /// The file has two secrets, but no line that says which one is new.
     #[error(
@@ -27,7 +27,7 @@ pub enum SecretError {
     #[error("the system's random number generator failed")]
     NoRandomness,
     /// No CA can be derived from the secret.
-    #[error("cannot derive a CA from this secret: {0}")]
+    #[error("failed to derive a CA from this secret: {0}")]
     DeriveCa(#[source] Box<dyn Error + Send + Sync>),
     /// A certificate cannot be issued or loaded.
     #[error(transparent)]
@@ -35,7 +35,7 @@ pub enum SecretError {
 }
 
 impl SecretError {
-    pub(crate) fn certificate(cause: impl Error + Send + Sync + 'static) -> Self {
+    pub(crate) fn from_certificate_error(cause: impl Error + Send + Sync + 'static) -> Self {
         Self::Certificate(Box::new(cause))
     }
 }

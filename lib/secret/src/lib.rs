@@ -16,7 +16,7 @@ mod error;
 use std::path::Path;
 use std::sync::Arc;
 
-pub use ca::{CertificateAuthority, GENERATION, Issued};
+pub use ca::{CertificateAuthority, GENERATION, IssuedCertificate};
 pub use error::SecretError;
 use muster_cluster::keyring::{Change, Entry, Key, Keyring};
 use muster_common::tls::{FileError, Issuer, ReloadError, Reloading};
@@ -59,23 +59,23 @@ pub enum Stage {
 pub struct SecretFile(Arc<Reloading<Secrets>>);
 
 impl Secrets {
-    /// Generates a new secret. Set `is_running` for a cluster that already runs without a secret: the result then still
-    /// allows unencrypted traffic, like the first stage of a rotation.
+    /// Generates a new secret. Set `is_cluster_running` for a cluster that already runs without a secret: the result
+    /// then still allows unencrypted traffic, like the first stage of a rotation.
     ///
     /// # Errors
-    /// When the system has no random numbers.
-    pub fn generate(is_running: bool) -> Result<Self, SecretError> {
-        if is_running {
+    /// When the system's random number generator fails.
+    pub fn generate(is_cluster_running: bool) -> Result<Self, SecretError> {
+        if is_cluster_running {
             Self::with_new_secret_added(&Keyring::default())
         } else {
-            Self::new(Keyring::sealed(random_key()?), Stage::Settled)
+            Self::new(Keyring::from_key(generate_random_key()?), Stage::Settled)
         }
     }
 
     /// Parses the text of a file.
     ///
     /// # Errors
-    /// When the text is invalid. The error shows no secret.
+    /// When the text is invalid. The error never contains a secret.
     pub fn parse(text: &str) -> Result<Self, SecretError> {
         let mut stage = if text.contains(OLD_ADDED_COMMENT) { Stage::Added } else { Stage::Unknown };
         let mut keys = String::new();
@@ -90,7 +90,7 @@ impl Secrets {
     }
 
     fn with_new_secret_added(keyring: &Keyring) -> Result<Self, SecretError> {
-        Self::new(keyring.after(&Change::Add(Entry::Key(random_key()?)))?, Stage::Added)
+        Self::new(keyring.with_change(&Change::Add(Entry::Key(generate_random_key()?)))?, Stage::Added)
     }
 
     /// Derives a CA from each key in `keyring`. `stage` is used only if there are two keys; otherwise the keyring
@@ -103,7 +103,7 @@ impl Secrets {
             [Entry::Key(_), Entry::Key(_)] => stage,
             _ => return Err(SecretError::SecretCount),
         };
-        let authorities = keyring.keys().map(CertificateAuthority::derive).collect::<Result<_, _>>()?;
+        let authorities = keyring.keys().map(CertificateAuthority::derive_from_secret).collect::<Result<_, _>>()?;
         Ok(Self { keyring, authorities, stage })
     }
 
@@ -111,15 +111,15 @@ impl Secrets {
     /// a new secret.
     ///
     /// # Errors
-    /// When the stage is unknown, or the system has no random numbers.
-    pub fn rotated(&self) -> Result<Self, SecretError> {
+    /// When the stage is unknown, or the system's random number generator fails.
+    pub fn next_rotation_stage(&self) -> Result<Self, SecretError> {
         let change = match (self.stage, self.keyring.entries()) {
             (Stage::Added, [_, new]) => Change::Use(new.name()),
             (Stage::Switched, [_, old]) => Change::Remove(old.name()),
             (Stage::Unknown, _) => return Err(SecretError::UnknownStage),
             _ => return Self::with_new_secret_added(&self.keyring),
         };
-        Self::new(self.keyring.after(&change)?, Stage::Switched)
+        Self::new(self.keyring.with_change(&change)?, Stage::Switched)
     }
 
     /// Formats the secrets as the contents of a secret file.
@@ -149,17 +149,18 @@ impl Secrets {
     }
 
     /// Returns the names of the secrets in file order. A name reveals nothing about its secret, so it is safe to show.
-    pub fn names(&self) -> Vec<String> {
-        self.keyring.names()
+    pub fn secret_names(&self) -> Vec<String> {
+        self.keyring.entry_names()
     }
 
-    /// Whether clients need TLS and a user. False while an open cluster is being secured.
+    /// Whether clients must use TLS and authenticate. This is false while a cluster without security is migrating to a
+    /// secret.
     pub fn is_enforced(&self) -> bool {
-        !self.keyring.accepts_plain()
+        !self.keyring.accepts_plaintext()
     }
 
     /// All trusted CAs.
-    pub fn authorities(&self) -> &[CertificateAuthority] {
+    pub fn certificate_authorities(&self) -> &[CertificateAuthority] {
         &self.authorities
     }
 
@@ -177,21 +178,21 @@ impl Secrets {
     }
 }
 
-fn random_key() -> Result<Key, SecretError> {
+fn generate_random_key() -> Result<Key, SecretError> {
     let random = ring::rand::generate(&SystemRandom::new()).map_err(|_| SecretError::NoRandomness)?;
     Ok(Key::new(random.expose()))
 }
 
 impl SecretFile {
-    /// Reads the file.
+    /// Loads the secret file, and starts watching it for changes.
     ///
     /// # Errors
-    /// When it cannot be read, or is invalid.
+    /// When the file cannot be read, or is invalid.
     pub fn open(path: &Path) -> Result<Self, FileError> {
         let path = path.to_owned();
         let file = Reloading::new(vec![path.clone()], move || {
-            let text = std::fs::read_to_string(&path).map_err(|error| FileError::of(&path, error))?;
-            Secrets::parse(&text).map_err(|why| FileError::of(&path, why))
+            let text = std::fs::read_to_string(&path).map_err(|error| FileError::new(&path, error))?;
+            Secrets::parse(&text).map_err(|why| FileError::new(&path, why))
         });
         file.map(Arc::new).map(Self)
     }
@@ -201,7 +202,7 @@ impl SecretFile {
         self.0.current()
     }
 
-    /// Returns why the file cannot be reloaded at the moment, if there is a reason.
+    /// Returns the error that currently prevents a reload of the file, if any.
     pub fn reload_error(&self) -> Option<ReloadError> {
         self.0.reload_error()
     }
@@ -212,25 +213,26 @@ impl SecretFile {
     }
 }
 
-/// Issues credentials for checking that a server has this version of the secret file. The client trusts only the CA in
-/// use, and presents a certificate from the newest CA.
+/// Issues credentials that work only with servers that have loaded this version of the secret file, so that a client
+/// can check the progress of a rotation. The client trusts only the signing CA, and presents a certificate from the
+/// newest CA.
 impl Issuer for Secrets {
-    fn authorities(&self) -> Vec<CertificateDer<'static>> {
+    fn trusted_cas(&self) -> Vec<CertificateDer<'static>> {
         vec![self.signing_ca().der()]
     }
 
-    fn identity(&self) -> Option<CertifiedKey> {
-        self.newest_ca().issue_to_root().and_then(Issued::into_identity).ok()
+    fn issue_client_certificate(&self) -> Option<CertifiedKey> {
+        self.newest_ca().issue_root_user_certificate().and_then(IssuedCertificate::into_identity).ok()
     }
 }
 
 impl Issuer for SecretFile {
-    fn authorities(&self) -> Vec<CertificateDer<'static>> {
+    fn trusted_cas(&self) -> Vec<CertificateDer<'static>> {
         self.current().authorities.iter().map(CertificateAuthority::der).collect()
     }
 
-    fn identity(&self) -> Option<CertifiedKey> {
-        self.current().signing_ca().issue_to_root().and_then(Issued::into_identity).ok()
+    fn issue_client_certificate(&self) -> Option<CertifiedKey> {
+        self.current().signing_ca().issue_root_user_certificate().and_then(IssuedCertificate::into_identity).ok()
     }
 }
 
@@ -243,9 +245,12 @@ mod tests {
         let mut secrets = Secrets::generate(true).unwrap();
         let first = secrets.signing_ca().name();
         for stage in [Stage::Switched, Stage::Settled, Stage::Added, Stage::Switched, Stage::Settled] {
-            let next = Secrets::parse(&secrets.rotated().unwrap().to_text()).unwrap();
+            let next = Secrets::parse(&secrets.next_rotation_stage().unwrap().to_text()).unwrap();
             assert_eq!(next.stage(), stage);
-            assert!(next.names().contains(&secrets.names()[0]) && secrets.names().contains(&next.names()[0]));
+            assert!(
+                next.secret_names().contains(&secrets.secret_names()[0])
+                    && secrets.secret_names().contains(&next.secret_names()[0])
+            );
             secrets = next;
         }
         assert!(secrets.is_enforced() && secrets.signing_ca().name() != first);

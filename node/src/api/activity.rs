@@ -12,7 +12,7 @@ use std::time::Duration;
 use hdrhistogram::Histogram;
 use muster_api::cluster::{Activity, ActivitySample, Percentiles};
 use muster_api::users::Access;
-use muster_listener::Remote;
+use muster_listener::RemoteAddr;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -20,9 +20,9 @@ use super::state::AppState;
 use super::traffic::{TrafficCounter, TrafficRows};
 use crate::trace::Trace;
 
-const STEP: Duration = Duration::from_secs(2);
-const SAMPLES: usize = 300;
-const TRAFFIC_STEPS: usize = 5;
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_SAMPLES: usize = 300;
+const TRAFFIC_SAMPLES: usize = 5;
 
 /// The number of shards for request counters. If there are more threads than shards, some threads share a shard.
 const SHARDS: usize = 16;
@@ -35,33 +35,39 @@ thread_local! {
 
 /// Counts keyspace requests and stores the samples.
 #[derive(Debug, Default)]
-pub(super) struct Recorder {
+pub(super) struct ActivityRecorder {
     shards: [Mutex<Option<Box<Shard>>>; SHARDS],
     samples: Mutex<VecDeque<ActivitySample>>,
-    /// The request rates by prefix and by client, for each of the last [`TRAFFIC_STEPS`] sampling intervals.
+    /// The request rates by prefix and by client, for each of the last [`TRAFFIC_SAMPLES`] sampling intervals.
     traffic: Mutex<VecDeque<TrafficRows>>,
 }
 
 /// The latencies and traffic counts that one shard has recorded since the last sample.
 #[derive(Debug, Default)]
 struct Shard {
-    reads: Times,
-    writes: Times,
+    reads: LatencyHistogram,
+    writes: LatencyHistogram,
     traffic: TrafficCounter,
 }
 
 /// Latencies in microseconds. The histogram grows as needed, so recording a value never fails.
 #[derive(Debug)]
-struct Times(Histogram<u32>);
+struct LatencyHistogram(Histogram<u32>);
 
-impl Recorder {
+impl ActivityRecorder {
     /// Records the traffic and latency of a finished request. Requests that accessed no key are ignored.
-    pub(super) fn record_request(&self, trace: &Trace, client: Remote, took: Option<Duration>) {
+    pub(super) fn record_request(&self, trace: &Trace, client: RemoteAddr, took: Option<Duration>) {
         let Some((access, space, keys)) = &trace.target else { return };
         let is_read = *access == Access::Read;
         let mut shard = self.shards[SHARD.with(|at| *at)].lock();
         let shard = shard.get_or_insert_default();
-        shard.traffic.count(trace.user.clone(), client.map(|address| address.ip()), *space, keys.start(), is_read);
+        shard.traffic.record_request(
+            trace.user.clone(),
+            client.map(|address| address.ip()),
+            *space,
+            keys.start(),
+            is_read,
+        );
         if let Some(took) = took {
             let times = if is_read { &mut shard.reads } else { &mut shard.writes };
             let _: Result<_, _> = times.0.record(took.as_micros() as u64);
@@ -69,7 +75,7 @@ impl Recorder {
     }
 
     pub(super) fn recent_samples(&self) -> Activity {
-        Activity { step_ms: STEP.as_millis() as u64, samples: self.samples.lock().iter().copied().collect() }
+        Activity { step_ms: SAMPLE_INTERVAL.as_millis() as u64, samples: self.samples.lock().iter().copied().collect() }
     }
 
     /// Returns the requests per second by prefix and by client, averaged over the recent sampling intervals.
@@ -77,7 +83,7 @@ impl Recorder {
         let steps = self.traffic.lock();
         let mut mean = TrafficCounter::default();
         for step in steps.iter() {
-            mean.add(step, 1.0 / steps.len() as f64);
+            mean.add_scaled(step, 1.0 / steps.len() as f64);
         }
         mean.into_rows()
     }
@@ -87,7 +93,7 @@ impl Recorder {
         for shard in self.shards.iter().filter_map(|shard| shard.lock().take()) {
             all.reads.0 += shard.reads.0;
             all.writes.0 += shard.writes.0;
-            all.traffic.add(&shard.traffic.into_rows(), 1.0 / seconds);
+            all.traffic.add_scaled(&shard.traffic.into_rows(), 1.0 / seconds);
         }
         let rate = |count: u64| (10.0 * count as f64 / seconds).round() / 10.0;
         let sample = ActivitySample {
@@ -100,12 +106,12 @@ impl Recorder {
             lag,
             lag_ms,
         };
-        push_bounded(&mut self.samples.lock(), sample, SAMPLES);
-        push_bounded(&mut self.traffic.lock(), all.traffic.into_rows(), TRAFFIC_STEPS);
+        push_bounded(&mut self.samples.lock(), sample, MAX_SAMPLES);
+        push_bounded(&mut self.traffic.lock(), all.traffic.into_rows(), TRAFFIC_SAMPLES);
     }
 }
 
-impl Times {
+impl LatencyHistogram {
     fn mean_ms(&self) -> Option<f64> {
         (!self.0.is_empty()).then(|| self.0.mean().round() / 1_000.0)
     }
@@ -116,7 +122,7 @@ impl Times {
     }
 }
 
-impl Default for Times {
+impl Default for LatencyHistogram {
     #[expect(clippy::expect_used, reason = "only more than five digits are refused")]
     fn default() -> Self {
         Self(Histogram::new(2).expect("two digits"))
@@ -130,22 +136,27 @@ fn push_bounded<T>(queue: &mut VecDeque<T>, newest: T, limit: usize) {
     queue.push_back(newest);
 }
 
-/// Takes an activity sample every [`STEP`], until the server has stopped.
+/// Takes an activity sample every [`SAMPLE_INTERVAL`], until the server has stopped.
 pub(super) async fn sample_periodically(app: Weak<AppState>) {
     let mut last: Option<(Instant, Option<u64>)> = None;
     while let Some(app) = app.upgrade() {
         let now = Instant::now();
         let revision = app.keyspace.revision();
-        let has_data = app.keyspace.has_data().is_ok();
+        let has_data = app.keyspace.check_has_data().is_ok();
         if let Some((then, before)) = last.replace((now, has_data.then_some(revision))) {
-            // The write count is the growth of the revision, but two kinds of growth are not writes. Growth during the
-            // initial catch-up is excluded because `before` is `None`. A jump to a higher revision drops the history,
-            // so it is excluded by counting from `oldest`.
-            let oldest = app.keyspace.history().map_or(0, |history| history.oldest_revision());
+            // Count writes by how far the revision has advanced since the last sample, with two exceptions. While the
+            // node is receiving its initial data, `before` is `None` and nothing is counted. When an operator raises
+            // the revision, the history is dropped, so counting from `oldest` ignores the jump.
+            let oldest = app.keyspace.history_range().map_or(0, |history| history.oldest_readable_revision());
             let writes = before.map_or(0, |before| revision.saturating_sub(before.max(oldest)));
-            app.activity.take_sample((now - then).as_secs_f64(), writes, app.admin.lag(), app.admin.lag_ms());
+            app.activity.take_sample(
+                (now - then).as_secs_f64(),
+                writes,
+                app.admin.replication_lag_entries(),
+                app.admin.replication_lag_ms(),
+            );
         }
         drop(app);
-        sleep(STEP).await;
+        sleep(SAMPLE_INTERVAL).await;
     }
 }

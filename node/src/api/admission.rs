@@ -1,7 +1,7 @@
 //! Admission control for both APIs: decides whether this node serves, delays or refuses a call. It runs before
 //! authentication, because this node's copy of the users may be missing or outdated.
 //!
-//! Each HTTP route and each method of etcd's API names its [`CallClass`]. [`admit`] is the whole policy, and
+//! Each HTTP route and each method of etcd's API names its [`CallClass`]. [`admit_call`] is the whole policy, and
 //! `testdata/admission.txt` lists its result for every input.
 
 use std::time::Duration;
@@ -17,7 +17,8 @@ use crate::model::WriteError;
 pub(super) enum CallClass {
     /// Exposes only the node's health, metrics or version.
     Health,
-    /// Needs no admission check for data: the call uses only local state, or its handler waits for a leader itself.
+    /// Is admitted even if this node's data is missing or outdated, because the call uses only local state or its
+    /// handler waits for a leader itself.
     Local,
     /// Like [`Self::Local`], but exposes the addresses of the members.
     Members,
@@ -33,7 +34,7 @@ pub(super) enum CallClass {
 
 /// The security level of the client's connection, based on TLS and the client certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Connection {
+enum ConnectionSecurity {
     /// The connection lacks TLS or a certificate that this node requires.
     Insecure,
     /// The connection meets this node's requirements. The client may still have to log in.
@@ -42,20 +43,20 @@ enum Connection {
     Root,
 }
 
-/// `Pending` if `--secret` requires authentication but this node's data does not have it enabled yet. Otherwise
-/// `Settled`.
+/// Whether this node is still waiting for authentication to be enabled. `Pending` means that `--secret` requires
+/// authentication, but the node has not yet applied the log entry that enables it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Users {
+enum AuthSetup {
     Pending,
-    Settled,
+    Complete,
 }
 
 /// How current this node's data is, including its users.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Data {
-    /// The node has no data, and no other node reports users.
+enum DataState {
+    /// The node has no data, and no other node reports that authentication is enabled.
     Missing,
-    /// The node has no data, and another node reports that the cluster has users.
+    /// The node has no data, and another node reports that authentication is enabled.
     MissingWithUsers,
     /// The node was down or cut off, and may have missed changes.
     Outdated,
@@ -67,11 +68,11 @@ enum Decision {
     Serve,
     /// Wait until this node has caught up with a leader, and then serve the call.
     Wait,
-    Refuse(Reason),
+    Refuse(RefusalReason),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reason {
+enum RefusalReason {
     Insecure,
     NoUsers,
     NoData,
@@ -87,22 +88,22 @@ pub(super) enum Refusal {
     Overloaded(Overloaded),
 }
 
-fn decide_admission(class: CallClass, connection: Connection, users: Users, data: Data) -> Decision {
+fn decide_admission(class: CallClass, connection: ConnectionSecurity, users: AuthSetup, data: DataState) -> Decision {
     use CallClass::{Health, Local, Members, Read, Ring, Write};
-    use Connection::{Insecure, Ordinary, Root};
-    use Data::{Current, Missing, MissingWithUsers, Outdated};
+    use ConnectionSecurity::{Insecure, Ordinary, Root};
+    use DataState::{Current, Missing, MissingWithUsers, Outdated};
     use Decision::{Refuse, Serve, Wait};
     match (class, connection, users, data) {
         (Health, ..) => Serve,
-        (_, Insecure, ..) => Refuse(Reason::Insecure),
-        (_, Ordinary, Users::Pending, _) => Refuse(Reason::NoUsers),
+        (_, Insecure, ..) => Refuse(RefusalReason::Insecure),
+        (_, Ordinary, AuthSetup::Pending, _) => Refuse(RefusalReason::NoUsers),
 
         (Local, ..) => Serve,
-        (Members, Ordinary, _, MissingWithUsers) => Refuse(Reason::NoUsers),
+        (Members, Ordinary, _, MissingWithUsers) => Refuse(RefusalReason::NoUsers),
         (Members, Root, _, MissingWithUsers) | (Members, _, _, Missing | Outdated | Current) => Serve,
         (Read, _, _, Missing | MissingWithUsers) => Wait,
         (Read, _, _, Outdated | Current) => Serve,
-        (Ring, _, _, Missing | MissingWithUsers) => Refuse(Reason::NoData),
+        (Ring, _, _, Missing | MissingWithUsers) => Refuse(RefusalReason::NoData),
         (Ring, _, _, Outdated | Current) => Serve,
         (Write, _, _, Missing | MissingWithUsers | Outdated) => Wait,
         (Write, _, _, Current) => Serve,
@@ -110,7 +111,7 @@ fn decide_admission(class: CallClass, connection: Connection, users: Users, data
 }
 
 /// Admits a call. `timeout` is evaluated only if the call has to wait for a leader.
-pub(super) async fn admit(
+pub(super) async fn admit_call(
     app: &AppState,
     class: CallClass,
     peer: Option<&Peer>,
@@ -119,22 +120,23 @@ pub(super) async fn admit(
 ) -> Result<(), Refusal> {
     let missing_credential = peer.and_then(|peer| peer.missing_credential);
     let connection = match peer {
-        _ if missing_credential.is_some() => Connection::Insecure,
-        Some(peer) if peer.is_root() => Connection::Root,
-        Some(_) | None => Connection::Ordinary,
+        _ if missing_credential.is_some() => ConnectionSecurity::Insecure,
+        Some(peer) if peer.is_root() => ConnectionSecurity::Root,
+        Some(_) | None => ConnectionSecurity::Ordinary,
     };
-    let users = if app.gate.is_auth_pending() { Users::Pending } else { Users::Settled };
-    let has_data = app.keyspace.has_data();
+    let users = if app.gate.is_auth_pending() { AuthSetup::Pending } else { AuthSetup::Complete };
+    let has_data = app.keyspace.check_has_data();
     let data = match has_data {
-        Ok(()) if app.keyspace.is_in_touch() => Data::Current,
-        Ok(()) => Data::Outdated,
-        Err(_) if app.admin.view.member_list().has_users() => Data::MissingWithUsers,
-        Err(_) => Data::Missing,
+        Ok(()) if app.keyspace.has_current_users() => DataState::Current,
+        Ok(()) => DataState::Outdated,
+        Err(_) if app.admin.view.member_list().any_member_has_auth_enabled() => DataState::MissingWithUsers,
+        Err(_) => DataState::Missing,
     };
 
     let decision = decide_admission(class, connection, users, data);
-    // Mark the connection as trusted before waiting, so that authenticated clients are not evicted while there is no
-    // leader. Skip health checks: they need no credentials, so they must not reveal whether credentials are valid.
+    // Mark the connection as trusted before waiting, so that the listener does not close the connections of
+    // authenticated clients while there is no leader. Skip health checks: they need no credentials, so they must not
+    // reveal whether credentials are valid.
     if let (Decision::Serve | Decision::Wait, Some(peer)) = (decision, peer)
         && class != CallClass::Health
     {
@@ -143,14 +145,16 @@ pub(super) async fn admit(
     match decision {
         Decision::Serve => Ok(()),
         Decision::Wait => {
-            let _permit = app.load.admit_unauthenticated_wait(peer).map_err(Refusal::Overloaded)?;
-            Box::pin(app.keyspace.await_leader_contact(timeout())).await.map_err(Refusal::Unavailable)
+            let _permit = app.load_limits.admit_unauthenticated_wait(peer).map_err(Refusal::Overloaded)?;
+            Box::pin(app.keyspace.wait_for_current_users(timeout())).await.map_err(Refusal::Unavailable)
         }
-        Decision::Refuse(Reason::Insecure) => Err(Refusal::Unauthenticated(missing_credential.unwrap_or_default())),
-        Decision::Refuse(Reason::NoUsers) => Err(Refusal::Unavailable(WriteError::NotReady(
-            "this node has not received the users yet; try again".to_owned(),
+        Decision::Refuse(RefusalReason::Insecure) => {
+            Err(Refusal::Unauthenticated(missing_credential.unwrap_or_default()))
+        }
+        Decision::Refuse(RefusalReason::NoUsers) => Err(Refusal::Unavailable(WriteError::NotReady(
+            "this node has not replicated the cluster's users and roles yet; try again".to_owned(),
         ))),
-        Decision::Refuse(Reason::NoData) => has_data.map_err(|error| Refusal::Unavailable(error.into())),
+        Decision::Refuse(RefusalReason::NoData) => has_data.map_err(|error| Refusal::Unavailable(error.into())),
     }
 }
 
@@ -163,12 +167,12 @@ mod tests {
     #[test]
     fn every_combination_has_the_reviewed_decision() {
         use CallClass::{Health, Local, Members, Read, Ring};
-        let columns = [Data::Missing, Data::MissingWithUsers, Data::Outdated, Data::Current];
+        let columns = [DataState::Missing, DataState::MissingWithUsers, DataState::Outdated, DataState::Current];
         let cells = |cells: [String; 4]| cells.map(|cell| format!("{cell:18}")).concat().trim_end().to_owned();
         let mut table = format!("{:28}{}\n", "class, connection, users", cells(columns.map(|it| format!("{it:?}"))));
         for class in [Health, Local, Members, Read, Ring, CallClass::Write] {
-            for connection in [Connection::Insecure, Connection::Ordinary, Connection::Root] {
-                for users in [Users::Pending, Users::Settled] {
+            for connection in [ConnectionSecurity::Insecure, ConnectionSecurity::Ordinary, ConnectionSecurity::Root] {
+                for users in [AuthSetup::Pending, AuthSetup::Complete] {
                     let decisions =
                         columns.map(|data| format!("{:?}", decide_admission(class, connection, users, data)));
                     writeln!(table, "{:28}{}", format!("{class:?} {connection:?} {users:?}"), cells(decisions))

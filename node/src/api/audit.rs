@@ -12,7 +12,7 @@ use std::fmt::{self, Display};
 
 use muster_api::Key;
 use muster_common::rate_limit::LogRateLimit;
-use muster_listener::Remote;
+use muster_listener::RemoteAddr;
 use uuid::Uuid;
 
 use super::gate::{Caller, Denial};
@@ -20,7 +20,8 @@ use crate::model::Author;
 use crate::model::auth::users::UserChange;
 
 static FAILED_LOGINS: LogRateLimit = LogRateLimit::new();
-/// Known users have their own rate limit, so that a flood of unauthenticated requests cannot suppress their lines.
+/// Known users have their own rate limit, so that a flood of unauthenticated requests cannot suppress the audit log
+/// entries about those users.
 static DENIED_USERS: LogRateLimit = LogRateLimit::new();
 static DENIED_UNAUTHENTICATED: LogRateLimit = LogRateLimit::new();
 
@@ -28,7 +29,7 @@ static DENIED_UNAUTHENTICATED: LogRateLimit = LogRateLimit::new();
 #[derive(Debug)]
 pub(super) enum Action<'a> {
     Backup,
-    /// The changes of one request, the first of which determines `action` and `subject`.
+    /// Changes users or roles. The log fields `action` and `subject` describe only the first change.
     ChangeUsers(&'a [UserChange]),
     Compact(u64),
     FinalizeUpgrade,
@@ -118,7 +119,8 @@ impl Caller {
     }
 }
 
-/// The line for an [`Action`]. It is written on drop, so a client cannot avoid it by disconnecting.
+/// The pending audit log entry for an [`Action`]. The entry is written on drop, so that the action is logged even if
+/// the client disconnects.
 struct AuditLine<'a> {
     caller: &'a Caller,
     action: Action<'a>,
@@ -157,7 +159,7 @@ pub(super) fn log_prefix_deletion(caller: &Caller, prefix: &Key, revision: u64, 
 /// Logs that `caller` was denied `method`, which requires root.
 pub(super) fn log_denial(caller: &Caller, method: impl Display, denial: &Denial) {
     let limit = if caller.author == Author::Unproven { &DENIED_UNAUTHENTICATED } else { &DENIED_USERS };
-    let Some(suppressed) = limit.admit() else { return };
+    let Some(suppressed) = limit.try_acquire() else { return };
     log::warn!(
         event = "audit", user = caller.name(), client = caller.address, method:%, outcome = "denied", error:% = denial,
         suppressed;
@@ -166,9 +168,9 @@ pub(super) fn log_denial(caller: &Caller, method: impl Display, denial: &Denial)
 }
 
 /// Logs a wrong password for the user `name`, or an invalid token if there is no name.
-pub(super) fn log_failed_login(client: Remote, name: Option<&str>) {
-    let Some(suppressed) = FAILED_LOGINS.admit() else { return };
-    // The client has not proven this name, so it is logged as `subject` instead of `user`.
+pub(super) fn log_failed_login(client: RemoteAddr, name: Option<&str>) {
+    let Some(suppressed) = FAILED_LOGINS.try_acquire() else { return };
+    // The login failed, so the name is unverified. Log it as `subject` instead of `user`.
     let subject = name.map(|name| format!("{name:.64}"));
     let (error, sent) = match &subject {
         Some(name) => ("wrong password", format!("a wrong password for {name:?}")),

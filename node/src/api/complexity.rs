@@ -29,15 +29,15 @@ pub(super) fn count_json_elements(text: &[u8]) -> usize {
 }
 
 /// Returns whether a protobuf `TxnRequest` has more than `limit` conditions and operations, including nested ones.
-pub(super) fn txn_exceeds(request: &[u8], limit: usize) -> bool {
+pub(super) fn txn_exceeds_operation_limit(request: &[u8], limit: usize) -> bool {
     let mut count = 0;
     let mut transactions = vec![request];
     while let Some(mut txn) = transactions.pop() {
-        while let Some((field, mut content)) = next_field(&mut txn) {
+        while let Some((field, mut content)) = next_protobuf_field(&mut txn) {
             count += 1;
             while field != COMPARE
                 && count <= limit
-                && let Some((kind, operation)) = next_field(&mut content)
+                && let Some((kind, operation)) = next_protobuf_field(&mut content)
             {
                 if kind == NESTED_TXN {
                     transactions.push(operation);
@@ -52,7 +52,7 @@ pub(super) fn txn_exceeds(request: &[u8], limit: usize) -> bool {
 }
 
 /// Consumes the next field and returns its number and content. The content is empty unless it is length-delimited.
-fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
+fn next_protobuf_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     let (field, wire_type) = decode_key(message).ok()?;
     let length = match wire_type {
         WireType::LengthDelimited => usize::try_from(decode_varint(message).ok()?).ok()?,
@@ -82,9 +82,9 @@ mod tests {
         let inner = TxnRequest { compare: vec![Compare::default(); 3], ..TxnRequest::default() };
         let nested = RequestOp { request_txn: Some(inner.into()), ..RequestOp::default() };
         let request = TxnRequest { failure: vec![nested; 2], ..TxnRequest::default() }.encode_to_vec();
-        assert!(!txn_exceeds(&request, 8));
-        assert!(txn_exceeds(&request, 7));
+        assert!(!txn_exceeds_operation_limit(&request, 8));
+        assert!(txn_exceeds_operation_limit(&request, 7));
         // The decoder skips an unknown field, so that field must not end the count.
-        assert!(txn_exceeds(&[b"\x48\x01", &request[..]].concat(), 8));
+        assert!(txn_exceeds_operation_limit(&[b"\x48\x01", &request[..]].concat(), 8));
     }
 }

@@ -1,7 +1,7 @@
 //! Authentication and authorization for all protocols.
 //!
 //! ```text
-//! password, token or certificate ──identify──> Caller ──check_*──> the request, or a Denial
+//! password, token or certificate ──authenticate──> Caller ──check_*──> the request, or a Denial
 //! ```
 //!
 //! - Each check uses this node's current copy of the users, so a watch ends when its permission is revoked.
@@ -9,7 +9,7 @@
 //! - A write to the log carries its [`Author`], and the replicas check it again when they [apply](crate::model::auth::access)
 //!   it.
 //! - A node that was down or partitioned may have outdated users, so it [contacts the
-//!   leader](Keyspace::await_leader_contact) before it checks a write.
+//!   leader](Keyspace::wait_for_current_users) before it checks a write.
 
 use std::fmt::{self, Display};
 use std::pin::pin;
@@ -19,14 +19,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use muster_api::users::{Access, KeyspaceKind};
-use muster_listener::{Peer, Remote, Tls};
+use muster_listener::{Peer, RemoteAddr, Tls};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::audit::{self, Action};
-use super::login::{self, Login, Logins};
+use super::login::{self, Authenticator, Login};
 use super::throttle::PasswordThrottle;
-use crate::model::auth::access::Needs;
+use crate::model::auth::access::RequiredPermissions;
 use crate::model::auth::users::{Permission, UserChange, UserError, Users};
 use crate::model::kv::keys::{KeySet, Span};
 use crate::model::{
@@ -36,9 +36,9 @@ use crate::service::kv::Keyspace;
 use crate::storage::state::Reader;
 use crate::trace::{self, Phase};
 
-/// How long a login waits for this node to catch up with the leader's list of users. After that, it uses this node's
-/// possibly outdated copy.
-const CATCH_UP: Duration = Duration::from_millis(250);
+/// How long a login waits for this node to apply the latest changes to users. After this timeout, the login is checked
+/// against this node's possibly outdated users.
+const USERS_SYNC_TIMEOUT: Duration = Duration::from_millis(250);
 /// The request size limit for a user who has no permissions.
 const MAX_UNPRIVILEGED_REQUEST: usize = 64 << 10;
 
@@ -47,12 +47,12 @@ const MAX_UNPRIVILEGED_REQUEST: usize = 64 << 10;
 pub(super) struct Caller {
     pub(super) author: Author,
     login: Option<Login>,
-    pub(super) address: Remote,
+    pub(super) address: RemoteAddr,
 }
 
 /// The privilege that a call requires. Handlers check keys separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Level {
+pub(super) enum PrivilegeLevel {
     Anyone,
     User,
     Root,
@@ -77,18 +77,18 @@ pub(super) enum Denial {
 
 /// Authenticates clients and checks their permissions.
 #[derive(Debug)]
-pub(super) struct Gate {
+pub(super) struct AuthGate {
     keyspace: Arc<Keyspace>,
     users: watch::Receiver<Arc<Users>>,
-    pub(super) logins: Logins,
+    pub(super) authenticator: Authenticator,
     throttle: PasswordThrottle,
-    failures: AtomicU64,
+    failed_logins: AtomicU64,
     pub(super) tls: Option<Tls>,
 }
 
 impl Caller {
     /// A client without credentials.
-    pub(super) fn anonymous(address: Remote) -> Self {
+    pub(super) fn anonymous(address: RemoteAddr) -> Self {
         Self { address, ..Self::default() }
     }
 
@@ -105,7 +105,7 @@ impl Caller {
     /// Returns what the caller may do according to `users`, or a denial if the caller's credentials are missing or no
     /// longer valid.
     pub(super) fn rights(&self, users: &Users) -> Result<Rights<'_>, Denial> {
-        if users.enabled && self.login.as_ref().is_some_and(Login::is_rotated_out) {
+        if users.enabled && self.login.as_ref().is_some_and(Login::uses_retired_secret) {
             return Err(AccessError::Unproven.into());
         }
         self.author.rights(users).map_err(|error| match error {
@@ -113,9 +113,9 @@ impl Caller {
                 let name = self.name().unwrap_or_default();
                 Denial::Forbidden(format!("the certificate's common name {name:?} is not a user"))
             }
-            AccessError::Unproven if self.login.is_none() && self.name().is_some() => {
-                Denial::Forbidden("this profile was revoked; `muster user profile` makes a new one".to_owned())
-            }
+            AccessError::Unproven if self.login.is_none() && self.name().is_some() => Denial::Forbidden(
+                "this profile was revoked; create a new profile with `muster user profile`".to_owned(),
+            ),
             error => error.into(),
         })
     }
@@ -136,14 +136,14 @@ impl Display for Caller {
     }
 }
 
-impl Gate {
+impl AuthGate {
     pub(super) fn new(keyspace: Arc<Keyspace>, tls: Option<Tls>) -> Self {
         Self {
-            users: keyspace.users(),
-            logins: Logins::new(tls.as_ref().and_then(Tls::secret).cloned(), keyspace.clock().clone()),
+            users: keyspace.subscribe_users(),
+            authenticator: Authenticator::new(tls.as_ref().and_then(Tls::secret).cloned(), keyspace.clock().clone()),
             keyspace,
             throttle: PasswordThrottle::default(),
-            failures: AtomicU64::new(0),
+            failed_logins: AtomicU64::new(0),
             tls,
         }
     }
@@ -153,7 +153,7 @@ impl Gate {
     }
 
     /// Whether authentication is enabled.
-    pub(super) fn is_enabled(&self) -> bool {
+    pub(super) fn is_auth_enabled(&self) -> bool {
         self.users.borrow().enabled
     }
 
@@ -165,40 +165,45 @@ impl Gate {
     /// Whether `--secret` requires authentication, but the change that enables authentication has not been applied on
     /// this node yet.
     pub(super) fn is_auth_pending(&self) -> bool {
-        self.tls.as_ref().is_some_and(|tls| !self.is_enabled() && tls.is_secret_enforced())
+        self.tls.as_ref().is_some_and(|tls| !self.is_auth_enabled() && tls.is_secret_enforced())
     }
 
-    /// Returns the request size limit for `caller`. This is `limit`, except that a user without any key permissions
-    /// gets a much lower one, because parsing a request takes many times its size in memory.
+    /// Returns the request size limit for `caller`. This is normally `limit`. A user without any key permissions gets a
+    /// much lower limit, because a parsed request takes many times its encoded size in memory.
     pub(super) fn request_size_limit(&self, caller: &Caller, limit: usize) -> usize {
         let users = self.users.borrow();
         let Ok(Rights::OfUser(name)) = caller.rights(&users) else { return limit };
-        let may = |access| users.granted(name, access, KeyspaceKind::Kv).next().is_some();
+        let may = |access| users.granted_key_ranges(name, access, KeyspaceKind::Kv).next().is_some();
         if may(Access::Read) || may(Access::Write) { limit } else { limit.min(MAX_UNPRIVILEGED_REQUEST) }
     }
 
     /// The number of wrong passwords and invalid tokens received since the node started.
     pub(super) fn failed_login_count(&self) -> u64 {
-        self.failures.load(Ordering::Relaxed)
+        self.failed_logins.load(Ordering::Relaxed)
     }
 
     /// Authenticates a client by the `credentials` in its request headers, or else by its TLS certificate.
-    pub(super) async fn identify(&self, credentials: Option<&[u8]>, peer: Option<&Peer>) -> Result<Caller, Denial> {
+    pub(super) async fn authenticate_client(
+        &self,
+        credentials: Option<&[u8]>,
+        peer: Option<&Peer>,
+    ) -> Result<Caller, Denial> {
         let address = peer.and_then(|peer| peer.address);
         // Without credentials, or while authentication is disabled, only the certificate identifies the client.
-        let Some(credentials) = credentials.filter(|credentials| !credentials.is_empty() && self.is_enabled()) else {
-            let author = peer.map_or(Author::Anonymous, certificate_author);
+        let Some(credentials) = credentials.filter(|credentials| !credentials.is_empty() && self.is_auth_enabled())
+        else {
+            let author = peer.map_or(Author::Anonymous, author_from_certificate);
             // A profile (a client certificate issued for a user) may belong to a user that this node has not replicated
-            // yet, so catch up before it is checked.
+            // yet, so catch up with the leader before checking the certificate.
             if matches!(author, Author::Login { .. }) && author.rights(&self.users()).is_err() {
-                let _permit = self.logins.acquire_login_permit(address)?;
+                let _permit = self.authenticator.acquire_login_permit(address)?;
                 Box::pin(self.wait_for_latest_users()).await;
             }
             return Ok(Caller { author, login: None, address });
         };
         // Try the login cache first, because verifying a password is expensive.
-        let login = match self.logins.lookup(credentials, &self.users()) {
-            Some(login) if login.has_password() && self.throttle.is_exhausted(address, &login.name) => {
+        let login = match self.authenticator.lookup_cached_login(credentials, &self.users()) {
+            Some(login) if login.has_password() && self.throttle.is_out_of_attempts(address, &login.name) => {
                 return Err(Denial::TooManyGuesses);
             }
             Some(login) => Some(login),
@@ -207,7 +212,7 @@ impl Gate {
         if login.is_some()
             && let Some(peer) = peer
         {
-            peer.trust();
+            peer.mark_trusted();
         }
         let author = login.as_ref().map_or(Author::Unproven, Login::author);
         Ok(Caller { author, login, address })
@@ -221,31 +226,36 @@ impl Gate {
         }
         let users = self.users();
         // A node without data does not know yet whether the cluster has users.
-        let is_open = !users.enabled && self.keyspace.has_data().is_ok() && !self.is_auth_pending();
-        let has_certificate = peer.is_root() || users.enabled && certificate_author(peer).rights(&users).is_ok();
-        if is_open || has_certificate || self.is_cached_or_valid_token(credentials, &users) {
-            peer.trust();
+        let is_open = !users.enabled && self.keyspace.check_has_data().is_ok() && !self.is_auth_pending();
+        let has_certificate = peer.is_root() || users.enabled && author_from_certificate(peer).rights(&users).is_ok();
+        if is_open || has_certificate || self.has_cached_login_or_valid_token(credentials, &users) {
+            peer.mark_trusted();
         }
     }
 
-    fn is_cached_or_valid_token(&self, credentials: Option<&[u8]>, users: &Users) -> bool {
+    fn has_cached_login_or_valid_token(&self, credentials: Option<&[u8]>, users: &Users) -> bool {
         let Some(credentials) = credentials else { return false };
-        self.logins.lookup(credentials, users).is_some() || self.logins.check_token(credentials, users).is_some()
+        self.authenticator.lookup_cached_login(credentials, users).is_some()
+            || self.authenticator.check_token(credentials, users).is_some()
     }
 
     /// Verifies a password or token that is not in the login cache.
-    async fn verify_uncached_credentials(&self, client: Remote, credentials: &[u8]) -> Result<Option<Login>, Denial> {
-        let _phase = trace::enter(Phase::Login);
+    async fn verify_uncached_credentials(
+        &self,
+        client: RemoteAddr,
+        credentials: &[u8],
+    ) -> Result<Option<Login>, Denial> {
+        let _phase = trace::enter_phase(Phase::Login);
         if let Some((name, password)) = login::parse_basic_credentials(credentials) {
             return self.log_in(client, &name, &password).await;
         }
-        let mut login = self.logins.check_token(credentials, &self.users());
+        let mut login = self.authenticator.check_token(credentials, &self.users());
         // The token may belong to a user that this node has not replicated yet, so catch up and try again.
         if login.is_none()
-            && let Ok(_permit) = self.logins.acquire_login_permit(client)
+            && let Ok(_permit) = self.authenticator.acquire_login_permit(client)
         {
             self.wait_for_latest_users().await;
-            login = self.logins.check_token(credentials, &self.users());
+            login = self.authenticator.check_token(credentials, &self.users());
         }
         if login.is_none() {
             self.record_failed_login(client, None);
@@ -254,22 +264,22 @@ impl Gate {
     }
 
     /// Verifies a password against the latest users. Returns `None` if it is wrong or authentication is disabled.
-    pub(super) async fn log_in(&self, client: Remote, name: &str, password: &str) -> Result<Option<Login>, Denial> {
-        if self.throttle.is_exhausted(client, name) {
+    pub(super) async fn log_in(&self, client: RemoteAddr, name: &str, password: &str) -> Result<Option<Login>, Denial> {
+        if self.throttle.is_out_of_attempts(client, name) {
             return Err(Denial::TooManyGuesses);
         }
         // A cached password needs no hashing and therefore no login permit, so any number of clients can log in with it
         // concurrently.
-        let is_known = self.logins.lookup_password(name, password, &self.users()).is_some();
+        let is_known = self.authenticator.lookup_cached_password(name, password, &self.users()).is_some();
         if !is_known {
             self.throttle.record_attempt(client, name, password, self.users().users.contains_key(name));
         }
-        let _permit = if is_known { None } else { Some(self.logins.acquire_login_permit(client)?) };
+        let _permit = if is_known { None } else { Some(self.authenticator.acquire_login_permit(client)?) };
         self.wait_for_latest_users().await;
-        if !self.is_enabled() {
+        if !self.is_auth_enabled() {
             return Ok(None);
         }
-        let login = self.logins.check_password(client, name, password, &self.users()).await?;
+        let login = self.authenticator.check_password(client, name, password, &self.users()).await?;
         match login {
             Some(_) => self.throttle.remove_attempt(client, name, password),
             None => self.record_failed_login(client, Some(name)),
@@ -280,33 +290,33 @@ impl Gate {
     /// Waits briefly until this node has applied all committed writes, because a user may just have been added through
     /// another node.
     pub(super) async fn wait_for_latest_users(&self) {
-        let _: Result<_, _> = self.keyspace.linearize(Instant::now() + CATCH_UP).await;
+        let _: Result<_, _> = self.keyspace.ensure_linearizable(Instant::now() + USERS_SYNC_TIMEOUT).await;
     }
 
     /// Counts and logs a wrong password for the user `name`, or an invalid token if there is no name.
-    fn record_failed_login(&self, client: Remote, name: Option<&str>) {
-        self.failures.fetch_add(1, Ordering::Relaxed);
+    fn record_failed_login(&self, client: RemoteAddr, name: Option<&str>) {
+        self.failed_logins.fetch_add(1, Ordering::Relaxed);
         audit::log_failed_login(client, name);
     }
 
-    /// Like [`Self::check_level`], but writes an audit log entry if a call that requires root is denied.
-    pub(super) fn check_level_and_audit(
+    /// Like [`Self::check_privilege`], but writes an audit log entry if a call that requires root is denied.
+    pub(super) fn check_privilege_and_audit(
         &self,
         caller: &Caller,
-        level: Level,
+        level: PrivilegeLevel,
         call: impl Display,
     ) -> Result<(), Denial> {
-        let allowed = self.check_level(caller, level);
-        if let (Level::Root, Err(denial)) = (level, &allowed) {
+        let allowed = self.check_privilege(caller, level);
+        if let (PrivilegeLevel::Root, Err(denial)) = (level, &allowed) {
             audit::log_denial(caller, call, denial);
         }
         allowed
     }
 
     /// Refuses a caller whose token has expired since its stream was opened.
-    pub(super) fn require_unexpired(&self, caller: &Caller) -> Result<(), Denial> {
+    pub(super) fn check_token_not_expired(&self, caller: &Caller) -> Result<(), Denial> {
         match &caller.login {
-            Some(login) if self.is_enabled() && self.logins.has_expired(login, &self.users()) => {
+            Some(login) if self.is_auth_enabled() && self.authenticator.has_expired(login, &self.users()) => {
                 Err(AccessError::Unproven.into())
             }
             Some(_) | None => Ok(()),
@@ -314,19 +324,19 @@ impl Gate {
     }
 
     /// Checks that the caller has the given privilege level.
-    pub(super) fn check_level(&self, caller: &Caller, level: Level) -> Result<(), Denial> {
+    pub(super) fn check_privilege(&self, caller: &Caller, level: PrivilegeLevel) -> Result<(), Denial> {
         if let Some(name) = caller.name() {
-            trace::note_user(name);
+            trace::record_user(name);
         }
         match (level, caller.rights(&self.users.borrow())) {
-            (Level::Anyone, _) => Ok(()),
-            (Level::Root, Ok(Rights::OfUser(name))) => Err(root_required_denial(name)),
-            (Level::User | Level::Root, rights) => rights.map(drop),
+            (PrivilegeLevel::Anyone, _) => Ok(()),
+            (PrivilegeLevel::Root, Ok(Rights::OfUser(name))) => Err(root_required_denial(name)),
+            (PrivilegeLevel::User | PrivilegeLevel::Root, rights) => rights.map(drop),
         }
     }
 
-    /// Checks that the caller has `access` to the keys that `keys` returns. It is a closure so that the keys are only
-    /// cloned when they are needed.
+    /// Checks that the caller has `access` to the keys that `keys` returns. `keys` is a closure so that the keys are
+    /// only cloned when they are needed.
     pub(super) fn check_key_access(
         &self,
         caller: &Caller,
@@ -334,7 +344,7 @@ impl Gate {
         space: KeyspaceKind,
         keys: impl Fn() -> Keys,
     ) -> Result<(), Denial> {
-        trace::note_target(|| Some((access, space, keys())));
+        trace::record_accessed_keys(|| Some((access, space, keys())));
         let users = self.users.borrow();
         let Rights::OfUser(name) = caller.rights(&users)? else { return Ok(()) };
         check_permission(&users, name, Permission { access, space, keys: keys() })
@@ -344,8 +354,8 @@ impl Gate {
     pub(super) fn readable_keys(&self, caller: &Caller, space: KeyspaceKind) -> Result<KeySet, Denial> {
         let users = self.users();
         Ok(match caller.rights(&users)? {
-            Rights::All => KeySet::of([&Keys::ALL]),
-            Rights::OfUser(name) => KeySet::of(users.granted(name, Access::Read, space)),
+            Rights::All => KeySet::union_of([&Keys::ALL]),
+            Rights::OfUser(name) => KeySet::union_of(users.granted_key_ranges(name, Access::Read, space)),
         })
     }
 
@@ -354,13 +364,15 @@ impl Gate {
         self.check_key_access(caller, Access::Read, KeyspaceKind::Kv, || keys.clone())
     }
 
-    /// Checks that the caller may run `operation`. Access to the keys attached to its leases is not checked here, but
-    /// by the replicas when they apply it.
+    /// Checks that the caller may run `operation`. Keys attached to the operation's leases are not checked here. The
+    /// replicas check those keys when they apply the operation.
     pub(super) fn check_operation_access(&self, caller: &Caller, operation: &Operation) -> Result<(), Denial> {
-        trace::note_target(|| operation.first_keys().map(|(access, keys)| (access, KeyspaceKind::Kv, keys)));
+        trace::record_accessed_keys(|| {
+            operation.access_and_first_keys().map(|(access, keys)| (access, KeyspaceKind::Kv, keys))
+        });
         let users = self.users();
         let Rights::OfUser(name) = caller.rights(&users)? else { return Ok(()) };
-        let needs = Needs::of(operation).ok_or_else(|| root_required_denial(name))?;
+        let needs = RequiredPermissions::for_operation(operation).ok_or_else(|| root_required_denial(name))?;
         needs.permissions().try_for_each(|wanted| check_permission(&users, name, wanted))
     }
 
@@ -378,17 +390,17 @@ impl Gate {
         let author = caller.author.clone();
         let users = self.users.clone();
         let check = move |reader: &Reader| {
-            // The users may have changed while the read waited.
+            // Fetch the users again, because permissions may have changed while the linearizable read was waiting.
             let users = users.borrow().clone();
             for &lease in &leases {
-                let keys = reader.leased(lease, None, usize::MAX)?.unwrap_or_default();
+                let keys = reader.list_lease_keys(lease, None, usize::MAX)?.unwrap_or_default();
                 if let Err(denial) = check_lease_permission(&users, &author, access, lease, &keys) {
                     return Ok(Err(denial));
                 }
             }
             Ok(Ok(()))
         };
-        self.keyspace.read(None, Freshness::LINEARIZABLE, timeout, check).await?.data
+        self.keyspace.read_with_freshness(None, Freshness::LINEARIZABLE, timeout, check).await?.data
     }
 
     /// Checks that the caller may read `keys`, which are attached to `lease` and about to be returned in a response.
@@ -402,7 +414,7 @@ impl Gate {
     }
 
     /// Awaits `wait`, but cancels it as soon as a change to the users makes `allow` fail.
-    pub(super) async fn while_allowed<T>(
+    pub(super) async fn run_while_authorized<T>(
         &self,
         allow: impl Fn() -> Result<(), Denial>,
         wait: impl Future<Output = T>,
@@ -436,7 +448,7 @@ impl Gate {
 }
 
 /// Returns the author identified by a connection's certificate.
-fn certificate_author(peer: &Peer) -> Author {
+fn author_from_certificate(peer: &Peer) -> Author {
     match (peer.name.clone(), peer.generation) {
         (None, _) => Author::Anonymous,
         (Some(name), None) => Author::Certificate(name),
@@ -449,7 +461,7 @@ fn root_required_denial(name: &str) -> Denial {
 }
 
 fn check_permission(users: &Users, name: &str, mut wanted: Permission) -> Result<(), Denial> {
-    if !matches!(wanted.keys, Keys::One(_)) && Span::of(&wanted.keys).is_empty() {
+    if !matches!(wanted.keys, Keys::One(_)) && Span::from_keys(&wanted.keys).is_empty() {
         wanted.keys = Keys::One(Bytes::copy_from_slice(wanted.keys.start()));
     }
     if users.allows(name, &wanted) {
@@ -467,6 +479,7 @@ fn check_lease_permission(
     keys: &[Bytes],
 ) -> Result<(), Denial> {
     let Rights::OfUser(name) = author.rights(users)? else { return Ok(()) };
-    let allows = |key: &Bytes| users.granted(name, access, KeyspaceKind::Kv).any(|granted| granted.contains(key));
+    let allows =
+        |key: &Bytes| users.granted_key_ranges(name, access, KeyspaceKind::Kv).any(|granted| granted.contains(key));
     if keys.iter().all(allows) { Ok(()) } else { Err(AccessError::Lease(lease).into()) }
 }

@@ -4,12 +4,12 @@
 //! counts, so a client that announces a large body or sends slowly does not displace other clients. Waiting requests
 //! and partial bodies can be held for a long time, so they draw on a [`Budget`] that no single client can exhaust.
 //!
-//! The Raft queues for proposals and reads are longer than this limit. They bound what other nodes forward, and this
-//! node's own clients cannot fill them.
+//! The Raft queues for proposals and reads are longer than the limit on in-flight requests, so this node's own clients
+//! cannot fill them. Those queues bound the requests that other nodes forward.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use muster_listener::{Budget, NoRoom, Peer, Remote, Share};
+use muster_listener::{Budget, BudgetExceeded, BudgetShare, Peer, RemoteAddr};
 
 use crate::memory;
 
@@ -29,8 +29,8 @@ const BODY_BUDGET: usize = 64 << 20;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Overloaded;
 
-impl From<NoRoom> for Overloaded {
-    fn from(_: NoRoom) -> Self {
+impl From<BudgetExceeded> for Overloaded {
+    fn from(_: BudgetExceeded) -> Self {
         Self
     }
 }
@@ -40,7 +40,7 @@ impl From<NoRoom> for Overloaded {
 pub(crate) struct LoadLimits {
     in_flight: AtomicUsize,
     waiting: Budget,
-    unidentified: Budget,
+    unauthenticated: Budget,
     bodies: Budget,
 }
 
@@ -53,16 +53,16 @@ pub(crate) struct InFlight<'a>(&'a AtomicUsize);
 #[derive(Debug)]
 pub(crate) struct WaitPermit<'a> {
     in_flight: &'a AtomicUsize,
-    waiting: Option<Share>,
+    waiting: Option<BudgetShare>,
 }
 
 impl LoadLimits {
     pub(crate) fn new(max_value_size: usize) -> Self {
-        let bodies = Budget::new(memory::fit(BODY_BUDGET).max(max_value_size.saturating_mul(5)));
+        let bodies = Budget::new(memory::scale_to_memory_limit(BODY_BUDGET).max(max_value_size.saturating_mul(5)));
         Self {
             in_flight: AtomicUsize::new(0),
             waiting: Budget::new(MAX_WAITING),
-            unidentified: Budget::new(MAX_UNIDENTIFIED),
+            unauthenticated: Budget::new(MAX_UNIDENTIFIED),
             bodies,
         }
     }
@@ -79,18 +79,18 @@ impl LoadLimits {
 
     /// Takes a permit for a request that must wait for a leader before its client is authenticated. A
     /// [trusted](Peer::trust) connection needs no permit.
-    pub(crate) fn admit_unauthenticated_wait(&self, peer: Option<&Peer>) -> Result<Option<Share>, Overloaded> {
+    pub(crate) fn admit_unauthenticated_wait(&self, peer: Option<&Peer>) -> Result<Option<BudgetShare>, Overloaded> {
         match peer {
-            Some(peer) if !peer.is_trusted() => Ok(Some(self.unidentified.take(peer.address, 1)?)),
+            Some(peer) if !peer.is_trusted() => Ok(Some(self.unauthenticated.try_acquire(peer.address, 1)?)),
             Some(_) | None => Ok(None),
         }
     }
 
     /// Checks that a body of `bytes` bytes would fit the memory budget now, and returns an empty reservation. The
-    /// caller adds the bytes with [`Share::grow`] as they arrive.
-    pub(crate) fn admit_body(&self, client: Remote, bytes: usize) -> Result<Share, Overloaded> {
-        let fits = bytes == 0 || self.bodies.has_room(client, bytes);
-        if fits { Ok(self.bodies.share(client)) } else { Err(Overloaded) }
+    /// caller adds the bytes with [`BudgetShare::try_grow`] as they arrive.
+    pub(crate) fn admit_body(&self, client: RemoteAddr, bytes: usize) -> Result<BudgetShare, Overloaded> {
+        let fits = bytes == 0 || self.bodies.has_capacity(client, bytes);
+        if fits { Ok(self.bodies.empty_share(client)) } else { Err(Overloaded) }
     }
 
     /// Stops counting a request as in flight while its client is sending the body. This needs no limit of its own,
@@ -102,20 +102,20 @@ impl LoadLimits {
 
     /// Stops counting a request as in flight during a long wait, such as for a lock or a future revision. Fails if too
     /// many requests are already waiting.
-    pub(crate) fn begin_long_wait(&self, client: Remote) -> Result<WaitPermit<'_>, Overloaded> {
-        let waiting = self.waiting.take(client, 1)?;
+    pub(crate) fn begin_long_wait(&self, client: RemoteAddr) -> Result<WaitPermit<'_>, Overloaded> {
+        let waiting = self.waiting.try_acquire(client, 1)?;
         let mut permit = self.begin_wait_for_client();
         permit.waiting = Some(waiting);
         Ok(permit)
     }
 
     /// The number of requests in flight.
-    pub(crate) fn in_flight(&self) -> usize {
+    pub(crate) fn in_flight_count(&self) -> usize {
         self.in_flight.load(Ordering::Relaxed)
     }
 
-    /// The number of reads that wait for a revision.
-    pub(crate) fn waiting(&self) -> usize {
+    /// The number of requests in a long wait, such as long polls and lock requests.
+    pub(crate) fn waiting_request_count(&self) -> usize {
         self.waiting.used()
     }
 
@@ -164,7 +164,7 @@ mod tests {
         taken.pop();
         assert!(admission.admit_request(false).is_ok());
         drop(taken);
-        assert_eq!(admission.in_flight(), 0);
+        assert_eq!(admission.in_flight_count(), 0);
     }
 
     #[test]
@@ -172,7 +172,7 @@ mod tests {
         let admission = LoadLimits::new(32 << 20);
         let four = [(); 4].map(|()| {
             let mut share = admission.admit_body(None, 32 << 20).unwrap();
-            share.grow(32 << 20).unwrap();
+            share.try_grow(32 << 20).unwrap();
             share
         });
         assert!(admission.admit_body(None, 32 << 20).is_err());
@@ -186,7 +186,7 @@ mod tests {
         let announced = [(); 100].map(|()| admission.admit_body(None, 32 << 20).unwrap());
         assert_eq!(admission.body_bytes(), 0);
         let mut one = admission.admit_body(None, 1).unwrap();
-        one.grow(1).unwrap();
+        one.try_grow(1).unwrap();
         drop((announced, one));
         assert_eq!(admission.body_bytes(), 0);
     }
@@ -200,11 +200,11 @@ mod tests {
         assert!(permit.resume().is_err());
         others.truncate(MAX_IN_FLIGHT / 2);
         let permit = admission.begin_long_wait(None).unwrap();
-        assert_eq!((admission.in_flight(), admission.waiting()), (MAX_IN_FLIGHT / 2, 1));
+        assert_eq!((admission.in_flight_count(), admission.waiting_request_count()), (MAX_IN_FLIGHT / 2, 1));
         permit.resume().unwrap();
         // The client gave up while the request waited.
         drop(admission.begin_long_wait(None).unwrap());
         drop((first, others));
-        assert_eq!((admission.in_flight(), admission.waiting()), (0, 0));
+        assert_eq!((admission.in_flight_count(), admission.waiting_request_count()), (0, 0));
     }
 }

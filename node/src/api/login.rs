@@ -20,7 +20,7 @@ use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use muster_cluster::keyring::{Entry, EntryName};
 use muster_cluster::world;
-use muster_listener::{Budget, Consumer, Remote, Share};
+use muster_listener::{Budget, BudgetShare, Consumer, RemoteAddr};
 use muster_secret::SecretFile;
 use parking_lot::Mutex;
 use ring::hmac::{self, HMAC_SHA256};
@@ -66,7 +66,7 @@ impl fmt::Debug for Token {
 
 /// Verifies and caches credentials.
 #[derive(Debug)]
-pub(super) struct Logins {
+pub(super) struct Authenticator {
     /// Recently verified logins and their expiry times. Entries are indexed by an HMAC of the credentials, so that no
     /// password stays in memory.
     cache: Mutex<HashMap<Vec<u8>, (Login, Instant)>>,
@@ -85,8 +85,9 @@ pub(super) struct Logins {
 impl Login {
     /// Whether this login is still valid: the user exists with the same password, and the cluster secret that signed
     /// the token has not been rotated out.
-    fn is_current(&self, users: &Users) -> bool {
-        users.users.get(&*self.name).is_some_and(|user| user.secrets.signer == self.signer) && !self.is_rotated_out()
+    fn is_still_valid(&self, users: &Users) -> bool {
+        users.users.get(&*self.name).is_some_and(|user| user.secrets.signer == self.signer)
+            && !self.uses_retired_secret()
     }
 
     /// Whether the client has sent a password.
@@ -95,7 +96,7 @@ impl Login {
     }
 
     /// Whether the login used a token signed with a cluster secret that has since been removed by a rotation.
-    pub(super) fn is_rotated_out(&self) -> bool {
+    pub(super) fn uses_retired_secret(&self) -> bool {
         let Some((file, name)) = self.token.as_ref().and_then(|token| token.signed_by.as_ref()) else { return false };
         !file.current().keyring().entries().iter().any(|entry| entry.name() == *name)
     }
@@ -106,7 +107,7 @@ impl Login {
     }
 }
 
-impl Logins {
+impl Authenticator {
     pub(super) fn new(secret: Option<SecretFile>, clock: Arc<ClusterClock>) -> Self {
         let threads = std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 4).max(1));
         Self {
@@ -122,12 +123,12 @@ impl Logins {
     }
 
     /// Looks up recently verified credentials, and extends their time in the cache.
-    pub(super) fn lookup(&self, credentials: &[u8], users: &Users) -> Option<Login> {
+    pub(super) fn lookup_cached_login(&self, credentials: &[u8], users: &Users) -> Option<Login> {
         let key = hmac::sign(&self.pepper, credentials);
         let now = Instant::now();
         let mut cache = self.cache.lock();
         let (login, end) = cache.get_mut(key.as_ref())?;
-        if now >= *end || !login.is_current(users) {
+        if now >= *end || !login.is_still_valid(users) {
             return None;
         }
         *end = now + CACHE_TTL;
@@ -135,9 +136,10 @@ impl Logins {
     }
 
     /// Looks up a recently verified password.
-    pub(super) fn lookup_password(&self, name: &str, password: &str, users: &Users) -> Option<Login> {
+    pub(super) fn lookup_cached_password(&self, name: &str, password: &str, users: &Users) -> Option<Login> {
         // Compare the name too: user `a:b` with password `c` has the same credentials as user `a` with password `b:c`.
-        self.lookup(encode_basic_credentials(name, password).as_bytes(), users).filter(|login| *login.name == *name)
+        self.lookup_cached_login(encode_basic_credentials(name, password).as_bytes(), users)
+            .filter(|login| *login.name == *name)
     }
 
     fn cache_login(&self, credentials: &[u8], login: &Login) {
@@ -164,13 +166,13 @@ impl Logins {
     pub(super) fn issue_token(&self, login: &Login, ttl: Duration, slides: bool) -> String {
         let end = (self.clock.now() + ttl).as_secs() << 1 | u64::from(slides);
         let claim = [&end.to_be_bytes(), login.name.as_bytes()].concat();
-        let signature = hmac::sign(&self.token_keys(&login.signer)[0].1, &claim);
+        let signature = hmac::sign(&self.token_signing_keys(&login.signer)[0].1, &claim);
         format!("{}.{}", URL_SAFE_NO_PAD.encode(&claim), URL_SAFE_NO_PAD.encode(signature))
     }
 
     /// Returns the key that signs a user's tokens, followed during a secret rotation by a second key that is also
     /// accepted.
-    fn token_keys(&self, signer: &[u8]) -> Vec<(EntryName, hmac::Key)> {
+    fn token_signing_keys(&self, signer: &[u8]) -> Vec<(EntryName, hmac::Key)> {
         let key = |entry: &Entry| match entry {
             Entry::Plain => (entry.name(), hmac::Key::new(HMAC_SHA256, signer)),
             Entry::Key(key) => (entry.name(), hmac::Key::new(HMAC_SHA256, &[signer, key.secret()].concat())),
@@ -191,7 +193,7 @@ impl Logins {
         let end = u64::from_be_bytes(*end);
         let name = str::from_utf8(name).ok()?;
         let signer = users.users.get(name)?.secrets.signer;
-        let mut keys = self.token_keys(&signer).into_iter();
+        let mut keys = self.token_signing_keys(&signer).into_iter();
         let (secret, _) = keys.find(|(_, key)| hmac::verify(key, &claim, &signature).is_ok())?;
         let expires = end >> 1;
         let slides = end & 1 == 1;
@@ -210,29 +212,31 @@ impl Logins {
     /// Whether the login used a token that would no longer be accepted for a new request.
     pub(super) fn has_expired(&self, login: &Login, users: &Users) -> bool {
         let Some(token) = &login.token else { return false };
-        self.lookup(&token.credentials, users).is_none() && self.check_token(&token.credentials, users).is_none()
+        self.lookup_cached_login(&token.credentials, users).is_none()
+            && self.check_token(&token.credentials, users).is_none()
     }
 
-    /// Takes a permit from the limit on pending logins. Acquire it before any waiting, and keep it until the
-    /// credentials are verified.
-    pub(super) fn acquire_login_permit(&self, client: Remote) -> Result<Share, Denial> {
-        self.waiting.take(client, 1).map_err(|_| Denial::Overloaded)
+    /// Takes a permit that counts toward the limit on pending logins. The caller must acquire the permit before it
+    /// waits for anything, and keep the permit until the credentials are verified.
+    pub(super) fn acquire_login_permit(&self, client: RemoteAddr) -> Result<BudgetShare, Denial> {
+        self.waiting.try_acquire(client, 1).map_err(|_| Denial::Overloaded)
     }
 
     /// Returns the user if the password is correct.
     pub(super) async fn check_password(
         &self,
-        client: Remote,
+        client: RemoteAddr,
         name: &str,
         password: &str,
         users: &Users,
     ) -> Result<Option<Login>, Denial> {
-        let lookup = || self.lookup_password(name, password, users);
+        let lookup = || self.lookup_cached_password(name, password, users);
         if let Some(login) = lookup() {
             return Ok(Some(login));
         }
-        let permits = self.acquire_thread(client).await?;
-        // A new client often sends several requests at once, and another one may have cached the password meanwhile.
+        let permits = self.acquire_hashing_permits(client).await?;
+        // A new client often sends several requests at once, so a concurrent request may have verified and cached the
+        // password while this request waited for a thread.
         if let Some(login) = lookup() {
             return Ok(Some(login));
         }
@@ -268,16 +272,15 @@ impl Logins {
         if !(1..=MAX_PASSWORD).contains(&password.len()) {
             return Err(Denial::Invalid("a password must have 1 to 72 bytes"));
         }
-        // Only administrators set passwords, so fairness between clients is not needed and they all use the queue for
-        // `None`.
-        let permits = self.acquire_thread(None).await?;
+        // Only administrators set passwords, so fairness between clients is not needed and all clients share one queue.
+        let permits = self.acquire_hashing_permits(None).await?;
         let hashed = world::spawn_blocking(move || (bcrypt::hash(password, COST), permits)).await;
         hashed.ok().and_then(|(hash, _)| hash.ok()).ok_or(Denial::Overloaded)
     }
 
     /// Waits until the client may use a hashing thread.
-    async fn acquire_thread(&self, client: Remote) -> Result<Vec<OwnedSemaphorePermit>, Denial> {
-        let [connection, address] = Consumer::of(client).map(|consumer| self.queue_for(consumer));
+    async fn acquire_hashing_permits(&self, client: RemoteAddr) -> Result<Vec<OwnedSemaphorePermit>, Denial> {
+        let [connection, address] = Consumer::for_client(client).map(|consumer| self.hashing_queue_for(consumer));
         let mut permits = Vec::new();
         for queue in [connection, address, self.threads.clone()] {
             permits.push(queue.acquire_owned().await.map_err(|_| Denial::Overloaded)?);
@@ -285,7 +288,7 @@ impl Logins {
         Ok(permits)
     }
 
-    fn queue_for(&self, consumer: Consumer) -> Arc<Semaphore> {
+    fn hashing_queue_for(&self, consumer: Consumer) -> Arc<Semaphore> {
         let mut queues = self.queues.lock();
         if let Some(queue) = queues.get(&consumer).and_then(Weak::upgrade) {
             return queue;
@@ -313,7 +316,7 @@ fn strip_auth_scheme<'a>(credentials: &'a [u8], scheme: &str) -> Option<&'a [u8]
 }
 
 /// Validates a base64-encoded password hash that the client computed itself.
-pub(super) fn parse_hash(text: &str) -> Result<String, Denial> {
+pub(super) fn parse_password_hash(text: &str) -> Result<String, Denial> {
     let hash = STANDARD.decode(text).ok().and_then(|hash| String::from_utf8(hash).ok());
     let is_valid = |hash: &String| hash.parse::<bcrypt::HashParts>().is_ok_and(|parts| parts.get_cost() <= MAX_COST);
     hash.filter(is_valid)
@@ -329,13 +332,14 @@ mod tests {
     fn the_users_of_a_backup_alone_sign_no_token() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, muster_secret::Secrets::generate(false).unwrap().to_text()).unwrap();
-        let node = Logins::new(Some(SecretFile::open(file.path()).unwrap()), Arc::default());
+        let node = Authenticator::new(Some(SecretFile::open(file.path()).unwrap()), Arc::default());
         let secrets = Secrets::new(None);
         let login = Login { name: "ann".into(), signer: secrets.signer, token: None };
-        let users = Users::default().changed(&[UserChange::AddUser("ann".into(), secrets)]).unwrap();
-        let accepts =
-            |from: &Logins| node.check_token(from.issue_token(&login, CACHE_TTL, false).as_bytes(), &users).is_some();
+        let users = Users::default().apply_changes(&[UserChange::AddUser("ann".into(), secrets)]).unwrap();
+        let accepts = |from: &Authenticator| {
+            node.check_token(from.issue_token(&login, CACHE_TTL, false).as_bytes(), &users).is_some()
+        };
         assert!(accepts(&node));
-        assert!(!accepts(&Logins::new(None, Arc::default())));
+        assert!(!accepts(&Authenticator::new(None, Arc::default())));
     }
 }

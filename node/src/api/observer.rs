@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use muster_api::Key;
 use muster_api::users::KeyspaceKind;
 use muster_common::rate_limit::LogRateLimit;
-use muster_listener::Remote;
+use muster_listener::RemoteAddr;
 
 use super::AppState;
 use crate::model::Keys;
@@ -18,24 +18,24 @@ static SLOW_REQUESTS: LogRateLimit = LogRateLimit::new();
 
 /// Tracks one request, and records its statistics when dropped. Recording on drop also covers requests that are
 /// cancelled because the client disconnected.
-pub(super) struct Observer<'a, C: Display> {
+pub(super) struct RequestObserver<'a, C: Display> {
     app: &'a AppState,
     call: C,
-    client: Remote,
+    client: RemoteAddr,
     began: Instant,
     is_timed: bool,
     trace: Rc<RefCell<Trace>>,
 }
 
-impl<'a, C: Display> Observer<'a, C> {
+impl<'a, C: Display> RequestObserver<'a, C> {
     /// `is_timed` is false for requests that are expected to take long, such as watches and backups.
-    pub(super) fn new(app: &'a AppState, call: C, client: Remote, is_timed: bool) -> Self {
+    pub(super) fn new(app: &'a AppState, call: C, client: RemoteAddr, is_timed: bool) -> Self {
         let began = Instant::now();
         Self { app, call, client, began, is_timed, trace: Rc::new(RefCell::new(Trace::new(began))) }
     }
 
-    pub(super) fn run<F: Future>(&self, request: F) -> impl Future<Output = F::Output> {
-        trace::scope(self.trace.clone(), request)
+    pub(super) fn run_with_trace<F: Future>(&self, request: F) -> impl Future<Output = F::Output> {
+        trace::run_with_trace(self.trace.clone(), request)
     }
 
     pub(super) fn elapsed(&self) -> Duration {
@@ -43,7 +43,7 @@ impl<'a, C: Display> Observer<'a, C> {
     }
 
     fn log_slow_request(&self, trace: &mut Trace, took: Duration) {
-        let Some(suppressed) = SLOW_REQUESTS.admit() else { return };
+        let Some(suppressed) = SLOW_REQUESTS.try_acquire() else { return };
         let (phase, phase_time) = trace.longest_phase();
         let (duration_ms, phase_ms) = (took.as_millis(), phase_time.as_millis());
 
@@ -75,7 +75,7 @@ impl<'a, C: Display> Observer<'a, C> {
     }
 }
 
-impl<C: Display> Drop for Observer<'_, C> {
+impl<C: Display> Drop for RequestObserver<'_, C> {
     fn drop(&mut self) {
         let mut trace = self.trace.borrow_mut();
         let took = self.is_timed.then(|| self.elapsed());

@@ -30,7 +30,7 @@ pub(super) async fn keep_auth_enabled(app: Weak<AppState>) {
 }
 
 /// Tells joining nodes through gossip whether the cluster has users. Runs until the node has stopped.
-pub(super) async fn announce_users(mut users: watch::Receiver<Arc<Users>>, metadata: watch::Sender<NodeMetadata>) {
+pub(super) async fn gossip_auth_status(mut users: watch::Receiver<Arc<Users>>, metadata: watch::Sender<NodeMetadata>) {
     users.mark_changed();
     while users.changed().await.is_ok() {
         let has_users = users.borrow().enabled;
@@ -58,21 +58,23 @@ pub(super) async fn enable_auth_if_required(app: &AppState) {
 }
 
 /// Returns the `security` section of `/cluster/status`.
-pub(super) fn status(app: &AppState) -> Security {
+pub(super) fn security_status(app: &AppState) -> Security {
     let tls = app.gate.tls.as_ref();
     let keys = app.admin.gossip.keys();
-    let expiry = tls.and_then(Tls::expiry).and_then(|expiry| expiry.duration_since(UNIX_EPOCH).ok());
+    let expiry = tls.and_then(Tls::certificate_expiry).and_then(|expiry| expiry.duration_since(UNIX_EPOCH).ok());
     let file = app.admin.peer_keys.as_ref();
     // Report the keys that gossip uses, because the file may have been reloaded but not yet applied.
     let (secrets, peer_keys) = match file {
-        Some(PeerKeys::Secret(_)) => (keys.names(), Vec::new()),
-        Some(PeerKeys::KeysFile(_)) => (Vec::new(), keys.names()),
+        Some(PeerKeys::Secret(_)) => (keys.entry_names(), Vec::new()),
+        Some(PeerKeys::KeysFile(_)) => (Vec::new(), keys.entry_names()),
         None => (Vec::new(), Vec::new()),
     };
     Security {
-        authenticates: app.gate.is_enabled() || app.gate.is_auth_pending() || tls.is_some_and(Tls::needs_certificate),
+        authenticates: app.gate.is_auth_enabled()
+            || app.gate.is_auth_pending()
+            || tls.is_some_and(Tls::requires_client_certificate),
         encrypts_clients: tls.is_some_and(Tls::is_required),
-        encrypts_peers: !keys.accepts_plain(),
+        encrypts_peers: !keys.accepts_plaintext(),
         secrets,
         peer_keys,
         reload_error: file.and_then(PeerKeys::reload_error).map(|error| error.to_string()),

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, UNIX_EPOCH};
 
-use muster_listener::{Outgoing, Tls};
+use muster_listener::{ResponseBudget, Tls};
 use tokio::sync::Semaphore;
 
-use super::activity::Recorder;
-use super::etcd::Etcd;
-use super::gate::Gate;
-use super::http::{Metrics, Surveys};
+use super::activity::ActivityRecorder;
+use super::etcd::EtcdApiState;
+use super::gate::AuthGate;
+use super::http::{ClusterReportCache, Metrics};
 use super::limits::LoadLimits;
 use crate::flags::{DEFAULT_MAX_VALUE_SIZE, Flags};
 use crate::memory;
@@ -59,22 +59,22 @@ pub(crate) struct AppState {
     pub(super) limits: WriteLimits,
     /// The write limits for etcd's API and for `/txn`, which may allow larger values than `limits`.
     pub(super) etcd_limits: WriteLimits,
-    pub(super) gate: Gate,
-    pub(super) etcd: Etcd,
-    pub(super) load: LoadLimits,
-    pub(super) outgoing: Outgoing,
-    /// The memory budget for unread watch events. It is separate from `outgoing`, because clients may leave events
-    /// unread for minutes.
-    pub(super) events: Outgoing,
+    pub(super) gate: AuthGate,
+    pub(super) etcd: EtcdApiState,
+    pub(super) load_limits: LoadLimits,
+    pub(super) response_budget: ResponseBudget,
+    /// The memory budget for unread watch events. It is separate from `response_budget`, because clients may leave
+    /// events unread for minutes.
+    pub(super) event_budget: ResponseBudget,
     pub(super) metrics: Metrics,
-    pub(super) activity: Recorder,
+    pub(super) activity: ActivityRecorder,
     /// Requests that take at least this long are logged.
     pub(super) slow_request: Duration,
-    pub(super) surveys: Surveys,
+    pub(super) cluster_reports: ClusterReportCache,
     /// Permits for summary scans such as `/usage`. Each keyspace has its own permits, because scanning the ring takes
     /// much longer.
-    pub(super) kv_overviews: Semaphore,
-    pub(super) ring_overviews: Semaphore,
+    pub(super) kv_scan_permits: Semaphore,
+    pub(super) ring_scan_permits: Semaphore,
     /// Set when shutdown begins. `/readyz` then fails, so that load balancers choose another node.
     pub(super) stopping: AtomicBool,
     /// Dropping this sender tells the server that the state has been released. It must be the last field, so that it is
@@ -110,17 +110,17 @@ impl AppState {
             admin,
             limits,
             etcd_limits,
-            gate: Gate::new(keyspace, tls.clone()),
-            etcd: Etcd::new(tls.is_some()),
-            load: LoadLimits::new(max_value_size),
-            outgoing: Outgoing::new(memory::fit(RESPONSE_BUDGET)),
-            events: Outgoing::new(memory::fit(RESPONSE_BUDGET)),
+            gate: AuthGate::new(keyspace, tls.clone()),
+            etcd: EtcdApiState::new(tls.is_some()),
+            load_limits: LoadLimits::new(max_value_size),
+            response_budget: ResponseBudget::new(memory::scale_to_memory_limit(RESPONSE_BUDGET)),
+            event_budget: ResponseBudget::new(memory::scale_to_memory_limit(RESPONSE_BUDGET)),
             metrics: Metrics::new(),
-            activity: Recorder::default(),
+            activity: ActivityRecorder::default(),
             slow_request: flags.slow_request.0,
-            surveys: Surveys::new(flags.cluster.clone()),
-            kv_overviews: Semaphore::new(MAX_OVERVIEWS),
-            ring_overviews: Semaphore::new(MAX_OVERVIEWS),
+            cluster_reports: ClusterReportCache::new(flags.cluster.clone()),
+            kv_scan_permits: Semaphore::new(MAX_OVERVIEWS),
+            ring_scan_permits: Semaphore::new(MAX_OVERVIEWS),
             stopping: AtomicBool::new(false),
             _in_use: None,
         }

@@ -8,7 +8,7 @@ use muster_api::users::KeyspaceKind;
 use serde::{Deserialize, Serialize};
 
 use crate::model::Rights;
-use crate::model::tally::{Group, Tally, directory_ends};
+use crate::model::tally::{Group, Tally, directory_prefix_lengths};
 
 /// Only directories within the first 128 bytes of a key are counted.
 const MAX_PREFIX: usize = 128;
@@ -43,7 +43,7 @@ struct Source {
 
 impl TrafficCounter {
     /// Counts one request.
-    pub(super) fn count(
+    pub(super) fn record_request(
         &mut self,
         user: Option<String>,
         address: Option<IpAddr>,
@@ -58,7 +58,7 @@ impl TrafficCounter {
     }
 
     /// Adds the counts in `rows` to this counter, each multiplied by `factor`.
-    pub(super) fn add(&mut self, rows: &TrafficRows, factor: f64) {
+    pub(super) fn add_scaled(&mut self, rows: &TrafficRows, factor: f64) {
         let scaled = |Requests { reads, writes }| Requests { reads: reads * factor, writes: writes * factor };
         for (prefix, requests) in &rows.prefix_counts {
             self.prefix_counts.add(prefix.clone(), scaled(*requests));
@@ -104,7 +104,7 @@ impl TrafficRows {
 }
 
 impl Group for Prefix {
-    fn wider(self) -> Self {
+    fn into_parent(self) -> Self {
         match self.prefix.split_last() {
             Some((_, name)) => Self { prefix: directory_prefix(name, MAX_TRAFFIC_DEPTH), ..self },
             None => Self { user: None, ..self },
@@ -113,7 +113,7 @@ impl Group for Prefix {
 }
 
 impl Group for Source {
-    fn wider(self) -> Self {
+    fn into_parent(self) -> Self {
         match self.address {
             Some(_) => Self { address: None, ..self },
             None => Self { user: None, ..self },
@@ -123,7 +123,7 @@ impl Group for Source {
 
 /// Returns the first `depth` directories of a key, or fewer if it has fewer.
 fn directory_prefix(key: &[u8], depth: usize) -> Vec<u8> {
-    key[..directory_ends(key).take(depth).last().unwrap_or(0)].to_vec()
+    key[..directory_prefix_lengths(key).take(depth).last().unwrap_or(0)].to_vec()
 }
 
 #[cfg(test)]
@@ -139,7 +139,7 @@ mod tests {
             } else {
                 format!("users/{number}/name")
             };
-            counter.count(None, None, KeyspaceKind::Kv, key.as_bytes(), true);
+            counter.record_request(None, None, KeyspaceKind::Kv, key.as_bytes(), true);
         }
         let rows = counter.into_rows();
         let shown = |depth| rows.visible_traffic(&Rights::All, depth, Vec::new()).prefixes;

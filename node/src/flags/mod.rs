@@ -14,11 +14,11 @@ use std::time::Duration;
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use muster_api::quantity::{Size, Span};
-use muster_common::flags::count;
+use muster_common::flags::parse_positive_count;
 use muster_common::logging::LogFormat;
 use muster_listener::TlsFlags;
 use uuid::Uuid;
-pub use value::{Listen, MAX_NAME, MAX_VALUE};
+pub use value::{ListenAddress, MAX_NAME, MAX_VALUE};
 
 use crate::memory;
 use crate::model::settings;
@@ -46,7 +46,7 @@ pub struct Flags {
     /// remembers it in the data directory. On a loopback address, the node accepts only requests for localhost, IP
     /// addresses, and the host names in this flag and in --advertise.
     #[arg(long, env = "MUSTER_HTTP", value_name = "ADDR", default_value = "0.0.0.0:8050", value_parser = value::parse_listen_address)]
-    pub http: Listen,
+    pub http: ListenAddress,
 
     /// Address to listen on for other nodes.
     ///
@@ -75,7 +75,7 @@ pub struct Flags {
     ///
     /// The nodes are found through the registry or --join. By default a registry waits for one node. Without a
     /// registry, all nodes listed in --join bootstrap the cluster together.
-    #[arg(long, env = "MUSTER_BOOTSTRAP_EXPECT", value_name = "N", value_parser = count::<NonZeroU32>)]
+    #[arg(long, env = "MUSTER_BOOTSTRAP_EXPECT", value_name = "N", value_parser = parse_positive_count::<NonZeroU32>)]
     pub bootstrap_expect: Option<NonZeroU32>,
 
     /// Display name of this node.
@@ -102,7 +102,7 @@ pub struct Flags {
     /// These are accepted in addition to the names described for --http, and all other names are rejected, which
     /// protects against DNS rebinding. None by default: a node that is not on loopback then accepts every name.
     #[arg(long, env = "MUSTER_ALLOWED_HOSTS", value_name = "NAME", value_delimiter = ',',
-          value_parser = muster_listener::host_name)]
+          value_parser = muster_listener::parse_host_name)]
     #[arg(help_heading = "Network")]
     pub allowed_hosts: Vec<String>,
 
@@ -112,7 +112,7 @@ pub struct Flags {
     /// can.
     #[allow(rustdoc::bare_urls, reason = "the comment is a help text")]
     #[arg(long, env = "MUSTER_ALLOWED_ORIGINS", value_name = "ORIGIN", value_delimiter = ',',
-          value_parser = muster_listener::origin)]
+          value_parser = muster_listener::parse_origin)]
     #[arg(help_heading = "Network")]
     pub allowed_origins: Vec<String>,
 
@@ -178,7 +178,8 @@ pub struct Flags {
     ///
     /// The other members only replicate. 5 by default: the cluster then survives two failures, and more voters would
     /// slow down every write. Change it later with `muster config`.
-    #[arg(long, env = "MUSTER_VOTERS", value_name = "N", default_value = "5", value_parser = count::<NonZeroU32>)]
+    #[arg(long, env = "MUSTER_VOTERS", value_name = "N", default_value = "5",
+          value_parser = parse_positive_count::<NonZeroU32>)]
     #[arg(help_heading = "Cluster")]
     pub voters: NonZeroU32,
 
@@ -228,7 +229,7 @@ pub struct Flags {
     ///
     /// At least 1MiB. 64MiB by default, which holds the hot data of a small cluster. In a container with less than 1GiB
     /// of memory, the default is a sixteenth of the memory limit.
-    #[arg(long, env = "MUSTER_CACHE_SIZE", value_name = "SIZE", default_value_t = Size(memory::fit(64 << 20) as u64),
+    #[arg(long, env = "MUSTER_CACHE_SIZE", value_name = "SIZE", default_value_t = Size(memory::scale_to_memory_limit(64 << 20) as u64),
           value_parser = value::parse_size_at_least_1_mib)]
     #[arg(help_heading = "Limits and tuning")]
     pub cache_size: Size,
@@ -353,7 +354,7 @@ pub fn parse() -> Flags {
 /// Parses the given arguments.
 pub fn try_parse(args: impl IntoIterator<Item = OsString>) -> Result<Flags, clap::Error> {
     let flags: Flags = muster_common::flags::try_parse(args.into_iter().map(expand_registry_alias))?;
-    match flags.find_conflict() {
+    match flags.find_conflicting_flags() {
         None => Ok(flags),
         Some(why) => Err(Flags::command().error(ErrorKind::ValueValidation, why)),
     }
@@ -373,7 +374,7 @@ fn expand_registry_alias(arg: OsString) -> OsString {
 
 impl Flags {
     /// The host names by which clients reach this node.
-    pub fn names(&self) -> Vec<String> {
+    pub fn client_host_names(&self) -> Vec<String> {
         [Some(&self.http.host), self.advertise.as_ref()].into_iter().flatten().cloned().collect()
     }
 
@@ -382,7 +383,7 @@ impl Flags {
     ///
     /// The name resolves to the node's peer address, so this returns `None` if the client port is not reachable at that
     /// address.
-    pub fn advertised_http(&self, port: u16) -> Option<String> {
+    pub fn advertised_http_address(&self, port: u16) -> Option<String> {
         let name = self.advertise.as_ref().filter(|host| host.parse::<IpAddr>().is_err())?;
         let http = self.http.address.ip();
         let peer = self.peer.ip();
@@ -391,13 +392,13 @@ impl Flags {
     }
 
     /// Returns an error message if some flags contradict each other.
-    fn find_conflict(&self) -> Option<String> {
+    fn find_conflicting_flags(&self) -> Option<String> {
         let Self {
             heartbeat,
             election_timeout,
             max_value_size,
             snapshot_every,
-            http: Listen { address: http, .. },
+            http: ListenAddress { address: http, .. },
             peer,
             ..
         } = self;
@@ -462,7 +463,7 @@ mod tests {
     #[test]
     fn the_host_names_of_a_node_are_those_in_its_flags() {
         let flags = run(&["--http", "localhost:8050", "--advertise", "n1.example"]).unwrap();
-        assert_eq!(flags.names(), ["localhost", "n1.example"]);
+        assert_eq!(flags.client_host_names(), ["localhost", "n1.example"]);
     }
 
     #[test]
@@ -475,7 +476,7 @@ mod tests {
             ("127.0.0.1:1", "0.0.0.0:2", None),
         ] {
             let flags = run(&["--http", http, "--peer", peer, "--advertise", "db1"]).unwrap();
-            assert_eq!(flags.advertised_http(1).as_deref(), expected, "{http} and {peer}");
+            assert_eq!(flags.advertised_http_address(1).as_deref(), expected, "{http} and {peer}");
         }
     }
 
@@ -501,7 +502,7 @@ mod tests {
             (&["--name", "a\nb"], "printable"),
             (&["--cluster", ""], "1 to 64 bytes"),
             (&["--zone", ""], "1 to 64 bytes"),
-            (&["--zone", "a "], "another zone"),
+            (&["--zone", "a "], "invalid zone"),
             (&["--http", "8050"], "host:port"),
             (&["--http", "127.0.0.1:8051", "--peer", "0.0.0.0:8051"], "same TCP port"),
             (&["--join", "somewhere"], "host:port"),
@@ -509,12 +510,12 @@ mod tests {
             (&["-ra", "registry:8080"], "http://"),
             (&["-ra", "ftp://registry"], "http://"),
             (&["-ra", "http://"], "http://"),
-            (&["--advertise", "0.0.0.0"], "others can reach"),
+            (&["--advertise", "0.0.0.0"], "other hosts can reach"),
             (&["--advertise", "host:80"], "without a port"),
-            (&["--voters", "0"], "a whole number from 1"),
+            (&["--voters", "0"], "a positive integer"),
             (&["--replace-after", "0s"], "at least 1s"),
             (&["--replace-after", "999ms"], "at least 1s"),
-            (&["--bootstrap-expect", "0"], "a whole number from 1"),
+            (&["--bootstrap-expect", "0"], "a positive integer"),
             (&["--priority", "x"], "--priority"),
             (&["--heartbeat", "0s"], "without a pause"),
             (&["--heartbeat", "5"], "invalid duration"),

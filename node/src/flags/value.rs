@@ -13,7 +13,7 @@ pub const MAX_NAME: usize = 64;
 
 /// The address on which the node listens for clients.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listen {
+pub struct ListenAddress {
     /// The address to bind.
     pub address: SocketAddr,
     /// The host as it was given, which may be a name.
@@ -21,23 +21,24 @@ pub struct Listen {
 }
 
 /// Parses a listen address and keeps the host as it was written.
-pub(super) fn parse_listen_address(text: &str) -> Result<Listen, String> {
+pub(super) fn parse_listen_address(text: &str) -> Result<ListenAddress, String> {
     let host = text.rsplit_once(':').map_or(text, |(host, _)| host).to_owned();
-    Ok(Listen { address: parse_bind_address(text)?, host })
+    Ok(ListenAddress { address: parse_bind_address(text)?, host })
 }
 
 /// Parses an address to bind. A host name is resolved immediately, because it must belong to this machine.
 pub(super) fn parse_bind_address(text: &str) -> Result<SocketAddr, String> {
-    let found = text.to_socket_addrs().map_err(|error| format!("{error}; write host:port, such as 127.0.0.1:8050"))?;
-    found.into_iter().next().ok_or_else(|| "the name has no address; write host:port".to_owned())
+    let found =
+        text.to_socket_addrs().map_err(|error| format!("{error}; expected host:port, such as 127.0.0.1:8050"))?;
+    found.into_iter().next().ok_or_else(|| "failed to resolve the host name; expected host:port".to_owned())
 }
 
 /// Parses the address of another node. A host name is resolved later, on each connection attempt.
 pub(super) fn parse_host_port(text: &str) -> Result<String, String> {
     let parts = text.rsplit_once(':');
     match parts.map(|(host, port)| (host, port.parse::<u16>())) {
-        Some((host, Ok(1..))) if is_host(host) => Ok(text.to_owned()),
-        _ => Err("write host:port, such as 10.0.0.7:8051 or [::1]:8051".to_owned()),
+        Some((host, Ok(1..))) if is_valid_host(host) => Ok(text.to_owned()),
+        _ => Err("expected host:port, such as 10.0.0.7:8051 or [::1]:8051".to_owned()),
     }
 }
 
@@ -47,7 +48,7 @@ pub(super) fn parse_registry_url(text: &str) -> Result<String, String> {
         Some(host) if !host.is_empty() && !host.contains(['/', '?', '#', '@', ' ']) => {
             Ok(text.trim_end_matches('/').to_owned())
         }
-        _ => Err("write http://host:port, such as http://127.0.0.1:8080".to_owned()),
+        _ => Err("expected http://host:port, such as http://127.0.0.1:8080".to_owned()),
     }
 }
 
@@ -56,15 +57,15 @@ pub(super) fn parse_advertised_host(text: &str) -> Result<String, String> {
     let bare = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).unwrap_or(text);
     match bare.parse::<IpAddr>() {
         Ok(ip) if ip.is_unspecified() || ip.is_multicast() => {
-            Err("write an address that others can reach, not a wildcard or multicast address".to_owned())
+            Err("expected an address that other hosts can reach, not a wildcard or multicast address".to_owned())
         }
         Ok(_) => Ok(bare.to_owned()),
-        Err(_) if is_host(text) && !text.contains(':') => Ok(text.to_owned()),
-        Err(_) => Err("write a host name or an address, without a port".to_owned()),
+        Err(_) if is_valid_host(text) && !text.contains(':') => Ok(text.to_owned()),
+        Err(_) => Err("expected a host name or an IP address, without a port".to_owned()),
     }
 }
 
-fn is_host(text: &str) -> bool {
+fn is_valid_host(text: &str) -> bool {
     !text.is_empty() && !text.chars().any(|c| c.is_whitespace() || c.is_control() || "/?#@".contains(c))
 }
 
@@ -82,7 +83,7 @@ pub(super) fn parse_name(text: &str) -> Result<String, String> {
 /// Parses a zone name. Rejects surrounding whitespace, which environment files preserve at the end of a line.
 pub(super) fn parse_zone(text: &str) -> Result<String, String> {
     if text.trim() != text {
-        return Err(format!("`{text}` would be another zone than `{}`; remove the spaces around it", text.trim()));
+        return Err(format!("invalid zone `{text}`: remove the spaces around `{}`", text.trim()));
     }
     parse_name(text)
 }

@@ -1,4 +1,4 @@
-//! The address at which other nodes reach this one. It may change while the node runs.
+//! The address at which other nodes reach this one. The address may change while the node runs.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -9,7 +9,7 @@ use log::{info, warn};
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
-use super::context::Context;
+use super::context::NodeContext;
 use super::discovery::Discovery;
 use crate::members::route;
 
@@ -29,7 +29,7 @@ const DEFAULT_ROUTE_PROBE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new
 
 /// The name in `--advertise` does not resolve.
 #[derive(Debug, thiserror::Error)]
-#[error("--advertise {name} has no address: {source}")]
+#[error("failed to resolve --advertise {name}: {source}")]
 pub struct ResolveError {
     name: String,
     source: io::Error,
@@ -42,20 +42,20 @@ pub(crate) struct OwnAddress {
     pub(crate) host: IpAddr,
     /// The preferred address. The node switches back to it whenever the machine has that address again, even after a
     /// restart. `None` while `host` is only a guess, because no node on another machine is known yet.
-    pub(crate) home: Option<IpAddr>,
+    pub(crate) preferred_host: Option<IpAddr>,
 }
 
-impl Context {
+impl NodeContext {
     /// Determines the address to advertise at startup.
-    pub(crate) async fn own_address(&self, bound: IpAddr) -> Result<OwnAddress, ResolveError> {
-        let kept = self.with_identity(|identity| identity.advertised().and_then(|host| host.parse().ok())).await;
+    pub(crate) async fn determine_own_address(&self, bound: IpAddr) -> Result<OwnAddress, ResolveError> {
+        let kept = self.with_identity(|identity| identity.advertised_host().and_then(|host| host.parse().ok())).await;
         let home = kept.filter(|home: &IpAddr| !home.is_loopback());
-        let last = OwnAddress { host: home.unwrap_or(Ipv4Addr::LOCALHOST.into()), home };
+        let last = OwnAddress { host: home.unwrap_or(Ipv4Addr::LOCALHOST.into()), preferred_host: home };
         match (&self.flags.advertise, &self.discovery) {
-            (Some(name), _) if home.is_none() => wait_until_resolves(name, bound).await?,
+            (Some(name), _) if home.is_none() => wait_until_name_resolves(name, bound).await?,
             (None, Some(discovery)) if bound.is_unspecified() && !is_reachable_at(bound, last.host) => {
-                let mut state = discovery.state();
-                if timeout(NETWORK_TIMEOUT, state.wait_for(|state| state.responding > 0)).await.is_err() {
+                let mut state = discovery.subscribe_state();
+                if timeout(NETWORK_TIMEOUT, state.wait_for(|state| state.responding_registries > 0)).await.is_err() {
                     warn!("no registry responded with this node's address; using the address that routes to its peers");
                 }
             }
@@ -64,7 +64,7 @@ impl Context {
         // The resolver waits half a minute for an unresponsive DNS server. A node with a saved address doesn't need to
         // wait that long.
         let limit = if home.is_some() { NETWORK_TIMEOUT } else { Duration::MAX };
-        let why = match timeout(limit, self.find_address(bound, last)).await {
+        let why = match timeout(limit, self.recompute_own_address(bound, last)).await {
             Ok(Ok(address)) => return Ok(address),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "the DNS lookup timed out".to_owned(),
@@ -81,7 +81,7 @@ impl Context {
         loop {
             sleep(pause).await;
             // Treat a failed lookup as temporary, and keep the current address.
-            let now = self.find_address(bound, before).await.unwrap_or(before);
+            let now = self.recompute_own_address(bound, before).await.unwrap_or(before);
             if now.host != before.host {
                 info!(address:% = now.host; "the advertised address is now {} (was {})", now.host, before.host);
             }
@@ -92,19 +92,19 @@ impl Context {
     }
 
     /// Sends this node's address to the registries, and saves it for the next start.
-    pub(crate) async fn save_address(&self, OwnAddress { host, home }: OwnAddress) {
+    pub(crate) async fn publish_and_save_address(&self, OwnAddress { host, preferred_host: home }: OwnAddress) {
         if let Some(discovery) = &self.discovery
             && self.flags.advertise.is_none()
             // If the peer port is bound to a specific address, clients may be on another network and unable to reach
-            // it.
+            // that address.
             && self.flags.peer.ip().is_unspecified()
             && !host.is_loopback()
         {
             // Send the address explicitly, because a registry on the same machine would only see a loopback address.
-            discovery.update(|registration| registration.advertise = Some(host.to_string()));
+            discovery.update_registration(|registration| registration.advertise = Some(host.to_string()));
         }
         if let Some(home) = home
-            && let Err(error) = self.with_identity(move |identity| identity.set_advertised(home.to_string())).await
+            && let Err(error) = self.with_identity(move |identity| identity.set_advertised_host(home.to_string())).await
         {
             warn!(error:%; "failed to save this node's address for the next start: {error}");
         }
@@ -112,33 +112,33 @@ impl Context {
 
     /// Returns the advertised address of the client port.
     pub(crate) fn advertised_client_address(&self, at: SocketAddr, host: IpAddr) -> String {
-        match self.flags.advertised_http(at.port()) {
+        match self.flags.advertised_http_address(at.port()) {
             Some(named) => named,
             None if at.ip().is_unspecified() => SocketAddr::new(host, at.port()).to_string(),
             None => at.to_string(),
         }
     }
 
-    async fn find_address(&self, bound: IpAddr, before: OwnAddress) -> Result<OwnAddress, ResolveError> {
+    async fn recompute_own_address(&self, bound: IpAddr, before: OwnAddress) -> Result<OwnAddress, ResolveError> {
         let others = async {
-            // Try the registries first. A seed may be in a container network whose address range means something else
-            // on this host.
-            let mut others: Vec<String> = self.discovery.iter().flat_map(Discovery::addresses).collect();
-            others.extend(self.seeds().await);
+            // Try the registries first. A seed may be in a container network whose address range is routed elsewhere on
+            // this host.
+            let mut others: Vec<String> = self.discovery.iter().flat_map(Discovery::registry_addresses).collect();
+            others.extend(self.seed_addresses().await);
             others
         };
-        find_address(self.flags.advertise.as_deref(), bound, before, others).await
+        choose_advertised_address(self.flags.advertise.as_deref(), bound, before, others).await
     }
 }
 
 /// Determines the address to advertise, given the previous address. Fails if `name` does not resolve.
-async fn find_address(
+async fn choose_advertised_address(
     name: Option<&str>,
     bound: IpAddr,
     before: OwnAddress,
     others: impl Future<Output = Vec<String>>,
 ) -> Result<OwnAddress, ResolveError> {
-    let preferred = |host| OwnAddress { host, home: Some(host) };
+    let preferred = |host| OwnAddress { host, preferred_host: Some(host) };
 
     // An explicit `--advertise` wins, followed by an explicit bind address.
     if let Some(name) = name {
@@ -153,7 +153,7 @@ async fn find_address(
     }
 
     // Keep the preferred or the current address while this machine still has it.
-    if let Some(home) = before.home
+    if let Some(home) = before.preferred_host
         && let Some(host) = [home, before.host].into_iter().find(|host| is_reachable_at(bound, *host))
     {
         return Ok(OwnAddress { host, ..before });
@@ -168,7 +168,7 @@ async fn find_address(
         for target in targets {
             match route::source_ip_towards(target).filter(|host| accepts_ip_family(bound, *host)) {
                 Some(host) if !host.is_loopback() && !route::is_local_ip(target.ip()) => {
-                    return Ok(OwnAddress { host, home: before.home.or(Some(host)) });
+                    return Ok(OwnAddress { host, preferred_host: before.preferred_host.or(Some(host)) });
                 }
                 Some(host) => {
                     guess.get_or_insert(host);
@@ -183,7 +183,7 @@ async fn find_address(
     // Without a network, the former address is the best guess.
     let guess = guess
         .or_else(|| route::source_ip_towards(DEFAULT_ROUTE_PROBE))
-        .filter(|host| before.home.is_none() || !host.is_loopback());
+        .filter(|host| before.preferred_host.is_none() || !host.is_loopback());
     Ok(guess.map_or(before, |host| OwnAddress { host, ..before }))
 }
 
@@ -198,7 +198,7 @@ fn accepts_ip_family(bound: IpAddr, host: IpAddr) -> bool {
 }
 
 /// Waits up to [`FIRST_RESOLVE_TIMEOUT`] for a name to resolve.
-async fn wait_until_resolves(name: &str, bound: IpAddr) -> Result<(), ResolveError> {
+async fn wait_until_name_resolves(name: &str, bound: IpAddr) -> Result<(), ResolveError> {
     let Err(why) = resolve_advertised_name(name, bound).await else { return Ok(()) };
     warn!(address = name, error:% = why; "{why}; retrying for {} s", FIRST_RESOLVE_TIMEOUT.as_secs());
     let again = async {
@@ -228,7 +228,7 @@ mod tests {
 
     const ANY: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
     const HERE: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    const FIRST: OwnAddress = OwnAddress { host: HERE, home: None };
+    const FIRST: OwnAddress = OwnAddress { host: HERE, preferred_host: None };
 
     #[test]
     fn an_address_of_the_other_family_does_not_fit() {
@@ -243,22 +243,22 @@ mod tests {
         for (name, preferred) in
             [("localhost", bound), ("127.0.0.1", HERE), ("192.0.2.9", "192.0.2.9".parse().unwrap())]
         {
-            let own_address = find_address(Some(name), bound, FIRST, ready(Vec::new())).await.unwrap();
-            assert_eq!(own_address, OwnAddress { host: preferred, home: Some(preferred) }, "{name}");
+            let own_address = choose_advertised_address(Some(name), bound, FIRST, ready(Vec::new())).await.unwrap();
+            assert_eq!(own_address, OwnAddress { host: preferred, preferred_host: Some(preferred) }, "{name}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_name_that_never_resolves_ends_the_first_start() {
         let since = tokio::time::Instant::now();
-        let error = wait_until_resolves("no..name", ANY).await.unwrap_err().to_string();
-        assert!(error.contains("--advertise no..name has no address"), "{error}");
+        let error = wait_until_name_resolves("no..name", ANY).await.unwrap_err().to_string();
+        assert!(error.contains("failed to resolve --advertise no..name"), "{error}");
         assert_eq!(since.elapsed(), FIRST_RESOLVE_TIMEOUT);
     }
 
     #[tokio::test]
     async fn an_address_is_a_guess_until_another_machine_is_known() {
         let beside = ready(vec!["127.0.0.1:9".to_owned()]);
-        assert_eq!(find_address(None, ANY, FIRST, beside).await.unwrap(), FIRST);
+        assert_eq!(choose_advertised_address(None, ANY, FIRST, beside).await.unwrap(), FIRST);
     }
 }

@@ -9,50 +9,53 @@ use parking_lot::Mutex;
 use super::discovery::Discovery;
 use super::identity::Identity;
 use super::peer_keys::PeerKeys;
-use super::restored::Restored;
+use super::restored::RestoredData;
 use crate::flags::Flags;
 
 /// The flags, the identity and the registries of this node. Cheap to clone.
 #[derive(Debug, Clone)]
-pub struct Context {
+pub struct NodeContext {
     pub(crate) flags: Arc<Flags>,
     pub(crate) identity: Arc<Mutex<Identity>>,
     pub(crate) discovery: Option<Discovery>,
-    /// The file of `--secret` or `--keys-file`.
+    /// The source of the keys that encrypt peer traffic: the file given by `--secret` or `--keys-file`.
     pub(crate) peer_keys: Option<PeerKeys>,
     /// The data from `muster restore`, if this node started with such data and without a cluster.
-    pub(crate) restored: Option<Restored>,
+    pub(crate) restored: Option<RestoredData>,
 }
 
-impl Context {
+impl NodeContext {
     /// Reads or changes the identity on a blocking thread.
     pub(crate) async fn with_identity<T: Send + 'static>(
         &self,
         run: impl FnOnce(&mut Identity) -> T + Send + 'static,
     ) -> T {
-        with_lock(&self.identity, run).await
+        run_locked_on_blocking_thread(&self.identity, run).await
     }
 
     /// Returns the seed addresses: the members saved by the last run, `--join`, and the seeds from the registries.
-    pub(crate) async fn seeds(&self) -> Vec<String> {
+    pub(crate) async fn seed_addresses(&self) -> Vec<String> {
         let mut seeds: BTreeSet<String> = self.saved_peer_addresses().await.into_iter().collect();
         seeds.extend(self.flags.join.iter().cloned());
         if let Some(discovery) = &self.discovery {
-            seeds.extend(discovery.state().borrow().seeds.iter().map(|seed| seed.peer.clone()));
+            seeds.extend(discovery.subscribe_state().borrow().seeds.iter().map(|seed| seed.peer.clone()));
         }
         seeds.into_iter().collect()
     }
 
     /// Returns the peer addresses saved in the identity file, which belong to members that were recently alive.
     pub(crate) async fn saved_peer_addresses(&self) -> Vec<String> {
-        self.with_identity(|identity| identity.peers().to_vec()).await
+        self.with_identity(|identity| identity.peer_addresses().to_vec()).await
     }
 }
 
-/// Runs `run` under the lock on a blocking thread. A change needs two fsyncs, and a hung disk must not stall gossip and
-/// reads on a small machine where one thread runs all tasks. Once started, a change completes even if the caller is
-/// cancelled.
-async fn with_lock<T, R>(shared: &Arc<Mutex<T>>, run: impl FnOnce(&mut T) -> R + Send + 'static) -> R
+/// Runs `run` under the lock on a blocking thread. Changing the identity needs two fsyncs, and a hung disk must not
+/// stall gossip and reads on a small machine where one thread runs all tasks. Once started, a change completes even if
+/// the caller is cancelled.
+async fn run_locked_on_blocking_thread<T, R>(
+    shared: &Arc<Mutex<T>>,
+    run: impl FnOnce(&mut T) -> R + Send + 'static,
+) -> R
 where
     T: Send + 'static,
     R: Send + 'static,
@@ -76,7 +79,7 @@ mod tests {
     async fn other_tasks_run_while_a_write_hangs() {
         let disk = Arc::new(Mutex::new(0));
         let (mend, mended) = std::sync::mpsc::channel();
-        let write = with_lock(&disk, move |written| {
+        let write = run_locked_on_blocking_thread(&disk, move |written| {
             mended.recv().unwrap();
             *written = 1;
         });

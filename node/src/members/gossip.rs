@@ -7,12 +7,12 @@ use std::sync::Arc;
 use muster_cluster::runtime::{Cluster, IncomingStream, Metrics, Options, TimestampFile, View};
 use muster_cluster::swim::{self, Report};
 use muster_cluster::world::net::{TcpListener, UdpSocket};
-use muster_common::metrics::Page;
+use muster_common::metrics::MetricsPage;
 use tokio::sync::{mpsc, watch};
 use uuid::Uuid;
 
 use super::address::{OwnAddress, ResolveError};
-use super::context::Context;
+use super::context::NodeContext;
 use super::member_list::{MemberList, NodeMetadata, Phase};
 use crate::model::ClusterVersion;
 
@@ -40,9 +40,9 @@ pub struct Gossip {
     pub cluster: Cluster,
     /// All known members, including this node. Subscribers are not notified of changes that only affect probe results.
     pub members: watch::Receiver<Arc<MemberList>>,
-    /// The metadata of this node, see [`Self::publish`].
-    pub(crate) own: watch::Sender<NodeMetadata>,
-    /// A receiver that has only seen the initial value of `own`, so that `publish` misses no change.
+    /// The metadata of this node, see [`Self::publish_metadata_changes`].
+    pub(crate) own_metadata: watch::Sender<NodeMetadata>,
+    /// A receiver that has only seen the initial metadata, so that `publish_metadata_changes` misses no change.
     published: watch::Receiver<NodeMetadata>,
     own_address: OwnAddress,
     peer_at: SocketAddr,
@@ -55,14 +55,14 @@ impl Gossip {
     /// # Errors
     /// Fails if `--advertise` does not resolve, or if the last incarnation cannot be read.
     pub async fn start(
-        context: &Context,
+        context: &NodeContext,
         cluster_id: Option<Uuid>,
         (udp, tcp): (UdpSocket, TcpListener),
         http_at: SocketAddr,
     ) -> Result<(Self, mpsc::Receiver<IncomingStream>), GossipError> {
         let peer_at = tcp.local_addr()?;
-        let own_address = context.own_address(peer_at.ip()).await?;
-        context.save_address(own_address).await;
+        let own_address = context.determine_own_address(peer_at.ip()).await?;
+        context.publish_and_save_address(own_address).await;
         let flags = &context.flags;
         let is_new = context.with_identity(|identity| identity.is_new()).await;
         let own = NodeMetadata {
@@ -76,7 +76,8 @@ impl Gossip {
             holds_version: flags.hold_version,
             restore: match &context.restored {
                 Some(restored) => Some(restored.id),
-                // The other restored nodes must know this before the new cluster has applied its first entry.
+                // Read the restore id from the identity file, because the other restored nodes need the id before the
+                // new cluster has applied its first log entry.
                 None => context.with_identity(|identity| identity.restored_from()).await,
             },
             bootstrap_vote: None,
@@ -87,21 +88,21 @@ impl Gossip {
         let config = swim::Config::lan(&flags.cluster);
         let mut options = Options::new(config, id, SocketAddr::new(own_address.host, peer_at.port()), stamps);
         options.metadata = own.encode();
-        options.seeds = context.seeds().await;
+        options.seeds = context.seed_addresses().await;
         if let Some(file) = &context.peer_keys {
             options.keys = file.current();
         }
         let (cluster, incoming) = Cluster::start(options, udp, tcp).await?;
         if let Some(file) = context.peer_keys.clone() {
-            tokio::spawn(file.apply_changes(cluster.clone()));
+            tokio::spawn(file.apply_key_changes_to_gossip(cluster.clone()));
         }
         let members = spawn_member_list_updater(&cluster);
         let (own, published) = watch::channel(own);
-        Ok((Self { cluster, members, own, published, own_address, peer_at, http_at }, incoming))
+        Ok((Self { cluster, members, own_metadata: own, published, own_address, peer_at, http_at }, incoming))
     }
 
-    /// Publishes every change of `own` through gossip.
-    pub(crate) async fn publish(&self) {
+    /// Publishes every change of this node's metadata through gossip.
+    pub(crate) async fn publish_metadata_changes(&self) {
         let mut own = self.published.clone();
         while own.changed().await.is_ok() {
             let metadata = own.borrow_and_update().encode();
@@ -110,27 +111,27 @@ impl Gossip {
     }
 
     /// Watches for changes of this node's address and announces them.
-    pub(crate) async fn follow_address(&self, context: &Context) {
+    pub(crate) async fn announce_address_changes(&self, context: &NodeContext) {
         let mut own_address = self.own_address;
         loop {
             own_address = context.wait_for_new_address(self.peer_at.ip(), own_address).await;
             let http = context.advertised_client_address(self.http_at, own_address.host);
             let _: Result<_, _> =
                 self.cluster.set_address(SocketAddr::new(own_address.host, self.peer_at.port())).await;
-            self.own.send_if_modified(|own| {
+            self.own_metadata.send_if_modified(|own| {
                 let changed = own.http != http;
                 own.http = http;
                 changed
             });
-            context.save_address(own_address).await;
+            context.publish_and_save_address(own_address).await;
         }
     }
 }
 
 /// Spawns a task that converts gossip's view into a member list, until gossip stops.
 fn spawn_member_list_updater(cluster: &Cluster) -> watch::Receiver<Arc<MemberList>> {
-    let mut views = cluster.members();
-    let read = |view: &View| Arc::new(MemberList::of(&view.members));
+    let mut views = cluster.watch_members();
+    let read = |view: &View| Arc::new(MemberList::from_gossip_members(&view.members));
     let (members, seen) = watch::channel(read(&views.borrow_and_update().clone()));
     tokio::spawn(async move {
         while views.changed().await.is_ok() {
@@ -147,13 +148,17 @@ fn spawn_member_list_updater(cluster: &Cluster) -> watch::Receiver<Arc<MemberLis
 }
 
 /// Adds gossip's counters to `/metrics`.
-pub(crate) fn collect(metrics: &Metrics, into: &mut Page) {
+pub(crate) fn collect_gossip_counters(metrics: &Metrics, into: &mut MetricsPage) {
     let swim = &metrics.swim;
-    into.counter("muster_gossip_datagrams_sent_total", "Datagrams sent.", metrics.datagrams_sent);
-    into.counter("muster_gossip_datagrams_received_total", "Datagrams received.", metrics.datagrams_received);
-    into.counter("muster_gossip_bytes_sent_total", "Bytes sent as datagrams.", metrics.datagram_bytes_sent);
-    into.counter("muster_gossip_bytes_received_total", "Bytes received as datagrams.", metrics.datagram_bytes_received);
-    into.counters(
+    into.add_counter("muster_gossip_datagrams_sent_total", "Datagrams sent.", metrics.datagrams_sent);
+    into.add_counter("muster_gossip_datagrams_received_total", "Datagrams received.", metrics.datagrams_received);
+    into.add_counter("muster_gossip_bytes_sent_total", "Bytes sent as datagrams.", metrics.datagram_bytes_sent);
+    into.add_counter(
+        "muster_gossip_bytes_received_total",
+        "Bytes received as datagrams.",
+        metrics.datagram_bytes_received,
+    );
+    into.add_labeled_counters(
         "muster_gossip_dropped_total",
         "Dropped packets and connections, by reason.",
         "reason",
@@ -177,24 +182,28 @@ pub(crate) fn collect(metrics: &Metrics, into: &mut Page) {
             ("version", metrics.refused_version),
         ],
     );
-    into.counter(
+    into.add_counter(
         "muster_gossip_drifted_stamps_total",
         "HLC timestamps beyond the drift bound.",
         swim.drifted_timestamps,
     );
-    into.counter(
+    into.add_counter(
         "muster_gossip_exchanges_dialled_total",
         "Full exchanges started by this node.",
         metrics.exchanges_dialled,
     );
-    into.counter("muster_gossip_exchanges_failed_total", "Full exchanges that failed.", metrics.exchanges_failed);
-    into.counter("muster_gossip_exchange_bytes_sent_total", "Bytes of exchanges sent.", metrics.exchange_bytes_sent);
-    into.counter(
+    into.add_counter("muster_gossip_exchanges_failed_total", "Full exchanges that failed.", metrics.exchanges_failed);
+    into.add_counter(
+        "muster_gossip_exchange_bytes_sent_total",
+        "Bytes of exchanges sent.",
+        metrics.exchange_bytes_sent,
+    );
+    into.add_counter(
         "muster_gossip_exchange_bytes_received_total",
         "Bytes of exchanges received.",
         metrics.exchange_bytes_received,
     );
-    into.counters(
+    into.add_labeled_counters(
         "muster_gossip_probes_total",
         "Finished probes, by how the first response arrived.",
         "result",
@@ -205,16 +214,24 @@ pub(crate) fn collect(metrics: &Metrics, into: &mut Page) {
             ("failed", swim.probes_failed),
         ],
     );
-    into.counters(
+    into.add_labeled_counters(
         "muster_gossip_nacks_total",
         "Nacks from relays that got no response: received, missed, sent.",
         "what",
         [("received", swim.nacks_received), ("missed", swim.nacks_missed), ("sent", swim.nacks_sent)],
     );
-    into.counter("muster_gossip_late_timers_total", "Probe periods that began late on this node.", swim.timers_late);
-    into.counter("muster_peer_streams_accepted_total", "Accepted connections of peers.", metrics.streams_accepted);
-    into.counter("muster_peer_bytes_sent_total", "Bytes sent over connections to peers.", metrics.stream_bytes_sent);
-    into.counter(
+    into.add_counter(
+        "muster_gossip_late_timers_total",
+        "Probe periods that began late on this node.",
+        swim.timers_late,
+    );
+    into.add_counter("muster_peer_streams_accepted_total", "Accepted connections of peers.", metrics.streams_accepted);
+    into.add_counter(
+        "muster_peer_bytes_sent_total",
+        "Bytes sent over connections to peers.",
+        metrics.stream_bytes_sent,
+    );
+    into.add_counter(
         "muster_peer_bytes_received_total",
         "Bytes received over connections to peers.",
         metrics.stream_bytes_received,
@@ -222,9 +239,9 @@ pub(crate) fn collect(metrics: &Metrics, into: &mut Page) {
 }
 
 /// Adds gossip's gauges, round-trip histogram and suspicion counters to `/metrics`.
-pub(crate) fn collect_report(report: &Report, into: &mut Page) {
-    into.gauge("muster_gossip_health", "Health score of this node; 0 is healthy.", report.health);
-    into.gauges(
+pub(crate) fn collect_gossip_report_metrics(report: &Report, into: &mut MetricsPage) {
+    into.add_gauge("muster_gossip_health", "Health score of this node; 0 is healthy.", report.health);
+    into.add_labeled_gauges(
         "muster_gossip_queue",
         "Queued and unfinished work, by kind.",
         "queue",
@@ -236,30 +253,30 @@ pub(crate) fn collect_report(report: &Report, into: &mut Page) {
             ("timers", report.timers),
         ],
     );
-    into.gauge("muster_gossip_loss_ratio", "Share of datagrams lost recently, as measured by probes.", report.loss);
-    into.gauge(
+    into.add_gauge("muster_gossip_loss_ratio", "Share of datagrams lost recently, as measured by probes.", report.loss);
+    into.add_gauge(
         "muster_gossip_ping_chance",
         "Estimated chance that a member is probed in a period.",
         report.ping_chance,
     );
-    into.gauge(
+    into.add_gauge(
         "muster_gossip_all_know_seconds",
         "Estimated time until all members know of a change.",
         report.dissemination_time.as_secs_f64(),
     );
     let swim::Histogram { buckets, beyond, sum } = &report.round_trips;
-    into.histogram("muster_gossip_round_trip_seconds", "Round trips of direct probes.", buckets, *beyond, *sum);
-    collect_accusations(report, into);
+    into.add_histogram("muster_gossip_round_trip_seconds", "Round trips of direct probes.", buckets, *beyond, *sum);
+    collect_suspicion_metrics(report, into);
 }
 
 /// Adds the suspicion counters for each pair of members. Older pairs are folded into one sample with empty labels, so
 /// that sums never decrease.
-fn collect_accusations(report: &Report, into: &mut Page) {
-    let mut add = |name, help, count: fn(swim::Verdicts) -> u64| {
+fn collect_suspicion_metrics(report: &Report, into: &mut MetricsPage) {
+    let mut add = |name, help, count: fn(swim::AccusationCounts) -> u64| {
         let named =
-            report.accusations.iter().map(|pair| ([pair.by.to_string(), pair.of.to_string()], count(pair.verdicts)));
+            report.accusations.iter().map(|pair| ([pair.by.to_string(), pair.of.to_string()], count(pair.counts)));
         let older = ([String::new(), String::new()], count(report.other_accusations));
-        into.counters_by(name, help, ["by", "of"], named.chain([older]));
+        into.add_multi_label_counters(name, help, ["by", "of"], named.chain([older]));
     };
     add("muster_gossip_accusations_total", "Times that one member suspected another.", |all| all.accused);
     add("muster_gossip_refutations_total", "Suspicions that the suspected member refuted.", |all| all.refuted);
@@ -270,14 +287,14 @@ fn collect_accusations(report: &Report, into: &mut Page) {
 mod tests {
     use std::time::Duration;
 
-    use muster_cluster::swim::{Accusations, Histogram, Verdicts};
+    use muster_cluster::swim::{AccusationCounts, Accusations, Histogram};
     use uuid::Uuid;
 
     use super::*;
 
     #[test]
     fn a_report_becomes_families_whose_buckets_add_up() {
-        let verdicts = Verdicts { accused: 3, refuted: 2, upheld: 1 };
+        let verdicts = AccusationCounts { accused: 3, refuted: 2, upheld: 1 };
         let report = Report {
             live: 3,
             suspected: 1,
@@ -297,11 +314,11 @@ mod tests {
             loss: 0.25,
             ping_chance: 0.75,
             dissemination_time: Duration::from_millis(400),
-            accusations: vec![Accusations { by: Uuid::from_u128(1), of: Uuid::from_u128(2), verdicts }],
-            other_accusations: Verdicts::default(),
+            accusations: vec![Accusations { by: Uuid::from_u128(1), of: Uuid::from_u128(2), counts: verdicts }],
+            other_accusations: AccusationCounts::default(),
         };
-        let mut page = Page::default();
-        collect_report(&report, &mut page);
+        let mut page = MetricsPage::default();
+        collect_gossip_report_metrics(&report, &mut page);
         let page = page.encode();
         for line in [
             "muster_gossip_health 2",

@@ -16,9 +16,9 @@ const FILE: &str = "identity.json";
 /// The format version that this release writes. Files with a higher version are rejected.
 const VERSION: u32 = 1;
 
-/// The content of the file.
+/// The contents of `identity.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Content {
+struct IdentityFile {
     version: u32,
     id: Uuid,
     /// The name of the cluster that the data belongs to.
@@ -35,7 +35,7 @@ struct Content {
     /// The id of the cluster that this node has started to bootstrap, until the bootstrap is complete.
     #[serde(default, rename = "founding")]
     bootstrap_claim: Option<Uuid>,
-    /// The node that this node supports as the bootstrap node.
+    /// The candidate that this node has voted for in the election of the bootstrap node.
     #[serde(default)]
     supports: Option<Uuid>,
     /// Whether this node was removed from its cluster.
@@ -66,14 +66,14 @@ struct Content {
 #[derive(Debug)]
 pub struct Identity {
     path: PathBuf,
-    content: Content,
+    content: IdentityFile,
 }
 
 /// Why the identity cannot be used. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// The file cannot be read or written.
-    #[error("{path}: {cause}; {}", IoCause::of(.cause))]
+    #[error("{path}: {cause}; {}", IoCause::classify(.cause))]
     Io {
         /// The file.
         path: PathBuf,
@@ -107,7 +107,7 @@ pub enum IdentityError {
 impl IdentityError {
     /// Whether the disk is full.
     pub fn is_disk_full(&self) -> bool {
-        matches!(self, Self::Io { cause, .. } if IoCause::of(cause) == IoCause::Space)
+        matches!(self, Self::Io { cause, .. } if IoCause::classify(cause) == IoCause::Space)
     }
 }
 
@@ -127,7 +127,8 @@ impl Identity {
                 if part_of_cluster {
                     return Err(IdentityError::Missing { path });
                 }
-                let content = Content { version: VERSION, id: world::uuid(), is_new: true, ..Content::default() };
+                let content =
+                    IdentityFile { version: VERSION, id: world::uuid(), is_new: true, ..IdentityFile::default() };
                 let this = Self { path, content };
                 this.save()?;
                 return Ok(this);
@@ -139,12 +140,12 @@ impl Identity {
             version: u32,
         }
         let corrupt = |cause| IdentityError::Corrupt { path: path.clone(), cause };
-        let (object, has_checksum) = json_file::parse(&text).map_err(corrupt)?;
+        let (object, has_checksum) = json_file::parse_and_verify(&text).map_err(corrupt)?;
         let head = FormatVersion::deserialize(&object).map_err(corrupt)?;
         if head.version > VERSION {
             return Err(IdentityError::Newer { path, found: head.version });
         }
-        let mut content: Content = serde_json::from_value(object).map_err(corrupt)?;
+        let mut content: IdentityFile = serde_json::from_value(object).map_err(corrupt)?;
         content.peers.retain(|peer| {
             let is_valid = peer.parse::<SocketAddr>().is_ok_and(|address| address.port() != 0);
             if !is_valid {
@@ -163,9 +164,9 @@ impl Identity {
         Ok(this)
     }
 
-    /// Creates the identity in `dir` for the node that replaces the one in `former`, unless it already exists. The new
-    /// identity has a new id, but the same ports and peers.
-    pub fn succeed(former: &Path, dir: &Path) -> Result<(), IdentityError> {
+    /// Creates an identity in `dir` that replaces the quarantined identity in `former`. Does nothing if `dir` already
+    /// has an identity. The new identity has a new id, but the same ports and peers.
+    pub fn create_replacement_identity(former: &Path, dir: &Path) -> Result<(), IdentityError> {
         let exists = |dir: &Path| {
             let path = dir.join(FILE);
             path.try_exists().map_err(|cause| IdentityError::Io { path, cause })
@@ -174,7 +175,7 @@ impl Identity {
             return Ok(());
         }
         let Self { content, .. } = Self::open(former, true)?;
-        let content = Content {
+        let content = IdentityFile {
             id: world::uuid(),
             bootstrap_claim: None,
             supports: None,
@@ -193,12 +194,12 @@ impl Identity {
     }
 
     /// The name of the cluster that the data belongs to, if any.
-    pub fn cluster(&self) -> Option<&str> {
+    pub fn cluster_name(&self) -> Option<&str> {
         self.content.cluster.as_deref()
     }
 
     /// Sets the name of the cluster that this node is about to join.
-    pub fn set_cluster(&mut self, name: &str) -> Result<(), IdentityError> {
+    pub fn set_cluster_name(&mut self, name: &str) -> Result<(), IdentityError> {
         self.update_and_save(|content| content.cluster = Some(name.to_owned()))
     }
 
@@ -216,12 +217,12 @@ impl Identity {
     }
 
     /// The last address of this node.
-    pub fn advertised(&self) -> Option<&str> {
+    pub fn advertised_host(&self) -> Option<&str> {
         self.content.advertised.as_deref()
     }
 
     /// Saves this node's advertised address.
-    pub fn set_advertised(&mut self, host: String) -> Result<(), IdentityError> {
+    pub fn set_advertised_host(&mut self, host: String) -> Result<(), IdentityError> {
         self.update_and_save(|content| content.advertised = Some(host))
     }
 
@@ -230,18 +231,18 @@ impl Identity {
         self.content.bootstrap_claim
     }
 
-    /// Saves or clears the bootstrap claim. Save it before telling any registry about the cluster.
+    /// Saves or clears the bootstrap claim. Save the claim before telling any registry about the cluster.
     pub fn set_bootstrap_claim(&mut self, bootstrap_claim: Option<Uuid>) -> Result<(), IdentityError> {
         self.update_and_save(|content| content.bootstrap_claim = bootstrap_claim)
     }
 
-    /// The node that this node supports as the bootstrap node.
-    pub fn supports(&self) -> Option<Uuid> {
+    /// The candidate that this node has voted for in the election of the bootstrap node.
+    pub fn bootstrap_vote(&self) -> Option<Uuid> {
         self.content.supports
     }
 
     /// Saves this node's vote for the bootstrap node. Call this before publishing the vote.
-    pub fn set_supports(&mut self, bootstrap_node: Uuid) -> Result<(), IdentityError> {
+    pub fn set_bootstrap_vote(&mut self, bootstrap_node: Uuid) -> Result<(), IdentityError> {
         self.update_and_save(|content| content.supports = Some(bootstrap_node))
     }
 
@@ -258,8 +259,9 @@ impl Identity {
         })
     }
 
-    /// Whether this node must join a cluster, because its previous data belonged to one.
-    pub fn joins(&self) -> bool {
+    /// Whether this node must join a cluster instead of bootstrapping, because its quarantined data belonged to a
+    /// cluster.
+    pub fn must_rejoin_cluster(&self) -> bool {
         self.content.joins
     }
 
@@ -279,7 +281,7 @@ impl Identity {
     }
 
     /// Records that this node's data comes from the backup identified by `restore`.
-    pub fn set_restored(&mut self, restore: RestoreId) -> Result<(), IdentityError> {
+    pub fn set_restored_from(&mut self, restore: RestoreId) -> Result<(), IdentityError> {
         self.update_and_save(|content| (content.restored_from, content.has_ring) = (Some(restore), restore.has_ring))
     }
 
@@ -289,42 +291,42 @@ impl Identity {
     }
 
     /// Records that this node has been ready.
-    pub fn set_was_ready(&mut self) -> Result<(), IdentityError> {
+    pub fn mark_as_joined(&mut self) -> Result<(), IdentityError> {
         self.update_and_save(|content| content.is_new = false)
     }
 
     /// Whether this node has stored ring records, so that its data directory must contain the ring's files.
-    pub fn has_ring(&self) -> bool {
+    pub fn has_ring_data(&self) -> bool {
         self.content.has_ring
     }
 
     /// Records whether the data directory must contain the ring's files.
-    pub fn set_has_ring(&mut self, has_ring: bool) -> Result<(), IdentityError> {
+    pub fn set_has_ring_data(&mut self, has_ring: bool) -> Result<(), IdentityError> {
         self.update_and_save(|content| content.has_ring = has_ring)
     }
 
     /// Whether this node was removed from its cluster.
-    pub fn has_left(&self) -> bool {
+    pub fn has_left_cluster(&self) -> bool {
         self.content.left
     }
 
     /// Records that this node was removed from its cluster.
-    pub fn set_left(&mut self) -> Result<(), IdentityError> {
+    pub fn mark_as_left_cluster(&mut self) -> Result<(), IdentityError> {
         self.update_and_save(|content| content.left = true)
     }
 
     /// The addresses of members that were recently alive.
-    pub fn peers(&self) -> &[String] {
+    pub fn peer_addresses(&self) -> &[String] {
         &self.content.peers
     }
 
     /// Saves the addresses of live members, for a restart without a registry.
-    pub fn set_peers(&mut self, peers: Vec<String>) -> Result<(), IdentityError> {
+    pub fn set_peer_addresses(&mut self, peers: Vec<String>) -> Result<(), IdentityError> {
         self.update_and_save(|content| content.peers = peers)
     }
 
     /// Applies a change and makes it durable. If the write fails, the change is undone in memory.
-    fn update_and_save(&mut self, change: impl FnOnce(&mut Content)) -> Result<(), IdentityError> {
+    fn update_and_save(&mut self, change: impl FnOnce(&mut IdentityFile)) -> Result<(), IdentityError> {
         let before = self.content.clone();
         change(&mut self.content);
         if self.content == before {
@@ -334,7 +336,7 @@ impl Identity {
     }
 
     fn save(&self) -> Result<(), IdentityError> {
-        json_file::replace(&self.path, &self.content)
+        json_file::write_atomically(&self.path, &self.content)
             .map_err(|cause| IdentityError::Io { path: self.path.clone(), cause })
     }
 }
@@ -349,13 +351,13 @@ mod tests {
         let mut first = Identity::open(dir.path(), false).unwrap();
         let cluster = Uuid::new_v4();
         first.set_ports(1, 2).unwrap();
-        first.set_advertised("10.0.0.1".into()).unwrap();
+        first.set_advertised_host("10.0.0.1".into()).unwrap();
         first.set_bootstrap_claim(Some(cluster)).unwrap();
-        first.set_peers(vec!["10.0.0.2:8051".into()]).unwrap();
+        first.set_peer_addresses(vec!["10.0.0.2:8051".into()]).unwrap();
         let again = Identity::open(dir.path(), false).unwrap();
         assert_eq!(again.content, first.content);
         assert_eq!(
-            (again.ports(), again.bootstrap_claim(), again.has_left()),
+            (again.ports(), again.bootstrap_claim(), again.has_left_cluster()),
             ((Some(1), Some(2)), Some(cluster), false)
         );
     }
@@ -364,15 +366,15 @@ mod tests {
     fn who_begins_anew_keeps_its_ports_and_its_clusters_name_and_remembers_nobody() {
         let dir = tempfile::tempdir().unwrap();
         let mut first = Identity::open(dir.path(), false).unwrap();
-        first.set_cluster("muster").unwrap();
+        first.set_cluster_name("muster").unwrap();
         first.set_ports(1, 2).unwrap();
-        first.set_peers(vec!["10.0.0.2:8051".into()]).unwrap();
-        first.set_left().unwrap();
+        first.set_peer_addresses(vec!["10.0.0.2:8051".into()]).unwrap();
+        first.mark_as_left_cluster().unwrap();
         let id = Uuid::new_v4();
         first.reset_for_recovery(id).unwrap();
         let again = Identity::open(dir.path(), true).unwrap();
-        assert_eq!((again.id(), again.ports(), again.cluster()), (id, (Some(1), Some(2)), Some("muster")));
-        assert!(again.peers().is_empty() && !again.has_left());
+        assert_eq!((again.id(), again.ports(), again.cluster_name()), (id, (Some(1), Some(2)), Some("muster")));
+        assert!(again.peer_addresses().is_empty() && !again.has_left_cluster());
     }
 
     #[test]
@@ -380,8 +382,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut first = Identity::open(dir.path(), false).unwrap();
         let mixed = ["10.0.0.2:8051", "garbage", "", "10.0.0.3", "10.0.0.4:0", "[::1]:8051", "n:99999"];
-        first.set_peers(mixed.map(str::to_owned).to_vec()).unwrap();
-        assert_eq!(Identity::open(dir.path(), true).unwrap().peers(), ["10.0.0.2:8051", "[::1]:8051"]);
+        first.set_peer_addresses(mixed.map(str::to_owned).to_vec()).unwrap();
+        assert_eq!(Identity::open(dir.path(), true).unwrap().peer_addresses(), ["10.0.0.2:8051", "[::1]:8051"]);
     }
 
     #[test]

@@ -71,12 +71,12 @@ pub enum Phase {
 pub struct BootstrapVote {
     /// The number of nodes that the voting node expects to take part in the bootstrap.
     pub expects: u32,
-    /// The candidate that the voter supports. The voter saves it on disk before publishing it.
+    /// The candidate that the node votes for. The node saves its vote on disk before publishing it.
     pub supports: Option<Uuid>,
 }
 
 /// Former feature flags, encoded before the bootstrap vote and before the version. Their values no longer matter, but
-/// release 3.8 expects the later fields behind them.
+/// release 3.8 expects these bytes to precede the later fields.
 const BEFORE_VOTE: [u8; 1] = [2];
 const BEFORE_VERSION: [u8; 2] = [1, 1];
 /// Encoded instead of a [`BootstrapVote`]. No release can decode these bytes as a vote.
@@ -122,14 +122,15 @@ impl NodeMetadata {
     }
 
     /// Whether the node's release is too old to be a peer of this node.
-    pub fn is_outdated(&self) -> bool {
+    pub fn runs_unsupported_release(&self) -> bool {
         self.version < ClusterVersion::OLDEST
     }
 
-    /// Returns a warning if the node [is outdated](Self::is_outdated). Both nodes log it.
-    pub fn outdated_warning(&self) -> Option<String> {
+    /// Returns a warning if the node [is outdated](Self::runs_unsupported_release). The outdated node and this node
+    /// both log the warning.
+    pub fn unsupported_release_warning(&self) -> Option<String> {
         let Self { name, http, .. } = self;
-        self.is_outdated().then(|| {
+        self.runs_unsupported_release().then(|| {
             format!("{name} at {http} runs a release before 3.8, which this release refuses; upgrade it to 3.8 first")
         })
     }
@@ -138,11 +139,11 @@ impl NodeMetadata {
     /// is decoded so that the refusal can name them.
     pub fn decode(metadata: &[u8]) -> Option<Self> {
         let (metadata, rest) = postcard::take_from_bytes::<Self>(metadata).ok()?;
-        Some(metadata.clone().with_trailing_fields(rest).unwrap_or(metadata))
+        Some(metadata.clone().decode_trailing_fields(rest).unwrap_or(metadata))
     }
 
     /// Decodes the fields that later releases append to the original metadata. Returns `None` if `bytes` lacks them.
-    fn with_trailing_fields(self, bytes: &[u8]) -> Option<Self> {
+    fn decode_trailing_fields(self, bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(BEFORE_VOTE.len()..)?;
         let (bootstrap_vote, bytes) = match postcard::take_from_bytes(bytes) {
             Ok((vote, bytes)) => (Some(vote), bytes),
@@ -187,7 +188,7 @@ pub struct MemberList {
 
 impl MemberList {
     /// Builds the list from gossip's `members`, decoding the metadata of each.
-    pub fn of<'a>(members: impl IntoIterator<Item = &'a Member>) -> Self {
+    pub fn from_gossip_members<'a>(members: impl IntoIterator<Item = &'a Member>) -> Self {
         let entry = |member: &Member| MemberEntry {
             metadata: NodeMetadata::decode(&member.metadata).unwrap_or_default(),
             peer: member.address,
@@ -217,39 +218,39 @@ impl MemberList {
                 .all(|((a, x), (b, y))| a == b && without_probes(x) == without_probes(y))
     }
 
-    /// Whether node `id` may join `cluster`. A restored node discards its data when it joins, so it only joins a
-    /// cluster that was recently bootstrapped from the same backup, and of which it was not already a member.
-    pub fn may_join(&self, id: Uuid, cluster: Uuid) -> bool {
+    /// Whether node `id` may join `cluster`. A restored node discards its data when it joins, so the cluster must have
+    /// been bootstrapped recently from the same backup, and the node must not have been a member before.
+    pub fn may_join_cluster(&self, id: Uuid, cluster: Uuid) -> bool {
         let Some(node) = self.members.get(&id) else { return false };
         let Some(own) = node.metadata.pending_restore() else { return true };
-        let was_member = self.members_of(cluster).any(|member| member.peer == node.peer);
+        let was_member = self.members_of_cluster(cluster).any(|member| member.peer == node.peer);
         let is_same_restore =
             |first: RestoreId| own.has_same_data(first) && own.time <= first.time.saturating_add(RESTORE_WINDOW_SECS);
-        !was_member && self.restore_of(cluster).is_some_and(is_same_restore)
+        !was_member && self.restore_id_of_cluster(cluster).is_some_and(is_same_restore)
     }
 
-    /// Returns a warning if a live member of `cluster` [is outdated](NodeMetadata::is_outdated).
-    pub fn outdated_member_warning(&self, cluster: Uuid) -> Option<String> {
-        let mut live = self.members_of(cluster).filter(|member| member.state.is_live());
-        live.find_map(|member| member.metadata.outdated_warning())
+    /// Returns a warning if a live member of `cluster` [is outdated](NodeMetadata::runs_unsupported_release).
+    pub fn unsupported_member_warning(&self, cluster: Uuid) -> Option<String> {
+        let mut live = self.members_of_cluster(cluster).filter(|member| member.state.is_live());
+        live.find_map(|member| member.metadata.unsupported_release_warning())
     }
 
     /// The restore that a cluster was bootstrapped from, if a member has announced one.
-    pub fn restore_of(&self, cluster: Uuid) -> Option<RestoreId> {
-        self.members_of(cluster).find_map(|member| member.metadata.restore)
+    pub fn restore_id_of_cluster(&self, cluster: Uuid) -> Option<RestoreId> {
+        self.members_of_cluster(cluster).find_map(|member| member.metadata.restore)
     }
 
-    fn members_of(&self, cluster: Uuid) -> impl Iterator<Item = &MemberEntry> {
+    fn members_of_cluster(&self, cluster: Uuid) -> impl Iterator<Item = &MemberEntry> {
         self.members.values().filter(move |member| member.metadata.cluster_id == Some(cluster))
     }
 
     /// Whether any member has authentication enabled.
-    pub fn has_users(&self) -> bool {
+    pub fn any_member_has_auth_enabled(&self) -> bool {
         self.members.values().any(|entry| entry.metadata.has_users)
     }
 
     /// A member's name, or its id if it has none.
-    pub fn name(&self, id: Uuid) -> String {
+    pub fn display_name(&self, id: Uuid) -> String {
         match self.members.get(&id) {
             Some(entry) if !entry.metadata.name.is_empty() => entry.metadata.name.clone(),
             _ => id.to_string(),
@@ -306,7 +307,7 @@ mod tests {
         let of_3_8 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x04\0\0";
         assert!(metadata.encode().starts_with(of_3_8));
         assert_eq!(NodeMetadata::decode(of_3_8).as_ref(), Some(&metadata));
-        assert_eq!(metadata.outdated_warning(), None);
+        assert_eq!(metadata.unsupported_release_warning(), None);
     }
 
     #[test]
@@ -314,7 +315,7 @@ mod tests {
         let of_3_7 = b"\x02n1\0\0\0\x02\0\x02\x01z\x01\x01\x03\0";
         // Earlier releases end earlier.
         for length in 6..=of_3_7.len() {
-            let warning = NodeMetadata::decode(&of_3_7[..length]).unwrap().outdated_warning().unwrap();
+            let warning = NodeMetadata::decode(&of_3_7[..length]).unwrap().unsupported_release_warning().unwrap();
             assert!(warning.starts_with("n1 ") && warning.ends_with("upgrade it to 3.8 first"), "{warning}");
         }
     }

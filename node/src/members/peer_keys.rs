@@ -1,4 +1,5 @@
-//! The keys that encrypt peer traffic. They come from the file of `--secret` or `--keys-file`, and follow its changes.
+//! The keys that encrypt peer traffic. They are read from the file given by `--secret` or `--keys-file`, and reloaded
+//! when that file changes.
 //!
 //! The node never writes to that file. If the file becomes unusable, the node keeps the keys that it has.
 
@@ -16,14 +17,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The file that provides the peer keys. It always has at least one key. Cheap to clone.
 #[derive(Debug, Clone)]
 pub enum PeerKeys {
-    /// The file of `--secret`.
+    /// The file given by `--secret`.
     Secret(SecretFile),
-    /// The file of `--keys-file`.
+    /// The file given by `--keys-file`.
     KeysFile(Arc<Reloading<Keyring>>),
 }
 
 impl PeerKeys {
-    /// Reads the file of `--keys-file`, and starts watching it.
+    /// Reads the file given by `--keys-file`, and starts watching it.
     pub(crate) fn open_keys_file(path: &Path) -> Result<Self, FileError> {
         let path = path.to_owned();
         let file = Reloading::new(vec![path.clone()], move || read_keys_file(&path))?;
@@ -47,7 +48,7 @@ impl PeerKeys {
     }
 
     /// Applies each change of the file to gossip, until the node stops.
-    pub(super) async fn apply_changes(self, gossip: Cluster) {
+    pub(super) async fn apply_key_changes_to_gossip(self, gossip: Cluster) {
         let mut reported_hang = false;
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -57,7 +58,7 @@ impl PeerKeys {
                 log::info!(
                     event = "peer_keys_changed";
                     "the peer keys are now {}; the first one encrypts",
-                    keys.names().join(", ")
+                    keys.entry_names().join(", ")
                 );
             }
             // The thread that reloads the file logs invalid contents, but it cannot log that it is stuck.
@@ -78,13 +79,14 @@ impl PeerKeys {
 }
 
 fn read_keys_file(path: &Path) -> Result<Keyring, FileError> {
-    let text = std::fs::read_to_string(path).map_err(|error| FileError::of(path, error))?;
-    let keys = Keyring::parse(&text).map_err(|error| FileError::of(path, error))?;
-    // Otherwise an edit could remove the last key of a secured node, which only `--allow-insecure` may do.
-    if keys.is_open() {
-        return Err(FileError::of(
+    let text = std::fs::read_to_string(path).map_err(|error| FileError::new(path, error))?;
+    let keys = Keyring::parse(&text).map_err(|error| FileError::new(path, error))?;
+    // Reject a file without a key. Otherwise editing the file could turn off encryption on a secured node, which must
+    // require `--allow-insecure`.
+    if keys.has_no_keys() {
+        return Err(FileError::new(
             path,
-            "it contains only `plain`; add a key, or start the node without --keys-file to run without encryption",
+            "the file contains only `plain`; add a key, or omit --keys-file to run without encryption",
         ));
     }
     Ok(keys)
@@ -103,7 +105,7 @@ mod tests {
                     plain\n";
         std::fs::write(&file, text).unwrap();
         let keys = read_keys_file(file.path()).unwrap();
-        assert_eq!(keys.sealing().unwrap().secret()[31], 31);
-        assert!(keys.accepts_plain());
+        assert_eq!(keys.encryption_key().unwrap().secret()[31], 31);
+        assert!(keys.accepts_plaintext());
     }
 }

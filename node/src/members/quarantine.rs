@@ -27,19 +27,19 @@ const NODE_ENTRIES: [&str; 8] = ["canary", "format", "identity.json", "log", "re
 ///
 /// # Errors
 /// Fails if an entry cannot be moved. The next start moves the remaining entries.
-pub fn quarantine(dir: &Path) -> io::Result<()> {
+pub fn quarantine_data_dir(dir: &Path) -> io::Result<()> {
     let temporary = dir.join(MARKER).with_extension("new");
     let mut marker = File::create(&temporary)?;
     write!(marker, "{PREFIX}{}", Uuid::new_v4())?;
     marker.sync_all()?;
     fs::rename(&temporary, dir.join(MARKER))?;
     fsync_dir(dir)?;
-    finish(dir)
+    finish_quarantine(dir)
 }
 
-/// Whether a crash interrupted [`quarantine`]. Returns `true` on an I/O error, because a node must not start with half
-/// of its data.
-pub fn is_unfinished(dir: &Path) -> bool {
+/// Whether a crash interrupted [`quarantine_data_dir`]. Returns `true` on an I/O error, because a node must not start
+/// with half of its data.
+pub fn is_quarantine_unfinished(dir: &Path) -> bool {
     dir.join(MARKER).try_exists().unwrap_or(true)
 }
 
@@ -47,7 +47,7 @@ pub fn is_unfinished(dir: &Path) -> bool {
 ///
 /// # Errors
 /// Fails if an entry cannot be moved, or if the marker does not name a quarantine directory.
-pub fn finish(dir: &Path) -> io::Result<()> {
+pub fn finish_quarantine(dir: &Path) -> io::Result<()> {
     let name = fs::read_to_string(dir.join(MARKER))?;
     let plain = matches!(Path::new(&name).components().collect::<Vec<_>>()[..], [Component::Normal(_)]);
     if !plain || !name.starts_with(PREFIX) {
@@ -61,14 +61,14 @@ pub fn finish(dir: &Path) -> io::Result<()> {
     for name in NODE_ENTRIES {
         let here = dir.join(name);
         let there = into.join(name);
-        // After a crash, the identity in `dir` may already be the new one.
+        // After a crash, the identity in `dir` may already be the new identity, which must stay in place.
         if here.try_exists()? && !there.try_exists()? {
             fs::rename(here, there)?;
         }
     }
     fsync_dir(&into)?;
     fsync_dir(dir)?;
-    Identity::succeed(&into, dir).map_err(io::Error::other)?;
+    Identity::create_replacement_identity(&into, dir).map_err(io::Error::other)?;
     fs::remove_file(dir.join(MARKER))?;
     fsync_dir(dir)?;
     log::warn!(
@@ -85,7 +85,7 @@ fn fsync_dir(dir: &Path) -> io::Result<()> {
 
 /// Fuzz target: whatever the marker contains, all data stays inside the data directory.
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) fn take_any(dir: &Path, marker: &[u8]) {
+pub(crate) fn fuzz_marker_file(dir: &Path, marker: &[u8]) {
     let data = dir.join("data");
     let outside = dir.join("outside");
     for dir in [&data, &outside] {
@@ -94,7 +94,7 @@ pub(crate) fn take_any(dir: &Path, marker: &[u8]) {
     }
     fs::write(data.join("format"), "kept").unwrap();
     fs::write(data.join(MARKER), marker).unwrap();
-    let finished = finish(&data);
+    let finished = finish_quarantine(&data);
     assert_eq!(fs::read_dir(dir).unwrap().count(), 2, "{marker:?}");
     assert_eq!(fs::read_dir(&outside).unwrap().count(), 0, "{marker:?}");
     if finished.is_ok() {
@@ -130,14 +130,14 @@ mod tests {
             fs::create_dir(dir.path().join(directory)).unwrap();
         }
         let mut identity = Identity::open(dir.path(), false).unwrap();
-        identity.set_peers(vec![PEER.to_owned()]).unwrap();
+        identity.set_peer_addresses(vec![PEER.to_owned()]).unwrap();
         dir
     }
 
     const PEER: &str = "10.0.0.2:8051";
 
     fn check(dir: &Path) {
-        assert!(!is_unfinished(dir));
+        assert!(!is_quarantine_unfinished(dir));
         let left = names(dir);
         let directory = left.iter().find(|name| name.starts_with(PREFIX) && *name != "set-aside-before").unwrap();
         assert_eq!(names(&dir.join(directory)), set(&NODE_ENTRIES));
@@ -145,14 +145,14 @@ mod tests {
         assert_eq!(left, set(&[&stays[..], &[directory, "identity.json"]].concat()));
         let old = Identity::open(&dir.join(directory), true).unwrap();
         let new = Identity::open(dir, true).unwrap();
-        assert!(new.id() != old.id() && new.joins() && !old.joins());
-        assert_eq!((new.peers(), old.peers()), (&[PEER.to_owned()][..], &[PEER.to_owned()][..]));
+        assert!(new.id() != old.id() && new.must_rejoin_cluster() && !old.must_rejoin_cluster());
+        assert_eq!((new.peer_addresses(), old.peer_addresses()), (&[PEER.to_owned()][..], &[PEER.to_owned()][..]));
     }
 
     #[test]
     fn everything_goes_but_the_lock_what_is_others_and_what_went_before() {
         let dir = filled();
-        quarantine(dir.path()).unwrap();
+        quarantine_data_dir(dir.path()).unwrap();
         check(dir.path());
     }
 
@@ -169,10 +169,10 @@ mod tests {
                 fs::rename(dir.path().join(name), into.join(name)).unwrap();
             }
             if moved > NODE_ENTRIES.len() {
-                Identity::succeed(&into, dir.path()).unwrap();
+                Identity::create_replacement_identity(&into, dir.path()).unwrap();
             }
-            assert!(is_unfinished(dir.path()));
-            finish(dir.path()).unwrap();
+            assert!(is_quarantine_unfinished(dir.path()));
+            finish_quarantine(dir.path()).unwrap();
             check(dir.path());
         }
     }
@@ -183,7 +183,7 @@ mod tests {
             let dir = filled();
             fs::write(dir.path().join(MARKER), marker).unwrap();
             let before = names(dir.path());
-            assert!(finish(dir.path()).is_err(), "{marker}");
+            assert!(finish_quarantine(dir.path()).is_err(), "{marker}");
             assert_eq!(names(dir.path()), before);
         }
     }

@@ -8,8 +8,8 @@
 //!
 //! - Until then the node runs as an empty node, so it can neither serve the data nor disturb the cluster that it
 //!   replaces.
-//! - The file `DIR/restoring` describes the data. It is empty while a restore is in progress, and release 3.8 refuses
-//!   to start while it exists.
+//! - The file `DIR/restoring` describes the data. The file is empty while a restore is in progress. Release 3.8 refuses
+//!   to start while the file exists.
 //! - Writing the cluster id to that file commits the bootstrap. After a crash, the next start completes the move.
 
 use std::fs::{self, File};
@@ -31,7 +31,7 @@ const ENTRIES: [&str; 4] = ["log", "state", "ring", "format"];
 
 /// Describes the restored data in a data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restored {
+pub struct RestoredData {
     /// The restore that has written the data.
     pub id: RestoreId,
     /// The cluster that made the backup, followed by the clusters that it had replaced.
@@ -40,41 +40,41 @@ pub struct Restored {
     pub cluster_id: Option<Uuid>,
 }
 
-impl Restored {
+impl RestoredData {
     /// The directory into which a restore writes.
     pub(crate) fn staging_dir(dir: &Path) -> PathBuf {
         dir.join("restored")
     }
 
     /// Whether a restore has begun in `dir`, and has not finished.
-    pub(crate) fn is_unfinished(dir: &Path) -> bool {
+    pub(crate) fn is_restore_unfinished(dir: &Path) -> bool {
         dir.join(MARKER).metadata().is_ok_and(|marker| marker.len() == 0)
     }
 
     /// Writes `self` to the marker file in `dir`, and fsyncs it.
-    pub(crate) fn write(&self, dir: &Path) -> io::Result<()> {
-        json_file::replace(&dir.join(MARKER), self)
+    pub(crate) fn write_marker_file(&self, dir: &Path) -> io::Result<()> {
+        json_file::write_atomically(&dir.join(MARKER), self)
     }
 
     /// Returns the description of the restored data in `dir`, if no cluster has been bootstrapped from it yet.
     /// Otherwise moves the data into place or deletes it, and returns `None`. Call this before opening the storage.
-    pub(crate) fn resume(dir: &Path, options: &StorageOptions) -> io::Result<Option<Self>> {
+    pub(crate) fn load_or_finish_move(dir: &Path, options: &StorageOptions) -> io::Result<Option<Self>> {
         let text = match fs::read(dir.join(MARKER)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             text => text?,
         };
-        let this: Self = serde_json::from_value(json_file::parse(&text)?.0)?;
-        let lock = storage::lock(dir).map_err(io::Error::other)?;
-        let joined = storage::cluster_id_in(dir).map_err(io::Error::other)?;
+        let this: Self = serde_json::from_value(json_file::parse_and_verify(&text)?.0)?;
+        let lock = storage::lock_dir(dir).map_err(io::Error::other)?;
+        let joined = storage::read_cluster_id(dir).map_err(io::Error::other)?;
         match (this.cluster_id, joined) {
             (None, None) => return Ok(Some(this)),
             (Some(id), None) => {
-                move_into_place(dir)?;
-                Identity::open(dir, true).and_then(|mut it| it.set_restored(this.id)).map_err(io::Error::other)?;
+                move_restored_files_into_place(dir)?;
+                Identity::open(dir, true).and_then(|mut it| it.set_restored_from(this.id)).map_err(io::Error::other)?;
                 drop(lock);
                 Storage::open(dir, options).and_then(|storage| storage.set_cluster_id(id)).map_err(io::Error::other)?;
             }
-            // Either the move is complete, or another restored node has admitted this one.
+            // Either the move is complete, or another restored node has admitted this node to its cluster.
             (_, Some(_)) => {}
         }
         Self::discard(dir).map(|()| None)
@@ -82,18 +82,18 @@ impl Restored {
 
     /// Deletes the restored data that has not been moved into place, and its description.
     pub(crate) fn discard(dir: &Path) -> io::Result<()> {
-        remove(&Self::staging_dir(dir))?;
-        remove(&dir.join(MARKER))?;
+        remove_path_if_exists(&Self::staging_dir(dir))?;
+        remove_path_if_exists(&dir.join(MARKER))?;
         File::open(dir)?.sync_all()
     }
 }
 
-/// Replaces the files of the empty node with the restored ones. It can be repeated after a crash.
-fn move_into_place(dir: &Path) -> io::Result<()> {
-    let staging = Restored::staging_dir(dir);
+/// Replaces the files of the empty node with the restored files. This is safe to repeat after a crash.
+fn move_restored_files_into_place(dir: &Path) -> io::Result<()> {
+    let staging = RestoredData::staging_dir(dir);
     for name in ENTRIES {
         if staging.join(name).try_exists()? {
-            remove(&dir.join(name))?;
+            remove_path_if_exists(&dir.join(name))?;
             fs::rename(staging.join(name), dir.join(name))?;
         }
     }
@@ -101,7 +101,7 @@ fn move_into_place(dir: &Path) -> io::Result<()> {
 }
 
 /// Removes a file or a directory tree, if it exists.
-pub(crate) fn remove(path: &Path) -> io::Result<()> {
+pub(crate) fn remove_path_if_exists(path: &Path) -> io::Result<()> {
     match if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
         removed => removed,

@@ -29,7 +29,7 @@ pub enum Item {
     Key(Bytes, Option<Versioned>),
 }
 
-/// Identifies one run of `muster restore`.
+/// Identifies a restore by its source file and start time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreId {
     /// The first eight bytes of the checksum of the backup or etcd snapshot.

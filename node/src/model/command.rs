@@ -14,7 +14,7 @@ use muster_ring_core::LayoutChange;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::auth::users::UserChange;
-use super::legacy::LegacyMark;
+use super::legacy::LegacyRetryId;
 use super::retry::session::WriteId;
 use super::{Author, ClusterVersion, Condition, Idempotency, LeaseId, Lifetime, Operation, Put, StoredReads, Txn};
 
@@ -34,7 +34,7 @@ pub enum Envelope {
     /// Replicas neither deduplicate the write nor check permissions.
     Bare,
     /// Replicas deduplicate the write, but check no permissions. Only releases up to 3.4 create this envelope.
-    Legacy(LegacyMark),
+    Legacy(LegacyRetryId),
     /// Replicas check the author's permissions.
     Authored(Origin),
 }
@@ -45,12 +45,12 @@ pub struct Origin {
     /// The sender of the write.
     pub author: Author,
     /// Identifies retries, so that the write is applied only once.
-    pub mark: Option<RetryMark>,
+    pub mark: Option<RetryId>,
 }
 
 /// An id that all retries of a write share, so that replicas apply the write only once. New variants go at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RetryMark {
+pub enum RetryId {
     /// An idempotency key.
     Key(Idempotency),
     /// The sequence number of the write within a client's session.
@@ -60,7 +60,8 @@ pub enum RetryMark {
         /// The digest of the request, used to detect a different request with the same number.
         digest: u64,
     },
-    /// The sequence number of the write within the session that a node opens for clients without their own.
+    /// The sequence number of the write within the receiving node's own session, which is used when the client sent no
+    /// session.
     NodeSession(WriteId),
 }
 
@@ -84,13 +85,14 @@ pub enum ClusterOperation {
         /// The value, which has already been validated.
         value: String,
     },
-    /// Skips revisions after a recovery, because lost writes may have used them. The history restarts, which forces
-    /// clients that saw a lost write to read everything again.
+    /// Skips revisions after a recovery, because lost writes may have used them. Also discards the history, which
+    /// forces clients that saw a lost write to read all keys again.
     SkipRevisions {
         /// The number of revisions to skip.
         count: u64,
     },
-    /// Changes which nodes own which part of the ring. Has no effect if another change came first.
+    /// Changes which nodes own which part of the ring. Has no effect if the layout has changed since this change was
+    /// planned.
     ChangeLayout {
         /// The change.
         change: LayoutChange,
@@ -116,11 +118,11 @@ pub enum ClusterOperation {
     RaiseVersion(ClusterVersion),
     /// Advances the store's revision to the given number. Has no effect if the store has already reached that revision.
     SkipTo(u64),
-    /// Records the leader's wall-clock time for the following revisions, in seconds since 1970. Expiry never depends on
-    /// this time.
+    /// Records the leader's wall-clock time (Unix seconds) as the time of the revisions that follow, so that clients
+    /// can read the history by time. Lease expiry never depends on this time.
     NoteTime(u64),
-    /// Retains more history for the given number of milliseconds of log time: the age limit `history_keep` is
-    /// suspended, and the size limit `history_size` is quadrupled.
+    /// Pauses automatic compaction for the given number of milliseconds of log time. During the pause, the age limit
+    /// `history_keep` is suspended, and the size limit `history_size` is quadrupled.
     PauseRetention(u64),
 }
 
@@ -133,7 +135,7 @@ impl Origin {
 impl Envelope {
     /// Returns the envelope of a node's write with an idempotency key.
     pub(crate) fn keyed(idempotency: Idempotency) -> Self {
-        Self::Authored(Origin { mark: Some(RetryMark::Key(idempotency)), ..Origin::NODE })
+        Self::Authored(Origin { mark: Some(RetryId::Key(idempotency)), ..Origin::NODE })
     }
 }
 
@@ -176,8 +178,8 @@ impl Command {
     }
 }
 
-/// The encoded form of a [`Command`]. The order of the variants is part of the format. The most frequent command is
-/// encoded from references, to avoid a clone.
+/// The encoded form of a [`Command`]. The order of the variants is part of the format. The type parameter lets
+/// `PlainPut`, the most frequent command, borrow its bytes for encoding instead of cloning them.
 #[derive(Serialize, Deserialize)]
 enum Encoded<B = Bytes> {
     PlainPut { key: B, value: B, content_type: Option<B>, condition: Condition },
@@ -275,7 +277,7 @@ mod tests {
 
     #[test]
     fn commands_are_encoded_as_in_release_2_4() {
-        let idempotency = |key: &str, digest| Envelope::Legacy(LegacyMark::new(key, digest));
+        let idempotency = |key: &str, digest| Envelope::Legacy(LegacyRetryId::new(key, digest));
         let put = Put { content_type: Some("text/plain".into()), ..Put::new("k", "v") };
         let put = Operation::Put(put, Condition::ModifiedAt(vec![5, 300]));
         let configure = ClusterOperation::Configure { name: "voters".into(), value: "3".into() };

@@ -21,7 +21,7 @@ pub enum WriteError {
     #[error(transparent)]
     Read(#[from] ReadError),
     /// The idempotency key belongs to another request; nothing was applied.
-    #[error("this Idempotency-Key or session sequence number was already used by a different or settled request")]
+    #[error("this Idempotency-Key or session sequence number was already used by a different or completed request")]
     IdempotencyMismatch,
     /// No leader was reached in time. Nothing was applied; try again.
     #[error("{0}; nothing was written")]
@@ -31,7 +31,7 @@ pub enum WriteError {
     Unknown,
     /// The session has expired or belongs to another user, or there are too many sessions; nothing was applied.
     #[error(
-        "this user has no such session, or too many sessions; nothing was written, open a new session or send an \
+        "session not found, or this user has too many sessions; nothing was written, open a new session or send an \
          Idempotency-Key"
     )]
     UnknownSession,
@@ -61,7 +61,7 @@ pub enum ReadError {
     /// Too many reads are waiting for the leader.
     #[error("too many reads are waiting for the leader; retry later")]
     Overloaded,
-    /// A scan has used up its budget, or its client has disconnected.
+    /// The scan was aborted because it exceeded its work limit or because the client disconnected.
     #[error("the scan was interrupted; retry a little later")]
     Interrupted,
     /// A linearizable read reached no leader in time.

@@ -19,9 +19,9 @@ const SESSION_PREFIX: char = '\u{1}';
 
 /// The id that identifies the retries of a write, in the format of releases up to 3.4.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct LegacyMark(Idempotency);
+pub struct LegacyRetryId(Idempotency);
 
-/// The meaning of a [`LegacyMark`].
+/// The meaning of a [`LegacyRetryId`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum LegacyRetry<'a> {
     /// An idempotency key.
@@ -31,7 +31,7 @@ pub enum LegacyRetry<'a> {
     Session(WriteId),
 }
 
-impl LegacyMark {
+impl LegacyRetryId {
     #[cfg(test)]
     pub(crate) fn new(key: &str, digest: u64) -> Self {
         Self(Idempotency { key: key.to_owned(), digest })
@@ -58,7 +58,7 @@ mod tests {
     #[test]
     fn only_session_writes_are_decoded_as_such() {
         let id = WriteId { session: u128::MAX - 1, number: 0x1f, settled_below: 0x1e };
-        let mark = LegacyMark::new("\u{1}fffffffffffffffffffffffffffffffe-1f", 0x1e);
+        let mark = LegacyRetryId::new("\u{1}fffffffffffffffffffffffffffffffe-1f", 0x1e);
         assert_eq!(mark.decode(), LegacyRetry::Session(id));
         for (key, digest) in [
             ("0000-1", 1),
@@ -71,7 +71,7 @@ mod tests {
             // Settled beyond the write itself.
             ("\u{1}00000000000000000000000000000001-1", 2),
         ] {
-            let mark = LegacyMark::new(key, digest);
+            let mark = LegacyRetryId::new(key, digest);
             assert_eq!(mark.decode(), LegacyRetry::Key(&mark.0));
         }
     }

@@ -11,7 +11,7 @@
 //! As a result, no lease expires early, and frequent elections cannot keep a long lease alive forever.
 //!
 //! All timers are paused while the cluster cannot accept renewals. The lessor detects such an outage as a gap between
-//! two calls of [`Lessor::handle_contact`].
+//! two calls of [`Lessor::record_quorum_contact`].
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -20,15 +20,15 @@ use tokio::time::Instant;
 
 use super::LeaseId;
 
-/// Leases with at least this TTL count as long leases. Clients renew those so rarely that every renewal can be written
-/// to the log.
+/// Leases with at least this TTL count as long leases. Clients renew long leases so rarely that every renewal can be
+/// written to the log.
 const LONG_TTL: Duration = Duration::from_secs(300);
 /// The upper limit for a TTL, which keeps deadlines from overflowing the clock. 300 years is more than etcd allows.
 const MAX_TTL: Duration = Duration::from_secs(300 * 365 * 24 * 60 * 60);
-/// How often the caller of [`Lessor::handle_contact`] checks that the cluster works.
+/// How often the caller of [`Lessor::record_quorum_contact`] checks that a leader with a quorum is available.
 pub const CONTACT_INTERVAL: Duration = Duration::from_millis(200);
-/// If two calls of [`Lessor::handle_contact`] are further apart than this, the gap counts as an outage. The value is
-/// [`CONTACT_INTERVAL`] plus 300 ms for a round trip to the voters.
+/// If two calls of [`Lessor::record_quorum_contact`] are further apart than this, the gap counts as an outage. The
+/// value is [`CONTACT_INTERVAL`] plus 300 ms for a round trip to the voters.
 const MAX_GAP: Duration = Duration::from_millis(500);
 
 /// The deadlines of all leases.
@@ -39,7 +39,7 @@ pub struct Lessor {
     /// The last term in which this node became the leader.
     term: Option<u64>,
     /// When the cluster was last known to accept renewals.
-    contact: Option<Instant>,
+    last_quorum_contact: Option<Instant>,
 }
 
 /// The timer of one lease.
@@ -54,9 +54,9 @@ pub struct Timer {
     /// The log time of the entry that granted or last renewed the lease, in milliseconds.
     log_time_ms: u64,
     /// The term in which the lease was granted, if this process applied the grant.
-    pub granted_in: Option<u64>,
+    pub granted_in_term: Option<u64>,
     /// Whether an outage has moved the deadline since the last renewal.
-    was_postponed: bool,
+    was_extended: bool,
 }
 
 impl Timer {
@@ -68,24 +68,24 @@ impl Timer {
             is_logged: is_key_ttl || ttl >= LONG_TTL,
             deadline: now + ttl,
             log_time_ms,
-            granted_in: None,
-            was_postponed: false,
+            granted_in_term: None,
+            was_extended: false,
         }
     }
 
-    /// Extends the deadline by the length of an outage that has just ended. From the second outage since the last
-    /// renewal on, only the part beyond [`MAX_GAP`] is added, so that an abandoned lease still expires in a cluster
-    /// that is always slow.
+    /// Extends the deadline by the length of an outage that has just ended. If the deadline was already extended since
+    /// the last renewal, the extension is reduced by [`MAX_GAP`]. Otherwise an abandoned lease would never expire in a
+    /// cluster that is always slow.
     fn extend_deadline(&mut self, outage: Duration, now: Instant) {
-        let credit = if self.was_postponed { outage - MAX_GAP } else { outage };
+        let credit = if self.was_extended { outage - MAX_GAP } else { outage };
         self.deadline = (self.deadline + credit).min(now + self.ttl);
-        self.was_postponed = true;
+        self.was_extended = true;
     }
 }
 
 impl Lessor {
     /// Sets the timer of a lease, or removes it if `timer` is `None`.
-    pub fn set(&mut self, id: LeaseId, timer: Option<Timer>) {
+    pub fn set_timer(&mut self, id: LeaseId, timer: Option<Timer>) {
         let old = match timer {
             Some(timer) => self.timers.insert(id, timer),
             None => self.timers.remove(&id),
@@ -100,8 +100,8 @@ impl Lessor {
 
     /// Records that the cluster can accept renewals at `now`, and extends the deadlines if there was an outage since
     /// the previous call. Call this before any decision about a lease.
-    pub fn handle_contact(&mut self, now: Instant) {
-        let Some(last) = self.contact.replace(now) else { return };
+    pub fn record_quorum_contact(&mut self, now: Instant) {
+        let Some(last) = self.last_quorum_contact.replace(now) else { return };
         let gap = now - last;
         if gap <= MAX_GAP {
             return;
@@ -116,18 +116,18 @@ impl Lessor {
 
     /// Adjusts the deadlines when this node becomes the leader, at most once per term. `log_time_ms` is the log time of
     /// the last applied entry.
-    pub fn lead(&mut self, term: u64, log_time_ms: u64, now: Instant) {
+    pub fn handle_became_leader(&mut self, term: u64, log_time_ms: u64, now: Instant) {
         if self.term >= Some(term) {
             return;
         }
         self.term = Some(term);
         // Skip the leases that were granted in this term, because no earlier leader can have renewed them.
-        for timer in self.timers.values_mut().filter(|timer| timer.granted_in != Some(term)) {
+        for timer in self.timers.values_mut().filter(|timer| timer.granted_in_term != Some(term)) {
             let age = Duration::from_millis(log_time_ms.saturating_sub(timer.log_time_ms));
             timer.deadline = if timer.is_logged {
-                // The timer may have been started long after the grant, when this node restarted, so subtract the
-                // lease's age. That cannot expire the lease early, because log time never advances faster than real
-                // time.
+                // If this node restarted, its timer began long after the lease was last granted or renewed, so subtract
+                // the log time that has passed since then. This cannot expire the lease early, because log time never
+                // advances faster than real time.
                 timer.deadline.min(now + timer.ttl.saturating_sub(age))
             } else {
                 // The previous leader may have just renewed the lease without logging it, so restart the full TTL.
@@ -142,20 +142,20 @@ impl Lessor {
     }
 
     /// Returns the timer of a lease that has not reached its deadline.
-    pub fn running(&self, id: LeaseId, now: Instant) -> Option<Timer> {
+    pub fn unexpired_timer(&self, id: LeaseId, now: Instant) -> Option<Timer> {
         self.timers.get(&id).copied().filter(|timer| now < timer.deadline)
     }
 
     /// Restarts the timer of a lease. Returns `None` after the deadline, because the expiry may already be in the log.
     pub fn renew(&mut self, id: LeaseId, now: Instant) -> Option<Timer> {
-        let running = self.running(id, now)?;
-        let timer = Timer { deadline: now + running.ttl, was_postponed: false, ..running };
-        self.set(id, Some(timer));
+        let running = self.unexpired_timer(id, now)?;
+        let timer = Timer { deadline: now + running.ttl, was_extended: false, ..running };
+        self.set_timer(id, Some(timer));
         Some(timer)
     }
 
     /// Returns the leases that have reached their deadline, earliest first.
-    pub fn due(&self, now: Instant) -> impl Iterator<Item = LeaseId> {
+    pub fn expired_leases(&self, now: Instant) -> impl Iterator<Item = LeaseId> {
         self.by_deadline.iter().take_while(move |(deadline, _)| *deadline <= now).map(|(_, id)| *id)
     }
 
@@ -196,18 +196,23 @@ mod tests {
                 [">", "at", time] => now = start + seconds(time),
                 [">", "stamp", time] => log_time_ms = seconds(time).as_millis() as u64,
                 [">", kind @ ("grant" | "ttl"), id, ttl] => {
-                    lessor.set(id.parse().unwrap(), Some(Timer::new(seconds(ttl), kind == "ttl", log_time_ms, now)));
+                    lessor.set_timer(
+                        id.parse().unwrap(),
+                        Some(Timer::new(seconds(ttl), kind == "ttl", log_time_ms, now)),
+                    );
                 }
-                [">", "contact"] => lessor.handle_contact(now),
-                [">", "end", id] => lessor.set(id.parse().unwrap(), None),
-                [">", "lead", term] => lessor.lead(term.parse().unwrap(), log_time_ms, now),
+                [">", "contact"] => lessor.record_quorum_contact(now),
+                [">", "end", id] => lessor.set_timer(id.parse().unwrap(), None),
+                [">", "lead", term] => lessor.handle_became_leader(term.parse().unwrap(), log_time_ms, now),
                 [">", "renew", id] => match lessor.renew(id.parse().unwrap(), now) {
                     Some(timer) => {
                         given += &format!("until {:?}, in the log: {}\n", timer.deadline - start, timer.is_logged)
                     }
                     None => given += "refused\n",
                 },
-                [">", "due"] => given += &format!("{:?}\n", lessor.due(now).map(|id| id.0).collect::<Vec<_>>()),
+                [">", "due"] => {
+                    given += &format!("{:?}\n", lessor.expired_leases(now).map(|id| id.0).collect::<Vec<_>>())
+                }
                 _ => assert!(line.starts_with('#'), "{line}"),
             }
         }

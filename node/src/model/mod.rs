@@ -14,14 +14,14 @@ pub(crate) mod tally;
 mod version;
 
 pub use auth::access::{AccessError, Author, Rights};
-pub use command::{ClusterOperation, Command, Envelope, Origin, RetryMark, Write};
+pub use command::{ClusterOperation, Command, Envelope, Origin, RetryId, Write};
 pub use error::{ReadError, WriteError};
 pub use kv::event::{Cursor, Event};
 pub use kv::keys::Keys;
 pub use kv::operation::{
     Condition, Idempotency, Lifetime, MAX_STORED_BYTES, Operation, Outcome, Put, Rejection, StoredReads, Written,
 };
-pub use kv::reading::{Freshness, Page, PageQuery, Reading, Versioned};
+pub use kv::reading::{Freshness, Page, PageQuery, ReadResult, Versioned};
 pub use kv::transaction::{Compare, Field, Step, StepResult, Txn, TxnOutcome, TxnResult};
 pub use muster_api::lease::LeaseId;
 pub use retry::idempotency::IdempotencyRecord;

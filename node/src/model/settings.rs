@@ -10,7 +10,7 @@ use super::backup::RestoreId;
 
 /// The target number of voters.
 pub const VOTERS: &str = "voters";
-/// The number of voters below which unreachable voters are not demoted.
+/// The minimum number of voters. The leader does not demote an unreachable voter if fewer would remain.
 pub const MIN_VOTERS: &str = "min_voters";
 /// How long a node must be down before its ring data is moved and the leader removes it.
 pub const REPLACE_AFTER: &str = "replace_after";
@@ -37,8 +37,8 @@ const DEFAULT_VOTERS: usize = 5;
 const DEFAULT_MIN_VOTERS: usize = 3;
 /// The default of `replace_after`, chosen to be longer than a reboot or an upgrade.
 const DEFAULT_REPLACE_AFTER: Duration = Duration::from_secs(300);
-/// The minimum of `replace_after`. One second covers several elections or a process restart. With less, every crash
-/// would replace a voter.
+/// The minimum of `replace_after`. One second covers several elections or a process restart. With a shorter delay,
+/// every crash would replace a voter.
 const MIN_REPLACE_AFTER: Duration = Duration::from_secs(1);
 
 /// The default of `history_keep`. A watch can resume within this time; after a longer disconnect, the client has to
@@ -52,28 +52,29 @@ pub const DEFAULT_HISTORY_SIZE: u64 = 8 << 30;
 pub const MIN_HISTORY: u64 = 1 << 20;
 
 /// Returns how long the history keeps a revision.
-pub fn history_keep(configuration: &BTreeMap<String, String>) -> Duration {
+pub fn history_retention_period(configuration: &BTreeMap<String, String>) -> Duration {
     configuration.get(HISTORY_KEEP).and_then(|text| text.parse().ok()).map_or(DEFAULT_HISTORY_KEEP, |Span(keep)| keep)
 }
 
 /// Returns the size limit of the history, in bytes.
-pub fn history_size(configuration: &BTreeMap<String, String>) -> u64 {
+pub fn history_size_limit(configuration: &BTreeMap<String, String>) -> u64 {
     configuration.get(HISTORY_SIZE).and_then(|text| text.parse().ok()).map_or(DEFAULT_HISTORY_SIZE, |Size(bytes)| bytes)
 }
 
 /// Returns the target number of voters.
-pub fn voters(configuration: &BTreeMap<String, String>) -> usize {
+pub fn target_voter_count(configuration: &BTreeMap<String, String>) -> usize {
     configuration.get(VOTERS).and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_VOTERS)
 }
 
-/// Returns the number of voters below which unreachable voters are not demoted. It is at most [`voters`].
+/// Returns the minimum number of voters that must remain when the leader demotes unreachable voters. It is at most
+/// [`target_voter_count`].
 pub fn min_voters(configuration: &BTreeMap<String, String>) -> usize {
     let wanted = configuration.get(MIN_VOTERS).and_then(|text| text.parse().ok()).unwrap_or(DEFAULT_MIN_VOTERS);
-    wanted.min(voters(configuration))
+    wanted.min(target_voter_count(configuration))
 }
 
 /// Returns how long a node must be down before its ring data is moved and the leader removes it.
-pub fn replace_after(configuration: &BTreeMap<String, String>) -> Duration {
+pub fn node_replacement_delay(configuration: &BTreeMap<String, String>) -> Duration {
     let span = configuration.get(REPLACE_AFTER).and_then(|text| text.parse::<Span>().ok());
     // Enforce the minimum here too, because releases up to 2.2 allowed smaller values to be stored.
     span.map_or(DEFAULT_REPLACE_AFTER, |span| span.0.max(MIN_REPLACE_AFTER))
@@ -103,7 +104,7 @@ pub fn parse_replace_after(text: &str) -> Result<Span, ReplaceAfterError> {
 }
 
 /// Returns when the cluster was bootstrapped, as the time since 1970.
-pub fn created(configuration: &BTreeMap<String, String>) -> Option<Duration> {
+pub fn cluster_creation_time(configuration: &BTreeMap<String, String>) -> Option<Duration> {
     configuration.get(CREATED)?.parse().ok().map(Duration::from_secs)
 }
 
@@ -127,23 +128,23 @@ pub(crate) fn is_retention_paused(configuration: &BTreeMap<String, String>, log_
 }
 
 /// Returns the name of the setting that records the removal of node `id`.
-pub(crate) fn removed(id: Uuid) -> String {
+pub(crate) fn removed_node_setting_name(id: Uuid) -> String {
     format!("{REMOVED}{id}")
 }
 
 /// Returns when this cluster replaced `cluster`, in seconds since 1970, or `None` if it did not.
-pub(crate) fn replaced_at(configuration: &BTreeMap<String, String>, cluster: Uuid) -> Option<u64> {
+pub(crate) fn cluster_replacement_time(configuration: &BTreeMap<String, String>, cluster: Uuid) -> Option<u64> {
     // The entry holds three numbers: when the recovery began, a revision, and an index.
-    let note = configuration.get(&replaced(cluster))?;
+    let note = configuration.get(&replaced_cluster_setting_name(cluster))?;
     Some(note.split(' ').next().and_then(|began| began.parse().ok()).unwrap_or(u64::MAX))
 }
 
 /// Returns the name of the setting that records that this cluster replaced `cluster`.
-pub(crate) fn replaced(cluster: Uuid) -> String {
+pub(crate) fn replaced_cluster_setting_name(cluster: Uuid) -> String {
     format!("{REPLACED}{cluster}")
 }
 
-/// Returns the clusters that this one replaced.
+/// Returns the ids of the earlier clusters that this cluster replaced through recoveries.
 pub fn replaced_clusters(configuration: &BTreeMap<String, String>) -> Vec<Uuid> {
     configuration.keys().filter_map(|name| parse_replaced_cluster(name)).collect()
 }

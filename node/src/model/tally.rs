@@ -19,7 +19,7 @@ const CAPACITY: usize = 4 * MAX_ROWS;
 /// The key that amounts are grouped by.
 pub(crate) trait Group: Ord + Hash {
     /// Returns a group that includes this one. Repeated calls must converge on a small number of groups.
-    fn wider(self) -> Self;
+    fn into_parent(self) -> Self;
 }
 
 /// A quantity that can be summed and ranked.
@@ -35,7 +35,7 @@ pub(crate) struct Tally<G, A>(HashMap<G, A>);
 impl<G: Group, A: Amount> Tally<G, A> {
     pub(crate) fn add(&mut self, group: G, amount: A) {
         if self.0.len() >= CAPACITY && !self.0.contains_key(&group) {
-            self.merge_light_groups();
+            self.merge_smallest_groups();
         }
         self.0.entry(group).or_default().add(amount);
     }
@@ -43,25 +43,25 @@ impl<G: Group, A: Amount> Tally<G, A> {
     /// Returns the rows, the heaviest first.
     pub(crate) fn into_rows(self) -> Vec<(G, A)> {
         let mut rows = Vec::from_iter(self.0);
-        rows.sort_unstable_by(Self::heaviest_first);
+        rows.sort_unstable_by(Self::compare_by_weight_descending);
         rows
     }
 
-    fn merge_light_groups(&mut self) {
+    fn merge_smallest_groups(&mut self) {
         while self.0.len() > CAPACITY / 2 {
             let mut rows = Vec::from_iter(self.0.drain());
-            rows.select_nth_unstable_by(MAX_ROWS, Self::heaviest_first);
+            rows.select_nth_unstable_by(MAX_ROWS, Self::compare_by_weight_descending);
             for (rank, (group, amount)) in rows.into_iter().enumerate() {
-                // Leave `MAX_ROWS + 1` rows unmerged, because one of the largest rows may itself be a sum of merged
-                // groups.
-                let group = if rank <= MAX_ROWS { group } else { group.wider() };
+                // Leave `MAX_ROWS + 1` rows unmerged, because one of them may be a merged parent group, which must not
+                // displace one of the top `MAX_ROWS` real groups.
+                let group = if rank <= MAX_ROWS { group } else { group.into_parent() };
                 self.0.entry(group).or_default().add(amount);
             }
         }
     }
 
     /// Orders rows by weight. Ties are broken by name, so that the result does not depend on hash order.
-    fn heaviest_first((group, amount): &(G, A), (other_group, other_amount): &(G, A)) -> Ordering {
+    fn compare_by_weight_descending((group, amount): &(G, A), (other_group, other_amount): &(G, A)) -> Ordering {
         other_amount.weight().total_cmp(&amount.weight()).then_with(|| group.cmp(other_group))
     }
 }
@@ -74,7 +74,7 @@ impl<G, A> Default for Tally<G, A> {
 
 /// `None` is the catch-all group into which small groups are merged.
 impl<T: Ord + Hash> Group for Option<T> {
-    fn wider(self) -> Self {
+    fn into_parent(self) -> Self {
         None
     }
 }
@@ -103,7 +103,7 @@ impl Amount for Requests {
 
 /// Returns the lengths of a key's parent directories, such as 2 and 4 for `a/b/c`. A leading slash does not count as a
 /// directory.
-pub(crate) fn directory_ends(key: &[u8]) -> impl Iterator<Item = usize> {
+pub(crate) fn directory_prefix_lengths(key: &[u8]) -> impl Iterator<Item = usize> {
     (2..=key.len()).filter(|end| key[end - 1] == b'/')
 }
 

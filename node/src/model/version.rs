@@ -41,7 +41,7 @@ impl ClusterVersion {
     pub const SETTING: &str = "version";
 
     /// Returns the version in a replicated configuration.
-    pub fn of(configuration: &BTreeMap<String, String>) -> Self {
+    pub fn from_configuration(configuration: &BTreeMap<String, String>) -> Self {
         configuration.get(Self::SETTING).and_then(|text| Self::parse(text.as_bytes())).unwrap_or_default()
     }
 

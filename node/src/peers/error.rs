@@ -10,9 +10,9 @@ use uuid::Uuid;
 /// The reason why a connection to a peer could not be opened. No request has been sent.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum ConnectError {
-    /// Gossip has no address for this id.
+    /// Gossip has no address for the peer's node id.
     #[error("the peer's address is unknown")]
-    Unknown,
+    UnknownAddress,
     /// The host refused the connection: the peer's process is gone.
     #[error("connection refused: {0}")]
     Refused(#[source] Arc<OpenError>),
@@ -22,8 +22,8 @@ pub(crate) enum ConnectError {
     /// The peer responded, but one of the two nodes declined the connection.
     #[error("declined: {0}")]
     Declined(#[from] DeclineReason),
-    /// The peer is part of the cluster that replaced this node's.
-    #[error("its cluster {by} took the place of this one")]
+    /// The peer belongs to a cluster that replaced this node's cluster in a recovery or a restore.
+    #[error("the peer's cluster {by} has replaced this node's cluster")]
     Replaced {
         /// The peer's cluster.
         by: Uuid,
@@ -35,7 +35,7 @@ pub(crate) enum ConnectError {
 impl From<OpenError> for ConnectError {
     fn from(error: OpenError) -> Self {
         match error {
-            OpenError::UnknownMember(_) => Self::Unknown,
+            OpenError::UnknownMember(_) => Self::UnknownAddress,
             OpenError::ConnectionRefused { .. } => Self::Refused(Arc::new(error)),
             OpenError::WrongMember { .. } | OpenError::Refused { .. } | OpenError::NotAMember { .. } => {
                 Self::Declined(DeclineReason::Handshake(Arc::new(error)))
@@ -54,9 +54,9 @@ pub(crate) enum TransportError {
     /// An open stream failed.
     #[error(transparent)]
     Io(Arc<io::Error>),
-    #[error("no response to the greeting within {0:?}")]
+    #[error("no response to the handshake within {0:?}")]
     GreetingTimeout(Duration),
-    #[error("it closed the stream")]
+    #[error("the peer closed the stream during the handshake")]
     ClosedDuringGreeting,
     #[error("the peer did not respond within {0:?}")]
     ResponseTimeout(Duration),
@@ -80,7 +80,7 @@ pub(crate) enum DeclineReason {
     /// This node's [`PeerFilter`](super::PeerFilter) rejected the peer, with this explanation.
     #[error("{0}")]
     Filtered(String),
-    #[error("it is part of cluster {0}")]
+    #[error("the peer is part of cluster {0}")]
     OtherCluster(Uuid),
     /// The peer cannot serve the connection yet, and sent this explanation.
     #[error("{0}")]

@@ -8,7 +8,7 @@
 //! +----------------+----------------+----------------------+
 //! ```
 //!
-//! Reading is cancel-safe: received bytes stay in the buffer, so `next` may be used in a `select`.
+//! Reading is cancel-safe: received bytes stay in the buffer, so `next_frame` may be used in a `select`.
 
 use std::io;
 use std::time::Duration;
@@ -19,13 +19,13 @@ use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
-/// The maximum size of a frame's body. It must exceed the largest possible log entry, which has 37 MiB: two values of
-/// 16 MiB, 1 MiB of batched writes after each, and the keys of two thousand writes. Release 2.3.0 wrote such entries,
-/// and a log may still contain one.
+/// The maximum size of a frame's body. It must exceed the largest possible log entry, which is 37 MiB: two 16 MiB
+/// values, 1 MiB of batched writes after each value, and the keys of two thousand writes. Release 2.3.0 wrote such
+/// entries, and a log may still contain one.
 pub(crate) const MAX_BODY: usize = 48 * 1024 * 1024;
-/// The maximum size of a greeting, which holds an id or a short message.
+/// The maximum size of a handshake frame, which holds an id or a short message.
 const MAX_GREETING: usize = 4 * 1024;
-const HEADER: usize = 12;
+const HEADER_BYTES: usize = 12;
 /// How much the buffer initially grows for a large frame.
 const FIRST_CHUNK: usize = 64 * 1024;
 /// A buffer with more capacity than this is freed once it is empty, so that idle connections use little memory.
@@ -56,9 +56,9 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// # Errors
     /// The connection's errors, and `InvalidData` for a frame that is too long or malformed. The connection cannot be
     /// used afterwards.
-    pub(crate) async fn next<T: DeserializeOwned>(&mut self) -> io::Result<Option<(u64, T)>> {
+    pub(crate) async fn next_frame<T: DeserializeOwned>(&mut self) -> io::Result<Option<(u64, T)>> {
         loop {
-            if let Some(frame) = self.take()? {
+            if let Some(frame) = self.take_buffered_frame()? {
                 return Ok(Some(frame));
             }
             if !self.fill_buffer().await? {
@@ -67,14 +67,18 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// Like [`Self::next`], but fails when no byte arrives for `stall`. A long frame may take longer.
+    /// Like [`Self::next_frame`], but fails if no data arrives for the duration `stall`. The timeout restarts with
+    /// every read, so a large frame may take longer in total.
     ///
     /// # Errors
-    /// The errors of [`Self::next`], and `TimedOut`.
-    pub(crate) async fn next_within<T: DeserializeOwned>(&mut self, stall: Duration) -> io::Result<Option<(u64, T)>> {
+    /// The errors of [`Self::next_frame`], and `TimedOut`.
+    pub(crate) async fn next_frame_with_timeout<T: DeserializeOwned>(
+        &mut self,
+        stall: Duration,
+    ) -> io::Result<Option<(u64, T)>> {
         let stalled = |_| io::Error::new(io::ErrorKind::TimedOut, format!("the peer sent nothing for {stall:?}"));
         loop {
-            if let Some(frame) = self.take()? {
+            if let Some(frame) = self.take_buffered_frame()? {
                 return Ok(Some(frame));
             }
             if !timeout(stall, self.fill_buffer()).await.map_err(stalled)?? {
@@ -91,29 +95,29 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         if self.buffer.is_empty() {
             return Ok(false);
         }
-        Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed in the middle of a frame"))
+        Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed the connection in the middle of a frame"))
     }
 
     /// Returns the next frame if it is already fully buffered.
-    pub(super) fn take<T: DeserializeOwned>(&mut self) -> io::Result<Option<(u64, T)>> {
-        let Some(mut header) = self.buffer.get(..HEADER) else {
+    pub(super) fn take_buffered_frame<T: DeserializeOwned>(&mut self) -> io::Result<Option<(u64, T)>> {
+        let Some(mut header) = self.buffer.get(..HEADER_BYTES) else {
             return Ok(None);
         };
         let length = header.get_u32_le() as usize;
         let number = header.get_u64_le();
         if length > self.limit {
-            return Err(invalid_data_error(format!("a frame of {length} bytes, the limit is {}", self.limit)));
+            return Err(invalid_data_error(format!("frame too large: {length} bytes, limit {}", self.limit)));
         }
-        let Some(body) = self.buffer.get(HEADER..HEADER + length) else {
+        let Some(body) = self.buffer.get(HEADER_BYTES..HEADER_BYTES + length) else {
             // Grow the buffer in proportion to the bytes that have arrived, so that a false length in the header cannot
             // force a large allocation.
-            let missing = HEADER + length - self.buffer.len();
+            let missing = HEADER_BYTES + length - self.buffer.len();
             self.buffer.reserve(missing.min(self.buffer.len().max(FIRST_CHUNK)));
             return Ok(None);
         };
         let decoded = postcard::from_bytes(body)
-            .map_err(|error| invalid_data_error(format!("cannot decode a frame: {error}")))?;
-        self.buffer.advance(HEADER + length);
+            .map_err(|error| invalid_data_error(format!("failed to decode a frame: {error}")))?;
+        self.buffer.advance(HEADER_BYTES + length);
         if self.buffer.is_empty() && self.buffer.capacity() > MAX_IDLE_CAPACITY {
             self.buffer = BytesMut::with_capacity(16 * 1024);
         }
@@ -125,29 +129,29 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 ///
 /// # Errors
 /// `InvalidData` when the body is longer than [`MAX_BODY`]. The buffer is unchanged then.
-pub(crate) fn put<T: Serialize>(buffer: &mut BytesMut, number: u64, body: &T) -> io::Result<()> {
+pub(crate) fn encode_frame<T: Serialize>(buffer: &mut BytesMut, number: u64, body: &T) -> io::Result<()> {
     let start = buffer.len();
     buffer.put_u32_le(0);
     buffer.put_u64_le(number);
     let flavor = postcard::ser_flavors::io::WriteFlavor::new(buffer.writer());
     let written = postcard::serialize_with_flavor(body, flavor).map(|_| ());
-    let length = buffer.len() - start - HEADER;
+    let length = buffer.len() - start - HEADER_BYTES;
     if let Err(error) = written {
         buffer.truncate(start);
-        return Err(invalid_data_error(format!("cannot encode a message: {error}")));
+        return Err(invalid_data_error(format!("failed to encode a message: {error}")));
     }
     if length > MAX_BODY {
         buffer.truncate(start);
-        return Err(invalid_data_error(format!("a message of {length} bytes, the limit is {MAX_BODY}")));
+        return Err(invalid_data_error(format!("message too large: {length} bytes, limit {MAX_BODY}")));
     }
-    let length = u32::try_from(length).map_err(|_| invalid_data_error(format!("a message of {length} bytes")))?;
+    let length = u32::try_from(length).map_err(|_| invalid_data_error(format!("message too large: {length} bytes")))?;
     buffer[start..start + 4].copy_from_slice(&length.to_le_bytes());
     Ok(())
 }
 
 /// Clears a buffer for the next frame. A large allocation is kept while the frames are large, and released after a
 /// small frame.
-pub(crate) fn clear(buffer: &mut BytesMut) {
+pub(crate) fn clear_frame_buffer(buffer: &mut BytesMut) {
     if buffer.capacity() > MAX_IDLE_CAPACITY && buffer.len() <= MAX_IDLE_CAPACITY {
         *buffer = BytesMut::new();
     }
@@ -167,9 +171,13 @@ const WRITE_CHUNK: usize = 8 * 1024;
 ///
 /// # Errors
 /// The connection's errors, and `TimedOut`. Part of the frame may have been written.
-pub(crate) async fn write(writer: &mut (impl AsyncWrite + Unpin), mut frame: &[u8], stall: Duration) -> io::Result<()> {
+pub(crate) async fn write_with_stall_timeout(
+    writer: &mut (impl AsyncWrite + Unpin),
+    mut frame: &[u8],
+    stall: Duration,
+) -> io::Result<()> {
     while !frame.is_empty() {
-        match timeout(stall, writer.write(next_chunk(frame))).await.map_err(|_| stalled(stall))?? {
+        match timeout(stall, writer.write(next_write_chunk(frame))).await.map_err(|_| write_stalled_error(stall))?? {
             0 => return Err(io::ErrorKind::WriteZero.into()),
             written => frame = &frame[written..],
         }
@@ -178,12 +186,12 @@ pub(crate) async fn write(writer: &mut (impl AsyncWrite + Unpin), mut frame: &[u
 }
 
 /// Returns the part of a frame to write next.
-pub(crate) fn next_chunk(frame: &[u8]) -> &[u8] {
+pub(crate) fn next_write_chunk(frame: &[u8]) -> &[u8] {
     &frame[..frame.len().min(WRITE_CHUNK)]
 }
 
 /// Returns the error for a write that made no progress for `stall`.
-pub(crate) fn stalled(stall: Duration) -> io::Error {
+pub(crate) fn write_stalled_error(stall: Duration) -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, format!("the peer accepted no data for {stall:?}"))
 }
 
@@ -200,13 +208,13 @@ mod tests {
     #[tokio::test]
     async fn frames_survive_any_cut_of_the_bytes() {
         let mut wire = BytesMut::new();
-        put(&mut wire, 7, &"first".to_owned()).unwrap();
-        put(&mut wire, u64::MAX, &"x".repeat(100_000)).unwrap();
+        encode_frame(&mut wire, 7, &"first".to_owned()).unwrap();
+        encode_frame(&mut wire, u64::MAX, &"x".repeat(100_000)).unwrap();
         for cut in [1, 5, 12, 17, 18, 40, wire.len() - 1] {
             let mut reader = FrameReader::new(AsyncReadExt::chain(&wire[..cut], &wire[cut..]));
-            assert_eq!(reader.next::<String>().await.unwrap(), Some((7, "first".to_owned())));
-            assert_eq!(reader.next::<String>().await.unwrap().unwrap().0, u64::MAX);
-            assert_eq!(reader.next::<String>().await.unwrap(), None);
+            assert_eq!(reader.next_frame::<String>().await.unwrap(), Some((7, "first".to_owned())));
+            assert_eq!(reader.next_frame::<String>().await.unwrap().unwrap().0, u64::MAX);
+            assert_eq!(reader.next_frame::<String>().await.unwrap(), None);
         }
     }
 
@@ -223,15 +231,21 @@ mod tests {
         };
         let written = async {
             let began = Instant::now();
-            write(&mut near, &[1; 1_000], stall).await.unwrap();
+            write_with_stall_timeout(&mut near, &[1; 1_000], stall).await.unwrap();
             began.elapsed()
         };
         assert!(tokio::join!(written, slow).0 > stall * 17, "the last 100 bytes wait in the stream");
         let began = Instant::now();
-        assert_eq!(write(&mut near, &[1; 101], stall).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(
+            write_with_stall_timeout(&mut near, &[1; 101], stall).await.unwrap_err().kind(),
+            io::ErrorKind::TimedOut
+        );
         assert_eq!(began.elapsed(), stall);
         drop(far);
-        assert_eq!(write(&mut near, &[1; 101], stall).await.unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+        assert_eq!(
+            write_with_stall_timeout(&mut near, &[1; 101], stall).await.unwrap_err().kind(),
+            io::ErrorKind::BrokenPipe
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -239,8 +253,8 @@ mod tests {
         let stall = Duration::from_secs(2);
         let (mut far, near) = duplex(100);
         let mut wire = BytesMut::new();
-        put(&mut wire, 1, &"x".repeat(1_000)).unwrap();
-        put(&mut wire, 2, &"x".repeat(1_000)).unwrap();
+        encode_frame(&mut wire, 1, &"x".repeat(1_000)).unwrap();
+        encode_frame(&mut wire, 2, &"x".repeat(1_000)).unwrap();
         let half = wire.len() * 3 / 4;
         let began = Instant::now();
         let slow = tokio::spawn(async move {
@@ -251,21 +265,24 @@ mod tests {
             far
         });
         let mut reader = FrameReader::new(near);
-        assert_eq!(reader.next_within::<String>(stall).await.unwrap().unwrap().0, 1);
+        assert_eq!(reader.next_frame_with_timeout::<String>(stall).await.unwrap().unwrap().0, 1);
         assert!(began.elapsed() > stall * 15);
-        assert_eq!(reader.next_within::<String>(stall).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(reader.next_frame_with_timeout::<String>(stall).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
         drop(slow.await.unwrap());
-        assert_eq!(reader.next_within::<String>(stall).await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        assert_eq!(
+            reader.next_frame_with_timeout::<String>(stall).await.unwrap_err().kind(),
+            io::ErrorKind::UnexpectedEof
+        );
     }
 
     #[test]
     fn memory_of_a_long_frame_is_released_after_a_short_one() {
         let mut buffer = BytesMut::new();
-        put(&mut buffer, 1, &"x".repeat(2 * MAX_IDLE_CAPACITY)).unwrap();
-        clear(&mut buffer);
+        encode_frame(&mut buffer, 1, &"x".repeat(2 * MAX_IDLE_CAPACITY)).unwrap();
+        clear_frame_buffer(&mut buffer);
         assert!(buffer.is_empty() && buffer.capacity() > MAX_IDLE_CAPACITY, "the next may be as long");
-        put(&mut buffer, 2, &"short".to_owned()).unwrap();
-        clear(&mut buffer);
+        encode_frame(&mut buffer, 2, &"short".to_owned()).unwrap();
+        clear_frame_buffer(&mut buffer);
         assert!(buffer.is_empty() && buffer.capacity() <= MAX_IDLE_CAPACITY);
     }
 
@@ -285,7 +302,7 @@ mod tests {
             }
         }
         let mut whole = Whole(0);
-        write(&mut whole, &vec![1; 5 * WRITE_CHUNK + 1], Duration::from_secs(1)).await.unwrap();
+        write_with_stall_timeout(&mut whole, &vec![1; 5 * WRITE_CHUNK + 1], Duration::from_secs(1)).await.unwrap();
         assert_eq!(whole.0, WRITE_CHUNK);
     }
 
@@ -293,23 +310,29 @@ mod tests {
     async fn an_announced_length_reserves_no_memory() {
         let header = [&(MAX_BODY as u32).to_le_bytes()[..], &[0; 8]].concat();
         let mut reader = FrameReader::new(AsyncReadExt::chain(&header[..], tokio::io::repeat(0).take(1000)));
-        assert_eq!(reader.next::<String>().await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
+        assert_eq!(reader.next_frame::<String>().await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
         assert!(reader.buffer.capacity() < 4 * FIRST_CHUNK, "{}", reader.buffer.capacity());
     }
 
     #[tokio::test]
     async fn malformed_frames_are_errors() {
         let mut wire = BytesMut::new();
-        put(&mut wire, 1, &"text".to_owned()).unwrap();
-        let cut = FrameReader::new(&wire[..wire.len() - 1]).next::<String>().await;
+        encode_frame(&mut wire, 1, &"text".to_owned()).unwrap();
+        let cut = FrameReader::new(&wire[..wire.len() - 1]).next_frame::<String>().await;
         assert_eq!(cut.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
         let mut greeting = BytesMut::new();
-        put(&mut greeting, 1, &"x".repeat(MAX_GREETING)).unwrap();
-        let greeted = FrameReader::for_greeting(&greeting[..HEADER]).next::<String>().await;
+        encode_frame(&mut greeting, 1, &"x".repeat(MAX_GREETING)).unwrap();
+        let greeted = FrameReader::for_greeting(&greeting[..HEADER_BYTES]).next_frame::<String>().await;
         assert_eq!(greeted.unwrap_err().kind(), io::ErrorKind::InvalidData);
         let long = [0xff; 64];
-        assert_eq!(FrameReader::new(&long[..]).next::<String>().await.unwrap_err().kind(), io::ErrorKind::InvalidData);
-        wire[HEADER] = 0xff;
-        assert_eq!(FrameReader::new(&wire[..]).next::<String>().await.unwrap_err().kind(), io::ErrorKind::InvalidData);
+        assert_eq!(
+            FrameReader::new(&long[..]).next_frame::<String>().await.unwrap_err().kind(),
+            io::ErrorKind::InvalidData
+        );
+        wire[HEADER_BYTES] = 0xff;
+        assert_eq!(
+            FrameReader::new(&wire[..]).next_frame::<String>().await.unwrap_err().kind(),
+            io::ErrorKind::InvalidData
+        );
     }
 }

@@ -41,25 +41,25 @@ pub(crate) enum Welcome {
 }
 
 /// Sends a [`Hello`] and waits for the response. Returns `None` if the peer closed the connection.
-pub(super) async fn greet(stream: &mut PeerStream, hello: &Hello) -> io::Result<Option<Welcome>> {
+pub(super) async fn perform_handshake(stream: &mut PeerStream, hello: &Hello) -> io::Result<Option<Welcome>> {
     let mut buffer = BytesMut::new();
-    frame::put(&mut buffer, 0, hello)?;
+    frame::encode_frame(&mut buffer, 0, hello)?;
     stream.write_all(&buffer).await?;
-    Ok(FrameReader::for_greeting(stream).next::<Welcome>().await?.map(|(_, welcome)| welcome))
+    Ok(FrameReader::for_greeting(stream).next_frame::<Welcome>().await?.map(|(_, welcome)| welcome))
 }
 
 /// Waits for a peer's [`Hello`]. Returns `None` if the peer closed the connection.
-pub(crate) async fn hello(stream: &mut PeerStream) -> io::Result<Option<Hello>> {
-    let silent = |_| io::Error::new(io::ErrorKind::TimedOut, "the peer sent no hello");
+pub(crate) async fn read_hello(stream: &mut PeerStream) -> io::Result<Option<Hello>> {
+    let silent = |_| io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the peer's handshake");
     // It is safe to drop this reader and its buffer afterwards, because the peer sends nothing after its `Hello` until
     // it gets a response.
     let mut reader = FrameReader::for_greeting(stream);
-    Ok(timeout(HELLO_TIMEOUT, reader.next()).await.map_err(silent)??.map(|(_, hello)| hello))
+    Ok(timeout(HELLO_TIMEOUT, reader.next_frame()).await.map_err(silent)??.map(|(_, hello)| hello))
 }
 
 /// Responds to a [`Hello`].
-pub(crate) async fn respond(stream: &mut PeerStream, welcome: &Welcome) -> io::Result<()> {
+pub(crate) async fn send_welcome(stream: &mut PeerStream, welcome: &Welcome) -> io::Result<()> {
     let mut buffer = BytesMut::new();
-    frame::put(&mut buffer, 0, welcome)?;
+    frame::encode_frame(&mut buffer, 0, welcome)?;
     stream.write_all(&buffer).await
 }

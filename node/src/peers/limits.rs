@@ -1,8 +1,8 @@
 //! Limits the incoming connections per peer and per address.
 //!
 //! A peer needs one connection of each kind, and briefly a second one while it replaces the first. A peer with many
-//! more is broken or hostile, or its earlier connections have broken unnoticed. So the oldest connection is closed to
-//! make room for a new one.
+//! more connections is faulty or hostile, or its earlier connections have died unnoticed. So at the limit, the oldest
+//! connection is closed.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -12,10 +12,10 @@ use uuid::Uuid;
 
 /// The most connections per member and stream kind. A node may have four dials in flight for small requests and four
 /// for large requests, while its previous connections are still open.
-const PER_MEMBER: usize = 16;
+const MAX_PER_MEMBER: usize = 16;
 /// The most connections per IP address, which is enough for several hundred members on one machine. This second limit
 /// exists because an attacker can choose its member id, but not its address.
-const PER_ADDRESS: usize = 1_024;
+const MAX_PER_ADDRESS: usize = 1_024;
 /// Closed connections are cleaned up after this many new connections.
 const SWEEP_EVERY: usize = 256;
 
@@ -29,14 +29,14 @@ pub(crate) struct ConnectionLimits {
 
 impl ConnectionLimits {
     /// Registers the task that serves a new connection. Aborts the oldest task if there are too many.
-    pub(crate) fn add(&mut self, from: Uuid, kind: u8, address: IpAddr, serving: AbortHandle) {
+    pub(crate) fn register_connection(&mut self, from: Uuid, kind: u8, address: IpAddr, serving: AbortHandle) {
         self.added += 1;
         if self.added.is_multiple_of(SWEEP_EVERY) {
             self.remove_finished_tasks();
         }
         let of_member =
-            push_evicting_oldest(self.members.entry((from, kind)).or_default(), serving.clone(), PER_MEMBER);
-        let from_address = push_evicting_oldest(self.addresses.entry(address).or_default(), serving, PER_ADDRESS);
+            push_evicting_oldest(self.members.entry((from, kind)).or_default(), serving.clone(), MAX_PER_MEMBER);
+        let from_address = push_evicting_oldest(self.addresses.entry(address).or_default(), serving, MAX_PER_ADDRESS);
         if of_member || from_address {
             log::debug!(
                 peer_id:% = from;
@@ -79,7 +79,7 @@ mod tests {
         let mut tasks = Vec::new();
         for n in 0..count {
             let task = tokio::spawn(std::future::pending::<()>());
-            limits.add(from(n), 17, Ipv4Addr::LOCALHOST.into(), task.abort_handle());
+            limits.register_connection(from(n), 17, Ipv4Addr::LOCALHOST.into(), task.abort_handle());
             tasks.push(task);
         }
         // Each turn ends a few dozen aborted tasks.
@@ -92,15 +92,15 @@ mod tests {
     #[tokio::test]
     async fn the_newest_connections_of_a_member_stay() {
         let open = open_ones(100, |_| Uuid::from_u128(1)).await;
-        assert!(open[..100 - PER_MEMBER].iter().all(|open| !open));
-        assert!(open[100 - PER_MEMBER..].iter().all(|open| *open));
+        assert!(open[..100 - MAX_PER_MEMBER].iter().all(|open| !open));
+        assert!(open[100 - MAX_PER_MEMBER..].iter().all(|open| *open));
     }
 
     #[tokio::test]
     async fn many_ids_at_one_address_share_its_limit() {
-        let many = PER_ADDRESS + 10;
+        let many = MAX_PER_ADDRESS + 10;
         let open = open_ones(many, |n| Uuid::from_u128(n as u128)).await;
-        assert_eq!(open.iter().filter(|open| **open).count(), PER_ADDRESS);
+        assert_eq!(open.iter().filter(|open| **open).count(), MAX_PER_ADDRESS);
         assert!(open[many - 1]);
     }
 
@@ -111,7 +111,7 @@ mod tests {
             let task = tokio::spawn(async {});
             let handle = task.abort_handle();
             task.await.unwrap();
-            limits.add(Uuid::from_u128(n as u128), 16, Ipv4Addr::LOCALHOST.into(), handle);
+            limits.register_connection(Uuid::from_u128(n as u128), 16, Ipv4Addr::LOCALHOST.into(), handle);
         }
         assert!(limits.members.len() <= 1 && limits.addresses.len() <= 1);
     }

@@ -1,5 +1,5 @@
-//! Connections to the other nodes of the cluster. Every peer protocol uses them, and this module knows none of those
-//! protocols.
+//! Connections to the other nodes of the cluster. All protocols between nodes use these connections, but this module is
+//! independent of the protocols.
 //!
 //! ```text
 //! Peers::connect(id, kind) --> gossip's address of that id --> Hello, Welcome --> frames
@@ -36,18 +36,18 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use uuid::Uuid;
 
-/// How long the dialing node waits for the response to its hello. A live peer takes one round trip.
+/// How long the dialing node waits for the response to its [`Hello`]. A live peer responds within one round trip.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The stream kind for a connection that only identifies a node, and is closed right after the handshake.
 const NO_PROTOCOL: u8 = 255;
 
-/// What a node reported about its cluster, see [`Peers::identify`].
+/// What a node reported about its cluster, see [`Peers::query_node_identity`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReportedCluster {
     /// The node belongs to this cluster.
     Member(Uuid),
-    /// The node named no cluster.
+    /// The node did not report a cluster id.
     NoCluster,
     /// The node accepted the connection, but did not respond in time.
     TimedOut,
@@ -55,7 +55,7 @@ pub(crate) enum ReportedCluster {
 
 /// The result of the last attempt to reach a peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Reach {
+pub struct PeerStatus {
     /// Whether the last attempt succeeded and no connection has broken since.
     pub connected: bool,
     /// The last error, if the peer is not connected.
@@ -72,23 +72,23 @@ pub type PeerFilter = fn(&[u8]) -> Option<String>;
 pub struct Peers {
     gossip: Cluster,
     cluster_id: watch::Receiver<Option<Uuid>>,
-    why_refused: PeerFilter,
-    reach: Arc<Mutex<BTreeMap<Uuid, Reach>>>,
+    peer_filter: PeerFilter,
+    statuses: Arc<Mutex<BTreeMap<Uuid, PeerStatus>>>,
 }
 
 impl Peers {
     /// Creates a handle that resolves peers through `gossip`, and introduces this node with the current value of
     /// `cluster_id`.
     pub fn new(gossip: Cluster, cluster_id: watch::Receiver<Option<Uuid>>, why_refused: PeerFilter) -> Self {
-        Self { gossip, cluster_id, why_refused, reach: Arc::default() }
+        Self { gossip, cluster_id, peer_filter: why_refused, statuses: Arc::default() }
     }
 
     /// Asks the node at `address` for its node id and its cluster id, even if gossip does not know that node. Returns
     /// `None` if the connection fails.
-    pub(crate) async fn identify(&self, address: SocketAddr) -> Option<(Uuid, ReportedCluster)> {
+    pub(crate) async fn query_node_identity(&self, address: SocketAddr) -> Option<(Uuid, ReportedCluster)> {
         let mut stream = self.gossip.open_stream(address, NO_PROTOCOL).await.ok()?;
         let hello = Hello { cluster_id: None };
-        let welcome = tokio::time::timeout(WELCOME_TIMEOUT, greeting::greet(&mut stream, &hello)).await;
+        let welcome = tokio::time::timeout(WELCOME_TIMEOUT, greeting::perform_handshake(&mut stream, &hello)).await;
         let cluster = match welcome {
             Ok(Ok(Some(Welcome::OtherCluster(cluster)))) => ReportedCluster::Member(cluster),
             Ok(_) => ReportedCluster::NoCluster,
@@ -97,14 +97,14 @@ impl Peers {
         Some((stream.peer(), cluster))
     }
 
-    /// Opens a connection of this kind, and returns it once the peer has accepted the greeting.
+    /// Opens a connection for the stream kind `kind`, and returns it once the peer has accepted the handshake.
     pub(crate) async fn connect(&self, peer: Uuid, kind: u8) -> Result<PeerStream, ConnectError> {
-        let connected = self.dial(peer, kind).await;
-        let mut reach = self.reach.lock();
+        let connected = self.dial_and_handshake(peer, kind).await;
+        let mut reach = self.statuses.lock();
         let entry = reach.entry(peer).or_default();
         match &connected {
             Ok(stream) => {
-                *entry = Reach { connected: true, last_error: None, version: Some(u16::from(stream.version())) }
+                *entry = PeerStatus { connected: true, last_error: None, version: Some(u16::from(stream.version())) }
             }
             Err(error) => {
                 let why = error.to_string();
@@ -112,25 +112,26 @@ impl Peers {
                 if entry.last_error.as_ref() != Some(&why) {
                     log::info!(
                         event = "peer_unreachable", peer_id:% = peer, error = why;
-                        "cannot connect to peer {peer}: {why}"
+                        "failed to connect to peer {peer}: {why}"
                     );
                 }
-                *entry = Reach { connected: false, last_error: Some(why), version: entry.version };
+                *entry = PeerStatus { connected: false, last_error: Some(why), version: entry.version };
             }
         }
         connected
     }
 
-    async fn dial(&self, peer: Uuid, kind: u8) -> Result<PeerStream, ConnectError> {
+    async fn dial_and_handshake(&self, peer: Uuid, kind: u8) -> Result<PeerStream, ConnectError> {
         let mut stream = self.gossip.open_stream(peer, kind).await?;
-        if let Some(why) = self.gossip.view().member(peer).and_then(|member| (self.why_refused)(&member.metadata)) {
+        if let Some(why) = self.gossip.view().member(peer).and_then(|member| (self.peer_filter)(&member.metadata)) {
             return Err(DeclineReason::Filtered(why).into());
         }
         let hello = Hello { cluster_id: *self.cluster_id.borrow() };
-        let welcome = match tokio::time::timeout(WELCOME_TIMEOUT, greeting::greet(&mut stream, &hello)).await {
-            Ok(welcome) => welcome.map_err(TransportError::from)?,
-            Err(_) => return Err(TransportError::GreetingTimeout(WELCOME_TIMEOUT).into()),
-        };
+        let welcome =
+            match tokio::time::timeout(WELCOME_TIMEOUT, greeting::perform_handshake(&mut stream, &hello)).await {
+                Ok(welcome) => welcome.map_err(TransportError::from)?,
+                Err(_) => return Err(TransportError::GreetingTimeout(WELCOME_TIMEOUT).into()),
+            };
         match welcome {
             Some(Welcome::Granted) => Ok(stream),
             Some(Welcome::OtherCluster(id)) => Err(DeclineReason::OtherCluster(id).into()),
@@ -142,21 +143,21 @@ impl Peers {
 
     /// Records that a connection to a peer broke.
     fn record_broken_connection(&self, peer: Uuid, error: &io::Error) {
-        let mut reach = self.reach.lock();
+        let mut reach = self.statuses.lock();
         let entry = reach.entry(peer).or_default();
         entry.connected = false;
         entry.last_error = Some(error.to_string());
     }
 
     /// Returns the result of the last attempt to reach each peer.
-    pub(crate) fn reach(&self) -> BTreeMap<Uuid, Reach> {
-        self.reach.lock().clone()
+    pub(crate) fn connection_statuses(&self) -> BTreeMap<Uuid, PeerStatus> {
+        self.statuses.lock().clone()
     }
 }
 
 /// Returns the `Peers` of a node that knows no other node, for tests.
 #[cfg(test)]
-pub(crate) async fn none(me: Uuid, cluster_id: watch::Receiver<Option<Uuid>>) -> Peers {
+pub(crate) async fn peers_without_members(me: Uuid, cluster_id: watch::Receiver<Option<Uuid>>) -> Peers {
     use muster_cluster::runtime::{Options, TimestampStore};
     use muster_cluster::swim::{Config, HlcTimestamp};
 

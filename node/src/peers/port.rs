@@ -8,7 +8,7 @@ use muster_cluster::world::net::{TcpListener, UdpSocket};
 /// How many ephemeral ports to try. A port that is free for TCP may be in use for UDP.
 const PORT_TRIES: usize = 16;
 
-/// Binds UDP and TCP to the same port. Port 0 picks one that is free for both.
+/// Binds UDP and TCP to the same port. If the port is 0, picks a port that is free for both protocols.
 pub async fn bind(address: SocketAddr) -> io::Result<(UdpSocket, TcpListener)> {
     let mut last = io::Error::from(io::ErrorKind::AddrInUse);
     for _ in 0..PORT_TRIES {

@@ -15,11 +15,12 @@ pub enum StartError {
     /// Raft rejected the heartbeat interval or the election timeout.
     #[error("invalid heartbeat interval or election timeout: {0}")]
     RaftTiming(#[source] RaftError),
-    /// The `witness` file, which holds the reports of other voters, cannot be used.
+    /// The `witness` file, which stores the other voters' reports for rollback detection, is unreadable or from a newer
+    /// release.
     #[error(transparent)]
     Data(#[from] OpenError),
     /// Raft rejected the log or the state on disk.
-    #[error("the log or the state cannot be used: {0}")]
+    #[error("failed to start Raft from the log and state on disk: {0}")]
     Raft(#[from] RaftError),
 }
 

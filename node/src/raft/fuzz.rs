@@ -11,77 +11,77 @@ use super::rollback;
 use super::transport::snapshot_stream;
 use super::types::{Batch, Payload, TypeConfig};
 use super::wire::{AdminCall, AppendResponse, Call, DiskReport, FollowerState, PeerRecord, Refusal, Response};
-use crate::fuzz::same_again;
+use crate::fuzz::assert_encoding_round_trips;
 use crate::model::{Operation, Write};
 use crate::peers::frame::{self, FrameReader};
 use crate::peers::greeting::{Hello, Welcome};
 
 /// Reads the bytes as frames of every type that a connection may carry.
-pub(crate) fn frames(bytes: &[u8]) {
-    read::<Hello>(bytes);
-    read::<Welcome>(bytes);
-    read::<Call>(bytes);
-    read::<Response>(bytes);
-    read::<AppendEntriesRequest<TypeConfig>>(bytes);
-    read::<AppendResponse>(bytes);
-    read::<SnapshotResponse<TypeConfig>>(bytes);
+pub(crate) fn fuzz_peer_frames(bytes: &[u8]) {
+    decode_frames_as::<Hello>(bytes);
+    decode_frames_as::<Welcome>(bytes);
+    decode_frames_as::<Call>(bytes);
+    decode_frames_as::<Response>(bytes);
+    decode_frames_as::<AppendEntriesRequest<TypeConfig>>(bytes);
+    decode_frames_as::<AppendResponse>(bytes);
+    decode_frames_as::<SnapshotResponse<TypeConfig>>(bytes);
     snapshot_stream::fuzz_decode(bytes);
 }
 
-fn read<T: DeserializeOwned + Serialize>(bytes: &[u8]) {
+fn decode_frames_as<T: DeserializeOwned + Serialize>(bytes: &[u8]) {
     for mut reader in [FrameReader::new(bytes), FrameReader::for_greeting(bytes)] {
-        while let Some(Ok(Some((number, message)))) = reader.next::<T>().now_or_never() {
+        while let Some(Ok(Some((number, message)))) = reader.next_frame::<T>().now_or_never() {
             let mut again = BytesMut::new();
-            frame::put(&mut again, number, &message).expect("a decoded message can be encoded");
+            frame::encode_frame(&mut again, number, &message).expect("a decoded message can be encoded");
             again.advance(12);
-            same_again::<T>(&again);
+            assert_encoding_round_trips::<T>(&again);
         }
     }
 }
 
-pub(crate) fn samples() -> Vec<Vec<u8>> {
-    fn framed<T: Serialize>(message: &T) -> Vec<u8> {
+pub(crate) fn frame_samples() -> Vec<Vec<u8>> {
+    fn to_frame_bytes<T: Serialize>(message: &T) -> Vec<u8> {
         let mut buffer = BytesMut::new();
-        frame::put(&mut buffer, 7, message).unwrap();
+        frame::encode_frame(&mut buffer, 7, message).unwrap();
         buffer.to_vec()
     }
     let id = Uuid::from_u128(5);
     let record = PeerRecord { voters: vec![id; 3], membership_index: Some(9), votes: true, ..PeerRecord::default() };
     let mut samples = vec![
-        framed(&Hello { cluster_id: Some(id) }),
-        framed(&Welcome::Granted),
-        framed(&Welcome::NotReady("starting".to_owned())),
-        framed(&Call::Ping),
-        framed(&Response::Probe(Box::default())),
-        framed(&Call::ReadIndex(Some(FollowerState { term: 3, applied: 300 }))),
-        framed(&Call::Election(vec![1, 2, 3])),
-        framed(&Call::Admin(AdminCall::Leave(id))),
-        framed(&Call::Report(DiskReport { mark: Default::default(), full: true })),
-        framed(&Call::Write(writes())),
-        framed(&Response::Recall(record)),
-        framed(&Response::ReadIndex(Err(Refusal::NotLeader(Some(id))))),
-        framed(&snapshot_stream::sample_message()),
+        to_frame_bytes(&Hello { cluster_id: Some(id) }),
+        to_frame_bytes(&Welcome::Granted),
+        to_frame_bytes(&Welcome::NotReady("starting".to_owned())),
+        to_frame_bytes(&Call::Ping),
+        to_frame_bytes(&Response::Probe(Box::default())),
+        to_frame_bytes(&Call::ReadIndex(Some(FollowerState { term: 3, applied: 300 }))),
+        to_frame_bytes(&Call::Election(vec![1, 2, 3])),
+        to_frame_bytes(&Call::Admin(AdminCall::Leave(id))),
+        to_frame_bytes(&Call::Report(DiskReport { mark: Default::default(), full: true })),
+        to_frame_bytes(&Call::Write(sample_writes())),
+        to_frame_bytes(&Response::Recall(record)),
+        to_frame_bytes(&Response::ReadIndex(Err(Refusal::NotLeader(Some(id))))),
+        to_frame_bytes(&snapshot_stream::sample_message()),
     ];
     // Several frames in a row.
     samples.push([samples[0].clone(), samples[3].clone(), samples[7].clone()].concat());
     samples
 }
 
-fn writes() -> Vec<Write> {
+fn sample_writes() -> Vec<Write> {
     let delete = Operation::DeletePrefix("a/".into());
     vec![delete.into(); 2]
 }
 
-/// Payloads of log entries.
-pub(crate) fn payloads() -> Vec<Vec<u8>> {
-    let payloads = [Payload::Blank, Payload::Normal(Batch::new(7, writes()))];
+/// Returns encoded log entry payloads, as seeds for the fuzzer.
+pub(crate) fn payload_samples() -> Vec<Vec<u8>> {
+    let payloads = [Payload::Blank, Payload::Normal(Batch::new(7, sample_writes()))];
     let mut bytes: Vec<Vec<u8>> = payloads.iter().map(|payload| postcard::to_stdvec(payload).unwrap()).collect();
     bytes.push(Vec::new());
     bytes
 }
 
 /// Decodes the bytes as a `witness` file.
-pub(crate) fn witness(bytes: &[u8]) {
+pub(crate) fn fuzz_witness_file(bytes: &[u8]) {
     rollback::fuzz_decode(bytes);
 }
 

@@ -1,4 +1,4 @@
-//! Replicates the log keyspace with openraft. No other directory names openraft.
+//! Replicates the log keyspace with openraft. No other directory uses openraft directly.
 //!
 //! ```text
 //!   service::kv --> keyspace --> openraft --> store -----> storage::log, storage::state
@@ -50,22 +50,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use election::transfer::Transfer;
+use election::transfer::LeadershipTransfer;
 use election::{campaign, check_quorum, step_down, tally};
 pub use error::{RaftError, StartError};
 pub(crate) use health::HealthMonitor;
 pub(crate) use keyspace::leases::Leases;
 pub(crate) use keyspace::proposer::Proposer;
-pub(crate) use keyspace::read_index::{Point, ReadIndex};
-use membership::controller::Controller;
-pub use membership::requests::Requests;
+pub(crate) use keyspace::read_index::{ConfirmedIndex, ReadIndex};
+use membership::controller::MembershipController;
+pub use membership::requests::MembershipRequests;
 use muster_cluster::election::{Activity, Config, Election};
 use muster_cluster::world;
 use openraft::async_runtime::WatchReceiver;
 pub use options::Options;
-pub use rollback::{Guard, Others, Registries};
+pub use rollback::{MemberHints, RegistryListing, RollbackGuard};
 #[cfg(simulated)]
-pub use simulated::to_json;
+pub use simulated::frame_to_json;
 use store::{Raft, log_store, state_machine};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
@@ -76,10 +76,10 @@ use transport::{compaction, network, snapshot_stream};
 use types::{Node, NodeId};
 use uuid::Uuid;
 use view::full_disks::FullDisks;
-use view::leadership::{self, Contact};
+use view::leadership::{self, LeaderContact};
 use view::round_trips::RoundTrips;
 pub use view::{ClusterView, Disqualification, Eligibility, RaftMetrics, RaftRole, SnapshotShortage};
-use wire::Calls;
+use wire::RaftRpcClient;
 pub use wire::{AdminRefusal, LeaseTime};
 pub(crate) use wire::{CALL_STREAM, LeaseCall, Refusal};
 
@@ -97,9 +97,9 @@ pub struct Replication {
     /// The cluster as this node sees it.
     pub view: Arc<ClusterView>,
     /// Executes requests to transfer the leadership or to remove a member.
-    pub requests: Requests,
+    pub requests: MembershipRequests,
     /// Decides whether this node may vote.
-    pub guard: Arc<Guard>,
+    pub guard: Arc<RollbackGuard>,
     /// The connections to other nodes.
     pub peers: Peers,
     /// Proposes writes.
@@ -113,10 +113,10 @@ pub struct Replication {
     name: String,
     storage: Arc<Storage>,
     log_store: log_store::LogStore,
-    calls: Calls,
-    transfer: Transfer,
-    mailbox: mpsc::Sender<(Uuid, Vec<u8>)>,
-    snapshots: snapshot_stream::Progress,
+    calls: RaftRpcClient,
+    transfer: LeadershipTransfer,
+    election_messages: mpsc::Sender<(Uuid, Vec<u8>)>,
+    snapshots: snapshot_stream::SnapshotTransfers,
     snapshot_space: SnapshotSpace,
     stopping: Arc<AtomicBool>,
     /// Whether the state machine waits for disk space before it applies entries.
@@ -132,7 +132,7 @@ impl std::fmt::Debug for Replication {
 
 impl Replication {
     /// Starts Raft on the data on disk. The node responds to peers from then on, but it only votes and campaigns once
-    /// they have confirmed that its disk was not rolled back.
+    /// the peers have confirmed that its disk was not rolled back.
     ///
     /// # Errors
     /// Fails if the timeouts are inconsistent or the data on disk cannot be used.
@@ -150,11 +150,11 @@ impl Replication {
         let election = Election::new(options.id, timing.clone())?;
         let witness = rollback::Witness::open(&options.data_dir)?;
         // Read the stored term and log index for the rollback guard first, because starting Raft may write to the log.
-        let on_disk = rollback::read_disk_progress(&storage, options.incarnation);
+        let on_disk = rollback::read_durable_state(&storage, options.incarnation);
         let calls = RpcClient::new(peers.clone(), CALL_STREAM, heartbeat);
 
-        let snapshots = snapshot_stream::Progress::default();
-        let (refusals, refused) = mpsc::channel(tally::QUEUE);
+        let snapshots = snapshot_stream::SnapshotTransfers::default();
+        let (refusals, refused) = mpsc::channel(tally::REFUSAL_QUEUE_CAPACITY);
         let min_log_index = compaction::MinLogIndex::default();
         let round_trips = RoundTrips::default();
         let network = network::Network {
@@ -170,31 +170,31 @@ impl Replication {
         let waits_for_space = Arc::new(AtomicBool::new(false));
         let disk = state_machine::DiskGuard { log: storage.log().clone(), waits: waits_for_space.clone() };
         let machine = state_machine::StateMachine::new(storage.state().clone(), disk);
-        let config = Arc::new(options::openraft_config(&options)?);
+        let config = Arc::new(options::build_openraft_config(&options)?);
         let raft = Raft::new(NodeId(options.id), config, network, log_store.clone(), machine).await;
         let raft = raft.map_err(RaftError::fatal)?;
         waits_for_space.store(true, Ordering::Relaxed);
         // This call returns once Raft has read the disk, so the membership is known from here on.
         raft.is_initialized().await.map_err(RaftError::fatal)?;
 
-        // Create the parts, starting with the view on which all others depend.
+        // Create the components, starting with the cluster view, on which all other components depend.
         let (eligibility, eligible) = watch::channel(Eligibility::default());
         let (activity, activity_seen) = watch::channel(Activity::Idle);
         let view = Arc::new(ClusterView {
             me: options.id,
-            leadership: leadership::watch(&raft, member_list.clone()),
+            leadership: leadership::spawn_leadership_watcher(&raft, member_list.clone()),
             raft,
             started,
             cluster_id,
-            contact: Contact::new(),
+            contact: LeaderContact::new(),
             member_list,
-            configuration: storage.state().configuration(),
-            ring: storage.state().layout(),
+            configuration: storage.state().subscribe_configuration(),
+            ring: storage.state().subscribe_layout(),
             eligibility: eligible,
             activity: activity_seen,
-            disk: storage.disk(),
+            disk: storage.subscribe_disk_state(),
             clock: Arc::default(),
-            progress: storage.state().progress(),
+            progress: storage.state().subscribe_progress(),
             snapshot_shortage: Default::default(),
             full_disks: FullDisks::default(),
             round_trips,
@@ -206,7 +206,7 @@ impl Replication {
         let reads = ReadIndex::start(view.clone(), calls.clone(), log_store.clone());
         let health = HealthMonitor::new(view.clone(), calls.clone(), storage.clone(), reads.clone(), stopping.clone());
         let health = Arc::new(health);
-        let transfer = Transfer { view: view.clone(), health: health.clone() };
+        let transfer = LeadershipTransfer { view: view.clone(), health: health.clone() };
         let guard = rollback::Context {
             view: view.clone(),
             storage: storage.clone(),
@@ -214,8 +214,8 @@ impl Replication {
             calls: calls.clone(),
             transfer: transfer.clone(),
         };
-        let guard = Arc::new(Guard::new(on_disk, witness, eligibility, guard));
-        let progress = storage.state().progress();
+        let guard = Arc::new(RollbackGuard::new(on_disk, witness, eligibility, guard));
+        let progress = storage.state().subscribe_progress();
         let proposer = Proposer::start(view.clone(), calls.clone(), storage.clone());
         let leases = Leases {
             view: view.clone(),
@@ -224,11 +224,11 @@ impl Replication {
             reads: reads.clone(),
             state: storage.state().clone(),
         };
-        let controller = Controller::new(calls.clone(), transfer.clone(), reads.clone());
+        let controller = MembershipController::new(calls.clone(), transfer.clone(), reads.clone());
         let snapshot_space = SnapshotSpace::new(view.clone(), storage.clone(), health.clone());
-        let requests = Requests {
+        let requests = MembershipRequests {
             view: view.clone(),
-            users: storage.state().users(),
+            users: storage.state().subscribe_users(),
             health: health.clone(),
             calls: calls.clone(),
             proposer: proposer.clone(),
@@ -236,7 +236,7 @@ impl Replication {
         };
 
         // Start the background tasks. They are aborted when `Replication` is dropped.
-        let (mailbox, mail) = mpsc::channel(campaign::MAILBOX);
+        let (mailbox, mail) = mpsc::channel(campaign::MESSAGE_QUEUE_CAPACITY);
         let campaigning = campaign::Context {
             view: view.clone(),
             peers: peers.clone(),
@@ -244,15 +244,15 @@ impl Replication {
             priority: options.priority,
             config: timing,
             stopping: stopping.clone(),
-            mail,
+            messages: mail,
             refusals: refused,
             activity,
         };
         let tasks = [
-            tokio::spawn(campaign::run(election, campaigning)),
-            tokio::spawn(options::send_heartbeats(view.clone(), options.clone())),
-            tokio::spawn(reads.clone().refresh(progress)),
-            tokio::spawn(compaction::run(
+            tokio::spawn(campaign::run_election_driver(election, campaigning)),
+            tokio::spawn(options::run_heartbeat_timer(view.clone(), options.clone())),
+            tokio::spawn(reads.clone().run_freshness_checks(progress)),
+            tokio::spawn(compaction::run_log_compaction(
                 view.clone(),
                 storage.clone(),
                 health.clone(),
@@ -262,8 +262,8 @@ impl Replication {
             )),
             tokio::spawn(health.clone().run()),
             tokio::spawn(controller.run()),
-            tokio::spawn(step_down::run(transfer.clone())),
-            tokio::spawn(check_quorum::run(transfer.clone(), calls.clone())),
+            tokio::spawn(step_down::transfer_leadership_when_unfit(transfer.clone())),
+            tokio::spawn(check_quorum::run_quorum_check(transfer.clone(), calls.clone())),
             tokio::spawn(guard.clone().run()),
             tokio::spawn(leases.clone().run()),
         ];
@@ -281,7 +281,7 @@ impl Replication {
             log_store,
             calls,
             transfer,
-            mailbox,
+            election_messages: mailbox,
             snapshots,
             snapshot_space,
             stopping,
@@ -295,7 +295,7 @@ impl Replication {
     ///
     /// # Errors
     /// Fails if the log cannot be written.
-    pub async fn bootstrap(&self) -> Result<(), StartError> {
+    pub async fn bootstrap_cluster(&self) -> Result<(), StartError> {
         if !self.view.raft.is_initialized().await.map_err(RaftError::fatal)? {
             let bootstrap_node = (NodeId(self.view.me()), Node { name: self.name.clone() });
             self.view.raft.initialize(BTreeMap::from([bootstrap_node])).await.map_err(RaftError::fatal)?;
@@ -305,24 +305,25 @@ impl Replication {
     }
 
     /// Returns the progress of each snapshot that this node is sending, in percent, by receiver.
-    pub fn snapshots(&self) -> BTreeMap<Uuid, u8> {
+    pub fn snapshot_progress(&self) -> BTreeMap<Uuid, u8> {
         self.snapshots.lock().iter().filter_map(|(id, sent)| Some((id.0, sent.percent?))).collect()
     }
 
     /// Prepares for a shutdown: stops campaigning, and transfers the leadership if this node is the leader.
     pub async fn prepare_shutdown(&self) {
-        let failures_tolerated = self.health.current().kv_failures_tolerated();
+        let failures_tolerated = self.health.cached_health().kv_failures_tolerated();
         self.stopping.store(true, Ordering::Relaxed);
-        // While entries wait for disk space, openraft handles no requests, not even a shutdown.
-        self.storage.log().stop_waiting();
-        if !self.view.leads() {
+        // Make the log stop waiting for disk space. While an append is blocked, openraft handles no requests, not even
+        // a shutdown.
+        self.storage.log().stop_waiting_for_space();
+        if !self.view.is_active_leader() {
             return;
         }
         let writes = match failures_tolerated {
             0 => "writes stop until this node returns",
             _ => "an election follows",
         };
-        match timeout(SHUTDOWN_TRANSFER_TIMEOUT, self.transfer.to_best_successor()).await {
+        match timeout(SHUTDOWN_TRANSFER_TIMEOUT, self.transfer.transfer_to_best_successor()).await {
             Ok(Ok(())) => {}
             Ok(Err(refusal)) => log::info!(error:% = refusal; "failed to transfer the leadership: {refusal}; {writes}"),
             Err(_) => log::info!(
@@ -335,7 +336,7 @@ impl Replication {
     /// Shuts Raft down. All acknowledged writes are already on disk.
     pub async fn shutdown(&self) {
         self.waits_for_space.store(false, Ordering::Relaxed);
-        self.storage.log().stop_waiting();
+        self.storage.log().stop_waiting_for_space();
         self.guard.save_witness_file().await;
         if let Err(error) = self.view.raft.shutdown().await {
             log::warn!(error:%; "Raft did not shut down cleanly: {error}");
@@ -346,7 +347,7 @@ impl Replication {
     }
 
     /// Waits until Raft stops on its own, and returns the reason, which is usually a disk failure.
-    pub async fn failed(&self) -> RaftError {
+    pub async fn wait_for_failure(&self) -> RaftError {
         // Wait on the server metrics, which change only with the membership and the term. The full metrics change with
         // every write.
         let mut server = self.view.raft.server_metrics();

@@ -6,8 +6,8 @@
 //!                                        \___________________ written here ____________________________________/
 //! ```
 //!
-//! No entry is removed, because any of them may have been acknowledged: a node only learns later that a quorum has an
-//! entry. The entries that were not acknowledged had an unknown outcome, so applying them is also correct.
+//! No entry is removed, because any entry may have been committed and acknowledged to a client without this node
+//! knowing. Applying the other entries is also correct, because their clients never learned the outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -22,10 +22,10 @@ use crate::storage::log::{Callback, LogError, Record};
 use crate::storage::{Position, Storage};
 
 /// How many revisions a recovery skips: as many as a cluster assigns in eight hours at full speed. Lost writes may have
-/// used some of them, and a revision must never identify two different writes.
+/// used some of these revisions, and a revision must never identify two different writes.
 pub const SKIPPED_REVISIONS: u64 = 1_000_000_000;
 
-/// Bytes of the log that are read at a time.
+/// How many bytes of the log are read at a time.
 const CHUNK_BYTES: u64 = 1 << 20;
 
 /// A summary of the Raft log and the state on a stopped node's disk.
@@ -46,14 +46,14 @@ pub struct DiskContents {
     /// The revision of the last write that was applied.
     pub revision: u64,
     /// The number of key writes in log entries that were not applied yet.
-    pub waiting: u64,
-    /// Clusters that this one replaced, in earlier recoveries.
-    pub replaced: BTreeSet<Uuid>,
+    pub unapplied_writes: u64,
+    /// The clusters that this cluster replaced in earlier recoveries.
+    pub replaced_clusters: BTreeSet<Uuid>,
 }
 
 /// The entries that a recovery adds to the log.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Continuation {
+pub struct RecoveryEntries {
     /// The only voter.
     pub node: Uuid,
     /// The voter's name.
@@ -70,12 +70,12 @@ pub struct Continuation {
 ///
 /// # Errors
 /// Fails if the log or the state cannot be read or decoded.
-pub fn inspect(storage: &Storage) -> io::Result<DiskContents> {
-    let progress = *storage.state().progress().borrow();
-    let membership = storage.state().membership().map_err(io::Error::other)?;
+pub fn read_disk_contents(storage: &Storage) -> io::Result<DiskContents> {
+    let progress = *storage.state().subscribe_progress().borrow();
+    let membership = storage.state().read_membership().map_err(io::Error::other)?;
     let membership = membership.map(|bytes| postcard::from_bytes::<StoredMembership>(&bytes).map_err(decode_error));
     let mut membership = membership.transpose()?.map(|stored| stored.membership().clone()).unwrap_or_default();
-    let configuration = storage.state().configuration().borrow().clone();
+    let configuration = storage.state().subscribe_configuration().borrow().clone();
     let mut replaced = BTreeSet::from_iter(settings::replaced_clusters(&configuration));
     let bounds = storage.log().bounds();
     let mut waiting = 0;
@@ -115,17 +115,17 @@ pub fn inspect(storage: &Storage) -> io::Result<DiskContents> {
         committed: storage.log().committed().max(progress.applied),
         applied: progress.applied,
         revision: progress.revision,
-        waiting,
-        replaced,
+        unapplied_writes: waiting,
+        replaced_clusters: replaced,
     })
 }
 
 /// Returns the users as they will be once the whole log is applied.
 ///
 /// # Errors
-/// When the log cannot be read.
-pub fn latest_users(storage: &Storage) -> io::Result<Users> {
-    let mut users = Users::clone(&storage.state().users().borrow());
+/// Fails if the log cannot be read.
+pub fn replay_user_changes(storage: &Storage) -> io::Result<Users> {
+    let mut users = Users::clone(&storage.state().subscribe_users().borrow());
     let mut next = storage.state().applied().map_or(0, |applied| applied.index + 1);
     loop {
         let records = storage.log().read(next, u64::MAX, CHUNK_BYTES).map_err(io::Error::other)?;
@@ -135,7 +135,7 @@ pub fn latest_users(storage: &Storage) -> io::Result<Users> {
             let Payload::Normal(batch) = postcard::from_bytes(&record.payload).map_err(decode_error)? else { continue };
             for write in batch.writes.iter() {
                 if let Command::Cluster(ClusterOperation::ChangeUsers(changes)) = &write.command
-                    && let Ok(changed) = users.clone().changed(changes)
+                    && let Ok(changed) = users.clone().apply_changes(changes)
                 {
                     users = changed;
                 }
@@ -148,15 +148,15 @@ pub fn latest_users(storage: &Storage) -> io::Result<Users> {
 /// crash.
 ///
 /// # Errors
-/// Fails if the disk cannot be written, or has changed since the continuation was planned.
-pub fn continue_alone(storage: &Storage, how: &Continuation) -> io::Result<()> {
+/// Fails if the disk cannot be written, or has changed since the recovery was planned.
+pub fn force_single_voter(storage: &Storage, how: &RecoveryEntries) -> io::Result<()> {
     let log = storage.log();
     let before = how.at.index.checked_sub(1);
     let last = log.bounds().last;
     let applied = storage.state().applied();
     let fits = last.max(applied).is_some_and(|last| Some(last.index) == before || last.term == how.at.term);
     if !fits {
-        return Err(io::Error::other(format!("the log ends at {last:?}, which is not where this recovery began")));
+        return Err(io::Error::other(format!("the log has changed since the recovery began; it ends at {last:?}")));
     }
     let vote = Vote::new(how.at.term, NodeId(how.node));
     let vote = postcard::to_stdvec(&vote).map_err(decode_error)?;
@@ -197,5 +197,5 @@ fn wait_until_durable(ask: impl FnOnce(Callback)) -> io::Result<()> {
 }
 
 fn decode_error(error: postcard::Error) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("an entry of the log or the state cannot be decoded: {error}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("failed to decode a log entry or the Raft state: {error}"))
 }

@@ -13,7 +13,7 @@ use super::{Compaction, RaftError, StartError};
 
 /// The upper limit for the heartbeat interval while all followers respond. A longer interval would save little, and
 /// other parts of the node treat half a second of silence as a fault.
-const MAX_RELAXED_HEARTBEAT: Duration = Duration::from_millis(250);
+const MAX_IDLE_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// The timeout for a vote request. Before it responds, a voter fsyncs its pending entries once and its vote twice, and
 /// this timeout allows a second for each fsync.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,15 +41,15 @@ pub struct Options {
 
 impl Options {
     /// How long a leader keeps accepting writes without a response from a quorum. This is twice the election timeout,
-    /// so that the voters give up first.
+    /// so that the followers time out before the leader does.
     pub(super) fn quorum_timeout(&self) -> Duration {
         self.election_timeout * 2
     }
 
     /// Returns the heartbeat interval while all followers respond. It is longer than `heartbeat`, because heartbeats
     /// are most of an idle node's work.
-    fn relaxed_heartbeat(&self) -> Duration {
-        (self.heartbeat * 2).min(self.election_timeout / 3).min(MAX_RELAXED_HEARTBEAT).max(self.heartbeat)
+    fn idle_heartbeat_interval(&self) -> Duration {
+        (self.heartbeat * 2).min(self.election_timeout / 3).min(MAX_IDLE_HEARTBEAT_INTERVAL).max(self.heartbeat)
     }
 
     /// A replica counts as alive if it acknowledged a heartbeat within this window: one second, or five heartbeats if
@@ -59,24 +59,25 @@ impl Options {
     }
 }
 
-pub(super) fn openraft_config(options: &Options) -> Result<Config, StartError> {
+pub(super) fn build_openraft_config(options: &Options) -> Result<Config, StartError> {
     let ms = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let vote_timeout = ms(VOTE_TIMEOUT.max(options.election_timeout));
     let config = Config {
         cluster_name: "muster".to_owned(),
         heartbeat_interval: ms(options.heartbeat),
-        // The lower bound is the timeout of a vote request. The upper bound is openraft's leader lease, which
-        // `election/leader_lease.rs` ends sooner. Both would also time openraft's own elections, which are disabled.
+        // openraft uses `election_timeout_min` as the timeout of a vote request, and `election_timeout_max` as the
+        // length of its leader lease, which `election/leader_lease.rs` ends early. openraft's own election timer is
+        // disabled.
         election_timeout_min: vote_timeout.saturating_sub(1),
         election_timeout_max: vote_timeout,
         enable_elect: false,
-        // `send_heartbeats` replaces openraft's timer, so that the interval can grow while all followers respond.
+        // `run_heartbeat_timer` replaces openraft's timer, so that the interval can grow while all followers respond.
         enable_tick: false,
         enable_pre_vote: Some(true),
         // A restarted leader must be elected again, because its disk may be an old copy.
         enable_leader_restore: Some(false),
-        // The leader sends the lost entries again to a follower whose disk was rolled back. Without this, openraft
-        // would stop the leader.
+        // Let the leader resend lost entries to a follower whose disk was rolled back. Without this option, openraft
+        // would stop on the leader with a fatal error.
         allow_log_reversion: Some(true),
         // Snapshots are triggered by the size of the log; see `transport/compaction.rs`.
         snapshot_policy: SnapshotPolicy::Never,
@@ -93,16 +94,16 @@ pub(super) fn openraft_config(options: &Options) -> Result<Config, StartError> {
 }
 
 /// Triggers heartbeats while this node is the leader. Runs until Raft stops.
-pub(super) async fn send_heartbeats(view: Arc<ClusterView>, options: Options) {
-    let mut leadership = view.leadership();
+pub(super) async fn run_heartbeat_timer(view: Arc<ClusterView>, options: Options) {
+    let mut leadership = view.subscribe_leadership();
     let mut sent = Instant::now();
     while leadership.wait_for(|now| now.leader == Some(view.me())).await.is_ok() {
-        let all_responded = view.all_acked_since(sent);
+        let all_responded = view.have_all_replicas_acked_since(sent);
         sent = Instant::now();
-        view.contact.note_commit(view.raft_metrics().committed_index);
+        view.contact.record_commit_index(view.raft_metrics().committed_index);
         if view.raft.trigger().heartbeat().await.is_err() {
             return;
         }
-        sleep(if all_responded { options.relaxed_heartbeat() } else { options.heartbeat }).await;
+        sleep(if all_responded { options.idle_heartbeat_interval() } else { options.heartbeat }).await;
     }
 }

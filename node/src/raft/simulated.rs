@@ -19,7 +19,7 @@ use super::wire::{APPEND_STREAM, AppendResponse, CALL_STREAM, Call, Response};
 
 type TokioRuntime = openraft::impls::TokioRuntime;
 
-/// Takes its random numbers from the simulated machine.
+/// openraft's tokio runtime, but with random numbers from the simulation, so that runs are reproducible.
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
 
@@ -85,16 +85,16 @@ impl AsyncRuntime for Runtime {
     }
 }
 
-/// Decodes the body of a frame on a stream of this kind. Returns nothing for snapshots and other streams.
-pub fn to_json(kind: u8, is_answer: bool, body: &[u8]) -> Option<Value> {
-    fn convert<T: Serialize + DeserializeOwned>(body: &[u8]) -> Option<Value> {
+/// Decodes the body of a frame from a stream of kind `kind` to JSON. Returns `None` for snapshots and other streams.
+pub fn frame_to_json(kind: u8, is_response: bool, body: &[u8]) -> Option<Value> {
+    fn decode_to_json<T: Serialize + DeserializeOwned>(body: &[u8]) -> Option<Value> {
         serde_json::to_value(postcard::from_bytes::<T>(body).ok()?).ok()
     }
-    match (kind, is_answer) {
-        (APPEND_STREAM, false) => convert::<AppendEntriesRequest<TypeConfig>>(body),
-        (APPEND_STREAM, true) => convert::<AppendResponse>(body),
-        (CALL_STREAM, false) => convert::<Call>(body),
-        (CALL_STREAM, true) => convert::<Response>(body),
+    match (kind, is_response) {
+        (APPEND_STREAM, false) => decode_to_json::<AppendEntriesRequest<TypeConfig>>(body),
+        (APPEND_STREAM, true) => decode_to_json::<AppendResponse>(body),
+        (CALL_STREAM, false) => decode_to_json::<Call>(body),
+        (CALL_STREAM, true) => decode_to_json::<Response>(body),
         _ => None,
     }
 }

@@ -109,7 +109,7 @@ pub(super) async fn start(
         incarnation: 0,
     };
     let (belongs, cluster_id) = watch::channel(storage.cluster_id());
-    let peers = peers::none(id(1), cluster_id.clone()).await;
+    let peers = peers::peers_without_members(id(1), cluster_id.clone()).await;
     let replication = Replication::start(options, storage, peers, cluster_id, member_list).await.unwrap();
     TestNode { replication, cluster_id: belongs, _gossip: gossip, _dir: dir }
 }
@@ -120,9 +120,9 @@ pub(super) async fn bootstrap(others: impl IntoIterator<Item = Uuid>, election_t
     let storage = storage(&dir);
     let node = start(dir, storage.clone(), others, election_timeout).await;
     node.cluster_id.send_replace(Some(id(100)));
-    node.bootstrap().await.unwrap();
+    node.bootstrap_cluster().await.unwrap();
     // openraft doesn't change the membership before its first entry is committed.
-    let mut progress = storage.state().progress();
+    let mut progress = storage.state().subscribe_progress();
     let led = progress.wait_for(|now| now.applied.is_some_and(|applied| applied.index > 0));
     timeout(DEADLINE, led).await.unwrap().unwrap();
     node

@@ -62,7 +62,8 @@ pub(crate) struct Node {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Batch {
     /// The log time at which the leader proposed this batch, in milliseconds (see `raft/keyspace/log_clock.rs`).
-    /// Idempotency keys expire by this time. It never goes back: a lower value counts as the highest one before it.
+    /// Idempotency keys expire by this time. Log time never decreases: if this value is lower than an earlier entry's,
+    /// the earlier entry's value is used.
     pub(crate) log_time_ms: u64,
     /// The writes, in the order in which they are applied. They are shared because the same entry is cached, sent to
     /// every follower and applied.
@@ -78,12 +79,12 @@ pub(crate) struct Applied {
 }
 
 /// Converts a log id to the storage layer's representation.
-pub(super) fn position(id: LogId) -> Position {
+pub(super) fn to_log_position(id: LogId) -> Position {
     Position { term: id.leader_id.term, index: id.index }
 }
 
 /// Converts a position to openraft's representation.
-pub(super) fn log_id(position: Position) -> LogId {
+pub(super) fn to_raft_log_id(position: Position) -> LogId {
     LogId::new_term_index(position.term, position.index)
 }
 
@@ -120,7 +121,7 @@ impl From<NodeId> for Uuid {
     }
 }
 
-/// openraft's storage tests number their nodes.
+/// Needed by openraft's storage tests, which use integers as node ids.
 #[cfg(test)]
 impl From<u64> for NodeId {
     fn from(number: u64) -> Self {

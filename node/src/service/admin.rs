@@ -43,19 +43,19 @@ pub(crate) struct Admin {
     pub(crate) storage: Arc<Storage>,
     pub(crate) member_list: watch::Receiver<Arc<MemberList>>,
     pub(crate) gossip: Cluster,
-    /// The file of `--secret` or `--keys-file`.
+    /// The source of the keys that encrypt peer traffic: the file given by `--secret` or `--keys-file`.
     pub(crate) peer_keys: Option<PeerKeys>,
     pub(crate) registries: Option<watch::Receiver<DiscoveryState>>,
     /// A human-readable reason why this node has not joined a cluster yet.
-    pub(crate) waits_for: watch::Receiver<Option<String>>,
-    /// Limits concurrent backups, because each one pins the tables and memtables of its snapshot.
-    pub(crate) backups: Arc<Semaphore>,
+    pub(crate) join_wait_reason: watch::Receiver<Option<String>>,
+    /// Limits concurrent backups, because each backup pins the tables and memtables of its snapshot.
+    pub(crate) backup_permits: Arc<Semaphore>,
 }
 
 /// Why a request failed. Unless a variant says otherwise, nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum AdminError {
-    /// There is no such member or setting.
+    /// The member or the setting does not exist.
     #[error("{0}")]
     NotFound(String),
     /// The value is invalid.
@@ -64,7 +64,7 @@ pub(crate) enum AdminError {
     /// The cluster's current state does not allow the change. The message says what to do first.
     #[error("{0}")]
     Conflict(String),
-    /// There is no leader, or it was not reached in time.
+    /// The cluster has no leader, or the request did not reach the leader in time.
     #[error("{0}; nothing was changed")]
     NoLeader(String),
     /// The change was started, but did not finish in time. It may still take effect.
@@ -73,7 +73,7 @@ pub(crate) enum AdminError {
     /// This node cannot serve the request right now, but another node may be able to.
     #[error("{0}")]
     NotReady(String),
-    /// The setting was not written, or may not have been.
+    /// Writing the change to the Raft log failed or has an unknown outcome.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
@@ -108,13 +108,13 @@ impl Admin {
                 role: role(*id),
                 priority: entry.metadata.priority,
                 zone: entry.metadata.zone.clone(),
-                last_seen_ms: heard.map(milliseconds),
+                last_seen_ms: heard.map(to_whole_millis),
                 round_trip_ms: entry.round_trip.map(to_fractional_millis),
                 suspected_by: entry.suspected_by.clone(),
             }
         });
         // Replicas that gossip has forgotten still count in Raft's membership, so list them to allow their removal.
-        let forgotten = self.view.forgotten().into_iter().map(|id| Member {
+        let forgotten = self.view.voters_unknown_to_gossip().into_iter().map(|id| Member {
             id,
             name: self.view.name(id),
             http: String::new(),
@@ -138,8 +138,8 @@ impl Admin {
         Members { cluster_id: own, local: self.view.me(), leader, members, foreign }
     }
 
-    /// Returns gossip's membership state, which is an LWW element set.
-    pub(crate) async fn state(&self) -> Result<State, AdminError> {
+    /// Returns gossip's membership state, which is a last-writer-wins set of added and removed nodes.
+    pub(crate) async fn gossip_state(&self) -> Result<State, AdminError> {
         let state = self.gossip.state().await.map_err(|_| AdminError::NotReady("gossip has stopped".to_owned()))?;
         let add_set = state.add_set.iter().map(|(id, (address, stamp))| (format!("{id}={address}"), stamp.to_bits()));
         let removed = |(id, (address, stamp)): (&Uuid, &(Option<std::net::SocketAddr>, swim::HlcTimestamp))| {
@@ -159,27 +159,27 @@ impl Admin {
 
     /// Returns a human-readable reason why this node has no leader.
     pub(crate) fn no_leader_reason(&self) -> String {
-        match (self.why_not_participating(), self.view.cluster_id(), self.registries.as_ref()) {
-            _ if self.view.is_full_before_join() => self.view.why_disk_full(),
+        match (self.not_participating_reason(), self.view.cluster_id(), self.registries.as_ref()) {
+            _ if self.view.is_too_full_to_join() => self.view.disk_full_message(),
             (Some(trouble), ..) => trouble,
             (None, None, Some(picture)) => {
                 let picture = picture.borrow();
-                picture.problem().unwrap_or_else(|| picture.summary())
+                picture.cluster_conflict_message().unwrap_or_else(|| picture.summary())
             }
-            _ => self.view.why_no_leader(),
+            _ => self.view.no_leader_reason(),
         }
     }
 
     /// Returns this node's status, except for the fields that describe its client port.
     pub(crate) fn status(&self) -> Status {
         let raft = self.view.raft_metrics();
-        let health = self.replication.health.current();
+        let health = self.replication.health.cached_health();
         let member_list = self.member_list.borrow().clone();
         let leader = self.view.leader();
-        let matched = self.view.matched();
-        let snapshots = self.replication.snapshots();
-        let forgotten = self.view.forgotten();
-        let created = settings::created(&self.view.configuration().borrow());
+        let matched = self.view.match_indexes();
+        let snapshots = self.replication.snapshot_progress();
+        let forgotten = self.view.voters_unknown_to_gossip();
+        let created = settings::cluster_creation_time(&self.view.subscribe_configuration().borrow());
         let replica = |id: Uuid| {
             let index = if id == self.view.me() {
                 (raft.role == Some(RaftRole::Leader)).then_some(raft.last_log_index)
@@ -204,9 +204,9 @@ impl Admin {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             debug_build: cfg!(debug_assertions),
             cluster_id: self.view.cluster_id(),
-            cluster_age_ms: created.map(|created| milliseconds(self.view.clock.now().saturating_sub(created))),
-            cluster_version: Some(self.view.version().0),
-            holds_upgrade: self.flags.hold_version && self.view.version() < ClusterVersion::NEWEST,
+            cluster_age_ms: created.map(|created| to_whole_millis(self.view.clock.now().saturating_sub(created))),
+            cluster_version: Some(self.view.cluster_version().0),
+            holds_upgrade: self.flags.hold_version && self.view.cluster_version() < ClusterVersion::NEWEST,
             role: raft.role.map(|role| match role {
                 RaftRole::Leader => Role::Leader,
                 RaftRole::Voter => Role::Voter,
@@ -214,13 +214,15 @@ impl Admin {
             }),
             term: raft.term,
             leader,
-            leader_since_ms: leader.and_then(|_| self.view.leader_since()).map(|since| milliseconds(since.elapsed())),
+            leader_since_ms: leader
+                .and_then(|_| self.view.leader_since())
+                .map(|since| to_whole_millis(since.elapsed())),
             no_leader_reason: leader.is_none().then(|| self.no_leader_reason()),
             last_log_index: raft.last_log_index,
             committed_index: raft.committed_index,
             applied_index: raft.applied_index,
             revision: self.keyspace.revision(),
-            oldest_revision: self.keyspace.history().map(|history| history.oldest_revision()),
+            oldest_revision: self.keyspace.history_range().map(|history| history.oldest_readable_revision()),
             voters: self.view.voters().into_iter().map(replica).collect(),
             learners: self.view.learners().into_iter().map(replica).collect(),
             failures_tolerated: health.failures_tolerated().try_into().unwrap_or(u32::MAX),
@@ -230,22 +232,22 @@ impl Admin {
             network: self.peer_links(&member_list),
             security: None,
             time_ms: Some(self.view.clock.now().as_millis() as u64),
-            keys: self.storage.state().keys(),
+            keys: self.storage.state().key_count(),
         }
     }
 
     fn member_health(&self, health: &ClusterHealth, id: Uuid) -> MemberHealth {
-        let report = health.report(id);
+        let report = health.node_report(id);
         let lag = report.map(|report| report.lag).unwrap_or_default();
         MemberHealth {
             id,
             up: report.is_some(),
             ready: health.is_ready(id),
-            lag_ms: milliseconds(lag.time),
+            lag_ms: to_whole_millis(lag.time),
             lag_bytes: lag.bytes,
             clock_offset_ms: report.and_then(|report| report.clock_offset_ms),
             faults: report.map(NodeReport::faults).unwrap_or_default(),
-            may_stop: health.why_must_not_stop(id).is_none(),
+            may_stop: health.find_stop_blocker(id).is_none(),
         }
     }
 
@@ -264,21 +266,21 @@ impl Admin {
             sync_ms_p50: ms(sync_p50),
             sync_ms_p99: ms(sync_p99),
             full: disk.is_full(),
-            stalled_ms: disk.stalled().map(milliseconds),
+            stalled_ms: disk.stall_duration().map(to_whole_millis),
         }
     }
 
-    /// Returns the connections to other members, with the round trips that gossip measured.
+    /// Returns the connections to other members, with the round-trip times that gossip measured.
     fn peer_links(&self, member_list: &MemberList) -> Vec<Link> {
-        let reach = self.replication.peers.reach();
+        let reach = self.replication.peers.connection_statuses();
         let own = self.view.cluster_id();
-        let replaced = self.view.replaced();
+        let replaced = self.view.replaced_clusters();
         let others = member_list.members.iter().filter(|(id, _)| **id != self.view.me());
         let link = |(id, entry): (&Uuid, &crate::members::member_list::MemberEntry)| {
             let reached = reach.get(id);
             let alive = entry.state == swim::MemberState::Alive;
             let other_cluster = if alive { entry.metadata.other_cluster_warning(own, &replaced) } else { None };
-            let outdated = if alive { self.view.why_too_old(*id, &entry.metadata) } else { None };
+            let outdated = if alive { self.view.outdated_release_message(*id, &entry.metadata) } else { None };
             Link {
                 id: *id,
                 connected: reached.is_some_and(|reach| reach.connected),
@@ -292,13 +294,13 @@ impl Admin {
 
     /// Returns the replicated configuration.
     pub(crate) fn config(&self) -> Config {
-        let stored = self.storage.state().configuration().borrow().clone();
+        let stored = self.storage.state().subscribe_configuration().borrow().clone();
         Config {
-            voters: u32::try_from(settings::voters(&stored)).unwrap_or(u32::MAX),
+            voters: u32::try_from(settings::target_voter_count(&stored)).unwrap_or(u32::MAX),
             min_voters: u32::try_from(settings::min_voters(&stored)).ok(),
-            replace_after: Span(settings::replace_after(&stored)).to_string(),
-            history_keep: Span(settings::history_keep(&stored)).to_string(),
-            history_size: Size(settings::history_size(&stored)).to_string(),
+            replace_after: Span(settings::node_replacement_delay(&stored)).to_string(),
+            history_keep: Span(settings::history_retention_period(&stored)).to_string(),
+            history_size: Size(settings::history_size_limit(&stored)).to_string(),
         }
     }
 
@@ -315,8 +317,8 @@ impl Admin {
             settings::VOTERS | settings::MIN_VOTERS => {
                 let count: std::num::NonZeroU32 = value
                     .parse()
-                    .map_err(|_| invalid(format!("invalid value `{value}`; write a whole number from 1")))?;
-                self.check_voter_count(name, count.get(), Instant::now() + timeout).await?;
+                    .map_err(|_| invalid(format!("invalid value `{value}`; expected a positive integer")))?;
+                self.validate_voter_setting(name, count.get(), Instant::now() + timeout).await?;
                 count.to_string()
             }
             settings::REPLACE_AFTER => {
@@ -332,30 +334,30 @@ impl Admin {
             },
             _ => {
                 let reason = format!(
-                    "there is no setting `{name}`; the settings are voters, min_voters, replace_after, \
+                    "unknown setting `{name}`; valid settings are voters, min_voters, replace_after, \
                      history_keep and history_size"
                 );
                 return Err(AdminError::NotFound(reason));
             }
         };
-        self.keyspace.configure(name, &value, author, timeout).await?;
+        self.keyspace.set_cluster_setting(name, &value, author, timeout).await?;
         Ok(self.config())
     }
 
     /// Validates a new value for the setting `voters` or `min_voters`.
-    async fn check_voter_count(&self, name: &str, count: u32, deadline: Instant) -> Result<(), AdminError> {
+    async fn validate_voter_setting(&self, name: &str, count: u32, deadline: Instant) -> Result<(), AdminError> {
         let Config { voters, min_voters, .. } = self.config();
         if name == settings::VOTERS {
             return match min_voters {
-                Some(min) if count < min && self.view.is_configured(settings::MIN_VOTERS) => {
-                    Err(AdminError::Invalid(format!("voters: {count} is below min-voters ({min}); lower that first")))
-                }
+                Some(min) if count < min && self.view.has_setting(settings::MIN_VOTERS) => Err(AdminError::Invalid(
+                    format!("voters: {count} is below min-voters ({min}); lower min-voters first"),
+                )),
                 Some(_) | None => Ok(()),
             };
         }
         if count > voters {
             return Err(AdminError::Invalid(format!(
-                "min-voters: {count} is above voters ({voters}); raise that first"
+                "min-voters: {count} is above voters ({voters}); raise voters first"
             )));
         }
         if !self.view.wait_for_version(ClusterVersion::V4_0, deadline).await {
@@ -368,11 +370,11 @@ impl Admin {
     /// Completes an upgrade that `--hold-version` has delayed, by raising the cluster version. After that, the previous
     /// release refuses to open the data.
     pub(crate) async fn finalize_upgrade(&self, author: &Author, timeout: Duration) -> Result<(), AdminError> {
-        self.keyspace.linearize(Instant::now() + timeout).await.map_err(WriteError::from)?;
-        if self.view.version() >= ClusterVersion::NEWEST {
+        self.keyspace.ensure_linearizable(Instant::now() + timeout).await.map_err(WriteError::from)?;
+        if self.view.cluster_version() >= ClusterVersion::NEWEST {
             return Ok(());
         }
-        if !self.view.all_support(ClusterVersion::NEWEST) {
+        if !self.view.all_nodes_support_version(ClusterVersion::NEWEST) {
             let why = "not all members run this release; upgrade or remove the others first. Nothing was changed";
             return Err(AdminError::Conflict(why.to_owned()));
         }
@@ -380,17 +382,17 @@ impl Admin {
     }
 
     /// Transfers the leadership to a voter (`None`: the best successor), and returns the new leader.
-    pub(crate) async fn transfer(
+    pub(crate) async fn transfer_leadership(
         &self,
         to: Option<Uuid>,
         author: &Author,
         timeout: Duration,
     ) -> Result<Leader, AdminError> {
         let deadline = Instant::now() + timeout;
-        let before = self.view.leadership().borrow().leader;
+        let before = self.view.subscribe_leadership().borrow().leader;
         self.replication
             .requests
-            .transfer(to, author, deadline)
+            .transfer_leadership(to, author, deadline)
             .await
             .map_err(|refusal| self.refusal_to_error(refusal))?;
         // It can take up to one heartbeat interval for this node to hear from the new leader.
@@ -409,7 +411,7 @@ impl Admin {
     }
 
     /// Removes member `id`. With `is_live`, the member leaves gracefully; otherwise it is removed as a dead member.
-    pub(crate) async fn remove(
+    pub(crate) async fn remove_member(
         &self,
         id: Uuid,
         is_live: bool,
@@ -419,15 +421,16 @@ impl Admin {
         let requests = &self.replication.requests;
         let deadline = Instant::now() + timeout;
         let removed = if is_live {
-            requests.leave(id, author, deadline).await
+            requests.remove_live_member(id, author, deadline).await
         } else {
-            requests.remove(id, author, deadline).await
+            requests.remove_dead_member(id, author, deadline).await
         };
         removed.map_err(|refusal| self.refusal_to_error(refusal))
     }
 
-    /// Gives up on the ring data of a permanently lost member, see [`plan::forget`].
-    pub(crate) async fn forget(
+    /// Declares a member's ring data permanently lost, so that the ring stops waiting for that member. See
+    /// [`plan::plan_forget_member`].
+    pub(crate) async fn forget_ring_member(
         &self,
         id: Uuid,
         force: bool,
@@ -439,32 +442,36 @@ impl Admin {
         let name = ring.layout().member(id).map_or_else(|| id.to_string(), |member| member.name.clone());
         let refuse = |why: String| Err(AdminError::Conflict(format!("{why}. Nothing was changed")));
         loop {
-            let change = match plan::forget(&ring.layout(), id, force) {
+            let change = match plan::plan_forget_member(&ring.layout(), id, force) {
                 Ok(None) => return Ok(()),
-                Err(ForgetError::Unknown) => return Err(AdminError::NotFound(format!("the ring has no member {id}"))),
-                Ok(Some(_)) | Err(_) if ring.is_alive(id) => {
+                Err(ForgetError::Unknown) => {
+                    return Err(AdminError::NotFound(format!("member {id} not found in the ring")));
+                }
+                Ok(Some(_)) | Err(_) if ring.is_node_alive(id) => {
                     return refuse(format!(
-                        "{name} is alive, and gives its data to others when it leaves: `muster leave`"
+                        "{name} is still alive; run `muster leave` to move its data to other nodes"
                     ));
                 }
                 Err(ForgetError::Member) => {
-                    return refuse(format!("{name} is still a member of the cluster; `muster remove` removes it"));
+                    return refuse(format!("{name} is still a member of the cluster; run `muster remove` first"));
                 }
                 Err(ForgetError::Owner(slots)) => {
                     return refuse(format!(
-                        "{name} still owns {slots} slots; `muster ring` shows when others have them. If they cannot \
-                         move because a second disk is lost, see `--force` in `muster ring forget --help`"
+                        "{name} still owns {slots} slots; wait until `muster ring` shows that they have moved. If \
+                         they cannot move because a second disk is lost, see `--force` in `muster ring forget --help`"
                     ));
                 }
                 Ok(Some(change)) => change,
             };
             let version = change.version;
-            self.keyspace.change_layout(change, author, deadline.saturating_duration_since(Instant::now())).await?;
-            // A concurrent change may have won instead of ours. The next iteration checks that against the new layout.
+            self.keyspace
+                .change_ring_layout(change, author, deadline.saturating_duration_since(Instant::now()))
+                .await?;
+            // Wait for the new layout. A concurrent change may have been applied instead of ours, so the outer loop
+            // then checks again whether the member is forgotten.
             while ring.layout().version < version {
                 if Instant::now() >= deadline {
-                    let why =
-                        "the cluster has agreed, but this node has not seen the change yet; look at `muster ring`";
+                    let why = "the change was committed, but this node has not applied it yet; check `muster ring`";
                     return Err(AdminError::Timeout(why.to_owned()));
                 }
                 tokio::time::sleep(POLL_INTERVAL).await;
@@ -474,7 +481,7 @@ impl Admin {
 
     fn refusal_to_error(&self, refusal: AdminRefusal) -> AdminError {
         match refusal {
-            AdminRefusal::NotLeader(_) => AdminError::NoLeader(self.view.why_leader_unavailable()),
+            AdminRefusal::NotLeader(_) => AdminError::NoLeader(self.view.leader_unavailable_reason()),
             AdminRefusal::NotFound(reason) => AdminError::NotFound(reason),
             AdminRefusal::Conflict(reason) => AdminError::Conflict(reason),
             AdminRefusal::Timeout(reason) => AdminError::Timeout(reason),
@@ -484,25 +491,29 @@ impl Admin {
 
     /// Returns the replication lag in log entries. On the leader, this is the lag of the slowest replica. On other
     /// nodes, it is the number of committed entries that are not applied yet.
-    pub(crate) fn lag(&self) -> u64 {
+    pub(crate) fn replication_lag_entries(&self) -> u64 {
         let raft = self.view.raft_metrics();
-        let slowest = self.view.matched().into_values().map(Option::unwrap_or_default).min();
+        let slowest = self.view.match_indexes().into_values().map(Option::unwrap_or_default).min();
         slowest.map_or(raft.committed_index.saturating_sub(raft.applied_index), |matched| {
             raft.last_log_index.saturating_sub(matched)
         })
     }
 
-    /// Returns the replication lag in milliseconds: that of the slowest live replica on the leader, and this node's own
-    /// lag on other nodes.
-    pub(crate) fn lag_ms(&self) -> u64 {
-        let health = self.replication.health.current();
-        let replicas = self.view.matched().into_keys().chain([self.view.me()]);
-        replicas.filter_map(|id| health.report(id)).map(|report| milliseconds(report.lag.time)).max().unwrap_or(0)
+    /// Returns the replication lag in milliseconds. The leader reports the lag of its slowest live replica, and any
+    /// other node reports its own lag.
+    pub(crate) fn replication_lag_ms(&self) -> u64 {
+        let health = self.replication.health.cached_health();
+        let replicas = self.view.match_indexes().into_keys().chain([self.view.me()]);
+        replicas
+            .filter_map(|id| health.node_report(id))
+            .map(|report| to_whole_millis(report.lag.time))
+            .max()
+            .unwrap_or(0)
     }
 
     /// Returns how many more nodes may fail before writes to either keyspace stop.
     pub(crate) fn failures_tolerated(&self) -> u32 {
-        self.replication.health.current().failures_tolerated().try_into().unwrap_or(u32::MAX)
+        self.replication.health.cached_health().failures_tolerated().try_into().unwrap_or(u32::MAX)
     }
 }
 
@@ -521,6 +532,6 @@ fn to_fractional_millis(duration: Duration) -> f64 {
     duration.as_micros() as f64 / 1_000.0
 }
 
-fn milliseconds(duration: Duration) -> u64 {
+fn to_whole_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

@@ -12,7 +12,7 @@ use futures_util::{Stream, stream};
 use muster_api::backup::{FORMAT, MAGIC, MAX_FRAME, RingRecord, RingSibling, Summary, read_frame};
 use muster_cluster::world;
 use muster_common::checksum::BLOCK;
-use muster_ring_core::record::milliseconds;
+use muster_ring_core::record::timestamp_to_millis;
 use muster_ring_core::{Record, Version};
 use ring::digest::{Context, SHA256};
 use serde::de::DeserializeOwned;
@@ -28,16 +28,19 @@ use crate::service::ring::{RingError, RingScan};
 use crate::storage::state::Reader;
 
 /// The size of one chunk of the backup stream. It must stay below the 4 MiB message limit of gRPC clients.
-const PIECE: usize = 256 << 10;
-/// If no full piece is ready after this time, send a partial one, because clients give up on an idle stream.
-const KEEPALIVE: Duration = Duration::from_secs(1);
-/// A backup that may be stale waits this long for a quorum, which is enough for an election.
+const CHUNK_BYTES: usize = 256 << 10;
+/// If no full chunk is ready after this time, the node sends a partial chunk, because clients give up on an idle
+/// stream.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a backup with `allow_stale` waits for a quorum before it proceeds without one. This is long enough for an
+/// election.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a client may stop reading a backup. An upload or a compressor behind it can pause for minutes.
+/// How long a client may stop reading a backup. The client may pipe the backup into an upload or a compressor, which
+/// can stall for minutes.
 pub(crate) const MAX_PAUSE: Duration = Duration::from_secs(15 * 60);
 
 /// The channel that carries a backup to the client.
-type Pieces = mpsc::Sender<Result<Bytes, ReadError>>;
+type ChunkSender = mpsc::Sender<Result<Bytes, ReadError>>;
 
 /// The header of a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,9 +56,9 @@ pub(crate) struct BackupHeader {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BackupOptions {
     pub(crate) with_ring: bool,
-    /// Include the ring even if some slots lack a quorum of live owners. A stale backup always does.
+    /// Include the ring even if some slots lack a quorum of live owners. A stale backup implies this option.
     pub(crate) allow_partial_ring: bool,
-    /// Without a quorum, save what can be reached and mark the backup as stale, instead of failing.
+    /// Without a quorum, save the data that is available and mark the backup as stale, instead of failing.
     pub(crate) allow_stale: bool,
 }
 
@@ -63,35 +66,37 @@ pub(crate) struct BackupOptions {
 struct BackupWriter {
     pending: Vec<u8>,
     /// The checksum and the length of everything written before `pending`.
-    sum: Context,
+    checksum: Context,
     length: usize,
     summary: Summary,
-    pieces: Pieces,
+    chunks: ChunkSender,
 }
 
 impl Admin {
     /// Starts a backup, and returns its revision and its byte stream. Unless it is marked as stale, the backup includes
     /// every earlier write.
-    pub(crate) async fn backup(
+    pub(crate) async fn start_backup(
         &self,
         BackupOptions { with_ring, allow_partial_ring, allow_stale }: BackupOptions,
         timeout: Duration,
     ) -> Result<(u64, impl Stream<Item = Result<Bytes, ReadError>> + use<>), ReadError> {
-        let Ok(permit) = self.backups.clone().try_acquire_owned() else {
-            return Err(ReadError::NotReady("this node is making two backups already; retry later".to_owned()));
+        let Ok(permit) = self.backup_permits.clone().try_acquire_owned() else {
+            return Err(ReadError::NotReady(
+                "too many concurrent backups on this node (limit 2); retry later".to_owned(),
+            ));
         };
-        self.keyspace.wait_for_history(Instant::now() + timeout).await?;
+        self.keyspace.wait_until_history_started(Instant::now() + timeout).await?;
         let wait = if allow_stale { QUORUM_TIMEOUT.min(timeout / 2) } else { timeout };
-        let stale = match self.keyspace.linearize(Instant::now() + wait).await {
+        let stale = match self.keyspace.ensure_linearizable(Instant::now() + wait).await {
             Ok(()) => false,
-            Err(_) if allow_stale => self.keyspace.has_data().map(|()| true)?,
+            Err(_) if allow_stale => self.keyspace.check_has_data().map(|()| true)?,
             Err(error) => return Err(error),
         };
         if stale {
             log::warn!(event = "backup_stale"; "making a backup without a quorum, so it may lack recent writes");
         }
         let ring = if with_ring {
-            Some(self.ring.scan(stale || allow_partial_ring).await.map_err(to_backup_error)?)
+            Some(self.ring.start_scan(stale || allow_partial_ring).await.map_err(to_backup_error)?)
         } else {
             None
         };
@@ -104,10 +109,10 @@ impl Admin {
             made: self.view.clock.now().as_secs(),
             revision,
             stale,
-            secured: !self.gossip.keys().is_open(),
+            secured: !self.gossip.keys().has_no_keys(),
             ..Summary::default()
         };
-        // Buffer only one piece, so that a slow client applies backpressure.
+        // Buffer only one chunk, so that a slow client applies backpressure.
         let (pieces, mut written) = mpsc::channel(1);
         tokio::spawn(async move {
             let _permit = permit;
@@ -128,84 +133,84 @@ async fn write_backup(
     reader: Reader,
     ring: Option<RingScan>,
     summary: Summary,
-    pieces: Pieces,
+    pieces: ChunkSender,
 ) -> Result<(), ReadError> {
     let Summary { cluster, revision, made, .. } = summary;
     let mut pending = [&MAGIC[..], &FORMAT.to_le_bytes()].concat();
-    append(&BackupHeader { cluster, revision, made }, &mut pending)?;
-    let mut writer = BackupWriter { pending, sum: Context::new(&SHA256), length: 0, summary, pieces };
-    let with_kv = world::spawn_blocking(move || writer.add_kv(&reader).map(|()| writer));
+    append_frame(&BackupHeader { cluster, revision, made }, &mut pending)?;
+    let mut writer = BackupWriter { pending, checksum: Context::new(&SHA256), length: 0, summary, chunks: pieces };
+    let with_kv = world::spawn_blocking(move || writer.append_kv_keyspace(&reader).map(|()| writer));
     let mut writer = with_kv.await.map_err(|error| ReadError::Storage(error.to_string()))??;
     if let Some(scan) = ring {
-        writer.add_ring(scan).await?;
+        writer.append_ring_keyspace(scan).await?;
     }
     writer.finish().await
 }
 
-/// Returns the error of a backup whose ring cannot be read.
+/// Converts a failed ring scan into the backup's error, which names the flags that work around the failure.
 fn to_backup_error(error: RingError) -> ReadError {
     ReadError::NotReady(format!(
-        "the backup would lack keys of the ring: {error}; `--stale` saves what can be reached, and \
-         `--without-ring` only /kv"
+        "failed to back up the ring: {error}; use `--stale` to save the available data, or `--without-ring` to save \
+         only /kv"
     ))
 }
 
 impl BackupWriter {
     /// Appends the contents of `/kv` to the backup. Call this on a blocking thread.
-    fn add_kv(&mut self, reader: &Reader) -> Result<(), ReadError> {
+    fn append_kv_keyspace(&mut self, reader: &Reader) -> Result<(), ReadError> {
         let mut added = Ok(());
-        reader.export(|item| {
-            added = self.add_item(&item);
+        reader.export_backup_items(|item| {
+            added = self.append_kv_item(&item);
             if added.is_ok() { Continue(()) } else { Break(()) }
         })?;
-        added.and_then(|()| self.add_item(&Item::End))
+        added.and_then(|()| self.append_kv_item(&Item::End))
     }
 
-    fn add_item(&mut self, item: &Item) -> Result<(), ReadError> {
+    fn append_kv_item(&mut self, item: &Item) -> Result<(), ReadError> {
         match item {
             Item::Key(..) => self.summary.keys += 1,
             Item::Lease { .. } => self.summary.leases += 1,
             Item::Users(users) => self.summary.users = users.users.len() as u64,
             Item::Setting(..) | Item::End => {}
         }
-        append(item, &mut self.pending)?;
-        for piece in self.drain_chunks(PIECE) {
-            self.pieces.blocking_send(Ok(piece)).map_err(|_| ReadError::Interrupted)?;
+        append_frame(item, &mut self.pending)?;
+        for piece in self.drain_chunks(CHUNK_BYTES) {
+            self.chunks.blocking_send(Ok(piece)).map_err(|_| ReadError::Interrupted)?;
         }
         Ok(())
     }
 
-    async fn add_ring(&mut self, mut scan: RingScan) -> Result<(), ReadError> {
+    async fn append_ring_keyspace(&mut self, mut scan: RingScan) -> Result<(), ReadError> {
         let mut keys = 0;
         let mut last_sent = Instant::now();
         while let Some(page) = scan.next_page().await.map_err(to_backup_error)? {
             for record in page.into_iter().filter_map(|(key, record)| to_backup_record(key, record)) {
-                append(&Some(record), &mut self.pending)?;
+                append_frame(&Some(record), &mut self.pending)?;
                 keys += 1;
             }
-            let min_piece = if last_sent.elapsed() >= KEEPALIVE { 1 } else { PIECE };
+            let min_piece = if last_sent.elapsed() >= KEEPALIVE_INTERVAL { 1 } else { CHUNK_BYTES };
             for piece in self.drain_chunks(min_piece) {
-                self.pieces.send(Ok(piece)).await.map_err(|_| ReadError::Interrupted)?;
+                self.chunks.send(Ok(piece)).await.map_err(|_| ReadError::Interrupted)?;
                 last_sent = Instant::now();
             }
         }
         self.summary.ring_keys = Some(keys);
         self.summary.stale |= scan.is_stale();
-        self.summary.missing_slots = scan.missing_slots();
+        self.summary.missing_slots = scan.skipped_slot_count();
         Ok(())
     }
 
-    /// Removes the largest multiple of `unit` bytes from the pending buffer, and splits it into pieces.
+    /// Removes the largest multiple of `unit` bytes from the pending buffer, and returns those bytes as chunks.
     fn drain_chunks(&mut self, unit: usize) -> Vec<Bytes> {
         let taken = self.pending.drain(..self.pending.len() / unit * unit);
-        self.sum.update(taken.as_slice());
+        self.checksum.update(taken.as_slice());
         self.length += taken.len();
-        taken.as_slice().chunks(PIECE).map(Bytes::copy_from_slice).collect()
+        taken.as_slice().chunks(CHUNK_BYTES).map(Bytes::copy_from_slice).collect()
     }
 
     async fn finish(self) -> Result<(), ReadError> {
-        let Self { mut pending, mut sum, length, summary, pieces } = self;
-        append(&None::<RingRecord>, &mut pending)?;
+        let Self { mut pending, checksum: mut sum, length, summary, chunks: pieces } = self;
+        append_frame(&None::<RingRecord>, &mut pending)?;
         pending.resize((length + pending.len()).next_multiple_of(BLOCK) - length, 0);
         pending.extend(format!("{:BLOCK$}", serde_json::json!(summary).to_string()).bytes());
         sum.update(&pending);
@@ -214,25 +219,25 @@ impl BackupWriter {
     }
 }
 
-/// Converts a record for the backup, or returns `None` if the key is deleted. A tombstone that is concurrent with a
-/// value is kept, because it may hide that value. Expired values are kept too, so that a wrong clock cannot drop data
-/// from a backup.
+/// Converts a record for the backup, or returns `None` if the key is deleted. If the record has both a tombstone and a
+/// concurrent value, the tombstone is kept, because it may hide the value from reads. Expired values are kept too, so
+/// that a wrong clock cannot drop data from a backup.
 fn to_backup_record(key: Bytes, record: Record) -> Option<RingRecord> {
     let sibling = |Version { value, metadata, .. }| RingSibling {
         value,
         content_type: metadata.content_type,
-        expires_ms: metadata.expires.map(milliseconds),
+        expires_ms: metadata.expires.map(timestamp_to_millis),
     };
     let siblings = record.versions().iter().rev().cloned().map(sibling).collect();
     (!record.is_deleted()).then_some(RingRecord { key, siblings })
 }
 
 /// Encodes `record` as one length-prefixed frame of a backup, and appends the frame to `into`.
-pub(crate) fn append(record: &impl Serialize, into: &mut Vec<u8>) -> Result<(), ReadError> {
-    let failed = |why: String| ReadError::Storage(format!("an item of the backup cannot be encoded: {why}"));
+pub(crate) fn append_frame(record: &impl Serialize, into: &mut Vec<u8>) -> Result<(), ReadError> {
+    let failed = |why: String| ReadError::Storage(format!("failed to encode a backup item: {why}"));
     let bytes = postcard::to_stdvec(record).map_err(|error| failed(error.to_string()))?;
     if bytes.len() > MAX_FRAME {
-        return Err(failed(format!("it has {} bytes, and a restore reads at most {MAX_FRAME}", bytes.len())));
+        return Err(failed(format!("its size of {} bytes exceeds the limit of {MAX_FRAME}", bytes.len())));
     }
     into.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
     into.extend_from_slice(&bytes);
@@ -240,9 +245,9 @@ pub(crate) fn append(record: &impl Serialize, into: &mut Vec<u8>) -> Result<(), 
 }
 
 /// Reads and decodes one length-prefixed frame of a backup: the header, a `/kv` item, or an optional ring record.
-pub(crate) fn read<T: DeserializeOwned>(file: &mut impl Read) -> io::Result<T> {
+pub(crate) fn decode_next_frame<T: DeserializeOwned>(file: &mut impl Read) -> io::Result<T> {
     let frame = read_frame(file)?;
-    postcard::from_bytes(&frame).map_err(|error| io::Error::other(format!("an item in it cannot be read ({error})")))
+    postcard::from_bytes(&frame).map_err(|error| io::Error::other(format!("failed to decode a backup item: {error}")))
 }
 
 #[cfg(test)]
@@ -257,8 +262,8 @@ mod tests {
     fn a_record_that_cannot_be_restored_is_an_error() {
         let mut file = Vec::new();
         let not_utf8 = Path::new(OsStr::from_bytes(b"\xff"));
-        assert!(append(&not_utf8, &mut file).is_err());
-        assert!(append(&Bytes::from(vec![0; MAX_FRAME]), &mut file).is_err());
+        assert!(append_frame(&not_utf8, &mut file).is_err());
+        assert!(append_frame(&Bytes::from(vec![0; MAX_FRAME]), &mut file).is_err());
         assert!(file.is_empty());
     }
 }

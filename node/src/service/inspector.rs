@@ -25,7 +25,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An inspection request to a node. Add new variants at the end, to keep the wire format compatible.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) enum Question {
+pub(crate) enum InspectRequest {
     Ping,
     /// Asks for the node's status, member list, readiness and view of the ring.
     View,
@@ -34,21 +34,21 @@ pub(crate) enum Question {
 }
 
 /// The component that produces this node's responses.
-pub(crate) trait Respondent: Send + Sync {
+pub(crate) trait InspectHandler: Send + Sync {
     /// Returns the response as JSON.
-    fn respond(&self, question: Question) -> BoxFuture<'_, Option<String>>;
+    fn respond(&self, question: InspectRequest) -> BoxFuture<'_, Option<String>>;
 }
 
 /// Why a node gave no usable response. Operators see these messages next to the name of the node.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum InspectError {
-    #[error("no answer within {} s", TIMEOUT.as_secs())]
+    #[error("no response within {} s", TIMEOUT.as_secs())]
     Timeout,
-    #[error("it is starting or stopping")]
+    #[error("node is starting or shutting down")]
     NotServing,
-    #[error("its address is unknown")]
+    #[error("node address is unknown")]
     UnknownAddress,
-    #[error("it is in no cluster yet")]
+    #[error("node has not joined a cluster yet")]
     NoCluster,
     #[error("connection refused")]
     Refused,
@@ -60,59 +60,68 @@ pub(crate) enum InspectError {
     Malformed(#[from] serde_json::Error),
 }
 
-/// Sends questions to other nodes, and serves theirs.
+/// Sends inspection requests to other nodes, and handles the requests that they send.
 #[derive(Debug)]
 pub(crate) struct Inspector {
     view: Arc<ClusterView>,
-    calls: RpcClient<Question>,
-    respondent: OnceLock<Weak<dyn Respondent>>,
+    calls: RpcClient<InspectRequest>,
+    handler: OnceLock<Weak<dyn InspectHandler>>,
 }
 
 impl Inspector {
     pub(crate) fn new(replication: &Replication) -> Self {
         let calls = RpcClient::new(replication.peers.clone(), INSPECT_STREAM, TIMEOUT / 4);
-        Self { view: replication.view.clone(), calls, respondent: OnceLock::new() }
+        Self { view: replication.view.clone(), calls, handler: OnceLock::new() }
     }
 
-    /// Starts serving questions with `respondent`.
-    pub(crate) fn set_respondent(&self, respondent: Weak<dyn Respondent>) {
-        self.respondent.get_or_init(|| respondent);
+    /// Sets the handler for incoming inspection requests. Only the first call has an effect.
+    pub(crate) fn set_handler(&self, respondent: Weak<dyn InspectHandler>) {
+        self.handler.get_or_init(|| respondent);
     }
 
-    /// Sends a question to any node, including this one.
-    pub(crate) async fn ask<T: DeserializeOwned>(&self, id: Uuid, question: Question) -> Result<T, InspectError> {
+    /// Sends an inspection request to node `id`, which may be this node, and decodes the response.
+    pub(crate) async fn query_node<T: DeserializeOwned>(
+        &self,
+        id: Uuid,
+        question: InspectRequest,
+    ) -> Result<T, InspectError> {
         let asked = async {
-            if id == self.view.me() { Ok(self.respond(question).await) } else { self.ask_peer(id, question).await }
+            if id == self.view.me() {
+                Ok(self.handle_request(question).await)
+            } else {
+                self.query_peer(id, question).await
+            }
         };
         let response = timeout(TIMEOUT, asked).await.map_err(|_| InspectError::Timeout)??;
         Ok(serde_json::from_str(&response.ok_or(InspectError::NotServing)?)?)
     }
 
-    /// Serves a connection of a peer, until it ends.
-    pub(crate) async fn serve(&self, stream: PeerStream) -> io::Result<()> {
-        rpc::serve(stream.into_split(), |question| self.respond(question)).await
+    /// Handles a peer's requests until the connection closes.
+    pub(crate) async fn serve_connection(&self, stream: PeerStream) -> io::Result<()> {
+        rpc::serve_requests(stream.into_split(), |question| self.handle_request(question)).await
     }
 
-    async fn ask_peer(&self, id: Uuid, question: Question) -> Result<Option<String>, InspectError> {
+    async fn query_peer(&self, id: Uuid, question: InspectRequest) -> Result<Option<String>, InspectError> {
         let member_list = self.view.member_list();
         let metadata = &member_list.members.get(&id).ok_or(InspectError::UnknownAddress)?.metadata;
-        // Connecting to a node that has no cluster would admit it to ours, which only the leader may do.
+        // Connecting to a node that has no cluster would make that node join our cluster, and only the leader may admit
+        // nodes.
         if metadata.cluster_id.is_none() {
             return Err(InspectError::NoCluster);
         }
-        self.calls.send(id, question).await.map_err(|error| match error {
+        self.calls.start_call(id, question).await.map_err(|error| match error {
             RpcError::Unsent(ConnectError::Refused(_)) => InspectError::Refused,
             RpcError::Unsent(why) => InspectError::Connect(why),
             error => InspectError::Rpc(error),
         })
     }
 
-    async fn respond(&self, question: Question) -> Option<String> {
-        self.respondent.get()?.upgrade()?.respond(question).await
+    async fn handle_request(&self, question: InspectRequest) -> Option<String> {
+        self.handler.get()?.upgrade()?.respond(question).await
     }
 }
 
-impl Request for Question {
+impl Request for InspectRequest {
     type Response = Option<String>;
 
     fn ping() -> Self {

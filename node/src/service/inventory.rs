@@ -1,4 +1,5 @@
-//! Overviews of the stored data: sizes by prefix, leases and locks. Each covers only the keys that its caller may read.
+//! Overviews of the stored data: sizes by prefix, leases and locks. Each overview covers only the keys that the caller
+//! may read.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow::Continue;
@@ -14,7 +15,7 @@ use muster_api::usage::{DataSize, KeyGroup, MAX_ROWS, Usage};
 use super::kv::Keyspace;
 use super::ring::{Ring, RingError};
 use crate::model::kv::keys::KeySet;
-use crate::model::tally::{Amount, Tally, directory_ends};
+use crate::model::tally::{Amount, Tally, directory_prefix_lengths};
 use crate::model::{Freshness, Keys, LeaseId, ReadError, Rejection};
 use crate::storage::state::{KeyRow, Reader};
 
@@ -22,7 +23,7 @@ use crate::storage::state::{KeyRow, Reader};
 const SHOWN_KEYS: usize = 3;
 
 /// The maximum number of concurrent lease lookups on the leader.
-const LEASES_AT_ONCE: usize = 64;
+const MAX_CONCURRENT_LEASE_LOOKUPS: usize = 64;
 
 /// Group names are truncated to this many bytes after the prefix.
 const MAX_GROUP_NAME: usize = 1_024;
@@ -43,44 +44,44 @@ impl UsageCounter {
     }
 
     /// Counts the keys and bytes in this node's copy of `/kv`, without loading large values.
-    pub(crate) async fn count_kv(self, keyspace: &Keyspace, readable: KeySet) -> Result<Usage, ReadError> {
-        let keys = readable.within(&Keys::Prefix(self.prefix.clone().into()));
+    pub(crate) async fn count_kv_usage(self, keyspace: &Keyspace, readable: KeySet) -> Result<Usage, ReadError> {
+        let keys = readable.intersect(&Keys::Prefix(self.prefix.clone().into()));
         let count = move |reader: &Reader| {
             let mut counter = self.clone();
-            scan_key_set(reader, &keys, None, |row| counter.add(row.key, row.value_len()))?;
-            Ok(counter.finish())
+            scan_key_set(reader, &keys, None, |row| counter.count_key(row.key, row.value_len()))?;
+            Ok(counter.into_usage())
         };
-        Ok(keyspace.scan(count).await?.data)
+        Ok(keyspace.read_local_snapshot(count).await?.data)
     }
 
     /// Counts the keys and bytes in the ring. This scans every record, because hashing scatters the keys of a prefix.
-    pub(crate) async fn count_ring(mut self, ring: &Ring, readable: KeySet) -> Result<Usage, RingError> {
-        let keys = readable.within(&Keys::Prefix(self.prefix.clone().into()));
+    pub(crate) async fn count_ring_usage(mut self, ring: &Ring, readable: KeySet) -> Result<Usage, RingError> {
+        let keys = readable.intersect(&Keys::Prefix(self.prefix.clone().into()));
         if keys.is_empty() {
-            return Ok(self.finish());
+            return Ok(self.into_usage());
         }
-        let mut scan = ring.scan(false).await?;
+        let mut scan = ring.start_scan(false).await?;
         while let Some(page) = scan.next_page().await? {
             for (key, mut record) in page {
-                record.expire(ring.now());
-                if record.is_present() && keys.contains(&key) {
+                record.expire_values(ring.now_timestamp());
+                if record.has_live_value() && keys.contains(&key) {
                     let values = record.versions().iter().flat_map(|version| &version.value);
-                    self.add(&key, values.map(|value| value.len()).sum());
+                    self.count_key(&key, values.map(|value| value.len()).sum());
                 }
             }
         }
-        Ok(self.finish())
+        Ok(self.into_usage())
     }
 
-    fn add(&mut self, key: &[u8], value_len: usize) {
+    fn count_key(&mut self, key: &[u8], value_len: usize) {
         let start = self.prefix.as_bytes().len();
-        let end = directory_ends(key).filter(|end| *end > start).nth(self.depth - 1).unwrap_or(key.len());
+        let end = directory_prefix_lengths(key).filter(|end| *end > start).nth(self.depth - 1).unwrap_or(key.len());
         let stored = DataSize { keys: 1, bytes: (key.len() + value_len) as u64 };
         self.groups.add(Some(key[..end.min(start + MAX_GROUP_NAME)].to_vec()), stored);
         self.total.add(stored);
     }
 
-    fn finish(self) -> Usage {
+    fn into_usage(self) -> Usage {
         let named = |(prefix, stored): (Option<Vec<u8>>, _)| Some(KeyGroup { prefix: prefix?.into(), stored });
         Usage {
             groups: self.groups.into_rows().into_iter().filter_map(named).take(MAX_ROWS).collect(),
@@ -91,7 +92,7 @@ impl UsageCounter {
 
 /// Lists the locks in this node's copy of `/kv`. This scans every key, because etcd clients may create locks under any
 /// prefix.
-pub(crate) async fn locks(
+pub(crate) async fn list_locks(
     keyspace: &Keyspace,
     readable: KeySet,
     after: Key,
@@ -116,7 +117,7 @@ pub(crate) async fn locks(
         let next = if more { locks.keys().next_back().cloned() } else { None };
         Ok(LockPage { locks: locks.into_values().collect(), next })
     };
-    Ok(keyspace.scan(list).await?.data)
+    Ok(keyspace.read_local_snapshot(list).await?.data)
 }
 
 /// If `row` is a key in a lock's queue, returns the lock's prefix and a `HeldLock` that names this key as the holder.
@@ -132,35 +133,39 @@ fn parse_lock_key(row: &KeyRow<'_>) -> Option<(Key, HeldLock)> {
     ))
 }
 
-/// Lists the leases in this node's copy, and asks the leader for their remaining time.
-pub(crate) async fn leases(
+/// Lists the leases in this node's copy of `/kv`, and asks the leader for their remaining time.
+pub(crate) async fn list_leases(
     keyspace: &Keyspace,
     readable: KeySet,
     after: Option<LeaseId>,
     limit: usize,
     timeout: Duration,
 ) -> Result<LeasePage, ReadError> {
-    let mut ids = keyspace.local_leases();
+    let mut ids = keyspace.local_lease_ids();
     ids.retain(|id| Some(*id) > after);
     ids.sort_unstable();
     let select = move |reader: &Reader| {
-        let visible = ids.iter().filter_map(|id| visible_lease(reader, *id, &readable).transpose());
+        let visible = ids.iter().filter_map(|id| read_lease_if_visible(reader, *id, &readable).transpose());
         visible.take(limit + 1).collect::<Result<Vec<_>, _>>()
     };
-    let mut page = keyspace.read(None, Freshness::default(), timeout, select).await?.data;
+    let mut page = keyspace.read_with_freshness(None, Freshness::default(), timeout, select).await?.data;
     let more = page.len() > limit;
     page.truncate(limit);
     let next = if more { page.last().map(|(id, _)| *id) } else { None };
     let described = stream::iter(page).map(|(id, keys)| fetch_lease_info(keyspace, id, keys, timeout));
-    let leases: Vec<Option<LeaseInfo>> = described.buffered(LEASES_AT_ONCE).try_collect().await?;
+    let leases: Vec<Option<LeaseInfo>> = described.buffered(MAX_CONCURRENT_LEASE_LOOKUPS).try_collect().await?;
     Ok(LeasePage { leases: leases.into_iter().flatten().collect(), next })
 }
 
 /// Returns a lease with its first keys, or `None` if the caller is not allowed to see it.
-fn visible_lease(reader: &Reader, id: LeaseId, readable: &KeySet) -> Result<Option<(LeaseId, Vec<Key>)>, ReadError> {
-    let first = reader.leased(id, None, SHOWN_KEYS + 1)?.unwrap_or_default();
-    if *readable != KeySet::of([&Keys::ALL]) {
-        // Hide empty leases from restricted users, who could revoke them if they knew their ids.
+fn read_lease_if_visible(
+    reader: &Reader,
+    id: LeaseId,
+    readable: &KeySet,
+) -> Result<Option<(LeaseId, Vec<Key>)>, ReadError> {
+    let first = reader.list_lease_keys(id, None, SHOWN_KEYS + 1)?.unwrap_or_default();
+    if *readable != KeySet::union_of([&Keys::ALL]) {
+        // Hide leases without keys from restricted users, because anyone who knows the id can revoke such a lease.
         if first.is_empty() {
             return Ok(None);
         }
@@ -169,7 +174,7 @@ fn visible_lease(reader: &Reader, id: LeaseId, readable: &KeySet) -> Result<Opti
             if !page.iter().all(|key| readable.contains(key)) {
                 return Ok(None);
             }
-            page = reader.leased(id, Some(last), MAX_PAGE)?.unwrap_or_default();
+            page = reader.list_lease_keys(id, Some(last), MAX_PAGE)?.unwrap_or_default();
         }
     }
     Ok(Some((id, first.into_iter().map(Key::from).collect())))
@@ -182,7 +187,7 @@ async fn fetch_lease_info(
     mut keys: Vec<Key>,
     timeout: Duration,
 ) -> Result<Option<LeaseInfo>, ReadError> {
-    let time = match keyspace.lease_time(id, timeout).await {
+    let time = match keyspace.fetch_lease_time(id, timeout).await {
         Err(ReadError::Rejected(Rejection::NoLease(_))) => return Ok(None),
         time => time?,
     };
@@ -199,7 +204,7 @@ fn scan_key_set(
     mut visit: impl FnMut(KeyRow<'_>),
 ) -> Result<(), ReadError> {
     for range in keys.ranges() {
-        reader.moment(None)?.scan(&range, after, |row| {
+        reader.view_at_revision(None)?.scan(&range, after, |row| {
             visit(row);
             Ok(Continue(()))
         })?;

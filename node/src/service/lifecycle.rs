@@ -7,8 +7,8 @@
 //!                                       ^─────────────────┘ restarted
 //! ```
 //!
-//! Orchestrators stop the next old node as soon as a new node is ready, so a new node reports ready only once that is
-//! safe.
+//! Orchestrators stop the next old node as soon as a new node is ready, so a new node reports ready only once another
+//! node can safely stop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use crate::members::context::Context;
+use crate::members::context::NodeContext;
 use crate::members::member_list::{NodeMetadata, Phase};
 use crate::model::{Author, ReadError};
 use crate::raft::health::Blocker;
@@ -27,17 +27,19 @@ use crate::raft::{AdminRefusal, Replication};
 use crate::service::kv::Keyspace;
 use crate::storage::Storage;
 
-/// The pause between two rounds of probes. It doubles up to the maximum, because most waits are short.
+/// The initial pause between two rounds of health probes. It is short because most waits are short, and doubles up to
+/// [`MAX_PAUSE`].
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
-/// How long this node may take to catch up before it probes the others.
+/// How long this node may take to catch up with the leader before it probes the other nodes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a stopping node keeps trying to start leaving. Docker kills a container after 10 s by default.
+/// How long a stopping node retries if its request to leave the cluster fails. Docker kills a container after 10 s by
+/// default.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a leaving node keeps retrying after an error once its data has started to move. This is long enough for an
 /// election or the restart of a receiving node.
 const INTERRUPTION_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long the leader may take to remove this node, once the node has no data.
+/// How long the leader may take to remove this node, once the node has handed off its ring data.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why this node cannot leave its cluster.
@@ -54,19 +56,19 @@ pub enum LeaveError {
 /// Moves this node from one [`Phase`] to the next.
 #[derive(Debug)]
 pub struct Lifecycle {
-    context: Context,
+    context: NodeContext,
     pub(crate) metadata: watch::Sender<NodeMetadata>,
     replication: Arc<Replication>,
     keyspace: Arc<Keyspace>,
     storage: Arc<Storage>,
     /// The readiness check that reports whether a new node has finished joining. Once it has passed, it never fails
     /// again.
-    takeover: Mutex<Check>,
+    join_check: Mutex<Check>,
 }
 
 impl Lifecycle {
     pub(crate) fn new(
-        context: Context,
+        context: NodeContext,
         metadata: watch::Sender<NodeMetadata>,
         replication: Arc<Replication>,
         keyspace: Arc<Keyspace>,
@@ -74,26 +76,26 @@ impl Lifecycle {
     ) -> Self {
         let takeover = match metadata.borrow().phase {
             Phase::Joining => Check::failed("this node is new, and has not yet heard from the other members"),
-            Phase::Serving | Phase::Leaving => Check::passed("this node has returned with its disk"),
+            Phase::Serving | Phase::Leaving => Check::passed("this node has restarted with its existing data"),
         };
-        Self { context, metadata, replication, keyspace, storage, takeover: Mutex::new(takeover) }
+        Self { context, metadata, replication, keyspace, storage, join_check: Mutex::new(takeover) }
     }
 
     /// Returns the `/readyz` check that keeps a new node unready until it has finished joining.
-    pub(crate) fn takeover_check(&self) -> Check {
-        self.takeover.lock().clone()
+    pub(crate) fn join_readiness_check(&self) -> Check {
+        self.join_check.lock().clone()
     }
 
     /// Probes all members, and checks whether the cluster would survive losing `node` and its disk. If `node` is
-    /// `None`, checks that for each node.
-    pub async fn safe_to_stop(&self, node: Option<Uuid>) -> Check {
+    /// `None`, runs the check for every node.
+    pub async fn check_safe_to_stop(&self, node: Option<Uuid>) -> Check {
         if let Err(why) = self.catch_up_with_leader().await {
             return Check::failed(why.to_string());
         }
-        let health = self.replication.health.probe_all().await;
+        let health = self.replication.health.probe_all_members().await;
         let (blockers, who) = match node {
-            Some(id) => (Vec::from_iter(health.why_must_not_stop(id)), self.replication.view.name(id)),
-            None => (health.blockers(), "any one node".to_owned()),
+            Some(id) => (Vec::from_iter(health.find_stop_blocker(id)), self.replication.view.name(id)),
+            None => (health.fault_tolerance_blockers(), "any one node".to_owned()),
         };
         if blockers.is_empty() {
             Check::passed(format!("{who} may stop"))
@@ -103,32 +105,33 @@ impl Lifecycle {
     }
 
     /// On a new node, waits until live nodes have taken over the votes and slots of nodes that are down, and then marks
-    /// the node as ready. There is no timeout: if slots have lost their quorum, only their owners or an operator can
-    /// end the wait.
-    pub(crate) async fn take_over(&self) {
-        if self.takeover_check().ok {
+    /// the node as ready. There is no timeout: if slots have lost their quorum, the wait lasts until their owners
+    /// return or an operator intervenes.
+    pub(crate) async fn finish_joining(&self) {
+        if self.join_readiness_check().ok {
             return;
         }
         let mut pause = MIN_PAUSE;
         loop {
-            // An error needs no report here, because the other readiness checks explain why this node has not caught
+            // Ignore an error here, because the other readiness checks explain why this node has not caught
             // up.
             if self.catch_up_with_leader().await.is_ok() {
                 let monitor = &self.replication.health;
-                monitor.note_joining();
-                let blockers = monitor.probe_all().await.why_new_node_waits(self.replication.view.me());
+                monitor.record_joining();
+                let blockers =
+                    monitor.probe_all_members().await.new_node_readiness_blockers(self.replication.view.me());
                 if blockers.is_empty() {
                     break;
                 }
-                *self.takeover.lock() = Check::failed(self.describe_blockers(&blockers));
+                *self.join_check.lock() = Check::failed(self.describe_blockers(&blockers));
             }
             sleep(pause).await;
             pause = MAX_PAUSE.min(pause * 2);
         }
         log::info!(event = "join_finished"; "this node has finished joining");
-        *self.takeover.lock() = Check::passed("this node has finished joining");
+        *self.join_check.lock() = Check::passed("this node has finished joining");
         self.publish_phase(Phase::Serving);
-        if let Err(error) = self.context.with_identity(|identity| identity.set_was_ready()).await {
+        if let Err(error) = self.context.with_identity(|identity| identity.mark_as_joined()).await {
             log::warn!(
                 error:%;
                 "failed to record that this node has joined: {error}; after a restart, it may take longer to become \
@@ -142,7 +145,7 @@ impl Lifecycle {
     ///
     /// # Errors
     /// Returns the last [`LeaveError`] if the node is still unable to leave when the timeout expires.
-    pub async fn leave(&self) -> Result<(), LeaveError> {
+    pub async fn leave_cluster(&self) -> Result<(), LeaveError> {
         let mut deadline = Instant::now() + REFUSAL_TIMEOUT;
         loop {
             match self.try_to_leave().await {
@@ -160,12 +163,12 @@ impl Lifecycle {
         let Replication { view, requests, .. } = &*self.replication;
         let me = view.me();
         self.catch_up_with_leader().await?;
-        requests.check_removal(me, true).await?;
+        requests.check_removal_is_safe(me, true).await?;
         self.publish_phase(Phase::Leaving);
-        if self.storage.state().layout().borrow().may_have_data(me) {
+        if self.storage.state().subscribe_layout().borrow().may_have_data(me) {
             return Ok(false);
         }
-        requests.leave(me, &Author::Node, Instant::now() + REMOVAL_TIMEOUT).await?;
+        requests.remove_live_member(me, &Author::Node, Instant::now() + REMOVAL_TIMEOUT).await?;
         Ok(true)
     }
 
@@ -177,11 +180,11 @@ impl Lifecycle {
     }
 
     async fn catch_up_with_leader(&self) -> Result<(), ReadError> {
-        self.keyspace.linearize(Instant::now() + CATCH_UP_TIMEOUT).await
+        self.keyspace.ensure_linearizable(Instant::now() + CATCH_UP_TIMEOUT).await
     }
 
     fn describe_blockers(&self, blockers: &[Blocker]) -> String {
-        let texts = blockers.iter().map(|blocker| blocker.describe(|id| self.replication.view.label(id)));
+        let texts = blockers.iter().map(|blocker| blocker.describe(|id| self.replication.view.name_with_short_id(id)));
         texts.collect::<Vec<_>>().join("; ")
     }
 }

@@ -10,16 +10,17 @@ use crate::storage::{DiskSpace, StorageStatus};
 
 impl Admin {
     /// Returns the checks of `/readyz`.
-    pub(crate) fn health_checks(&self) -> BTreeMap<String, Check> {
+    pub(crate) fn run_readiness_checks(&self) -> BTreeMap<String, Check> {
         let leader = match self.leader() {
             Some(leader) => Check { ok: true, message: format!("{} leads in term {}", leader.name, leader.term) },
             None => Check { ok: false, message: self.no_leader_reason() },
         };
-        let disk = self.check_disk();
+        let disk = self.check_disk_health();
         let cluster_id = self.view.cluster_id();
-        let cluster = match (self.why_not_participating(), self.other_cluster_warning()) {
+        let cluster = match (self.not_participating_reason(), self.other_cluster_warning()) {
             (Some(trouble), _) => Check { ok: false, message: trouble },
-            // Only a warning: one stray node must not make load balancers drop every member of a working cluster.
+            // Report the other cluster without failing the check, because one stray node must not make load balancers
+            // drop every member of a working cluster.
             (None, Some(trouble)) => Check { ok: cluster_id.is_some(), message: trouble },
             (None, None) => match cluster_id {
                 Some(id) => Check { ok: true, message: format!("part of cluster {id}") },
@@ -33,20 +34,20 @@ impl Admin {
         } else {
             Check::failed("this node has not yet caught up with the others")
         };
-        let takeover = self.lifecycle.takeover_check();
+        let takeover = self.lifecycle.join_readiness_check();
         let checks =
             [("leader", leader), ("disk", disk), ("cluster", cluster), ("replica", replica), ("takeover", takeover)];
-        checks.into_iter().chain(self.fault_checks()).map(|(name, check)| (name.to_owned(), check)).collect()
+        checks.into_iter().chain(self.run_fault_checks()).map(|(name, check)| (name.to_owned(), check)).collect()
     }
 
-    /// Returns the checks that fail only while a healthier node is ready, so that minor faults never take every node
-    /// out of a load balancer.
-    fn fault_checks(&self) -> [(&'static str, Check); 3] {
+    /// Runs the readiness checks for lag, corruption and clock offset. These checks fail only while a healthier node is
+    /// ready, so that minor faults never take every node out of a load balancer.
+    fn run_fault_checks(&self) -> [(&'static str, Check); 3] {
         let me = self.view.me();
-        let health = self.replication.health.current();
-        let (faults, is_excused) = match health.report(me) {
+        let health = self.replication.health.cached_health();
+        let (faults, is_excused) = match health.node_report(me) {
             Some(report) => (report.faults(), !health.has_healthier_node_than(me)),
-            None => (self.replication.health.own_report(None).faults(), false),
+            None => (self.replication.health.build_own_report(None).faults(), false),
         };
         let check = |kind: FaultKind, passed: &str| match faults.iter().find(|fault| fault.kind == kind) {
             None => Check::passed(passed),
@@ -57,18 +58,18 @@ impl Admin {
         };
         [
             ("lag", check(FaultKind::Lag, "this node is not far behind the leader")),
-            ("corruption", check(FaultKind::Corruption, "no corrupt file is known")),
-            ("clock", check(FaultKind::Clock, "no offset from the majority's clock is known")),
+            ("corruption", check(FaultKind::Corruption, "no corrupt files detected")),
+            ("clock", check(FaultKind::Clock, "no clock skew detected")),
         ]
     }
 
     /// Checks for `/readyz/ring` whether this node can serve every key of the ring.
-    pub(crate) fn check_ring(&self) -> Check {
-        let takeover = self.lifecycle.takeover_check();
+    pub(crate) fn check_ring_readiness(&self) -> Check {
+        let takeover = self.lifecycle.join_readiness_check();
         if !takeover.ok {
             return takeover;
         }
-        if let Some((_, failed)) = self.fault_checks().into_iter().find(|(_, check)| !check.ok) {
+        if let Some((_, failed)) = self.run_fault_checks().into_iter().find(|(_, check)| !check.ok) {
             return failed;
         }
         let slots = self.ring.layout().slots.len();
@@ -78,52 +79,52 @@ impl Admin {
         if !self.view.may_vote() {
             return Check::failed(self.no_leader_reason());
         }
-        match self.replication.health.current().unavailable_slots() {
+        match self.replication.health.cached_health().unavailable_slot_count() {
             0 => Check::passed("each slot has a live majority"),
             unavailable => Check::failed(format!("{unavailable} of {slots} slots have too few live owners")),
         }
     }
 
-    fn check_disk(&self) -> Check {
+    fn check_disk_health(&self) -> Check {
         let StorageStatus { failed, disk, .. } = self.storage.status();
         let free = disk.free_bytes >> 20;
         let needed = disk.needed_bytes >> 20;
         let full = format!("the disk is full: {free} MiB are free, {needed} MiB are needed");
-        match (failed, disk.stalled(), disk.space) {
+        match (failed, disk.stall_duration(), disk.space) {
             (Some(why), ..) => Check::failed(format!("{why}; restart the node once the disk works")),
             (None, Some(since), _) => Check::failed(format!(
-                "the disk has not answered for {} s; this node neither leads nor acknowledges writes until it does",
+                "the disk has not responded for {} s; until it does, this node cannot lead or acknowledge writes",
                 since.as_secs()
             )),
             (None, None, DiskSpace::Critical) => {
-                Check::failed(format!("{full}; this node serves reads, and takes writes once there is space"))
+                Check::failed(format!("{full}; this node serves reads, and accepts writes once there is space"))
             }
             // Stay ready: all replicas fill up at the same time, and load balancers must still forward the deletes that
             // free space.
             (None, None, DiskSpace::Low) => Check::passed(format!(
-                "{full}; this node serves reads and deletes, and takes new values once there is space"
+                "{full}; this node serves reads and deletes, and accepts new values once there is space"
             )),
             (None, None, DiskSpace::Ok) => Check::passed(format!("{free} MiB are free")),
         }
     }
 
     /// Returns whether this node refuses new values for lack of space.
-    pub(crate) fn is_full(&self) -> bool {
-        self.storage.disk().borrow().is_full()
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.storage.subscribe_disk_state().borrow().is_full()
     }
 
     /// Returns a human-readable reason why this node is not participating in the cluster, if that is the case.
-    pub(super) fn why_not_participating(&self) -> Option<String> {
-        let disqualification = self.replication.guard.eligibility().borrow().why_barred();
-        disqualification.or_else(|| self.waits_for.borrow().clone())
+    pub(super) fn not_participating_reason(&self) -> Option<String> {
+        let disqualification = self.replication.guard.eligibility().borrow().disqualification_message();
+        disqualification.or_else(|| self.join_wait_reason.borrow().clone())
     }
 
     /// Returns a warning if a registry or gossip knows of another cluster with the same name.
     fn other_cluster_warning(&self) -> Option<String> {
-        let registries = self.registries.as_ref().and_then(|picture| picture.borrow().problem());
+        let registries = self.registries.as_ref().and_then(|picture| picture.borrow().cluster_conflict_message());
         registries.or_else(|| {
             let own = self.view.cluster_id();
-            let replaced = self.view.replaced();
+            let replaced = self.view.replaced_clusters();
             let member_list = self.member_list.borrow();
             let mut alive = member_list.members.values().filter(|entry| entry.state == swim::MemberState::Alive);
             alive.find_map(|entry| entry.metadata.other_cluster_warning(own, &replaced))

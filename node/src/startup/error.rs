@@ -17,7 +17,7 @@ use crate::raft;
 use crate::storage::state::StateError;
 use crate::storage::{KEEP_DATA_DIR, OpenError};
 
-/// What to do after a fatal error of Raft or of the ring's storage.
+/// The advice that the operator gets after a fatal error in Raft or in the ring's storage.
 const CHECK_DISK_ADVICE: &str =
     "all acknowledged writes are on the disks of a quorum. Check this disk, then start the node again";
 
@@ -26,24 +26,24 @@ const CHECK_DISK_ADVICE: &str =
 pub enum StartError {
     /// Another program uses the port.
     #[error("{address} is in use by another program; stop that program, or choose another address with {flag}")]
-    InUse {
+    AddressInUse {
         /// The address.
         address: SocketAddr,
-        /// The flag that chooses it.
+        /// The flag that sets the address.
         flag: &'static str,
     },
-    /// This machine does not have the address, or does not let this process use it.
-    #[error("cannot listen on {address}: {cause}; choose another address with {flag}")]
+    /// Binding failed, because the address is not local or the process lacks permission.
+    #[error("failed to listen on {address}: {cause}; choose another address with {flag}")]
     Listen {
         /// The address.
         address: SocketAddr,
-        /// The flag that chooses it.
+        /// The flag that sets the address.
         flag: &'static str,
         /// The system's error.
         cause: io::Error,
     },
     /// The OS failed to provide a resource, such as a thread or a signal handler.
-    #[error("cannot start: {0}; look at this process's limits (ulimit -a)")]
+    #[error("failed to start: {0}; check the process's resource limits (ulimit -a)")]
     System(#[from] io::Error),
     /// The data directory cannot be used.
     #[error(transparent)]
@@ -52,7 +52,7 @@ pub enum StartError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// The file with the last gossip incarnation cannot be read.
-    #[error("{path} cannot be used ({cause}); {}", incarnation_advice(.cause))]
+    #[error("failed to read {path}: {cause}; {}", advice_for_incarnation_error(.cause))]
     Incarnation {
         /// The file.
         path: PathBuf,
@@ -64,12 +64,12 @@ pub enum StartError {
         "stopped: the data directory {0} was deleted or renamed while in use; restore it if you can. Only start with \
          an empty directory while the other nodes have a leader, and pass --join unless a registry is configured"
     )]
-    Gone(PathBuf),
+    DataDirGone(PathBuf),
     /// Raft cannot be started.
     #[error(transparent)]
     Replication(#[from] raft::StartError),
     /// Gossip cannot be started.
-    #[error("gossip cannot be started: {0}")]
+    #[error("failed to start gossip: {0}")]
     Gossip(#[from] muster_cluster::runtime::StartError),
     /// A file with a certificate, a secret or keys cannot be used.
     #[error(transparent)]
@@ -82,9 +82,9 @@ pub enum StartError {
     EtcdData(PathBuf),
     /// A restore was interrupted.
     #[error("{0} holds a partial backup, because a restore was interrupted; run the same restore again")]
-    Restoring(PathBuf),
+    RestoreUnfinished(PathBuf),
     /// The restored data cannot be read or moved into place.
-    #[error("cannot use the restored data in {dir}: {cause}")]
+    #[error("failed to open the restored data in {dir}: {cause}")]
     Restored {
         /// The data directory.
         dir: PathBuf,
@@ -93,8 +93,8 @@ pub enum StartError {
     },
     /// The data of a replaced node cannot be quarantined.
     #[error(
-        "the old data in {dir} cannot be quarantined ({cause}); {}, then start the node again",
-        IoCause::of(.cause)
+        "failed to quarantine the old data in {dir}: {cause}; {}, then start the node again",
+        IoCause::classify(.cause)
     )]
     Quarantine {
         /// The data directory.
@@ -103,7 +103,7 @@ pub enum StartError {
         cause: io::Error,
     },
     /// A recovery that was interrupted cannot be finished.
-    #[error("a recovery was interrupted here and cannot be finished: {0}")]
+    #[error("failed to resume an interrupted recovery: {0}")]
     Recovery(#[from] RecoveryError),
     /// Gossip stopped unexpectedly.
     #[error("stopped: gossip failed because of a bug; see the preceding log lines, then restart the node")]
@@ -116,7 +116,7 @@ pub enum StartError {
     NoDiscovery(NonZeroU32),
     /// All of these `--join` addresses lead to this node.
     #[error(
-        "--join {} names no other node than this one; omit it to bootstrap a single-node cluster, or add \
+        "--join {} refers only to this node; omit it to bootstrap a single-node cluster, or add \
          --bootstrap-expect with the number of nodes to wait for",
         .0.join(",")
     )]
@@ -158,9 +158,9 @@ impl From<GossipError> for StartError {
     }
 }
 
-fn incarnation_advice(cause: &io::Error) -> String {
+fn advice_for_incarnation_error(cause: &io::Error) -> String {
     match cause.kind() {
         io::ErrorKind::InvalidData => format!("restore it. Otherwise {KEEP_DATA_DIR}"),
-        _ => IoCause::of(cause).to_string(),
+        _ => IoCause::classify(cause).to_string(),
     }
 }

@@ -24,67 +24,68 @@ use muster_client::http::{Credentials, Source};
 use muster_cluster::keyring::Keyring;
 use muster_cluster::world::net::{TcpListener, UdpSocket};
 use muster_common::logging;
-use muster_listener::{IoCause, Site, Tls, warn_unless_private};
+use muster_listener::{IoCause, SiteConfig, Tls, warn_unless_private};
 use muster_secret::SecretFile;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 pub use self::error::StartError;
 use crate::api::AppState;
-use crate::api::http::server::{self, Bound};
+use crate::api::http::server::{self, BoundSocket};
 use crate::flags::Flags;
 use crate::members::discovery::Discovery;
 use crate::members::identity::Identity;
 use crate::members::peer_keys::PeerKeys;
 use crate::members::quarantine;
-use crate::members::restored::Restored;
+use crate::members::restored::RestoredData;
 use crate::memory;
 use crate::model::ClusterVersion;
 use crate::peers::port;
 use crate::raft::offline;
-use crate::startup::parts::{Data, End, Parts};
+use crate::startup::parts::{DataDir, NodeParts, StopReason};
 use crate::storage::{self, Storage, StorageOptions};
 
 /// How long a stopping node waits for gossip to spread its leave message. Containers get one second to stop.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// How long shutdown waits for the runtime's threads. They only take this long if the disk hangs.
+/// How long shutdown waits for the runtime's threads. The timeout only expires if the disk hangs.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long an in-process restart waits for the old runtime's threads. This is longer than [`STOP_TIMEOUT`], because no
 /// old thread may still be using the data directory afterwards.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the size of the main runtime: one thread per two cores. A write passes through half a dozen tasks in
-/// sequence, and with more threads each step would wake another thread. HTTP has its own threads, one per core.
+/// Returns the number of worker threads for the main runtime: one thread per two cores. A write passes through half a
+/// dozen tasks in sequence, and with more threads each step would wake another thread. HTTP has its own threads, one
+/// per core.
 fn worker_thread_count() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| (cores.get() / 2).max(1))
 }
 
 /// Starts the node and runs it until SIGTERM or SIGINT, restarting it in-process when necessary.
-pub fn run(mut flags: Flags) -> Result<(), StartError> {
+pub fn run_node(mut flags: Flags) -> Result<(), StartError> {
     warn_about_etcd_variables();
     log_memory_limit(&flags);
-    check_for_etcd_data(&flags.data_dir)?;
+    refuse_etcd_data_dir(&flags.data_dir)?;
     warn_unless_private("--data-dir", &flags.data_dir);
     if let Some(token) = &flags.registry_token {
         warn_unless_private("--registry-token", token);
     }
-    if Restored::is_unfinished(&flags.data_dir) {
-        return Err(StartError::Restoring(flags.data_dir));
+    if RestoredData::is_restore_unfinished(&flags.data_dir) {
+        return Err(StartError::RestoreUnfinished(flags.data_dir));
     }
     // Refuse the data of an unsupported release before the next steps change it.
     storage::check_format(&flags.data_dir)?;
-    if quarantine::is_unfinished(&flags.data_dir) {
-        run_quarantine_step(&flags, quarantine::finish)?;
+    if quarantine::is_quarantine_unfinished(&flags.data_dir) {
+        run_quarantine_step(&flags, quarantine::finish_quarantine)?;
     }
-    if recovery::is_unfinished(&flags.data_dir) {
-        recovery::finish_before_start(&flags.data_dir)?;
+    if recovery::is_recovery_unfinished(&flags.data_dir) {
+        recovery::finish_interrupted_recovery(&flags.data_dir)?;
     }
     if Identity::exists(&flags.data_dir) {
         let identity = Identity::open(&flags.data_dir, false)?;
         logging::set_node_id(identity.id());
-        if flags.leave_on_stop && identity.has_left() {
+        if flags.leave_on_stop && identity.has_left_cluster() {
             info!("this node has left its cluster; rejoining as a new node");
-            run_quarantine_step(&flags, quarantine::quarantine)?;
+            run_quarantine_step(&flags, quarantine::quarantine_data_dir)?;
         }
         if identity.is_isolated() {
             info!("this node serves an isolated copy of a backup, and ignores --registry-address and --join");
@@ -93,31 +94,37 @@ pub fn run(mut flags: Flags) -> Result<(), StartError> {
     }
     // Load the credentials outside the restart loop, because the secret may come from a pipe, which can be read only
     // once.
-    let tls = flags.tls.load(&[flags.names(), flags.allowed_hosts.clone()].concat())?;
+    let tls = flags.tls.load_tls(&[flags.client_host_names(), flags.allowed_hosts.clone()].concat())?;
     let peer_keys = open_peer_keys(&flags, tls.as_ref())?;
     loop {
         muster_listener::check_file_limit(1)?;
         let threads = worker_thread_count();
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
         let end = runtime.block_on(run_node_once(&flags, tls.clone(), peer_keys.clone()));
-        runtime.shutdown_timeout(if matches!(end, Err(_) | Ok(End::Stopped)) { STOP_TIMEOUT } else { RESTART_TIMEOUT });
+        runtime.shutdown_timeout(if matches!(end, Err(_) | Ok(StopReason::Stopped)) {
+            STOP_TIMEOUT
+        } else {
+            RESTART_TIMEOUT
+        });
         match end? {
-            End::Stopped => return Ok(()),
+            StopReason::Stopped => return Ok(()),
             // The next iteration reports that the node has left.
-            End::Left => {}
+            StopReason::Left => {}
             // The next iteration moves the restored data into place.
-            End::Restored => {}
-            End::RolledBack => run_quarantine_step(&flags, quarantine::quarantine)?,
-            End::Reopen => info!(event = "disk_recovered"; "the disk has space again, reopening the data directory"),
+            StopReason::Restored => {}
+            StopReason::RolledBack => run_quarantine_step(&flags, quarantine::quarantine_data_dir)?,
+            StopReason::Reopen => {
+                info!(event = "disk_recovered"; "the disk has space again, reopening the data directory")
+            }
         }
     }
 }
 
 fn log_memory_limit(flags: &Flags) {
-    let Some(limit) = memory::limit() else { return };
+    let Some(limit) = memory::cgroup_limit() else { return };
     let known = format!("the memory is limited to {} MiB", limit >> 20);
-    if limit < memory::MIN {
-        warn!(bytes = limit; "{known}, but a node needs {} MiB: the system may kill it under load", memory::MIN >> 20);
+    if limit < memory::MIN_MEMORY_BYTES {
+        warn!(bytes = limit; "{known}, but a node needs {} MiB: the system may kill it under load", memory::MIN_MEMORY_BYTES >> 20);
     } else if flags.cache_size.0 > limit / 4 {
         warn!(
             bytes = limit;
@@ -141,7 +148,7 @@ fn warn_about_etcd_variables() {
 
 /// Refuses to start an empty store in etcd's data directory, because clients would conclude that all their keys were
 /// deleted.
-fn check_for_etcd_data(dir: &Path) -> Result<(), StartError> {
+fn refuse_etcd_data_dir(dir: &Path) -> Result<(), StartError> {
     // The operator may have passed the `member` subdirectory of etcd's data directory.
     let etcd_dir = match dir.parent() {
         Some(parent) if dir.ends_with("member") && dir.join("wal").is_dir() => parent,
@@ -166,38 +173,39 @@ fn check_for_etcd_data(dir: &Path) -> Result<(), StartError> {
 /// Locks the data directory and runs `how`, which starts or finishes a quarantine.
 fn run_quarantine_step(flags: &Flags, how: fn(&Path) -> io::Result<()>) -> Result<(), StartError> {
     let dir = &flags.data_dir;
-    let _lock = storage::lock(dir)?;
+    let _lock = storage::lock_dir(dir)?;
     how(dir).map_err(|cause| StartError::Quarantine { dir: dir.clone(), cause })
 }
 
 /// Runs the node once, from opening its data directory to shutting down, and returns why it stopped.
-async fn run_node_once(flags: &Flags, tls: Option<Tls>, peer_keys: Option<PeerKeys>) -> Result<End, StartError> {
+async fn run_node_once(flags: &Flags, tls: Option<Tls>, peer_keys: Option<PeerKeys>) -> Result<StopReason, StartError> {
     // Install the signal handlers first, because a supervisor may send a signal as soon as it reads `ready`.
     let mut stop = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
 
     // Open the data directory, and refuse to expose previously secured data without credentials.
-    let bind_metrics = |address| muster_listener::bind_metrics(address).map_err(bind_error(address, "--metrics-http"));
-    let site = Site {
+    let bind_metrics =
+        |address| muster_listener::bind_metrics_socket(address).map_err(bind_error_mapper(address, "--metrics-http"));
+    let site = SiteConfig {
         allowed_origins: flags.allowed_origins.clone(),
         metrics_socket: flags.metrics_http.map(bind_metrics).transpose()?,
-        names: flags.names(),
+        host_names: flags.client_host_names(),
         allowed_hosts: flags.allowed_hosts.clone(),
         tls,
-        ..Site::default()
+        ..SiteConfig::default()
     };
     let secret = site.tls.as_ref().and_then(Tls::secret).cloned();
     let keys = peer_keys.as_ref().map(PeerKeys::current).unwrap_or_default();
     let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
-    let mut data = Data::open(flags, &options)?;
+    let mut data = DataDir::open(flags, &options)?;
     logging::set_node_id(data.identity.id());
     logging::set_cluster_id(data.storage.cluster_id());
     refuse_security_downgrade(flags, &keys, &data.storage)?;
 
     // Bind the ports.
     let (http, peer) = bind_ports(flags, &data.identity).await?;
-    if data.identity.has_left() {
+    if data.identity.has_left_cluster() {
         drop(peer);
-        return serve_left_cluster_notice(flags, http, site, &mut stop).await.map(|()| End::Stopped);
+        return serve_left_cluster_notice(flags, http, site, &mut stop).await.map(|()| StopReason::Stopped);
     }
     let http_at = http.address;
     let peer_at = peer.1.local_addr()?;
@@ -207,13 +215,13 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>, peer_keys: Option<PeerKe
     let storage = data.storage.clone();
     let discovery = start_discovery(flags, &data, secret, http_at, peer_at)?;
     let started = tokio::select! {
-        started = Parts::start(flags, data, peer, http_at, discovery.clone(), peer_keys) => started,
-        _ = next_stop_signal(&mut stop) => return Ok(End::Stopped),
+        started = NodeParts::start(flags, data, peer, http_at, discovery.clone(), peer_keys) => started,
+        _ = wait_for_stop_signal(&mut stop) => return Ok(StopReason::Stopped),
     };
     let parts = match started {
         Err(_) if storage.state().ran_out_of_space() => {
             drop(discovery);
-            let disk = *storage.disk().borrow();
+            let disk = *storage.subscribe_disk_state().borrow();
             error!(
                 event = "disk_full", free_bytes = disk.free_bytes, needed_bytes = disk.needed_bytes;
                 "the disk is full: {} MiB are free, {} MiB are needed to apply the log. This node serves no requests \
@@ -222,8 +230,8 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>, peer_keys: Option<PeerKe
                 disk.needed_bytes >> 20
             );
             return tokio::select! {
-                () = storage.has_space() => Ok(End::Reopen),
-                _ = next_stop_signal(&mut stop) => Ok(End::Stopped),
+                () = storage.wait_for_space() => Ok(StopReason::Reopen),
+                _ = wait_for_stop_signal(&mut stop) => Ok(StopReason::Stopped),
             };
         }
         parts => parts?,
@@ -231,24 +239,25 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>, peer_keys: Option<PeerKe
     drop(storage);
 
     // Start serving clients.
-    let Parts { id, keyspace, replication, .. } = &parts;
-    let needs_credentials = site.tls.as_ref().is_some_and(|tls| tls.needs_certificate() || tls.is_secret_enforced());
+    let NodeParts { id, keyspace, replication, .. } = &parts;
+    let needs_credentials =
+        site.tls.as_ref().is_some_and(|tls| tls.requires_client_certificate() || tls.is_secret_enforced());
     let app = AppState::new(parts.admin.clone(), site.tls.clone(), flags);
     let http = http.serve(site, app)?;
-    if !keyspace.users().borrow().enabled && !needs_credentials && !http_at.ip().is_loopback() {
+    if !keyspace.subscribe_users().borrow().enabled && !needs_credentials && !http_at.ip().is_loopback() {
         warn!(
             event = "insecure", address:% = http_at;
             "clients are not authenticated: any host that can reach {http_at} can read and write all data (see \
              --secret)"
         );
     }
-    if keys.is_open() && !peer_at.ip().is_loopback() {
+    if keys.has_no_keys() && !peer_at.ip().is_loopback() {
         warn!(
             event = "insecure", address:% = peer_at;
             "peer traffic is not encrypted or authenticated: any host that can reach {peer_at} can read and write all \
              data"
         );
-    } else if keys.accepts_plain() && !keys.is_open() {
+    } else if keys.accepts_plaintext() && !keys.has_no_keys() {
         info!(
             event = "insecure", address:% = peer_at;
             "peers without a key are accepted at {peer_at} until `plain` is removed from the keyring"
@@ -264,26 +273,26 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>, peer_keys: Option<PeerKe
     // Run until the node stops on its own or receives a signal.
     let mut was_asked = false;
     let asked = async {
-        let name = next_stop_signal(&mut stop).await;
+        let name = wait_for_stop_signal(&mut stop).await;
         was_asked = true;
         if !flags.leave_on_stop {
             info!(event = "shutdown"; "received {name}, shutting down (send it again to exit immediately)");
-            return Ok(End::Stopped);
+            return Ok(StopReason::Stopped);
         }
         info!(
             event = "shutdown";
             "received {name}, leaving the cluster (send it again to shut down and remain a member)"
         );
         tokio::select! {
-            end = parts.leave() => end,
-            _ = next_stop_signal(&mut stop) => Ok(End::Stopped),
+            end = parts.leave_cluster() => end,
+            _ = wait_for_stop_signal(&mut stop) => Ok(StopReason::Stopped),
         }
     };
     let end = tokio::select! {
         end = parts.run() => end,
         end = asked => end,
     };
-    if matches!(end, Ok(End::Left)) {
+    if matches!(end, Ok(StopReason::Left)) {
         info!(event = "removed"; "this node was removed from its cluster");
     }
 
@@ -292,15 +301,19 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>, peer_keys: Option<PeerKe
         if end.is_ok() {
             replication.prepare_shutdown().await;
         }
-        keyspace.stop_waiting();
+        keyspace.begin_shutdown();
         http.stop().await;
-        keyspace.finish_cleanups().await;
+        keyspace.wait_for_lock_cleanups().await;
         if let Some(discovery) = &discovery {
-            if matches!(end, Ok(End::Left)) { discovery.leave().await } else { discovery.stop().await }
+            if matches!(end, Ok(StopReason::Left)) {
+                discovery.stop_and_deregister().await
+            } else {
+                discovery.stop().await
+            }
         }
         // Don't announce a leave before restarting with restored data. The other nodes would conclude that their
         // bootstrap node is gone.
-        if matches!(end, Ok(End::Restored)) {
+        if matches!(end, Ok(StopReason::Restored)) {
             parts.gossip.stop().await;
         } else {
             let _: Result<_, _> = parts.gossip.leave(LEAVE_TIMEOUT).await;
@@ -309,34 +322,39 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>, peer_keys: Option<PeerKe
     };
     tokio::select! {
         () = stopping => info!("stopped"),
-        _ = next_stop_signal(&mut stop) => warn!("stopped without waiting for requests in flight"),
+        _ = wait_for_stop_signal(&mut stop) => warn!("stopped without waiting for requests in flight"),
     }
-    if was_asked { end.map(|_| End::Stopped) } else { end }
+    if was_asked { end.map(|_| StopReason::Stopped) } else { end }
 }
 
 /// Whether release 3.8 may have served this data with `--secret`. That release wrote no marker file for secured data
 /// directories, so the only sign is that authentication is enabled and root has no password.
 fn was_secured_by_release_3_8(storage: &Storage) -> bool {
-    // Only this release raises the format beyond that of 3.8, so the marker is reliable from then on.
-    if !storage.is_readable_at(ClusterVersion::V3_8) {
+    // If the data format is newer than 3.8, this release has already run here and would have written the marker file.
+    if !storage.is_readable_by_version(ClusterVersion::V3_8) {
         return false;
     }
     // Ignore an unreadable log here, because a later step of the startup reports that error.
-    let Ok(users) = offline::latest_users(storage) else { return false };
+    let Ok(users) = offline::replay_user_changes(storage) else { return false };
     users.enabled && users.users.get(muster_api::users::ROOT).is_some_and(|root| root.secrets.hash.is_none())
 }
 
 /// Refuses to serve a secured data directory without keys.
 fn refuse_security_downgrade(flags: &Flags, keys: &Keyring, storage: &Storage) -> Result<(), StartError> {
-    if keys.is_open()
+    if keys.has_no_keys()
         && flags.tls.tls_client_ca.is_none()
         && !flags.allow_insecure
         && was_secured_by_release_3_8(storage)
     {
-        muster_listener::mark_secured(&flags.data_dir)?;
+        muster_listener::mark_data_dir_secured(&flags.data_dir)?;
     }
-    let is_secured = !keys.is_open();
-    Ok(muster_listener::stay_secured(&flags.data_dir, is_secured, flags.allow_insecure, "--secret or --keys-file")?)
+    let is_secured = !keys.has_no_keys();
+    Ok(muster_listener::prevent_security_downgrade(
+        &flags.data_dir,
+        is_secured,
+        flags.allow_insecure,
+        "--secret or --keys-file",
+    )?)
 }
 
 /// Opens the file that provides the peer keys, if there is one.
@@ -349,31 +367,31 @@ fn open_peer_keys(flags: &Flags, tls: Option<&Tls>) -> Result<Option<PeerKeys>, 
     Ok(Some(PeerKeys::open_keys_file(path)?))
 }
 
-async fn bind_ports(flags: &Flags, identity: &Identity) -> Result<(Bound, (UdpSocket, TcpListener)), StartError> {
+async fn bind_ports(flags: &Flags, identity: &Identity) -> Result<(BoundSocket, (UdpSocket, TcpListener)), StartError> {
     let (http_port, peer_port) = identity.ports();
     let kept = |address: SocketAddr, port: Option<u16>| match (address.port(), port) {
         (0, Some(port)) => SocketAddr::new(address.ip(), port),
         _ => address,
     };
     let http_at = kept(flags.http.address, http_port);
-    let http = server::bind(http_at).map_err(bind_error(http_at, "--http"))?;
+    let http = server::bind(http_at).map_err(bind_error_mapper(http_at, "--http"))?;
     let peer_at = kept(flags.peer, peer_port);
-    let peer = port::bind(peer_at).await.map_err(bind_error(peer_at, "--peer"))?;
+    let peer = port::bind(peer_at).await.map_err(bind_error_mapper(peer_at, "--peer"))?;
     Ok((http, peer))
 }
 
 /// Returns a function that converts a bind error into a message that names the responsible flag.
-fn bind_error(address: SocketAddr, flag: &'static str) -> impl Fn(io::Error) -> StartError {
+fn bind_error_mapper(address: SocketAddr, flag: &'static str) -> impl Fn(io::Error) -> StartError {
     move |cause: io::Error| match cause.kind() {
-        io::ErrorKind::AddrInUse => StartError::InUse { address, flag },
-        _ if IoCause::of(&cause).is_temporary() => StartError::System(cause),
+        io::ErrorKind::AddrInUse => StartError::AddressInUse { address, flag },
+        _ if IoCause::classify(&cause).is_temporary() => StartError::System(cause),
         _ => StartError::Listen { address, flag, cause },
     }
 }
 
 fn start_discovery(
     flags: &Flags,
-    data: &Data,
+    data: &DataDir,
     secret: Option<SecretFile>,
     http_at: SocketAddr,
     peer_at: SocketAddr,
@@ -381,7 +399,7 @@ fn start_discovery(
     if flags.registry_address.is_empty() {
         return Ok(None);
     }
-    let registration = data.registration(flags, http_at, peer_at);
+    let registration = data.build_registration(flags, http_at, peer_at);
     let mut credentials = Credentials::default();
     credentials.ca = flags.registry_ca.clone().map(Source::File);
     credentials.issuer = secret.map(SecretFile::into_issuer);
@@ -398,8 +416,8 @@ fn start_discovery(
 /// restart policy would restart it in a loop.
 async fn serve_left_cluster_notice(
     flags: &Flags,
-    http: Bound,
-    site: Site,
+    http: BoundSocket,
+    site: SiteConfig,
     stop: &mut [Signal; 2],
 ) -> Result<(), StartError> {
     let what = format!(
@@ -408,14 +426,14 @@ async fn serve_left_cluster_notice(
         flags.data_dir.display()
     );
     warn!(event = "removed", path:% = flags.data_dir.display(); "{what}");
-    let http = http.serve_left(site, what)?;
-    let name = next_stop_signal(stop).await;
+    let http = http.serve_after_leaving_cluster(site, what)?;
+    let name = wait_for_stop_signal(stop).await;
     info!(event = "shutdown"; "received {name}, shutting down");
     http.stop(true).await;
     Ok(())
 }
 
-async fn next_stop_signal([terminate, interrupt]: &mut [Signal; 2]) -> &'static str {
+async fn wait_for_stop_signal([terminate, interrupt]: &mut [Signal; 2]) -> &'static str {
     tokio::select! {
         _ = terminate.recv() => "SIGTERM",
         _ = interrupt.recv() => "SIGINT",

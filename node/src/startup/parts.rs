@@ -13,13 +13,13 @@ use tokio::sync::{Semaphore, watch};
 use uuid::Uuid;
 
 use crate::flags::Flags;
-use crate::members::context::Context;
+use crate::members::context::NodeContext;
 use crate::members::discovery::Discovery;
 use crate::members::gossip::{Gossip, INCARNATION_FILE};
 use crate::members::identity::Identity;
 use crate::members::member_list::NodeMetadata;
 use crate::members::peer_keys::PeerKeys;
-use crate::members::restored::Restored;
+use crate::members::restored::RestoredData;
 use crate::model::settings;
 use crate::peers::Peers;
 use crate::raft::{self, Compaction, Eligibility, Replication};
@@ -33,12 +33,12 @@ pub use crate::service::ring::BrokenRule;
 pub use crate::service::ring::SimulatedRing;
 use crate::service::ring::{Ring, RunningRing};
 use crate::startup::StartError;
-use crate::startup::joining::Joining;
+use crate::startup::joining::ClusterJoiner;
 use crate::storage::{Storage, StorageOptions};
 
 /// Why the node stopped running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
+pub enum StopReason {
     /// The node received a stop signal.
     Stopped,
     /// The node has permanently left its cluster.
@@ -53,38 +53,38 @@ pub enum End {
 
 /// An open data directory.
 #[derive(Debug)]
-pub struct Data {
+pub struct DataDir {
     /// The identity of this node.
     pub identity: Identity,
     /// The node's Raft log and state machine.
     pub storage: Arc<Storage>,
     /// The data from `muster restore`, if no cluster has been bootstrapped from it yet.
-    restored: Option<Restored>,
+    restored: Option<RestoredData>,
 }
 
-impl Data {
+impl DataDir {
     /// Opens or creates the data directory.
     ///
     /// # Errors
     /// Fails if the directory is unusable or belongs to another cluster, or if the flags can never lead to a cluster.
     pub fn open(flags: &Flags, options: &StorageOptions) -> Result<Self, StartError> {
-        let restored = Restored::resume(&flags.data_dir, options)
+        let restored = RestoredData::load_or_finish_move(&flags.data_dir, options)
             .map_err(|cause| StartError::Restored { dir: flags.data_dir.clone(), cause })?;
         let storage = Arc::new(Storage::open(&flags.data_dir, options)?);
-        storage.purge_if_full();
+        storage.purge_log_if_disk_full();
         let mut identity = Identity::open(&flags.data_dir, storage.cluster_id().is_some())?;
-        if identity.has_ring() && !identity.has_left() {
-            storage.require_ring()?;
+        if identity.has_ring_data() && !identity.has_left_cluster() {
+            storage.check_ring_files_exist()?;
         }
         if storage.cluster_id().is_none()
-            && !identity.joins()
+            && !identity.must_rejoin_cluster()
             && let Some(expected) = flags.bootstrap_expect.filter(|expected| expected.get() > 1)
             && flags.registry_address.is_empty()
             && flags.join.is_empty()
         {
             return Err(StartError::NoDiscovery(expected));
         }
-        if let Some(name) = identity.cluster()
+        if let Some(name) = identity.cluster_name()
             && name != flags.cluster
             && storage.cluster_id().is_some()
         {
@@ -94,23 +94,23 @@ impl Data {
                 requested: flags.cluster.clone(),
             });
         }
-        identity.set_cluster(&flags.cluster)?;
+        identity.set_cluster_name(&flags.cluster)?;
         Ok(Self { identity, storage, restored })
     }
 
     /// Builds the registration that this node sends to the registries.
-    pub(crate) fn registration(&self, flags: &Flags, http_at: SocketAddr, peer_at: SocketAddr) -> Registration {
+    pub(crate) fn build_registration(&self, flags: &Flags, http_at: SocketAddr, peer_at: SocketAddr) -> Registration {
         Registration {
             name: flags.name.clone(),
             cluster: flags.cluster.clone(),
-            http: flags.advertised_http(http_at.port()).unwrap_or_else(|| http_at.to_string()),
+            http: flags.advertised_http_address(http_at.port()).unwrap_or_else(|| http_at.to_string()),
             peer: peer_at.to_string(),
             cluster_id: self.storage.cluster_id(),
             advertise: flags.advertise.clone(),
             bootstrap_expect: flags.bootstrap_expect.map_or(1, NonZeroU32::get),
             replaces: match &self.restored {
                 Some(restored) => restored.predecessors.clone(),
-                None => settings::replaced_clusters(&self.storage.state().configuration().borrow()),
+                None => settings::replaced_clusters(&self.storage.state().subscribe_configuration().borrow()),
             },
             restored: self.restored.is_some(),
         }
@@ -119,7 +119,7 @@ impl Data {
 
 /// The running components of a node.
 #[derive(Debug)]
-pub struct Parts {
+pub struct NodeParts {
     /// This node's id.
     pub id: Uuid,
     /// The Raft-replicated keyspace (`/kv`).
@@ -128,29 +128,29 @@ pub struct Parts {
     pub(crate) ring: RunningRing,
     /// Raft replication.
     pub replication: Arc<Replication>,
-    /// Takes over from nodes that are down, and leaves the cluster on request.
+    /// Handles the last steps of joining the cluster, and leaves the cluster on request.
     pub lifecycle: Arc<Lifecycle>,
     /// The service behind `/cluster`.
     pub(crate) admin: Arc<Admin>,
     /// The handle to the gossip protocol.
     pub gossip: Cluster,
-    joining: Joining,
+    joining: ClusterJoiner,
 }
 
-impl Parts {
+impl NodeParts {
     /// Starts gossip, then replication. The node bootstraps or joins a cluster later, in [`Self::run`].
     ///
     /// # Errors
-    /// When the disk or the flags cannot be used.
+    /// Fails on a disk error or on invalid flags.
     pub async fn start(
         flags: &Flags,
-        data: Data,
+        data: DataDir,
         sockets: (UdpSocket, TcpListener),
         http_at: SocketAddr,
         discovery: Option<Discovery>,
         peer_keys: Option<PeerKeys>,
     ) -> Result<Self, StartError> {
-        let Data { identity, storage, restored } = data;
+        let DataDir { identity, storage, restored } = data;
         let options = raft::Options {
             id: identity.id(),
             name: flags.name.clone(),
@@ -159,20 +159,20 @@ impl Parts {
             election_timeout: flags.election_timeout.0,
             compaction: Compaction::new(flags.snapshot_every.0, flags.log_keep.map(|size| size.0)),
             data_dir: flags.data_dir.clone(),
-            // Read this before gossip starts and overwrites it.
-            incarnation: last_incarnation(&flags.data_dir)?,
+            // Read the last incarnation before gossip starts and overwrites the file.
+            incarnation: read_last_incarnation(&flags.data_dir)?,
         };
         let identity = Arc::new(Mutex::new(identity));
-        let context = Context { flags: Arc::new(flags.clone()), identity, discovery, peer_keys, restored };
+        let context = NodeContext { flags: Arc::new(flags.clone()), identity, discovery, peer_keys, restored };
         let (gossip, incoming) = Gossip::start(&context, storage.cluster_id(), sockets, http_at).await?;
-        let why_refused = |metadata: &[u8]| NodeMetadata::decode(metadata)?.outdated_warning();
-        let peers = Peers::new(gossip.cluster.clone(), storage.follow_cluster_id(), why_refused);
+        let why_refused = |metadata: &[u8]| NodeMetadata::decode(metadata)?.unsupported_release_warning();
+        let peers = Peers::new(gossip.cluster.clone(), storage.subscribe_cluster_id(), why_refused);
         let members = gossip.members.clone();
         let replication =
-            Replication::start(options, storage.clone(), peers, storage.follow_cluster_id(), members).await?;
+            Replication::start(options, storage.clone(), peers, storage.subscribe_cluster_id(), members).await?;
         let keyspace = Arc::new(Keyspace::new(&replication, &storage));
         let ring = Ring::start(&replication, keyspace.clone(), storage.clone(), &context, gossip.members.clone());
-        let metadata = gossip.own.clone();
+        let metadata = gossip.own_metadata.clone();
         let lifecycle =
             Lifecycle::new(context.clone(), metadata, replication.clone(), keyspace.clone(), storage.clone());
         let lifecycle = Arc::new(lifecycle);
@@ -190,39 +190,39 @@ impl Parts {
             member_list: gossip.members.clone(),
             gossip: gossip.cluster.clone(),
             peer_keys: context.peer_keys.clone(),
-            registries: context.discovery.as_ref().map(Discovery::state),
-            waits_for: waiting,
-            backups: Arc::new(Semaphore::new(2)),
+            registries: context.discovery.as_ref().map(Discovery::subscribe_state),
+            join_wait_reason: waiting,
+            backup_permits: Arc::new(Semaphore::new(2)),
         };
-        let joining = Joining {
+        let joining = ClusterJoiner {
             context,
             gossip,
             storage,
             replication: replication.clone(),
             keyspace: keyspace.clone(),
             ring: ring.ring.clone(),
-            waits_for,
+            join_wait_reason: waits_for,
         };
-        joining.accept(inspector, incoming);
+        joining.spawn_peer_acceptor(inspector, incoming);
         let id = joining.gossip.cluster.id();
         let gossip = joining.gossip.cluster.clone();
         Ok(Self { id, keyspace, ring, replication, lifecycle, admin: Arc::new(admin), gossip, joining })
     }
 
-    /// The ring keyspace without HTTP.
+    /// Returns the ring keyspace, for simulations that bypass HTTP.
     #[cfg(simulated)]
     pub fn simulated_ring(&self) -> SimulatedRing {
         SimulatedRing(self.ring.ring.clone())
     }
 
-    /// The names and messages of the failed checks of `/readyz`, without HTTP.
+    /// Returns the names and messages of the failed `/readyz` checks, for simulations that bypass HTTP.
     #[cfg(simulated)]
     pub fn why_not_ready(&self) -> Vec<(String, String)> {
-        let failed = self.admin.health_checks().into_iter().filter(|(_, check)| !check.ok);
+        let failed = self.admin.run_readiness_checks().into_iter().filter(|(_, check)| !check.ok);
         failed.map(|(name, check)| (name, check.message)).collect()
     }
 
-    /// The response to `/cluster/status`, without HTTP.
+    /// Returns the response to `/cluster/status`, for simulations that bypass HTTP.
     #[cfg(simulated)]
     pub fn status(&self) -> muster_api::cluster::Status {
         self.admin.status()
@@ -240,7 +240,7 @@ impl Parts {
         use futures_util::TryStreamExt;
         let options =
             crate::service::backup::BackupOptions { with_ring: false, allow_partial_ring: false, allow_stale: false };
-        let (_, pieces) = self.admin.backup(options, std::time::Duration::from_secs(5)).await?;
+        let (_, pieces) = self.admin.start_backup(options, std::time::Duration::from_secs(5)).await?;
         pieces.map_ok(Vec::from).try_concat().await
     }
 
@@ -254,52 +254,53 @@ impl Parts {
             .map_err(|error| error.to_string())
     }
 
-    /// Leaves the cluster permanently, see [`Lifecycle::leave`]. [`Self::run`] must keep being polled meanwhile.
+    /// Leaves the cluster permanently, see [`Lifecycle::leave_cluster`]. [`Self::run`] must keep being polled
+    /// meanwhile.
     ///
     /// # Errors
     /// Fails if the node has left but cannot record that on disk.
-    pub async fn leave(&self) -> Result<End, StartError> {
-        if let Err(why) = self.lifecycle.leave().await {
+    pub async fn leave_cluster(&self) -> Result<StopReason, StartError> {
+        if let Err(why) = self.lifecycle.leave_cluster().await {
             log::warn!(
                 error:% = why;
                 "failed to leave the cluster: {why}; this node is still a member, so keep its data"
             );
-            return Ok(End::Stopped);
+            return Ok(StopReason::Stopped);
         }
         self.record_cluster_departure().await
     }
 
-    async fn record_cluster_departure(&self) -> Result<End, StartError> {
-        self.joining.context.with_identity(|identity| identity.set_left()).await?;
-        Ok(End::Left)
+    async fn record_cluster_departure(&self) -> Result<StopReason, StartError> {
+        self.joining.context.with_identity(|identity| identity.mark_as_left_cluster()).await?;
+        Ok(StopReason::Left)
     }
 
     /// Bootstraps or joins a cluster, and runs until the node must stop. Call this only once.
     ///
     /// # Errors
-    /// When the node cannot continue.
-    pub async fn run(&self) -> Result<End, StartError> {
-        // Drop the guard that `wait_for` returns. Holding it while `left` is written to disk would block all readers of
-        // the eligibility.
+    /// Fails after a fatal error, such as a disk failure.
+    pub async fn run(&self) -> Result<StopReason, StartError> {
+        // Drop the guard that `wait_for` returns. Holding the guard while the identity file is written would block
+        // other users of the watch channel.
         let until =
             async |is: fn(&Eligibility) -> bool| self.replication.guard.eligibility().wait_for(is).await.map(drop);
         let taking_over = async {
-            self.lifecycle.take_over().await;
+            self.lifecycle.finish_joining().await;
             std::future::pending().await
         };
         tokio::select! {
-            joined = self.joining.run() => joined.map(|()| End::Restored),
+            joined = self.joining.run() => joined.map(|()| StopReason::Restored),
             never = taking_over => never,
             never = self.joining.storage.run_corruption_rechecks() => match never {},
             Ok(()) = until(|now| now.removed) => self.record_cluster_departure().await,
-            Ok(()) = until(|now| now.replaceable) => Ok(End::RolledBack),
-            dir = self.joining.storage.gone() => Err(StartError::Gone(dir.to_owned())),
-            failure = self.ring.ring.failed() => match failure.is_full {
-                true => Ok(End::Reopen),
+            Ok(()) = until(|now| now.may_quarantine_data) => Ok(StopReason::RolledBack),
+            dir = self.joining.storage.wait_until_dir_removed() => Err(StartError::DataDirGone(dir.to_owned())),
+            failure = self.ring.ring.wait_for_storage_failure() => match failure.is_full {
+                true => Ok(StopReason::Reopen),
                 false => Err(StartError::RingFailed(failure.error.clone())),
             },
-            error = self.replication.failed() => match self.joining.storage.state().ran_out_of_space() {
-                true => Ok(End::Reopen),
+            error = self.replication.wait_for_failure() => match self.joining.storage.state().ran_out_of_space() {
+                true => Ok(StopReason::Reopen),
                 false => Err(StartError::RaftFailed(error)),
             },
         }
@@ -307,7 +308,7 @@ impl Parts {
 }
 
 /// Reads this node's last gossip incarnation, or 0 if there is none.
-fn last_incarnation(dir: &Path) -> Result<u64, StartError> {
+fn read_last_incarnation(dir: &Path) -> Result<u64, StartError> {
     let path = dir.join(INCARNATION_FILE);
     let stamp = TimestampFile::new(path.clone()).load().map_err(|cause| StartError::Incarnation { path, cause })?;
     Ok(stamp.to_bits())
@@ -332,14 +333,14 @@ mod tests {
     const DEADLINE: Duration = Duration::from_secs(20);
     const RETRY: Duration = Duration::from_millis(5);
 
-    async fn alone(dir: &TempDir) -> Parts {
+    async fn alone(dir: &TempDir) -> NodeParts {
         let dir = dir.path().to_str().unwrap();
         let args = ["muster-node", "--data-dir", dir, "--http", "127.0.0.1:0", "--peer", "127.0.0.1:0"];
         let flags = flags::try_parse(args.map(Into::into)).unwrap();
         let options = StorageOptions { cache_bytes: 1 << 20, segment_bytes: 1 << 20, reserve_bytes: 0 };
-        let data = Data::open(&flags, &options).unwrap();
+        let data = DataDir::open(&flags, &options).unwrap();
         let sockets = port::bind(flags.peer).await.unwrap();
-        Parts::start(&flags, data, sockets, flags.http.address, None, None).await.unwrap()
+        NodeParts::start(&flags, data, sockets, flags.http.address, None, None).await.unwrap()
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -347,11 +348,11 @@ mod tests {
         let dir = TempDir::new().unwrap();
         let parts = alone(&dir).await;
         let get = || parts.keyspace.get(b"k", None, Freshness::default(), DEADLINE);
-        let has_caught_up = || parts.admin.health_checks()["replica"].ok;
+        let has_caught_up = || parts.admin.run_readiness_checks()["replica"].ok;
         assert!(matches!(get().await, Err(ReadError::NotReady(_))));
         assert!(!has_caught_up());
         parts.joining.storage.set_cluster_id(Uuid::from_u128(7)).unwrap();
-        parts.replication.bootstrap().await.unwrap();
+        parts.replication.bootstrap_cluster().await.unwrap();
         let caught_up = async {
             while !has_caught_up() {
                 sleep(RETRY).await;

@@ -1,6 +1,7 @@
 //! Periodically writes and fsyncs a few bytes, so that the [monitor](super::disk) can detect a slow or hung disk.
 //!
-//! A thread that is blocked on such a disk cannot report it, and a leader could keep sending heartbeats from memory.
+//! A thread that is blocked on a hung disk cannot report the problem itself, and a leader could meanwhile keep sending
+//! heartbeats from memory.
 //!
 //! The canary also checks that the data directory still exists. Writes to open files succeed even after the files are
 //! deleted, so the node would otherwise acknowledge writes that are lost when it exits.
@@ -30,7 +31,7 @@ const INTERVAL: Duration = Duration::from_millis(250);
 /// How many consecutive checks must find the data directory missing before the canary reports it. One check is not
 /// enough, because a network file system may fail briefly.
 #[cfg(any(test, not(simulated)))]
-const CHECKS: u32 = 2;
+const CHECKS_BEFORE_REPORT: u32 = 2;
 
 /// A handle to the canary thread, which stops when the handle is dropped.
 #[derive(Debug)]
@@ -42,9 +43,9 @@ pub(super) struct Canary {
 
 #[derive(Debug, Default)]
 struct CanaryShared {
-    ends: Mutex<bool>,
-    ended: Condvar,
-    gone: Notify,
+    should_stop: Mutex<bool>,
+    stop_requested: Condvar,
+    dir_removed: Notify,
 }
 
 impl Canary {
@@ -97,11 +98,11 @@ impl Canary {
                     measured.sync_time = took.min(took_before);
                 });
                 took_before = took;
-                if missed == CHECKS {
-                    own.gone.notify_one();
+                if missed == CHECKS_BEFORE_REPORT {
+                    own.dir_removed.notify_one();
                 }
-                let mut ends = own.ends.lock();
-                own.ended.wait_while_for(&mut ends, |ends| !*ends, INTERVAL);
+                let mut ends = own.should_stop.lock();
+                own.stop_requested.wait_while_for(&mut ends, |ends| !*ends, INTERVAL);
                 if *ends {
                     return;
                 }
@@ -111,17 +112,17 @@ impl Canary {
     }
 
     /// Waits until the data directory is deleted or renamed. This is reported only once.
-    pub(super) async fn gone(&self) {
-        self.shared.gone.notified().await;
+    pub(super) async fn wait_until_dir_removed(&self) {
+        self.shared.dir_removed.notified().await;
     }
 }
 
 impl Drop for Canary {
     fn drop(&mut self) {
-        *self.shared.ends.lock() = true;
-        self.shared.ended.notify_all();
+        *self.shared.should_stop.lock() = true;
+        self.shared.stop_requested.notify_all();
         // Do not join a thread that is blocked on a hung disk. It exits by itself once the disk responds.
-        if self.disk.state().stalled().is_none()
+        if self.disk.state().stall_duration().is_none()
             && let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
@@ -134,7 +135,7 @@ impl Drop for Canary {
 mod tests {
     use std::sync::mpsc;
 
-    use super::super::disk::STALLED;
+    use super::super::disk::STALL_THRESHOLD;
     use super::*;
 
     #[test]
@@ -146,12 +147,12 @@ mod tests {
             Ok(true)
         });
         let canary = canary.unwrap();
-        while monitor.state().stalled().is_none() {
+        while monitor.state().stall_duration().is_none() {
             std::thread::yield_now();
         }
-        assert!(monitor.state().stalled().unwrap() >= STALLED);
+        assert!(monitor.state().stall_duration().unwrap() >= STALL_THRESHOLD);
         drop(end);
-        while monitor.state().stalled().is_some() {
+        while monitor.state().stall_duration().is_some() {
             std::thread::yield_now();
         }
         drop(canary);
@@ -178,10 +179,10 @@ mod tests {
         for _ in 0..4 {
             look.send(()).unwrap();
         }
-        let early = tokio::time::timeout(8 * INTERVAL, canary.gone()).await;
+        let early = tokio::time::timeout(8 * INTERVAL, canary.wait_until_dir_removed()).await;
         assert!(early.is_err(), "twice, but not in a row");
         look.send(()).unwrap();
-        canary.gone().await;
+        canary.wait_until_dir_removed().await;
         drop(look);
     }
 }

@@ -5,11 +5,15 @@
 //!                             └──> recheck ──> the file verifies, or is no longer in use ──> cleared
 //! ```
 //!
-//! - Each engine keeps its marks in its own directory, so they go wherever its files go: an installed snapshot deletes
-//!   them, and a quarantine moves them. Release 3.8 ignores the file.
-//! - A log keeps its marks in memory, because a start verifies the whole log and refuses a corrupt one.
-//! - Only wrong content, a short file or a missing file sets a mark. Other I/O errors neither set nor clear one.
-//! - A file is deleted only after its last reader, so a reader that races with a compaction never finds it missing.
+//! - A *corruption mark* records one such finding. Each engine saves its marks in its own directory, so installing a
+//!   snapshot deletes them along with the corrupt files, and a quarantine moves them. Release 3.8 ignores
+//!   `corrupt.json`.
+//! - A write-ahead log keeps its corruption marks only in memory, because the node verifies the whole log at startup
+//!   and refuses to start if it is corrupt.
+//! - Only wrong content, a short file or a missing file sets a corruption mark. Other I/O errors neither set nor clear
+//!   a mark.
+//! - A file is deleted only after its last reader has finished, so a reader that races with a compaction never finds it
+//!   missing.
 
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -31,7 +35,7 @@ pub const KEEP_DATA_DIR: &str = "keep the data directory (move it, never delete 
 const MARKS_FILE: &str = "corrupt.json";
 
 /// The maximum number of corruption marks per file. Each new mark costs an fsync, and without a cap every failed read
-/// of a missing file could add one.
+/// of a missing file could add another mark.
 const MAX_MARKS_PER_FILE: usize = 8;
 
 /// A file that a read has found corrupt, truncated or missing.
@@ -49,7 +53,7 @@ pub struct CorruptFile {
 /// Identifies the data that was found corrupt, so that a later recheck can read the same data again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(super) enum Subject {
+pub(super) enum CorruptData {
     /// An unidentified table of the engine. The errors of `lsm-tree` do not name the corrupt table.
     AnyTable,
     Table {
@@ -74,8 +78,8 @@ pub(super) enum Subject {
 
 /// A corruption mark: a record that one piece of data in a file was found corrupt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Mark {
-    subject: Subject,
+struct CorruptionMark {
+    subject: CorruptData,
     /// The path of the corrupt file, relative to [`CorruptionMarks::dir`].
     file: PathBuf,
     reason: String,
@@ -83,12 +87,12 @@ struct Mark {
 
 #[derive(Default, Serialize, Deserialize)]
 struct MarksFile {
-    marks: Vec<Mark>,
+    marks: Vec<CorruptionMark>,
 }
 
-/// The result of reading a [`Subject`] again.
+/// The result of reading a [`CorruptData`] again.
 #[derive(Debug)]
-pub(super) enum Verdict {
+pub(super) enum RecheckResult {
     /// The data is now intact or no longer in use, so its corruption mark can be removed.
     Clear,
     /// The data is still corrupt, or an I/O error prevented the check, so its corruption mark stays.
@@ -102,10 +106,10 @@ pub(super) enum Verdict {
 pub(super) struct CorruptionMarks {
     dir: PathBuf,
     /// The current corruption marks. This lock is never held during disk I/O.
-    marks: Mutex<Vec<Mark>>,
+    marks: Mutex<Vec<CorruptionMark>>,
     /// The corruption marks as last written to disk, or `None` if saving is disabled. The lock is held while the file
     /// is written.
-    saved: Mutex<Option<Vec<Mark>>>,
+    saved: Mutex<Option<Vec<CorruptionMark>>>,
 }
 
 impl CorruptionMarks {
@@ -114,7 +118,7 @@ impl CorruptionMarks {
         Self { dir: dir.to_owned(), marks: Mutex::default(), saved: Mutex::new(None) }
     }
 
-    /// Loads the marks of the engine in `dir`.
+    /// Loads the corruption marks of the engine in `dir`.
     ///
     /// # Errors
     /// When the file exists, but an I/O error prevents reading it.
@@ -133,7 +137,7 @@ impl CorruptionMarks {
             Err(error) => return Err(error),
         };
         let this = Self { dir: dir.to_owned(), marks: Mutex::new(marks.clone()), saved: Mutex::new(Some(marks)) };
-        for (path, reason) in this.files() {
+        for (path, reason) in this.corrupt_files() {
             log::error!(
                 event = "corruption", path:% = path.display(), error:% = reason;
                 "{} was found corrupt before this start: {reason}",
@@ -145,15 +149,15 @@ impl CorruptionMarks {
 
     /// Records that `subject` in the file at `path` is corrupt, and returns the error for the failed read. Blocks to
     /// save the list if the corruption was not known yet.
-    pub(super) fn report(&self, subject: Subject, path: &Path, reason: &str) -> StateError {
-        let error = error(path, reason);
+    pub(super) fn record_corruption(&self, subject: CorruptData, path: &Path, reason: &str) -> StateError {
+        let error = corrupt_file_error(path, reason);
         let file = self.relative_path(path);
         let mut marks = self.marks.lock();
         let of_this_file = marks.iter().filter(|mark| mark.file == file).count();
         if of_this_file >= MAX_MARKS_PER_FILE || marks.iter().any(|mark| mark.subject == subject) {
             return error;
         }
-        marks.push(Mark { subject, file, reason: reason.to_owned() });
+        marks.push(CorruptionMark { subject, file, reason: reason.to_owned() });
         drop(marks);
         if of_this_file == 0 {
             log::error!(event = "corruption", path:% = path.display(), error:% = reason; "{error}");
@@ -163,12 +167,12 @@ impl CorruptionMarks {
     }
 
     /// Returns all data that is currently recorded as corrupt.
-    pub(super) fn subjects(&self) -> Vec<Subject> {
+    pub(super) fn corrupt_data(&self) -> Vec<CorruptData> {
         self.marks.lock().iter().map(|mark| mark.subject).collect()
     }
 
     /// Returns the path of each corrupt file, with one reason per file. Does no disk I/O.
-    pub(super) fn files(&self) -> Vec<(PathBuf, String)> {
+    pub(super) fn corrupt_files(&self) -> Vec<(PathBuf, String)> {
         let mut files: Vec<_> =
             self.marks.lock().iter().map(|mark| (self.dir.join(&mark.file), mark.reason.clone())).collect();
         files.sort_by(|(left, _), (right, _)| left.cmp(right));
@@ -176,22 +180,22 @@ impl CorruptionMarks {
         files
     }
 
-    /// Calls `verify` for each corruption mark, keeps or removes the mark according to the verdict, and saves the list.
+    /// Calls `verify` for each corruption mark, keeps or removes the mark according to the result, and saves the list.
     /// Blocks.
-    pub(super) fn recheck(&self, mut verify: impl FnMut(Subject) -> Verdict) {
-        let before = self.files();
-        for subject in self.subjects() {
+    pub(super) fn recheck_all(&self, mut verify: impl FnMut(CorruptData) -> RecheckResult) {
+        let before = self.corrupt_files();
+        for subject in self.corrupt_data() {
             match verify(subject) {
-                Verdict::Keep => {}
-                Verdict::Clear => self.marks.lock().retain(|mark| mark.subject != subject),
-                Verdict::KeepIn(path) => {
+                RecheckResult::Keep => {}
+                RecheckResult::Clear => self.marks.lock().retain(|mark| mark.subject != subject),
+                RecheckResult::KeepIn(path) => {
                     if let Some(mark) = self.marks.lock().iter_mut().find(|mark| mark.subject == subject) {
                         mark.file = self.relative_path(&path);
                     }
                 }
             }
         }
-        let after = self.files();
+        let after = self.corrupt_files();
         for (path, _) in before {
             if !after.iter().any(|(marked, _)| *marked == path) {
                 log::info!(
@@ -204,13 +208,14 @@ impl CorruptionMarks {
         self.save();
     }
 
-    /// Stops saving marks. Readers may outlive the engine, and must not create files in a directory that is being
-    /// deleted.
-    pub(super) fn close(&self) {
+    /// Stops saving corruption marks to disk. Readers may outlive the engine, and must not create files in a directory
+    /// that is being deleted.
+    pub(super) fn stop_saving(&self) {
         *self.saved.lock() = None;
     }
 
-    /// Writes the marks if they have changed. After an error, for example on a full disk, the next recheck tries again.
+    /// Writes the corruption marks to disk if they have changed. After an error, for example on a full disk, the next
+    /// recheck tries again.
     fn save(&self) {
         let mut saved = self.saved.lock();
         let Some(saved) = saved.as_mut() else { return };
@@ -219,7 +224,7 @@ impl CorruptionMarks {
             return;
         }
         let path = self.dir.join(MARKS_FILE);
-        let written = json_file::replace(&path, &file);
+        let written = json_file::write_atomically(&path, &file);
         #[cfg(simulated)]
         let written =
             written.and_then(|()| muster_cluster::world::disk::synced(self.dir.parent().unwrap_or(&self.dir)));
@@ -227,7 +232,7 @@ impl CorruptionMarks {
             Ok(()) => *saved = file.marks,
             Err(error) => log::warn!(
                 path:% = path.display(), error:%;
-                "{}: cannot save the list of corrupt files: {error}",
+                "{}: failed to save the list of corrupt files: {error}",
                 path.display()
             ),
         }
@@ -239,13 +244,13 @@ impl CorruptionMarks {
 }
 
 /// Returns the error for a read of a corrupt file.
-pub(super) fn error(path: &Path, reason: &str) -> StateError {
+pub(super) fn corrupt_file_error(path: &Path, reason: &str) -> StateError {
     StateError::CorruptFile { path: path.to_owned(), reason: reason.to_owned() }
 }
 
 /// Returns a description if a read error shows that the file is missing or truncated. Returns `None` for other errors,
 /// which may be transient.
-pub(super) fn data_loss_reason(error: &io::Error) -> Option<&'static str> {
+pub(super) fn missing_or_truncated_reason(error: &io::Error) -> Option<&'static str> {
     match error.kind() {
         ErrorKind::NotFound => Some("the file is missing"),
         ErrorKind::UnexpectedEof => Some("the file is truncated"),
@@ -253,7 +258,7 @@ pub(super) fn data_loss_reason(error: &io::Error) -> Option<&'static str> {
     }
 }
 
-fn parse_marks_file(text: &[u8]) -> Result<Vec<Mark>, serde_json::Error> {
-    let (object, _) = json_file::parse(text)?;
+fn parse_marks_file(text: &[u8]) -> Result<Vec<CorruptionMark>, serde_json::Error> {
+    let (object, _) = json_file::parse_and_verify(text)?;
     Ok(serde_json::from_value::<MarksFile>(object)?.marks)
 }

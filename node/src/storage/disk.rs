@@ -14,9 +14,9 @@
 //!
 //! - The node stops its own writes at `Low`. Only other programs, or entries from another leader, can cause `Critical`.
 //! - Both keyspaces share this budget, and each adds its own next segment and next merge.
-//! - Every level clears automatically once there is space.
+//! - The level returns to `Ok` automatically once there is enough free space.
 //! - Subscribers never touch the disk, so a hung disk cannot block them.
-//! - Subscribers always see the latest state, but only a new level wakes them.
+//! - Subscribers always see the latest state, but are woken only when the [`DiskSpace`] level changes.
 
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// A disk counts as stalled after this long without a response. Even on a busy disk, an fsync takes far less.
-pub(super) const STALLED: Duration = Duration::from_secs(1);
+pub(super) const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// How much of the disk reserve (a quarter, by default) may be used by writes that are already in flight when the disk
 /// fills up. The limit leaves enough for deletes, which need half of the reserve.
@@ -42,7 +42,7 @@ pub enum DiskSpace {
     Critical,
 }
 
-/// The disk as it was last measured.
+/// The free space and responsiveness of the disk, as last measured.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskState {
     /// The level of free space.
@@ -58,47 +58,47 @@ pub struct DiskState {
 }
 
 impl DiskState {
-    /// Returns whether new values are refused.
+    /// Returns whether the disk is too full to accept new values.
     pub fn is_full(&self) -> bool {
         self.space != DiskSpace::Ok
     }
 
     /// Bytes that can be written before the disk is full.
-    pub fn spare_bytes(&self) -> u64 {
+    pub fn bytes_until_full(&self) -> u64 {
         self.free_bytes.saturating_sub(self.needed_bytes)
     }
 
-    /// Returns whether new values of this many bytes leave enough of the reserve for deletes.
-    pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
+    /// Returns whether writing `bytes` of new values would leave enough of the disk reserve free for deletes.
+    pub(crate) fn has_space_for(&self, bytes: u64) -> bool {
         // On a disk that is not full, `free_bytes == 0` means that the OS does not report free space, so allow the
         // write.
-        !self.is_full() && (self.free_bytes == 0 || bytes <= self.spare_bytes().saturating_add(IN_FLIGHT_BYTES))
+        !self.is_full() && (self.free_bytes == 0 || bytes <= self.bytes_until_full().saturating_add(IN_FLIGHT_BYTES))
     }
 
     /// Returns how long the disk has been unresponsive, if it is stalled.
-    pub fn stalled(&self) -> Option<Duration> {
-        self.stalled_at(Instant::now())
+    pub fn stall_duration(&self) -> Option<Duration> {
+        self.stall_duration_at(Instant::now())
     }
 
     /// Returns the minimum time until the disk could count as stalled.
-    pub(crate) fn until_stalled(&self) -> Duration {
-        self.writing_since.map_or(STALLED, |since| STALLED.saturating_sub(since.elapsed()))
+    pub(crate) fn time_until_stalled(&self) -> Duration {
+        self.writing_since.map_or(STALL_THRESHOLD, |since| STALL_THRESHOLD.saturating_sub(since.elapsed()))
     }
 
-    fn stalled_at(&self, now: Instant) -> Option<Duration> {
-        self.writing_since.map(|since| now.duration_since(since)).filter(|waited| *waited >= STALLED)
+    fn stall_duration_at(&self, now: Instant) -> Option<Duration> {
+        self.writing_since.map(|since| now.duration_since(since)).filter(|waited| *waited >= STALL_THRESHOLD)
     }
 }
 
 /// The raw measurements that the storage components report.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Measured {
+pub(super) struct DiskMeasurements {
     /// The number of free bytes, or `None` if the OS does not report it.
     pub(super) free: Option<u64>,
     /// Bytes that are kept free for the state engine and for deletes.
     pub(super) reserve: u64,
     /// The free space that each keyspace needs, indexed by [`DiskUser`].
-    needs: [Needs; 2],
+    needs: [SpaceNeeded; 2],
     /// When the canary's current test write began, or `None` if no such write is in progress.
     pub(super) writing_since: Option<Instant>,
     /// The current fsync latency.
@@ -114,8 +114,8 @@ pub(super) enum DiskUser {
 
 /// The free space that one keyspace needs.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Needs {
-    /// The size of the next segment that the log must create, or 0 if a spare is ready.
+pub(super) struct SpaceNeeded {
+    /// The size of the next segment that the log must create, or 0 if a preallocated segment is ready.
     pub(super) segment: u64,
     /// The temporary space that the engine's next table merge needs, because it writes the new tables before deleting
     /// the old ones.
@@ -124,8 +124,8 @@ pub(super) struct Needs {
     pub(super) write_failed: bool,
 }
 
-impl Measured {
-    pub(super) fn needs(&mut self, user: DiskUser) -> &mut Needs {
+impl DiskMeasurements {
+    pub(super) fn space_needed_mut(&mut self, user: DiskUser) -> &mut SpaceNeeded {
         &mut self.needs[user as usize]
     }
 
@@ -133,7 +133,7 @@ impl Measured {
         self.needs.iter().flat_map(|needs| [needs.segment, needs.merge]).fold(self.reserve, u64::saturating_add)
     }
 
-    fn space(&self) -> DiskSpace {
+    fn space_level(&self) -> DiskSpace {
         match self.free {
             Some(free) if free < self.reserve / 2 => DiskSpace::Critical,
             Some(free) if free < self.needed_bytes() => DiskSpace::Low,
@@ -146,17 +146,20 @@ impl Measured {
 /// Collects measurements, and publishes the resulting [`DiskState`].
 #[derive(Debug, Default)]
 pub(super) struct DiskMonitor {
-    measured: Mutex<Measured>,
+    measured: Mutex<DiskMeasurements>,
     state: watch::Sender<DiskState>,
 }
 
 impl DiskMonitor {
     pub(super) fn new(reserve: u64) -> Self {
-        Self { measured: Mutex::new(Measured { reserve, ..Measured::default() }), state: watch::Sender::default() }
+        Self {
+            measured: Mutex::new(DiskMeasurements { reserve, ..DiskMeasurements::default() }),
+            state: watch::Sender::default(),
+        }
     }
 
     /// Bytes that are kept free for the engines and for deletes.
-    pub(super) fn reserve(&self) -> u64 {
+    pub(super) fn reserve_bytes(&self) -> u64 {
         self.measured.lock().reserve
     }
 
@@ -169,15 +172,15 @@ impl DiskMonitor {
     }
 
     /// Changes a measurement and publishes the new state.
-    pub(super) fn update(&self, change: impl FnOnce(&mut Measured)) {
+    pub(super) fn update(&self, change: impl FnOnce(&mut DiskMeasurements)) {
         let mut measured = self.measured.lock();
         change(&mut measured);
         let state = DiskState {
-            space: measured.space(),
+            space: measured.space_level(),
             free_bytes: measured.free.unwrap_or(0),
             needed_bytes: measured.needed_bytes(),
             writing_since: measured.writing_since,
-            sync_time: measured.sync_time.min(STALLED),
+            sync_time: measured.sync_time.min(STALL_THRESHOLD),
         };
         // Published under the lock, so that an older state never replaces a newer one.
         if !self.state.send_if_modified(|published| std::mem::replace(published, state).space != state.space) {
@@ -206,7 +209,7 @@ impl DiskMonitor {
             DiskSpace::Critical => {
                 log::error!(
                     event = "disk_full", free_bytes, needed_bytes;
-                    "the disk is full: {free} MiB are free, {needed} MiB are needed; nothing is applied"
+                    "the disk is full: {free} MiB are free, {needed} MiB are needed; applying no log entries"
                 );
             }
         }
@@ -223,8 +226,8 @@ mod tests {
     fn the_level_follows_from_what_is_free_and_what_is_needed() {
         let with = |free: u64, segment: u64, merge: u64| {
             let free = Some(free * MIB);
-            let half = Needs { segment: segment * MIB / 2, merge: merge * MIB / 2, write_failed: false };
-            Measured { free, reserve: 64 * MIB, needs: [half; 2], ..Measured::default() }.space()
+            let half = SpaceNeeded { segment: segment * MIB / 2, merge: merge * MIB / 2, write_failed: false };
+            DiskMeasurements { free, reserve: 64 * MIB, needs: [half; 2], ..DiskMeasurements::default() }.space_level()
         };
         let table = [
             (with(64, 0, 0), DiskSpace::Ok),
@@ -245,10 +248,10 @@ mod tests {
     #[test]
     fn a_failed_write_counts_whatever_the_system_says_is_free() {
         for free in [None, Some(1 << 40)] {
-            let mut measured = Measured { free, ..Measured::default() };
-            assert_eq!(measured.space(), DiskSpace::Ok);
-            measured.needs(DiskUser::Ring).write_failed = true;
-            assert_eq!(measured.space(), DiskSpace::Low);
+            let mut measured = DiskMeasurements { free, ..DiskMeasurements::default() };
+            assert_eq!(measured.space_level(), DiskSpace::Ok);
+            measured.space_needed_mut(DiskUser::Ring).write_failed = true;
+            assert_eq!(measured.space_level(), DiskSpace::Low);
         }
     }
 
@@ -256,9 +259,9 @@ mod tests {
     fn a_disk_hangs_after_a_second_without_an_answer() {
         let now = Instant::now();
         let since = |writing_since| DiskState { writing_since, ..DiskState::default() };
-        assert_eq!(since(None).stalled_at(now), None);
-        assert_eq!(since(Some(now)).stalled_at(now + STALLED - Duration::from_millis(1)), None);
-        assert_eq!(since(Some(now)).stalled_at(now + STALLED), Some(STALLED));
+        assert_eq!(since(None).stall_duration_at(now), None);
+        assert_eq!(since(Some(now)).stall_duration_at(now + STALL_THRESHOLD - Duration::from_millis(1)), None);
+        assert_eq!(since(Some(now)).stall_duration_at(now + STALL_THRESHOLD), Some(STALL_THRESHOLD));
     }
 
     #[test]

@@ -21,15 +21,15 @@ const THREADS: usize = 8;
 /// The byte budget of a scan that borrows a point-read thread. A scan that exceeds the budget restarts on a scan
 /// thread.
 const SHORT_SCAN: i64 = 64 << 10;
-/// A thread stops serving a batch of point reads after about this many bytes. It then keeps its permit until the last
-/// value has been received, which bounds the memory used by results.
+/// A thread stops serving a batch of point reads after about this many bytes. Its semaphore permit is released only
+/// when the last caller has received its value, which bounds the memory used by results.
 const BATCH_BYTES: usize = 1 << 20;
 /// The minimum timeout for a read, even if its request has less time left.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A keyspace whose keys [`DiskReads`] can read from disk.
-pub(crate) trait OnDisk: Send + Sync + 'static {
-    /// The result for one key.
+pub(crate) trait DiskReadable: Send + Sync + 'static {
+    /// The result of reading one key.
     type Found: std::fmt::Debug + Send;
 
     /// Reads a key. Blocks.
@@ -41,7 +41,7 @@ pub(crate) trait OnDisk: Send + Sync + 'static {
     }
 }
 
-impl OnDisk for State {
+impl DiskReadable for State {
     type Found = (Option<Versioned>, u64);
 
     fn read_key(&self, key: &[u8]) -> Result<Self::Found, ReadError> {
@@ -54,32 +54,35 @@ impl OnDisk for State {
 }
 
 /// A queued point read: the key, and the channel on which to send the result.
-type Wanted<T> = (Vec<u8>, oneshot::Sender<(Result<T, ReadError>, Option<OwnedSemaphorePermit>)>);
+type QueuedRead<T> = (Vec<u8>, oneshot::Sender<(Result<T, ReadError>, Option<OwnedSemaphorePermit>)>);
 
 /// Schedules the disk reads of one keyspace on a limited number of blocking threads.
 #[derive(Debug)]
-pub(crate) struct DiskReads<S: OnDisk = State> {
+pub(crate) struct DiskReads<S: DiskReadable = State> {
     state: Arc<S>,
     scans: Arc<Semaphore>,
     batches: Arc<Semaphore>,
     /// The point reads that [`Self::get`] has queued for the next batch.
-    keys: Mutex<Vec<Wanted<S::Found>>>,
+    keys: Mutex<Vec<QueuedRead<S::Found>>>,
 }
 
-impl<S: OnDisk> DiskReads<S> {
+impl<S: DiskReadable> DiskReads<S> {
     pub(crate) fn new(state: Arc<S>) -> Arc<Self> {
-        let threads = || Arc::new(Semaphore::new(memory::fit(THREADS).max(2)));
+        let threads = || Arc::new(Semaphore::new(memory::scale_to_memory_limit(THREADS).max(2)));
         Arc::new(Self { state, scans: threads(), batches: threads(), keys: Mutex::default() })
     }
 
-    /// Runs a read on a thread.
-    pub(crate) async fn run<T: Send + 'static>(
+    /// Runs `read` on a blocking scan thread, and fails if it has not finished by `deadline`.
+    pub(crate) async fn run_with_deadline<T: Send + 'static>(
         &self,
         deadline: Instant,
         read: impl FnOnce(&S) -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
-        let _phase = trace::enter(Phase::DiskRead);
-        in_time(deadline, async { self.run_on_blocking_thread(wait_for_thread(&self.scans).await?, read).await }).await
+        let _phase = trace::enter_phase(Phase::DiskRead);
+        read_with_deadline(deadline, async {
+            self.run_on_blocking_thread(acquire_thread_permit(&self.scans).await?, read).await
+        })
+        .await
     }
 
     async fn run_on_blocking_thread<T: Send + 'static>(
@@ -97,7 +100,7 @@ impl<S: OnDisk> DiskReads<S> {
 
     /// Reads a key. Concurrent point reads are batched onto one thread, because waking a thread costs more than a read.
     pub(crate) async fn get(self: &Arc<Self>, key: &[u8], deadline: Instant) -> Result<S::Found, ReadError> {
-        let _phase = trace::enter(Phase::DiskRead);
+        let _phase = trace::enter_phase(Phase::DiskRead);
         let (reply, result_rx) = oneshot::channel();
         let is_first = {
             let mut keys = self.keys.lock();
@@ -108,7 +111,7 @@ impl<S: OnDisk> DiskReads<S> {
             // The spawned task runs after the tasks that are already runnable, so their reads can join this batch.
             tokio::spawn(self.clone().read_batch());
         }
-        in_time(deadline, async { result_rx.await.map_err(|_| read_panicked_error())?.0 }).await
+        read_with_deadline(deadline, async { result_rx.await.map_err(|_| read_panicked_error())?.0 }).await
     }
 
     async fn read_batch(self: Arc<Self>) {
@@ -130,9 +133,9 @@ impl<S: OnDisk> DiskReads<S> {
     /// Reads keys and sends their results until [`BATCH_BYTES`] have been read. Returns the keys that are left. Blocks.
     fn serve_keys_up_to_byte_limit(
         &self,
-        keys: Vec<Wanted<S::Found>>,
+        keys: Vec<QueuedRead<S::Found>>,
         permit: OwnedSemaphorePermit,
-    ) -> Vec<Wanted<S::Found>> {
+    ) -> Vec<QueuedRead<S::Found>> {
         let mut wanted = keys.into_iter().filter(|(_, reply)| !reply.is_closed());
         let mut bytes = 0;
         for (key, reply) in &mut wanted {
@@ -155,7 +158,7 @@ impl DiskReads<State> {
         &self,
         read: impl Fn(&Reader) -> Result<T, ReadError> + Send + Sync + 'static,
     ) -> Result<T, ReadError> {
-        let _phase = trace::enter(Phase::DiskRead);
+        let _phase = trace::enter_phase(Phase::DiskRead);
         let read = Arc::new(read);
         let attempt = |permit, bytes| {
             let read = read.clone();
@@ -166,12 +169,12 @@ impl DiskReads<State> {
             }
         };
         if self.scans.available_permits() == 0 {
-            match attempt(wait_for_thread(&self.batches).await?, SHORT_SCAN).await {
+            match attempt(acquire_thread_permit(&self.batches).await?, SHORT_SCAN).await {
                 Err(ReadError::Interrupted) => {}
                 result => return result,
             }
         }
-        attempt(wait_for_thread(&self.scans).await?, i64::MAX).await
+        attempt(acquire_thread_permit(&self.scans).await?, i64::MAX).await
     }
 }
 
@@ -183,19 +186,19 @@ impl Drop for CancelOnDrop {
     }
 }
 
-async fn wait_for_thread(threads: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, ReadError> {
+async fn acquire_thread_permit(threads: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, ReadError> {
     threads.clone().acquire_owned().await.map_err(|closed| ReadError::Storage(closed.to_string()))
 }
 
 fn read_panicked_error() -> ReadError {
-    ReadError::Storage("a read of the state has panicked".to_owned())
+    ReadError::Storage("a disk read task panicked".to_owned())
 }
 
 /// Awaits `read`, and fails if it has not finished by `deadline`. Always allows at least [`MIN_TIMEOUT`].
-pub(crate) async fn in_time<T>(
+pub(crate) async fn read_with_deadline<T>(
     deadline: Instant,
     read: impl Future<Output = Result<T, ReadError>>,
 ) -> Result<T, ReadError> {
-    let late = |_| ReadError::NotReady("this node could not read its disk in time; use another one".to_owned());
+    let late = |_| ReadError::NotReady("timed out reading from this node's disk; try another node".to_owned());
     timeout_at(deadline.max(Instant::now() + MIN_TIMEOUT), read).await.map_err(late)?
 }

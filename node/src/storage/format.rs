@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::{OpenError, in_place, json_file};
+use super::{OpenError, json_file, run_blocking_in_place};
 use crate::model::ClusterVersion;
 
 /// The name of the format file, which is created on a node's first start.
@@ -17,8 +17,8 @@ pub(super) const FORMAT_FILE: &str = "format";
 /// that they cannot read.
 const FIRST_FORMAT: u16 = 4;
 /// The format of a new data directory, and the oldest one in which this release accepts data.
-pub(super) const OLDEST_FORMAT: u16 = format_at(ClusterVersion::OLDEST);
-const NEWEST_FORMAT: u16 = format_at(ClusterVersion::NEWEST);
+pub(super) const OLDEST_FORMAT: u16 = format_for_version(ClusterVersion::OLDEST);
+const NEWEST_FORMAT: u16 = format_for_version(ClusterVersion::NEWEST);
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct FormatFile {
@@ -39,12 +39,13 @@ pub(super) struct Format {
 }
 
 impl Format {
-    /// Upgrades to the format of a cluster version. The change is durable when this returns.
-    pub(super) fn raise(&self, version: ClusterVersion) -> Result<(), OpenError> {
-        let format = format_at(version);
+    /// Upgrades the data directory to the format of the cluster version `version`. The change is durable when this
+    /// returns.
+    pub(super) fn upgrade_to_version(&self, version: ClusterVersion) -> Result<(), OpenError> {
+        let format = format_for_version(version);
         let mut file = self.file.lock();
         if file.format < format {
-            in_place(|| write_format(&self.dir, format, file.cluster_id))?;
+            run_blocking_in_place(|| write_format(&self.dir, format, file.cluster_id))?;
             file.format = format;
         }
         Ok(())
@@ -52,7 +53,7 @@ impl Format {
 }
 
 /// Returns the format of a data directory at a cluster version.
-pub(super) const fn format_at(version: ClusterVersion) -> u16 {
+pub(super) const fn format_for_version(version: ClusterVersion) -> u16 {
     FIRST_FORMAT + version.0
 }
 
@@ -68,17 +69,16 @@ pub(super) fn read_format(dir: &Path) -> Result<Option<FormatFile>, OpenError> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(OpenError::io("read", &path, error)),
     };
-    let corrupt = |error: serde_json::Error| {
-        OpenError::corrupt(&path, 0, &format!("it is not what this program writes: {error}"))
-    };
+    let corrupt = |error: serde_json::Error| OpenError::corrupt(&path, 0, &format!("invalid format file: {error}"));
     // Check the version first, because a newer release may have changed the other fields.
-    let (object, has_checksum) = json_file::parse(&bytes).map_err(corrupt)?;
+    let (object, has_checksum) = json_file::parse_and_verify(&bytes).map_err(corrupt)?;
     let version = Version::deserialize(&object).map_err(corrupt)?;
     if version.format > NEWEST_FORMAT {
-        return Err(OpenError::newer(&path, version.format));
+        return Err(OpenError::newer_format(&path, version.format));
     }
     let FormatFile { format, cluster_id, .. } = serde_json::from_value(object).map_err(corrupt)?;
-    // Release 3.8 creates a directory in the first format. It holds no data until its node joins a cluster.
+    // Release 3.8 creates a directory in the first format. Such a directory holds no data until its node joins a
+    // cluster, so it is safe to accept.
     let is_unused = format == FIRST_FORMAT && cluster_id.is_none();
     if format < OLDEST_FORMAT && !is_unused {
         return Err(OpenError::Older { dir: dir.to_owned(), format });
@@ -89,5 +89,5 @@ pub(super) fn read_format(dir: &Path) -> Result<Option<FormatFile>, OpenError> {
 pub(super) fn write_format(dir: &Path, format: u16, cluster_id: Option<Uuid>) -> Result<(), OpenError> {
     let path = dir.join(FORMAT_FILE);
     let file = FormatFile { format, cluster_id, lacks_checksum: false };
-    json_file::replace(&path, &file).map_err(|error| OpenError::io("write", &path, error))
+    json_file::write_atomically(&path, &file).map_err(|error| OpenError::io("write", &path, error))
 }

@@ -7,6 +7,6 @@ pub(crate) use super::snapshot::fuzz::*;
 pub(crate) use super::state::fuzz::*;
 
 /// Fuzzes the file `format` of a data directory.
-pub(crate) fn format(dir: &Path) {
+pub(crate) fn fuzz_format_file(dir: &Path) {
     let _: Result<_, _> = super::read_format(dir);
 }

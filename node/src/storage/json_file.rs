@@ -16,16 +16,16 @@ use super::log::sync_dir;
 /// The checksum field: the CRC-32 (IEEE) of all other fields as compact JSON, in eight hexadecimal digits.
 const SUM: &str = "sum";
 
-/// Parses a file. Returns the object, and whether it had a checksum.
+/// Parses a JSON file and verifies its checksum. Returns the object, and whether the file had a checksum.
 ///
 /// # Errors
-/// When it is not an object, or its checksum is wrong.
-pub(crate) fn parse(text: &[u8]) -> Result<(Value, bool), Error> {
+/// When the file is not a JSON object, or its checksum is wrong.
+pub(crate) fn parse_and_verify(text: &[u8]) -> Result<(Value, bool), Error> {
     let mut object: Map<String, Value> = serde_json::from_slice(text)?;
     let Some(stored) = object.remove(SUM) else { return Ok((Value::Object(object), false)) };
     if stored != checksum_of_fields(&object)? {
         return Err(Error::custom(format_args!(
-            "its checksum is wrong: it is corrupt, or it was edited (remove `{SUM}` after an edit)"
+            "wrong checksum: the file is corrupt or was edited (remove the field `{SUM}` after an edit)"
         )));
     }
     Ok((Value::Object(object), true))
@@ -35,13 +35,14 @@ fn checksum_of_fields(object: &Map<String, Value>) -> Result<String, Error> {
     Ok(format!("{:08x}", crc32fast::hash(&serde_json::to_vec(object)?)))
 }
 
-/// Replaces the file. The new version is on disk when this returns.
+/// Atomically replaces the JSON file at `path` with `content` and its checksum. The new version is on disk when this
+/// returns.
 ///
 /// # Errors
 /// Fails on an I/O error, which leaves the file unchanged.
-pub(crate) fn replace(path: &Path, content: &impl Serialize) -> io::Result<()> {
+pub(crate) fn write_atomically(path: &Path, content: &impl Serialize) -> io::Result<()> {
     let Value::Object(mut object) = serde_json::to_value(content)? else {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, "only objects can contain a checksum"));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "failed to add a checksum: not a JSON object"));
     };
     object.insert(SUM.to_owned(), checksum_of_fields(&object)?.into());
     let temporary = path.with_extension("new");
@@ -67,14 +68,14 @@ mod tests {
         let path = dir.path().join("file");
         let content =
             json!({"version": 1, "id": "00000000-0000-0000-0000-000000000001", "left": false, "peers": ["[::1]:8051"]});
-        replace(&path, &content).unwrap();
+        write_atomically(&path, &content).unwrap();
         let text = std::fs::read(&path).unwrap();
-        assert_eq!(parse(&text).unwrap(), (content.clone(), true));
+        assert_eq!(parse_and_verify(&text).unwrap(), (content.clone(), true));
         for bit in 0..text.len() * 8 {
             let mut turned = text.clone();
             turned[bit / 8] ^= 1 << (bit % 8);
             // A flipped bit in the name of the checksum leaves the content unchanged.
-            if let Ok((mut read, vouched)) = parse(&turned) {
+            if let Ok((mut read, vouched)) = parse_and_verify(&turned) {
                 read.as_object_mut().unwrap().retain(|name, _| content.get(name).is_some());
                 assert_eq!((read, vouched), (content.clone(), vouched), "bit {bit}");
             }
@@ -83,9 +84,9 @@ mod tests {
 
     #[test]
     fn an_edited_file_is_read_once_its_checksum_is_removed() {
-        assert_eq!(parse(br#"{"format": 1}"#).unwrap(), (json!({"format": 1}), false));
-        let edited = parse(br#"{"format": 1, "sum": "00000000"}"#).unwrap_err().to_string();
+        assert_eq!(parse_and_verify(br#"{"format": 1}"#).unwrap(), (json!({"format": 1}), false));
+        let edited = parse_and_verify(br#"{"format": 1, "sum": "00000000"}"#).unwrap_err().to_string();
         assert!(edited.contains("remove `sum`"), "{edited}");
-        assert!(parse(b"[]").is_err() && parse(b"").is_err());
+        assert!(parse_and_verify(b"[]").is_err() && parse_and_verify(b"").is_err());
     }
 }

@@ -61,9 +61,9 @@ impl Maintenance {
 
 impl Keyspaces {
     fn measure_disk_usage(&self) {
-        self.ring_bytes.store(self.ring.measure(), Ordering::Relaxed);
-        let merge = self.state.merge_bytes();
-        self.disk.update(|measured| measured.needs(DiskUser::Kv).merge = merge);
+        self.ring_bytes.store(self.ring.measure_disk_usage(), Ordering::Relaxed);
+        let merge = self.state.space_needed_for_merge();
+        self.disk.update(|measured| measured.space_needed_mut(DiskUser::Kv).merge = merge);
     }
 
     fn count_keys(&self) {
@@ -73,8 +73,8 @@ impl Keyspaces {
     }
 
     fn reclaim_memory_and_disk(&self) {
-        // Allocate and free a large buffer to make mimalloc return unused memory to the OS. It does so only when it
-        // frees a page, and an idle node frees none.
+        // Allocate and free a large buffer to make mimalloc return unused memory to the OS. mimalloc returns memory
+        // only when it frees a page, which never happens on an idle node.
         drop(std::hint::black_box(Vec::<u8>::with_capacity(1 << 20)));
         // Skip the rest on a critically full disk. Reclaiming space writes files first, and running out of space would
         // make the engine unusable until it is reopened.
@@ -82,7 +82,7 @@ impl Keyspaces {
             return;
         }
         let results = [
-            self.state.maintain_when_idle(self.disk.state()),
+            self.state.reclaim_space_if_idle(self.disk.state()),
             self.state.collect_value_garbage(self.disk.state()),
             self.ring.reclaim_space_if_idle(self.disk.state()),
             self.ring.collect_value_garbage(self.disk.state()),
@@ -96,8 +96,8 @@ impl Keyspaces {
 impl Drop for Maintenance {
     fn drop(&mut self) {
         self.keyspaces.is_closing.store(true, Ordering::SeqCst);
-        self.keyspaces.state.end_merges();
-        self.keyspaces.ring.end_merges();
+        self.keyspaces.state.stop_table_merges();
+        self.keyspaces.ring.stop_table_merges();
         for thread in self.threads.drain(..) {
             thread.thread().unpark();
             if thread.join().is_err() {

@@ -49,15 +49,15 @@ pub use disk::{DiskSpace, DiskState};
 pub use position::Position;
 
 use self::canary::Canary;
-use self::format::{FORMAT_FILE, Format, FormatFile, OLDEST_FORMAT, format_at, read_format, write_format};
+use self::format::{FORMAT_FILE, Format, FormatFile, OLDEST_FORMAT, format_for_version, read_format, write_format};
 use self::log::{Log, LogOptions};
 use self::maintenance::Maintenance;
-use self::ring::{Failure, RingMember, RingSpace, RingStore};
+use self::ring::{RingMember, RingSpace, RingStore, RingStoreFailure};
 use self::state::{State, StateError};
 use crate::model::ClusterVersion;
 
 /// The disk space reserved for the state engine's tables and for deletes.
-const RESERVE: u64 = 64 << 20;
+const DISK_RESERVE_BYTES: u64 = 64 << 20;
 
 /// How often the files that are marked as corrupt are read again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -67,7 +67,8 @@ const RING: &str = "ring";
 
 /// Everything in a data directory except the node's identity. The directory stays locked until this is dropped.
 pub struct Storage {
-    /// Declared first, so that its threads stop before the other fields are dropped.
+    /// The background threads. This field is declared first, so that the threads stop before the other fields are
+    /// dropped.
     maintenance: Maintenance,
     dir: PathBuf,
     options: StorageOptions,
@@ -101,7 +102,7 @@ impl Default for StorageOptions {
             cache_bytes: 64 << 20,
             // Under full load a segment lasts about two seconds, so the few milliseconds per switch are negligible.
             segment_bytes: 16 << 20,
-            reserve_bytes: RESERVE,
+            reserve_bytes: DISK_RESERVE_BYTES,
         }
     }
 }
@@ -124,7 +125,7 @@ pub enum OpenError {
     Older {
         /// The data directory.
         dir: PathBuf,
-        /// Its format.
+        /// The format version of the data directory.
         format: u16,
     },
     /// The data directory belongs to another cluster. Nothing was changed.
@@ -167,7 +168,7 @@ pub struct StorageStatus {
 
 impl OpenError {
     pub(crate) fn io(what: &str, path: &Path, error: std::io::Error) -> Self {
-        Self::Io(format!("{}: cannot {what} it: {error}; {}", path.display(), IoCause::of(&error)))
+        Self::Io(format!("failed to {what} {}: {error}; {}", path.display(), IoCause::classify(&error)))
     }
 
     fn locked(path: &Path) -> Self {
@@ -178,7 +179,7 @@ impl OpenError {
     }
 
     /// Returns the error for a file that a newer release has written.
-    pub(crate) fn newer(path: &Path, version: u16) -> Self {
+    pub(crate) fn newer_format(path: &Path, version: u16) -> Self {
         Self::Newer(format!(
             "{}: written by a newer release (format {version}); open this data directory with that release or later",
             path.display()
@@ -196,22 +197,22 @@ impl OpenError {
 impl Storage {
     /// Opens or creates the data directory, and locks it.
     pub fn open(dir: &Path, options: &StorageOptions) -> Result<Self, OpenError> {
-        log::create_dir(dir).map_err(|error| OpenError::io("create", dir, error))?;
+        log::create_dir_durably(dir).map_err(|error| OpenError::io("create", dir, error))?;
         // Check the format before taking the lock, which may create a file.
         check_format(dir)?;
-        let lock = lock(dir)?;
+        let lock = lock_dir(dir)?;
         let file = read_or_create_format(dir)?;
         let cluster_id = file.cluster_id;
-        // A killed process may have left directory entries that are not durable yet. Fsync them, because the node is
-        // about to rely on them and to delete the files that they replaced.
+        // A killed process may have left directory entries that are not durable yet. Fsync the directories, because the
+        // node is about to rely on the new files and to delete the old files that they replaced.
         for names in [dir.to_owned(), dir.join("log"), dir.join("state")].into_iter().filter(|names| names.is_dir()) {
-            log::sync_dir(&names).map_err(|error| OpenError::io("sync", &names, error))?;
+            log::sync_dir(&names).map_err(|error| OpenError::io("fsync", &names, error))?;
         }
         // A cluster member must never start with a fresh log, even if its state is up to date: the log holds its vote
         // and the entries that it has acknowledged.
         let control = dir.join("log").join("control");
-        if cluster_id.is_some() && !exists(&control)? {
-            return Err(OpenError::corrupt(&control, 0, "it is missing, although the data is part of a cluster"));
+        if cluster_id.is_some() && !path_exists(&control)? {
+            return Err(OpenError::corrupt(&control, 0, "the file is missing, but the data is part of a cluster"));
         }
 
         // Open the log and the state, and check that there is no gap between them.
@@ -220,15 +221,15 @@ impl Storage {
         let format = Arc::new(Format { dir: dir.to_owned(), file: Mutex::new(file) });
         let mut state = State::open(&dir.join("state"), options.cache_bytes)?;
         state.format = Some(format.clone());
-        check_state_reaches_log(dir, &log, &state)?;
+        check_state_covers_purged_entries(dir, &log, &state)?;
         let state = Arc::new(state);
         let log = Arc::new(log);
         let ring_space = Arc::new(RingSpace::default());
 
         // Start the background threads.
-        let canary = Canary::start(dir, FORMAT_FILE, log.monitor().clone());
-        let canary = canary.map_err(|error| OpenError::io("watch", dir, error))?;
-        let maintenance = Maintenance::start(state.clone(), ring_space.clone(), log.monitor().clone());
+        let canary = Canary::start(dir, FORMAT_FILE, log.disk_monitor().clone());
+        let canary = canary.map_err(|error| OpenError::io("start the disk check in", dir, error))?;
+        let maintenance = Maintenance::start(state.clone(), ring_space.clone(), log.disk_monitor().clone());
         Ok(Self {
             dir: dir.to_owned(),
             options: options.clone(),
@@ -255,27 +256,28 @@ impl Storage {
     }
 
     /// Returns whether a release that supports cluster versions up to `version` can open this data directory.
-    pub(crate) fn is_readable_at(&self, version: ClusterVersion) -> bool {
-        self.format.file.lock().format <= format_at(version)
+    pub(crate) fn is_readable_by_version(&self, version: ClusterVersion) -> bool {
+        self.format.file.lock().format <= format_for_version(version)
     }
 
-    /// Returns the member of the ring that the records on this disk belong to, or `None` if there are none.
+    /// Returns the ring member that the ring records on this disk belong to, or `None` if the disk has no such records.
     ///
     /// # Errors
-    /// When the file cannot be read.
-    pub(crate) fn ring_member(&self) -> Result<Option<RingMember>, StateError> {
+    /// When the ring's `member.json` cannot be read.
+    pub(crate) fn read_ring_member(&self) -> Result<Option<RingMember>, StateError> {
         RingMember::read(&self.dir.join(RING))
     }
 
-    /// Checks for the files whose loss would make the ring appear empty. Opening the ring detects all other losses.
+    /// Checks that the ring's member file and control file exist, because without them the ring store would appear
+    /// empty. Any other missing file is detected when the store is opened.
     ///
     /// # Errors
     /// When a file is missing.
-    pub(crate) fn require_ring(&self) -> Result<(), OpenError> {
+    pub(crate) fn check_ring_files_exist(&self) -> Result<(), OpenError> {
         for name in ["member.json", "log/control"] {
             let path = self.dir.join(RING).join(name);
-            if !exists(&path)? {
-                return Err(OpenError::corrupt(&path, 0, "it is missing, although this node had data of the ring"));
+            if !path_exists(&path)? {
+                return Err(OpenError::corrupt(&path, 0, "the file is missing, but this node has stored ring data"));
             }
         }
         Ok(())
@@ -290,11 +292,11 @@ impl Storage {
         &self,
         member: RingMember,
         closed_since: tokio::time::Instant,
-        failure: Arc<SetOnce<Failure>>,
+        failure: Arc<SetOnce<RingStoreFailure>>,
     ) -> Result<RingStore, StateError> {
         let dir = self.dir.join(RING);
         let options = self.options.clone();
-        let disk = self.log.monitor().clone();
+        let disk = self.log.disk_monitor().clone();
         let runtime = Handle::current();
         let in_use = self.ring.clone().lock_owned().await;
         let open = move || {
@@ -310,7 +312,8 @@ impl Storage {
     /// Lists the files that reads have found corrupt, truncated or missing, including findings from before a restart.
     /// Does no disk I/O.
     pub fn corrupt_files(&self) -> Vec<CorruptFile> {
-        let marked = [self.log.marks().files(), self.state.corrupt_files(), self.ring_space.corrupt_files()];
+        let marked =
+            [self.log.corruption_marks().corrupt_files(), self.state.corrupt_files(), self.ring_space.corrupt_files()];
         let mut files = Vec::new();
         for (path, reason) in marked.into_iter().flatten() {
             let path = path.strip_prefix(&self.dir).unwrap_or(&path);
@@ -319,13 +322,14 @@ impl Storage {
         files
     }
 
-    /// Keeps [`Self::corrupt_files`] current: removes the files that verify again, or were deleted or replaced.
+    /// Keeps [`Self::corrupt_files`] current: periodically removes from that list the files that are intact again, or
+    /// were deleted or replaced.
     pub(crate) async fn run_corruption_rechecks(self: &Arc<Self>) -> Infallible {
         loop {
             if !self.corrupt_files().is_empty() {
                 let storage = self.clone();
                 if let Err(error) = spawn_blocking(move || storage.recheck_corrupt_files()).await {
-                    ::log::error!(error:%; "cannot recheck the corrupt files: {error}");
+                    ::log::error!(error:%; "failed to recheck the corrupt files: {error}");
                 }
             }
             tokio::time::sleep(RECHECK_INTERVAL).await;
@@ -333,16 +337,17 @@ impl Storage {
     }
 
     fn recheck_corrupt_files(&self) {
-        self.log.recheck_marks();
-        self.state.recheck_marks();
-        self.ring_space.recheck_marks();
+        self.log.recheck_corrupt_files();
+        self.state.recheck_corrupt_files();
+        self.ring_space.recheck_corrupt_files();
     }
 
-    /// Makes a simulated disk count as full, or not, by claiming all its space for a merge.
+    /// Sets whether the simulated disk counts as full. A full disk is simulated by claiming all space for a table
+    /// merge.
     #[cfg(simulated)]
     pub(crate) fn simulate_full_disk(&self, is_full: bool) {
         let merge = if is_full { u64::MAX } else { 0 };
-        self.log.monitor().update(|measured| measured.needs(disk::DiskUser::Kv).merge = merge);
+        self.log.disk_monitor().update(|measured| measured.space_needed_mut(disk::DiskUser::Kv).merge = merge);
     }
 
     /// Moves the ring's directory into quarantine, and returns its new path. The store must be closed.
@@ -361,7 +366,7 @@ impl Storage {
     }
 
     /// Subscribes to changes of [`Self::cluster_id`].
-    pub(crate) fn follow_cluster_id(&self) -> watch::Receiver<Option<Uuid>> {
+    pub(crate) fn subscribe_cluster_id(&self) -> watch::Receiver<Option<Uuid>> {
         self.cluster_id.subscribe()
     }
 
@@ -377,7 +382,7 @@ impl Storage {
     /// the cluster.
     ///
     /// # Errors
-    /// When the data belongs to neither, or the disk fails.
+    /// When the data belongs to neither `from` nor `to`, or the disk fails.
     pub fn replace_cluster_id(&self, from: Uuid, to: Uuid) -> Result<(), OpenError> {
         self.rebind_cluster_id(Some(from), to)
     }
@@ -404,12 +409,12 @@ impl Storage {
     }
 
     /// Subscribes to the disk's free space and responsiveness.
-    pub fn disk(&self) -> watch::Receiver<DiskState> {
-        self.log.disk()
+    pub fn subscribe_disk_state(&self) -> watch::Receiver<DiskState> {
+        self.log.subscribe_disk_state()
     }
 
-    /// Measures the free space now; `None` if the system does not report it. Blocks.
-    pub(crate) fn free_bytes(&self) -> Option<u64> {
+    /// Measures the free disk space now. Returns `None` if the OS does not report it. Blocks.
+    pub(crate) fn measure_free_bytes(&self) -> Option<u64> {
         // Some file systems free the space of deleted files only after an fsync of the directory. An error is ignored,
         // because it only makes the reported free space too low.
         let _: Result<_, _> = self.state.sync_directories();
@@ -417,9 +422,10 @@ impl Storage {
     }
 
     /// If disk space is low, flushes the state and purges all applied entries from the log. A node calls this before it
-    /// starts replication, because later the purge could queue behind appends that are waiting for space.
-    pub fn purge_if_full(&self) {
-        if self.log.monitor().state().space != DiskSpace::Low {
+    /// starts replication. Once replication runs, the purge could be stuck behind appends that are waiting for disk
+    /// space.
+    pub fn purge_log_if_disk_full(&self) {
+        if self.log.disk_monitor().state().space != DiskSpace::Low {
             return;
         }
         match self.state.persist() {
@@ -430,35 +436,35 @@ impl Storage {
     }
 
     /// Waits until the free space is back at [`DiskSpace::Ok`].
-    pub async fn has_space(&self) {
+    pub async fn wait_for_space(&self) {
         // Measure now, because the published disk state may predate the write that just failed.
         self.log.measure_disk();
         // Waiting cannot fail, because the monitor that sends the updates lives as long as the log.
-        let _: Result<_, _> = self.disk().wait_for(|disk| disk.space == DiskSpace::Ok).await;
+        let _: Result<_, _> = self.subscribe_disk_state().wait_for(|disk| disk.space == DiskSpace::Ok).await;
     }
 
     /// Waits until the data directory is deleted or renamed, and returns its path. Any later writes are lost when the
     /// process exits. This is reported only once.
-    pub async fn gone(&self) -> &Path {
-        self.canary.gone().await;
+    pub async fn wait_until_dir_removed(&self) -> &Path {
+        self.canary.wait_until_dir_removed().await;
         &self.dir
     }
 
     /// Returns the metrics, up to half a second old. Touches no disk, so it returns even while the disk hangs.
     pub fn status(&self) -> StorageStatus {
-        let (sync_p50, sync_p99) = self.log.sync_times();
+        let (sync_p50, sync_p99) = self.log.fsync_percentiles();
         StorageStatus {
-            log_bytes: self.log.bytes(),
-            state_bytes: self.state.bytes(),
+            log_bytes: self.log.disk_usage_bytes(),
+            state_bytes: self.state.disk_usage_bytes(),
             ring_bytes: self.maintenance.ring_bytes(),
             history_bytes: self.state.history_bytes(),
-            log_written: self.log.written(),
-            state_written: self.state.written(),
+            log_written: self.log.bytes_written(),
+            state_written: self.state.bytes_written(),
             applied_bytes: self.state.applied_bytes(),
             sync_p50,
             sync_p99,
             failed: self.log.failure(),
-            disk: self.log.monitor().state(),
+            disk: self.log.disk_monitor().state(),
         }
     }
 }
@@ -471,7 +477,7 @@ impl fmt::Debug for Storage {
 
 /// Runs a closure that may block. On a multi-threaded runtime, the other tasks of this thread move to another thread
 /// first.
-pub(crate) fn in_place<T>(run: impl FnOnce() -> T) -> T {
+pub(crate) fn run_blocking_in_place<T>(run: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(run),
         // Without a multi-threaded runtime, there is no other thread to move tasks to.
@@ -502,8 +508,12 @@ fn read_or_create_format(dir: &Path) -> Result<FormatFile, OpenError> {
         return Ok(file);
     }
     for part in ["log", "state"] {
-        if exists(&dir.join(part))? {
-            return Err(OpenError::corrupt(&dir.join(FORMAT_FILE), 0, &format!("it is missing, but {part}/ exists")));
+        if path_exists(&dir.join(part))? {
+            return Err(OpenError::corrupt(
+                &dir.join(FORMAT_FILE),
+                0,
+                &format!("the file is missing, but {part}/ exists"),
+            ));
         }
     }
     write_format(dir, OLDEST_FORMAT, None)?;
@@ -511,12 +521,12 @@ fn read_or_create_format(dir: &Path) -> Result<FormatFile, OpenError> {
 }
 
 /// Reads which cluster a data directory belongs to, without opening it.
-pub(crate) fn cluster_id_in(dir: &Path) -> Result<Option<Uuid>, OpenError> {
+pub(crate) fn read_cluster_id(dir: &Path) -> Result<Option<Uuid>, OpenError> {
     Ok(read_format(dir)?.and_then(|format| format.cluster_id))
 }
 
 /// Locks a data directory until the file is dropped.
-pub(crate) fn lock(dir: &Path) -> Result<File, OpenError> {
+pub(crate) fn lock_dir(dir: &Path) -> Result<File, OpenError> {
     let path = dir.join("lock");
     let file = File::options().create(true).truncate(false).read(true).write(true).open(&path);
     let file = file.map_err(|error| OpenError::io("open", &path, error))?;
@@ -527,19 +537,19 @@ pub(crate) fn lock(dir: &Path) -> Result<File, OpenError> {
     }
 }
 
-/// Like [`Path::exists`], but reports I/O errors instead of treating them as a missing file.
-fn exists(path: &Path) -> Result<bool, OpenError> {
+/// Like [`Path::path_exists`], but reports I/O errors instead of treating them as a missing file.
+fn path_exists(path: &Path) -> Result<bool, OpenError> {
     path.try_exists().map_err(|error| OpenError::io("look for", path, error))
 }
 
-/// Checks that the state contains all purged entries.
-fn check_state_reaches_log(dir: &Path, log: &Log, state: &State) -> Result<(), OpenError> {
+/// Checks that the state has applied every entry that was purged from the log.
+fn check_state_covers_purged_entries(dir: &Path, log: &Log, state: &State) -> Result<(), OpenError> {
     let applied = state.applied().map(|applied| applied.index);
     let purged = log.bounds().purged.map(|purged| purged.index);
     if applied >= purged {
         return Ok(());
     }
     let number = |index: Option<u64>| index.map_or_else(|| "nothing".to_owned(), |index| format!("entry {index}"));
-    let what = format!("it holds the log up to {}, but the log begins after {}", number(applied), number(purged));
+    let what = format!("the state has applied up to {}, but the log begins after {}", number(applied), number(purged));
     Err(OpenError::corrupt(&dir.join("state"), 0, &what))
 }

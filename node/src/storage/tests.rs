@@ -115,7 +115,7 @@ fn a_directory_of_release_3_8_without_a_cluster_can_join_one() {
     let dir = tempfile::tempdir().unwrap();
     write_format(dir.path(), 4, None).unwrap();
     Storage::open(dir.path(), &options()).unwrap().set_cluster_id(Uuid::from_u128(1)).unwrap();
-    assert!(Storage::open(dir.path(), &options()).unwrap().is_readable_at(ClusterVersion::V3_8));
+    assert!(Storage::open(dir.path(), &options()).unwrap().is_readable_by_version(ClusterVersion::V3_8));
 }
 
 fn flip(path: &Path, offset: usize) {
@@ -168,7 +168,7 @@ async fn a_corrupt_value_of_the_ring_is_marked_across_restarts() {
     }
     let file = format!("ring/state/1/values/{:020}", 0);
     flip(&dir.path().join(&file), 100);
-    assert!(store.page((0, None), None, usize::MAX).await.is_err());
+    assert!(store.read_page((0, None), None, usize::MAX).await.is_err());
     assert_eq!(corrupt_paths(&storage), [(file.clone(), true)]);
     store.close().await;
     let _store = open().await;

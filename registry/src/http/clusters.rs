@@ -12,7 +12,7 @@ use crate::registry::Registry;
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 #[serde(deny_unknown_fields)]
-pub(super) struct Only {
+pub(super) struct DeleteRecordQuery {
     /// Only if this cluster is the recorded one.
     cluster_id: Option<Uuid>,
 }
@@ -28,8 +28,8 @@ fn cluster_name_from_path(request: &HttpRequest) -> Result<String, ApiError> {
     method(get, head), path = "/clusters", operation_id = "clusters",
     responses((status = 200, body = Clusters, description = "In order of the names.")),
 ))]
-pub(super) async fn list(registry: web::Data<Registry>, _: web::Query<NoQuery>) -> web::Json<Clusters> {
-    web::Json(registry.clusters())
+pub(super) async fn list_clusters(registry: web::Data<Registry>, _: web::Query<NoQuery>) -> web::Json<Clusters> {
+    web::Json(registry.list_clusters())
 }
 
 /// Store a bootstrap record, unless the name already has a different one.
@@ -55,7 +55,7 @@ pub(super) async fn list(registry: web::Data<Registry>, _: web::Query<NoQuery>) 
         (status = 507, body = muster_api::ErrorBody, description = "The disk is full; not confirmed."),
     ),
 ))]
-pub(super) async fn record(
+pub(super) async fn put_bootstrap_record(
     registry: web::Data<Registry>,
     request: HttpRequest,
     wanted: web::Json<BootstrapRecord>,
@@ -67,7 +67,7 @@ pub(super) async fn record(
         return Err(ApiError::bad_request("the nil UUID is not a valid id"));
     }
     let record = wanted.clone();
-    let new = run_blocking(move || registry.record(&name, record)).await??;
+    let new = run_blocking(move || registry.store_bootstrap_record(&name, record)).await??;
     let status = if new { StatusCode::CREATED } else { StatusCode::OK };
     Ok(HttpResponse::build(status).json(wanted))
 }
@@ -81,7 +81,7 @@ pub(super) async fn record(
     params(
         ("name" = String, Path, min_length = 1, max_length = 128, pattern = r"^(?!\.\.?$)[^/\x00-\x1f\x7f-\x9f]+$",
             description = "The cluster's name: 1 to 128 bytes, no `/`, no control characters."),
-        Only,
+        DeleteRecordQuery,
     ),
     responses(
         (status = 200, body = ForgetResponse, description = "Nothing is recorded under the name."),
@@ -93,13 +93,13 @@ pub(super) async fn record(
             description = "The disk is full. The record may or may not be deleted."),
     ),
 ))]
-pub(super) async fn forget(
+pub(super) async fn delete_bootstrap_record(
     registry: web::Data<Registry>,
     request: HttpRequest,
-    only: web::Query<Only>,
+    only: web::Query<DeleteRecordQuery>,
 ) -> Result<web::Json<ForgetResponse>, ApiError> {
     let name = cluster_name_from_path(&request)?;
-    let existed = run_blocking(move || registry.forget(&name, only.cluster_id)).await??;
+    let existed = run_blocking(move || registry.delete_bootstrap_record(&name, only.cluster_id)).await??;
     Ok(web::Json(ForgetResponse { existed }))
 }
 

@@ -10,7 +10,7 @@ use muster_api::{ErrorBody, ErrorCode, ErrorDetail, Outcome};
 use muster_listener::{IoCause, TooMuchUnread};
 
 use super::MAX_BODY;
-use crate::registry::{NotRecorded, RegisterError};
+use crate::registry::{RecordError, RegisterError};
 
 /// An error response.
 #[derive(Debug)]
@@ -35,21 +35,21 @@ impl ApiError {
 
     /// Creates a 404 response for a path that has no route.
     pub fn unknown_path(path: &str) -> Self {
-        Self::new(ErrorCode::NotFound, format!("there is nothing at {path}; /openapi.json lists what there is"), None)
+        Self::new(ErrorCode::NotFound, format!("path {path} not found; see /openapi.json for the endpoints"), None)
     }
 
     /// Creates a 405 response for a method that `path` does not support.
     pub fn method_not_allowed(method: &Method, path: &str) -> Self {
         Self::new(
             ErrorCode::MethodNotAllowed,
-            format!("{method} is not possible at {path}; see the Allow header"),
+            format!("method {method} not allowed for {path}; see the Allow header"),
             None,
         )
     }
 
     /// Creates a 500 response for a request whose handler did not finish, so that its outcome is unknown.
     pub fn interrupted() -> Self {
-        let message = "the registry was interrupted; the request is safe to retry";
+        let message = "internal error: the request was interrupted; it is safe to retry";
         Self::new(ErrorCode::Internal, message, Some(Outcome::Unknown))
     }
 
@@ -80,7 +80,7 @@ impl From<JsonPayloadError> for ApiError {
                 None,
             )
         } else if let JsonPayloadError::Deserialize(error) = error {
-            Self::bad_request(format!("the body is not the documented JSON: {error}"))
+            Self::bad_request(format!("invalid JSON body: {error}"))
         } else {
             Self::bad_request(error)
         }
@@ -109,20 +109,20 @@ impl From<RegisterError> for ApiError {
     }
 }
 
-impl From<NotRecorded> for ApiError {
-    fn from(error: NotRecorded) -> Self {
+impl From<RecordError> for ApiError {
+    fn from(error: RecordError) -> Self {
         let refuse = |code, outcome| Self::new(code, &error, Some(outcome));
         match &error {
-            NotRecorded::NameTaken(existing) => {
+            RecordError::NameTaken(existing) => {
                 Self { existing: Some(*existing), ..refuse(ErrorCode::Conflict, Outcome::NotApplied) }
             }
-            NotRecorded::Quiet(left) => {
+            RecordError::Quiet(left) => {
                 refuse(ErrorCode::NotReady, Outcome::NotApplied).with_retry_after(left.as_secs() + 1)
             }
-            NotRecorded::Full => refuse(ErrorCode::Overloaded, Outcome::NotApplied).with_retry_after(60),
-            NotRecorded::Disk(disk) => {
+            RecordError::Full => refuse(ErrorCode::Overloaded, Outcome::NotApplied).with_retry_after(60),
+            RecordError::Disk(disk) => {
                 log::error!(error:%; "{error}");
-                let full = IoCause::of(disk) == IoCause::Space;
+                let full = IoCause::classify(disk) == IoCause::Space;
                 refuse(if full { ErrorCode::DiskFull } else { ErrorCode::Internal }, Outcome::Unknown)
             }
         }

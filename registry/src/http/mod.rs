@@ -17,7 +17,7 @@ pub use error::ApiError;
 pub const MAX_BODY: usize = 16 * 1024;
 
 /// Adds the routes to `app`, and configures the body size limit and the error responses.
-pub fn configure(app: &mut web::ServiceConfig) {
+pub fn configure_routes(app: &mut web::ServiceConfig) {
     let json = web::JsonConfig::default()
         .limit(MAX_BODY)
         // Accept any content type, because `curl -d` labels JSON as form data by default.
@@ -52,15 +52,15 @@ macro_rules! routes {
 
 // HEAD can share the handler of GET, because actix omits the body of a response to HEAD.
 routes! {
-    "/nodes" { GET | HEAD => nodes::list }
-    "/nodes/{id}" { PUT => nodes::register, DELETE => nodes::deregister }
-    "/seeds" { GET | HEAD => nodes::seeds }
-    "/clusters" { GET | HEAD => clusters::list }
-    "/clusters/{name}" { PUT => clusters::record, DELETE => clusters::forget }
-    "/livez" { GET | HEAD => health::livez }
-    "/readyz" { GET | HEAD => health::readyz }
-    "/metrics" { GET | HEAD => health::metrics }
-    "/openapi.json" { GET | HEAD => openapi::get }
+    "/nodes" { GET | HEAD => nodes::list_nodes }
+    "/nodes/{id}" { PUT => nodes::register_node, DELETE => nodes::deregister_node }
+    "/seeds" { GET | HEAD => nodes::list_seeds }
+    "/clusters" { GET | HEAD => clusters::list_clusters }
+    "/clusters/{name}" { PUT => clusters::put_bootstrap_record, DELETE => clusters::delete_bootstrap_record }
+    "/livez" { GET | HEAD => health::get_livez }
+    "/readyz" { GET | HEAD => health::get_readyz }
+    "/metrics" { GET | HEAD => health::get_metrics }
+    "/openapi.json" { GET | HEAD => openapi::get_openapi }
 }
 
 /// The query string of an endpoint that has no parameters. Extracting it rejects any parameter, so typos are noticed.
@@ -81,7 +81,7 @@ fn resource_with_405(path: &str, methods: &'static [&str]) -> actix_web::Resourc
 fn last_path_segment(request: &HttpRequest) -> Result<String, ApiError> {
     let raw = request.uri().path().rsplit('/').next().unwrap_or_default();
     let decoded = percent_encoding::percent_decode_str(raw).decode_utf8();
-    decoded.map(|text| text.into_owned()).map_err(|_| ApiError::bad_request("the path is not UTF-8"))
+    decoded.map(|text| text.into_owned()).map_err(|_| ApiError::bad_request("invalid path: not valid UTF-8"))
 }
 
 #[cfg(test)]

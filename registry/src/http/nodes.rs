@@ -2,7 +2,7 @@
 
 use actix_web::{HttpRequest, HttpResponse, web};
 use muster_api::registry::{ForgetResponse, Registration, RegistrationResponse, Seeds, check_name};
-use muster_listener::Outgoing;
+use muster_listener::ResponseBudget;
 use serde::Deserialize;
 use uuid::Uuid;
 
@@ -16,7 +16,7 @@ const MAX_SEEDS: usize = 100;
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 #[serde(deny_unknown_fields)]
-pub(super) struct OfCluster {
+pub(super) struct NodesQuery {
     /// Only nodes of this cluster name.
     #[cfg_attr(test, param(min_length = 1, max_length = 128, pattern = r"^[^/\x00-\x1f\x7f-\x9f]+$"))]
     cluster: Option<String>,
@@ -25,7 +25,7 @@ pub(super) struct OfCluster {
 #[derive(Deserialize)]
 #[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 #[serde(deny_unknown_fields)]
-pub(super) struct SomeOfCluster {
+pub(super) struct SeedsQuery {
     /// The cluster's name.
     #[cfg_attr(test, param(min_length = 1, max_length = 128, pattern = r"^[^/\x00-\x1f\x7f-\x9f]+$"))]
     cluster: String,
@@ -36,7 +36,7 @@ pub(super) struct SomeOfCluster {
 
 fn node_id_from_path(request: &HttpRequest) -> Result<Uuid, ApiError> {
     let text = last_path_segment(request)?;
-    Uuid::try_parse(&text).map_err(|_| ApiError::bad_request(format!("`{text}` is not a node's id, which is a UUID")))
+    Uuid::try_parse(&text).map_err(|_| ApiError::bad_request(format!("invalid node id `{text}`: expected a UUID")))
 }
 
 /// Register, or renew the lease.
@@ -50,14 +50,14 @@ fn node_id_from_path(request: &HttpRequest) -> Result<Uuid, ApiError> {
         (status = 429, body = muster_api::ErrorBody, description = "65,536 nodes are registered already; retry later."),
     ),
 ))]
-pub(super) async fn register(
+pub(super) async fn register_node(
     registry: web::Data<Registry>,
     request: HttpRequest,
     registration: web::Json<Registration>,
     _: web::Query<NoQuery>,
 ) -> Result<web::Json<RegistrationResponse>, ApiError> {
     let id = node_id_from_path(&request)?;
-    let from = request.peer_addr().ok_or_else(|| ApiError::bad_request("the connection has no address"))?;
+    let from = request.peer_addr().ok_or_else(|| ApiError::bad_request("failed to get the client's address"))?;
     Ok(web::Json(registry.register(id, registration.into_inner(), from.ip())?))
 }
 
@@ -67,7 +67,7 @@ pub(super) async fn register(
     params(("id" = Uuid, Path, description = "The node's id.")),
     responses((status = 200, body = ForgetResponse, description = "It is not registered any more.")),
 ))]
-pub(super) async fn deregister(
+pub(super) async fn deregister_node(
     registry: web::Data<Registry>,
     request: HttpRequest,
     _: web::Query<NoQuery>,
@@ -79,40 +79,43 @@ pub(super) async fn deregister(
 /// List the registered nodes.
 #[cfg_attr(test, utoipa::path(
     method(get, head), path = "/nodes", operation_id = "nodes",
-    params(OfCluster),
+    params(NodesQuery),
     responses(
         (status = 200, body = muster_api::registry::Nodes,
             description = "All registered nodes, in order of their ids."),
     ),
 ))]
-pub(super) async fn list(
+pub(super) async fn list_nodes(
     registry: web::Data<Registry>,
     request: HttpRequest,
-    outgoing: web::Data<Outgoing>,
-    query: web::Query<OfCluster>,
+    outgoing: web::Data<ResponseBudget>,
+    query: web::Query<NodesQuery>,
 ) -> Result<HttpResponse, ApiError> {
     if let Some(name) = &query.cluster {
         check_name(name).map_err(ApiError::bad_request)?;
     }
     // The list can be 20 MB, so `outgoing` charges it to the memory budget for unread responses.
-    let nodes = serde_json::to_vec(&registry.nodes(query.cluster.as_deref())).map_err(|_| ApiError::interrupted())?;
-    Ok(HttpResponse::Ok().content_type("application/json").body(outgoing.body(request.peer_addr(), nodes.into())?))
+    let nodes =
+        serde_json::to_vec(&registry.list_nodes(query.cluster.as_deref())).map_err(|_| ApiError::interrupted())?;
+    Ok(HttpResponse::Ok()
+        .content_type("application/json")
+        .body(outgoing.try_build_body(request.peer_addr(), nodes.into())?))
 }
 
 /// Some live nodes that a new node can contact first.
 #[cfg_attr(test, utoipa::path(
     method(get, head), path = "/seeds", operation_id = "seeds",
-    params(SomeOfCluster),
+    params(SeedsQuery),
     responses((status = 200, body = Seeds, description = "Some nodes, members of a cluster first.")),
 ))]
-pub(super) async fn seeds(
+pub(super) async fn list_seeds(
     registry: web::Data<Registry>,
-    query: web::Query<SomeOfCluster>,
+    query: web::Query<SeedsQuery>,
 ) -> Result<web::Json<Seeds>, ApiError> {
     check_name(&query.cluster).map_err(ApiError::bad_request)?;
     let limit = query.limit.unwrap_or(SEEDS);
     if !(1..=MAX_SEEDS).contains(&limit) {
-        return Err(ApiError::bad_request(format!("`limit` is from 1 to {MAX_SEEDS}")));
+        return Err(ApiError::bad_request(format!("invalid `limit` {limit}: must be between 1 and {MAX_SEEDS}")));
     }
-    Ok(web::Json(registry.seeds(&query.cluster, limit)))
+    Ok(web::Json(registry.pick_seeds(&query.cluster, limit)))
 }

@@ -13,7 +13,7 @@ const DESCRIPTION: &str = include_str!("../../openapi.json");
     method(get, head), path = "/openapi.json", operation_id = "openapi",
     responses((status = 200, body = Object, description = "OpenAPI 3.1.")),
 ))]
-pub(super) async fn get(_: web::Query<NoQuery>) -> HttpResponse {
+pub(super) async fn get_openapi(_: web::Query<NoQuery>) -> HttpResponse {
     static TEXT: LazyLock<String> =
         LazyLock::new(|| DESCRIPTION.replacen("\"VERSION\"", concat!("\"", env!("CARGO_PKG_VERSION"), "\""), 1));
     HttpResponse::Ok().content_type("application/json").body(TEXT.as_str())

@@ -24,8 +24,9 @@ fn served() -> Served {
     let dir = TempDir::new().unwrap();
     crate::store::Store::open(dir.path()).unwrap().0.write_records(&std::collections::BTreeMap::new()).unwrap();
     let registry = web::Data::new(Registry::open(dir.path(), Duration::from_secs(60)).unwrap());
-    let outgoing = web::Data::new(muster_listener::Outgoing::new(usize::MAX));
-    let app = move || App::new().app_data(registry.clone()).app_data(outgoing.clone()).configure(super::configure);
+    let outgoing = web::Data::new(muster_listener::ResponseBudget::new(usize::MAX));
+    let app =
+        move || App::new().app_data(registry.clone()).app_data(outgoing.clone()).configure(super::configure_routes);
     let server = HttpServer::new(app).workers(1).disable_signals().bind("127.0.0.1:0").unwrap();
     let at = server.addrs()[0];
     actix_web::rt::spawn(server.run());

@@ -46,10 +46,10 @@ impl Section {
     /// A table with a row for each phase of a load.
     pub(crate) fn latencies(&mut self, phases: &[(&str, Tally)]) {
         let row = |(name, tally): &(&str, Tally)| {
-            let [p50, p99, slowest] = [0.5, 0.99, 1.0].map(|share| millis(tally.millis(share)));
+            let [p50, p99, slowest] = [0.5, 0.99, 1.0].map(|share| millis(tally.latency_quantile_ms(share)));
             let errors: Vec<_> = tally.errors.iter().map(|(kind, times)| format!("{times} ({kind})")).collect();
             let failed = if errors.is_empty() { "0".to_owned() } else { errors.join(", ") };
-            vec![name.to_string(), count(tally.rate() as u64), p50, p99, slowest, failed]
+            vec![name.to_string(), count(tally.successes_per_second() as u64), p50, p99, slowest, failed]
         };
         self.table(&["", "requests/s", "p50", "p99", "slowest", "failed"], &Vec::from_iter(phases.iter().map(row)));
     }

@@ -88,7 +88,8 @@ impl Workload {
     pub(crate) async fn populate(server: SocketAddr, pods: u64) {
         let client = [connect(server).await.expect("the server runs")];
         for flow in FLOWS.into_iter().filter(|flow| matches!(flow.action, Action::Update | Action::Churn)) {
-            let creations = muster_load::each_once(flow.workers(&client).await, pods / flow.pods_per_key, drop);
+            let creations =
+                muster_load::send_each_key_once(flow.workers(&client).await, pods / flow.pods_per_key, drop);
             creations.await.expect("the writes succeed");
         }
     }
@@ -103,7 +104,11 @@ impl Workload {
             for client in clients.iter().filter(|_| flow.action != Action::Get) {
                 this.watches.spawn(follow(client.clone(), flow.prefix));
             }
-            this.loads.push(Load::paced(flow.workers(&clients).await, pods / flow.pods_per_key, flow.per_second));
+            this.loads.push(Load::start_with_rate_limit(
+                flow.workers(&clients).await,
+                pods / flow.pods_per_key,
+                flow.per_second,
+            ));
         }
         this
     }
@@ -111,14 +116,14 @@ impl Workload {
     /// The results of each flow since the last call.
     pub(crate) fn take(&mut self) -> Vec<Tally> {
         assert!(self.watches.try_join_next().is_none(), "a watch has ended");
-        self.loads.iter_mut().map(Load::take).collect()
+        self.loads.iter_mut().map(Load::take_tally).collect()
     }
 }
 
 async fn follow(client: Client, resource: &str) {
     let RangeRequest { key, range_end, .. } = prefix(resource);
     let create_request = Some(WatchCreateRequest { key, range_end, prev_kv: true, ..Default::default() });
-    let mut stream = client.open(Method::Watch).await.unwrap();
+    let mut stream = client.start_bidi_stream(Method::Watch).await.unwrap();
     stream.send(&WatchRequest { create_request, ..Default::default() });
     while stream.next::<WatchResponse>().await.unwrap().is_some_and(|response| !response.canceled) {}
 }
@@ -165,7 +170,7 @@ impl Controller {
         let get = RangeRequest { key: key.clone(), ..Default::default() };
         let began = Instant::now();
         if action == Action::Get {
-            self.client.call::<RangeResponse>(Method::Range, &get).await?;
+            self.client.call_unary::<RangeResponse>(Method::Range, &get).await?;
             return Ok(Outcome::Read(began.elapsed()));
         }
         let known = self.revisions.lock().unwrap().get(&key).copied().unwrap_or(0);
@@ -184,7 +189,7 @@ impl Controller {
         let mod_revision = known - i64::from(conflicts);
         let compare = Compare { key: key.clone(), target: CompareTarget::MOD, mod_revision, ..Default::default() };
         let txn = TxnRequest { compare: vec![compare], success: vec![write], failure: vec![get.into()] };
-        let response: TxnResponse = self.client.call(Method::Txn, &txn).await?;
+        let response: TxnResponse = self.client.call_unary(Method::Txn, &txn).await?;
         if response.succeeded && action != Action::Emit {
             self.revisions.lock().unwrap().insert(key, if deletes { 0 } else { revision(&response.header) });
         }
@@ -194,7 +199,7 @@ impl Controller {
     async fn choose_lease(&mut self) -> Result<(), Status> {
         if self.emitted.is_multiple_of(EVENTS_PER_LEASE) {
             let request = LeaseGrantRequest { ttl: 3_660, ..Default::default() };
-            self.lease = self.client.call::<LeaseResponse>(Method::LeaseGrant, &request).await?.id;
+            self.lease = self.client.call_unary::<LeaseResponse>(Method::LeaseGrant, &request).await?.id;
         }
         self.emitted += 1;
         Ok(())

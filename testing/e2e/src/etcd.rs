@@ -7,7 +7,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_etcd_wire::messages::{Header, PutRequest, PutResponse, RangeRequest, RangeResponse, prefix_end};
+use muster_etcd_wire::messages::{Header, PutRequest, PutResponse, RangeRequest, RangeResponse, range_end_for_prefix};
 use muster_etcd_wire::{Client, Code, Method, Status};
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -57,17 +57,21 @@ pub async fn connect(address: impl ToString) -> Result<Client, Status> {
 /// Puts a key, and returns the revision.
 pub async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>, lease: i64) -> i64 {
     let request = PutRequest { key: key.into(), value: value.into(), lease, ..PutRequest::default() };
-    revision(&client.call::<PutResponse>(Method::Put, &request).await.expect("a put").header)
+    revision(&client.call_unary::<PutResponse>(Method::Put, &request).await.expect("a put").header)
 }
 
 /// The request for all keys with a prefix, which is not empty.
 pub fn prefix(prefix: &str) -> RangeRequest {
-    RangeRequest { key: prefix.to_owned().into(), range_end: prefix_end(prefix.as_bytes()), ..RangeRequest::default() }
+    RangeRequest {
+        key: prefix.to_owned().into(),
+        range_end: range_end_for_prefix(prefix.as_bytes()),
+        ..RangeRequest::default()
+    }
 }
 
 /// Reads keys.
 pub async fn range(client: &Client, request: RangeRequest) -> RangeResponse {
-    client.call(Method::Range, &request).await.expect("a range")
+    client.call_unary(Method::Range, &request).await.expect("a range")
 }
 
 /// The revision in a header.

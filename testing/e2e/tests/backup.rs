@@ -24,7 +24,7 @@ async fn log_in(url: &str, name: &str) -> Client {
     let mut client = connect(url).await.unwrap();
     let login = AuthenticateRequest { name: name.to_owned(), password: "secret".to_owned() };
     let token = eventually("a login", SOON, async || {
-        client.call::<AuthenticateResponse>(Method::Authenticate, &login).await.ok()
+        client.call_unary::<AuthenticateResponse>(Method::Authenticate, &login).await.ok()
     })
     .await
     .token;
@@ -35,7 +35,7 @@ async fn log_in(url: &str, name: &str) -> Client {
 /// Writes keys of several sizes, with versions, a deleted key, and the leases 7 and 8.
 async fn fill(client: &Client) {
     for (id, ttl) in [(7, 600), (8, 3_600)] {
-        client.call::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id, ttl }).await.unwrap();
+        client.call_unary::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id, ttl }).await.unwrap();
     }
     for number in 0..300 {
         put(client, format!("k/{:03}", number % 200), vec![number as u8; number * 10], [0, 0, 7][number % 3]).await;
@@ -45,7 +45,7 @@ async fn fill(client: &Client) {
     put(client, "lock/8", "", 8).await;
     put(client, "lock/7", "", 7).await;
     client
-        .call::<DeleteRangeResponse>(
+        .call_unary::<DeleteRangeResponse>(
             Method::DeleteRange,
             &DeleteRangeRequest { key: "k/005".into(), ..Default::default() },
         )
@@ -97,7 +97,7 @@ async fn a_restore_has_keys_users_and_leases_and_never_goes_back() {
                 .await
                 .exits(1)
                 .err
-                .contains("checksum is wrong")
+                .contains("checksum mismatch")
         );
     }
     // A node does not start on half a restore, and the next restore begins anew.
@@ -119,7 +119,7 @@ async fn a_restore_has_keys_users_and_leases_and_never_goes_back() {
             |path: &str| cluster.http.get(cluster.nodes[0].url(path)).header("Authorization", "Basic cm9vdDpzZWNyZXQ=");
         assert!(as_root("/cluster/config").ok().await.text().contains("3h"));
         assert!(as_root("/leases/8").ok().await.json::<LeaseInfo>().remaining_ms > 3_500_000);
-        seen = revision(&client.call::<Done>(Method::LeaseRevoke, &Lease { id: 7 }).await.unwrap().header);
+        seen = revision(&client.call_unary::<Done>(Method::LeaseRevoke, &Lease { id: 7 }).await.unwrap().header);
         assert_eq!(everything(&client, 0).await.len(), expected.iter().filter(|kv| kv.lease != 7).count());
         cluster.nodes[new].kill();
         cluster.nodes[0].kill();
@@ -226,15 +226,21 @@ async fn an_import_follows_etcd_and_loses_no_write() {
     eventually("the import follows", SOON, async || import.has_logged("following").then_some(())).await;
     for round in 0..3 {
         let source = connect(&from).await.unwrap();
-        let lease =
-            source.call::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id: 0, ttl: 600 }).await.unwrap().id;
+        let lease = source
+            .call_unary::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id: 0, ttl: 600 })
+            .await
+            .unwrap()
+            .id;
         for number in 0..100 {
             put(&source, format!("new/{round}/{}", number % 30), number.to_string(), lease * (number % 2)).await;
         }
         let key = format!("k/{round}").into();
         let range_end = format!("k/{round}9").into();
         source
-            .call::<DeleteRangeResponse>(Method::DeleteRange, &DeleteRangeRequest { key, range_end, prev_kv: false })
+            .call_unary::<DeleteRangeResponse>(
+                Method::DeleteRange,
+                &DeleteRangeRequest { key, range_end, prev_kv: false },
+            )
             .await
             .unwrap();
         // First Muster's node fails, then etcd.
@@ -252,7 +258,8 @@ async fn an_import_follows_etcd_and_loses_no_write() {
     let target = connect(cluster.endpoint(1)).await.unwrap();
     let content = |kvs: Vec<KeyValue>| kvs.into_iter().map(|kv| (kv.key, kv.value, kv.lease)).collect::<Vec<_>>();
     assert!(content(everything(&target, 0).await) == content(everything(&source, 0).await));
-    let holder: LeaderResponse = target.call(Method::Leader, &LeaderRequest { name: "lock".into() }).await.unwrap();
+    let holder: LeaderResponse =
+        target.call_unary(Method::Leader, &LeaderRequest { name: "lock".into() }).await.unwrap();
     let holder = holder.kv.unwrap();
     assert!(holder.key == "lock/8" && holder.create_revision > put(&source, "last", "", 0).await, "{holder:?}");
 }
@@ -260,9 +267,9 @@ async fn an_import_follows_etcd_and_loses_no_write() {
 /// The leases of a store with their TTLs, and then its keys with their leases: one line for each create revision.
 async fn leases_and_order(client: &Client) -> Vec<String> {
     let mut lines = Vec::new();
-    for Lease { id } in client.call::<LeaseLeasesResponse>(Method::LeaseLeases, &Empty {}).await.unwrap().leases {
+    for Lease { id } in client.call_unary::<LeaseLeasesResponse>(Method::LeaseLeases, &Empty {}).await.unwrap().leases {
         let request = LeaseTimeToLiveRequest { id, keys: false };
-        let lease: LeaseTimeToLiveResponse = client.call(Method::LeaseTimeToLive, &request).await.unwrap();
+        let lease: LeaseTimeToLiveResponse = client.call_unary(Method::LeaseTimeToLive, &request).await.unwrap();
         lines.push(format!("lease {id}: {} s", lease.granted_ttl));
     }
     lines.sort();
@@ -281,7 +288,7 @@ async fn an_import_keeps_the_leases_and_the_order_of_creation() {
     let source = connect(etcd.endpoint()).await.unwrap();
     let target = connect(cluster.endpoint(0)).await.unwrap();
     let grant = async |client: &Client, id, ttl| {
-        client.call::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id, ttl }).await.unwrap();
+        client.call_unary::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id, ttl }).await.unwrap();
     };
     let create_queue = async |name: &str| {
         for number in (0..150).rev() {
@@ -289,7 +296,7 @@ async fn an_import_keeps_the_leases_and_the_order_of_creation() {
         }
         let twins = ["b", "a"].map(|key| PutRequest { key: format!("{name}/{key}").into(), ..Default::default() });
         let together = TxnRequest { success: twins.map(RequestOp::from).into(), ..Default::default() };
-        source.call::<TxnResponse>(Method::Txn, &together).await.unwrap();
+        source.call_unary::<TxnResponse>(Method::Txn, &together).await.unwrap();
         put(&source, format!("{name}/149"), "updated", 0).await;
     };
     for id in 1..=3 {
@@ -308,7 +315,7 @@ async fn an_import_keeps_the_leases_and_the_order_of_creation() {
     // So the import gets many events at once, and never sees that the lease 1 has ended.
     import.pause();
     for id in [1, 2] {
-        source.call::<Done>(Method::LeaseRevoke, &Lease { id }).await.unwrap();
+        source.call_unary::<Done>(Method::LeaseRevoke, &Lease { id }).await.unwrap();
     }
     grant(&source, 1, 3_600).await;
     put(&source, "leased/1", "again", 1).await;
@@ -326,7 +333,10 @@ async fn an_import_names_the_key_whose_value_is_too_large() {
     let source = connect(etcd.endpoint()).await.unwrap();
     let puts = [("first", 1), ("huge", 100_000)]
         .map(|(key, size)| PutRequest { key: key.into(), value: vec![0; size].into(), ..Default::default() }.into());
-    source.call::<TxnResponse>(Method::Txn, &TxnRequest { success: puts.into(), ..Default::default() }).await.unwrap();
+    source
+        .call_unary::<TxnResponse>(Method::Txn, &TxnRequest { success: puts.into(), ..Default::default() })
+        .await
+        .unwrap();
     let args = ["-e", &cluster.endpoint(0), "import", "--from-etcd", &etcd.endpoint(), "--replace"];
     let said = muster(&args).await.exits(1).err;
     assert!(said.contains("the key huge") && said.contains("--max-value-size"), "{said}");

@@ -138,7 +138,7 @@ async fn the_cluster() {
     eventually("the removed node is no concern", SOON, async || {
         let status = at(&cluster, asked, &["status"]).await;
         let doctor = at(&cluster, asked, &["doctor"]).await;
-        (!status.out.contains("no answer") && !doctor.out.contains("does not respond")).then_some(())
+        (!status.out.contains("no response") && !doctor.out.contains("does not respond")).then_some(())
     })
     .await;
     let late = cluster.add(&[]);

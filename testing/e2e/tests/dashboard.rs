@@ -231,5 +231,5 @@ async fn only_pages_of_allowed_origins_use_the_api() {
         api.trim_start_matches("http://")
     )]);
     browser.open("http://evil.example:8050/kv/k");
-    browser.shows("body", "does not know the host name");
+    browser.shows("body", "add it to --allowed-hosts");
 }

@@ -210,7 +210,7 @@ async fn a_node_reports_a_stalled_disk_and_recovers() {
     let said = until(SOON, async || {
         let ready =
             cluster.http.get(cluster.nodes[0].url("/readyz")).within(Duration::from_secs(5)).send().await.ok()?;
-        (ready.status == 503 && ready.text().contains("the disk has not answered for")).then_some(())
+        (ready.status == 503 && ready.text().contains("the disk has not responded for")).then_some(())
     });
     let said = said.await;
     let seconds = metric(&cluster).await;

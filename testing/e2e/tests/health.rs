@@ -95,7 +95,10 @@ async fn a_corrupt_leader_hands_over_and_is_replaced_as_advised() {
     cluster.nodes[killed].kill();
     cluster.nodes[killed].wipe();
     let advice = eventually("the advice to keep it", SOON, async || {
-        problems(&cluster, healthy).await.into_iter().find(|finding| finding.advice.starts_with("Keep it running"))
+        problems(&cluster, healthy)
+            .await
+            .into_iter()
+            .find(|finding| finding.advice.starts_with("Keep the node running"))
     })
     .await
     .advice;
@@ -128,7 +131,7 @@ async fn three_corrupt_nodes_stay_ready_and_none_may_stop() {
         assert!(!cluster.client().safe_to_stop_node(id).await.unwrap().ok);
     }
     let problems = problems(&cluster, 0).await;
-    assert!(problems.len() == 3 && problems.iter().all(|finding| finding.advice.starts_with("Keep it running")));
+    assert!(problems.len() == 3 && problems.iter().all(|finding| finding.advice.starts_with("Keep the node running")));
 }
 
 #[tokio::test(flavor = "multi_thread")]

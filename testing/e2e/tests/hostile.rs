@@ -306,7 +306,7 @@ fn processor_time(process: &Process) -> Duration {
 
 /// The start of a connection between nodes, sent by an arbitrary sender: the preface and a greeting.
 fn knock(kind: u8, cluster_id: Uuid, from: Uuid) -> Vec<u8> {
-    let preface = Preface::new(StreamKind::from_byte(kind), ClusterHash::of("muster"), from, None);
+    let preface = Preface::new(StreamKind::from_byte(kind), ClusterHash::from_name("muster"), from, None);
     // `Hello { cluster_id: Some(..) }`, as described in docs/internals/wire.md.
     let hello = [&[1, 16][..], cluster_id.as_bytes()].concat();
     let mut said = preface.encode().to_vec();

@@ -31,7 +31,7 @@ fn keys_file(cluster: &Cluster, node: usize) -> PathBuf {
 
 /// The names under which a node reports these lines of a keys file.
 fn key_names(lines: &[&str]) -> Vec<String> {
-    Keyring::parse(&lines.join("\n")).unwrap().names()
+    Keyring::parse(&lines.join("\n")).unwrap().entry_names()
 }
 
 async fn security(cluster: &Cluster, node: usize) -> Security {
@@ -106,7 +106,9 @@ fn probe(cluster: &Cluster, bytes: &[u8]) -> Vec<u8> {
 
 /// The preface with which a member without encryption opens a connection.
 fn open_preface() -> Vec<u8> {
-    Preface::new(StreamKind::Application(17), ClusterHash::of("muster"), Uuid::from_u128(7), None).encode().to_vec()
+    Preface::new(StreamKind::Application(17), ClusterHash::from_name("muster"), Uuid::from_u128(7), None)
+        .encode()
+        .to_vec()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -394,7 +396,7 @@ async fn an_unusable_keys_file_leaves_the_keys_unchanged() {
         is_rejected(reason).await;
     }
     fs::remove_file(&file).unwrap();
-    is_rejected("missing or not a regular file").await;
+    is_rejected("not a regular file").await;
     // Reading a pipe would block the reload forever.
     system("mkfifo", &[file.to_str().unwrap()]).await.exits(0);
     doctor_reports(&cluster, "n1 cannot reload its keys").await;

@@ -15,11 +15,11 @@ async fn no_call_stores_more_than_the_max_value_size() {
     put(&client, "k", vec![0; 1_024], 0).await;
     let value = "v".repeat(1_025);
     let write = PutRequest { key: "k".into(), value: value.clone().into(), ..Default::default() };
-    assert_eq!(client.call::<Done>(Method::Put, &write).await, Err(Status::TOO_LARGE));
+    assert_eq!(client.call_unary::<Done>(Method::Put, &write).await, Err(Status::TOO_LARGE));
     let txn = TxnRequest { failure: vec![write.into()], ..Default::default() };
-    assert_eq!(client.call::<Done>(Method::Txn, &txn).await, Err(Status::TOO_LARGE));
+    assert_eq!(client.call_unary::<Done>(Method::Txn, &txn).await, Err(Status::TOO_LARGE));
     let campaign = CampaignRequest { name: "l".into(), value: value.clone().into(), lease: 0 };
-    assert_eq!(client.call::<Done>(Method::Campaign, &campaign).await, Err(Status::TOO_LARGE));
+    assert_eq!(client.call_unary::<Done>(Method::Campaign, &campaign).await, Err(Status::TOO_LARGE));
     cluster.http.post(cluster.nodes[0].url("/locks/l"), &json!({"ttl": "1s", "text": value})).expect(413).await;
 }
 
@@ -39,6 +39,6 @@ async fn max_txn_ops_sets_the_size_of_transactions() {
         assert_eq!(own.await.is_ok(), refusal.is_none());
         let success = keys.map(|key| PutRequest { key: key.into(), ..Default::default() }.into()).collect();
         let txn = TxnRequest { success, ..Default::default() };
-        assert_eq!(client.call::<Done>(Method::Txn, &txn).await.err(), refusal);
+        assert_eq!(client.call_unary::<Done>(Method::Txn, &txn).await.err(), refusal);
     }
 }

@@ -163,7 +163,7 @@ async fn a_copy_of_the_leader_takes_neither_identity_nor_vote() {
     })
     .await;
     cluster.nodes[beside].start().await;
-    let duplicate = "two nodes run under this node's identity";
+    let duplicate = "two nodes are running with this node's id";
     eventually("the running node detects the copy", SOON, async || {
         cluster.nodes[running].process.has_logged(duplicate).then_some(())
     })

@@ -58,7 +58,11 @@ impl Scene {
     }
 
     async fn grant_lease(&self, id: i64) {
-        self.root.etcd.call::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
+        self.root
+            .etcd
+            .call_unary::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id, ttl: 600 })
+            .await
+            .unwrap();
     }
 
     async fn has_leased_keys(&self, count: usize) {
@@ -75,7 +79,7 @@ impl Scene {
 async fn a_late_body_does_not_outlive_its_permission() {
     let scene = Scene::start().await;
     scene.root_role("grant_role").await;
-    let mut disable = scene.ann.etcd.open(Method::AuthDisable).await.unwrap();
+    let mut disable = scene.ann.etcd.start_bidi_stream(Method::AuthDisable).await.unwrap();
     let calls = [
         ("PUT /kv/k", "v"),
         ("PUT /d/k", "v"),
@@ -107,7 +111,7 @@ async fn a_late_body_does_not_outlive_its_permission() {
         }
     }
     assert_eq!(allowed, Vec::<String>::new());
-    disable.send_bytes(grpc::frame(&Empty {}), true);
+    disable.send_bytes(grpc::encode_frame(&Empty {}), true);
     assert_eq!(disable.next::<Done>().await, Err(Status::DENIED));
 }
 
@@ -119,8 +123,8 @@ async fn a_revoke_never_deletes_the_key_of_another_user() {
         let attach = PutRequest { key: "k".into(), lease: id, ..Default::default() };
         let revoke = Lease { id };
         let (attached, revoked) = tokio::join!(
-            scene.root.etcd.call::<PutResponse>(Method::Put, &attach),
-            scene.ann.etcd.call::<Done>(Method::LeaseRevoke, &revoke)
+            scene.root.etcd.call_unary::<PutResponse>(Method::Put, &attach),
+            scene.ann.etcd.call_unary::<Done>(Method::LeaseRevoke, &revoke)
         );
         assert_ne!(attached.is_ok(), revoked.is_ok(), "{attached:?}, {revoked:?}");
     }
@@ -134,10 +138,10 @@ async fn a_waiter_that_loses_its_permission_leaves_the_queue() {
     let lock = |lease| CampaignRequest { name: "l".into(), lease, ..Default::default() };
     let acquire = json!({"ttl": "10m", "wait": "1m"});
     scene.grant_lease(1).await;
-    scene.root.etcd.call::<LockResponse>(Method::Lock, &lock(0)).await.unwrap();
+    scene.root.etcd.call_unary::<LockResponse>(Method::Lock, &lock(0)).await.unwrap();
     scene.root.http.post(scene.url("/locks/l"), &acquire).ok().await;
 
-    let mut over_grpc = scene.ann.etcd.ask(Method::Lock, &lock(1)).await.unwrap();
+    let mut over_grpc = scene.ann.etcd.start_server_stream(Method::Lock, &lock(1)).await.unwrap();
     let over_http = tokio::spawn(scene.ann.http.post(scene.url("/locks/l"), &acquire).expect(403));
     scene.has_leased_keys(4).await;
     scene.root_role("revoke_role").await;
@@ -157,8 +161,8 @@ async fn long_answers_end_with_their_permission() {
     }
     let web = http::builder(&Credentials::default()).build().unwrap();
     let backup = web.get(scene.url("/backup")).bearer_auth(&scene.ann.token).send().await.unwrap();
-    let snapshot = scene.ann.etcd.ask(Method::Snapshot, &Empty {}).await.unwrap();
-    let range = scene.ann.etcd.ask(Method::RangeStream, &muster_e2e::etcd::prefix("k")).await.unwrap();
+    let snapshot = scene.ann.etcd.start_server_stream(Method::Snapshot, &Empty {}).await.unwrap();
+    let range = scene.ann.etcd.start_server_stream(Method::RangeStream, &muster_e2e::etcd::prefix("k")).await.unwrap();
     let mut streams = [snapshot, range];
     for stream in &mut streams {
         stream.next_bytes().await.unwrap();
@@ -199,8 +203,9 @@ async fn an_expired_token_keeps_its_watches_but_creates_no_more() {
     client.metadata.insert("token", token.parse().unwrap());
     let create = WatchCreateRequest { key: "k".into(), ..Default::default() };
     let (mut watches, _) = watch(&client, create.clone()).await;
-    let mut renewals = client.open(Method::LeaseKeepAlive).await.unwrap();
-    let is_refused = async || client.call::<RangeResponse>(Method::Range, &muster_e2e::etcd::prefix("k")).await.err();
+    let mut renewals = client.start_bidi_stream(Method::LeaseKeepAlive).await.unwrap();
+    let is_refused =
+        async || client.call_unary::<RangeResponse>(Method::Range, &muster_e2e::etcd::prefix("k")).await.err();
     eventually("the token expires", SOON, is_refused).await;
 
     watches.send(&WatchRequest { create_request: Some(create), ..Default::default() });
@@ -233,7 +238,7 @@ async fn credentials_end_with_their_password_and_their_user() {
             let token = format!("Bearer {}", scene.ann.token);
             scene.cluster.http.get(scene.url(path)).header("Authorization", token).expect(401).await;
         }
-        scene.ann.etcd.call::<RangeResponse>(Method::Range, &muster_e2e::etcd::prefix("k")).await.unwrap_err();
+        scene.ann.etcd.call_unary::<RangeResponse>(Method::Range, &muster_e2e::etcd::prefix("k")).await.unwrap_err();
         assert!(!matches!(watches.next::<WatchResponse>().await, Ok(Some(response)) if !response.canceled));
         assert!(!events.text().await.unwrap_or_default().contains(r#""key":"k""#));
     }

@@ -100,7 +100,7 @@ async fn each_call_allows_exactly_the_callers_in_the_table() {
     let web = http::builder(&Default::default()).build().unwrap();
     let client = connect(&url).await.unwrap();
     for (id, key) in [(1, "a/k"), (2, "b")] {
-        client.call::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
+        client.call_unary::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
         put(&client, key, "", id).await;
     }
     for user in ["root", "nobody", "reader", "writer", "owner", "ring"] {
@@ -143,7 +143,7 @@ async fn each_call_allows_exactly_the_callers_in_the_table() {
             for (method, body) in *etcd_calls {
                 let mut client = client.clone();
                 client.metadata.insert("token", token.parse().unwrap());
-                let mut stream = client.open(*method).await.unwrap();
+                let mut stream = client.start_bidi_stream(*method).await.unwrap();
                 stream.send_bytes(protobuf(*method, body), true);
                 let text = match method {
                     Method::Watch => next::<WatchResponse>(&mut stream).await.cancel_reason,
@@ -190,7 +190,7 @@ fn is_refusal(text: &str) -> bool {
 
 fn protobuf(method: Method, body: &str) -> bytes::Bytes {
     fn of<M: Message>(body: &Value) -> bytes::Bytes {
-        grpc::frame(&M::read(body, &[]).unwrap())
+        grpc::encode_frame(&M::read(body, &[]).unwrap())
     }
     let encode = match method {
         Method::Range | Method::RangeStream => of::<RangeRequest>,
@@ -277,7 +277,10 @@ async fn users_hold_on_every_node_and_changes_end_tokens_and_watches() {
     get(url.clone(), &ann).expect(403).await;
     as_root(&url, "user passwd ann").await;
     get(url.clone(), &ann).expect(401).await;
-    assert_eq!(client.call::<StatusResponse>(Method::Status, &Empty {}).await.unwrap_err().code, Code::Unauthenticated);
+    assert_eq!(
+        client.call_unary::<StatusResponse>(Method::Status, &Empty {}).await.unwrap_err().code,
+        Code::Unauthenticated
+    );
 
     let logs: String = cluster.nodes.iter().map(|node| node.process.whole_log()).collect();
     assert!(
@@ -311,8 +314,8 @@ async fn a_node_that_missed_the_first_user_lets_no_waiting_request_in() {
     let (_, _, read, write, ()) = tokio::join!(
         http.put(late.url("/kv/k?timeout=9s"), "").expect(401),
         http.get(late.url("/kv/k?consistency=linearizable&timeout=9s")).expect(401),
-        client.call::<RangeResponse>(Method::Range, &read),
-        client.call::<PutResponse>(Method::Put, &write),
+        client.call_unary::<RangeResponse>(Method::Range, &read),
+        client.call_unary::<PutResponse>(Method::Put, &write),
         resume
     );
     assert_eq!((read.unwrap_err(), write.unwrap_err()), (Status::EMPTY_USER, Status::EMPTY_USER));

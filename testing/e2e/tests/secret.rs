@@ -83,7 +83,7 @@ async fn a_secret_closes_nodes_and_the_registry_from_the_start() {
     let profile = Http::with(&site.add_app().await);
     anonymous.get(site.url("/kv/k")).expect(401).await;
     anonymous.get(site.cluster.nodes[0].url("/kv/k")).expect(401).await;
-    assert!(site.as_root(&["user", "disable"]).await.exits(1).err.contains("always needs a user"));
+    assert!(site.as_root(&["user", "disable"]).await.exits(1).err.contains("cannot disable authentication"));
 
     let registry = site.cluster.registry.url().replace("http:", "https:");
     anonymous.get(format!("{registry}/nodes")).expect(401).await;

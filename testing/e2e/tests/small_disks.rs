@@ -211,14 +211,15 @@ async fn short_transactions_that_copy_values_leave_room_for_deletes() {
     let mut clients = Vec::new();
     for node in 0..3 {
         let client = etcd::connect(cluster.endpoint(node)).await.unwrap();
-        let refusal = client.call::<Done>(Method::Txn, &keep_values(128)).await.unwrap_err();
+        let refusal = client.call_unary::<Done>(Method::Txn, &keep_values(128)).await.unwrap_err();
         assert!(refusal.code == Code::FailedPrecondition && refusal.message.contains("ignore_value"), "{refusal}");
         clients.push(client);
     }
 
     // Each of these transactions is within the limit, and together they would copy 768 MB.
     let txn = keep_values(16);
-    let results = join_all(clients.iter().cycle().take(48).map(|client| client.call::<Done>(Method::Txn, &txn))).await;
+    let results =
+        join_all(clients.iter().cycle().take(48).map(|client| client.call_unary::<Done>(Method::Txn, &txn))).await;
     assert!(results.iter().any(Result::is_ok) && results.contains(&Err(Status::NO_SPACE)), "{results:?}");
     assert_deletes_work(&cluster, "kv/0").await;
 }

@@ -53,7 +53,7 @@ async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
         run("muster-node", &["--data-dir", &file("unused"), "--tls-cert", &cert, "--tls-key", &file("ann.key")], b"")
             .await
             .exits(1);
-    assert!(wrong_key.err.contains("ann.key: it is not the key of"), "{}", wrong_key.err);
+    assert!(wrong_key.err.contains("ann.key: the private key does not match"), "{}", wrong_key.err);
 
     fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
     cluster.registry.start().await;
@@ -108,7 +108,7 @@ async fn certificates_guard_nodes_and_registry_and_can_be_renewed() {
         (&["--head", &key_url], 200, "content-length: 5"),
         (&[&format!("{url}/watch?key=h2&from=2")], 200, "event: put"),
         (&["-d", r#"{"create_request":{"key":"aDI="}}"#, &format!("{url}/v3/watch")], 200, "\"created\":true"),
-        (&["-HHost: evil.example", &key_url], 403, "does not know the host name"),
+        (&["-HHost: evil.example", &key_url], 403, "add it to --allowed-hosts"),
         (&[&format!("{registry}/nodes")], 401, "--registry-token"),
     ];
     for (args, status, text) in cases {

@@ -76,7 +76,8 @@ async fn a_revert_leaves_later_writes_and_ended_leases_alone() {
     let output = revert.wait_with_output().await.unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
     assert_eq!(output.status.code(), Some(4), "{text}");
-    assert!(text.contains("p/leased alone: its lease") && text.contains("p/raced alone: it has changed"), "{text}");
+    assert!(text.contains("skipped p/leased: its lease"), "{text}");
+    assert!(text.contains("skipped p/raced: it was modified"), "{text}");
     let listed = muster(&["-e", &cluster.endpoint(0), "list", "-o", "plain"]).await.out;
     assert_eq!(listed, "p/changed\told\np/deleted\told\np/raced\tlater\np/same\told\nq\tnew\n");
     assert_eq!(client.get("p/deleted").await.unwrap().unwrap().content_type.unwrap(), "text/old");
@@ -208,7 +209,7 @@ async fn a_revert_goes_on_after_a_lease_of_another_user() {
     }
     let revert = ["-e", &url, "--user", "shop:password", "revert", "p/", "--yes", "--to", &target];
     let said = muster(&revert).await.exits(4).out;
-    for part in ["skip p/shared", "p/shared alone: its lease has keys", "reverted 1 key"] {
+    for part in ["skip p/shared", "skipped p/shared: its lease has keys", "reverted 1 key"] {
         assert!(said.contains(part), "{said}");
     }
 }
@@ -252,7 +253,7 @@ async fn no_key_is_skipped_or_overwritten_silently() {
     assert!(preview.contains(":\n  delete p/new\n  change p/29\n") && preview.contains(&like_a_lock), "{preview}");
 
     let reverted = run(&["revert", "p/", "--to", &target, "--only-missing", "--yes"]).await.exits(4).out;
-    assert!(reverted.contains(&format!("{like_a_lock} alone")), "{reverted}");
+    assert!(reverted.contains(&format!("skipped {like_a_lock}:")), "{reverted}");
     let keys = cluster.everything(0, "p/").await;
     assert_eq!((keys.len(), &keys["p/29"][..], &keys["p/00"][..]), (31, &b"repaired"[..], &b"old"[..]));
 }

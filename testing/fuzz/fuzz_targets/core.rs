@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| muster_cluster::fuzz::open("core", data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| muster_cluster::fuzz::run_target("core", data));

@@ -1,3 +1,3 @@
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| muster_cluster::fuzz::open("election_message", data));
+libfuzzer_sys::fuzz_target!(|data: &[u8]| muster_cluster::fuzz::run_target("election_message", data));

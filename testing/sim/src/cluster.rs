@@ -12,7 +12,7 @@ use muster_node::flags::{self, Flags, Recover, Restore};
 use muster_node::members::identity::Identity;
 use muster_node::model::Author;
 use muster_node::raft::{RaftRole, Replication};
-use muster_node::startup::parts::{Data, End, Parts};
+use muster_node::startup::parts::{DataDir, NodeParts, StopReason};
 use muster_node::startup::{recovery, restore};
 use muster_node::storage::StorageOptions;
 use muster_ring_core::Layout;
@@ -83,12 +83,12 @@ struct Node {
 /// A process of a node.
 #[derive(Debug, Default)]
 struct Process {
-    parts: Weak<Parts>,
+    parts: Weak<NodeParts>,
     /// It has got SIGTERM.
     is_stopping: bool,
     /// The id of the node, and the layout that it uses.
     layout: Option<(Uuid, watch::Receiver<Arc<Layout>>)>,
-    ended: Option<Result<End, String>>,
+    ended: Option<Result<StopReason, String>>,
 }
 
 fn address(node: usize) -> Ipv4Addr {
@@ -227,9 +227,9 @@ impl Cluster {
         self.sim.within(node, || {
             // The recovery would try to connect to the known peers with real sockets.
             Identity::open(dir, true)
-                .and_then(|mut identity| identity.set_peers(Vec::new()))
+                .and_then(|mut identity| identity.set_peer_addresses(Vec::new()))
                 .map_err(|error| error.to_string())?;
-            recovery::run(dir, &recover).map_err(|error| error.to_string())
+            recovery::run_recover_command(dir, &recover).map_err(|error| error.to_string())
         })
     }
 
@@ -240,7 +240,7 @@ impl Cluster {
     pub fn restore(&mut self, node: usize, how: &Restore) -> Result<String, String> {
         assert!(!self.sim.runs(node), "the node still runs");
         let flags = self.flags(node);
-        self.sim.within(node, || restore::run(how, &flags)).map_err(|error| error.to_string())
+        self.sim.within(node, || restore::run_restore_command(how, &flags)).map_err(|error| error.to_string())
     }
 
     /// Sets all clocks to the time of the first node. A learner with a wrong clock gets no vote.
@@ -268,7 +268,7 @@ impl Cluster {
     }
 
     /// Inspects the parts of a node, if its process runs.
-    pub fn look_at_parts<T>(&self, node: usize, inspect: impl FnOnce(&Arc<Parts>) -> T) -> Option<T> {
+    pub fn look_at_parts<T>(&self, node: usize, inspect: impl FnOnce(&Arc<NodeParts>) -> T) -> Option<T> {
         if !self.sim.is_awake(node) {
             return None;
         }
@@ -282,7 +282,7 @@ impl Cluster {
         let process = self.nodes[node].process.clone();
         process.lock().unwrap_or_else(PoisonError::into_inner).is_stopping = true;
         self.sim.spawn(node, async move {
-            let end = if leaves { parts.leave().await } else { Ok(End::Stopped) };
+            let end = if leaves { parts.leave_cluster().await } else { Ok(StopReason::Stopped) };
             parts.replication.prepare_shutdown().await;
             let _: Result<_, _> = parts.gossip.leave(GOODBYE).await;
             process.lock().unwrap_or_else(PoisonError::into_inner).ended = Some(end.map_err(|error| error.to_string()));
@@ -299,8 +299,8 @@ impl Cluster {
         let leader = self.leader();
         let voters = leader.and_then(|leader| self.look(leader, |it| it.view.voters()));
         // The number of failures tolerated would not do here, because the clocks stay wrong after their fault.
-        let is_settled = |parts: &Arc<Parts>| {
-            !parts.replication.view.is_changing()
+        let is_settled = |parts: &Arc<NodeParts>| {
+            !parts.replication.view.is_membership_changing()
                 && parts.status().health.iter().filter(|it| it.up).count() >= self.count()
         };
         let all_may_vote = every().all(|node| self.look(node, |it| it.view.may_vote()) == Some(true));
@@ -330,7 +330,7 @@ impl Cluster {
             // The transfer fails if no other node can lead.
             if replication
                 .requests
-                .transfer(None, &Author::Node, tokio::time::Instant::now() + TRANSFER_TIMEOUT)
+                .transfer_leadership(None, &Author::Node, tokio::time::Instant::now() + TRANSFER_TIMEOUT)
                 .await
                 .is_ok()
             {
@@ -386,20 +386,22 @@ impl Cluster {
             drop(process);
             match ended {
                 None => {}
-                Some(Ok(End::RolledBack)) => {
+                Some(Ok(StopReason::RolledBack)) => {
                     self.stop(node, false);
-                    muster_node::members::quarantine::quarantine(&self.nodes[node].dir)
+                    muster_node::members::quarantine::quarantine_data_dir(&self.nodes[node].dir)
                         .map_err(|error| error.to_string())?;
                     self.start(node);
                 }
-                Some(Ok(End::Restored)) => {
+                Some(Ok(StopReason::Restored)) => {
                     self.stop(node, false);
                     self.start(node);
                 }
                 // The simulated disks are never full.
-                Some(Ok(End::Reopen)) => return Err(format!("n{node} reports that its disk was full")),
-                Some(Ok(End::Stopped | End::Left)) if is_stopping => self.stop(node, false),
-                Some(Ok(End::Stopped | End::Left)) => return Err(format!("n{node} was removed without a request")),
+                Some(Ok(StopReason::Reopen)) => return Err(format!("n{node} reports that its disk was full")),
+                Some(Ok(StopReason::Stopped | StopReason::Left)) if is_stopping => self.stop(node, false),
+                Some(Ok(StopReason::Stopped | StopReason::Left)) => {
+                    return Err(format!("n{node} was removed without a request"));
+                }
                 Some(Err(why)) => return Err(format!("n{node} stopped: {why}")),
             }
         }
@@ -422,14 +424,15 @@ async fn run(
     requests: mpsc::UnboundedReceiver<service::Request>,
     recorder: Recorder,
     process: Arc<Mutex<Process>>,
-) -> Result<End, String> {
+) -> Result<StopReason, String> {
     let text = |error: &dyn std::error::Error| error.to_string();
     let options = StorageOptions { cache_bytes: flags.cache_size.0, segment_bytes: SEGMENT, reserve_bytes: 0 };
-    let data = Data::open(&flags, &options).map_err(|error| text(&error))?;
+    let data = DataDir::open(&flags, &options).map_err(|error| text(&error))?;
     let udp = UdpSocket::bind(flags.peer).await.map_err(|error| text(&error))?;
     let tcp = TcpListener::bind(flags.peer).await.map_err(|error| text(&error))?;
-    let parts =
-        Parts::start(&flags, data, (udp, tcp), flags.http.address, None, None).await.map_err(|error| text(&error))?;
+    let parts = NodeParts::start(&flags, data, (udp, tcp), flags.http.address, None, None)
+        .await
+        .map_err(|error| text(&error))?;
     let parts = Arc::new(parts);
     *process.lock().unwrap_or_else(PoisonError::into_inner) = Process {
         parts: Arc::downgrade(&parts),

@@ -85,7 +85,7 @@ async fn try_to_perform(keyspace: &Arc<Keyspace>, ask: Ask) -> Result<Reply, Wri
                 then,
                 otherwise: vec![Step::Read(accounts)],
             };
-            let done = keyspace.txn(Arc::new(txn), Origin::NODE, TIMEOUT).await?;
+            let done = keyspace.run_txn(Arc::new(txn), Origin::NODE, TIMEOUT).await?;
             let StepResult::Read(page) = &done.results[0] else { panic!("no listing in {done:?}") };
             Reply::Listed(done.path[0], done.revision, listed(page))
         }
@@ -97,7 +97,7 @@ async fn try_to_perform(keyspace: &Arc<Keyspace>, ask: Ask) -> Result<Reply, Wri
             Reply::Listed(true, page.revision, listed(&page))
         }
         Ask::Compact(revision) => keyspace.compact(revision, &Author::Node, TIMEOUT).await.map(|()| Reply::Done)?,
-        Ask::Grant => Reply::Granted(keyspace.grant(None, TTL, Origin::NODE, TIMEOUT).await?),
+        Ask::Grant => Reply::Granted(keyspace.grant_lease(None, TTL, Origin::NODE, TIMEOUT).await?),
         Ask::Attach(key, lease) => {
             let lifetime = lease.map_or(Lifetime::Ttl(TTL.as_millis() as u64), Lifetime::Lease);
             keyspace
@@ -105,17 +105,17 @@ async fn try_to_perform(keyspace: &Arc<Keyspace>, ask: Ask) -> Result<Reply, Wri
                 .await
                 .map(|_| Reply::Done)?
         }
-        Ask::Renew(lease) => keyspace.renew(lease, TIMEOUT).await.map(|_| Reply::Done)?,
-        Ask::Lock => match keyspace.lock(&lock_request(LOCK, LockLease::New(TTL), Some(WAIT))).await? {
+        Ask::Renew(lease) => keyspace.renew_lease(lease, TIMEOUT).await.map(|_| Reply::Done)?,
+        Ask::Lock => match keyspace.acquire_lock(&lock_request(LOCK, LockLease::New(TTL), Some(WAIT))).await? {
             Some(holder) => Reply::Locked(holder.token, holder.lease),
             None => Reply::Failed("the lock is taken".to_owned()),
         },
         Ask::Unlock(token) => unlock(keyspace, LOCK, token).await?,
-        Ask::GrantLasting => Reply::Granted(keyspace.grant(None, LASTING, Origin::NODE, TIMEOUT).await?),
+        Ask::GrantLasting => Reply::Granted(keyspace.grant_lease(None, LASTING, Origin::NODE, TIMEOUT).await?),
         Ask::LockWithin(name, lease, patience) => {
             // Both APIs drop the future when their client hangs up.
             let request = lock_request(&name, LockLease::Given(lease), None);
-            let locked = tokio::time::timeout(patience, keyspace.lock(&request)).await;
+            let locked = tokio::time::timeout(patience, keyspace.acquire_lock(&request)).await;
             locked.unwrap_or(Ok(None))?.map_or(Reply::GaveUp, |holder| Reply::Held(holder.token))
         }
         Ask::Release(name, token) => unlock(keyspace, &name, token).await?,
@@ -127,7 +127,7 @@ fn lock_request(name: &str, lease: LockLease, wait: Option<Duration>) -> LockReq
 }
 
 async fn unlock(keyspace: &Keyspace, name: &str, token: u64) -> Result<Reply, WriteError> {
-    let released = keyspace.unlock(&LockName::new(&name.into()), token, &Author::Node, TIMEOUT).await?;
+    let released = keyspace.release_lock(&LockName::new(&name.into()), token, &Author::Node, TIMEOUT).await?;
     Ok(released.map_or(Reply::Gone, |_| Reply::Done))
 }
 
@@ -139,8 +139,8 @@ pub(crate) fn watch(keyspace: Arc<Keyspace>, prefix: String, from: u64) -> mpsc:
         let follow = async {
             let mut watcher =
                 keyspace.watch(Keys::Prefix(prefix.into()), Some(from), Freshness::default(), TIMEOUT).await?;
-            while tell(Message::Completed(watcher.progress())).await {
-                for event in tokio::time::timeout(PROGRESS, watcher.next()).await.unwrap_or(Ok(Vec::new()))? {
+            while tell(Message::Completed(watcher.delivered_revision())).await {
+                for event in tokio::time::timeout(PROGRESS, watcher.next_events()).await.unwrap_or(Ok(Vec::new()))? {
                     let value = event.current.as_ref().map(|current| text(&current.value));
                     let previous = event.previous.as_ref().map(found);
                     if !tell(Message::Event(Change {

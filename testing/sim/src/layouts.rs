@@ -57,7 +57,7 @@ impl Layouts {
 
     fn note_changes(&mut self, now: Millis) {
         let changes = self.latest().is_some_and(|layout| {
-            let lost: Vec<NodeNumber> = self.lost.iter().filter_map(|id| layout.number(*id)).collect();
+            let lost: Vec<NodeNumber> = self.lost.iter().filter_map(|id| layout.node_number(*id)).collect();
             layout.slots.iter().any(|slot| slot.next.is_some() || lost.iter().any(|node| slot.is_held_by(*node)))
         });
         match (self.changes.last_mut().filter(|last| last.end == Millis::MAX), changes) {
@@ -111,7 +111,7 @@ impl Layouts {
 
 /// Only `leave` may reduce the number of owners. Runs in which nodes leave ignore this check.
 fn is_placed(layout: &Layout, slot: &Slot) -> bool {
-    slot.writers().all(|group| {
+    slot.write_groups().all(|group| {
         let is_new_member = |(at, node)| layout.members.contains_key(node) && !group[..at].contains(node);
         (slot.owners.len()..=layout.copies).contains(&group.len()) && group.iter().enumerate().all(is_new_member)
     })
@@ -122,7 +122,7 @@ fn may_follow(was: &Slot, slot: &Slot) -> bool {
     match (step(was), step(slot)) {
         // A move begins, gets another target, or is rolled back.
         (None | Some(Step::Fill), Some(Step::Fill)) | (Some(Step::Fill), None) => slot.owners == was.owners,
-        (Some(Step::Fill), Some(Step::Switch)) => slot.writers().eq(was.writers()),
+        (Some(Step::Fill), Some(Step::Switch)) => slot.write_groups().eq(was.write_groups()),
         (Some(Step::Switch), None) => slot.owners == was.latest_owners(),
         (None, None | Some(Step::Switch)) | (Some(Step::Switch), Some(Step::Fill | Step::Switch)) => false,
     }
@@ -138,7 +138,7 @@ pub fn is_at_rest(layout: &Layout, nodes: &BTreeSet<Uuid>) -> Result<(), String>
         return Err(format!("a slot is {slot:?}"));
     }
     let load = |node: NodeNumber| layout.slots.iter().filter(|slot| slot.owners.contains(&node)).count();
-    let loads: Vec<usize> = nodes.iter().map(|id| layout.number(*id).map_or(0, load)).collect();
+    let loads: Vec<usize> = nodes.iter().map(|id| layout.node_number(*id).map_or(0, load)).collect();
     let all = layout.slots.len() * copies;
     let is_fair = |load: &usize| (all / nodes.len()..=all.div_ceil(nodes.len())).contains(load);
     if loads.iter().sum::<usize>() != all || !loads.iter().all(is_fair) {

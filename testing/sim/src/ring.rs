@@ -143,14 +143,14 @@ pub fn are_equal(copies: &BTreeMap<Uuid, RingCopy>) -> Result<(), String> {
         for (key, record) in copy.records.as_ref()? {
             let mut record = record.clone();
             // Each owner removes old deletes by itself, and sooner or later than the others.
-            record.forget_deletes(layout.horizon);
+            record.remove_old_tombstones(layout.horizon);
             if record != Record::default() {
                 keys.entry(key).or_default().insert(*node, record);
             }
         }
     }
     for (key, found) in keys {
-        let slot = &layout.slots[layout.slot_of(layout.hash(key.as_bytes()))];
+        let slot = &layout.slots[layout.slot_index_for_hash(layout.hash_key(key.as_bytes()))];
         let owners: BTreeSet<Uuid> = slot.owners.iter().map(|owner| layout.members[owner].id).collect();
         let holders: BTreeSet<Uuid> = found.keys().copied().collect();
         if owners != holders {

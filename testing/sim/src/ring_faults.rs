@@ -96,7 +96,7 @@ impl RingFaults {
     pub(crate) fn note_beginning(&mut self, cluster: &Cluster, begun: &ActiveFault) {
         let Some(layout) = cluster.layouts.latest() else { return };
         let stopped = begun.on.iter().filter(|node| !cluster.sim.runs(**node));
-        let mut stopped = stopped.filter_map(|node| layout.number(begun.before.identity(*node)?));
+        let mut stopped = stopped.filter_map(|node| layout.node_number(begun.before.identity(*node)?));
         if stopped.any(|node| cluster.layouts.at_step(Step::Fill).any(|slot| slot.owners.contains(&node))) {
             self.situations.insert(Situation::OwnerDiesDuringFill);
         }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_node::model::{self, Author, Idempotency, Origin, PageQuery, RetryMark, WriteError, Written};
+use muster_node::model::{self, Author, Idempotency, Origin, PageQuery, RetryId, WriteError, Written};
 use muster_node::service::kv::Keyspace;
 use muster_node::startup::parts::SimulatedRing;
 use muster_ring_core::quorum::Consistency;
@@ -64,7 +64,7 @@ pub async fn serve(keyspace: Arc<Keyspace>, ring: SimulatedRing, mut requests: m
                 Request::Ring(key, write, consistency, answer) => {
                     send(answer, perform_on_ring(&ring, &key, write, consistency).await)
                 }
-                Request::RingLoss(key, answer) => send(answer, ring.lose(&key).await),
+                Request::RingLoss(key, answer) => send(answer, ring.erase_local_record(&key).await),
                 Request::RingCopy(answer) => {
                     let records = ring.records().await.map(BTreeMap::from_iter);
                     send(answer, RingCopy { layout: ring.layout(), records });
@@ -135,7 +135,7 @@ async fn perform(keyspace: &Keyspace, call: Call) -> Seen {
                         .iter()
                         .map(|(key, versioned)| (String::from_utf8_lossy(key).into_owned(), found(versioned))),
                 );
-                query.start_after = read.data.next();
+                query.start_after = read.data.next_start_after();
                 query.revision = Some(read.data.revision);
                 if !read.data.more {
                     all.retain(|(key, _): &(String, Found)| !key.starts_with(coordination::ALL));
@@ -149,7 +149,7 @@ async fn perform(keyspace: &Keyspace, call: Call) -> Seen {
 }
 
 async fn write(keyspace: &Keyspace, operation: model::Operation, again: Option<String>, digest: u64) -> Seen {
-    let mark = again.map(|key| RetryMark::Key(Idempotency { key, digest }));
+    let mark = again.map(|key| RetryId::Key(Idempotency { key, digest }));
     let clears = matches!(operation, model::Operation::DeletePrefix(_));
     match keyspace.write(operation, Origin { author: Author::Anonymous, mark }, TIMEOUT).await {
         Ok(Written { revision, existed }) if clears => Seen::Cleared { revision, deleted: existed },

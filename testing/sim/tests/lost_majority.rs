@@ -24,7 +24,7 @@ fn has_key(cluster: &mut Cluster, node: usize, freshness: Freshness) -> bool {
 }
 
 fn working_leader(cluster: &Cluster) -> Option<usize> {
-    (0..cluster.count()).find(|&node| cluster.look(node, |it| it.view.leads()) == Some(true))
+    (0..cluster.count()).find(|&node| cluster.look(node, |it| it.view.is_active_leader()) == Some(true))
 }
 
 #[test]

@@ -101,7 +101,7 @@ fn nodes_that_stopped_first_name_the_last_voters() {
     (2..5).for_each(|node| cluster.stop(node, false));
     (0..3).for_each(|node| cluster.start(node));
     until(&mut cluster, "the names of the missing voters", |cluster| {
-        let why = cluster.look(0, |it| it.view.why_no_leader())?;
+        let why = cluster.look(0, |it| it.view.no_leader_reason())?;
         (why == "1 of 3 voters are alive, 2 are needed; not seen: n3, n4").then_some(())
     });
     cluster.start(3);
@@ -141,7 +141,7 @@ fn a_dead_node_without_slots_holds_up_no_move() {
     let removal = spawn_on(&cluster, leader, async move {
         while !parts.lifecycle.safe_to_stop(None).await.ok {
             let deadline = Instant::now() + Duration::from_secs(1);
-            let _: Result<_, _> = parts.replication.requests.remove(id, &Author::Node, deadline).await;
+            let _: Result<_, _> = parts.replication.requests.remove_dead_member(id, &Author::Node, deadline).await;
             sleep(Duration::from_secs(1)).await;
         }
     });

@@ -1,9 +1,9 @@
 //! Supervises the command that `lock`, `register` or `watch` runs, along with all its descendants.
 //!
 //! The command stays in this program's process group, because only the foreground group may read a terminal. So signals
-//! are sent to each descendant instead of a group. On Linux, this program is a subreaper, so it still finds a
-//! descendant whose parent has exited. macOS has no subreapers, so there it finds only the orphans that it has
-//! signalled before.
+//! are sent to each descendant individually instead of to a process group. On Linux, this program is a subreaper, so it
+//! still finds a descendant whose parent has exited. macOS has no subreapers, so there this program finds an orphan
+//! only if it has signalled that process before.
 
 mod processes;
 mod watchdog;
@@ -23,16 +23,16 @@ use tokio::time::{Instant, sleep};
 pub(crate) use watchdog::Watchdog;
 
 /// The default grace period between SIGTERM and SIGKILL.
-pub(crate) const GRACE: Duration = Duration::from_secs(1);
-/// How often [`Running::stop`] checks whether any of the command's processes are still running.
+pub(crate) const KILL_GRACE_PERIOD: Duration = Duration::from_secs(1);
+/// How often [`SupervisedCommand::stop`] checks whether any of the command's processes are still running.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Listens for the termination signals SIGTERM, SIGINT, SIGHUP and SIGQUIT.
-pub(crate) struct Signals(Vec<(Signal, unix::Signal)>);
+pub(crate) struct TerminationSignals(Vec<(Signal, unix::Signal)>);
 
-impl Signals {
+impl TerminationSignals {
     /// Installs the signal handlers. A signal that was ignored at startup stays ignored, as `nohup` expects.
-    pub(crate) fn catch() -> io::Result<Self> {
+    pub(crate) fn install_handlers() -> io::Result<Self> {
         let is_handled = |signal: &Signal| !processes::is_signal_ignored(*signal);
         let signals = [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT].into_iter().filter(is_handled);
         let caught = signals.map(|signal| Ok((signal, unix::signal(SignalKind::from_raw(signal.as_raw()))?)));
@@ -40,7 +40,7 @@ impl Signals {
     }
 
     /// Waits for the next signal. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Signal {
+    pub(crate) async fn recv(&mut self) -> Signal {
         future::poll_fn(|cx| {
             let mut caught = self.0.iter_mut();
             let first = caught.find_map(|(signal, stream)| stream.poll_recv(cx).is_ready().then_some(*signal));
@@ -51,7 +51,7 @@ impl Signals {
 }
 
 /// Starts the command line `words` (a program and its arguments), as a shell would.
-fn spawn(words: &[OsString], prepare: impl Fn(&mut Command)) -> io::Result<Child> {
+fn spawn_command(words: &[OsString], prepare: impl Fn(&mut Command)) -> io::Result<Child> {
     let (program, args) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let start = |command: &mut Command| {
         prepare(command);
@@ -64,11 +64,11 @@ fn spawn(words: &[OsString], prepare: impl Fn(&mut Command)) -> io::Result<Child
         }
         started => started,
     };
-    started.map_err(|error| io::Error::other(format!("{} cannot be started: {error}", program.display())))
+    started.map_err(|error| io::Error::other(format!("failed to start {}: {error}", program.display())))
 }
 
 /// A running child command. A watchdog sends it SIGTERM if this program is killed.
-pub(crate) struct Running {
+pub(crate) struct SupervisedCommand {
     pub(crate) child: Child,
     /// The last termination signal that this program received while the command was running.
     pub(crate) signal: Option<Signal>,
@@ -80,7 +80,7 @@ pub(crate) struct Running {
     watchdog: Watchdog,
 }
 
-impl Running {
+impl SupervisedCommand {
     /// Starts a command. `prepare` sets its environment and its input.
     pub(crate) fn start(words: &[OsString], prepare: impl Fn(&mut Command)) -> io::Result<Self> {
         #[cfg(target_os = "linux")]
@@ -89,17 +89,17 @@ impl Running {
         let children = processes::list_all().into_iter().filter(|process| process.parent == Some(getpid()));
         let unrelated = children.map(|process| process.id).collect();
         let exits = unix::signal(SignalKind::child())?;
-        let child = spawn(words, prepare)?;
-        watchdog.set_child(child.id());
+        let child = spawn_command(words, prepare)?;
+        watchdog.set_child_pid(child.id());
         Ok(Self { child, signal: None, unrelated, signalled: Vec::new(), exits, watchdog })
     }
 
     /// Waits for the command to exit, and forwards termination signals to it. Cancel-safe.
-    pub(crate) async fn wait(&mut self, signals: &mut Signals) -> io::Result<ExitStatus> {
+    pub(crate) async fn wait(&mut self, signals: &mut TerminationSignals) -> io::Result<ExitStatus> {
         loop {
             tokio::select! {
                 biased;
-                signal = signals.next() => {
+                signal = signals.recv() => {
                     self.signal = Some(signal);
                     // Do not forward SIGINT or SIGQUIT in the foreground, where the terminal has already sent them to
                     // the command.
@@ -110,7 +110,7 @@ impl Running {
                 // On SIGCHLD, reap all exited children, including adopted orphans.
                 _ = self.exits.recv() => while let Some((pid, status)) = wait(WaitOptions::NOHANG)? {
                     if pid == Pid::from_child(&self.child) {
-                        self.watchdog.dismiss();
+                        self.watchdog.disarm();
                         return Ok(ExitStatus::from_raw(status.as_raw()));
                     }
                 },
@@ -125,7 +125,7 @@ impl Running {
             self.signal_descendants(Signal::TERM);
         }
         // Bound the wait, because this program cannot kill a process of another user.
-        while !self.descendants().is_empty() && Instant::now() < kill_at + GRACE {
+        while !self.list_descendants().is_empty() && Instant::now() < kill_at + KILL_GRACE_PERIOD {
             if Instant::now() >= kill_at {
                 self.signal_descendants(Signal::KILL);
             }
@@ -134,7 +134,7 @@ impl Running {
     }
 
     fn signal_descendants(&mut self, signal: Signal) {
-        self.signalled = self.descendants();
+        self.signalled = self.list_descendants();
         for process in &self.signalled {
             // Ignore errors, because the process may have just exited.
             let _: Result<_, _> = kill_process(process.id, signal);
@@ -142,10 +142,10 @@ impl Running {
     }
 
     /// Returns the command's live processes, parents first.
-    fn descendants(&self) -> Vec<Process> {
+    fn list_descendants(&self) -> Vec<Process> {
         let mut candidates = processes::list_all();
         candidates.retain(|process| !self.unrelated.contains(&process.id));
-        processes::descendants(getpid(), &self.signalled, candidates)
+        processes::select_descendants(getpid(), &self.signalled, candidates)
     }
 }
 
@@ -160,7 +160,7 @@ mod tests {
         // If this process wrote the file, a child of another test could inherit it. An open file cannot be executed.
         let write = r#"echo 'exit $1' >"$0" && chmod +x "$0""#;
         assert!(Command::new("sh").args(["-c", write]).arg(&script).status().unwrap().success());
-        let mut child = spawn(&[script.into(), "42".into()], |_| {}).unwrap();
+        let mut child = spawn_command(&[script.into(), "42".into()], |_| {}).unwrap();
         assert_eq!(child.wait().unwrap().code(), Some(42));
     }
 }

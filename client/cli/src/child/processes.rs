@@ -43,7 +43,7 @@ pub(super) fn is_in_foreground() -> bool {
 
 /// Selects the descendants of `root` among `candidates`, parents first. Processes in `earlier`, the result of a
 /// previous call, still count as descendants if init has adopted them since.
-pub(super) fn descendants(root: Pid, earlier: &[Process], mut candidates: Vec<Process>) -> Vec<Process> {
+pub(super) fn select_descendants(root: Pid, earlier: &[Process], mut candidates: Vec<Process>) -> Vec<Process> {
     // The process group distinguishes an orphan from a new process that has reused its id.
     let is_orphan = |process: &Process| {
         process.parent == Some(Pid::INIT)
@@ -62,7 +62,7 @@ pub(super) fn descendants(root: Pid, earlier: &[Process], mut candidates: Vec<Pr
 /// Whether this program ignores a signal.
 pub(super) fn is_signal_ignored(signal: Signal) -> bool {
     if !cfg!(target_os = "linux") {
-        return shell_ignores(Command::new("/bin/sh"), signal);
+        return shell_ignores_signal(Command::new("/bin/sh"), signal);
     }
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
@@ -71,7 +71,7 @@ pub(super) fn is_signal_ignored(signal: Signal) -> bool {
 
 /// Tests whether `signal` is ignored by having a shell send it to itself. The shell inherits ignored signals, and POSIX
 /// forbids it to trap them, so the trap runs only if the signal is not ignored.
-fn shell_ignores(mut shell: Command, signal: Signal) -> bool {
+fn shell_ignores_signal(mut shell: Command, signal: Signal) -> bool {
     let script = format!("trap 'exit 1' {0}; kill -{0} $$; exit 0", signal.as_raw());
     shell.args(["-c", &script]).output().is_ok_and(|output| output.status.success())
 }
@@ -121,8 +121,8 @@ mod tests {
             command.args(["-c", r#"trap '' HUP; exec "$0" "$@""#, "/bin/sh"]);
             command
         };
-        assert!(shell_ignores(with_nohup(), Signal::HUP));
-        assert!(!shell_ignores(with_nohup(), Signal::TERM));
+        assert!(shell_ignores_signal(with_nohup(), Signal::HUP));
+        assert!(!shell_ignores_signal(with_nohup(), Signal::TERM));
     }
 
     #[test]
@@ -133,7 +133,7 @@ mod tests {
         let reused_id = process("11", "1", "11");
         let orphan = process("12", "1", "10");
         let child_of_orphan = process("13", "12", "10");
-        let found = descendants(root.id, &earlier, vec![root, reused_id, child_of_orphan, orphan]);
+        let found = select_descendants(root.id, &earlier, vec![root, reused_id, child_of_orphan, orphan]);
         assert_eq!(found, [orphan, child_of_orphan]);
     }
 }

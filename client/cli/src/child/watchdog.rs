@@ -4,8 +4,9 @@
 //! muster ── pipe ──> /bin/sh ── SIGTERM, once the pipe closes ──> child
 //! ```
 //!
-//! The kernel closes the pipe however this program ends. The watchdog is a shell and not a second `muster`, so that it
-//! survives `killall -9 muster`. Only where no shell exists, as in the images, a second `muster` takes its place.
+//! The kernel closes the pipe no matter how this program exits. The watchdog is a shell and not a second `muster`, so
+//! that it survives `killall -9 muster`. If there is no shell, as in the Docker images, a second `muster` process acts
+//! as the watchdog.
 
 use std::io::{self, Write};
 use std::os::unix::process::CommandExt;
@@ -32,13 +33,16 @@ impl Watchdog {
         let shell = spawn_detached(Command::new("/bin/sh").args(["-c", SCRIPT]));
         let process = shell.or_else(|_| spawn_detached(Command::new(std::env::current_exe()?).arg(FLAG)));
         if let Err(error) = &process {
-            log::warn!("if this program is killed, its child will keep running: no watchdog can be started: {error}");
+            log::warn!(
+                "failed to start the watchdog, so the child process will keep running if muster is killed: {error}"
+            );
         }
         Self { process: process.ok() }
     }
 
-    /// Acts as the watchdog if this program was started as one, and then returns its exit status.
-    pub(crate) fn run_if_asked() -> Option<ExitCode> {
+    /// Runs the watchdog and returns its exit status if this program was started with `--watchdog`. Otherwise returns
+    /// `None`.
+    pub(crate) fn run_if_watchdog_flag_given() -> Option<ExitCode> {
         if std::env::args_os().nth(1)? != FLAG {
             return None;
         }
@@ -53,13 +57,13 @@ impl Watchdog {
     }
 
     /// Tells the watchdog which child to stop.
-    pub(crate) fn set_child(&mut self, pid: u32) {
+    pub(crate) fn set_child_pid(&mut self, pid: u32) {
         self.write_line(&format!("{pid}\n"));
     }
 
     /// Makes the watchdog exit without killing the child. Call this once the child is reaped, because its process id
     /// may then be reused.
-    pub(crate) fn dismiss(&mut self) {
+    pub(crate) fn disarm(&mut self) {
         self.write_line("\n");
         self.close_and_wait();
     }
@@ -108,7 +112,7 @@ mod tests {
     fn signal_after(end: impl FnOnce(Watchdog)) -> Option<i32> {
         let mut watchdog = Watchdog::start();
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
-        watchdog.set_child(child.id());
+        watchdog.set_child_pid(child.id());
         end(watchdog);
         child.wait().unwrap().signal()
     }
@@ -120,6 +124,6 @@ mod tests {
 
     #[test]
     fn a_dismissed_watchdog_sends_no_signal() {
-        assert_eq!(signal_after(|mut watchdog| watchdog.dismiss()), None);
+        assert_eq!(signal_after(|mut watchdog| watchdog.disarm()), None);
     }
 }

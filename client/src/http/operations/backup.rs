@@ -13,7 +13,7 @@ use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
 use crate::http::transport::Request;
-use crate::http::transport::target::Target;
+use crate::http::transport::target::RequestTarget;
 
 /// How long the client waits for the next chunk of a backup.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -25,8 +25,8 @@ pub enum BackupError {
     /// No node started the backup, so nothing was written to the destination.
     #[error(transparent)]
     Cluster(#[from] Error),
-    /// The bytes that were written are not a whole backup. Another attempt may succeed.
-    #[error("the backup is unusable: {0}")]
+    /// The data written to the destination is incomplete or corrupt. Another attempt may succeed.
+    #[error("incomplete backup: {0}")]
     Incomplete(String),
     /// Writing to the destination failed.
     #[error(transparent)]
@@ -64,7 +64,7 @@ impl Client {
     /// - [`BackupError::Cluster`] if the backup did not start: with [`ErrorCode::Forbidden`] without the role `root`,
     ///   [`ErrorCode::NoLeader`] without a quorum, [`ErrorCode::NotReady`] while a part of the ring is unavailable, or
     ///   another of the [common errors](Error#common-errors).
-    /// - [`BackupError::Incomplete`] if the stream broke off or its checksum is wrong.
+    /// - [`BackupError::Incomplete`] if the download was interrupted or its checksum is wrong.
     /// - [`BackupError::Io`] if writing to `to` failed.
     pub async fn backup(&self, to: impl Write) -> Result<Summary, BackupError> {
         self.backup_with(BackupOptions::default(), to).await
@@ -75,23 +75,28 @@ impl Client {
     /// # Errors
     /// As for [`Self::backup`].
     pub async fn backup_with(&self, options: BackupOptions, mut to: impl Write) -> Result<Summary, BackupError> {
-        let target = Target::new("/backup")
-            .query_if("without_ring", options.without_ring.then_some(true))
-            .query_if("stale", options.allow_stale.then_some(true));
+        let target = RequestTarget::new("/backup")
+            .with_optional_query("without_ring", options.without_ring.then_some(true))
+            .with_optional_query("stale", options.allow_stale.then_some(true));
         let incomplete = |why: &str| BackupError::Incomplete(why.to_owned());
-        let request = Request { waits: true, streams: true, slow: true, ..Request::get(target.into_string()) };
-        let mut response = self.call(&request, Destination::Any, None).await?;
+        let request = Request {
+            may_wait_on_node: true,
+            streams_response: true,
+            ignores_attempt_timeout: true,
+            ..Request::get(target.into_string())
+        };
+        let mut response = self.send_with_retries(&request, Destination::Any, None).await?;
         let mut body = response
-            .rest
+            .body_stream
             .take()
-            .ok_or_else(|| response.invalid_response_error(false, "it is not a backup".to_owned()))?;
+            .ok_or_else(|| response.invalid_response_error(false, "the response is not a backup".to_owned()))?;
         let mut verifier = Verifier::new(io::empty());
         loop {
             let piece = match timeout(IDLE_TIMEOUT, body.chunk()).await {
                 Ok(Ok(Some(piece))) => piece,
                 Ok(Ok(None)) => break,
                 Ok(Err(_)) | Err(_) => {
-                    return Err(incomplete("it broke off; see `muster doctor` and the log of the node"));
+                    return Err(incomplete("the download was interrupted; check `muster doctor` and the node's log"));
                 }
             };
             verifier.update(&piece);
@@ -100,7 +105,9 @@ impl Client {
         to.flush()?;
         let verified = verifier.finish().map_err(|error| incomplete(&error.to_string()))?;
         serde_json::from_slice(&verified.last_block).map_err(|_| {
-            incomplete("the node leaves out the ring; upgrade it to 3.8, or use the client of its release")
+            incomplete(
+                "the node is too old to back up the ring; upgrade it to 3.8, or use a client of the same release",
+            )
         })
     }
 }

@@ -12,7 +12,7 @@ use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
 use crate::http::transport::Request;
-use crate::http::transport::target::Target;
+use crate::http::transport::target::RequestTarget;
 
 impl Client {
     /// Lists the members as the responding node sees them.
@@ -60,17 +60,17 @@ impl Client {
     /// # Errors
     /// [`Error::NoResponse`] or [`Error::InvalidResponse`]. The call is not retried.
     pub async fn readiness(&self) -> Result<Health, Error> {
-        self.send_once(&Request::get("/readyz".to_owned())).await?.json(false)
+        self.send_once(&Request::get("/readyz".to_owned())).await?.parse_json(false)
     }
 
     /// Checks whether both keyspaces would keep a healthy quorum after losing any one node and its disk. The responding
     /// node probes all others, which takes two seconds if any of them is unresponsive.
     ///
     /// # Errors
-    /// Only the [common errors](Error#common-errors). If it is not safe, the result is a failed [`Check`].
+    /// Only the [common errors](Error#common-errors). If stopping a node is not safe, the result is a failed [`Check`].
     pub async fn safe_to_stop(&self) -> Result<Check, Error> {
-        let request = Request { slow: true, ..Request::get("/cluster/safe-to-stop".to_owned()) };
-        self.call(&request, Destination::Any, None).await?.into_json()
+        let request = Request { ignores_attempt_timeout: true, ..Request::get("/cluster/safe-to-stop".to_owned()) };
+        self.send_with_retries(&request, Destination::Any, None).await?.into_json()
     }
 
     /// Like [`Self::safe_to_stop`], but only for the member `id`, which may be unhealthy itself.
@@ -79,8 +79,9 @@ impl Client {
     /// [`ErrorCode::NotFound`] if there is no such member, [`ErrorCode::BadRequest`] from a node before release 4.0,
     /// and the [common errors](Error#common-errors).
     pub async fn safe_to_stop_node(&self, id: Uuid) -> Result<Check, Error> {
-        let request = Request { slow: true, ..Request::get(format!("/cluster/safe-to-stop?node={id}")) };
-        self.call(&request, Destination::Leader, None).await?.into_json()
+        let request =
+            Request { ignores_attempt_timeout: true, ..Request::get(format!("/cluster/safe-to-stop?node={id}")) };
+        self.send_with_retries(&request, Destination::Leader, None).await?.into_json()
     }
 
     /// Diagnoses the cluster. The responding node queries all others, which takes two seconds if any of them is
@@ -89,8 +90,8 @@ impl Client {
     /// # Errors
     /// Only the [common errors](Error#common-errors).
     pub async fn cluster_health(&self) -> Result<ClusterHealth, Error> {
-        let request = Request { slow: true, ..Request::get("/cluster/health".to_owned()) };
-        self.call(&request, Destination::Any, None).await?.into_json()
+        let request = Request { ignores_attempt_timeout: true, ..Request::get("/cluster/health".to_owned()) };
+        self.send_with_retries(&request, Destination::Any, None).await?.into_json()
     }
 
     /// Sets a value of the replicated configuration: `voters`, `min_voters`, `replace_after`, `history_keep` or
@@ -102,11 +103,17 @@ impl Client {
     /// - [`ErrorCode::Conflict`] if the setting needs a newer cluster version.
     /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn set_config(&self, name: &str, value: impl Into<String>) -> Result<(), Error> {
-        let target = Target::new("/cluster/config").segment(name);
+        let target = RequestTarget::new("/cluster/config").with_path_segment(name);
         let value = ConfigValue::new(value);
         let request = Request::json_write(Method::PUT, target.into_string(), &value)?;
         // Setting a value is idempotent, so the request can be retried.
-        self.call(&Request { repeatable: true, waits: true, ..request }, Destination::Leader, None).await.map(drop)
+        self.send_with_retries(
+            &Request { is_idempotent: true, may_wait_on_node: true, ..request },
+            Destination::Leader,
+            None,
+        )
+        .await
+        .map(drop)
     }
 
     /// Transfers leadership to `to`, or else to the best-prepared voter, and returns once that node is the leader.
@@ -117,16 +124,16 @@ impl Client {
     /// - [`ErrorCode::Conflict`] if that member cannot lead now, or no other voter can.
     /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn transfer_leader(&self, to: Option<Uuid>) -> Result<(), Error> {
-        self.post_change("/cluster/leader/transfer".to_owned(), &TransferRequest::new(to)).await
+        self.post_admin_request("/cluster/leader/transfer".to_owned(), &TransferRequest::new(to)).await
     }
 
-    /// Raises the revision of the store to at least `revision`. That drops the history, and ends all watches.
+    /// Raises the revision of the store to at least `revision`. This compacts the whole history, and ends all watches.
     ///
     /// # Errors
     /// - [`ErrorCode::BadRequest`] if the revision exceeds the maximum.
     /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn raise_revision(&self, revision: u64) -> Result<(), Error> {
-        self.post_change("/cluster/revision".to_owned(), &Revision::new(revision)).await
+        self.post_admin_request("/cluster/revision".to_owned(), &Revision::new(revision)).await
     }
 
     /// Finalizes an upgrade of nodes that run with `--hold-version`. Afterwards, the previous release can no longer
@@ -136,7 +143,7 @@ impl Client {
     /// - [`ErrorCode::Conflict`] while a member runs an older release.
     /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn finalize_upgrade(&self) -> Result<(), Error> {
-        self.post_change("/cluster/upgrade/finalize".to_owned(), &serde_json::Map::new()).await
+        self.post_admin_request("/cluster/upgrade/finalize".to_owned(), &serde_json::Map::new()).await
     }
 
     /// Removes a running member permanently. Its data stays on its disk, but the node cannot rejoin with it.
@@ -146,7 +153,7 @@ impl Client {
     /// - [`ErrorCode::Conflict`] if the member is down, or the cluster needs it.
     /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn leave(&self, member: Uuid) -> Result<(), Error> {
-        self.post_change(format!("/cluster/members/{member}/leave"), &serde_json::Map::new()).await
+        self.post_admin_request(format!("/cluster/members/{member}/leave"), &serde_json::Map::new()).await
     }
 
     /// Removes a dead member permanently.
@@ -156,18 +163,22 @@ impl Client {
     /// - [`ErrorCode::Conflict`] if the member is alive, or the cluster needs it.
     /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn remove(&self, member: Uuid) -> Result<(), Error> {
-        self.post_change(format!("/cluster/members/{member}/remove"), &serde_json::Map::new()).await
+        self.post_admin_request(format!("/cluster/members/{member}/remove"), &serde_json::Map::new()).await
     }
 
     pub(crate) async fn get_json<T: DeserializeOwned>(&self, path: &str) -> Result<T, Error> {
         let request = Request { waits_for_quorum: false, ..Request::get(path.to_owned()) };
-        self.call(&request, Destination::Any, None).await?.into_json()
+        self.send_with_retries(&request, Destination::Any, None).await?.into_json()
     }
 
-    pub(crate) async fn post_change(&self, target: String, body: &impl serde::Serialize) -> Result<(), Error> {
+    pub(crate) async fn post_admin_request(&self, target: String, body: &impl serde::Serialize) -> Result<(), Error> {
         // Mark the request as slow, so that the client keeps waiting for one node. Trying another node in the meantime
         // would request the same change twice.
-        let request = Request { slow: true, waits: true, ..Request::json_write(Method::POST, target, body)? };
-        self.call(&request, Destination::Leader, None).await.map(drop)
+        let request = Request {
+            ignores_attempt_timeout: true,
+            may_wait_on_node: true,
+            ..Request::json_write(Method::POST, target, body)?
+        };
+        self.send_with_retries(&request, Destination::Leader, None).await.map(drop)
     }
 }

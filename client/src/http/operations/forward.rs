@@ -33,7 +33,8 @@ impl std::fmt::Debug for RawResponse {
 
 impl Client {
     /// Sends any HTTP request to one node with this client's credentials, and returns its response whatever the status.
-    /// `target` is the path with the query. The request is not retried, but the next one avoids a node that has failed.
+    /// `target` is the path with the query. The request is not retried, but if the node fails, the next request goes to
+    /// another node.
     ///
     /// # Errors
     /// [`Error::Invalid`] for a malformed method, target or header, and [`Error::NoResponse`] if the node does not
@@ -45,21 +46,21 @@ impl Client {
         headers: Headers,
         body: Bytes,
     ) -> Result<RawResponse, Error> {
-        let invalid = |what: &str| Error::Invalid(format!("the request has an invalid {what}"));
+        let invalid = |what: &str| Error::Invalid(format!("invalid request {what}"));
         if !target.starts_with('/') {
             return Err(invalid("path"));
         }
         let method: Method = method.parse().map_err(|_| invalid("method"))?;
-        let mut request = Request { writes: !method.is_safe(), method, body, ..Request::get(target.to_owned()) };
+        let mut request = Request { is_write: !method.is_safe(), method, body, ..Request::get(target.to_owned()) };
         request.cluster = self.cluster_id();
-        request.streams = true;
-        request.slow = true;
+        request.streams_response = true;
+        request.ignores_attempt_timeout = true;
         for (name, value) in headers {
             let name = HeaderName::try_from(name).map_err(|_| invalid("header"))?;
             request.headers.append(name, HeaderValue::try_from(value).map_err(|_| invalid("header"))?);
         }
         let response = self.send_once(&request).await?;
-        let rest = stream::try_unfold(response.rest, async |rest| {
+        let rest = stream::try_unfold(response.body_stream, async |rest| {
             let Some(mut response) = rest else { return Ok(None) };
             let chunk = response.chunk().await.map_err(io::Error::other)?;
             Ok(chunk.map(|chunk| (chunk, Some(response))))

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
-use super::write::{Write, json};
+use super::write::{WriteBuilder, encode_json_body};
 #[cfg(doc)]
 use crate::api::ErrorCode;
 use crate::api::Key;
@@ -21,15 +21,16 @@ use crate::http::clock::ClockReading;
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
 use crate::http::transport::Request;
-use crate::http::transport::target::Target;
+use crate::http::transport::target::RequestTarget;
 
 /// The minimum delay between renewals. [`Lease::lost`] also checks the clock at this interval, so that it notices when
 /// the machine was suspended.
-const PAUSE: Duration = Duration::from_millis(100);
+const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A lease that renews itself. See [`Client::lease`].
 ///
-/// Dropping it ends the renewals, and the lease expires. [`Self::revoke`] ends it at once.
+/// Dropping this value stops the renewals, so the lease expires after its TTL. [`Self::revoke`] ends the lease
+/// immediately.
 #[derive(Debug)]
 pub struct Lease {
     client: Client,
@@ -37,14 +38,15 @@ pub struct Lease {
     ttl: Duration,
     /// When the client sent the last successful grant or renewal; `None` once the lease has ended.
     confirmed: Arc<watch::Sender<Option<ClockReading>>>,
-    renewing: AbortHandle,
+    renewal_task: AbortHandle,
     /// Whether dropping the lease revokes it. This is set while waiting for a lock, because an abandoned key in the
     /// lock's queue would block other clients until the lease expires.
     pub(crate) revokes_on_drop: bool,
 }
 
 impl Client {
-    /// Grants a lease, and renews it three times in each `ttl` until it is dropped. `ttl` is at least one second.
+    /// Grants a lease, and renews it every third of `ttl` until the [`Lease`] is dropped. `ttl` must be at least one
+    /// second.
     ///
     /// ```no_run
     /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
@@ -61,8 +63,9 @@ impl Client {
         let asked = ClockReading::now();
         let GrantResponse { id, ttl: Span(ttl), .. } = self.grant(ttl).await?;
         let confirmed = Arc::new(watch::Sender::new(Some(asked)));
-        let renewing = tokio::spawn(keep_alive(self.for_background_task(), id, ttl, confirmed.clone())).abort_handle();
-        Ok(Lease { client: self.clone(), id, ttl, confirmed, renewing, revokes_on_drop: false })
+        let renewal_task =
+            tokio::spawn(keep_lease_alive(self.for_background_task(), id, ttl, confirmed.clone())).abort_handle();
+        Ok(Lease { client: self.clone(), id, ttl, confirmed, renewal_task, revokes_on_drop: false })
     }
 
     /// Grants a lease without renewing it automatically. The caller must call [`Self::renew`].
@@ -71,10 +74,10 @@ impl Client {
     /// [`ErrorCode::BadRequest`] unless `ttl` is between one second and ten years, and the
     /// [common errors](Error#common-errors).
     pub async fn grant(&self, ttl: Duration) -> Result<GrantResponse, Error> {
-        Write::new(self, Method::POST, Ok("/leases".to_owned()), json(&GrantRequest::new(ttl))?)
+        WriteBuilder::new(self, Method::POST, Ok("/leases".to_owned()), encode_json_body(&GrantRequest::new(ttl))?)
             .send()
             .await?
-            .json(true)
+            .parse_json(true)
     }
 
     /// Renews a lease for its full TTL. Returns `None` if the lease has ended.
@@ -83,8 +86,9 @@ impl Client {
     /// [`ErrorCode::Forbidden`] unless the user may write all keys of the lease, and the
     /// [common errors](Error#common-errors).
     pub async fn renew(&self, id: LeaseId) -> Result<Option<GrantResponse>, Error> {
-        let request = Request { method: Method::POST, waits: true, ..Request::get(format!("/leases/{id}/renew")) };
-        self.call(&request, Destination::Leader, None).await?.json_if_found()
+        let request =
+            Request { method: Method::POST, may_wait_on_node: true, ..Request::get(format!("/leases/{id}/renew")) };
+        self.send_with_retries(&request, Destination::Leader, None).await?.parse_json_if_found()
     }
 
     /// Ends a lease and deletes its keys.
@@ -93,7 +97,10 @@ impl Client {
     /// [`ErrorCode::NotFound`] if the lease has ended, [`ErrorCode::Forbidden`] unless the user may write all of its
     /// keys, and the [common errors](Error#common-errors).
     pub async fn revoke(&self, id: LeaseId) -> Result<RevokeResponse, Error> {
-        Write::new(self, Method::DELETE, Ok(format!("/leases/{id}")), Bytes::new()).send().await?.json(true)
+        WriteBuilder::new(self, Method::DELETE, Ok(format!("/leases/{id}")), Bytes::new())
+            .send()
+            .await?
+            .parse_json(true)
     }
 
     /// Returns the remaining time of a lease and a page of its keys, or `None` if the lease has ended.
@@ -102,20 +109,28 @@ impl Client {
     /// [`ErrorCode::Forbidden`] unless the user may read the keys of the lease, and the
     /// [common errors](Error#common-errors).
     pub async fn lease_info(&self, id: LeaseId, start_after: Option<&Key>) -> Result<Option<LeaseInfo>, Error> {
-        self.read(Target::new(format!("/leases/{id}")).query_bytes("start_after", start_after), Destination::Leader)
-            .await?
-            .json_if_found()
+        self.send_read(
+            RequestTarget::new(format!("/leases/{id}")).with_query_bytes("start_after", start_after),
+            Destination::Leader,
+        )
+        .await?
+        .parse_json_if_found()
     }
 }
 
 /// Renews a lease periodically. Stops once the lease has ended, or no renewal has succeeded for a whole TTL.
-async fn keep_alive(client: Client, id: LeaseId, ttl: Duration, confirmed: Arc<watch::Sender<Option<ClockReading>>>) {
+async fn keep_lease_alive(
+    client: Client,
+    id: LeaseId,
+    ttl: Duration,
+    confirmed: Arc<watch::Sender<Option<ClockReading>>>,
+) {
     let mut cluster = client.cluster_id();
     loop {
         let Some(last) = *confirmed.borrow() else { return };
-        sleep((ttl / 3).saturating_sub(last.age()).max(PAUSE)).await;
+        sleep((ttl / 3).saturating_sub(last.elapsed()).max(MIN_RENEWAL_INTERVAL)).await;
         let asked = ClockReading::now();
-        let renewed = match client.check_not_replaced(&mut cluster) {
+        let renewed = match client.check_cluster_not_replaced(&mut cluster) {
             Ok(()) => client.renew(id).await,
             Err(replaced) => Err(replaced),
         };
@@ -123,17 +138,17 @@ async fn keep_alive(client: Client, id: LeaseId, ttl: Duration, confirmed: Arc<w
             // Ignore a renewal that succeeds after a full TTL, because the caller may already have been told that the
             // lease is lost.
             Ok(renewed) => {
-                let is_alive = renewed.is_some() && last.age() < ttl;
+                let is_alive = renewed.is_some() && last.elapsed() < ttl;
                 confirmed.send_replace(is_alive.then_some(asked));
             }
             // Treat the lease as lost. The restored cluster may still have the lease, but lacks the locks and keys that
             // were attached to it after the backup.
             Err(error @ Error::ClusterReplaced { .. }) => {
-                log::warn!("the lease {id} is lost: {error}");
+                log::warn!("lost lease {id}: {error}");
                 confirmed.send_replace(None);
             }
-            Err(_) if last.age() >= ttl => return,
-            Err(error) => log::warn!("the lease {id} was not renewed: {error}"),
+            Err(_) if last.elapsed() >= ttl => return,
+            Err(error) => log::warn!("failed to renew lease {id}: {error}"),
         }
     }
 }
@@ -146,7 +161,7 @@ impl Lease {
 
     /// Returns how long the lease is guaranteed to last even if no renewal succeeds, or zero once it is lost.
     pub fn remaining(&self) -> Duration {
-        self.confirmed.borrow().map_or(Duration::ZERO, |asked| self.ttl.saturating_sub(asked.age()))
+        self.confirmed.borrow().map_or(Duration::ZERO, |asked| self.ttl.saturating_sub(asked.elapsed()))
     }
 
     /// Waits until the lease has ended, or may have expired because no renewal succeeded in time. Cancel-safe.
@@ -154,12 +169,12 @@ impl Lease {
         self.ends_within(Duration::ZERO).await;
     }
 
-    /// Like [`Self::lost`], but returns `margin` earlier if the renewals fail. That leaves time to stop some work. Keep
-    /// `margin` below half of the time to live.
+    /// Like [`Self::lost`], but if renewals fail, returns `margin` before the lease can expire. This gives the caller
+    /// time to stop its work. Keep `margin` below half of the TTL.
     pub async fn ends_within(&self, margin: Duration) {
         let mut confirmed = self.confirmed.subscribe();
         while let Some(left) = self.remaining().checked_sub(margin).filter(|left| !left.is_zero()) {
-            let _: Result<_, _> = tokio::time::timeout(left.min(PAUSE), confirmed.changed()).await;
+            let _: Result<_, _> = tokio::time::timeout(left.min(MIN_RENEWAL_INTERVAL), confirmed.changed()).await;
         }
     }
 
@@ -182,7 +197,7 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        self.renewing.abort();
+        self.renewal_task.abort();
         if self.revokes_on_drop
             && let Ok(runtime) = Handle::try_current()
         {

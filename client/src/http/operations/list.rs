@@ -8,7 +8,7 @@ use futures_util::Stream;
 use futures_util::stream::try_unfold;
 
 use super::read::{Entry, Freshness, ReadInfo, read_options};
-use super::write::Call;
+use super::write::CallFuture;
 #[cfg(doc)]
 use crate::api::ErrorCode;
 use crate::api::kv::{Item, Page};
@@ -16,7 +16,7 @@ use crate::api::{Key, header};
 use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::transport::Request;
-use crate::http::transport::target::Target;
+use crate::http::transport::target::RequestTarget;
 
 /// The options of a listing; await it to fetch the first page. See [`Client::list`].
 #[derive(Debug, Clone)]
@@ -32,10 +32,11 @@ pub struct ListBuilder {
     timeout: Option<Duration>,
 }
 
-/// A listing in byte order of the keys. All pages show the revision of the first, so the listing is one consistent
-/// snapshot. The client keeps one page in memory.
+/// A listing in byte order of the keys. All pages are read at the revision of the first page, so the listing is one
+/// consistent snapshot. The client keeps one page in memory.
 ///
-/// Until a new or restored cluster has begun its history, later pages may show a later state.
+/// The exception is a new or restored cluster that does not record its history yet. There, later pages may be read at a
+/// later revision.
 #[derive(Debug, Clone)]
 pub struct List {
     revision: u64,
@@ -92,15 +93,15 @@ impl ListBuilder {
 
     /// Fetches one page, and returns a listing that begins with it.
     async fn fetch_page(mut self) -> Result<List, Error> {
-        let target = Target::new("/kv")
-            .query_bytes("prefix", Some(self.prefix.as_bytes()).filter(|prefix| !prefix.is_empty()))
-            .query_bytes("start_after", self.start_after.as_ref())
-            .query_if("revision", self.revision)
-            .query_if("keys_only", self.keys_only.then_some(true))
-            .query_if("limit", self.page_size);
+        let target = RequestTarget::new("/kv")
+            .with_query_bytes("prefix", Some(self.prefix.as_bytes()).filter(|prefix| !prefix.is_empty()))
+            .with_query_bytes("start_after", self.start_after.as_ref())
+            .with_optional_query("revision", self.revision)
+            .with_optional_query("keys_only", self.keys_only.then_some(true))
+            .with_optional_query("limit", self.page_size);
         let target = self.freshness.add_to_query(target, &self.client);
-        let request = Request { waits: true, ..Request::get(target.into_string()) };
-        let response = self.client.call(&request, self.freshness.destination(), self.timeout).await?;
+        let request = Request { may_wait_on_node: true, ..Request::get(target.into_string()) };
+        let response = self.client.send_with_retries(&request, self.freshness.destination(), self.timeout).await?;
         let read = ReadInfo::from_response(&response);
         let has_history = response.header_text(header::OLDEST_REVISION).is_some();
         let Page { revision, items, next, .. } = response.into_json()?;
@@ -118,7 +119,7 @@ impl ListBuilder {
 
 impl IntoFuture for ListBuilder {
     type Output = Result<List, Error>;
-    type IntoFuture = Call<List>;
+    type IntoFuture = CallFuture<List>;
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.fetch_page())

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::lease::Lease;
 use super::watch::Watch;
-use super::write::Call;
+use super::write::CallFuture;
 use crate::api::kv::Value;
 use crate::api::lease::{AcquireRequest, Holder, lock_prefix};
 use crate::api::quantity::Span;
@@ -22,17 +22,18 @@ use crate::http::client::{Client, FOREVER};
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
 use crate::http::transport::Request;
-use crate::http::transport::target::Target;
+use crate::http::transport::target::RequestTarget;
 
-/// The default TTL of a lock's lease. It outlasts several elections, but a dead holder does not block others for long.
+/// The default TTL of a lock's lease. It is long enough to survive several leader elections, and short enough that a
+/// dead holder does not block other clients for long.
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
 /// The maximum duration of one long poll for a lock. It is short so that the client soon moves on from a hung node. The
 /// client keeps its position in the queue between polls.
-const POLL: Duration = Duration::from_secs(5);
+const LONG_POLL_DURATION: Duration = Duration::from_secs(5);
 /// How long the client tries to leave the lock's queue after it has stopped waiting for the lock.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause after a request that failed.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A request for a lock; await it. See [`Client::lock`].
 #[derive(Debug, Clone)]
@@ -47,7 +48,8 @@ pub struct LockBuilder {
 
 /// A lock that this client holds. Its lease renews itself.
 ///
-/// If it is dropped, the lock is free after its time to live. [`Self::release`] frees it at once.
+/// If this value is dropped, the lock is released when its TTL expires. [`Self::release`] releases the lock
+/// immediately.
 #[derive(Debug)]
 pub struct Lock {
     client: Client,
@@ -55,7 +57,8 @@ pub struct Lock {
     lease: Lease,
 }
 
-/// An election among the instances of a program: a lock whose holder tells the others who it is.
+/// An election among the instances of a program: a lock whose holder is the leader and publishes a value, such as its
+/// address.
 #[derive(Debug, Clone)]
 pub struct Election {
     client: Client,
@@ -63,7 +66,7 @@ pub struct Election {
 }
 
 impl Client {
-    /// Waits for a lock. Clients get it in the order in which they asked.
+    /// Waits for a lock. Clients acquire the lock in the order in which they requested it.
     ///
     /// A holder can lose its lock without noticing in time, for example while its process is paused. So pass
     /// [`Lock::token`] to the resource that the lock protects, or add [`Lock::fencing_condition`] to transactions.
@@ -71,7 +74,7 @@ impl Client {
     ///
     /// # Errors
     /// - [`ErrorCode::Conflict`] if another client still holds the lock after [`LockBuilder::wait`], or
-    ///   [`ErrorCode::NotFound`] if the lease of this request ended just then.
+    ///   [`ErrorCode::NotFound`] if the lease of this request expired at the end of the wait.
     /// - [`Error::Invalid`] if the name is not a valid key, and [`ErrorCode::BadRequest`] if it has more than 256 bytes
     ///   or the TTL is invalid.
     /// - [`ErrorCode::TooLarge`] if the value is too large.
@@ -93,7 +96,7 @@ impl Client {
     ///   bytes.
     /// - The [common errors](Error#common-errors).
     pub async fn holder(&self, name: impl Into<Key>) -> Result<Option<Holder>, Error> {
-        self.read(Target::new(lock_path(&name.into())?), Destination::Leader).await?.json_if_found()
+        self.send_read(RequestTarget::new(lock_path(&name.into())?), Destination::Leader).await?.parse_json_if_found()
     }
 
     /// Returns the election of this name. `client/examples/election.rs` shows its use.
@@ -158,19 +161,24 @@ impl LockBuilder {
     /// replaced with a new lease.
     async fn poll_until_acquired(&self, path: &str, until: Instant, lease: &mut Lease) -> Result<Holder, Error> {
         loop {
-            // Join the queue, or keep waiting in it. A grant counts only if the lease is still known to be alive.
-            let wait = until.saturating_duration_since(Instant::now()).min(POLL);
+            // Join the queue, or keep waiting in it. Accept the lock only if the lease cannot have expired in the
+            // meantime.
+            let wait = until.saturating_duration_since(Instant::now()).min(LONG_POLL_DURATION);
             let mut body = AcquireRequest::with_lease(lease.id());
             body.wait = Some(Span(wait));
             body.value = Some(self.value.clone());
             let request = Request {
-                repeatable: true,
-                slow: true,
-                waits: true,
+                is_idempotent: true,
+                ignores_attempt_timeout: true,
+                may_wait_on_node: true,
                 ..Request::json_write(Method::POST, path.to_owned(), &body)?
             };
-            let error = match self.client.call(&request, Destination::Leader, Some(wait + POLL)).await {
-                Ok(response) if !lease.remaining().is_zero() => return response.json(true),
+            let error = match self
+                .client
+                .send_with_retries(&request, Destination::Leader, Some(wait + LONG_POLL_DURATION))
+                .await
+            {
+                Ok(response) if !lease.remaining().is_zero() => return response.parse_json(true),
                 response => response.err(),
             };
 
@@ -183,12 +191,13 @@ impl LockBuilder {
                 }
             }
 
-            // After a conflict the node has already waited, so only other failures need a pause.
+            // Pause before retrying, except after `Conflict`, which the node returns only after its long poll has
+            // ended.
             if code != Some(ErrorCode::Conflict) {
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
             if lease.remaining().is_zero() || code == Some(ErrorCode::NotFound) {
-                // Queue up again with a new lease. After a temporary failure, the next attempt tries again.
+                // Rejoin the queue with a new lease. If the grant fails temporarily, the next iteration retries it.
                 let mut new = match self.client.lease(self.ttl).await {
                     Ok(new) => new,
                     Err(error) if error.is_temporary() => continue,
@@ -204,7 +213,7 @@ impl LockBuilder {
 
 impl IntoFuture for LockBuilder {
     type Output = Result<Lock, Error>;
-    type IntoFuture = Call<Lock>;
+    type IntoFuture = CallFuture<Lock>;
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async {
@@ -250,7 +259,7 @@ impl Lock {
                         Ok(_) | Err(_) => {}
                     }
                 }
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
         };
         tokio::select! {
@@ -310,7 +319,7 @@ impl Election {
                     Ok(_) => {
                         changes.try_next().await?;
                     }
-                    Err(error) if error.is_temporary() => sleep(PAUSE).await,
+                    Err(error) if error.is_temporary() => sleep(RETRY_DELAY).await,
                     Err(error) => return Err(error),
                 }
             }

@@ -13,7 +13,7 @@ use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
 use crate::http::transport::Request;
-use crate::http::transport::target::Target;
+use crate::http::transport::target::RequestTarget;
 
 impl Client {
     /// Counts keys and bytes by directory, 1 to 32 levels below a prefix. The node scans the keys, so allow a long
@@ -22,8 +22,9 @@ impl Client {
     /// # Errors
     /// [`ErrorCode::BadRequest`] for an invalid depth or prefix, and the [common errors](Error#common-errors).
     pub async fn usage(&self, keyspace: KeyspaceKind, prefix: &Key, depth: usize) -> Result<Usage, Error> {
-        let target = Target::new("/usage").query_bytes("prefix", Some(prefix)).query("depth", depth);
-        self.fetch_overview(target.query_if("keyspace", (keyspace == KeyspaceKind::Ring).then_some("ring"))).await
+        let target = RequestTarget::new("/usage").with_query_bytes("prefix", Some(prefix)).with_query("depth", depth);
+        self.fetch_overview(target.with_optional_query("keyspace", (keyspace == KeyspaceKind::Ring).then_some("ring")))
+            .await
     }
 
     /// Counts the requests of the last ten seconds on all nodes, by client and by prefix. `depth` is 1 to 3 directory
@@ -32,7 +33,7 @@ impl Client {
     /// # Errors
     /// [`ErrorCode::BadRequest`] for an invalid depth, and the [common errors](Error#common-errors).
     pub async fn traffic(&self, depth: usize) -> Result<Traffic, Error> {
-        self.fetch_overview(Target::new("/cluster/traffic").query("depth", depth)).await
+        self.fetch_overview(RequestTarget::new("/cluster/traffic").with_query("depth", depth)).await
     }
 
     /// Lists up to 1,000 leases. To continue a listing, pass the previous page's `next` as `start_after`.
@@ -40,9 +41,11 @@ impl Client {
     /// # Errors
     /// Only the [common errors](Error#common-errors).
     pub async fn leases(&self, start_after: Option<LeaseId>) -> Result<LeasePage, Error> {
-        let target = Target::new("/leases").query("limit", MAX_PAGE).query_if("start_after", start_after);
-        let request = Request { slow: true, waits: true, ..Request::get(target.into_string()) };
-        self.call(&request, Destination::Leader, None).await?.into_json()
+        let target =
+            RequestTarget::new("/leases").with_query("limit", MAX_PAGE).with_optional_query("start_after", start_after);
+        let request =
+            Request { ignores_attempt_timeout: true, may_wait_on_node: true, ..Request::get(target.into_string()) };
+        self.send_with_retries(&request, Destination::Leader, None).await?.into_json()
     }
 
     /// Lists up to 1,000 locks and elections from any node's local copy. To continue a listing, pass the previous
@@ -51,12 +54,15 @@ impl Client {
     /// # Errors
     /// Only the [common errors](Error#common-errors).
     pub async fn locks(&self, start_after: Option<&Key>) -> Result<LockPage, Error> {
-        self.fetch_overview(Target::new("/locks").query("limit", MAX_PAGE).query_bytes("start_after", start_after))
-            .await
+        self.fetch_overview(
+            RequestTarget::new("/locks").with_query("limit", MAX_PAGE).with_query_bytes("start_after", start_after),
+        )
+        .await
     }
 
-    async fn fetch_overview<T: DeserializeOwned>(&self, target: Target) -> Result<T, Error> {
-        let request = Request { slow: true, waits_for_quorum: false, ..Request::get(target.into_string()) };
-        self.call(&request, Destination::Any, None).await?.into_json()
+    async fn fetch_overview<T: DeserializeOwned>(&self, target: RequestTarget) -> Result<T, Error> {
+        let request =
+            Request { ignores_attempt_timeout: true, waits_for_quorum: false, ..Request::get(target.into_string()) };
+        self.send_with_retries(&request, Destination::Any, None).await?.into_json()
     }
 }

@@ -8,7 +8,7 @@ use reqwest::StatusCode;
 use reqwest::header::CONTENT_TYPE;
 use uuid::Uuid;
 
-use super::write::Call;
+use super::write::CallFuture;
 #[cfg(doc)]
 use crate::api::ErrorCode;
 use crate::api::cluster::Revision;
@@ -21,7 +21,7 @@ use crate::api::{Key, header};
 use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
-use crate::http::transport::target::Target;
+use crate::http::transport::target::RequestTarget;
 use crate::http::transport::{Request, Response};
 
 /// A key's value and its revisions.
@@ -62,7 +62,7 @@ pub struct ReadInfo {
 impl ReadInfo {
     pub(crate) fn from_response(response: &Response) -> Self {
         Self {
-            node: response.header_id(header::NODE),
+            node: response.header_uuid(header::NODE),
             revision: response.header_number(header::REVISION).unwrap_or_default(),
             staleness: response.header_number(header::STALENESS_MS).map(Duration::from_millis),
         }
@@ -80,14 +80,14 @@ pub(crate) struct Freshness {
 impl Freshness {
     /// Adds the freshness requirements to `target` as query parameters. With read-your-writes, a local read also
     /// requires the highest revision that the client has seen.
-    pub(crate) fn add_to_query(self, target: Target, client: &Client) -> Target {
+    pub(crate) fn add_to_query(self, target: RequestTarget, client: &Client) -> RequestTarget {
         let session = client.shared.settings.read_your_writes && !self.linearizable;
         let seen = if session { client.revision() } else { 0 };
         let least = self.min_revision.unwrap_or(0).max(seen);
         target
-            .query_if("consistency", self.linearizable.then_some("linearizable"))
-            .query_if("max_staleness", self.max_staleness.map(Span))
-            .query_if("min_revision", (least > 0).then_some(least))
+            .with_optional_query("consistency", self.linearizable.then_some("linearizable"))
+            .with_optional_query("max_staleness", self.max_staleness.map(Span))
+            .with_optional_query("min_revision", (least > 0).then_some(least))
     }
 
     /// Returns where to send the read. Linearizable reads go to the leader, because any other node would have to
@@ -148,11 +148,11 @@ impl Client {
     /// seen.
     ///
     /// # Errors
-    /// An absent key is no error.
+    /// A missing key is not an error.
     ///
     /// - [`Error::Invalid`] if the key is empty, too long, `.` or `..`.
-    /// - [`Error::Compacted`] if the history no longer has [`Get::revision`], and [`ErrorCode::BadRequest`] if that is
-    ///   in the future.
+    /// - [`Error::Compacted`] if the history no longer has [`Get::revision`], and [`ErrorCode::BadRequest`] if that
+    ///   revision is in the future.
     /// - The [common errors](Error#common-errors).
     pub fn get(&self, key: impl Into<Key>) -> Get {
         let key = Key::new(key).map_err(Error::from);
@@ -164,12 +164,13 @@ impl Client {
     ///
     /// # Errors
     /// - [`Error::Invalid`] if the key is empty, too long, `.` or `..`.
-    /// - [`Error::Compacted`] if the history no longer has `revision`, and [`ErrorCode::BadRequest`] if that is in the
-    ///   future.
+    /// - [`Error::Compacted`] if the history no longer has `revision`, and [`ErrorCode::BadRequest`] if that revision
+    ///   is in the future.
     /// - The [common errors](Error#common-errors).
     pub async fn history(&self, key: impl Into<Key>, revision: Option<u64>) -> Result<History, Error> {
-        let target = Target::new(format!("/history/{}", Key::new(key)?.to_path())).query_if("revision", revision);
-        self.read(Freshness::default().add_to_query(target, self), Destination::Any).await?.into_json()
+        let target = RequestTarget::new(format!("/history/{}", Key::new(key)?.to_path()))
+            .with_optional_query("revision", revision);
+        self.send_read(Freshness::default().add_to_query(target, self), Destination::Any).await?.into_json()
     }
 
     /// Returns the last revision before `time`, or the latest revision if `time` is `None`.
@@ -178,7 +179,9 @@ impl Client {
     /// [`ErrorCode::BadRequest`] if the time is ambiguous, in the future or older than the history, and the
     /// [common errors](Error#common-errors).
     pub async fn revision_at(&self, time: Option<Time>) -> Result<u64, Error> {
-        let response = self.read(Target::new("/revision").query_if("time", time), Destination::Leader).await?;
+        let response = self
+            .send_read(RequestTarget::new("/revision").with_optional_query("time", time), Destination::Leader)
+            .await?;
         response.into_json().map(|Revision { revision, .. }| revision)
     }
 
@@ -188,12 +191,17 @@ impl Client {
     /// # Errors
     /// Only the [common errors](Error#common-errors).
     pub async fn pause_retention(&self, prefix: impl Into<Key>) -> Result<(), Error> {
-        self.post_change("/retention/pause".to_owned(), &PauseRetentionRequest::new(prefix)).await
+        self.post_admin_request("/retention/pause".to_owned(), &PauseRetentionRequest::new(prefix)).await
     }
 
     /// Sends a read that may wait for a leader or a revision.
-    pub(crate) async fn read(&self, target: Target, destination: Destination) -> Result<Response, Error> {
-        self.call(&Request { waits: true, ..Request::get(target.into_string()) }, destination, None).await
+    pub(crate) async fn send_read(&self, target: RequestTarget, destination: Destination) -> Result<Response, Error> {
+        self.send_with_retries(
+            &Request { may_wait_on_node: true, ..Request::get(target.into_string()) },
+            destination,
+            None,
+        )
+        .await
     }
 }
 
@@ -206,15 +214,18 @@ impl Get {
 
     async fn send(self) -> Result<Option<Entry>, Error> {
         let key = self.key?;
-        let target = Target::new(format!("/kv/{}", key.to_path())).query_if("revision", self.revision);
+        let target =
+            RequestTarget::new(format!("/kv/{}", key.to_path())).with_optional_query("revision", self.revision);
         let target = self.freshness.add_to_query(target, &self.client);
-        let request = Request { waits: true, ..Request::get(target.into_string()) };
-        let response = self.client.call(&request, self.freshness.destination(), self.timeout).await?;
+        let request = Request { may_wait_on_node: true, ..Request::get(target.into_string()) };
+        let response = self.client.send_with_retries(&request, self.freshness.destination(), self.timeout).await?;
         if response.status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
-        let (Some(modified), Some(created)) = (response.etag(), response.header_number(header::CREATE_REVISION)) else {
-            return Err(response.invalid_response_error(false, "a value without its revisions".to_owned()));
+        let (Some(modified), Some(created)) =
+            (response.etag_revision(), response.header_number(header::CREATE_REVISION))
+        else {
+            return Err(response.invalid_response_error(false, "missing revision headers".to_owned()));
         };
         Ok(Some(Entry {
             key,
@@ -231,7 +242,7 @@ impl Get {
 
 impl IntoFuture for Get {
     type Output = Result<Option<Entry>, Error>;
-    type IntoFuture = Call<Option<Entry>>;
+    type IntoFuture = CallFuture<Option<Entry>>;
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.send())
@@ -250,7 +261,7 @@ mod tests {
     }
 
     fn target(client: &Client, freshness: Freshness) -> String {
-        freshness.add_to_query(Target::new("/"), client).into_string()
+        freshness.add_to_query(RequestTarget::new("/"), client).into_string()
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Service registration: keys that exist for as long as their process lives.
 //!
-//! A background task works in rounds. Each round renews or replaces the lease, reads the keys, and writes those that it
-//! should. The task then only renews the lease, until a renewal fails or a watch reports a change of a key.
+//! A background task works in rounds. Each round renews or replaces the lease, reads the keys, and writes the keys that
+//! are missing or that it has not written yet. The task then only renews the lease, until a renewal fails or a watch
+//! reports a change of a key.
 //!
 //! - A registration overwrites a key only once in each cluster. After that it writes the key only if it is absent, so
 //!   two processes never fight over a key.
@@ -18,7 +19,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use uuid::Uuid;
 
-use super::write::Call;
+use super::write::CallFuture;
 use crate::api::kv::Item;
 use crate::api::lease::{LeaseId, MAX_TTL, MIN_TTL};
 use crate::api::quantity::Span;
@@ -28,10 +29,12 @@ use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::pin::check_same_cluster;
 
-/// The default TTL. It outlasts several elections, but the address of a dead process does not linger.
+/// The default TTL. It is long enough to survive several leader elections, and short enough to remove the address of a
+/// dead process soon.
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
-/// The time from the start of one round to the next, at least half of which always passes. It limits the load if
-/// something keeps deleting the keys, and is short enough to renew the shortest lease in time.
+/// The minimum interval between two attempts to register the keys, before jitter shortens it by up to half. It limits
+/// the load if another client keeps deleting the keys, and is short enough to renew a lease with the minimum TTL in
+/// time.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The keys and options of a registration; await it. See [`Client::register`].
@@ -51,7 +54,7 @@ pub struct RegistrationBuilder {
 #[must_use = "dropping it removes the keys"]
 pub struct Registration {
     status: watch::Receiver<RegistrationStatus>,
-    /// Dropping this makes the task revoke the lease and end.
+    /// Dropping this sender makes the background task revoke the lease and end.
     stop: oneshot::Sender<Infallible>,
     task: JoinHandle<Result<(), Error>>,
 }
@@ -66,7 +69,7 @@ pub enum RegistrationStatus {
     Pending,
     /// Another client has overwritten at least one key. The registration writes that key again once it is deleted.
     Superseded,
-    /// The cluster refuses the registration until someone intervenes, for example by granting a permission.
+    /// The cluster refuses the registration until an operator fixes the cause, for example by granting a permission.
     Failed(Error),
 }
 
@@ -77,7 +80,7 @@ impl Client {
     /// If several processes register the same key, the last one to start holds it, and the others take over when it is
     /// deleted. The user needs permission to read and write the key.
     ///
-    /// Awaiting the result makes the first attempt. If the cluster is unavailable, that logs a warning and still
+    /// Awaiting the result makes the first attempt. If the cluster is unavailable, the call logs a warning and still
     /// succeeds, so that a service can start during an outage. [`Registration::registered`] waits for the keys.
     ///
     /// ```no_run
@@ -115,10 +118,10 @@ impl RegistrationBuilder {
         self.check_arguments()?;
         let (status_sender, status) = watch::channel(RegistrationStatus::Pending);
         let (stop, stopped) = oneshot::channel();
-        let keys = self.puts.into_iter().map(|put| (put, Claim::Unwritten)).collect();
+        let keys = self.puts.into_iter().map(|put| (put, KeyOwnership::Unwritten)).collect();
         let registrar = Registrar { client: self.client, ttl: self.ttl, keys, lease: None, status: status_sender };
-        let mut registration = Registration { status, stop, task: tokio::spawn(registrar.run_until(stopped)) };
-        // The first round always publishes a status.
+        let mut registration = Registration { status, stop, task: tokio::spawn(registrar.run_until_stopped(stopped)) };
+        // Wait for the first registration attempt, which always publishes a status.
         let _: Result<_, _> = registration.status.changed().await;
         match registration.status() {
             RegistrationStatus::Failed(error) => Err(error),
@@ -126,15 +129,15 @@ impl RegistrationBuilder {
         }
     }
 
-    /// Checks the arguments here, because the cluster may be down.
+    /// Validates the keys and the TTL locally, so that mistakes are reported even while the cluster is down.
     fn check_arguments(&self) -> Result<(), Error> {
         if !(MIN_TTL..=MAX_TTL).contains(&self.ttl) {
-            return Err(Error::Invalid(format!("the TTL is {}, but must be 1s to ten years", Span(self.ttl))));
+            return Err(Error::Invalid(format!("invalid TTL {}: must be between 1s and ten years", Span(self.ttl))));
         }
         for (index, put) in self.puts.iter().enumerate() {
             Key::new(&put.key)?;
             if self.puts[..index].iter().any(|earlier| earlier.key == put.key) {
-                return Err(Error::Invalid(format!("the key {} is given twice", put.key)));
+                return Err(Error::Invalid(format!("duplicate key {} in the registration", put.key)));
             }
         }
         Ok(())
@@ -143,7 +146,7 @@ impl RegistrationBuilder {
 
 impl IntoFuture for RegistrationBuilder {
     type Output = Result<Registration, Error>;
-    type IntoFuture = Call<Registration>;
+    type IntoFuture = CallFuture<Registration>;
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.start())
@@ -156,7 +159,7 @@ impl Registration {
         self.status.borrow().clone()
     }
 
-    /// Waits until this registration holds all its keys, through an outage of any length. Cancel-safe.
+    /// Waits until this registration holds all its keys. There is no timeout. Cancel-safe.
     ///
     /// # Errors
     /// The error of [`RegistrationStatus::Failed`], such as [`ErrorCode::Forbidden`].
@@ -193,23 +196,24 @@ fn task_ended_error() -> Error {
 struct Registrar {
     client: Client,
     ttl: Duration,
-    keys: Vec<(txn::Put, Claim)>,
+    keys: Vec<(txn::Put, KeyOwnership)>,
     /// The current lease, and the cluster that granted it.
     lease: Option<(LeaseId, Option<Uuid>)>,
     status: watch::Sender<RegistrationStatus>,
 }
 
-/// What a registration last knew about one of its keys.
+/// Whether a registration owns one of its keys, as of its last read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Claim {
-    /// It has not yet written the key in this cluster. It overwrites any value, which is usually a predecessor's.
+enum KeyOwnership {
+    /// The registration has not yet written the key in this cluster. It will overwrite any existing value, which
+    /// usually comes from a previous instance of the service.
     Unwritten,
     Held,
     Superseded,
 }
 
 impl Registrar {
-    async fn run_until(mut self, stopped: oneshot::Receiver<Infallible>) -> Result<(), Error> {
+    async fn run_until_stopped(mut self, stopped: oneshot::Receiver<Infallible>) -> Result<(), Error> {
         tokio::select! {
             () = self.keep_registered() => {}
             _ = stopped => {}
@@ -217,7 +221,8 @@ impl Registrar {
         self.revoke_lease().await
     }
 
-    /// Runs rounds until the future is dropped.
+    /// Registers the keys, and registers them again whenever the lease ends or a key changes. Runs until the future is
+    /// dropped.
     async fn keep_registered(&mut self) {
         let mut is_failing = false;
         loop {
@@ -225,13 +230,13 @@ impl Registrar {
             let ended = match self.register_keys().await {
                 Ok((lease, revision)) => {
                     is_failing = false;
-                    self.renew_until_disturbed(lease, revision).await
+                    self.renew_until_lease_ends_or_key_changes(lease, revision).await
                 }
                 Err(error) => Err(error),
             };
             if let Err(error) = ended {
                 if !is_failing {
-                    log::warn!("the registration of {} failed, retrying: {error}", self.first_key());
+                    log::warn!("failed to register key {}, retrying: {error}", self.first_key());
                 }
                 is_failing = true;
                 // `NotFound` means that the lease has just expired, and the next round replaces it.
@@ -243,7 +248,8 @@ impl Registrar {
         }
     }
 
-    /// Writes the keys that are absent or unwritten. Returns their lease, and the revision at which it read them.
+    /// Writes the keys that are missing or that this registration has not written yet. Returns the lease, and the
+    /// revision at which the keys were read.
     async fn register_keys(&mut self) -> Result<(LeaseId, u64), Error> {
         let lease = self.renew_or_grant_lease().await?;
         let (found, revision) = self.read_keys().await?;
@@ -254,35 +260,36 @@ impl Registrar {
             let mut put_with_lease = put.clone();
             put_with_lease.lease = Some(lease);
             claims.push(match (claim, found) {
-                (_, Some(item)) if item.lease == Some(lease) => Claim::Held,
-                (Claim::Unwritten, _) => {
+                (_, Some(item)) if item.lease == Some(lease) => KeyOwnership::Held,
+                (KeyOwnership::Unwritten, _) => {
                     write.then.push(Operation::Put(put_with_lease));
-                    Claim::Held
+                    KeyOwnership::Held
                 }
-                (Claim::Held | Claim::Superseded, None) => {
+                (KeyOwnership::Held | KeyOwnership::Superseded, None) => {
                     write.conditions.push(Condition::absent(&put.key));
                     write.then.push(Operation::Put(put_with_lease));
-                    Claim::Held
+                    KeyOwnership::Held
                 }
-                (Claim::Held | Claim::Superseded, Some(_)) => Claim::Superseded,
+                (KeyOwnership::Held | KeyOwnership::Superseded, Some(_)) => KeyOwnership::Superseded,
             });
         }
 
         if write.then.is_empty() || self.client.txn().extend(write).await?.succeeded {
-            self.record_claims(claims);
+            self.record_key_ownership(claims);
         } else {
-            // Another process has created a key since the read. The watch reports that, which starts the next round.
+            // Another process has created a key since the read. The watch will report that change and trigger another
+            // attempt.
             self.status.send_replace(RegistrationStatus::Pending);
         }
         Ok((lease, revision))
     }
 
     async fn renew_or_grant_lease(&mut self) -> Result<LeaseId, Error> {
-        if self.check_cluster().is_err() {
+        if self.check_lease_cluster_not_replaced().is_err() {
             // The lease's id means nothing in the new cluster, and a restore may have brought back outdated values.
             self.lease = None;
-            for (_, claim) in self.keys.iter_mut().filter(|(_, claim)| *claim == Claim::Held) {
-                *claim = Claim::Unwritten;
+            for (_, claim) in self.keys.iter_mut().filter(|(_, claim)| *claim == KeyOwnership::Held) {
+                *claim = KeyOwnership::Unwritten;
             }
         }
         if let Some((lease, _)) = self.lease
@@ -309,11 +316,14 @@ impl Registrar {
         Ok((found.collect(), response.revision))
     }
 
-    fn record_claims(&mut self, claims: Vec<Claim>) {
-        let is_superseded = claims.contains(&Claim::Superseded);
+    fn record_key_ownership(&mut self, claims: Vec<KeyOwnership>) {
+        let is_superseded = claims.contains(&KeyOwnership::Superseded);
         for ((put, claim), new) in self.keys.iter_mut().zip(claims) {
-            if new == Claim::Superseded && *claim != new {
-                log::warn!("another client has overwritten {}; it is registered again once it is deleted", put.key);
+            if new == KeyOwnership::Superseded && *claim != new {
+                log::warn!(
+                    "key {} was overwritten by another client; will register it again once it is deleted",
+                    put.key
+                );
             }
             *claim = new;
         }
@@ -321,12 +331,12 @@ impl Registrar {
         self.status.send_replace(status);
     }
 
-    /// Renews the lease until it ends or any key changes after `revision`. That includes this registration's own write,
-    /// which the next round then finds in order.
-    async fn renew_until_disturbed(&self, lease: LeaseId, revision: u64) -> Result<(), Error> {
+    /// Renews the lease until it ends or any key changes after `revision`. This registration's own write also counts as
+    /// a change. In that case, the next attempt finds the keys registered and writes nothing.
+    async fn renew_until_lease_ends_or_key_changes(&self, lease: LeaseId, revision: u64) -> Result<(), Error> {
         let changes = self.keys.iter().map(|(put, _)| Box::pin(self.wait_for_change(&put.key, revision)));
         tokio::select! {
-            ended = self.keep_renewing(lease) => ended,
+            ended = self.keep_lease_alive(lease) => ended,
             (changed, _, _) = select_all(changes) => changed,
         }
     }
@@ -336,13 +346,14 @@ impl Registrar {
         Ok(())
     }
 
-    /// Renews the lease three times in each TTL, and returns once it has ended or a renewal is overdue.
-    async fn keep_renewing(&self, lease: LeaseId) -> Result<(), Error> {
+    /// Renews the lease every third of its TTL, and returns once it has ended or a renewal is overdue.
+    async fn keep_lease_alive(&self, lease: LeaseId) -> Result<(), Error> {
         let interval = self.ttl / 3;
         loop {
             sleep(interval).await;
-            self.check_cluster()?;
-            // Give up early, so that the status is no longer `Registered` when the lease may expire.
+            self.check_lease_cluster_not_replaced()?;
+            // Time out the renewal well before the TTL, so that the status changes to `Pending` before the lease can
+            // expire.
             let Ok(renewed) = timeout(interval, self.client.renew(lease)).await else {
                 self.status.send_replace(RegistrationStatus::Pending);
                 return Ok(());
@@ -354,7 +365,7 @@ impl Registrar {
     }
 
     async fn revoke_lease(&self) -> Result<(), Error> {
-        let (Some((lease, _)), Ok(())) = (self.lease, self.check_cluster()) else { return Ok(()) };
+        let (Some((lease, _)), Ok(())) = (self.lease, self.check_lease_cluster_not_replaced()) else { return Ok(()) };
         match self.client.revoke(lease).await {
             Err(error) if !matches!(error.code(), Some(ErrorCode::NotFound | ErrorCode::ClusterReplaced)) => Err(error),
             Ok(_) | Err(_) => Ok(()),
@@ -362,11 +373,11 @@ impl Registrar {
     }
 
     /// Fails if the cluster that granted the lease has been replaced.
-    fn check_cluster(&self) -> Result<(), Error> {
+    fn check_lease_cluster_not_replaced(&self) -> Result<(), Error> {
         check_same_cluster(self.lease.and_then(|(_, cluster)| cluster), self.client.cluster_id())
     }
 
-    /// Returns the key that names this registration in the log.
+    /// Returns the key that identifies this registration in log messages.
     fn first_key(&self) -> &Key {
         &self.keys[0].0.key
     }

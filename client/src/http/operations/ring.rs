@@ -12,7 +12,7 @@ use reqwest::header::{CONTENT_TYPE, HeaderName};
 use reqwest::{Method, StatusCode};
 use uuid::Uuid;
 
-use super::write::{Call, Write};
+use super::write::{CallFuture, WriteBuilder};
 #[cfg(doc)]
 use crate::api::ErrorCode;
 use crate::api::lease::MIN_TTL;
@@ -21,20 +21,20 @@ use crate::api::ring::{ForgetRequest, KeyOwners, Ring, RingKeys, Siblings};
 use crate::api::{Key, header};
 use crate::http::client::Client;
 use crate::http::error::Error;
-use crate::http::transport::target::{Target, add_query};
-use crate::http::transport::{Request, Response, Server};
+use crate::http::transport::target::{RequestTarget, append_query_param};
+use crate::http::transport::{Request, Response, ServerKind};
 
 const CONTEXT: HeaderName = HeaderName::from_static(header::CONTEXT);
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static(header::IDEMPOTENCY_KEY);
 
 /// The ring keyspace, `/d`. Each key is on three nodes, which need no leader to read and write it.
 ///
-/// The client sends each request straight to an owner of the key. It learns the owners in the background, after its
-/// second request. Until then it asks any node, which forwards the request. It also does so if it reaches no owner, or
-/// if [discovery](crate::http::Builder::discovery) is off.
+/// The client sends each request straight to an owner of the key. It fetches the slot table in the background after its
+/// second request. Until then it sends requests to any node, which forwards them. The client also falls back to any
+/// node if no owner is reachable, or if [discovery](crate::http::Builder::discovery) is off.
 ///
-/// Clients may write a key at the same time. So each read returns a *context*, which names the values that it shows.
-/// A write with this context replaces them, and keeps those that came later:
+/// Clients may write a key at the same time. So each read returns a *context*, which identifies the values that were
+/// read. A write with this context replaces those values, and keeps any that were written later:
 ///
 /// ```no_run
 /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
@@ -62,13 +62,13 @@ pub enum Consistency {
     Quorum,
     /// All owners.
     All,
-    /// This many, from 1 to 3. If the cluster has fewer nodes, all of them.
+    /// The given number of owners, from 1 to 3, or all nodes if the cluster has fewer.
     Count(usize),
 }
 
 impl Consistency {
     /// Returns the value of the `consistency` query parameter, or `None` for the default.
-    fn query_value(self) -> Option<String> {
+    fn to_query_value(self) -> Option<String> {
         match self {
             Self::One => Some("one".to_owned()),
             Self::Quorum => None,
@@ -113,7 +113,7 @@ impl FromStr for RingContext {
 
     fn from_str(text: &str) -> Result<Self, Error> {
         if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(Error::Invalid(format!("invalid context `{text:.40}`; use the one that a read returned")));
+            return Err(Error::Invalid(format!("invalid context `{text:.40}`; use a context returned by a read")));
         }
         Ok(Self(text.to_owned()))
     }
@@ -166,7 +166,7 @@ pub struct RingGet {
 #[derive(Debug, Clone)]
 #[must_use = "nothing is sent until it is awaited"]
 pub struct RingWrite {
-    write: Write,
+    write: WriteBuilder,
     key: String,
     consistency: Consistency,
 }
@@ -178,9 +178,14 @@ impl Client {
         RingClient { client: self.clone() }
     }
 
-    async fn call_owner(&self, key: &str, request: &Request, within: Option<Duration>) -> Result<Response, Error> {
-        let response = self.call(request, self.shared.owners.destination(key), within).await?;
-        self.refresh_owners_when_due(&response);
+    async fn send_to_ring_owner(
+        &self,
+        key: &str,
+        request: &Request,
+        within: Option<Duration>,
+    ) -> Result<Response, Error> {
+        let response = self.send_with_retries(request, self.shared.owners.destination_for_key(key), within).await?;
+        self.refresh_slot_table_when_due(&response);
         Ok(response)
     }
 }
@@ -190,7 +195,7 @@ impl RingClient {
     /// others. [`RingGet::siblings`] returns all values, and [`RingGet::resolve`] merges them.
     ///
     /// # Errors
-    /// An absent key is no error.
+    /// A missing key is not an error.
     ///
     /// - [`Error::Invalid`] if the key is empty, too long, `.` or `..`.
     /// - [`ErrorCode::TooFewCopies`] if too few owners are available for the consistency.
@@ -226,7 +231,7 @@ impl RingClient {
     }
 
     fn new_write(&self, method: Method, key: String, body: Bytes) -> RingWrite {
-        let write = Write::for_key(&self.client, method, "d", key.clone().into(), body);
+        let write = WriteBuilder::for_key(&self.client, method, "d", key.clone().into(), body);
         RingWrite { write, key, consistency: Consistency::default() }
     }
 
@@ -235,13 +240,15 @@ impl RingClient {
     ///
     /// # Errors
     /// [`ErrorCode::BadRequest`] if the prefix is longer than a key, and the [common errors](Error#common-errors).
-    /// Unavailable owners are no error: see [`RingKeys::complete`].
+    /// Unavailable owners do not cause an error: see [`RingKeys::complete`].
     pub async fn keys(&self, prefix: impl Into<String>, start_after: Option<&str>) -> Result<RingKeys, Error> {
-        let target = Target::new("/d").query("prefix", prefix.into()).query_if("start_after", start_after);
+        let target = RequestTarget::new("/d")
+            .with_query("prefix", prefix.into())
+            .with_optional_query("start_after", start_after);
         self.client.get_json(&target.into_string()).await
     }
 
-    /// Returns the layout: which nodes own how much, and how much is moving.
+    /// Returns the ring's layout: how many slots each node owns, and how many slots are moving.
     ///
     /// # Errors
     /// Only the [common errors](Error#common-errors).
@@ -249,7 +256,7 @@ impl RingClient {
         self.client.get_json("/cluster/ring").await
     }
 
-    /// Returns the layout with the state of each node's repair. For that, the responding node asks all others.
+    /// Returns the layout with the state of each node's repair. The responding node queries all other nodes for it.
     ///
     /// # Errors
     /// Only the [common errors](Error#common-errors).
@@ -266,10 +273,10 @@ impl RingClient {
     ///   set.
     /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn forget(&self, member: Uuid, how: ForgetRequest) -> Result<(), Error> {
-        self.client.post_change(format!("/cluster/ring/{member}/forget"), &how).await
+        self.client.post_admin_request(format!("/cluster/ring/{member}/forget"), &how).await
     }
 
-    /// Names the owners of a key.
+    /// Returns the owners of a key.
     ///
     /// # Errors
     /// - [`Error::Invalid`] if the key is empty, too long, `.` or `..`.
@@ -277,7 +284,9 @@ impl RingClient {
     /// - The [common errors](Error#common-errors).
     pub async fn owners(&self, key: impl Into<String>) -> Result<KeyOwners, Error> {
         let key = Key::new(key.into()).map_err(|error| Error::Invalid(error.to_string()))?;
-        self.client.get_json(&Target::new("/cluster/ring").query("key", key.to_string()).into_string()).await
+        self.client
+            .get_json(&RequestTarget::new("/cluster/ring").with_query("key", key.to_string()).into_string())
+            .await
     }
 }
 
@@ -300,11 +309,11 @@ impl RingGet {
     /// # Errors
     /// As for [`RingClient::get`].
     pub async fn siblings(self) -> Result<Vec<RingEntry>, Error> {
-        let (latest, response) = self.send(Some("all")).await?;
+        let (latest, response) = self.send_read(Some("all")).await?;
         if response.status == StatusCode::NOT_FOUND {
             return Ok(vec![latest]);
         }
-        let all: Siblings = response.json(false)?;
+        let all: Siblings = response.parse_json(false)?;
         let entries = all.siblings.into_iter().map(|sibling| {
             let value = sibling.value.map(|text| STANDARD.decode(text)).transpose()?.map(Bytes::from);
             let ttl = sibling.ttl_ms.map(Duration::from_millis);
@@ -312,15 +321,16 @@ impl RingGet {
         });
         match entries.collect::<Result<Vec<_>, base64::DecodeError>>() {
             Ok(entries) if !entries.is_empty() => Ok(entries),
-            _ => Err(response.invalid_response_error(false, "invalid values".to_owned())),
+            _ => Err(response.invalid_response_error(false, "the siblings are missing or not valid base64".to_owned())),
         }
     }
 
-    /// Reads the key. If it has several values, this replaces them with the result of `merge`, and returns that.
+    /// Reads the key. If the key has several concurrent values, replaces them with the result of `merge` and returns
+    /// the merged value.
     ///
     /// `merge` receives the [siblings](Self::siblings). It returns `None` to delete the key. The new value has the
-    /// content type and the expiry of the latest one. The consistency and the timeout apply to the read, and again to
-    /// the write.
+    /// content type and the expiry of the latest sibling. The consistency and the timeout apply to the read, and again
+    /// to the write.
     ///
     /// If another client writes meanwhile, its value stays, and [`RingEntry::siblings`] is above 1.
     ///
@@ -367,16 +377,16 @@ impl RingGet {
     }
 
     /// Sends the read, and returns the latest value together with the raw response.
-    async fn send(self, siblings: Option<&str>) -> Result<(RingEntry, Response), Error> {
+    async fn send_read(self, siblings: Option<&str>) -> Result<(RingEntry, Response), Error> {
         let key = self.key?;
-        let target = Target::new(format!("/d/{}", key.to_path()))
-            .query_if("siblings", siblings)
-            .query_if("consistency", self.consistency.query_value());
-        let request = Request { waits: true, ..Request::get(target.into_string()) };
-        let response = self.client.call_owner(key.to_str()?, &request, self.timeout).await?;
+        let target = RequestTarget::new(format!("/d/{}", key.to_path()))
+            .with_optional_query("siblings", siblings)
+            .with_optional_query("consistency", self.consistency.to_query_value());
+        let request = Request { may_wait_on_node: true, ..Request::get(target.into_string()) };
+        let response = self.client.send_to_ring_owner(key.to_str()?, &request, self.timeout).await?;
         let Some(context) = RingContext::from_response(&response) else {
             // A 404 without a context, for example from a proxy, says nothing about the key.
-            return Err(response.into_error(false, Server::Node));
+            return Err(response.into_error(false, ServerKind::Node));
         };
         let siblings = sibling_count(&response);
         let mut entry =
@@ -394,25 +404,25 @@ impl RingWrite {
     /// as siblings. Pass the context of a [read](RingEntry::context) or an earlier [write](RingWriteResult::context),
     /// or [`RingContext::empty`] to replace nothing.
     pub fn context(mut self, context: &RingContext) -> Self {
-        self.write.header(CONTEXT, context.to_string());
+        self.write.set_header(CONTEXT, context.to_string());
         self
     }
 
     /// Sets the media type of a put's value, such as `application/json`. Readers receive it as the `Content-Type`.
     pub fn content_type(mut self, content_type: impl Into<String>) -> Self {
         if self.write.is_delete() {
-            self.write.reject("a delete has no value, so it takes no content type");
+            self.write.mark_invalid("cannot set a content type on a delete");
         }
-        self.write.header(CONTENT_TYPE, content_type.into());
+        self.write.set_header(CONTENT_TYPE, content_type.into());
         self
     }
 
-    /// Lets the value of a put expire this long after the write, by the clocks of the nodes. At least 1 s.
+    /// Sets the TTL of a put's value, which is measured by the nodes' clocks. The minimum is 1 s.
     pub fn ttl(mut self, ttl: Duration) -> Self {
         if self.write.is_delete() {
-            self.write.reject("a delete has no value, so it takes no TTL");
+            self.write.mark_invalid("cannot set a TTL on a delete");
         }
-        self.write.query("ttl", Span(ttl));
+        self.write.add_query_param("ttl", Span(ttl));
         self
     }
 
@@ -430,19 +440,21 @@ impl RingWrite {
 
     async fn send(mut self) -> Result<RingWriteResult, Error> {
         if let Ok(target) = &mut self.write.target
-            && let Some(consistency) = self.consistency.query_value()
+            && let Some(consistency) = self.consistency.to_query_value()
         {
-            add_query(target, "consistency", consistency);
+            append_query_param(target, "consistency", consistency);
         }
-        self.write.header(IDEMPOTENCY_KEY, Uuid::new_v4().to_string());
+        self.write.set_header(IDEMPOTENCY_KEY, Uuid::new_v4().to_string());
         let client = self.write.client.clone();
         let timeout = self.write.timeout;
-        let request = Request { repeatable: true, reports_age: true, ..self.write.into_request()? };
-        let response = client.call_owner(&self.key, &request, timeout).await?;
+        let request = Request { is_idempotent: true, sends_age_on_retry: true, ..self.write.into_request()? };
+        let response = client.send_to_ring_owner(&self.key, &request, timeout).await?;
         let copies = response.header_text(header::COPIES).and_then(|copies| copies.split_once('/'));
         let copies = copies.and_then(|(copies, owners)| Some((copies.parse().ok()?, owners.parse().ok()?)));
         let (Some(context), Some((copies, owners))) = (RingContext::from_response(&response), copies) else {
-            return Err(response.invalid_response_error(true, "no context and copies after a write".to_owned()));
+            return Err(
+                response.invalid_response_error(true, "missing Muster-Context or Muster-Copies header".to_owned())
+            );
         };
         Ok(RingWriteResult { siblings: sibling_count(&response), context, copies, owners })
     }
@@ -454,16 +466,16 @@ fn sibling_count(response: &Response) -> usize {
 
 impl IntoFuture for RingGet {
     type Output = Result<RingEntry, Error>;
-    type IntoFuture = Call<RingEntry>;
+    type IntoFuture = CallFuture<RingEntry>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async { Ok(self.send(None).await?.0) })
+        Box::pin(async { Ok(self.send_read(None).await?.0) })
     }
 }
 
 impl IntoFuture for RingWrite {
     type Output = Result<RingWriteResult, Error>;
-    type IntoFuture = Call<RingWriteResult>;
+    type IntoFuture = CallFuture<RingWriteResult>;
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.send())

@@ -30,7 +30,7 @@ impl Client {
     ///   `root` user.
     /// - [`ErrorCode::Forbidden`] without the role `root`, and the [common errors](Error#common-errors).
     pub async fn change_users(&self, change: &Change) -> Result<(), Error> {
-        self.post_change("/users".to_owned(), change).await
+        self.post_admin_request("/users".to_owned(), change).await
     }
 
     /// Exchanges this client's password for a token that is valid for `ttl`; `None`: for 12 hours.
@@ -42,6 +42,8 @@ impl Client {
     /// - The [common errors](Error#common-errors).
     pub async fn login(&self, ttl: Option<Duration>) -> Result<Token, Error> {
         let request = Request::json_write(Method::POST, "/login".to_owned(), &TokenRequest::new(ttl))?;
-        self.call(&Request { writes: false, repeatable: true, ..request }, Destination::Any, None).await?.into_json()
+        self.send_with_retries(&Request { is_write: false, is_idempotent: true, ..request }, Destination::Any, None)
+            .await?
+            .into_json()
     }
 }

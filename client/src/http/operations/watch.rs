@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
 use super::read::Freshness;
-use super::write::Call;
+use super::write::CallFuture;
 #[cfg(doc)]
 use crate::api::ErrorCode;
 use crate::api::quantity::Span;
@@ -21,16 +21,16 @@ use crate::api::{ErrorBody, Key};
 use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::routes::Destination;
-use crate::http::transport::target::Target;
-use crate::http::transport::{Request, Server};
+use crate::http::transport::target::RequestTarget;
+use crate::http::transport::{Request, ServerKind};
 
-/// How often the node is asked to send a progress message. These messages let the client notice a node that is down or
-/// has no leader.
-const PROGRESS: Duration = Duration::from_secs(1);
+/// How often the node is asked to send a progress notification. These notifications let the client notice a node that
+/// is down or has no leader.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// If a node sends nothing for this long, the watch considers it down and reconnects.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
 /// The pause before the client connects again.
-const PAUSE: Duration = Duration::from_millis(50);
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 
 /// The options of a watch; await it to connect. See [`Client::watch`].
 #[derive(Debug, Clone)]
@@ -42,7 +42,7 @@ pub struct WatchBuilder {
     from: Option<u64>,
 }
 
-/// A [`Stream`] of the changes of some keys. It yields each event once, in the order of the revisions.
+/// A [`Stream`] of changes to the watched keys. It yields each event once, in the order of the revisions.
 ///
 /// The watch reconnects by itself, to any node and for as long as it takes. It ends only after yielding an error:
 /// [`Error::Compacted`] if it has fallen behind the history, [`Error::ClusterReplaced`], or a permanent refusal such as
@@ -71,31 +71,31 @@ pub struct WatchBuilder {
 /// ```
 #[must_use = "events arrive only while it is polled"]
 pub struct Watch {
-    messages: BoxStream<'static, Result<Message, Error>>,
+    messages: BoxStream<'static, Result<WatchMessage, Error>>,
     completed: Option<u64>,
 }
 
 /// An item of the internal stream: an optional event, and optionally the revision up to which all events have been
 /// delivered.
-type Message = (Option<Event>, Option<u64>);
+type WatchMessage = (Option<Event>, Option<u64>);
 
-struct Source {
+struct ReconnectingWatch {
     client: Client,
-    /// The query parameters that name the keys.
+    /// The query parameters that select the watched keys.
     keys: Vec<(&'static str, Key)>,
     previous: bool,
-    /// The revision to resume from, which is the first one whose events have not all been delivered. `None` starts with
-    /// the next write.
+    /// The revision to resume from, which is the first revision whose events have not all been delivered. `None` starts
+    /// with the next write.
     from: Option<u64>,
     /// How many events from revision `from` on have been delivered. They are skipped after a reconnect.
     yielded: usize,
     has_connected: bool,
     /// The id of the watched cluster, used to detect that the cluster was replaced.
     cluster: Option<Uuid>,
-    connection: Option<Connection>,
+    connection: Option<WatchConnection>,
 }
 
-struct Connection {
+struct WatchConnection {
     endpoint: String,
     body: Box<reqwest::Response>,
     buffer: BytesMut,
@@ -103,13 +103,13 @@ struct Connection {
     searched: usize,
     /// The number of events since `from` that arrived on this connection.
     received: usize,
-    /// Whether the previous progress message reported that the node has no leader.
-    was_cut_off: bool,
+    /// Whether the previous progress notification reported that the node has no leader.
+    reported_no_leader: bool,
 }
 
 /// Why a watch abandons its connection and reconnects.
 #[derive(Debug, thiserror::Error)]
-enum Disconnect {
+enum DisconnectReason {
     #[error("the connection was closed")]
     Closed,
     #[error("the node sent nothing for {}", Span(IDLE_TIMEOUT))]
@@ -170,18 +170,26 @@ impl WatchBuilder {
 
     async fn start(self) -> Result<Watch, Error> {
         let Self { client, keys, previous, from } = self;
-        let mut source =
-            Source { client, keys, previous, from, yielded: 0, has_connected: false, cluster: None, connection: None };
+        let mut source = ReconnectingWatch {
+            client,
+            keys,
+            previous,
+            from,
+            yielded: 0,
+            has_connected: false,
+            cluster: None,
+            connection: None,
+        };
         // Wait for the node's first message. It carries no event, only the revision at which the watch begins.
-        let (_, completed) = source.next().await?;
-        let messages = try_unfold(source, async |mut source| Ok(Some((source.next().await?, source)))).boxed();
+        let (_, completed) = source.next_message().await?;
+        let messages = try_unfold(source, async |mut source| Ok(Some((source.next_message().await?, source)))).boxed();
         Ok(Watch { messages, completed })
     }
 }
 
 impl IntoFuture for WatchBuilder {
     type Output = Result<Watch, Error>;
-    type IntoFuture = Call<Watch>;
+    type IntoFuture = CallFuture<Watch>;
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(self.start())
@@ -194,7 +202,8 @@ impl Watch {
         self.completed
     }
 
-    /// Waits for the next event, or returns `None` after a message that may only have advanced [`Self::completed`].
+    /// Waits for the next message. Returns `None` if it carries no new event, such as a progress notification that only
+    /// advances [`Self::completed`].
     pub(crate) async fn next_event_or_progress(&mut self) -> Result<Option<Event>, Error> {
         std::future::poll_fn(|cx| self.poll_message(cx)).await.unwrap_or(Ok(None))
     }
@@ -226,10 +235,10 @@ impl std::fmt::Debug for Watch {
     }
 }
 
-impl Source {
-    async fn next(&mut self) -> Result<Message, Error> {
+impl ReconnectingWatch {
+    async fn next_message(&mut self) -> Result<WatchMessage, Error> {
         loop {
-            self.client.check_not_replaced(&mut self.cluster)?;
+            self.client.check_cluster_not_replaced(&mut self.cluster)?;
             let mut connection = match self.connection.take() {
                 Some(connection) => connection,
                 None => self.connect().await?,
@@ -241,59 +250,74 @@ impl Source {
                 }
                 Err(why) => {
                     log::info!("watch disconnected from {}: {why}", connection.endpoint);
-                    self.client.routes().record_failure(&connection.endpoint, Instant::now(), rand::random());
+                    self.client.lock_routes().record_failure(&connection.endpoint, Instant::now(), rand::random());
                     self.client.rediscover_in_background();
-                    sleep(PAUSE).await;
+                    sleep(RECONNECT_DELAY).await;
                 }
             }
         }
     }
 
-    async fn connect(&mut self) -> Result<Connection, Error> {
+    async fn connect(&mut self) -> Result<WatchConnection, Error> {
         loop {
-            self.client.check_not_replaced(&mut self.cluster)?;
-            let target =
-                self.keys.iter().fold(Target::new("/watch"), |target, (name, key)| target.query_bytes(name, Some(key)));
-            let target = target.query_if("previous", self.previous.then_some(true)).query("progress", Span(PROGRESS));
+            self.client.check_cluster_not_replaced(&mut self.cluster)?;
+            let target = self
+                .keys
+                .iter()
+                .fold(RequestTarget::new("/watch"), |target, (name, key)| target.with_query_bytes(name, Some(key)));
+            let target = target
+                .with_optional_query("previous", self.previous.then_some(true))
+                .with_query("progress", Span(PROGRESS_INTERVAL));
             let target = match self.from {
-                Some(from) => target.query("from", from),
+                Some(from) => target.with_query("from", from),
                 None => Freshness::default().add_to_query(target, &self.client),
             };
-            let request = Request { waits: true, streams: true, ..Request::get(target.into_string()) };
-            let error = match self.client.call(&request, Destination::Any, None).await {
-                Ok(mut response) => match response.rest.take() {
+            let request =
+                Request { may_wait_on_node: true, streams_response: true, ..Request::get(target.into_string()) };
+            let error = match self.client.send_with_retries(&request, Destination::Any, None).await {
+                Ok(mut response) => match response.body_stream.take() {
                     Some(body) if response.is_from_node() => {
                         self.has_connected = true;
-                        self.client.check_not_replaced(&mut self.cluster)?;
+                        self.client.check_cluster_not_replaced(&mut self.cluster)?;
                         let endpoint = response.endpoint;
                         let buffer = BytesMut::new();
-                        return Ok(Connection { endpoint, body, buffer, searched: 0, received: 0, was_cut_off: false });
+                        return Ok(WatchConnection {
+                            endpoint,
+                            body,
+                            buffer,
+                            searched: 0,
+                            received: 0,
+                            reported_no_leader: false,
+                        });
                     }
-                    _ => response.into_error(false, Server::Node),
+                    _ => response.into_error(false, ServerKind::Node),
                 },
                 Err(error) => error,
             };
             if !self.has_connected || !error.is_temporary() {
                 return Err(error);
             }
-            log::warn!("watch cannot connect, retrying: {error}");
-            sleep(PAUSE).await;
+            log::warn!("failed to reconnect the watch, retrying: {error}");
+            sleep(RECONNECT_DELAY).await;
         }
     }
 
     /// Receives the next message. An inner error means that this connection is unusable and the watch should reconnect.
-    async fn receive_message(&mut self, connection: &mut Connection) -> Result<Result<Message, Disconnect>, Error> {
+    async fn receive_message(
+        &mut self,
+        connection: &mut WatchConnection,
+    ) -> Result<Result<WatchMessage, DisconnectReason>, Error> {
         let text = match connection.read_sse_message().await {
             Ok(text) => text,
             Err(why) => return Ok(Err(why)),
         };
-        let data = sse_field(&text, b"data: ").unwrap_or_default();
-        let id: Option<u64> = sse_field(&text, b"id: ").and_then(|id| std::str::from_utf8(id).ok()?.parse().ok());
-        let kind = sse_field(&text, b"event: ").unwrap_or_default();
+        let data = find_sse_field(&text, b"data: ").unwrap_or_default();
+        let id: Option<u64> = find_sse_field(&text, b"id: ").and_then(|id| std::str::from_utf8(id).ok()?.parse().ok());
+        let kind = find_sse_field(&text, b"event: ").unwrap_or_default();
         let event = match kind {
             b"put" | b"delete" => {
                 let Ok(event) = serde_json::from_slice::<Event>(data) else {
-                    return Ok(Err(Disconnect::InvalidEvent));
+                    return Ok(Err(DisconnectReason::InvalidEvent));
                 };
                 // Skip events that were already delivered, because an earlier connection may have ended in the middle
                 // of this revision.
@@ -307,8 +331,8 @@ impl Source {
             b"progress" => {
                 // A node that reports no leader twice in a row may be partitioned, and would miss new events.
                 let is_cut_off = serde_json::from_slice(data).is_ok_and(|progress: Progress| progress.leader.is_none());
-                if std::mem::replace(&mut connection.was_cut_off, is_cut_off) && is_cut_off {
-                    return Ok(Err(Disconnect::NoLeader));
+                if std::mem::replace(&mut connection.reported_no_leader, is_cut_off) && is_cut_off {
+                    return Ok(Err(DisconnectReason::NoLeader));
                 }
                 None
             }
@@ -316,13 +340,13 @@ impl Source {
                 let error = serde_json::from_slice(data).ok().map(|body: ErrorBody| body.error);
                 return match error.as_ref().and_then(|error| error.oldest_revision) {
                     Some(oldest) => Err(Error::Compacted { oldest }),
-                    None => Ok(Err(Disconnect::Node(error.map(|error| error.message).unwrap_or_default()))),
+                    None => Ok(Err(DisconnectReason::Node(error.map(|error| error.message).unwrap_or_default()))),
                 };
             }
             _ => None,
         };
-        // Advance the resume point. Only an event resets the counts of delivered events, because a progress message
-        // does not complete a partly delivered revision.
+        // Advance the resume point. Only an event resets the counts of delivered events, because a progress
+        // notification does not complete a partly delivered revision.
         if let Some(id) = id
             && connection.received == self.yielded
         {
@@ -337,13 +361,13 @@ impl Source {
 }
 
 /// Returns the value of a field of a Server-Sent Event. `name` includes the colon and the space.
-fn sse_field<'a>(message: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
+fn find_sse_field<'a>(message: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     message.split(|byte| *byte == b'\n').find_map(|line| line.strip_prefix(name))
 }
 
-impl Connection {
+impl WatchConnection {
     /// Reads the lines of the next Server-Sent Event.
-    async fn read_sse_message(&mut self) -> Result<BytesMut, Disconnect> {
+    async fn read_sse_message(&mut self) -> Result<BytesMut, DisconnectReason> {
         loop {
             if let Some(at) = self.buffer[self.searched..].windows(2).position(|two| two == b"\n\n") {
                 return Ok(self.buffer.split_to(std::mem::take(&mut self.searched) + at + 2));
@@ -351,8 +375,8 @@ impl Connection {
             self.searched = self.buffer.len().saturating_sub(1);
             match timeout(IDLE_TIMEOUT, self.body.chunk()).await {
                 Ok(Ok(Some(chunk))) => self.buffer.extend_from_slice(&chunk),
-                Ok(Ok(None) | Err(_)) => return Err(Disconnect::Closed),
-                Err(_) => return Err(Disconnect::Idle),
+                Ok(Ok(None) | Err(_)) => return Err(DisconnectReason::Closed),
+                Err(_) => return Err(DisconnectReason::Idle),
             }
         }
     }

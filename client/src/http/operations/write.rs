@@ -25,17 +25,17 @@ use crate::http::client::Client;
 use crate::http::error::Error;
 use crate::http::routing::retry;
 use crate::http::routing::routes::Destination;
-use crate::http::transport::target::{Target, add_query};
+use crate::http::transport::target::{RequestTarget, append_query_param};
 use crate::http::transport::{Request, Response};
 
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static(header::IDEMPOTENCY_KEY);
 
-/// The future of a call.
-pub(crate) type Call<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;
+/// The boxed future that awaiting a request builder runs.
+pub(crate) type CallFuture<T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send>>;
 
 /// The common part of all writes.
 #[derive(Debug, Clone)]
-pub(crate) struct Write {
+pub(crate) struct WriteBuilder {
     pub(crate) client: Client,
     method: Method,
     /// The path and query, or the error from an invalid argument. The error is reported when the write is awaited.
@@ -45,7 +45,7 @@ pub(crate) struct Write {
     pub(crate) timeout: Option<Duration>,
 }
 
-impl Write {
+impl WriteBuilder {
     /// Creates a write to one key. `keyspace` is the first path segment: `kv` or `d`.
     pub(crate) fn for_key(client: &Client, method: Method, keyspace: &str, key: Key, body: Bytes) -> Self {
         let target = Key::new(key).map(|key| format!("/{keyspace}/{}", key.to_path()));
@@ -56,23 +56,24 @@ impl Write {
         Self { client: client.clone(), method, target, headers: HeaderMap::new(), body, timeout: None }
     }
 
-    pub(crate) fn query(&mut self, name: &str, value: impl std::fmt::Display) {
+    pub(crate) fn add_query_param(&mut self, name: &str, value: impl std::fmt::Display) {
         if let Ok(target) = &mut self.target {
-            add_query(target, name, value);
+            append_query_param(target, name, value);
         }
     }
 
-    pub(crate) fn header(&mut self, name: HeaderName, value: String) {
+    pub(crate) fn set_header(&mut self, name: HeaderName, value: String) {
         match HeaderValue::try_from(value) {
             Ok(value) => {
                 self.headers.insert(name, value);
             }
-            Err(_) => self.reject(format!("the {name} has characters that a header cannot hold")),
+            Err(_) => self
+                .mark_invalid(format!("invalid {name}: it contains characters that are not allowed in an HTTP header")),
         }
     }
 
     /// Makes the write fail with [`Error::Invalid`] when it is awaited. The first reason is kept.
-    pub(crate) fn reject(&mut self, why: impl Into<String>) {
+    pub(crate) fn mark_invalid(&mut self, why: impl Into<String>) {
         if self.target.is_ok() {
             self.target = Err(Error::Invalid(why.into()));
         }
@@ -81,9 +82,11 @@ impl Write {
     /// Sets the write's condition. A second condition is an error, because it would replace the first.
     fn set_condition(&mut self, name: HeaderName, value: String) {
         if self.headers.contains_key(IF_MATCH) || self.headers.contains_key(IF_NONE_MATCH) {
-            self.reject("a write takes only one of `if_revision`, `if_absent` and `if_exists`; use a transaction");
+            self.mark_invalid(
+                "a write takes only one of `if_revision`, `if_absent` and `if_exists`; use a transaction",
+            );
         }
-        self.header(name, value);
+        self.set_header(name, value);
     }
 
     pub(crate) fn is_delete(&self) -> bool {
@@ -92,7 +95,7 @@ impl Write {
 
     /// Builds the request without adding a session number or an idempotency key.
     pub(crate) fn into_request(self) -> Result<Request, Error> {
-        let request = write_request(&self.method, &self.target?, &self.body);
+        let request = build_write_request(&self.method, &self.target?, &self.body);
         Ok(Request { headers: self.headers, ..request })
     }
 
@@ -101,12 +104,14 @@ impl Write {
     pub(crate) async fn send(mut self) -> Result<Response, Error> {
         let mut target = self.target?;
         let started = Instant::now();
-        let ticket = if self.headers.contains_key(IDEMPOTENCY_KEY) { None } else { self.client.shared.session.begin() };
+        let ticket =
+            if self.headers.contains_key(IDEMPOTENCY_KEY) { None } else { self.client.shared.session.begin_write() };
         if let Some(ticket) = ticket {
             let length = target.len();
-            add_query(&mut target, session::PARAMETER, ticket.id());
-            let request = Request { headers: self.headers.clone(), ..write_request(&self.method, &target, &self.body) };
-            match self.client.call(&request, Destination::Leader, self.timeout).await {
+            append_query_param(&mut target, session::PARAMETER, ticket.id());
+            let request =
+                Request { headers: self.headers.clone(), ..build_write_request(&self.method, &target, &self.body) };
+            match self.client.send_with_retries(&request, Destination::Leader, self.timeout).await {
                 Err(error) if error.outcome() == Outcome::NotApplied && retry::is_session_rejection(&error) => {
                     self.client.shared.session.record_rejection();
                     target.truncate(length);
@@ -119,15 +124,15 @@ impl Write {
             key.insert(HeaderValue::try_from(text).map_err(|error| Error::Invalid(error.to_string()))?);
         }
         let left = self.timeout.unwrap_or(self.client.shared.settings.timeout).saturating_sub(started.elapsed());
-        let request = Request { headers: self.headers, ..write_request(&self.method, &target, &self.body) };
-        self.client.call(&request, Destination::Leader, Some(left)).await
+        let request = Request { headers: self.headers, ..build_write_request(&self.method, &target, &self.body) };
+        self.client.send_with_retries(&request, Destination::Leader, Some(left)).await
     }
 }
 
-fn write_request(method: &Method, target: &str, body: &Bytes) -> Request {
+fn build_write_request(method: &Method, target: &str, body: &Bytes) -> Request {
     let method = method.clone();
     let body = body.clone();
-    Request { method, body, writes: true, waits: true, ..Request::get(target.to_owned()) }
+    Request { method, body, is_write: true, may_wait_on_node: true, ..Request::get(target.to_owned()) }
 }
 
 /// Options that every write has.
@@ -141,14 +146,15 @@ macro_rules! write_options {
             }
 
             /// Sets the write's idempotency key: 1 to 128 bytes of printable ASCII. For ten minutes, any other write
-            /// with the same key, even from another process, returns the outcome of the first and changes nothing.
+            /// with the same key, even from another process, returns the outcome of the first write and changes
+            /// nothing.
             pub fn idempotency_key(mut self, key: impl Into<String>) -> Self {
                 let key = key.into();
                 if key.is_empty() || key.len() > header::MAX_IDEMPOTENCY_KEY {
                     let max = header::MAX_IDEMPOTENCY_KEY;
-                    self.write.reject(format!("an idempotency key has 1 to {max} bytes"));
+                    self.write.mark_invalid(format!("invalid idempotency key: must be 1 to {max} bytes long"));
                 } else {
-                    self.write.header(IDEMPOTENCY_KEY, key);
+                    self.write.set_header(IDEMPOTENCY_KEY, key);
                 }
                 self
             }
@@ -160,28 +166,28 @@ macro_rules! write_options {
 #[derive(Debug, Clone)]
 #[must_use = "nothing is sent until it is awaited"]
 pub struct Put {
-    write: Write,
+    write: WriteBuilder,
 }
 
 /// A delete of a key; await it. See [`Client::delete`].
 #[derive(Debug, Clone)]
 #[must_use = "nothing is sent until it is awaited"]
 pub struct Delete {
-    write: Write,
+    write: WriteBuilder,
 }
 
 /// A delete of all keys with a prefix; await it. See [`Client::delete_prefix`].
 #[derive(Debug, Clone)]
 #[must_use = "nothing is sent until it is awaited"]
 pub struct DeletePrefix {
-    write: Write,
+    write: WriteBuilder,
 }
 
 /// A transaction; await it. See [`Client::txn`].
 #[derive(Debug, Clone)]
 #[must_use = "nothing is sent until it is awaited"]
 pub struct Txn {
-    write: Write,
+    write: WriteBuilder,
     txn: txn::Txn,
 }
 
@@ -203,7 +209,7 @@ impl Client {
     /// - [`ErrorCode::IdempotencyMismatch`] if the idempotency key was used for a different write.
     /// - The [common errors](Error#common-errors).
     pub fn put(&self, key: impl Into<Key>, value: impl Into<Vec<u8>>) -> Put {
-        Put { write: Write::for_key(self, Method::PUT, "kv", key.into(), Bytes::from(value.into())) }
+        Put { write: WriteBuilder::for_key(self, Method::PUT, "kv", key.into(), Bytes::from(value.into())) }
     }
 
     /// Deletes a key. It is not an error if the key is absent: see [`DeleteResponse::existed`].
@@ -215,7 +221,7 @@ impl Client {
     /// - [`ErrorCode::IdempotencyMismatch`] if the idempotency key was used for a different write.
     /// - The [common errors](Error#common-errors).
     pub fn delete(&self, key: impl Into<Key>) -> Delete {
-        Delete { write: Write::for_key(self, Method::DELETE, "kv", key.into(), Bytes::new()) }
+        Delete { write: WriteBuilder::for_key(self, Method::DELETE, "kv", key.into(), Bytes::new()) }
     }
 
     /// Deletes all keys that start with `prefix`, atomically. To delete every key, use [`Self::delete_all`].
@@ -230,9 +236,9 @@ impl Client {
             b"" => Err(Error::Invalid(
                 "an empty prefix matches every key; if that is intended, use `delete_all`".to_owned(),
             )),
-            prefix => Ok(Target::new("/kv").query_bytes("prefix", Some(prefix)).into_string()),
+            prefix => Ok(RequestTarget::new("/kv").with_query_bytes("prefix", Some(prefix)).into_string()),
         };
-        DeletePrefix { write: Write::new(self, Method::DELETE, target, Bytes::new()) }
+        DeletePrefix { write: WriteBuilder::new(self, Method::DELETE, target, Bytes::new()) }
     }
 
     /// Deletes every key, atomically.
@@ -241,8 +247,8 @@ impl Client {
     /// [`Error::Invalid`] or [`ErrorCode::IdempotencyMismatch`] for a malformed or reused idempotency key, and the
     /// [common errors](Error#common-errors).
     pub fn delete_all(&self) -> DeletePrefix {
-        let target = Target::new("/kv").query("prefix", "").query("all", true).into_string();
-        DeletePrefix { write: Write::new(self, Method::DELETE, Ok(target), Bytes::new()) }
+        let target = RequestTarget::new("/kv").with_query("prefix", "").with_query("all", true).into_string();
+        DeletePrefix { write: WriteBuilder::new(self, Method::DELETE, Ok(target), Bytes::new()) }
     }
 
     /// Begins a transaction. It is applied completely or not at all, and all its writes share one revision. A
@@ -264,7 +270,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// A condition that does not hold is no error: see [`TxnResponse::succeeded`].
+    /// A false condition is not an error: see [`TxnResponse::succeeded`].
     ///
     /// - [`ErrorCode::BadRequest`] if a condition or an operation is malformed, there are too many, or a branch writes
     ///   a key twice.
@@ -273,7 +279,10 @@ impl Client {
     /// - [`Error::Invalid`] or [`ErrorCode::IdempotencyMismatch`] for a malformed or reused idempotency key.
     /// - The [common errors](Error#common-errors).
     pub fn txn(&self) -> Txn {
-        Txn { write: Write::new(self, Method::POST, Ok("/txn".to_owned()), Bytes::new()), txn: txn::Txn::default() }
+        Txn {
+            write: WriteBuilder::new(self, Method::POST, Ok("/txn".to_owned()), Bytes::new()),
+            txn: txn::Txn::default(),
+        }
     }
 
     /// Drops the history before a revision, and returns the oldest revision that is left.
@@ -283,9 +292,14 @@ impl Client {
     /// [common errors](Error#common-errors).
     pub async fn compact(&self, revision: u64) -> Result<u64, Error> {
         let request = Request::json_write(Method::POST, "/compact".to_owned(), &CompactRequest::new(revision))?;
-        let response =
-            self.call(&Request { repeatable: true, waits: true, ..request }, Destination::Leader, None).await?;
-        response.json(true).map(|CompactResponse { oldest_revision, .. }| oldest_revision)
+        let response = self
+            .send_with_retries(
+                &Request { is_idempotent: true, may_wait_on_node: true, ..request },
+                Destination::Leader,
+                None,
+            )
+            .await?;
+        response.parse_json(true).map(|CompactResponse { oldest_revision, .. }| oldest_revision)
     }
 }
 
@@ -319,19 +333,19 @@ impl Txn {
 
 impl IntoFuture for Txn {
     type Output = Result<TxnResponse, Error>;
-    type IntoFuture = Call<TxnResponse>;
+    type IntoFuture = CallFuture<TxnResponse>;
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             let reads = |operation| matches!(operation, &txn::Operation::Get { .. } | &txn::Operation::List(_));
-            let write = Write { body: json(&self.txn)?, ..self.write };
+            let write = WriteBuilder { body: encode_json_body(&self.txn)?, ..self.write };
             if !self.txn.then.iter().chain(&self.txn.otherwise).all(reads) {
-                return write.send().await?.json(true);
+                return write.send().await?.parse_json(true);
             }
             let client = write.client.clone();
             let timeout = write.timeout;
             client
-                .call(&Request { writes: false, ..write.into_request()? }, Destination::Leader, timeout)
+                .send_with_retries(&Request { is_write: false, ..write.into_request()? }, Destination::Leader, timeout)
                 .await?
                 .into_json()
         })
@@ -339,7 +353,7 @@ impl IntoFuture for Txn {
 }
 
 /// Serializes a request body.
-pub(crate) fn json(body: &impl serde::Serialize) -> Result<Bytes, Error> {
+pub(crate) fn encode_json_body(body: &impl serde::Serialize) -> Result<Bytes, Error> {
     serde_json::to_vec(body).map(Bytes::from).map_err(|error| Error::Invalid(error.to_string()))
 }
 
@@ -364,19 +378,19 @@ impl Put {
 
     /// Makes the key expire this long after the write. The minimum is 1 s. The next write to the key replaces the TTL.
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.write.query("ttl", Span(ttl));
+        self.write.add_query_param("ttl", Span(ttl));
         self
     }
 
     /// Attaches the key to a lease, so that it is deleted when the lease ends. See [`Client::lease`].
     pub fn lease(mut self, lease: LeaseId) -> Self {
-        self.write.query("lease", lease);
+        self.write.add_query_param("lease", lease);
         self
     }
 
     /// Sets the value's media type, such as `application/json`. Readers receive it as the `Content-Type`.
     pub fn content_type(mut self, content_type: impl Into<String>) -> Self {
-        self.write.header(CONTENT_TYPE, content_type.into());
+        self.write.set_header(CONTENT_TYPE, content_type.into());
         self
     }
 }
@@ -396,16 +410,16 @@ impl Delete {
 }
 
 /// Implements `IntoFuture` for a write builder. The future sends the write, and remembers its revision for later reads.
-macro_rules! awaited {
+macro_rules! impl_into_future {
     ($type:ident => $response:ident) => {
         impl IntoFuture for $type {
             type Output = Result<$response, Error>;
-            type IntoFuture = Call<$response>;
+            type IntoFuture = CallFuture<$response>;
 
             fn into_future(self) -> Self::IntoFuture {
                 Box::pin(async {
                     let client = self.write.client.clone();
-                    let response: $response = self.write.send().await?.json(true)?;
+                    let response: $response = self.write.send().await?.parse_json(true)?;
                     client.observe_revision(Some(response.revision));
                     Ok(response)
                 })
@@ -414,9 +428,9 @@ macro_rules! awaited {
     };
 }
 
-awaited!(Put => PutResponse);
-awaited!(Delete => DeleteResponse);
-awaited!(DeletePrefix => DeletePrefixResponse);
+impl_into_future!(Put => PutResponse);
+impl_into_future!(Delete => DeleteResponse);
+impl_into_future!(DeletePrefix => DeletePrefixResponse);
 
 #[cfg(test)]
 mod tests {
@@ -428,7 +442,7 @@ mod tests {
 
     #[test]
     fn a_second_condition_is_an_error() {
-        let is_invalid = |write: Write| matches!(write.target, Err(Error::Invalid(_)));
+        let is_invalid = |write: WriteBuilder| matches!(write.target, Err(Error::Invalid(_)));
         assert!(!is_invalid(client().put("k", "v").if_revision(5).write));
         assert!(is_invalid(client().put("k", "v").if_revision(5).if_exists().write));
         assert!(is_invalid(client().put("k", "v").if_absent().if_revision(5).write));
@@ -445,7 +459,7 @@ mod tests {
 
     #[test]
     fn invalid_arguments_fail_before_sending() {
-        let wrong = |write: Write| matches!(write.target, Err(Error::Invalid(_)));
+        let wrong = |write: WriteBuilder| matches!(write.target, Err(Error::Invalid(_)));
         assert!(wrong(client().put("", "v").write));
         assert!(wrong(client().put("k", "v").content_type("a\nb").write));
         assert!(wrong(client().put("k", "v").idempotency_key("").write));

@@ -19,32 +19,33 @@ use crate::api::{Outcome, header};
 use crate::http::client::Client;
 use crate::http::error::{Error, FailedAttempt};
 use crate::http::registry::Registry;
-use crate::http::transport::{Limits, Request};
+use crate::http::transport::{AttemptTimeouts, Request};
 
-/// The normal interval between searches.
-pub(crate) const REFRESH: Duration = Duration::from_secs(30);
-/// The interval between searches while the leader's address is unknown or no node responds.
-pub(crate) const URGENT_REFRESH: Duration = Duration::from_secs(1);
-/// The timeout for listing the members, which a node does from memory.
+/// The normal interval between refreshes of the member list.
+pub(crate) const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
+/// The interval between refreshes of the member list while the leader's address is unknown or no node responds.
+pub(crate) const URGENT_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+/// The timeout for listing the members. It is short because a node serves the list from memory.
 pub(crate) const MEMBERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How many new addresses are probed concurrently.
 const CONCURRENT_PROBES: usize = 32;
 
-/// The state of the search for nodes.
+/// Rate-limits the searches for nodes, and ensures that only one runs at a time.
 #[derive(Debug, Default)]
 pub(crate) struct Discovery {
     /// Locked while a background search runs, so that only one runs at a time.
     running: Arc<AsyncMutex<()>>,
-    last: Mutex<Option<Instant>>,
-    /// Locked by a call that searches because no address is known yet, so that concurrent calls wait for its result.
-    first: AsyncMutex<()>,
+    last_started: Mutex<Option<Instant>>,
+    /// Held during the initial discovery, while no address is known. Concurrent calls wait for this lock instead of
+    /// querying the registries again.
+    initial_search: AsyncMutex<()>,
 }
 
 impl Discovery {
     /// Returns a guard that permits a new search, or `None` if a search is running or started less than `interval` ago.
     /// The search counts as running until the guard is dropped, which also happens if its runtime shuts down.
     pub(crate) fn try_start_search(&self, interval: Duration) -> Option<OwnedMutexGuard<()>> {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last_started.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         if last.is_some_and(|last| now.duration_since(last) < interval) {
             return None;
@@ -57,11 +58,11 @@ impl Discovery {
 
 impl Client {
     /// Asks the registries for nodes, until `deadline`.
-    pub(crate) async fn discover(&self, deadline: Instant) -> Result<(), Error> {
+    pub(crate) async fn discover_nodes(&self, deadline: Instant) -> Result<(), Error> {
         // The timeout also covers waiting for another call's search, because that call may have a later deadline.
         let search = async {
-            let _searching = self.shared.discovery.first.lock().await;
-            if !self.routes().is_empty() {
+            let _searching = self.shared.discovery.initial_search.lock().await;
+            if !self.lock_routes().is_empty() {
                 return Ok(());
             }
             self.add_nodes_from_registries().await
@@ -92,21 +93,24 @@ impl Client {
                     let mut listed: Vec<_> = nodes
                         .iter()
                         .filter_map(|node| {
-                            Some((node.id, self.shared.transport.endpoint(&registered_address(node)?).ok()?))
+                            Some((
+                                node.id,
+                                self.shared.transport.parse_endpoint(&address_of_registered_node(node)?).ok()?,
+                            ))
                         })
                         .collect();
-                    listed.splice(..0, self.find_published_node(url, &listed).await);
+                    listed.splice(..0, self.find_node_on_docker_port(url, &listed).await);
                     if !listed.is_empty() {
                         // With discovery on, treat the registry's list as incomplete, so that it removes no addresses.
                         // The registry may be partitioned from some nodes.
-                        self.routes().merge_listed(&listed, None, !self.shared.settings.discovery);
+                        self.lock_routes().merge_discovered_endpoints(&listed, None, !self.shared.settings.discovery);
                         return Ok(());
                     }
-                    format!("the registry knows no node of the cluster `{}`", self.shared.settings.cluster)
+                    format!("no nodes are registered for cluster `{}`", self.shared.settings.cluster)
                 }
                 Err(Error::NoResponse { tried: mut reasons, .. }) => {
                     let reason = reasons.pop().map(|tried| tried.reason).unwrap_or_default();
-                    format!("the registry does not answer ({reason}), but the nodes may be running")
+                    format!("failed to reach the registry ({reason}); the nodes may still be running")
                 }
                 Err(error) => error.to_string(),
             };
@@ -118,11 +122,12 @@ impl Client {
     /// Looks for one of the `listed` nodes behind a published Docker port on this machine. A registry on loopback that
     /// lists non-local addresses probably runs in a container, and Docker Desktop lets the host reach only published
     /// ports.
-    async fn find_published_node(&self, registry: &str, listed: &[(Uuid, Endpoint)]) -> Option<(Uuid, Endpoint)> {
+    async fn find_node_on_docker_port(&self, registry: &str, listed: &[(Uuid, Endpoint)]) -> Option<(Uuid, Endpoint)> {
         let is_local = |url: &Url| matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
         let registry = Url::parse(registry).ok().filter(is_local)?;
         let node = Url::parse(&listed.first()?.1).ok().filter(|node| !is_local(node))?;
-        let endpoint = self.shared.transport.endpoint(&format!("{}:{}", registry.host_str()?, node.port()?)).ok()?;
+        let endpoint =
+            self.shared.transport.parse_endpoint(&format!("{}:{}", registry.host_str()?, node.port()?)).ok()?;
         let id = self.probe_node_id(&endpoint).await?;
         listed.iter().any(|(listed, _)| *listed == id).then_some((id, endpoint))
     }
@@ -132,7 +137,8 @@ impl Client {
         if !self.shared.settings.discovery {
             return;
         }
-        let interval = if self.routes().needs_leader_address() { URGENT_REFRESH } else { REFRESH };
+        let interval =
+            if self.lock_routes().needs_leader_address() { URGENT_REFRESH_INTERVAL } else { REFRESH_INTERVAL };
         if let Some(running) = self.shared.discovery.try_start_search(interval) {
             let client = self.clone();
             let node = node.clone();
@@ -146,7 +152,7 @@ impl Client {
     /// Queries the registries again in the background. This is called when requests keep failing.
     pub(crate) fn rediscover_in_background(&self) {
         if !self.shared.settings.registries.is_empty()
-            && let Some(running) = self.shared.discovery.try_start_search(URGENT_REFRESH)
+            && let Some(running) = self.shared.discovery.try_start_search(URGENT_REFRESH_INTERVAL)
         {
             let client = self.clone();
             tokio::spawn(async move {
@@ -160,11 +166,14 @@ impl Client {
 
     pub(crate) async fn refresh_members(&self, node: &Endpoint) {
         let request = Request { cluster: self.cluster_id(), ..Request::get("/cluster/members".to_owned()) };
-        let response =
-            self.shared.transport.send(node, &request, Limits { begin: MEMBERS_TIMEOUT, end: MEMBERS_TIMEOUT }).await;
+        let response = self
+            .shared
+            .transport
+            .send(node, &request, AttemptTimeouts { first_byte: MEMBERS_TIMEOUT, last_byte: MEMBERS_TIMEOUT })
+            .await;
         // Ignore errors. For example, a node that has not joined a cluster cannot list members.
         let Some(response) = response.ok().filter(|response| response.status.is_success()) else { return };
-        let Ok(members) = response.json::<Members>(false) else { return };
+        let Ok(members) = response.parse_json::<Members>(false) else { return };
         // Keep members that are reported down if the responding node has no leader. That node may be partitioned from
         // members that this client can reach.
         let may_be_up = |state| matches!(state, MemberState::Alive | MemberState::Suspect) || members.leader.is_none();
@@ -172,7 +181,7 @@ impl Client {
             .members
             .iter()
             .filter(|member| may_be_up(member.state) && !has_unspecified_ip(&member.http))
-            .filter_map(|member| Some((member.id, self.shared.transport.endpoint(&member.http).ok()?)))
+            .filter_map(|member| Some((member.id, self.shared.transport.parse_endpoint(&member.http).ok()?)))
             .collect();
         // Trust the list to be complete only if it includes a leader. A partitioned node considers healthy nodes dead,
         // and a node that has just started knows no others yet.
@@ -181,27 +190,27 @@ impl Client {
             .map(|(id, endpoint)| self.verify_member_address(id, endpoint))
             .buffer_unordered(CONCURRENT_PROBES);
         let reachable: Vec<_> = reachable.filter_map(future::ready).collect().await;
-        self.routes().merge_listed(&reachable, members.leader, complete);
+        self.lock_routes().merge_discovered_endpoints(&reachable, members.leader, complete);
     }
 
     /// Returns `id` and `endpoint` only if this client can reach that member at that address. An address inside Docker
     /// may be unreachable, and calls would then time out on it although a configured endpoint works.
     async fn verify_member_address(&self, id: Uuid, endpoint: Endpoint) -> Option<(Uuid, Endpoint)> {
-        let is_usable = self.routes().is_usable(&endpoint, Instant::now());
+        let is_usable = self.lock_routes().is_usable(&endpoint, Instant::now());
         (is_usable || self.probe_node_id(&endpoint).await == Some(id)).then_some((id, endpoint))
     }
 
-    /// The id of the node that responds at an address.
+    /// Requests `/livez` from `endpoint`, and returns the id of the node that responds.
     async fn probe_node_id(&self, endpoint: &Endpoint) -> Option<Uuid> {
         let request = Request::get("/livez".to_owned());
-        let limits = Limits { begin: MEMBERS_TIMEOUT, end: MEMBERS_TIMEOUT };
-        self.shared.transport.send(endpoint, &request, limits).await.ok()?.header_id(header::NODE)
+        let limits = AttemptTimeouts { first_byte: MEMBERS_TIMEOUT, last_byte: MEMBERS_TIMEOUT };
+        self.shared.transport.send(endpoint, &request, limits).await.ok()?.header_uuid(header::NODE)
     }
 }
 
 /// Returns the address at which to reach a registered node. If the node listens on `0.0.0.0`, this uses the IP address
 /// from which it registered.
-fn registered_address(node: &Node) -> Option<String> {
+fn address_of_registered_node(node: &Node) -> Option<String> {
     Some(match node.http.rsplit_once(':') {
         Some((_, port)) if has_unspecified_ip(&node.http) => {
             std::net::SocketAddr::new(node.observed_ip, port.parse().ok()?).to_string()
@@ -233,7 +242,7 @@ mod tests {
             observed_ip: "10.0.0.7".parse().unwrap(),
             age_ms: 0,
         };
-        let address = |http| registered_address(&node(http)).map(|address| format!("http://{address}"));
+        let address = |http| address_of_registered_node(&node(http)).map(|address| format!("http://{address}"));
         assert_eq!(address("0.0.0.0:8050").unwrap(), "http://10.0.0.7:8050");
         assert_eq!(address("[::]:8050").unwrap(), "http://10.0.0.7:8050");
         assert_eq!(address("db1:8050").unwrap(), "http://db1:8050");
@@ -281,7 +290,7 @@ mod tests {
         let client = Client::builder().endpoint(&node.address).build().unwrap();
         let mut known = Vec::new();
         for _ in 0..looks {
-            client.refresh_members(&client.shared.transport.endpoint(&node.address).unwrap()).await;
+            client.refresh_members(&client.shared.transport.parse_endpoint(&node.address).unwrap()).await;
             known.push(client.endpoints().len());
         }
         known
@@ -312,8 +321,8 @@ mod tests {
     #[tokio::test]
     async fn a_call_waits_for_anothers_search_until_its_deadline() {
         let client = Client::builder().registry("127.0.0.1:1").build().unwrap();
-        let _searching = client.shared.discovery.first.lock().await;
-        let call = client.discover(Instant::now() + Duration::from_millis(20));
+        let _searching = client.shared.discovery.initial_search.lock().await;
+        let call = client.discover_nodes(Instant::now() + Duration::from_millis(20));
         let ended = tokio::time::timeout(Duration::from_secs(10), call).await;
         let nobody = Error::NoResponse { outcome: Outcome::NotApplied, tried: Vec::new() };
         assert_eq!(ended.expect("its own deadline applies"), Err(nobody));
@@ -322,11 +331,11 @@ mod tests {
     #[test]
     fn one_search_runs_at_a_time_and_not_too_often() {
         let discovery = Discovery::default();
-        let running = discovery.try_start_search(REFRESH);
+        let running = discovery.try_start_search(REFRESH_INTERVAL);
         assert!(running.is_some());
         assert!(discovery.try_start_search(Duration::ZERO).is_none(), "one is running");
         drop(running);
-        assert!(discovery.try_start_search(REFRESH).is_none(), "too early");
+        assert!(discovery.try_start_search(REFRESH_INTERVAL).is_none(), "too early");
         assert!(discovery.try_start_search(Duration::ZERO).is_some());
     }
 }

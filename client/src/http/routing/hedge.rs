@@ -5,7 +5,8 @@
 //! deduplicates. (J. Dean and L. A. Barroso, "The Tail at Scale", 2013.)
 //!
 //! Two limits bound the extra load. A request is in flight at no more than [`MAX_IN_FLIGHT`] nodes, and a token bucket
-//! ([`Budget`]) allows one hedge for every ten unhedged responses. A busy cluster thus gets at most 10 % more requests.
+//! ([`HedgeBudget`]) allows one hedge for every ten unhedged responses. A busy cluster thus gets at most 10 % more
+//! requests.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -13,13 +14,13 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep_until};
 
-use super::retry::Next;
+use super::retry::RetryDecision;
 use super::routes::{Destination, Endpoint};
-use crate::http::client::{Attempts, Client, Failed};
+use crate::http::client::{AttemptError, Client, RetryState};
 use crate::http::transport::{Request, Response};
 
-/// The maximum number of concurrent attempts of one request. Three are enough to reach a live node when two out of five
-/// are down.
+/// The maximum number of concurrent attempts of one request. Three attempts are enough to reach a live node when two of
+/// five nodes are down.
 const MAX_IN_FLIGHT: usize = 3;
 /// The tokens that one hedge costs. Each unhedged response earns one token.
 const HEDGE_COST: u32 = 10;
@@ -28,15 +29,15 @@ const MAX_BUDGET: u32 = 10 * HEDGE_COST;
 
 /// A token bucket that limits how many requests are hedged.
 #[derive(Debug)]
-pub(crate) struct Budget(AtomicU32);
+pub(crate) struct HedgeBudget(AtomicU32);
 
-impl Default for Budget {
+impl Default for HedgeBudget {
     fn default() -> Self {
         Self(AtomicU32::new(MAX_BUDGET))
     }
 }
 
-impl Budget {
+impl HedgeBudget {
     /// Adds a token for a response that needed no hedge.
     fn add_token(&self) {
         // Check with a plain load first. The budget is usually full, so this avoids most atomic writes.
@@ -61,16 +62,16 @@ impl Client {
         request: &Request,
         destination: Destination,
         deadline: Instant,
-        attempts: &mut Attempts,
-    ) -> Result<Response, (Endpoint, Failed)> {
+        attempts: &mut RetryState,
+    ) -> Result<Response, (Endpoint, AttemptError)> {
         let ask = |node: Endpoint| async move {
-            let response = self.attempt_once(&node, request, destination, deadline).await;
+            let response = self.send_attempt(&node, request, destination, deadline).await;
             (node, response)
         };
-        let hedge_delay = self.shared.settings.hedge_after.saturating_add(request.upload_allowance());
+        let hedge_delay = self.shared.settings.hedge_after.saturating_add(request.extra_time_for_upload());
         let mut asked = vec![node.clone()];
         let mut running = FuturesUnordered::from_iter([ask(node)]);
-        let may_hedge = request.repeatable && !request.slow && !request.reports_age;
+        let may_hedge = request.is_idempotent && !request.ignores_attempt_timeout && !request.sends_age_on_retry;
         let mut hedge_at = if may_hedge { Instant::now().checked_add(hedge_delay) } else { None };
         loop {
             tokio::select! {
@@ -80,7 +81,7 @@ impl Client {
                     let failed = match response {
                         Ok(response) => {
                             match &asked[..] {
-                                [_] => self.shared.hedges.add_token(),
+                                [_] => self.shared.hedge_budget.add_token(),
                                 _ => self.back_off_from_slow_nodes(&asked, &node),
                             }
                             return Ok(response);
@@ -91,25 +92,25 @@ impl Client {
                     if running.is_empty() {
                         return Err((node, failed));
                     }
-                    if attempts.next_step(request, &failed.error, request.writes) == Next::GiveUp {
+                    if attempts.decide_retry(request, &failed.error, request.is_write) == RetryDecision::GiveUp {
                         // The outcome of a write is unknown, because it is still in flight at another node, which may
                         // apply it.
-                        attempts.unknown |= request.writes;
+                        attempts.is_outcome_unknown |= request.is_write;
                         return Err((node, failed));
                     }
-                    // Keep waiting for the other attempts, and schedule a replacement for the failed one.
-                    let pause = self.handle_failure(&node, request, destination, &failed, attempts);
+                    // Keep waiting for the other attempts, and schedule a replacement for the failed attempt.
+                    let pause = self.handle_failed_attempt(&node, request, destination, &failed, attempts);
                     attempts.record_failure(&node, request, failed);
                     asked.retain(|asked| *asked != node);
                     hedge_at = pause.map(|pause| Instant::now() + pause);
                 }
                 // The hedge delay has passed, so ask another node if the budget allows.
                 () = sleep_until(hedge_at.unwrap_or(deadline)), if hedge_at.is_some() => {
-                    let another = self.routes().pick_hedge_endpoint(destination, Instant::now(), &asked);
+                    let another = self.lock_routes().pick_hedge_endpoint(destination, Instant::now(), &asked);
                     hedge_at = None;
                     let is_in_time = attempts.may_send(request, self.shared.settings.dedup_window)
-                        && attempts.latest.is_none_or(|latest| Instant::now() < latest);
-                    if let Some(another) = another && is_in_time && self.shared.hedges.try_spend_on_hedge() {
+                        && attempts.latest_attempt_start.is_none_or(|latest| Instant::now() < latest);
+                    if let Some(another) = another && is_in_time && self.shared.hedge_budget.try_spend_on_hedge() {
                         log::debug!("no response from {} in {hedge_delay:?}, also trying {another}", asked.join(", "));
                         asked.push(another.clone());
                         running.push(ask(another));
@@ -124,9 +125,9 @@ impl Client {
 
     /// Backs off from the nodes that were asked earlier than the node that responded.
     fn back_off_from_slow_nodes(&self, asked: &[Endpoint], answered: &Endpoint) {
-        let mut routes = self.routes();
+        let mut routes = self.lock_routes();
         let now = Instant::now();
-        // Penalize only the nodes that were asked earlier, because those asked later had less time to respond.
+        // Penalize only the nodes that were asked earlier, because the nodes asked later had less time to respond.
         for silent in asked.iter().take_while(|node| *node != answered) {
             routes.record_failure(silent, now, rand::random());
         }
@@ -139,7 +140,7 @@ mod tests {
 
     #[test]
     fn answers_pay_for_hedges() {
-        let budget = Budget::default();
+        let budget = HedgeBudget::default();
         assert_eq!((0..100).filter(|_| budget.try_spend_on_hedge()).count(), 10, "the first budget");
         for _ in 0..HEDGE_COST - 1 {
             budget.add_token();

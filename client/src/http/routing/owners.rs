@@ -5,34 +5,34 @@
 //! a response names another version of the layout ──> the client fetches the table in the background
 //! ```
 //!
-//! No request waits for the table. A missing or outdated table only costs the time for forwarding.
+//! No request waits for the table. With a missing or outdated table, a request only takes an extra hop.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use muster_ring_core::{HashRange, layout};
 
-use super::discovery::{Discovery, MEMBERS_TIMEOUT, REFRESH, URGENT_REFRESH};
+use super::discovery::{Discovery, MEMBERS_TIMEOUT, REFRESH_INTERVAL, URGENT_REFRESH_INTERVAL};
 use super::routes::{Destination, Endpoint};
 use crate::api::header;
 use crate::api::ring::SlotTable;
 use crate::http::client::Client;
-use crate::http::transport::{Limits, Request, Response};
+use crate::http::transport::{AttemptTimeouts, Request, Response};
 
 /// The client's copy of the slot table.
 #[derive(Debug, Default)]
-pub(crate) struct Owners {
+pub(crate) struct SlotTableCache {
     table: Mutex<SlotTable>,
     search: Discovery,
     /// Whether the client has used the ring before. A program that sends a single request does not need the table.
     is_used: AtomicBool,
 }
 
-impl Owners {
+impl SlotTableCache {
     /// Returns the owners of `key` as the destination of a request, or any node if the slot table is not known yet.
-    pub(crate) fn destination(&self, key: &str) -> Destination {
+    pub(crate) fn destination_for_key(&self, key: &str) -> Destination {
         let table = self.lock_table();
-        let slot = HashRange::of(layout::hash(table.ring, key.as_bytes()), table.slots.len()).number;
+        let slot = HashRange::containing(layout::hash_key(table.ring, key.as_bytes()), table.slots.len()).number;
         let Some(owners) = table.slots.get(slot) else { return Destination::Any };
         Destination::Owners(std::array::from_fn(|rank| table.nodes.get(*owners.get(rank)?).copied()))
     }
@@ -49,7 +49,7 @@ impl Owners {
 
 impl Client {
     /// Fetches the slot table in the background when a refresh is due. `response` comes from a request for a key.
-    pub(crate) fn refresh_owners_when_due(&self, response: &Response) {
+    pub(crate) fn refresh_slot_table_when_due(&self, response: &Response) {
         let owners = &self.shared.owners;
         let Some(version) = response.header_number(header::LAYOUT) else { return };
         if !self.discovers() || !owners.is_used.swap(true, Ordering::Relaxed) {
@@ -57,7 +57,8 @@ impl Client {
         }
         // Refresh occasionally even if the version matches, since a newly bootstrapped cluster may have the same
         // version.
-        let interval = if version == owners.lock_table().version { 10 * REFRESH } else { URGENT_REFRESH };
+        let interval =
+            if version == owners.lock_table().version { 10 * REFRESH_INTERVAL } else { URGENT_REFRESH_INTERVAL };
         if let Some(running) = owners.search.try_start_search(interval) {
             let client = self.clone();
             let node = Endpoint::from(response.endpoint.as_str());
@@ -70,10 +71,15 @@ impl Client {
 
     async fn fetch_slot_table(&self, node: &Endpoint) {
         let request = Request { cluster: self.cluster_id(), ..Request::get("/cluster/ring?show=slots".to_owned()) };
-        let response =
-            self.shared.transport.send(node, &request, Limits { begin: MEMBERS_TIMEOUT, end: REFRESH }).await;
-        let Some(table) = response.ok().and_then(|response| response.json::<SlotTable>(false).ok()) else { return };
-        let misses_address = table.nodes.iter().any(|id| !self.routes().has_address_of(*id));
+        let response = self
+            .shared
+            .transport
+            .send(node, &request, AttemptTimeouts { first_byte: MEMBERS_TIMEOUT, last_byte: REFRESH_INTERVAL })
+            .await;
+        let Some(table) = response.ok().and_then(|response| response.parse_json::<SlotTable>(false).ok()) else {
+            return;
+        };
+        let misses_address = table.nodes.iter().any(|id| !self.lock_routes().has_address_of(*id));
         *self.shared.owners.lock_table() = table;
         if misses_address {
             self.refresh_members(node).await;
@@ -116,8 +122,8 @@ mod tests {
             // All stand-ins answer with this id, so the owner has to be the first address.
             let id = Uuid::from_u128(1);
             let [first, second] = [&owner, &other].map(|node| Endpoint::from(format!("http://{}", node.address)));
-            *client.routes() = crate::http::routing::routes::Routes::new([first.clone(), second], 1);
-            client.routes().merge_listed(&[(id, first)], None, false);
+            *client.lock_routes() = crate::http::routing::routes::Routes::new([first.clone(), second], 1);
+            client.lock_routes().merge_discovered_endpoints(&[(id, first)], None, false);
             // The table also names a node that it does not list.
             *client.shared.owners.lock_table() =
                 SlotTable { nodes: vec![id], slots: vec![vec![7, 0]], ..SlotTable::default() };

@@ -1,13 +1,15 @@
 //! Pins a client to one cluster.
 //!
-//! The client takes the cluster id from the registry's bootstrap record, or else from the first response that carries
-//! one. It sends the id with every request, so a node of another cluster rejects the request without acting on it.
+//! The client takes the cluster id from the registry's bootstrap record, or else from the first response that includes
+//! a cluster id. It sends the id with every request, so a node of another cluster rejects the request without acting on
+//! it.
 //!
 //! The client moves to another cluster only if
 //!
-//! - a registry records that cluster, and lists a node of it, or else
-//! - a node reports that its cluster has replaced this one, or
-//! - the client has no registry, all given endpoints belong to that cluster, and no other known node responds.
+//! - a registry has a bootstrap record for the other cluster and lists one of its nodes, or
+//! - a node reports that its cluster has replaced the client's cluster, or
+//! - the client has no registry, all configured endpoints belong to the other cluster, and no other known node
+//!   responds.
 //!
 //! Nodes before release 4.0 neither send nor check the id.
 
@@ -34,12 +36,13 @@ pub(crate) struct ClusterPin {
 #[derive(Debug, Default)]
 struct State {
     id: Option<Uuid>,
-    /// The id of the replaced cluster. It is kept until one call has returned the replacement to the application.
-    unreported: Option<Uuid>,
+    /// The id of the replaced cluster. It is kept until a call has returned [`Error::ClusterReplaced`] to the
+    /// application.
+    unreported_old_id: Option<Uuid>,
 }
 
 /// The parts of a registry's bootstrap record that decide which cluster the client uses.
-pub(crate) struct Record {
+pub(crate) struct RecordedCluster {
     id: Uuid,
     has_nodes: bool,
 }
@@ -60,18 +63,19 @@ impl Client {
     /// Fails if the cluster was replaced during a call, a watch or a lease. `own` is the id of the cluster that the
     /// operation has used so far, and is updated to the current id.
     ///
-    /// It also fails for an earlier replacement that the application has not been told of, except in a background task.
-    pub(crate) fn check_not_replaced(&self, own: &mut Option<Uuid>) -> Result<(), Error> {
+    /// Outside of background tasks, it also fails if an earlier replacement has not been reported to the application
+    /// yet.
+    pub(crate) fn check_cluster_not_replaced(&self, own: &mut Option<Uuid>) -> Result<(), Error> {
         let mut state = self.shared.pin.lock_state();
         let Some(new) = state.id else { return Ok(()) };
-        let unreported = if self.is_background { None } else { state.unreported.take() };
+        let unreported = if self.is_background { None } else { state.unreported_old_id.take() };
         let used_so_far = own.replace(new);
         check_same_cluster(unreported.or(used_so_far), Some(new))
     }
 
     /// Asks the registries which cluster to use, once, before the first call. The lookup may use at most half of the
     /// time until `deadline`.
-    pub(crate) async fn look_up_cluster(&self, deadline: Instant) {
+    pub(crate) async fn pin_cluster_from_registries(&self, deadline: Instant) {
         let lookup = async || {
             let now = Instant::now();
             if let Ok(Some(record)) = timeout_at(now + (deadline - now) / 2, self.find_bootstrap_record()).await {
@@ -83,14 +87,14 @@ impl Client {
 
     /// Returns whether the client may use a response from the cluster `id`. A client that has no cluster yet is pinned
     /// to `id`.
-    pub(crate) fn accepts_cluster(&self, id: Uuid) -> bool {
+    pub(crate) fn pin_or_check_cluster(&self, id: Uuid) -> bool {
         self.shared.settings.inspects_one_node || *self.shared.pin.lock_state().id.get_or_insert(id) == id
     }
 
     /// Handles a response from a node of another cluster. `is_replacement` is set if the node says that its cluster has
     /// replaced this client's cluster.
     pub(crate) async fn handle_foreign_node(&self, node: &Endpoint, theirs: Uuid, is_replacement: bool) {
-        let is_the_only_one = self.routes().record_foreign_cluster(node, theirs);
+        let is_the_only_one = self.lock_routes().record_foreign_cluster(node, theirs);
         match self.find_bootstrap_record().await {
             Some(record) if record.has_nodes => self.switch_to_cluster(record.id),
             _ if is_replacement => self.switch_to_cluster(theirs),
@@ -103,7 +107,7 @@ impl Client {
 
     /// Switches to the cluster in a registry's `record`. A record without registered nodes may be outdated, so it is
     /// used only if the client has no cluster yet.
-    pub(crate) fn switch_to_recorded_cluster(&self, record: &Record) {
+    pub(crate) fn switch_to_recorded_cluster(&self, record: &RecordedCluster) {
         if record.has_nodes || self.cluster_id().is_none() {
             self.switch_to_cluster(record.id);
         }
@@ -111,14 +115,14 @@ impl Client {
 
     /// Fetches the cluster's bootstrap record from `registry`. Returns `None` if the registry does not respond or has
     /// no record.
-    pub(crate) async fn fetch_bootstrap_record(&self, registry: &Registry) -> Option<Record> {
+    pub(crate) async fn fetch_bootstrap_record(&self, registry: &Registry) -> Option<RecordedCluster> {
         let clusters = registry.clusters().await.ok()?.clusters;
         let cluster = clusters.into_iter().find(|cluster| cluster.name == self.shared.settings.cluster)?;
         let id = cluster.record?.cluster_id;
-        Some(Record { id, has_nodes: cluster.seen.contains(&id) })
+        Some(RecordedCluster { id, has_nodes: cluster.seen.contains(&id) })
     }
 
-    async fn find_bootstrap_record(&self) -> Option<Record> {
+    async fn find_bootstrap_record(&self) -> Option<RecordedCluster> {
         for url in &self.shared.settings.registries {
             if let Some(record) =
                 self.fetch_bootstrap_record(&Registry::with_transport(url.clone(), self.shared.transport.clone())).await
@@ -132,12 +136,12 @@ impl Client {
     fn switch_to_cluster(&self, new: Uuid) {
         let mut state = self.shared.pin.lock_state();
         let Some(old) = state.id.replace(new).filter(|old| *old != new) else { return };
-        state.unreported = Some(old);
+        state.unreported_old_id = Some(old);
         // Revisions, sessions and slots of the old cluster mean nothing in the new one.
         self.shared.seen.reset();
         self.shared.session.reset();
         self.shared.owners.reset();
-        self.routes().reset();
+        self.lock_routes().reset();
     }
 }
 

@@ -1,9 +1,9 @@
 //! Chooses the node for each attempt from the known addresses, the leader and recent failures. It does no I/O, and
 //! takes time and randomness as arguments.
 //!
-//! Reads stay with one node while it responds. This keeps connections open, and later reads need not wait for earlier
-//! revisions. Each client starts at a random node. Writes go to the leader if it is known, because other nodes forward
-//! them. For the same reason, requests to the ring go to the first owner of their key.
+//! Reads stay with one node while it responds. This reuses the connection, and that node has already applied every
+//! revision that the client read from it. Each client starts at a random node. Writes go to the leader if it is known,
+//! because other nodes forward them. For the same reason, requests to the ring go to the first owner of their key.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +17,9 @@ pub(crate) type Endpoint = Arc<str>;
 /// The maximum number of known addresses. It keeps a faulty member list from filling the client's memory.
 const MAX_ENDPOINTS: usize = 1024;
 /// How long a node is avoided after its first failure: about the duration of an election.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// The maximum time for which a failed node is avoided. A node that recovers is used again within this time.
-const MAX_PAUSE: Duration = Duration::from_secs(30);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Which node a request should be sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,37 +35,37 @@ pub(crate) enum Destination {
 /// The known node addresses, with the state needed to choose among them.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
-    known: Vec<Known>,
+    known: Vec<KnownEndpoint>,
     /// The leader's id, which is often known before its address.
     leader: Option<Uuid>,
     /// The id of a leader for which discovery found no reachable address. It stops the client from searching for that
     /// leader every second.
-    unreachable: Option<Uuid>,
+    unreachable_leader: Option<Uuid>,
     /// The index of the address that is asked first.
     current: usize,
 }
 
 #[derive(Debug)]
-struct Known {
+struct KnownEndpoint {
     endpoint: Endpoint,
     id: Option<Uuid>,
     /// Whether the user configured this address. Such an address is kept even if the cluster does not list it.
-    given: bool,
+    is_configured: bool,
     failures: u32,
     /// The end of the backoff after a failure. The address is avoided until then.
-    until: Option<Instant>,
+    backoff_until: Option<Instant>,
     /// Whether the node has failed since the cluster last listed it. It is then not preferred as an owner, because
-    /// forwarding costs much less than another timeout.
+    /// letting another node forward the request costs much less than another timeout.
     is_suspect: bool,
     /// The id of the node's cluster, if its last response came from a cluster other than the client's.
-    foreign: Option<Uuid>,
+    foreign_cluster: Option<Uuid>,
 }
 
 impl Routes {
     /// Starts with the configured addresses. `random` picks the address to try first.
     pub(crate) fn new(given: impl IntoIterator<Item = Endpoint>, random: usize) -> Self {
-        let known: Vec<_> = given.into_iter().take(MAX_ENDPOINTS).map(Known::configured).collect();
-        Self { current: random.checked_rem(known.len()).unwrap_or(0), known, leader: None, unreachable: None }
+        let known: Vec<_> = given.into_iter().take(MAX_ENDPOINTS).map(KnownEndpoint::new_configured).collect();
+        Self { current: random.checked_rem(known.len()).unwrap_or(0), known, leader: None, unreachable_leader: None }
     }
 
     /// Whether no address is known.
@@ -79,20 +79,20 @@ impl Routes {
         after.iter().chain(before).map(|known| known.endpoint.clone()).collect()
     }
 
-    /// Returns the best address for a request. If all addresses are in backoff, returns the one whose backoff ends
+    /// Returns the best address for a request. If all addresses are in backoff, returns the address whose backoff ends
     /// first.
     pub(crate) fn pick_endpoint(&self, destination: Destination, now: Instant) -> Option<Endpoint> {
-        if let Some(preferred) = self.direct_endpoint(destination, |known| known.is_backoff_over(now)) {
+        if let Some(preferred) = self.find_leader_or_owner(destination, |known| known.is_backoff_over(now)) {
             return Some(preferred.endpoint.clone());
         }
-        if let Some(usable) = self.round_robin().find(|known| known.is_backoff_over(now)) {
+        if let Some(usable) = self.iter_round_robin().find(|known| known.is_backoff_over(now)) {
             return Some(usable.endpoint.clone());
         }
-        self.round_robin().min_by_key(|known| known.until).map(|known| known.endpoint.clone())
+        self.iter_round_robin().min_by_key(|known| known.backoff_until).map(|known| known.endpoint.clone())
     }
 
-    /// Iterates over all addresses in round-robin order, starting at the current one.
-    fn round_robin(&self) -> impl Iterator<Item = &Known> {
+    /// Iterates over all addresses in round-robin order, starting at the current address.
+    fn iter_round_robin(&self) -> impl Iterator<Item = &KnownEndpoint> {
         (0..self.known.len()).map(|step| &self.known[(self.current + step) % self.known.len()])
     }
 
@@ -103,16 +103,20 @@ impl Routes {
         now: Instant,
         asked: &[Endpoint],
     ) -> Option<Endpoint> {
-        let fit = |known: &&Known| known.is_backoff_over(now) && !asked.contains(&known.endpoint);
-        let best = self.direct_endpoint(destination, fit).or_else(|| self.round_robin().find(fit));
+        let fit = |known: &&KnownEndpoint| known.is_backoff_over(now) && !asked.contains(&known.endpoint);
+        let best = self.find_leader_or_owner(destination, fit).or_else(|| self.iter_round_robin().find(fit));
         best.map(|known| known.endpoint.clone())
     }
 
     /// Returns the leader or owner that can serve `destination` without forwarding, among the nodes that `fit` accepts.
-    fn direct_endpoint(&self, destination: Destination, fit: impl Fn(&&Known) -> bool) -> Option<&Known> {
+    fn find_leader_or_owner(
+        &self,
+        destination: Destination,
+        fit: impl Fn(&&KnownEndpoint) -> bool,
+    ) -> Option<&KnownEndpoint> {
         match destination {
             Destination::Any => None,
-            Destination::Leader => self.leader().filter(fit),
+            Destination::Leader => self.leader_endpoint().filter(fit),
             Destination::Owners(owners) => owners
                 .into_iter()
                 .flatten()
@@ -148,20 +152,20 @@ impl Routes {
 
     /// Returns `destination` without the owner at `endpoint`, so that the rest of the call avoids that owner. Marking
     /// the owner as suspect is not enough: the registry still lists an owner that is partitioned from the other owners,
-    /// and its next list would clear the flag.
-    pub(crate) fn without_owner(&self, destination: Destination, endpoint: &str) -> Destination {
+    /// and the next refresh from the registry would clear `is_suspect`.
+    pub(crate) fn exclude_owner(&self, destination: Destination, endpoint: &str) -> Destination {
         let Destination::Owners(owners) = destination else { return destination };
         let failed = self.index_of(endpoint).and_then(|index| self.known[index].id);
         Destination::Owners(owners.map(|owner| if owner == failed { None } else { owner }))
     }
 
-    fn leader(&self) -> Option<&Known> {
+    fn leader_endpoint(&self) -> Option<&KnownEndpoint> {
         self.known.iter().find(|known| self.leader.is_some() && known.id == self.leader)
     }
 
     /// Returns whether the leader's id is known, but its address is unknown and has not been searched for yet.
     pub(crate) fn needs_leader_address(&self) -> bool {
-        self.leader.is_some() && self.leader().is_none() && self.leader != self.unreachable
+        self.leader.is_some() && self.leader_endpoint().is_none() && self.leader != self.unreachable_leader
     }
 
     /// Returns whether `endpoint` is known, and neither in backoff nor suspect.
@@ -182,8 +186,8 @@ impl Routes {
         if let Some(index) = self.index_of(endpoint) {
             let known = &mut self.known[index];
             known.failures = 0;
-            known.until = None;
-            known.foreign = None;
+            known.backoff_until = None;
+            known.foreign_cluster = None;
             if node.is_some() {
                 known.id = node;
             }
@@ -198,30 +202,32 @@ impl Routes {
     /// belong to that cluster, and every other known node does too or has failed.
     pub(crate) fn record_foreign_cluster(&mut self, endpoint: &str, cluster: Uuid) -> bool {
         if let Some(index) = self.index_of(endpoint) {
-            self.known[index].foreign = Some(cluster);
+            self.known[index].foreign_cluster = Some(cluster);
         }
-        let agrees = |known: &Known| known.foreign == Some(cluster) || (!known.given && known.failures > 0);
+        let agrees = |known: &KnownEndpoint| {
+            known.foreign_cluster == Some(cluster) || (!known.is_configured && known.failures > 0)
+        };
         self.known.iter().all(agrees)
     }
 
     /// Discards all state except the addresses that the user configured.
     pub(crate) fn reset(&mut self) {
-        let given = self.known.iter().filter(|known| known.given).map(|known| known.endpoint.clone());
+        let given = self.known.iter().filter(|known| known.is_configured).map(|known| known.endpoint.clone());
         *self = Self::new(given, self.current);
     }
 
-    /// Records that `endpoint` did not respond, and avoids it with exponential backoff. `jitter` (0 to 1) keeps clients
-    /// from all returning at once.
+    /// Records that `endpoint` did not respond, and avoids it with exponential backoff. `jitter` (0 to 1) keeps all
+    /// clients from retrying the node at the same moment.
     pub(crate) fn record_failure(&mut self, endpoint: &str, now: Instant, jitter: f64) {
         let Some(index) = self.index_of(endpoint) else { return };
-        if self.leader().is_some_and(|leader| &*leader.endpoint == endpoint) {
+        if self.leader_endpoint().is_some_and(|leader| &*leader.endpoint == endpoint) {
             self.leader = None;
         }
         let known = &mut self.known[index];
-        let pause = FIRST_PAUSE.saturating_mul(1 << known.failures.min(16)).min(MAX_PAUSE);
+        let pause = INITIAL_BACKOFF.saturating_mul(1 << known.failures.min(16)).min(MAX_BACKOFF);
         known.is_suspect = true;
         known.failures = known.failures.saturating_add(1);
-        known.until = Some(now + pause.mul_f64(0.5 + jitter.clamp(0.0, 1.0) / 2.0));
+        known.backoff_until = Some(now + pause.mul_f64(0.5 + jitter.clamp(0.0, 1.0) / 2.0));
         if index == self.current {
             self.current = (self.current + 1) % self.known.len();
         }
@@ -229,9 +235,16 @@ impl Routes {
 
     /// Adds the addresses that a registry or a node has listed. If the list is `complete`, also removes all unlisted
     /// addresses, except those that the user configured.
-    pub(crate) fn merge_listed(&mut self, listed: &[(Uuid, Endpoint)], leader: Option<Uuid>, complete: bool) {
+    pub(crate) fn merge_discovered_endpoints(
+        &mut self,
+        listed: &[(Uuid, Endpoint)],
+        leader: Option<Uuid>,
+        complete: bool,
+    ) {
         let current = self.known.get(self.current).map(|known| known.endpoint.clone());
-        let named = |known: &Known| known.given || listed.iter().any(|(_, endpoint)| *endpoint == known.endpoint);
+        let named = |known: &KnownEndpoint| {
+            known.is_configured || listed.iter().any(|(_, endpoint)| *endpoint == known.endpoint)
+        };
         self.known.retain(|known| !complete || named(known));
         for (id, endpoint) in listed {
             match self.index_of(endpoint) {
@@ -240,14 +253,18 @@ impl Routes {
                     self.known[index].is_suspect = false;
                 }
                 None if self.known.len() < MAX_ENDPOINTS => {
-                    self.known.push(Known { id: Some(*id), given: false, ..Known::configured(endpoint.clone()) });
+                    self.known.push(KnownEndpoint {
+                        id: Some(*id),
+                        is_configured: false,
+                        ..KnownEndpoint::new_configured(endpoint.clone())
+                    });
                 }
                 None => {}
             }
         }
         self.current = current.and_then(|endpoint| self.index_of(&endpoint)).unwrap_or(0);
         self.leader = leader.or(self.leader);
-        self.unreachable = if self.leader().is_none() { self.leader } else { None };
+        self.unreachable_leader = if self.leader_endpoint().is_none() { self.leader } else { None };
     }
 
     fn index_of(&self, endpoint: &str) -> Option<usize> {
@@ -255,13 +272,21 @@ impl Routes {
     }
 }
 
-impl Known {
-    fn configured(endpoint: Endpoint) -> Self {
-        Self { endpoint, id: None, given: true, failures: 0, until: None, is_suspect: false, foreign: None }
+impl KnownEndpoint {
+    fn new_configured(endpoint: Endpoint) -> Self {
+        Self {
+            endpoint,
+            id: None,
+            is_configured: true,
+            failures: 0,
+            backoff_until: None,
+            is_suspect: false,
+            foreign_cluster: None,
+        }
     }
 
     fn is_backoff_over(&self, now: Instant) -> bool {
-        self.until.is_none_or(|until| until <= now)
+        self.backoff_until.is_none_or(|until| until <= now)
     }
 }
 
@@ -301,8 +326,8 @@ mod tests {
         }
         routes.record_failure(&at(2), now, 1.0);
         assert_eq!(routes.pick_endpoint(Destination::Any, now), Some(at(2)), "its pause ends first");
-        assert_eq!(routes.known[0].until, Some(now + MAX_PAUSE));
-        assert_eq!(routes.known[1].until, Some(now + FIRST_PAUSE));
+        assert_eq!(routes.known[0].backoff_until, Some(now + MAX_BACKOFF));
+        assert_eq!(routes.known[1].backoff_until, Some(now + INITIAL_BACKOFF));
         routes.record_response(&at(1), Destination::Any, None, None);
         assert_eq!(routes.pick_endpoint(Destination::Any, now), Some(at(1)));
     }
@@ -315,7 +340,7 @@ mod tests {
         routes.record_response(&at(1), Destination::Leader, None, Some(id));
         assert!(routes.needs_leader_address());
         assert_eq!(routes.pick_endpoint(Destination::Leader, now), Some(at(1)), "any node forwards");
-        routes.merge_listed(&[(id, at(3))], None, true);
+        routes.merge_discovered_endpoints(&[(id, at(3))], None, true);
         assert!(!routes.needs_leader_address());
         assert_eq!(routes.pick_endpoint(Destination::Leader, now), Some(at(3)));
         assert_eq!(routes.pick_endpoint(Destination::Any, now), Some(at(1)), "reads stay");
@@ -328,17 +353,17 @@ mod tests {
         let mut routes = three();
         let now = Instant::now();
         let id = Uuid::from_u128;
-        let later = now + MAX_PAUSE;
+        let later = now + MAX_BACKOFF;
         let destination = Destination::Owners([9, 3, 2].map(|node| Some(id(node))));
         let listed = [(id(2), at(2)), (id(3), at(3))];
-        routes.merge_listed(&listed, None, true);
+        routes.merge_discovered_endpoints(&listed, None, true);
         assert_eq!(routes.pick_endpoint(destination, now), Some(at(3)), "the first owner has no address");
         assert_eq!(routes.pick_hedge_endpoint(destination, now, &[at(3)]), Some(at(2)));
         routes.record_failure(&at(3), now, 1.0);
         assert_eq!(routes.pick_endpoint(destination, later), Some(at(2)));
         routes.deprioritize_endpoint(&at(2), destination);
         assert_eq!(routes.pick_endpoint(destination, later), Some(at(1)), "any node forwards");
-        routes.merge_listed(&listed, None, true);
+        routes.merge_discovered_endpoints(&listed, None, true);
         assert_eq!(routes.pick_endpoint(destination, later), Some(at(3)));
     }
 
@@ -347,7 +372,7 @@ mod tests {
         let mut routes = three();
         let now = Instant::now();
         let id = Uuid::from_u128(3);
-        routes.merge_listed(&[(id, at(3))], Some(id), false);
+        routes.merge_discovered_endpoints(&[(id, at(3))], Some(id), false);
         assert_eq!(routes.pick_hedge_endpoint(Destination::Leader, now, &[at(1)]), Some(at(3)));
         assert_eq!(routes.pick_hedge_endpoint(Destination::Leader, now, &[at(3)]), Some(at(1)));
         assert_eq!(routes.pick_hedge_endpoint(Destination::Any, now, &[at(1)]), Some(at(2)));
@@ -358,10 +383,10 @@ mod tests {
     #[test]
     fn a_complete_list_keeps_only_given_addresses() {
         let mut routes = Routes::new([at(1)], 0);
-        routes.merge_listed(&[(Uuid::from_u128(2), at(2)), (Uuid::from_u128(3), at(3))], None, true);
-        routes.merge_listed(&[(Uuid::from_u128(3), at(3))], None, false);
+        routes.merge_discovered_endpoints(&[(Uuid::from_u128(2), at(2)), (Uuid::from_u128(3), at(3))], None, true);
+        routes.merge_discovered_endpoints(&[(Uuid::from_u128(3), at(3))], None, false);
         assert_eq!(routes.endpoints(), [at(1), at(2), at(3)], "an incomplete list removes none");
-        routes.merge_listed(&[(Uuid::from_u128(3), at(3))], None, true);
+        routes.merge_discovered_endpoints(&[(Uuid::from_u128(3), at(3))], None, true);
         assert_eq!(routes.endpoints(), [at(1), at(3)]);
     }
 

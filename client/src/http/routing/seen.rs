@@ -1,7 +1,8 @@
 //! The highest revision that a client has seen. Later reads must show at least this state.
 //!
-//! A newly bootstrapped cluster counts revisions from one again, and would take a long time to reach the old number. So
-//! if a node does not reach a revision in time, the client checks the latest revision with a linearizable read.
+//! A newly bootstrapped cluster restarts its revisions at 1, so reads that require the old cluster's revision would
+//! keep failing. So if a node does not reach a revision in time, the client checks the latest revision with a
+//! linearizable read.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -9,21 +10,21 @@ use std::time::Duration;
 use super::routes::Endpoint;
 use crate::api::header;
 use crate::http::client::Client;
-use crate::http::transport::{Limits, Request};
+use crate::http::transport::{AttemptTimeouts, Request};
 
 /// The timeout of the linearizable read that checks the latest revision. It equals the default attempt timeout.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Tracks the highest revision that a client has seen.
 #[derive(Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct SeenRevision {
     /// The highest revision seen so far, or 0 before the first response.
     revision: AtomicU64,
     /// Whether a background check of the cluster's latest revision is in progress.
     is_verifying: AtomicBool,
 }
 
-impl Seen {
+impl SeenRevision {
     pub(crate) fn revision(&self) -> u64 {
         self.revision.load(Ordering::Relaxed)
     }
@@ -32,7 +33,7 @@ impl Seen {
         self.revision.store(0, Ordering::Relaxed);
     }
 
-    pub(crate) fn add(&self, revision: u64) {
+    pub(crate) fn observe(&self, revision: u64) {
         self.revision.fetch_max(revision, Ordering::Relaxed);
     }
 }
@@ -40,7 +41,7 @@ impl Seen {
 impl Client {
     /// Checks the latest revision in the background, after `node` failed to reach the seen revision in time. Lowers the
     /// seen revision if the cluster turns out to be new.
-    pub(crate) fn verify_seen_revision(&self, node: &Endpoint) {
+    pub(crate) fn spawn_seen_revision_check(&self, node: &Endpoint) {
         let seen = self.revision();
         if seen == 0 || self.shared.seen.is_verifying.swap(true, Ordering::Acquire) {
             return;
@@ -49,8 +50,8 @@ impl Client {
         let node = node.clone();
         tokio::spawn(async move {
             let confirmed = Request::get("/kv?limit=1&keys_only=true&consistency=linearizable".to_owned());
-            let request = Request { waits: true, cluster: client.cluster_id(), ..confirmed };
-            let limits = Limits { begin: CHECK_TIMEOUT, end: CHECK_TIMEOUT };
+            let request = Request { may_wait_on_node: true, cluster: client.cluster_id(), ..confirmed };
+            let limits = AttemptTimeouts { first_byte: CHECK_TIMEOUT, last_byte: CHECK_TIMEOUT };
             let response = client.shared.transport.send(&node, &request, limits).await;
             let response = response.ok().filter(|response| response.status.is_success());
             // The read was linearizable, so its revision includes every write that was acknowledged before the request.

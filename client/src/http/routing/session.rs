@@ -21,25 +21,25 @@ pub(crate) struct WriteSession(Mutex<State>);
 struct State {
     session: Arc<Session>,
     last_use: ClockReading,
-    refused_until: Option<Instant>,
+    disabled_until: Option<Instant>,
 }
 
 impl Default for WriteSession {
     fn default() -> Self {
-        Self(Mutex::new(State { session: new_random_session(), last_use: ClockReading::now(), refused_until: None }))
+        Self(Mutex::new(State { session: new_random_session(), last_use: ClockReading::now(), disabled_until: None }))
     }
 }
 
 impl WriteSession {
     /// Assigns the next sequence number. Returns `None` while nodes reject sessions, in which case the write needs an
     /// idempotency key.
-    pub(crate) fn begin(&self) -> Option<Ticket> {
+    pub(crate) fn begin_write(&self) -> Option<Ticket> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if state.refused_until.is_some_and(|until| Instant::now() < until) {
+        if state.disabled_until.is_some_and(|until| Instant::now() < until) {
             return None;
         }
-        if state.last_use.age() > DEDUP_WINDOW {
-            // Start a new session, because the cluster may have expired the idle one.
+        if state.last_use.elapsed() > DEDUP_WINDOW {
+            // Start a new session, because the cluster may have expired the idle session.
             state.session = new_random_session();
         }
         state.last_use = ClockReading::now();
@@ -55,7 +55,7 @@ impl WriteSession {
     pub(crate) fn record_rejection(&self) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.session = new_random_session();
-        state.refused_until = Some(Instant::now() + SESSION_BACKOFF);
+        state.disabled_until = Some(Instant::now() + SESSION_BACKOFF);
     }
 }
 
@@ -70,15 +70,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_refused_session_is_replaced_after_a_minute() {
         let session = WriteSession::default();
-        let first = session.begin().unwrap().id();
-        let second = session.begin().unwrap().id();
+        let first = session.begin_write().unwrap().id();
+        let second = session.begin_write().unwrap().id();
         assert_eq!((first.session, first.number, second.number), (second.session, 1, 2));
         session.record_rejection();
-        assert!(session.begin().is_none());
+        assert!(session.begin_write().is_none());
         tokio::time::advance(SESSION_BACKOFF).await;
-        let next = session.begin().unwrap().id();
+        let next = session.begin_write().unwrap().id();
         assert!(next.session != first.session && next.number == 1);
         tokio::time::advance(2 * DEDUP_WINDOW).await;
-        assert_ne!(session.begin().unwrap().id().session, next.session, "it may be forgotten");
+        assert_ne!(session.begin_write().unwrap().id().session, next.session, "it may be forgotten");
     }
 }

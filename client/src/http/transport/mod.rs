@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use uuid::Uuid;
 
 use self::outgoing::SendState;
-use self::target::add_query;
+use self::target::append_query_param;
 use crate::api::{ErrorBody, ErrorCode, Outcome, header};
 use crate::http::credentials::{Credentials, Login};
 use crate::http::error::{Error, FailedAttempt};
@@ -49,20 +49,20 @@ pub(crate) struct Request {
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
     /// Whether the request changes data or the cluster's state.
-    pub(crate) writes: bool,
+    pub(crate) is_write: bool,
     /// Whether the node may wait for a leader or a revision. If so, a `timeout` query parameter limits the wait.
-    pub(crate) waits: bool,
+    pub(crate) may_wait_on_node: bool,
     /// Whether the request is idempotent, and so may be sent twice.
-    pub(crate) repeatable: bool,
+    pub(crate) is_idempotent: bool,
     /// Whether a retry must state how long ago the first attempt was sent, which nodes need to deduplicate ring writes.
     /// Such a request is never hedged.
-    pub(crate) reports_age: bool,
+    pub(crate) sends_age_on_retry: bool,
     /// Whether one attempt may use all the time until the call's deadline, instead of the attempt timeout.
-    pub(crate) slow: bool,
+    pub(crate) ignores_attempt_timeout: bool,
     /// Whether to retry while there is no leader, or too few ring owners. Otherwise that error is returned immediately.
     pub(crate) waits_for_quorum: bool,
-    /// Whether a successful response is streamed. The caller reads its body from [`Response::rest`].
-    pub(crate) streams: bool,
+    /// Whether a successful response is streamed. The caller reads its body from [`Response::body_stream`].
+    pub(crate) streams_response: bool,
     /// The cluster that the node must belong to.
     pub(crate) cluster: Option<Uuid>,
 }
@@ -75,19 +75,19 @@ impl Request {
             target,
             headers: HeaderMap::new(),
             body: Bytes::new(),
-            writes: false,
-            waits: false,
-            repeatable: true,
-            reports_age: false,
-            slow: false,
+            is_write: false,
+            may_wait_on_node: false,
+            is_idempotent: true,
+            sends_age_on_retry: false,
+            ignores_attempt_timeout: false,
             waits_for_quorum: true,
-            streams: false,
+            streams_response: false,
             cluster: None,
         }
     }
 
     /// Returns the extra time allowed for uploading the body over a slow link: one second per MiB.
-    pub(crate) fn upload_allowance(&self) -> Duration {
+    pub(crate) fn extra_time_for_upload(&self) -> Duration {
         Duration::from_secs(self.body.len() as u64 >> 20)
     }
 
@@ -95,23 +95,24 @@ impl Request {
     pub(crate) fn json_write(method: Method, target: String, body: &impl Serialize) -> Result<Self, Error> {
         let body = serde_json::to_vec(body).map_err(|error| Error::Invalid(error.to_string()))?;
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/json"))]);
-        Ok(Self { method, headers, body: body.into(), writes: true, repeatable: false, ..Self::get(target) })
+        Ok(Self { method, headers, body: body.into(), is_write: true, is_idempotent: false, ..Self::get(target) })
     }
 }
 
-/// Returns the part of a timeout that is reserved for the response to arrive: a tenth, but at least 100 ms as long as
-/// that leaves the node half of the timeout. On a busy machine, a response can be tens of milliseconds late.
-pub(crate) fn response_margin(timeout: Duration) -> Duration {
+/// Returns the part of a timeout that is reserved for the response to arrive: a tenth of the timeout, but at least 100
+/// ms (or half of the timeout, if that is less). The minimum is needed because on a busy machine, a response can be
+/// tens of milliseconds late.
+pub(crate) fn time_reserved_for_response(timeout: Duration) -> Duration {
     (timeout / 10).max(Duration::from_millis(100).min(timeout / 2))
 }
 
 /// The time limits of one attempt.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Limits {
+pub(crate) struct AttemptTimeouts {
     /// The time allowed until the first byte of the response.
-    pub(crate) begin: Duration,
+    pub(crate) first_byte: Duration,
     /// The time allowed until the last byte of the response.
-    pub(crate) end: Duration,
+    pub(crate) last_byte: Duration,
 }
 
 /// A complete response.
@@ -121,13 +122,13 @@ pub(crate) struct Response {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
-    /// The unread body, if the request set [`streams`](Request::streams).
-    pub(crate) rest: Option<Box<reqwest::Response>>,
+    /// The unread body, if the request set [`Request::streams_response`].
+    pub(crate) body_stream: Option<Box<reqwest::Response>>,
 }
 
 /// The kind of Muster server that a request is meant for. Nodes are recognized by their `Muster-Node` response header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Server {
+pub(crate) enum ServerKind {
     Node,
     Registry,
 }
@@ -175,14 +176,14 @@ impl Transport {
             .no_proxy()
             .tls_backend_preconfigured(credentials.tls()?)
             .build()
-            .map_err(|error| Error::Invalid(format!("the HTTP client cannot be created: {error}")))?;
+            .map_err(|error| Error::Invalid(format!("failed to create the HTTP client: {error}")))?;
         let token = credentials.registry_token.clone();
-        let token = token.map(|source| Reloading::new(source.paths(), move || tls::token(&source)));
+        let token = token.map(|source| Reloading::new(source.paths(), move || tls::load_registry_token(&source)));
         Ok(Self {
             http,
             scheme: credentials.scheme(first),
             needs_tls: credentials.issuer.is_some(),
-            authorization: credentials.login.as_ref().map(Login::header).transpose()?,
+            authorization: credentials.login.as_ref().map(Login::to_header_value).transpose()?,
             registry_token: token.transpose().map_err(Error::from_file_error)?.map(Arc::new),
         })
     }
@@ -191,39 +192,44 @@ impl Transport {
     /// user's login.
     pub(crate) fn with_registry_token(&self) -> Self {
         let token = self.registry_token.as_ref().map(|token| Login::Token(token.current().to_string()));
-        Self { authorization: token.and_then(|token| token.header().ok()), ..self.clone() }
+        Self { authorization: token.and_then(|token| token.to_header_value().ok()), ..self.clone() }
     }
 
     /// Parses `host:port`, with or without a scheme, into the form `scheme://host:port`.
-    pub(crate) fn endpoint(&self, url: &str) -> Result<Endpoint, Error> {
+    pub(crate) fn parse_endpoint(&self, url: &str) -> Result<Endpoint, Error> {
         let whole = if url.contains("://") { url.to_owned() } else { format!("{}://{url}", self.scheme) };
-        let refuse = |why: &str| Error::Invalid(format!("invalid address `{url}`: {why}; write http://HOST:PORT"));
+        let refuse = |why: &str| Error::Invalid(format!("invalid address `{url}`: {why}; expected http://HOST:PORT"));
         let parsed = reqwest::Url::parse(&whole).map_err(|error| refuse(&error.to_string()))?;
         let scheme @ ("http" | "https") = parsed.scheme() else {
             return Err(refuse("only http and https are supported"));
         };
         if !matches!(parsed.path(), "" | "/") || parsed.query().is_some() || !parsed.username().is_empty() {
-            return Err(refuse("it must be a host and a port"));
+            return Err(refuse("must consist of a host and a port"));
         }
         let scheme = if self.needs_tls { "https" } else { scheme };
         match (parsed.host_str(), parsed.port_or_known_default()) {
             (Some(host), Some(port)) if !host.is_empty() && port != 0 => Ok(format!("{scheme}://{host}:{port}").into()),
-            _ => Err(refuse("it must be a host and a port")),
+            _ => Err(refuse("must consist of a host and a port")),
         }
     }
 
     /// Sends `request` to `endpoint` (`http://host:port`) and reads the response to its end. The response must begin
-    /// within `limits.begin` and end within `limits.end`.
-    pub(crate) async fn send(&self, endpoint: &str, request: &Request, limits: Limits) -> Result<Response, SendError> {
+    /// within `limits.first_byte` and end within `limits.last_byte`.
+    pub(crate) async fn send(
+        &self,
+        endpoint: &str,
+        request: &Request,
+        limits: AttemptTimeouts,
+    ) -> Result<Response, SendError> {
         let started = Instant::now();
         let mut url = String::with_capacity(endpoint.len() + request.target.len() + 16);
         url.push_str(endpoint);
         url.push_str(&request.target);
-        if request.waits {
+        if request.may_wait_on_node {
             // Tell the node to time out before the client does, so that the client still receives the outcome, which
             // only the node knows.
-            let wait = (limits.begin - response_margin(limits.begin)).min(MAX_WAIT);
-            add_query(&mut url, "timeout", format_args!("{}ms", wait.as_millis().max(1)));
+            let wait = (limits.first_byte - time_reserved_for_response(limits.first_byte)).min(MAX_WAIT);
+            append_query_param(&mut url, "timeout", format_args!("{}ms", wait.as_millis().max(1)));
         }
         let mut call = self.http.request(request.method.clone(), url).headers(request.headers.clone());
         if let Some(authorization) = &self.authorization {
@@ -237,29 +243,29 @@ impl Transport {
             call = call.body(body_to_send);
         }
 
-        // Wait for the response headers. On a timeout, `send_state.cancel()` reports whether the request was still
-        // unsent.
-        let mut raw = match timeout_at(started + limits.begin, call.send()).await {
+        // Wait for the response headers. On a timeout, `cancel_if_unsent` reports whether the request was still unsent.
+        let mut raw = match timeout_at(started + limits.first_byte, call.send()).await {
             Ok(Ok(raw)) => raw,
             Ok(Err(error)) => return Err(to_send_error(&error)),
-            Err(_) if send_state.cancel() => {
-                return Err(SendError { unsent: true, reason: "no connection in time".to_owned() });
+            Err(_) if send_state.cancel_if_unsent() => {
+                return Err(SendError { unsent: true, reason: "connection timed out".to_owned() });
             }
-            Err(_) => return Err(SendError { unsent: false, reason: "no answer in time".to_owned() }),
+            Err(_) => return Err(SendError { unsent: false, reason: "no response before the timeout".to_owned() }),
         };
         let status = raw.status();
         let headers = raw.headers().clone();
-        let mut response = Response { endpoint: endpoint.to_owned(), status, headers, body: Bytes::new(), rest: None };
+        let mut response =
+            Response { endpoint: endpoint.to_owned(), status, headers, body: Bytes::new(), body_stream: None };
 
         // Hand a streamed body to the caller, and read any other body to its end.
-        if request.streams && status.is_success() {
-            response.rest = Some(Box::new(raw));
+        if request.streams_response && status.is_success() {
+            response.body_stream = Some(Box::new(raw));
             return Ok(response);
         }
-        match timeout_at(started + limits.end.max(limits.begin), read_body(&mut raw)).await {
+        match timeout_at(started + limits.last_byte.max(limits.first_byte), read_body(&mut raw)).await {
             Ok(Ok(body)) => Ok(Response { body, ..response }),
             Ok(Err(reason)) => Err(SendError { unsent: false, reason }),
-            Err(_) => Err(SendError { unsent: false, reason: "the answer was incomplete at the deadline".to_owned() }),
+            Err(_) => Err(SendError { unsent: false, reason: "timed out reading the response body".to_owned() }),
         }
     }
 }
@@ -271,9 +277,9 @@ async fn read_body(response: &mut reqwest::Response) -> Result<Bytes, String> {
     };
     while let Some(chunk) = response.chunk().await.map_err(|error| to_send_error(&error).reason)? {
         if whole.len() + chunk.len() > MAX_RESPONSE {
-            return Err(format!("the answer is longer than {} MiB", MAX_RESPONSE >> 20));
+            return Err(format!("response body exceeds the limit of {} MiB", MAX_RESPONSE >> 20));
         }
-        // Append the chunk. Most responses have only one chunk, and never get to this copy.
+        // Append the chunk. Most responses have only one chunk, so they are never copied.
         let mut joined = match whole.try_into_mut() {
             Ok(bytes) => bytes,
             Err(shared) => BytesMut::from(shared),
@@ -290,8 +296,8 @@ fn to_send_error(error: &reqwest::Error) -> SendError {
     while let Some(inner) = cause.source() {
         cause = inner;
     }
-    let reason = if error.is_timeout() { "no connection in time".to_owned() } else { cause.to_string() };
-    SendError { unsent: error.is_connect() || error.is_builder(), reason: tls::with_advice(&reason) }
+    let reason = if error.is_timeout() { "connection timed out".to_owned() } else { cause.to_string() };
+    SendError { unsent: error.is_connect() || error.is_builder(), reason: tls::append_tls_error_hint(&reason) }
 }
 
 impl Response {
@@ -306,38 +312,38 @@ impl Response {
     }
 
     /// The revision in the `ETag`.
-    pub(crate) fn etag(&self) -> Option<u64> {
+    pub(crate) fn etag_revision(&self) -> Option<u64> {
         header::tag_revision(self.header_text("etag")?)
     }
 
     /// Parses the header `name` as a UUID.
-    pub(crate) fn header_id(&self, name: &str) -> Option<Uuid> {
+    pub(crate) fn header_uuid(&self, name: &str) -> Option<Uuid> {
         self.header_text(name)?.parse().ok()
     }
 
     /// Parses the body as JSON. `writes` says whether the request was a write, whose outcome is unknown if parsing
     /// fails.
-    pub(crate) fn json<T: serde::de::DeserializeOwned>(&self, writes: bool) -> Result<T, Error> {
+    pub(crate) fn parse_json<T: serde::de::DeserializeOwned>(&self, writes: bool) -> Result<T, Error> {
         serde_json::from_slice(&self.body)
             .map_err(|error| self.invalid_response_error(writes, format!("invalid JSON: {error}")))
     }
 
     /// Converts a non-2xx response into an error. A 404 or 405 from the wrong kind of server, such as a registry
     /// instead of a node, counts as no response.
-    pub(crate) fn into_error(self, writes: bool, wanted: Server) -> Error {
+    pub(crate) fn into_error(self, writes: bool, wanted: ServerKind) -> Error {
         // Trust a 412 only from a node. A proxy may send one for its own reasons, without knowing whether a node
         // applied the write.
         if self.status == StatusCode::PRECONDITION_FAILED && self.is_from_node() {
-            return Error::ConditionFailed { current: self.etag() };
+            return Error::ConditionFailed { current: self.etag_revision() };
         }
         let Ok(ErrorBody { error }) = serde_json::from_slice(&self.body) else {
-            let reason = format!("status {} without a Muster error", self.status.as_u16());
+            let reason = format!("HTTP status {} without a Muster error body", self.status.as_u16());
             return self.invalid_response_error(writes, reason);
         };
         let other = match (wanted, self.is_from_node()) {
-            (Server::Node, false) => Some("this is a registry, not a node"),
-            (Server::Registry, true) => Some("this is a node, not a registry"),
-            (Server::Node, true) | (Server::Registry, false) => None,
+            (ServerKind::Node, false) => Some("this is a registry, not a node"),
+            (ServerKind::Registry, true) => Some("this is a node, not a registry"),
+            (ServerKind::Node, true) | (ServerKind::Registry, false) => None,
         };
         // A registry and a node serve different paths, so a 404 from the wrong kind of server says nothing about a key
         // or a member.
@@ -352,7 +358,8 @@ impl Response {
             return Error::Compacted { oldest };
         }
         let otherwise = match error.code {
-            // If the response states no outcome, assume that a write may have been applied despite these errors.
+            // These errors can occur after a write was applied, so its outcome is unknown unless the response states
+            // it.
             ErrorCode::Internal | ErrorCode::Timeout | ErrorCode::Other if writes => Outcome::Unknown,
             _ => Outcome::NotApplied,
         };
@@ -367,12 +374,12 @@ impl Response {
 
     /// Parses the response to a read as JSON. Any non-2xx status, including 404, becomes an error.
     pub(crate) fn into_json<T: serde::de::DeserializeOwned>(self) -> Result<T, Error> {
-        if self.status.is_success() { self.json(false) } else { Err(self.into_error(false, Server::Node)) }
+        if self.status.is_success() { self.parse_json(false) } else { Err(self.into_error(false, ServerKind::Node)) }
     }
 
     /// Parses the response to a read as JSON, or returns `None` for a 404.
-    pub(crate) fn json_if_found<T: serde::de::DeserializeOwned>(&self) -> Result<Option<T>, Error> {
-        if self.status == StatusCode::NOT_FOUND { Ok(None) } else { self.json(false).map(Some) }
+    pub(crate) fn parse_json_if_found<T: serde::de::DeserializeOwned>(&self) -> Result<Option<T>, Error> {
+        if self.status == StatusCode::NOT_FOUND { Ok(None) } else { self.parse_json(false).map(Some) }
     }
 
     /// Whether the response is from a Muster node.

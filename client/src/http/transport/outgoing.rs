@@ -22,39 +22,39 @@ pub(crate) struct SendState(Arc<AtomicU8>);
 
 impl SendState {
     /// Wraps `bytes` in a request body, and returns it with a handle to its state. The connection never polls an empty
-    /// body, so that counts as sent from the start.
+    /// body, so a request without a body counts as sent from the start.
     pub(crate) fn track_body(bytes: Bytes) -> (Self, reqwest::Body) {
         let state = if bytes.is_empty() { TAKEN } else { WAITING };
         let send_state = Self(Arc::new(AtomicU8::new(state)));
         let body = match state {
             TAKEN => reqwest::Body::from(bytes),
-            _ => reqwest::Body::wrap(Outgoing { bytes: Some(bytes), send_state: send_state.clone() }),
+            _ => reqwest::Body::wrap(TrackedBody { bytes: Some(bytes), send_state: send_state.clone() }),
         };
         (send_state, body)
     }
 
     /// Cancels the request. Returns true if no server has received it or ever will.
-    pub(crate) fn cancel(&self) -> bool {
+    pub(crate) fn cancel_if_unsent(&self) -> bool {
         self.0.compare_exchange(WAITING, CANCELLED, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }
 
-    fn mark_taken(&self) -> bool {
+    fn try_mark_sending(&self) -> bool {
         !matches!(self.0.compare_exchange(WAITING, TAKEN, Ordering::AcqRel, Ordering::Acquire), Err(CANCELLED))
     }
 }
 
 #[derive(Debug)]
-struct Outgoing {
+struct TrackedBody {
     bytes: Option<Bytes>,
     send_state: SendState,
 }
 
-impl Body for Outgoing {
+impl Body for TrackedBody {
     type Data = Bytes;
     type Error = io::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
-        if !self.send_state.mark_taken() {
+        if !self.send_state.try_mark_sending() {
             return Poll::Ready(Some(Err(io::Error::other("cancelled"))));
         }
         Poll::Ready(self.bytes.take().map(|bytes| Ok(Frame::data(bytes))))
@@ -73,12 +73,12 @@ impl Body for Outgoing {
 mod tests {
     use super::*;
 
-    fn outgoing() -> (SendState, Outgoing) {
+    fn outgoing() -> (SendState, TrackedBody) {
         let send_state = SendState(Arc::new(AtomicU8::new(WAITING)));
-        (send_state.clone(), Outgoing { bytes: Some(Bytes::from_static(b"v")), send_state })
+        (send_state.clone(), TrackedBody { bytes: Some(Bytes::from_static(b"v")), send_state })
     }
 
-    fn frame(body: &mut Outgoing) -> Option<Result<Frame<Bytes>, io::Error>> {
+    fn frame(body: &mut TrackedBody) -> Option<Result<Frame<Bytes>, io::Error>> {
         match Pin::new(body).poll_frame(&mut Context::from_waker(std::task::Waker::noop())) {
             Poll::Ready(frame) => frame,
             Poll::Pending => panic!("the body is complete"),
@@ -90,14 +90,14 @@ mod tests {
         let (send_state, mut body) = outgoing();
         assert_eq!(body.size_hint().exact(), Some(1));
         assert!(frame(&mut body).is_some_and(|frame| frame.is_ok()));
-        assert!(!send_state.cancel() && body.is_end_stream() && frame(&mut body).is_none());
+        assert!(!send_state.cancel_if_unsent() && body.is_end_stream() && frame(&mut body).is_none());
         let (send_state, mut body) = outgoing();
-        assert!(send_state.cancel());
+        assert!(send_state.cancel_if_unsent());
         assert!(frame(&mut body).is_some_and(|frame| frame.is_err()));
     }
 
     #[test]
     fn an_empty_body_counts_as_taken() {
-        assert!(!SendState::track_body(Bytes::new()).0.cancel());
+        assert!(!SendState::track_body(Bytes::new()).0.cancel_if_unsent());
     }
 }

@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use super::exchange::{self, Incoming, OUTGOING};
+use super::exchange::{self, OUTGOING_QUEUE_CAPACITY, StreamEvent};
 use super::keys::SharedKeyring;
 use super::sealed::{self, Channel, HandshakeError, Responder};
 use super::stream::{PeerStream, set_socket_options};
@@ -31,12 +31,12 @@ use crate::world::net::{TcpListener, TcpStream};
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The maximum number of concurrent incoming TCP probes. Further ones are refused as busy.
-pub(in crate::runtime) const PROBES: usize = 64;
+pub(in crate::runtime) const MAX_INCOMING_PROBES: usize = 64;
 
-/// How many connections may be waiting to prove that they have the cluster key, as a multiple of the limit on
-/// connections waiting to send their preface. The factor is high because after an election, a hundred members behind
-/// one address may connect to the new leader at once.
-pub(in crate::runtime) const PROOFS_PER_PREFACE: usize = 16;
+/// Multiplies the limit on pending handshakes for the second stage, in which a connection proves that it has the
+/// cluster key. The factor is high because after an election, a hundred members behind one address may connect to the
+/// new leader at once.
+pub(in crate::runtime) const KEY_PROOF_LIMIT_FACTOR: usize = 16;
 
 /// A stream that another member opened for the application.
 #[derive(Debug)]
@@ -59,22 +59,22 @@ pub(in crate::runtime) struct Acceptor {
     pub(in crate::runtime) exchange_timeout: Duration,
     pub(in crate::runtime) exchanges: Semaphore,
     pub(in crate::runtime) probes: Semaphore,
-    pub(in crate::runtime) driver: mpsc::Sender<Incoming>,
+    pub(in crate::runtime) driver: mpsc::Sender<StreamEvent>,
     pub(in crate::runtime) streams: mpsc::Sender<IncomingStream>,
     pub(in crate::runtime) stopping: Arc<AtomicBool>,
     pub(in crate::runtime) counters: Arc<Counters>,
-    pub(in crate::runtime) awaiting_preface: Handshakes,
+    pub(in crate::runtime) awaiting_preface: PendingHandshakes,
     /// Encrypted connections that have sent a preface, but have not yet proved that it is not a replay.
-    pub(in crate::runtime) awaiting_proof: Handshakes,
+    pub(in crate::runtime) awaiting_proof: PendingHandshakes,
     pub(in crate::runtime) keys: Arc<SharedKeyring>,
 }
 
 /// Connections that are waiting for the next handshake message, in order of arrival.
 ///
-/// If there are too many, a new connection replaces the oldest one, preferably of the same address. A member sends its
-/// message at once, so the oldest connection is probably not from a member. Refusing the new one instead would let a
-/// few dozen silent connections lock all members out.
-pub(in crate::runtime) struct Handshakes {
+/// When the limit is reached, a new connection evicts the oldest connection, preferably from the same IP address. Real
+/// members send their messages immediately, so the oldest connection is probably not from a member. Refusing new
+/// connections instead would let a few dozen silent connections lock all members out.
+pub(in crate::runtime) struct PendingHandshakes {
     limit: usize,
     limit_per_address: usize,
     waiting: Mutex<BTreeMap<u64, Handshake>>,
@@ -85,7 +85,7 @@ struct Handshake {
     notify_replaced: oneshot::Sender<()>,
 }
 
-impl Handshakes {
+impl PendingHandshakes {
     /// Creates a set that allows `factor` times the configured number of handshakes.
     pub(in crate::runtime) fn new(limits: &Limits, factor: usize) -> Self {
         let limit = limits.handshakes.saturating_mul(factor);
@@ -94,7 +94,7 @@ impl Handshakes {
     }
 
     /// Adds a connection to the set. The returned receiver resolves if a newer connection evicts this one.
-    fn add(&self, number: u64, from: IpAddr) -> oneshot::Receiver<()> {
+    fn register_connection(&self, number: u64, from: IpAddr) -> oneshot::Receiver<()> {
         let (notify_replaced, replaced) = oneshot::channel();
         let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let mut same_address = waiting.iter().filter(|(_, other)| other.from == from).map(|(number, _)| *number);
@@ -148,18 +148,18 @@ pub(in crate::runtime) async fn accept_connections(acceptor: Arc<Acceptor>, list
         };
         while tasks.try_join_next().is_some() {}
         acceptor.counters.connections.add(1);
-        let replaced = acceptor.awaiting_preface.add(number, from.ip());
+        let replaced = acceptor.awaiting_preface.register_connection(number, from.ip());
         tasks.spawn(Arc::clone(&acceptor).handle_connection(tcp, from, number, replaced));
     }
 }
 
 /// A connection whose preface has arrived.
-struct Accepted {
+struct AcceptedConnection {
     tcp: TcpStream,
     from: SocketAddr,
     preface: Preface,
     entry: EntryName,
-    /// Completes the handshake of an encrypted connection.
+    /// The state of the unfinished Noise handshake, or `None` if the connection is not encrypted.
     responder: Option<Responder>,
 }
 
@@ -204,18 +204,18 @@ impl Acceptor {
         };
         // Check the cluster, the target and the protocol version.
         let preface = accepted.preface;
-        let response = preface.respond(self.cluster, self.me);
-        let version = match response.verdict {
+        let response = preface.build_response(self.cluster, self.me);
+        let version = match response.result {
             _ if self.stopping.load(Ordering::Relaxed) => return self.refuse_stream(accepted, Refusal::Stopping).await,
             Err(reason) => return self.refuse_stream(accepted, reason).await,
             Ok(version) => version,
         };
         // Acquire a permit for this kind of stream, and dispatch it.
         match preface.kind {
-            StreamKind::Reserved(_) => self.refuse_stream(accepted, Refusal::Kind).await,
+            StreamKind::Reserved(_) => self.refuse_stream(accepted, Refusal::UnsupportedKind).await,
             StreamKind::Application(kind) => {
                 let permit = self.streams.try_reserve().map_err(|error| match error {
-                    mpsc::error::TrySendError::Closed(()) => Refusal::Kind,
+                    mpsc::error::TrySendError::Closed(()) => Refusal::UnsupportedKind,
                     mpsc::error::TrySendError::Full(()) => Refusal::Busy,
                 });
                 let admitted = self.admit_stream(number, accepted, &response, permit, self.streams.reserve());
@@ -228,7 +228,7 @@ impl Acceptor {
                 let admitted = self.admit_stream_with_semaphore(&self.exchanges, number, accepted, &response);
                 if let Some((stream, _permit)) = admitted.await {
                     self.counters.exchanges_accepted.add(1);
-                    self.exchange_frames(number, stream, self.exchange_timeout).await;
+                    self.relay_stream_to_driver(number, stream, self.exchange_timeout).await;
                 }
             }
             // Probes have their own limit, so that long exchanges do not delay them.
@@ -236,7 +236,7 @@ impl Acceptor {
                 let admitted = self.admit_stream_with_semaphore(&self.probes, number, accepted, &response);
                 if let Some((stream, _permit)) = admitted.await {
                     self.counters.probe_streams_accepted.add(1);
-                    self.exchange_frames(number, stream, self.handshake_timeout).await;
+                    self.relay_stream_to_driver(number, stream, self.handshake_timeout).await;
                 }
             }
         }
@@ -249,7 +249,7 @@ impl Acceptor {
             }
             PrefaceFailure::NotSealed => &self.counters.streams_unsealed,
             PrefaceFailure::Handshake(HandshakeError::UnknownKey) => &self.counters.streams_unknown_key,
-            PrefaceFailure::Handshake(HandshakeError::BadSeal | HandshakeError::Corrupt) => {
+            PrefaceFailure::Handshake(HandshakeError::DecryptionFailed | HandshakeError::Corrupt) => {
                 &self.counters.streams_bad_seal
             }
             PrefaceFailure::Handshake(HandshakeError::OtherCluster) => &self.counters.refused_other_cluster,
@@ -258,12 +258,12 @@ impl Acceptor {
     }
 
     /// Responds to the preface and acquires a concurrency permit for the stream. `permit` is the result of a
-    /// non-blocking attempt to get one. An encrypted stream releases that permit during its handshake, and then awaits
-    /// `later` for a new one.
+    /// non-blocking attempt to acquire the permit. An encrypted stream releases that permit during its handshake, and
+    /// afterwards awaits the future `later` to get a new permit.
     async fn admit_stream<P, E>(
         &self,
         number: u64,
-        accepted: Accepted,
+        accepted: AcceptedConnection,
         response: &PrefaceResponse,
         permit: Result<P, Refusal>,
         later: impl Future<Output = Result<P, E>>,
@@ -277,14 +277,14 @@ impl Acceptor {
         };
         if accepted.responder.is_none() {
             // The permit is held before the response is sent, so an accepted stream is never refused afterwards.
-            return Some((self.respond(accepted, response).await?, permit));
+            return Some((self.complete_handshake(accepted, response).await?, permit));
         }
         // Anyone can replay the recorded preface of a member. So an encrypted stream holds a permit only after the
         // dialler has proved that it has the key.
         drop(permit);
-        let replaced = self.awaiting_proof.add(number, accepted.from.ip());
+        let replaced = self.awaiting_proof.register_connection(number, accepted.from.ip());
         let Some(proved) =
-            self.awaiting_proof.wait_for_message(number, replaced, self.respond(accepted, response)).await
+            self.awaiting_proof.wait_for_message(number, replaced, self.complete_handshake(accepted, response)).await
         else {
             self.counters.connections_crowded_out.add(1);
             return None;
@@ -302,59 +302,59 @@ impl Acceptor {
         &self,
         permits: &'p Semaphore,
         number: u64,
-        accepted: Accepted,
+        accepted: AcceptedConnection,
         response: &PrefaceResponse,
     ) -> Option<(PeerStream, SemaphorePermit<'p>)> {
         let permit = permits.try_acquire().map_err(|_| Refusal::Busy);
         self.admit_stream(number, accepted, response, permit, permits.acquire()).await
     }
 
-    async fn read_preface(&self, mut tcp: TcpStream, from: SocketAddr) -> Result<Accepted, PrefaceFailure> {
-        let mut first = [0; sealed::FIRST];
+    async fn read_preface(&self, mut tcp: TcpStream, from: SocketAddr) -> Result<AcceptedConnection, PrefaceFailure> {
+        let mut first = [0; sealed::FIRST_MESSAGE_LEN];
         let (plain, rest) = first.split_at_mut(Preface::LEN);
         tcp.read_exact(plain).await?;
-        let ring = self.keys.ring();
+        let ring = self.keys.keyring();
         if !plain.starts_with(&sealed::MAGIC) {
             let mut bytes = [0; Preface::LEN];
             bytes.copy_from_slice(plain);
             let preface = Preface::decode(&bytes).map_err(io::Error::other)?;
-            if !ring.accepts_plain() {
+            if !ring.accepts_plaintext() {
                 return Err(PrefaceFailure::NotSealed);
             }
-            return Ok(Accepted { tcp, from, preface, entry: EntryName::Plain, responder: None });
+            return Ok(AcceptedConnection { tcp, from, preface, entry: EntryName::Plain, responder: None });
         }
         tcp.read_exact(rest).await?;
-        let name = Responder::key_name(&first, self.cluster)?;
-        let key = ring.key(name).ok_or(HandshakeError::UnknownKey)?;
-        let (responder, preface) = Responder::open(&first, key)?;
+        let name = Responder::parse_key_name(&first, self.cluster)?;
+        let key = ring.find_key(name).ok_or(HandshakeError::UnknownKey)?;
+        let (responder, preface) = Responder::decrypt_preface(&first, key)?;
         let preface = Preface::decode(&preface).map_err(io::Error::other)?;
-        Ok(Accepted { tcp, from, preface, entry: EntryName::Key(name), responder: Some(responder) })
+        Ok(AcceptedConnection { tcp, from, preface, entry: EntryName::Key(name), responder: Some(responder) })
     }
 
-    /// Connects a stream to the driver.
-    async fn exchange_frames(&self, number: u64, stream: PeerStream, limit: Duration) {
+    /// Registers an accepted stream with the driver, and relays its frames until it ends or `limit` has passed.
+    async fn relay_stream_to_driver(&self, number: u64, stream: PeerStream, limit: Duration) {
         let id = StreamId::Accepted(number);
-        let (frames, outgoing) = mpsc::channel(OUTGOING);
-        if self.driver.send(Incoming::Opened { stream: id, frames }).await.is_ok() {
+        let (frames, outgoing) = mpsc::channel(OUTGOING_QUEUE_CAPACITY);
+        if self.driver.send(StreamEvent::Opened { stream: id, frames }).await.is_ok() {
             exchange::relay_frames(stream, id, limit, outgoing, self.driver.clone(), &self.counters).await;
         }
     }
 
     /// Sends `response` to the dialler. Returns the stream if the response accepts it and, for an encrypted stream, the
     /// dialler has proved that it has the key.
-    async fn respond(&self, accepted: Accepted, response: &PrefaceResponse) -> Option<PeerStream> {
-        let Accepted { mut tcp, from, preface, entry, responder } = accepted;
+    async fn complete_handshake(&self, accepted: AcceptedConnection, response: &PrefaceResponse) -> Option<PeerStream> {
+        let AcceptedConnection { mut tcp, from, preface, entry, responder } = accepted;
         let bytes = response.encode();
         let answered = timeout(self.handshake_timeout, async {
             set_socket_options(&tcp)?;
             match responder {
-                Some(responder) => responder.respond(&mut tcp, &bytes).await.map(Some),
+                Some(responder) => responder.finish_handshake(&mut tcp, &bytes).await.map(Some),
                 None => tcp.write_all(&bytes).await.map(|()| None),
             }
         });
-        match (answered.await, response.verdict) {
+        match (answered.await, response.result) {
             (Ok(Ok(channel)), Ok(version)) => {
-                let revocation = self.keys.register(entry);
+                let revocation = self.keys.register_stream(entry);
                 let channel = channel.unwrap_or_else(|| Channel::with_checksums(&self.counters));
                 Some(PeerStream::new(tcp, channel, revocation, &self.counters, preface.sender, from, version))
             }
@@ -367,8 +367,8 @@ impl Acceptor {
         }
     }
 
-    async fn refuse_stream(&self, accepted: Accepted, reason: Refusal) {
+    async fn refuse_stream(&self, accepted: AcceptedConnection, reason: Refusal) {
         self.counters.count_refusal(reason);
-        self.respond(accepted, &PrefaceResponse::refuse(reason, self.me)).await;
+        self.complete_handshake(accepted, &PrefaceResponse::new_refusal(reason, self.me)).await;
     }
 }

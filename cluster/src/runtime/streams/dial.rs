@@ -23,7 +23,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The peer of a new stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Peer {
-    /// The member with this id, at its address in the membership.
+    /// The member with this id, at the address that gossip has for it.
     Id(Uuid),
     /// Whichever member listens at this address.
     Address(SocketAddr),
@@ -48,10 +48,10 @@ impl From<SocketAddr> for Peer {
     }
 }
 
-/// A step of opening a stream.
+/// The step in which opening a stream timed out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// Connecting.
+    /// Establishing the TCP connection.
     Connect,
     /// Waiting for the response to the preface.
     Preface,
@@ -70,20 +70,20 @@ impl std::fmt::Display for Step {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// The membership does not know this id. Try again when the member has joined.
-    #[error("no member has the id {0}")]
+    /// The member list does not contain this id. Try again when the member has joined.
+    #[error("member {0} not found")]
     UnknownMember(Uuid),
-    /// The kind is reserved for the membership.
+    /// The stream kind is reserved for the membership protocol.
     #[error("invalid stream kind {0}: application streams must use kinds 16 to 255")]
     ReservedKind(u8),
     /// The host refuses the connection because no process listens on the port. A firewall can cause the same error.
-    #[error("{address} refuses connections: no process listens there")]
+    #[error("failed to connect to {address}: no process is listening on that port")]
     ConnectionRefused {
         /// The address of the peer.
         address: SocketAddr,
     },
     /// The network reports that it cannot reach the host. Try again later.
-    #[error("{address} cannot be reached: {source}")]
+    #[error("failed to connect to {address}: {source}")]
     Unreachable {
         /// The address of the peer.
         address: SocketAddr,
@@ -91,7 +91,7 @@ pub enum OpenError {
         source: io::Error,
     },
     /// The peer did not respond in time. Try again later.
-    #[error("{address} did not respond in time ({step})")]
+    #[error("failed to open a stream to {address}: timed out while {step}")]
     TimedOut {
         /// The address of the peer.
         address: SocketAddr,
@@ -115,18 +115,18 @@ pub enum OpenError {
     NotAMember {
         /// The address of the peer.
         address: SocketAddr,
-        /// The error in its response.
+        /// What was wrong with the peer's response.
         source: PrefaceError,
     },
     /// A different member responded. The expected member has probably moved.
-    #[error("expected member {expected} at {address}, but found {answered}")]
+    #[error("expected member {expected} at {address}, but found {actual}")]
     WrongMember {
         /// The address of the peer.
         address: SocketAddr,
         /// The id of the expected member.
         expected: Uuid,
         /// The id of the member that responded.
-        answered: Uuid,
+        actual: Uuid,
     },
     /// The member refused the stream.
     #[error("member {by} at {address} refused the stream: {reason}")]
@@ -161,7 +161,8 @@ impl Dialler {
         target: Option<Uuid>,
         kind: StreamKind,
     ) -> Result<PeerStream, OpenError> {
-        // Connect. Callers treat a refused connection as a sign that the process is gone, so keep the errors apart.
+        // Distinguish the connection errors carefully, because callers treat a refused connection as proof that the
+        // peer's process has exited.
         let mut tcp = match timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(tcp)) => tcp,
             Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
@@ -174,13 +175,13 @@ impl Dialler {
             Err(_) => return Err(OpenError::TimedOut { address, step: Step::Connect }),
         };
         // Send the preface and read the response, inside a Noise handshake if there is a key.
-        let key = self.keys.ring().sealing().cloned();
+        let key = self.keys.keyring().encryption_key().cloned();
         let preface = Preface::new(kind, self.cluster, self.me, target);
         let closed = |source| OpenError::Closed { address, source };
         set_socket_options(&tcp).map_err(closed)?;
         let response = timeout(self.handshake_timeout, async {
             if let Some(key) = &key {
-                let (response, channel) = sealed::dial(&mut tcp, key, &preface).await?;
+                let (response, channel) = sealed::run_initiator_handshake(&mut tcp, key, &preface).await?;
                 return io::Result::Ok((response, Some(channel)));
             }
             tcp.write_all(&preface.encode()).await?;
@@ -190,7 +191,7 @@ impl Dialler {
         });
         let (bytes, channel) = match response.await {
             Ok(Err(error)) if error.kind() == io::ErrorKind::InvalidData => {
-                return Err(OpenError::NotAMember { address, source: PrefaceError::Seal });
+                return Err(OpenError::NotAMember { address, source: PrefaceError::WrongKey });
             }
             Ok(answered) => answered.map_err(closed)?,
             Err(_) => return Err(OpenError::TimedOut { address, step: Step::Preface }),
@@ -198,14 +199,15 @@ impl Dialler {
         let response = PrefaceResponse::decode(&bytes).map_err(|source| OpenError::NotAMember { address, source })?;
         // Check that the expected member responded, and that it accepted the stream.
         let by = response.sender;
-        match (response.verdict, target) {
-            (Err(Refusal::NotMe), Some(expected)) => Err(OpenError::WrongMember { address, expected, answered: by }),
-            (Err(reason), _) => Err(OpenError::Refused { address, by, reason }),
-            (Ok(_), Some(expected)) if expected != by => {
-                Err(OpenError::WrongMember { address, expected, answered: by })
+        match (response.result, target) {
+            (Err(Refusal::WrongMember), Some(expected)) => {
+                Err(OpenError::WrongMember { address, expected, actual: by })
             }
+            (Err(reason), _) => Err(OpenError::Refused { address, by, reason }),
+            (Ok(_), Some(expected)) if expected != by => Err(OpenError::WrongMember { address, expected, actual: by }),
             (Ok(version), _) => {
-                let revocation = self.keys.register(key.map_or(EntryName::Plain, |key| EntryName::Key(key.name())));
+                let revocation =
+                    self.keys.register_stream(key.map_or(EntryName::Plain, |key| EntryName::Key(key.name())));
                 let channel = channel.unwrap_or_else(|| Channel::with_checksums(&self.counters));
                 Ok(PeerStream::new(tcp, channel, revocation, &self.counters, by, address, version))
             }

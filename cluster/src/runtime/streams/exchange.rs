@@ -1,4 +1,4 @@
-//! A stream for the membership's own frames: full-state exchanges and probes.
+//! Relays the frames of state exchanges and TCP probes between a stream and the driver.
 
 use std::io;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::swim::{StreamId, wire};
 
 /// The capacity of a stream's outgoing frame queue. An exchange has only a few frames, so a full queue means that the
 /// peer is not reading, and the stream is closed.
-pub(in crate::runtime) const OUTGOING: usize = 4;
+pub(in crate::runtime) const OUTGOING_QUEUE_CAPACITY: usize = 4;
 
 /// How long to keep a connection open after writing the last frame, so that the peer can read the frame.
 const LINGER: Duration = Duration::from_secs(1);
@@ -25,16 +25,16 @@ const FIRST_CHUNK: usize = 16 * 1024;
 
 /// A frame that is queued to be written to a stream.
 #[derive(Debug)]
-pub(in crate::runtime) struct Outgoing {
+pub(in crate::runtime) struct OutgoingFrame {
     pub(in crate::runtime) frame: Bytes,
     pub(in crate::runtime) last: bool,
 }
 
 /// An event on a stream, reported to the driver.
 #[derive(Debug)]
-pub(in crate::runtime) enum Incoming {
-    /// A member opened a stream. The driver sends frames for it to `frames`.
-    Opened { stream: StreamId, frames: mpsc::Sender<Outgoing> },
+pub(in crate::runtime) enum StreamEvent {
+    /// Another member opened a stream. The driver writes to the stream by sending frames into the channel `frames`.
+    Opened { stream: StreamId, frames: mpsc::Sender<OutgoingFrame> },
     /// A frame arrived.
     Frame { stream: StreamId, bytes: Bytes },
     /// The stream has ended.
@@ -46,8 +46,8 @@ pub(in crate::runtime) async fn relay_frames(
     peer: PeerStream,
     stream: StreamId,
     limit: Duration,
-    outgoing: mpsc::Receiver<Outgoing>,
-    driver: mpsc::Sender<Incoming>,
+    outgoing: mpsc::Receiver<OutgoingFrame>,
+    driver: mpsc::Sender<StreamEvent>,
     counters: &Counters,
 ) {
     let (reader, writer) = peer.into_split();
@@ -59,9 +59,10 @@ pub(in crate::runtime) async fn relay_frames(
         select! {
             read = &mut reading => read,
             written = &mut writing => match written? {
-                // If unread bytes remain, closing the connection resets it, and the peer may lose the last frame.
-                Done::Last => timeout(LINGER, reading).await.unwrap_or(Ok(())),
-                Done::Closed => Ok(()),
+                // Keep reading for a while. Closing a connection with unread bytes would reset it, and the peer could
+                // lose our last frame.
+                WriterExit::Last => timeout(LINGER, reading).await.unwrap_or(Ok(())),
+                WriterExit::Closed => Ok(()),
             },
         }
     };
@@ -69,13 +70,13 @@ pub(in crate::runtime) async fn relay_frames(
         Ok(Ok(())) => {}
         Ok(Err(_)) | Err(_) => counters.exchanges_broken.add(1),
     }
-    let _ = driver.send(Incoming::Closed { stream }).await;
+    let _ = driver.send(StreamEvent::Closed { stream }).await;
 }
 
 async fn read_frames(
     mut reader: PeerReader,
     stream: StreamId,
-    driver: &mpsc::Sender<Incoming>,
+    driver: &mpsc::Sender<StreamEvent>,
     counters: &Counters,
 ) -> io::Result<()> {
     loop {
@@ -85,22 +86,22 @@ async fn read_frames(
             0 => return Ok(()),
             _ => reader.read_exact(&mut head[1..]).await?,
         };
-        let len = wire::frame_len(head).map_err(io::Error::other)?;
+        let len = wire::decode_frame_length(head).map_err(io::Error::other)?;
         let mut body = Vec::with_capacity(len.min(FIRST_CHUNK));
         (&mut reader).take(len as u64).read_to_end(&mut body).await?;
         if body.len() < len {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         counters.exchange_bytes_received.add(wire::FRAME_HEAD + len);
-        let frame = Incoming::Frame { stream, bytes: body.into() };
+        let frame = StreamEvent::Frame { stream, bytes: body.into() };
         if driver.send(frame).await.is_err() {
             return Ok(());
         }
     }
 }
 
-/// Why writing ended.
-enum Done {
+/// The reason why the writing half of a stream finished.
+enum WriterExit {
     /// The last frame is written.
     Last,
     /// The driver closed the stream.
@@ -109,19 +110,19 @@ enum Done {
 
 async fn write_frames(
     mut writer: PeerWriter,
-    mut outgoing: mpsc::Receiver<Outgoing>,
+    mut outgoing: mpsc::Receiver<OutgoingFrame>,
     counters: &Counters,
-) -> io::Result<Done> {
-    while let Some(Outgoing { frame, last }) = outgoing.recv().await {
-        let head = wire::frame_head(&frame).map_err(io::Error::other)?;
+) -> io::Result<WriterExit> {
+    while let Some(OutgoingFrame { frame, last }) = outgoing.recv().await {
+        let head = wire::encode_frame_length(&frame).map_err(io::Error::other)?;
         writer.write_all(&head).await?;
         writer.write_all(&frame).await?;
         writer.flush().await?;
         counters.exchange_bytes_sent.add(wire::FRAME_HEAD + frame.len());
         if last {
             writer.shutdown().await?;
-            return Ok(Done::Last);
+            return Ok(WriterExit::Last);
         }
     }
-    Ok(Done::Closed)
+    Ok(WriterExit::Closed)
 }

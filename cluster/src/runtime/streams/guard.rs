@@ -17,18 +17,18 @@ const CHECKSUM: usize = 4;
 
 /// Writes and verifies the trailer of each record.
 #[derive(Debug, Clone)]
-pub(super) enum Guard {
+pub(super) enum RecordProtection {
     /// Encryption with an authentication tag.
-    Seal(Arc<StatelessTransportState>),
+    Encryption(Arc<StatelessTransportState>),
     /// A checksum, which detects only accidental changes.
     Checksum(Arc<Counters>),
 }
 
-impl Guard {
+impl RecordProtection {
     /// Returns the length of the authentication tag or checksum that is appended to each record.
-    pub(super) const fn len(&self) -> usize {
+    pub(super) const fn trailer_len(&self) -> usize {
         match self {
-            Self::Seal(_) => TAG,
+            Self::Encryption(_) => TAG,
             Self::Checksum(_) => CHECKSUM,
         }
     }
@@ -37,16 +37,16 @@ impl Guard {
     /// attacker cannot truncate them unnoticed.
     pub(super) const fn requires_final_record(&self) -> bool {
         match self {
-            Self::Seal(_) => true,
+            Self::Encryption(_) => true,
             Self::Checksum(_) => false,
         }
     }
 
-    /// Encrypts or checksums `bytes` into `record`, which must be [`Self::len`] bytes longer. `number` is the record's
-    /// sequence number.
+    /// Encrypts or checksums `bytes` into `record`, which must be [`Self::trailer_len`] bytes longer. `number` is the
+    /// record's sequence number.
     pub(super) fn seal_record(&self, number: u64, bytes: &[u8], record: &mut [u8]) -> io::Result<()> {
         match self {
-            Self::Seal(noise) => noise.write_message(number, bytes, record).map(drop).map_err(io::Error::other),
+            Self::Encryption(noise) => noise.write_message(number, bytes, record).map(drop).map_err(io::Error::other),
             Self::Checksum(_) => {
                 let (text, sum) = record.split_at_mut(bytes.len());
                 text.copy_from_slice(bytes);
@@ -56,11 +56,11 @@ impl Guard {
         }
     }
 
-    /// Verifies `record` and writes its content into `bytes`, which must be [`Self::len`] bytes shorter. `number` is
-    /// the record's sequence number.
-    pub(super) fn open(&self, number: u64, record: &[u8], bytes: &mut [u8]) -> Result<(), HandshakeError> {
+    /// Verifies `record` and writes its content into `bytes`, which must be [`Self::trailer_len`] bytes shorter.
+    /// `number` is the record's sequence number.
+    pub(super) fn open_record(&self, number: u64, record: &[u8], bytes: &mut [u8]) -> Result<(), HandshakeError> {
         match self {
-            Self::Seal(noise) => {
+            Self::Encryption(noise) => {
                 noise.read_message(number, record, bytes).map(drop).map_err(|_| self.verification_error())
             }
             Self::Checksum(_) => {
@@ -77,7 +77,7 @@ impl Guard {
     /// Returns the error for a record that failed verification.
     pub(super) fn verification_error(&self) -> HandshakeError {
         match self {
-            Self::Seal(_) => HandshakeError::BadSeal,
+            Self::Encryption(_) => HandshakeError::DecryptionFailed,
             Self::Checksum(counters) => {
                 counters.streams_corrupt.add(1);
                 HandshakeError::Corrupt
@@ -86,7 +86,8 @@ impl Guard {
     }
 }
 
-/// CRC-32 over the number and the bytes. The number detects missing and repeated records.
+/// Computes the CRC-32 of a record's sequence number and payload. Including the number detects missing and repeated
+/// records.
 fn checksum(number: u64, bytes: &[u8]) -> [u8; CHECKSUM] {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&number.to_le_bytes());

@@ -19,7 +19,7 @@ impl SharedKeyring {
         Self { ring: watch::Sender::new(ring), streams: Mutex::default() }
     }
 
-    pub(in crate::runtime) fn ring(&self) -> Keyring {
+    pub(in crate::runtime) fn keyring(&self) -> Keyring {
         self.ring.borrow().clone()
     }
 
@@ -42,7 +42,7 @@ impl SharedKeyring {
     }
 
     /// Registers a stream that uses the keyring entry `entry`, so that the stream is closed if the entry is removed.
-    pub(super) fn register(&self, entry: EntryName) -> Arc<Revocation> {
+    pub(super) fn register_stream(&self, entry: EntryName) -> Arc<Revocation> {
         let stream = Arc::new(Revocation::new(entry));
         let mut streams = self.streams.lock().unwrap_or_else(PoisonError::into_inner);
         // Prune closed streams before the vector has to reallocate.
@@ -68,15 +68,15 @@ mod tests {
         let old = Key::new([1; 32]);
         let new = Key::new([2; 32]);
         let old_name = EntryName::Key(old.name());
-        let keys = SharedKeyring::new(Keyring::sealed(old.clone()));
-        let on_old = keys.register(old_name);
+        let keys = SharedKeyring::new(Keyring::from_key(old.clone()));
+        let on_old = keys.register_stream(old_name);
 
-        keys.replace(&Keyring::sealed(new.clone()).after(&Change::Add(Entry::Key(old))).unwrap());
-        let on_new = keys.register(EntryName::Key(new.name()));
+        keys.replace(&Keyring::from_key(new.clone()).with_change(&Change::Add(Entry::Key(old))).unwrap());
+        let on_new = keys.register_stream(EntryName::Key(new.name()));
         assert!(!on_old.is_revoked() && !on_new.is_revoked());
 
-        keys.replace(&Keyring::sealed(new));
+        keys.replace(&Keyring::from_key(new));
         assert!(on_old.is_revoked() && !on_new.is_revoked());
-        assert!(keys.register(old_name).is_revoked(), "the key was removed during the handshake");
+        assert!(keys.register_stream(old_name).is_revoked(), "the key was removed during the handshake");
     }
 }

@@ -14,7 +14,7 @@
 //! Each direction has its own key and counts its records. A record that is replayed, dropped, truncated, reordered or
 //! reflected therefore does not decrypt.
 //!
-//! In a cluster without keys, streams have the same records with checksums, see `guard`.
+//! In a cluster without keys, streams use the same record format, with a checksum instead of encryption (see `guard`).
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -24,7 +24,7 @@ use std::task::{Context, Poll, ready};
 use snow::{Builder, HandshakeState};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 
-use super::guard::Guard;
+use super::guard::RecordProtection;
 use crate::keyring::{Key, KeyName};
 use crate::runtime::counters::Counters;
 use crate::swim::wire::{ClusterHash, Preface, PrefaceResponse};
@@ -35,31 +35,31 @@ pub(super) const MAGIC: [u8; 4] = *b"MSTS";
 const PATTERN: &str = "Noise_NNpsk0_25519_ChaChaPoly_BLAKE2s";
 /// The length of the plaintext header: magic, format, three zero bytes, cluster hash and key name. The handshake
 /// authenticates the whole header.
-const HEAD: usize = 24;
+const HEADER_LEN: usize = 24;
 const FORMAT: u8 = 1;
 const EPHEMERAL: usize = 32;
 const TAG: usize = 16;
 /// The length of the dialler's first message.
-pub(super) const FIRST: usize = HEAD + EPHEMERAL + Preface::LEN + TAG;
-const SECOND: usize = EPHEMERAL + PrefaceResponse::LEN + TAG;
-const LENGTH: usize = 2;
+pub(super) const FIRST_MESSAGE_LEN: usize = HEADER_LEN + EPHEMERAL + Preface::LEN + TAG;
+const SECOND_MESSAGE_LEN: usize = EPHEMERAL + PrefaceResponse::LEN + TAG;
+const LENGTH_PREFIX_LEN: usize = 2;
 /// The longest record that the length field and Noise allow.
-const RECORD: usize = 65_535;
+const MAX_RECORD_LEN: usize = 65_535;
 /// The initial size of the read buffer. It grows for longer records.
-const INBOX: usize = 16 * 1024;
+const INITIAL_READ_BUFFER_LEN: usize = 16 * 1024;
 
 /// Why a handshake or a record failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum HandshakeError {
-    #[error("the head of the stream is malformed")]
+    #[error("malformed stream handshake")]
     Malformed,
     #[error("the peer belongs to another cluster")]
     OtherCluster,
     #[error("the peer uses an unknown key")]
     UnknownKey,
-    #[error("the stream does not decrypt")]
-    BadSeal,
-    #[error("a checksum on the stream is wrong")]
+    #[error("failed to decrypt the stream")]
+    DecryptionFailed,
+    #[error("checksum mismatch on the stream")]
     Corrupt,
 }
 
@@ -69,38 +69,38 @@ impl From<HandshakeError> for io::Error {
     }
 }
 
-fn bad_seal<E>(_: E) -> HandshakeError {
-    HandshakeError::BadSeal
+fn to_decryption_error<E>(_: E) -> HandshakeError {
+    HandshakeError::DecryptionFailed
 }
 
 fn noise_builder<'a>(key: &'a Key, head: &'a [u8]) -> Result<Builder<'a>, HandshakeError> {
-    let builder = Builder::new(PATTERN.parse().map_err(bad_seal)?);
-    builder.psk(0, key.stream_key()).map_err(bad_seal)?.prologue(head).map_err(bad_seal)
+    let builder = Builder::new(PATTERN.parse().map_err(to_decryption_error)?);
+    builder.psk(0, key.stream_key()).map_err(to_decryption_error)?.prologue(head).map_err(to_decryption_error)
 }
 
 /// Runs the dialler's side of the Noise handshake. Returns the acceptor's response and the encrypted channel.
-pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(
+pub(super) async fn run_initiator_handshake<S: AsyncRead + AsyncWrite + Unpin>(
     tcp: &mut S,
     key: &Key,
     preface: &Preface,
 ) -> io::Result<([u8; PrefaceResponse::LEN], Channel)> {
-    let mut first = [0; FIRST];
+    let mut first = [0; FIRST_MESSAGE_LEN];
     first[..4].copy_from_slice(&MAGIC);
     first[4] = FORMAT;
     first[8..16].copy_from_slice(&preface.cluster.to_bits().to_le_bytes());
-    first[16..HEAD].copy_from_slice(&key.name().0);
-    let (head, body) = first.split_at_mut(HEAD);
-    let mut noise = noise_builder(key, head)?.build_initiator().map_err(bad_seal)?;
-    noise.write_message(&preface.encode(), body).map_err(bad_seal)?;
+    first[16..HEADER_LEN].copy_from_slice(&key.name().0);
+    let (head, body) = first.split_at_mut(HEADER_LEN);
+    let mut noise = noise_builder(key, head)?.build_initiator().map_err(to_decryption_error)?;
+    noise.write_message(&preface.encode(), body).map_err(to_decryption_error)?;
     tcp.write_all(&first).await?;
 
-    let mut second = [0; SECOND];
+    let mut second = [0; SECOND_MESSAGE_LEN];
     tcp.read_exact(&mut second).await?;
     let mut response = [0; PrefaceResponse::LEN];
-    noise.read_message(&second, &mut response).map_err(bad_seal)?;
-    let mut channel = Channel::encrypted(noise)?;
+    noise.read_message(&second, &mut response).map_err(to_decryption_error)?;
+    let mut channel = Channel::from_noise_handshake(noise)?;
     if response[4] != 0 {
-        channel.sealer.seal(&[])?;
+        channel.sealer.queue_record(&[])?;
         tcp.write_all(&channel.sealer.out).await?;
         channel.sealer.out.clear();
     }
@@ -114,11 +114,14 @@ pub(super) struct Responder {
 
 impl Responder {
     /// Reads the name of the key from the first message.
-    pub(super) fn key_name(first: &[u8; FIRST], cluster: ClusterHash) -> Result<KeyName, HandshakeError> {
+    pub(super) fn parse_key_name(
+        first: &[u8; FIRST_MESSAGE_LEN],
+        cluster: ClusterHash,
+    ) -> Result<KeyName, HandshakeError> {
         let mut theirs = [0; 8];
         let mut name = [0; KeyName::LEN];
         theirs.copy_from_slice(&first[8..16]);
-        name.copy_from_slice(&first[16..HEAD]);
+        name.copy_from_slice(&first[16..HEADER_LEN]);
         if first[..4] != MAGIC || first[4] != FORMAT || first[5..8] != [0; 3] {
             return Err(HandshakeError::Malformed);
         }
@@ -129,31 +132,34 @@ impl Responder {
     }
 
     /// Decrypts the preface in the first message.
-    pub(super) fn open(first: &[u8; FIRST], key: &Key) -> Result<(Self, [u8; Preface::LEN]), HandshakeError> {
-        let (head, body) = first.split_at(HEAD);
-        let mut noise = noise_builder(key, head)?.build_responder().map_err(bad_seal)?;
+    pub(super) fn decrypt_preface(
+        first: &[u8; FIRST_MESSAGE_LEN],
+        key: &Key,
+    ) -> Result<(Self, [u8; Preface::LEN]), HandshakeError> {
+        let (head, body) = first.split_at(HEADER_LEN);
+        let mut noise = noise_builder(key, head)?.build_responder().map_err(to_decryption_error)?;
         let mut preface = [0; Preface::LEN];
-        noise.read_message(body, &mut preface).map_err(bad_seal)?;
+        noise.read_message(body, &mut preface).map_err(to_decryption_error)?;
         Ok((Self { noise: Box::new(noise) }, preface))
     }
 
     /// Sends `response`. If the response accepts the stream, waits for the empty record with which the dialler proves
     /// that its preface was not a replay.
-    pub(super) async fn respond<S: AsyncRead + AsyncWrite + Unpin>(
+    pub(super) async fn finish_handshake<S: AsyncRead + AsyncWrite + Unpin>(
         mut self,
         tcp: &mut S,
         response: &[u8; PrefaceResponse::LEN],
     ) -> io::Result<Channel> {
-        let mut second = [0; SECOND];
-        self.noise.write_message(response, &mut second).map_err(bad_seal)?;
+        let mut second = [0; SECOND_MESSAGE_LEN];
+        self.noise.write_message(response, &mut second).map_err(to_decryption_error)?;
         tcp.write_all(&second).await?;
-        let mut channel = Channel::encrypted(*self.noise)?;
+        let mut channel = Channel::from_noise_handshake(*self.noise)?;
         if response[4] != 0 {
-            let mut proof = [0; LENGTH + TAG];
+            let mut proof = [0; LENGTH_PREFIX_LEN + TAG];
             tcp.read_exact(&mut proof).await?;
-            channel.opener.open(&proof[LENGTH..])?;
-            if proof[..LENGTH] != [TAG as u8, 0] || !channel.opener.ended {
-                return Err(HandshakeError::BadSeal.into());
+            channel.opener.decode_record(&proof[LENGTH_PREFIX_LEN..])?;
+            if proof[..LENGTH_PREFIX_LEN] != [TAG as u8, 0] || !channel.opener.ended {
+                return Err(HandshakeError::DecryptionFailed.into());
             }
             channel.opener.ended = false;
         }
@@ -164,22 +170,24 @@ impl Responder {
 /// The state for writing and reading the records of one stream.
 #[derive(Debug)]
 pub(super) struct Channel {
-    pub(super) sealer: Sealer,
-    pub(super) opener: Opener,
+    pub(super) sealer: RecordWriter,
+    pub(super) opener: RecordReader,
 }
 
 impl Channel {
-    fn encrypted(noise: HandshakeState) -> Result<Self, HandshakeError> {
-        Ok(Self::new(Guard::Seal(Arc::new(noise.into_stateless_transport_mode().map_err(bad_seal)?))))
+    fn from_noise_handshake(noise: HandshakeState) -> Result<Self, HandshakeError> {
+        Ok(Self::new(RecordProtection::Encryption(Arc::new(
+            noise.into_stateless_transport_mode().map_err(to_decryption_error)?,
+        ))))
     }
 
     /// A channel with checksums, for a cluster without keys.
     pub(super) fn with_checksums(counters: &Arc<Counters>) -> Self {
-        Self::new(Guard::Checksum(Arc::clone(counters)))
+        Self::new(RecordProtection::Checksum(Arc::clone(counters)))
     }
 
-    fn new(guard: Guard) -> Self {
-        let sealer = Sealer {
+    fn new(guard: RecordProtection) -> Self {
+        let sealer = RecordWriter {
             guard: guard.clone(),
             next: 0,
             out: Vec::new(),
@@ -188,16 +196,24 @@ impl Channel {
             unreported: Vec::new(),
             ended: false,
         };
-        let opener =
-            Opener { guard, next: 0, inbox: Vec::new(), from: 0, to: 0, plain: Vec::new(), read: 0, ended: false };
+        let opener = RecordReader {
+            guard,
+            next: 0,
+            inbox: Vec::new(),
+            from: 0,
+            to: 0,
+            plain: Vec::new(),
+            read: 0,
+            ended: false,
+        };
         Self { sealer, opener }
     }
 }
 
 /// The sending side of a stream. It splits bytes into records, and encrypts or checksums each one.
 #[derive(Debug)]
-pub(super) struct Sealer {
-    guard: Guard,
+pub(super) struct RecordWriter {
+    guard: RecordProtection,
     next: u64,
     /// Encoded records that have not been fully written to the socket: at most one data record and the final empty
     /// record.
@@ -211,21 +227,21 @@ pub(super) struct Sealer {
     ended: bool,
 }
 
-impl Sealer {
-    pub(super) const fn encrypts(&self) -> bool {
-        matches!(self.guard, Guard::Seal(_))
+impl RecordWriter {
+    pub(super) const fn is_encrypted(&self) -> bool {
+        matches!(self.guard, RecordProtection::Encryption(_))
     }
 
     /// Returns the maximum number of payload bytes in one record.
-    const fn capacity(&self) -> usize {
-        RECORD - self.guard.len()
+    const fn max_payload_len(&self) -> usize {
+        MAX_RECORD_LEN - self.guard.trailer_len()
     }
 
-    fn seal(&mut self, bytes: &[u8]) -> io::Result<()> {
+    fn queue_record(&mut self, bytes: &[u8]) -> io::Result<()> {
         let begin = self.out.len();
-        let length = bytes.len() + self.guard.len();
-        self.out.resize(begin + LENGTH + length, 0);
-        let (head, body) = self.out[begin..].split_at_mut(LENGTH);
+        let length = bytes.len() + self.guard.trailer_len();
+        self.out.resize(begin + LENGTH_PREFIX_LEN + length, 0);
+        let (head, body) = self.out[begin..].split_at_mut(LENGTH_PREFIX_LEN);
         head.copy_from_slice(&u16::try_from(length).map_err(io::Error::other)?.to_le_bytes());
         self.guard.seal_record(self.next, bytes, body)?;
         self.next += 1;
@@ -270,13 +286,13 @@ impl Sealer {
             let mut filled = slices.iter().filter(|slice| !slice.is_empty());
             match (filled.next(), filled.next()) {
                 (Some(only), None) => {
-                    let bytes = &only[..only.len().min(self.capacity())];
-                    self.seal(bytes)?;
+                    let bytes = &only[..only.len().min(self.max_payload_len())];
+                    self.queue_record(bytes)?;
                     self.accepted = bytes.len();
                 }
                 _ => {
-                    let bytes = concat_slices(slices, self.capacity());
-                    self.seal(&bytes)?;
+                    let bytes = concat_slices(slices, self.max_payload_len());
+                    self.queue_record(&bytes)?;
                     self.accepted = bytes.len();
                 }
             }
@@ -292,7 +308,7 @@ impl Sealer {
         if concat_slices(slices, done) != self.unreported[..done] {
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                "the previous write was abandoned, and this one has different bytes",
+                "a canceled write must be retried with the same bytes",
             )));
         }
         self.accepted -= done;
@@ -326,14 +342,14 @@ impl Sealer {
         if !self.ended {
             self.ended = true;
             if self.guard.requires_final_record() {
-                self.seal(&[])?;
+                self.queue_record(&[])?;
             }
         }
         Ok(())
     }
 
     /// Returns the record that ends this direction, unless it was already sent or another record is partly written.
-    pub(super) fn final_record(&mut self) -> Option<&[u8]> {
+    pub(super) fn take_final_record(&mut self) -> Option<&[u8]> {
         let unfinished = self.written < self.out.len();
         (!unfinished && !self.ended && self.queue_final_record().is_ok()).then_some(&self.out)
     }
@@ -350,43 +366,44 @@ fn concat_slices(slices: &[IoSlice<'_>], at_most: usize) -> Vec<u8> {
 
 /// The receiving side of a stream. It verifies and decrypts records.
 #[derive(Debug)]
-pub(super) struct Opener {
-    guard: Guard,
+pub(super) struct RecordReader {
+    guard: RecordProtection,
     next: u64,
-    /// Received bytes. Those in `from..to` are not decrypted yet.
+    /// The buffer of received bytes. The range `from..to` has not been decrypted yet.
     inbox: Vec<u8>,
     from: usize,
     to: usize,
-    /// The last decrypted record. The caller has read the first `read` bytes.
+    /// The payload of the last decrypted record. The field `read` counts how many of its bytes the caller has consumed.
     plain: Vec<u8>,
     read: usize,
     /// Whether the peer has sent its final record.
     ended: bool,
 }
 
-impl Opener {
-    fn open(&mut self, record: &[u8]) -> io::Result<()> {
-        let length = record.len().checked_sub(self.guard.len()).ok_or_else(|| self.guard.verification_error())?;
+impl RecordReader {
+    fn decode_record(&mut self, record: &[u8]) -> io::Result<()> {
+        let length =
+            record.len().checked_sub(self.guard.trailer_len()).ok_or_else(|| self.guard.verification_error())?;
         self.plain.resize(length, 0);
         self.read = 0;
-        self.guard.open(self.next, record, &mut self.plain)?;
+        self.guard.open_record(self.next, record, &mut self.plain)?;
         self.next += 1;
         self.ended = length == 0 && self.guard.requires_final_record();
         Ok(())
     }
 
-    /// Decrypts the next record if all of it has arrived.
-    fn open_next_record(&mut self) -> io::Result<bool> {
+    /// Decrypts the next record if it has arrived completely. Returns whether a record was decrypted.
+    fn try_decode_next_record(&mut self) -> io::Result<bool> {
         let Some([low, high]) = self.inbox[self.from..self.to].first_chunk() else { return Ok(false) };
         let length = usize::from(u16::from_le_bytes([*low, *high]));
-        let begin = self.from + LENGTH;
+        let begin = self.from + LENGTH_PREFIX_LEN;
         if self.to < begin + length {
-            let missing = (LENGTH + length).saturating_sub(self.inbox.len());
+            let missing = (LENGTH_PREFIX_LEN + length).saturating_sub(self.inbox.len());
             self.inbox.resize(self.inbox.len() + missing, 0);
             return Ok(false);
         }
         let inbox = std::mem::take(&mut self.inbox);
-        let opened = self.open(&inbox[begin..begin + length]);
+        let opened = self.decode_record(&inbox[begin..begin + length]);
         self.inbox = inbox;
         self.from = begin + length;
         opened.map(|()| true)
@@ -412,9 +429,9 @@ impl Opener {
                 return Poll::Ready(Ok(()));
             }
             if self.inbox.is_empty() {
-                self.inbox.resize(INBOX, 0);
+                self.inbox.resize(INITIAL_READ_BUFFER_LEN, 0);
             }
-            if self.open_next_record()? {
+            if self.try_decode_next_record()? {
                 continue;
             }
             // No complete record is buffered. Move the partial one to the front, and read more from the socket.

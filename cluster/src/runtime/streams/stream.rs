@@ -19,7 +19,7 @@ use socket2::TcpKeepalive;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use uuid::Uuid;
 
-use super::sealed::{Channel, Opener, Sealer};
+use super::sealed::{Channel, RecordReader, RecordWriter};
 use crate::keyring::EntryName;
 use crate::runtime::counters::Counters;
 use crate::world::net::{OwnedReadHalf, OwnedWriteHalf, TcpStream};
@@ -36,8 +36,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 #[cfg(all(not(simulated), any(target_os = "linux", target_os = "android")))]
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// `TCP_NOTSENT_LOWAT`: the kernel accepts no more writes once 16 KiB are unsent. On a slow link, a write could
-/// otherwise wait behind megabytes of buffered data, and its timeout would not measure the peer.
+/// `TCP_NOTSENT_LOWAT`: the kernel accepts no more writes once 16 KiB are unsent. On a slow link, a request could
+/// otherwise queue behind megabytes of buffered data, and time out although the peer is healthy.
 #[cfg(all(not(simulated), any(target_os = "linux", target_os = "android")))]
 const UNSENT: u32 = 16 << 10;
 
@@ -47,7 +47,8 @@ pub(super) fn set_socket_options(_: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Sets the options of a connection: no delay for small writes, and the timeouts above.
+/// Sets the socket options of a peer connection: `TCP_NODELAY`, keep-alive probes and, on Linux, the limits on
+/// unacknowledged and unsent data.
 #[cfg(not(simulated))]
 pub(super) fn set_socket_options(tcp: &TcpStream) -> io::Result<()> {
     tcp.set_nodelay(true)?;
@@ -91,7 +92,10 @@ impl Revocation {
 
     fn fail_if_revoked(&self) -> io::Result<()> {
         if self.revoked.load(Ordering::Acquire) {
-            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the key of the stream was removed"));
+            return Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                "the stream's key was removed from the keyring",
+            ));
         }
         Ok(())
     }
@@ -103,7 +107,7 @@ impl Revocation {
             *reader = Some(context.waker().clone());
         }
         drop(reader);
-        // The key may have been removed meanwhile.
+        // Check again, because the key may have been removed before the waker was stored.
         self.fail_if_revoked()
     }
 }
@@ -113,8 +117,8 @@ impl Revocation {
 #[derive(Debug)]
 pub struct PeerStream {
     tcp: TcpStream,
-    opener: Box<Opener>,
-    sealer: Box<Sealer>,
+    opener: Box<RecordReader>,
+    sealer: Box<RecordWriter>,
     revocation: Arc<Revocation>,
     counters: Arc<Counters>,
     peer: Uuid,
@@ -153,11 +157,11 @@ impl PeerStream {
     }
 
     /// Whether the stream is encrypted, which implies that both members have the same key.
-    pub fn is_sealed(&self) -> bool {
-        self.sealer.encrypts()
+    pub fn is_encrypted(&self) -> bool {
+        self.sealer.is_encrypted()
     }
 
-    /// Splits the stream into its two directions. Dropping the writer ends its direction.
+    /// Splits the stream into a reading half and a writing half. Dropping the writer shuts down the sending direction.
     pub fn into_split(self) -> (PeerReader, PeerWriter) {
         let Self { tcp, opener, sealer, revocation, counters, .. } = self;
         let (reader, writer) = tcp.into_split();
@@ -170,7 +174,7 @@ impl PeerStream {
 #[derive(Debug)]
 pub struct PeerReader {
     tcp: OwnedReadHalf,
-    opener: Box<Opener>,
+    opener: Box<RecordReader>,
     revocation: Arc<Revocation>,
     counters: Arc<Counters>,
 }
@@ -179,7 +183,7 @@ pub struct PeerReader {
 #[derive(Debug)]
 pub struct PeerWriter {
     tcp: OwnedWriteHalf,
-    sealer: Box<Sealer>,
+    sealer: Box<RecordWriter>,
     revocation: Arc<Revocation>,
     counters: Arc<Counters>,
 }
@@ -187,7 +191,7 @@ pub struct PeerWriter {
 impl Drop for PeerWriter {
     /// Tries to send the final record of an encrypted stream.
     fn drop(&mut self) {
-        if let Some(end) = self.sealer.final_record() {
+        if let Some(end) = self.sealer.take_final_record() {
             // Best effort: a full socket means that the peer is not reading anyway.
             let _ = self.tcp.try_write(end);
         }

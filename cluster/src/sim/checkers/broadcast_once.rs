@@ -1,5 +1,5 @@
-//! A process receives each broadcast at most once, never its own, and none that was not sent. All broadcasts of a run
-//! must differ.
+//! Checks that a process receives each broadcast at most once, never receives its own broadcasts, and never receives a
+//! broadcast that was not sent. All broadcasts in a run must have distinct payloads.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -11,35 +11,35 @@ use super::Checker;
 use crate::sim::Observation;
 use crate::swim::{Event, Input};
 
-/// See the module documentation.
+/// Checks that each broadcast is delivered at most once, and only if another member really sent it.
 #[derive(Debug, Default)]
 pub struct BroadcastOnce {
-    runs: HashMap<usize, Uuid>,
+    member_by_host: HashMap<usize, Uuid>,
     sent: HashSet<(Uuid, Bytes)>,
     heard: HashSet<(usize, Uuid, Bytes)>,
 }
 
 impl Checker for BroadcastOnce {
-    fn note(&mut self, _: Duration, observation: &Observation<'_>) -> Result<(), String> {
+    fn observe(&mut self, _: Duration, observation: &Observation<'_>) -> Result<(), String> {
         match observation {
             Observation::Started { host, id, .. } => {
-                self.runs.insert(*host, *id);
+                self.member_by_host.insert(*host, *id);
                 self.heard.retain(|(other, _, _)| other != host);
             }
-            Observation::Asked { host, input: Input::Broadcast(payload) } => {
-                if let Some(id) = self.runs.get(host) {
+            Observation::RequestSubmitted { host, input: Input::Broadcast(payload) } => {
+                if let Some(id) = self.member_by_host.get(host) {
                     self.sent.insert((*id, payload.clone()));
                 }
             }
-            Observation::Heard { host, event: Event::Broadcast { from, payload } } => {
-                if self.runs.get(host) == Some(from) {
-                    return Err(format!("host {host} heard its own broadcast {payload:?}"));
+            Observation::EventEmitted { host, event: Event::Broadcast { from, payload } } => {
+                if self.member_by_host.get(host) == Some(from) {
+                    return Err(format!("host {host} received its own broadcast {payload:?}"));
                 }
                 if !self.sent.contains(&(*from, payload.clone())) {
-                    return Err(format!("host {host} heard {payload:?}, which {from} never sent"));
+                    return Err(format!("host {host} received {payload:?}, which {from} never sent"));
                 }
                 if !self.heard.insert((*host, *from, payload.clone())) {
-                    return Err(format!("host {host} heard {payload:?} of {from} twice"));
+                    return Err(format!("host {host} received {payload:?} from {from} twice"));
                 }
             }
             _ => {}
@@ -57,8 +57,8 @@ mod tests {
     fn violations_are_detected() {
         let mut checker: BroadcastOnce = of_two_hosts();
         let input = Input::Broadcast(Bytes::from_static(b"hello"));
-        let asked = Observation::Asked { host: 0, input: &input };
-        assert_eq!(checker.note(Duration::ZERO, &asked), Ok(()));
+        let asked = Observation::RequestSubmitted { host: 0, input: &input };
+        assert_eq!(checker.observe(Duration::ZERO, &asked), Ok(()));
         let says = |from, text: &'static str| Event::Broadcast {
             from: id(from),
             payload: Bytes::from_static(text.as_bytes()),
@@ -67,7 +67,7 @@ mod tests {
         assert!(heard(&mut checker, 1, says(1, "other")).is_err(), "never sent");
         assert_eq!(heard(&mut checker, 1, says(1, "hello")), Ok(()));
         assert!(heard(&mut checker, 1, says(1, "hello")).is_err(), "twice");
-        assert_eq!(checker.note(Duration::ZERO, &started(1, 2)), Ok(()));
+        assert_eq!(checker.observe(Duration::ZERO, &started(1, 2)), Ok(()));
         assert_eq!(heard(&mut checker, 1, says(1, "hello")), Ok(()), "after a restart");
     }
 }

@@ -9,28 +9,28 @@ use super::Checker;
 use crate::sim::Observation;
 use crate::swim::Event;
 
-/// See the module documentation.
+/// Checks that the last event about each member matches its real state at the end of the run.
 #[derive(Debug, Default)]
 pub struct FinalStates {
-    runs: BTreeMap<usize, Uuid>,
-    /// Whether a member was last reported as alive, by observer and member.
+    member_by_host: BTreeMap<usize, Uuid>,
+    /// Whether the last event reported a member as alive, keyed by the observing host and the member's id.
     reported: BTreeMap<(usize, Uuid), bool>,
 }
 
 impl Checker for FinalStates {
-    fn note(&mut self, _: Duration, observation: &Observation<'_>) -> Result<(), String> {
+    fn observe(&mut self, _: Duration, observation: &Observation<'_>) -> Result<(), String> {
         match observation {
             Observation::Started { host, id, .. } => {
-                self.runs.insert(*host, *id);
+                self.member_by_host.insert(*host, *id);
             }
             Observation::Ended { host } => {
-                self.runs.remove(host);
+                self.member_by_host.remove(host);
                 self.reported.retain(|(other, _), _| other != host);
             }
-            Observation::Heard { host, event: Event::Joined(member) | Event::Refuted(member) } => {
+            Observation::EventEmitted { host, event: Event::Joined(member) | Event::Refuted(member) } => {
                 self.reported.insert((*host, member.id), true);
             }
-            Observation::Heard { host, event: Event::Failed(member) | Event::Left(member) } => {
+            Observation::EventEmitted { host, event: Event::Failed(member) | Event::Left(member) } => {
                 self.reported.insert((*host, member.id), false);
             }
             _ => {}
@@ -40,7 +40,7 @@ impl Checker for FinalStates {
 
     fn check_quiescent(&mut self, _: Duration) -> Result<(), String> {
         for ((host, id), lives) in &self.reported {
-            if *lives != self.runs.values().any(|other| other == id) {
+            if *lives != self.member_by_host.values().any(|other| other == id) {
                 let (is, said) = if *lives { ("down", "is alive") } else { ("alive", "is down") };
                 return Err(format!("{id} is {is}, but host {host} was told that it {said}"));
             }
@@ -61,7 +61,7 @@ mod tests {
         assert_eq!(checker.check_quiescent(Duration::ZERO), Ok(()));
         assert_eq!(heard(&mut checker, 0, Event::Failed(member(2, 1))), Ok(()));
         assert!(checker.check_quiescent(Duration::ZERO).is_err(), "it is alive");
-        assert_eq!(checker.note(Duration::ZERO, &Observation::Ended { host: 1 }), Ok(()));
+        assert_eq!(checker.observe(Duration::ZERO, &Observation::Ended { host: 1 }), Ok(()));
         assert_eq!(checker.check_quiescent(Duration::ZERO), Ok(()));
         assert_eq!(heard(&mut checker, 0, Event::Joined(member(2, 2))), Ok(()));
         assert!(checker.check_quiescent(Duration::ZERO).is_err(), "it is down");

@@ -1,5 +1,5 @@
-//! Incarnation numbers rise: a process uses each timestamp once, and no observer sees a member return to an earlier
-//! one.
+//! Checks that incarnation numbers only increase: a process uses each timestamp once, and no host sees a member return
+//! to an earlier timestamp.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -10,17 +10,17 @@ use super::Checker;
 use crate::sim::Observation;
 use crate::swim::{Event, HlcTimestamp};
 
-/// See the module documentation.
+/// Checks that the incarnation timestamps of each member only increase.
 #[derive(Debug, Default)]
 pub struct IncarnationsRise {
     /// The last timestamp of each running member, by host.
     own: HashMap<usize, HlcTimestamp>,
-    /// The last timestamp that each running observer saw, by observer and member.
+    /// The last timestamp that each running host saw for each member, keyed by host and member id.
     seen: HashMap<(usize, Uuid), HlcTimestamp>,
 }
 
 impl Checker for IncarnationsRise {
-    fn note(&mut self, _: Duration, observation: &Observation<'_>) -> Result<(), String> {
+    fn observe(&mut self, _: Duration, observation: &Observation<'_>) -> Result<(), String> {
         match observation {
             Observation::Started { host, .. } => {
                 self.own.remove(host);
@@ -29,10 +29,10 @@ impl Checker for IncarnationsRise {
             Observation::Persisted { host, timestamp, .. } => {
                 let before = self.own.insert(*host, *timestamp);
                 if before.is_some_and(|before| *timestamp <= before) {
-                    return Err(format!("host {host} went from stamp {before:?} to {timestamp}"));
+                    return Err(format!("host {host} persisted {timestamp}, which is not above {before:?}"));
                 }
             }
-            Observation::Heard {
+            Observation::EventEmitted {
                 host,
                 event:
                     Event::Joined(member)
@@ -49,7 +49,7 @@ impl Checker for IncarnationsRise {
                     return Err(format!("host {host} saw {id} go back from {before:?} to {now}"));
                 }
             }
-            Observation::Heard { host, event: Event::Forgotten { id } } => {
+            Observation::EventEmitted { host, event: Event::Forgotten { id } } => {
                 self.seen.remove(&(*host, *id));
             }
             _ => {}
@@ -71,9 +71,9 @@ mod tests {
         assert!(heard(&mut checker, 0, Event::Refuted(member(1, 4))).is_err(), "an earlier stamp");
         let persisted =
             |timestamp| Observation::Persisted { host: 0, id: id(1), timestamp: HlcTimestamp::from_bits(timestamp) };
-        assert_eq!(checker.note(Duration::ZERO, &persisted(7)), Ok(()));
-        assert!(checker.note(Duration::ZERO, &persisted(7)).is_err(), "used twice");
-        assert_eq!(checker.note(Duration::ZERO, &started(0, 1)), Ok(()));
-        assert_eq!(checker.note(Duration::ZERO, &persisted(3)), Ok(()), "after a restart with an empty disk");
+        assert_eq!(checker.observe(Duration::ZERO, &persisted(7)), Ok(()));
+        assert!(checker.observe(Duration::ZERO, &persisted(7)).is_err(), "used twice");
+        assert_eq!(checker.observe(Duration::ZERO, &started(0, 1)), Ok(()));
+        assert_eq!(checker.observe(Duration::ZERO, &persisted(3)), Ok(()), "after a restart with an empty disk");
     }
 }

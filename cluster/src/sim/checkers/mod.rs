@@ -1,12 +1,13 @@
-//! Properties that must hold in every run, one in each file. Each has a test with a violation that it must detect.
+//! Checkers for the properties that must hold in every run, one per file. Each checker has a test that proves that it
+//! detects a violation.
 //!
 //! ```
-//! use muster_cluster::sim::{Record, Sim, checkers::Checks};
+//! use muster_cluster::sim::{Recorder, Sim, checkers::Checks};
 //! use muster_cluster::swim::Parameters;
 //! let parameters = Parameters::LAN;
-//! let mut sim = Sim::new(parameters, 42, (Record::default(), Checks::all(parameters)));
+//! let mut sim = Sim::new(parameters, 42, (Recorder::default(), Checks::with_all_checkers(parameters)));
 //! // ... faults ...
-//! assert_eq!(sim.watch.1.verdict(), Ok(()));
+//! assert_eq!(sim.observer.1.ensure_no_violations(), Ok(()));
 //! ```
 
 mod broadcast_once;
@@ -27,41 +28,41 @@ pub use final_states::FinalStates;
 pub use incarnations_rise::IncarnationsRise;
 pub use no_false_left::NoFalseLeft;
 pub use no_resurrection::NoResurrection;
-pub use one_view::converges;
+pub use one_view::run_until_converged;
 pub use packet_budget::PacketBudget;
 pub use suspicion_ends::SuspicionEnds;
 pub use timestamp_on_disk::TimestampOnDisk;
 
-use super::{Observation, Watch};
+use super::{Observation, SimObserver};
 use crate::swim::{HlcTimestamp, Parameters, Swim};
 
-/// The number of violations that are reported.
-const KEPT: usize = 16;
+/// The maximum number of violations that are reported.
+const MAX_REPORTED_VIOLATIONS: usize = 16;
 
-/// A property of a run.
+/// Checks one property of a simulated run.
 pub trait Checker: fmt::Debug {
-    /// An event happened.
+    /// Called for each event of the run.
     ///
     /// # Errors
-    /// A violation.
-    fn note(&mut self, at: Duration, observation: &Observation<'_>) -> Result<(), String> {
+    /// A description of the violation, if the property does not hold.
+    fn observe(&mut self, at: Duration, observation: &Observation<'_>) -> Result<(), String> {
         let _ = (at, observation);
         Ok(())
     }
 
-    /// A member handled an input.
+    /// Called after a member has handled an input.
     ///
     /// # Errors
-    /// A violation.
-    fn stepped(&mut self, host: usize, swim: &Swim, disk: HlcTimestamp) -> Result<(), String> {
+    /// A description of the violation, if the property does not hold.
+    fn after_step(&mut self, host: usize, swim: &Swim, disk: HlcTimestamp) -> Result<(), String> {
         let _ = (host, swim, disk);
         Ok(())
     }
 
-    /// There have been no faults for a long time.
+    /// Called at the end of a run, after a long time without faults.
     ///
     /// # Errors
-    /// A violation.
+    /// A description of the violation, if the property does not hold.
     fn check_quiescent(&mut self, at: Duration) -> Result<(), String> {
         let _ = at;
         Ok(())
@@ -76,16 +77,16 @@ pub struct Checks {
 }
 
 impl Checks {
-    /// The given checkers.
+    /// Creates an observer that runs the given checkers.
     #[must_use]
-    pub const fn of(checkers: Vec<Box<dyn Checker>>) -> Self {
+    pub const fn new(checkers: Vec<Box<dyn Checker>>) -> Self {
         Self { checkers, violations: Vec::new() }
     }
 
-    /// All checkers, for members with these parameters.
+    /// Creates an observer that runs all checkers, for members with these parameters.
     #[must_use]
-    pub fn all(parameters: Parameters) -> Self {
-        Self::of(vec![
+    pub fn with_all_checkers(parameters: Parameters) -> Self {
+        Self::new(vec![
             Box::new(NoResurrection::default()),
             Box::new(IncarnationsRise::default()),
             Box::new(NoFalseLeft::default()),
@@ -104,33 +105,33 @@ impl Checks {
         }
     }
 
-    /// The result so far.
+    /// Checks that no checker has found a violation so far.
     ///
     /// # Errors
     /// The first violations with their times.
-    pub fn verdict(&self) -> Result<(), String> {
+    pub fn ensure_no_violations(&self) -> Result<(), String> {
         if self.violations.is_empty() { Ok(()) } else { Err(self.violations.join("\n")) }
     }
 }
 
 fn record_violation(violations: &mut Vec<String>, at: Duration, checked: Result<(), String>) {
     if let Err(what) = checked
-        && violations.len() < KEPT
+        && violations.len() < MAX_REPORTED_VIOLATIONS
     {
         violations.push(format!("{:.3}s: {what}", at.as_secs_f64()));
     }
 }
 
-impl Watch for Checks {
-    fn note(&mut self, at: Duration, observation: &Observation<'_>) {
+impl SimObserver for Checks {
+    fn observe(&mut self, at: Duration, observation: &Observation<'_>) {
         for checker in &mut self.checkers {
-            record_violation(&mut self.violations, at, checker.note(at, observation));
+            record_violation(&mut self.violations, at, checker.observe(at, observation));
         }
     }
 
-    fn stepped(&mut self, at: Duration, host: usize, swim: &Swim, disk: HlcTimestamp) {
+    fn after_step(&mut self, at: Duration, host: usize, swim: &Swim, disk: HlcTimestamp) {
         for checker in &mut self.checkers {
-            record_violation(&mut self.violations, at, checker.stepped(host, swim, disk));
+            record_violation(&mut self.violations, at, checker.after_step(host, swim, disk));
         }
     }
 }
@@ -151,7 +152,7 @@ mod history {
     pub(super) fn member(number: u128, timestamp: u64) -> Member {
         Member {
             id: id(number),
-            address: crate::sim::Sim::<()>::address(1),
+            address: crate::sim::Sim::<()>::address_for_number(1),
             metadata: bytes::Bytes::new(),
             boot: 1,
             versions: VERSIONS,
@@ -172,12 +173,12 @@ mod history {
     pub(super) fn of_two_hosts<C: Checker + Default>() -> C {
         let mut checker = C::default();
         for host in 0..2 {
-            assert_eq!(checker.note(Duration::ZERO, &started(host, host as u128 + 1)), Ok(()));
+            assert_eq!(checker.observe(Duration::ZERO, &started(host, host as u128 + 1)), Ok(()));
         }
         checker
     }
 
     pub(super) fn heard(checker: &mut impl Checker, host: usize, event: Event) -> Result<(), String> {
-        checker.note(Duration::ZERO, &Observation::Heard { host, event: &event })
+        checker.observe(Duration::ZERO, &Observation::EventEmitted { host, event: &event })
     }
 }

@@ -1,6 +1,7 @@
-//! An incarnation that ended does not return, and only a member itself can start an incarnation of itself.
+//! Checks that an incarnation never returns after it has ended, and that every incarnation was issued by the member
+//! itself.
 //!
-//! In SWIM, section 4.2, a failed member never returns. Here, it can start a new incarnation.
+//! In the SWIM paper (section 4.2), a failed member never returns. Here, it may return with a new incarnation.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -11,47 +12,47 @@ use super::Checker;
 use crate::sim::Observation;
 use crate::swim::{Event, HlcTimestamp, Member};
 
-/// See the module documentation.
+/// Checks that no host sees a member alive under an ended or invented incarnation.
 #[derive(Debug, Default)]
 pub struct NoResurrection {
-    /// The latest incarnation that each observer saw end, by observer and member.
+    /// The latest incarnation that each host saw fail or leave, keyed by host and member id.
     ended: HashMap<(usize, Uuid), HlcTimestamp>,
     /// All timestamps that were persisted.
     started: HashSet<(Uuid, HlcTimestamp)>,
 }
 
 impl NoResurrection {
-    fn check_alive(&self, host: usize, member: &Member) -> Result<(), String> {
+    fn check_incarnation_may_be_alive(&self, host: usize, member: &Member) -> Result<(), String> {
         let id = member.id;
         let timestamp = member.incarnation;
         if self.ended.get(&(host, id)).is_some_and(|ended| timestamp <= *ended) {
-            return Err(format!("host {host} saw {id} return at {timestamp}"));
+            return Err(format!("host {host} saw {id} alive with the ended incarnation {timestamp}"));
         }
         if !self.started.contains(&(id, timestamp)) {
-            return Err(format!("host {host} saw {id} alive at {timestamp}, which it never used"));
+            return Err(format!("host {host} saw {id} alive with incarnation {timestamp}, which was never persisted"));
         }
         Ok(())
     }
 }
 
 impl Checker for NoResurrection {
-    fn note(&mut self, _: Duration, observation: &Observation<'_>) -> Result<(), String> {
+    fn observe(&mut self, _: Duration, observation: &Observation<'_>) -> Result<(), String> {
         match observation {
             Observation::Started { host, .. } => self.ended.retain(|(other, _), _| other != host),
             Observation::Persisted { id, timestamp, .. } => {
                 self.started.insert((*id, *timestamp));
             }
-            Observation::Heard {
+            Observation::EventEmitted {
                 host,
                 event: Event::Joined(member) | Event::Updated(member) | Event::Refuted(member),
             } => {
-                return self.check_alive(*host, member);
+                return self.check_incarnation_may_be_alive(*host, member);
             }
-            Observation::Heard { host, event: Event::Failed(member) | Event::Left(member) } => {
+            Observation::EventEmitted { host, event: Event::Failed(member) | Event::Left(member) } => {
                 let ended = self.ended.entry((*host, member.id)).or_default();
                 *ended = member.incarnation.max(*ended);
             }
-            Observation::Heard { host, event: Event::Forgotten { id } } => {
+            Observation::EventEmitted { host, event: Event::Forgotten { id } } => {
                 self.ended.remove(&(*host, *id));
             }
             _ => {}
@@ -71,7 +72,7 @@ mod tests {
         for timestamp in [1, 2] {
             let observation =
                 Observation::Persisted { host: 0, id: id(1), timestamp: HlcTimestamp::from_bits(timestamp) };
-            assert_eq!(checker.note(Duration::ZERO, &observation), Ok(()));
+            assert_eq!(checker.observe(Duration::ZERO, &observation), Ok(()));
         }
         let mut heard = |host, event| heard(&mut checker, host, event);
         assert_eq!(heard(2, Event::Joined(member(1, 1))), Ok(()));

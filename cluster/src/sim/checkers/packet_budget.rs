@@ -1,4 +1,5 @@
-//! Datagrams stay within their budget. Those without encryption leave room for it.
+//! Checks that no datagram exceeds the size limit, and that unencrypted datagrams leave room for the encryption
+//! overhead.
 
 use std::time::Duration;
 
@@ -6,19 +7,19 @@ use super::Checker;
 use crate::sim::Observation;
 use crate::swim::wire::{PACKET_BUDGET, SEAL_OVERHEAD};
 
-/// See the module documentation.
+/// Checks that every datagram fits into [`PACKET_BUDGET`], including the encryption overhead.
 #[derive(Debug)]
 pub struct PacketBudget;
 
-/// The position of the flags, which are zero without encryption.
+/// The offset of the flags byte in a packet. The byte is zero if the packet is not encrypted.
 const FLAGS: usize = 3;
 
 impl Checker for PacketBudget {
-    fn note(&mut self, _: Duration, observation: &Observation<'_>) -> Result<(), String> {
+    fn observe(&mut self, _: Duration, observation: &Observation<'_>) -> Result<(), String> {
         let Observation::Sent { host, bytes, .. } = observation else { return Ok(()) };
         let seal = if bytes.get(FLAGS) == Some(&0) { SEAL_OVERHEAD } else { 0 };
         if bytes.len() + seal > PACKET_BUDGET {
-            return Err(format!("host {host} sent {} bytes, and needs {seal} more for encryption", bytes.len()));
+            return Err(format!("host {host} sent an oversized datagram: {} bytes plus {seal} reserved", bytes.len()));
         }
         Ok(())
     }
@@ -37,7 +38,10 @@ mod tests {
             let mut packet = vec![0; len];
             packet[FLAGS] = flags;
             let bytes = Bytes::from(packet);
-            PacketBudget.note(Duration::ZERO, &Observation::Sent { host: 0, to: Sim::<()>::address(1), bytes: &bytes })
+            PacketBudget.observe(
+                Duration::ZERO,
+                &Observation::Sent { host: 0, to: Sim::<()>::address_for_number(1), bytes: &bytes },
+            )
         };
         assert_eq!(check(PACKET_BUDGET - SEAL_OVERHEAD, 0), Ok(()));
         assert!(check(PACKET_BUDGET - SEAL_OVERHEAD + 1, 0).is_err());

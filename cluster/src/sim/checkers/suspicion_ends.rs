@@ -9,56 +9,57 @@ use super::Checker;
 use crate::sim::Observation;
 use crate::swim::{Event, Parameters, SUSPICION_MAX_MULTIPLIER};
 
-/// See the module documentation.
+/// Checks that every suspicion ends in a refutation, a failure or a leave within its timeout.
 #[derive(Debug)]
 pub struct SuspicionEnds {
     within: Duration,
-    /// The start of each running suspicion, by observer and suspect. If the observer was suspended, the time starts
-    /// again.
+    /// The start time of each running suspicion, keyed by the observing host and the suspect. The time is reset when a
+    /// stalled host resumes.
     running: BTreeMap<(usize, Uuid), Duration>,
 }
 
 impl SuspicionEnds {
-    /// For clusters of up to 100 members. The bound is twice the longest timeout, because clocks may be slow.
+    /// Creates a checker for clusters of up to 100 members. It allows twice the longest suspicion timeout, because
+    /// simulated clocks may run slow.
     #[must_use]
     pub const fn new(parameters: Parameters) -> Self {
         let periods = parameters.suspicion_multiplier.saturating_mul(SUSPICION_MAX_MULTIPLIER);
-        // The decimal logarithm of a hundred is two.
+        // One factor of 2 is log10(100 members), and the other is the allowance for slow clocks.
         Self {
             within: parameters.probe_interval.saturating_mul(periods).saturating_mul(2 * 2),
             running: BTreeMap::new(),
         }
     }
 
-    fn overdue(&self, at: Duration) -> Result<(), String> {
+    fn check_no_suspicion_overdue(&self, at: Duration) -> Result<(), String> {
         match self.running.iter().find(|(_, since)| at.saturating_sub(**since) > self.within) {
-            Some(((host, id), since)) => Err(format!("host {host} has suspected {id} since {since:?}")),
+            Some(((host, id), since)) => Err(format!("host {host} suspected {id} for too long, since {since:?}")),
             None => Ok(()),
         }
     }
 }
 
 impl Checker for SuspicionEnds {
-    fn note(&mut self, at: Duration, observation: &Observation<'_>) -> Result<(), String> {
+    fn observe(&mut self, at: Duration, observation: &Observation<'_>) -> Result<(), String> {
         match observation {
             Observation::Ended { host } => self.running.retain(|(other, _), _| other != host),
-            Observation::Held { host, held } => {
+            Observation::StallChanged { host, held } => {
                 for ((other, _), since) in &mut self.running {
                     if other == host {
                         *since = if *held { Duration::MAX } else { at };
                     }
                 }
             }
-            Observation::Heard { host, event: Event::Suspected(member) } => {
+            Observation::EventEmitted { host, event: Event::Suspected(member) } => {
                 self.running.insert((*host, member.id), at);
             }
-            Observation::Heard {
+            Observation::EventEmitted {
                 host,
                 event: Event::Refuted(member) | Event::Failed(member) | Event::Left(member),
             } => {
                 let since = self.running.remove(&(*host, member.id));
                 if since.is_some_and(|since| at.saturating_sub(since) > self.within) {
-                    return Err(format!("host {host} suspected {} from {since:?} until now", member.id));
+                    return Err(format!("host {host} suspected {} for too long, since {since:?}", member.id));
                 }
             }
             _ => {}
@@ -67,7 +68,7 @@ impl Checker for SuspicionEnds {
     }
 
     fn check_quiescent(&mut self, at: Duration) -> Result<(), String> {
-        self.overdue(at)
+        self.check_no_suspicion_overdue(at)
     }
 }
 
@@ -84,12 +85,12 @@ mod tests {
         assert_eq!(checker.check_quiescent(Duration::from_secs(1)), Ok(()));
         assert!(checker.check_quiescent(hour).is_err(), "never ended");
         let late = Event::Failed(member(1, 1));
-        assert!(checker.note(hour, &Observation::Heard { host: 0, event: &late }).is_err(), "ended late");
+        assert!(checker.observe(hour, &Observation::EventEmitted { host: 0, event: &late }).is_err(), "ended late");
         assert_eq!(checker.check_quiescent(hour), Ok(()));
         assert_eq!(heard(&mut checker, 0, Event::Suspected(member(1, 1))), Ok(()));
-        assert_eq!(checker.note(Duration::ZERO, &Observation::Held { host: 0, held: true }), Ok(()));
+        assert_eq!(checker.observe(Duration::ZERO, &Observation::StallChanged { host: 0, held: true }), Ok(()));
         assert_eq!(checker.check_quiescent(hour), Ok(()), "the observer is suspended");
-        assert_eq!(checker.note(hour, &Observation::Held { host: 0, held: false }), Ok(()));
+        assert_eq!(checker.observe(hour, &Observation::StallChanged { host: 0, held: false }), Ok(()));
         assert!(checker.check_quiescent(2 * hour).is_err());
     }
 }

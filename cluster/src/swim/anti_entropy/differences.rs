@@ -10,8 +10,8 @@
 //!     <--Sync, the statements that were wanted-------------    from before it merged the dialler's
 //! ```
 //!
-//! While the views are equal, the only cost is an 11-byte digest in each ping and ack. A frame is limited to about 128
-//! KiB, and the next exchange covers whatever did not fit. The acceptor keeps no state between frames.
+//! While the views are equal, the only cost is an 11-byte digest in each ping and ack. A frame is limited to about
+//! 128 KiB, and the next exchange covers whatever did not fit. The acceptor keeps no state between frames.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -19,38 +19,40 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::exchange::PAGE;
+use super::exchange::PAGE_BYTES;
 use crate::swim::Swim;
 use crate::swim::gossip::dissemination::retransmit_limit;
 use crate::swim::io::{Output, StreamId};
-use crate::swim::membership::digest::{BUCKETS, MIN_BUCKETS, bucket_count_for_rows, bucket_of};
-use crate::swim::wire::{Message, head};
+use crate::swim::membership::digest::{BUCKETS, MIN_BUCKETS, bucket_count_for_rows, bucket_for_id};
+use crate::swim::wire::{Message, encode_header};
 use crate::time::{Mono, Now};
 
-/// The maximum number of row hashes in one frame, and of ids in one `Want` message. Comparing this many takes well
-/// under a millisecond, and more would be useless, because their statements already overflow a frame.
+/// The maximum number of row hashes in one frame, and of ids in one `Want` message. Comparing this many hashes takes
+/// well under a millisecond. A higher limit would not help, because the statements about this many members already fill
+/// a frame.
 pub(crate) const MAX_HASHES: usize = 2_048;
 
 /// Tracks for how long the digests of other members have differed from ours, to decide when to exchange differences.
 #[derive(Debug, Default)]
-pub(crate) struct Comparison {
-    /// When the first mismatching digest arrived since our view last changed.
+pub(crate) struct DigestTracker {
+    /// The arrival time of the first mismatching digest after our view last changed.
     different_since: Option<Mono>,
-    /// When the first mismatching digest arrived since the last matching one.
+    /// The arrival time of the first mismatching digest after the last matching digest.
     first_different: Option<Mono>,
     last_equal: Option<Mono>,
     /// The earliest time at which the next exchange of differences may start.
     next_exchange: Mono,
 }
 
-impl Comparison {
-    /// Restarts the wait after our view changed, because the change may still be spreading.
-    pub(crate) const fn view_changed(&mut self) {
+impl DigestTracker {
+    /// Records that our view changed. This postpones the next exchange, because gossip may still be spreading the
+    /// change.
+    pub(crate) const fn record_view_change(&mut self) {
         self.different_since = None;
     }
 
-    /// Records a mismatching digest. Returns whether it is time for an exchange: the digests have differed for
-    /// `settled` while our view did not change, or for `max` in any case.
+    /// Records a mismatching digest, and returns whether an exchange should start. An exchange is due once digests have
+    /// differed for the duration `settled` with no change to our view, or for the duration `max` regardless of changes.
     fn record_digest_mismatch(&mut self, now: Mono, settled: Duration, max: Duration) -> bool {
         let since = *self.different_since.get_or_insert(now);
         let first = *self.first_different.get_or_insert(now);
@@ -75,43 +77,43 @@ impl Comparison {
 }
 
 impl Swim {
-    /// The digest to send with a ping or ack.
+    /// Returns the digest to send with a ping or ack, or `None` if this member has not announced itself yet.
     pub(crate) fn own_digest(&self) -> Option<Message> {
         self.own.announced.then(|| Message::Digest { sum: self.table.digest().total() })
     }
 
     /// Returns how long an update may take to reach all members: twice the expected number of gossip rounds, plus two
     /// protocol periods for a refutation.
-    fn spreading_time(&self) -> Duration {
-        let rounds = 2 * retransmit_limit(1, self.live());
+    fn max_propagation_time(&self) -> Duration {
+        let rounds = 2 * retransmit_limit(1, self.live_member_count());
         self.parameters.gossip_interval.saturating_mul(rounds) + self.parameters.probe_interval.saturating_mul(2)
     }
 
     pub(crate) fn handle_digest(&mut self, now: Now, sender: Uuid, sum: u64) {
-        let settled = self.spreading_time();
+        let settled = self.max_propagation_time();
         if sum == self.table.digest().total() {
-            return self.comparison.record_digest_match(now.mono, settled);
+            return self.digest_tracker.record_digest_match(now.mono, settled);
         }
         if !self.own.announced || self.leaving.has_begun() {
             return;
         }
-        if self.comparison.record_digest_mismatch(now.mono, settled, self.parameters.exchange_interval)
+        if self.digest_tracker.record_digest_mismatch(now.mono, settled, self.parameters.exchange_interval)
             && let Some(address) = self.address_of(sender)
         {
             self.exchange_differences(now, sender, address);
         }
     }
 
-    /// Whether an equal digest arrived within the last exchange interval.
+    /// Whether a digest that matched ours arrived within the last exchange interval.
     pub(crate) fn had_recent_digest_match(&self, now: Mono) -> bool {
-        self.comparison.last_equal.is_some_and(|at| now.saturating_since(at) <= self.parameters.exchange_interval)
+        self.digest_tracker.last_equal.is_some_and(|at| now.saturating_since(at) <= self.parameters.exchange_interval)
     }
 
     pub(crate) fn exchange_differences(&mut self, now: Now, id: Uuid, address: SocketAddr) {
-        let pause = self.spreading_time();
-        let pause = self.jittered(pause);
-        self.comparison.reset_after_exchange(now.mono + pause);
-        let sums = self.table.digest().buckets(bucket_count_for_rows(self.table.len()));
+        let pause = self.max_propagation_time();
+        let pause = self.add_jitter(pause);
+        self.digest_tracker.reset_after_exchange(now.mono + pause);
+        let sums = self.table.digest().bucket_sums(bucket_count_for_rows(self.table.len()));
         let frame = self.encode_frame([Message::Buckets { sums }], &[]);
         self.try_start_exchange(now, address, Some(id), frame);
     }
@@ -124,8 +126,8 @@ impl Swim {
             self.outputs.push_back(Output::CloseStream { stream });
             return;
         }
-        // Select the buckets whose sums differ. `rows` has `Some` for each of them.
-        let ours = self.table.digest().buckets(count);
+        // Select the buckets whose sums differ. Below, `rows` gets a `Some` entry for each selected bucket.
+        let ours = self.table.digest().bucket_sums(count);
         // Only hash as many buckets as are likely to fit into one frame.
         let max = (MAX_HASHES * count / self.table.len().max(1)).max(1);
         let different = ours.iter().zip(theirs).enumerate().filter(|(_, (ours, theirs))| ours != theirs);
@@ -140,7 +142,7 @@ impl Swim {
         }
         // Hash the rows of the selected buckets.
         for (id, row) in self.table.iter() {
-            if let Some(Some(rows)) = rows.get_mut(bucket_of(id, count)) {
+            if let Some(Some(rows)) = rows.get_mut(bucket_for_id(id, count)) {
                 let hash = self.table.row_hash_in_digest(id, row);
                 if hash != 0 && rows.len() < MAX_HASHES {
                     rows.push((id, hash));
@@ -184,8 +186,8 @@ impl Swim {
         let mut wanted = Vec::new();
         let mut lacking = Vec::new();
         // Both sequences are sorted by id, so a single merge pass finds the differences.
-        for (id, row) in self.table.iter().filter(|(id, _)| covered.get(bucket_of(*id, count)) == Some(&true)) {
-            // The acceptor's ids below this one are unknown to us.
+        for (id, row) in self.table.iter().filter(|(id, _)| covered.get(bucket_for_id(*id, count)) == Some(&true)) {
+            // Any of the acceptor's ids that sort before `id` are missing from our table, so request them.
             while let Some((unknown, _)) = theirs.next_if(|(other, _)| *other < id) {
                 wanted.push(unknown);
             }
@@ -207,10 +209,10 @@ impl Swim {
 
     /// Builds a frame that contains the message `first`, followed by as many statements about the members `ids` as fit.
     pub(crate) fn encode_statements_frame(&self, now: Now, first: Message, ids: &[Uuid]) -> Bytes {
-        let mut out = head(self.cluster, self.identity.id);
+        let mut out = encode_header(self.cluster, self.identity.id);
         first.encode_into(&mut out);
         for id in ids {
-            if out.len() > PAGE {
+            if out.len() > PAGE_BYTES {
                 break;
             }
             let Some(row) = self.table.get(id) else { continue };
@@ -240,7 +242,7 @@ mod tests {
         let all = KnownMembers::new(identities);
         // No exchanges except those that a test starts.
         let parameters = Parameters { exchange_interval: Duration::from_secs(3_600), ..Parameters::LAN };
-        let config = Config::lan("c").with(parameters);
+        let config = Config::lan("c").with_parameters(parameters);
         Swim::with_known_members(config, identity(number), number, now(0), &all).expect("sound")
     }
 
@@ -296,7 +298,7 @@ mod tests {
         let mut other = all.clone();
         // One member is missing, one has a newer incarnation, and one is new.
         other.remove(4_999);
-        other[6_000].last_timestamp = HlcTimestamp::at(now(9).wall);
+        other[6_000].last_timestamp = HlcTimestamp::from_wall(now(9).wall);
         other.push(identity(ROWS + 1));
         let mut a = member(1, &all);
         let mut b = member(2, &other);
@@ -326,7 +328,7 @@ mod tests {
             let at = now(10 * rounds);
             a.exchange_differences(at, identity(2).id, identity(2).address);
             let (bytes, longest) = converse(&mut a, &mut b, at);
-            assert!(longest < PAGE + (40 << 10), "a frame of {longest} bytes");
+            assert!(longest < PAGE_BYTES + (40 << 10), "a frame of {longest} bytes");
             total += bytes;
             assert!(rounds < 20, "the views do not converge");
         }
@@ -344,11 +346,11 @@ mod tests {
         };
         let peer = identity(2).id;
         let ours = swim.table.digest().total();
-        let settled = swim.spreading_time().as_secs() + 1;
+        let settled = swim.max_propagation_time().as_secs() + 1;
         swim.handle_digest(now(1), peer, ours ^ 1);
         swim.handle_digest(now(2), peer, ours ^ 1);
         assert_eq!(dialled(&mut swim), 0, "an update may be on its way");
-        swim.comparison.view_changed();
+        swim.digest_tracker.record_view_change();
         swim.handle_digest(now(1 + settled), peer, ours ^ 1);
         assert_eq!(dialled(&mut swim), 0, "the view has just changed");
         swim.handle_digest(now(1 + 2 * settled), peer, ours ^ 1);
@@ -361,7 +363,7 @@ mod tests {
         assert!(swim.had_recent_digest_match(now(20 * settled + 110).mono));
         // If the view keeps changing, an exchange starts after the exchange interval.
         for secs in 0..40 {
-            swim.comparison.view_changed();
+            swim.digest_tracker.record_view_change();
             swim.handle_digest(now(40 * settled + secs), identity(4).id, ours ^ 1);
         }
         assert_eq!(dialled(&mut swim), 1);

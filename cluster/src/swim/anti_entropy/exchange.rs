@@ -1,4 +1,4 @@
-//! Exchange of the full state over a stream, in pages. A new member uses it to join.
+//! The paged exchange of the full state over a stream, which a new member uses to join.
 //!
 //! ```text
 //!   dialler ---Page{after nil}, statements--------> acceptor
@@ -6,12 +6,12 @@
 //!           ---Page{after x}, more statements----->            until both have sent everything
 //! ```
 //!
-//! A member responds to a frame before merging it. That way, a member whose disk was rolled back learns the timestamp
-//! that the cluster knows it by, before its new timestamp overwrites the old one. For the same reason, a starting
-//! member does not send its own row until it has received the full state.
+//! A member responds to a frame before merging it. That way, a peer whose disk was rolled back learns which timestamp
+//! the cluster last saw from it, before the peer's new timestamp overwrites that record. For the same reason, a
+//! starting member does not send its own row until it has received the full state.
 //!
-//! The acceptor keeps no state between two pages. The dialler requests the next page once it has merged the last one
-//! (`merge`).
+//! The acceptor keeps no state between two pages. The dialler requests the next page once it has merged the previous
+//! page (see `merge`).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,7 +24,7 @@ use crate::swim::Swim;
 use crate::swim::io::{Output, StreamId};
 use crate::swim::membership::member::is_usable_address;
 use crate::swim::timer::Timer;
-use crate::swim::wire::{Envelope, Message, Statement, head};
+use crate::swim::wire::{Envelope, Message, Statement, encode_header};
 use crate::time::{Mono, Now};
 
 /// The maximum number of concurrent exchanges started by this member. Further exchanges are skipped and counted.
@@ -32,10 +32,10 @@ pub(crate) const MAX_EXCHANGES: usize = 4;
 
 /// The approximate size of one page of the full state, in bytes. A page has one or two thousand statements and takes
 /// about 0.2 ms to encode.
-pub(crate) const PAGE: usize = 128 << 10;
+pub(crate) const PAGE_BYTES: usize = 128 << 10;
 
 /// An upper bound on the encoded size of the statements about one member.
-const MAX_ROW: usize = 1_024;
+const MAX_ROW_BYTES: usize = 1_024;
 
 /// An exchange that this member started.
 #[derive(Debug)]
@@ -45,18 +45,18 @@ struct Exchange {
     /// Whether we have responded to the peer's hashes. Each exchange does that at most once.
     hashes_handled: bool,
     /// How much of our full state has been sent, or `None` if this exchange only covers differences.
-    sent: Option<Sent>,
+    sent: Option<SendProgress>,
 }
 
 /// How much of its full state a member has sent.
 #[derive(Debug, Clone, Copy)]
-struct Sent {
+struct SendProgress {
     /// The id of the last member on the most recently sent page.
     last: Uuid,
     complete: bool,
 }
 
-/// The running exchanges that this member started, by stream.
+/// The running exchanges that this member started, keyed by stream number.
 #[derive(Debug, Default)]
 pub(crate) struct Exchanges {
     last_number: u64,
@@ -90,7 +90,7 @@ impl Swim {
             return;
         }
         let Some(slot) = self.probe_order.random_slot(&mut self.rng) else { return };
-        let Some(id) = self.table.id_at(slot) else { return };
+        let Some(id) = self.table.id_at_slot(slot) else { return };
         let Some(address) = self.address_of(id) else { return };
         // Digests travel in datagrams. If none has matched recently, the views differ or UDP is blocked.
         if !self.had_recent_digest_match(now.mono) {
@@ -119,7 +119,7 @@ impl Swim {
     }
 
     pub(crate) fn exchange_full_state(&mut self, now: Now, to: SocketAddr, target: Option<Uuid>) {
-        if !self.can_exchange(to, target) {
+        if !self.admit_exchange(to, target) {
             return;
         }
         let (page, sent) = self.encode_page_after(now, Uuid::nil());
@@ -127,16 +127,17 @@ impl Swim {
         self.start_exchange(now, to, target, frame, Some(sent));
     }
 
-    /// Starts an exchange with `frame` as its first frame, unless one with the same member is running or the
+    /// Starts an exchange with `frame` as its first frame, unless an exchange with the same peer is running or the
     /// concurrency limit is reached.
     pub(crate) fn try_start_exchange(&mut self, now: Now, to: SocketAddr, target: Option<Uuid>, frame: Bytes) {
-        if self.can_exchange(to, target) {
+        if self.admit_exchange(to, target) {
             self.start_exchange(now, to, target, frame, None);
         }
     }
 
-    /// Whether an exchange may start: none with this member is in progress, and the concurrency limit is not reached.
-    fn can_exchange(&mut self, to: SocketAddr, target: Option<Uuid>) -> bool {
+    /// Returns whether a new exchange may start, which requires that no exchange with the same peer is running and that
+    /// the concurrency limit is not reached. A rejection due to the limit is counted.
+    fn admit_exchange(&mut self, to: SocketAddr, target: Option<Uuid>) -> bool {
         if self.exchanges.has_exchange_with(to, target) {
             return false;
         }
@@ -147,7 +148,14 @@ impl Swim {
         true
     }
 
-    fn start_exchange(&mut self, now: Now, to: SocketAddr, target: Option<Uuid>, frame: Bytes, sent: Option<Sent>) {
+    fn start_exchange(
+        &mut self,
+        now: Now,
+        to: SocketAddr,
+        target: Option<Uuid>,
+        frame: Bytes,
+        sent: Option<SendProgress>,
+    ) {
         self.stats.sync_bytes_sent += frame.len() as u64;
         let number = self.exchanges.next_stream_number();
         self.exchanges.running.insert(number, Exchange { to, target, hashes_handled: false, sent });
@@ -169,7 +177,7 @@ impl Swim {
     pub(crate) fn handle_stream_closed(&mut self, stream: StreamId) {
         match stream {
             StreamId::Dialled(number) => {
-                if !self.probes.end_stream(number) {
+                if !self.probes.detach_stream(number) {
                     self.exchanges.running.remove(&number);
                 }
             }
@@ -178,16 +186,16 @@ impl Swim {
         }
     }
 
-    /// Encodes the page that follows `after`. Also returns where the page ends.
-    fn encode_page_after(&self, now: Now, after: Uuid) -> (Vec<u8>, Sent) {
-        let mut out = Vec::with_capacity(PAGE.min(self.table.len() * 96) + MAX_ROW);
+    /// Encodes one page of the full state, starting after the member id `after`. Also returns where the page ends.
+    fn encode_page_after(&self, now: Now, after: Uuid) -> (Vec<u8>, SendProgress) {
+        let mut out = Vec::with_capacity(PAGE_BYTES.min(self.table.len() * 96) + MAX_ROW_BYTES);
         // Every page begins with its sender's own incarnation, which contains its address.
         if let Some(incarnation) = self.own.announced_incarnation() {
             Message::Statement(Statement::Alive { id: self.identity.id, incarnation }).encode_into(&mut out);
         }
-        let mut sent = Sent { last: after, complete: false };
-        for (id, row) in self.table.after(after) {
-            if out.len() > PAGE {
+        let mut sent = SendProgress { last: after, complete: false };
+        for (id, row) in self.table.iter_after(after) {
+            if out.len() > PAGE_BYTES {
                 return (out, sent);
             }
             for statement in self.statements_about(now.mono, id, row) {
@@ -195,12 +203,12 @@ impl Swim {
             }
             sent.last = id;
         }
-        (out, Sent { complete: true, ..sent })
+        (out, SendProgress { complete: true, ..sent })
     }
 
     /// Builds a frame from these messages and a page of encoded statements.
     pub(crate) fn encode_frame(&self, messages: impl IntoIterator<Item = Message>, page: &[u8]) -> Bytes {
-        let mut out = head(self.cluster, self.identity.id);
+        let mut out = encode_header(self.cluster, self.identity.id);
         for message in messages {
             message.encode_into(&mut out);
         }
@@ -208,7 +216,7 @@ impl Swim {
         out.into()
     }
 
-    /// Responds to a page request, as the acceptor.
+    /// Responds to the dialler's request for a page of our state.
     fn handle_page_request(&mut self, now: Now, stream: StreamId, after: Uuid, complete: bool) -> AfterMerge {
         let (page, sent) = self.encode_page_after(now, after);
         let frame = self.encode_frame([Message::Page { after: sent.last, complete: sent.complete }], &page);
@@ -244,7 +252,7 @@ impl Swim {
 
     /// Handles a frame of an exchange or of a stream probe.
     pub(crate) fn handle_frame(&mut self, now: Now, stream: StreamId, bytes: Bytes) {
-        let envelope = self.read_envelope(now, &bytes, Vec::new());
+        let envelope = self.decode_envelope(now, &bytes, Vec::new());
         // On a stream that we opened, find the probe or exchange that it belongs to.
         let dialled = match stream {
             StreamId::Dialled(number) => {
@@ -259,7 +267,7 @@ impl Swim {
         };
         self.stats.sync_bytes_received += bytes.len() as u64;
 
-        // Close the stream if the frame is malformed, comes from ourselves, or is unexpected.
+        // Close the stream if the frame is malformed, carries our own id, or is unexpected.
         let Some(envelope) = envelope else { return self.abort_stream(stream) };
         if envelope.sender == self.identity.id {
             return self.abort_stream(stream);
@@ -295,7 +303,7 @@ impl Swim {
             self.handle_stream_ping(stream, *seq, *target);
             return Some(AfterMerge::Skip);
         }
-        if self.leaving.is_over() {
+        if self.leaving.is_finished() {
             return None;
         }
         match (stream, first) {

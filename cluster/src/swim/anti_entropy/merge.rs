@@ -1,4 +1,4 @@
-//! Merges received frames in small slices, so that packets, timers and other streams are not delayed.
+//! Merges received frames in small batches, so that packets, timers and other streams are not delayed.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -17,15 +17,15 @@ use crate::time::Now;
 
 /// The number of statements merged in one batch. A batch takes well under a millisecond even if all its statements are
 /// new.
-const SLICE: usize = 128;
+const STATEMENTS_PER_BATCH: usize = 128;
 
-/// The capacity of the merge queue, enough for our own exchanges and some that peers started. When it is full, the
-/// stream of a new frame is closed.
-const FRAMES: usize = 4 * MAX_EXCHANGES;
+/// The capacity of the merge queue, enough for our own exchanges and some that peers started. If a frame arrives while
+/// the queue is full, its stream is closed.
+const MAX_QUEUED_FRAMES: usize = 4 * MAX_EXCHANGES;
 
 /// The delay before the next batch is merged. It is nonzero only so that inputs that are already waiting are handled
 /// first.
-const PAUSE: Duration = Duration::from_micros(1);
+const BATCH_DELAY: Duration = Duration::from_micros(1);
 
 /// The maximum number of accused members that are notified directly after a merge, so that they can refute immediately.
 /// The limit matters when a partition heals, because each side then accuses every member of the other.
@@ -34,7 +34,7 @@ const MAX_NOTIFIED: usize = 32;
 /// What to do after a frame has been merged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AfterMerge {
-    /// Nothing: the frame has no statements to merge.
+    /// Do nothing, because the frame has no statements to merge.
     Skip,
     /// Wait for the sender's next frame.
     Wait,
@@ -74,17 +74,17 @@ impl Swim {
     /// Queues a frame, and merges it immediately if it is short and the queue was empty. Returns false when the queue
     /// is full.
     pub(crate) fn queue_frame_for_merge(&mut self, now: Now, frame: Frame) -> bool {
-        if self.merge_queue.len() >= FRAMES {
+        if self.merge_queue.len() >= MAX_QUEUED_FRAMES {
             self.stats.overloaded += 1;
             return false;
         }
         // Defer a long frame, because decoding it has already used up the time budget of this input.
-        let long = frame.messages.len() > SLICE;
+        let long = frame.messages.len() > STATEMENTS_PER_BATCH;
         let first = self.merge_queue.is_empty();
         self.merge_queue.push_back(frame);
         match (first, long) {
             (true, false) => self.merge_next_batch(now),
-            (true, true) => self.timers.set(now.mono + PAUSE, Timer::Merge),
+            (true, true) => self.timers.set(now.mono + BATCH_DELAY, Timer::Merge),
             (false, _) => {}
         }
         true
@@ -93,7 +93,7 @@ impl Swim {
     pub(crate) fn merge_next_batch(&mut self, now: Now) {
         let Some(mut frame) = self.merge_queue.pop_front() else { return };
         let source = frame.sender_address.map(|address| Source { id: frame.sender, address });
-        for message in frame.messages.by_ref().take(SLICE) {
+        for message in frame.messages.by_ref().take(STATEMENTS_PER_BATCH) {
             let Message::Statement(statement) = message else { continue };
             let id = statement.id();
             if self.apply_statement(now, statement, source) && frame.accused.len() < MAX_NOTIFIED {
@@ -101,16 +101,16 @@ impl Swim {
             }
         }
         if frame.messages.as_slice().is_empty() {
-            self.finish_frame(now, frame);
+            self.handle_merged_frame(now, frame);
         } else {
             self.merge_queue.push_front(frame);
         }
         if !self.merge_queue.is_empty() {
-            self.timers.set(now.mono + PAUSE, Timer::Merge);
+            self.timers.set(now.mono + BATCH_DELAY, Timer::Merge);
         }
     }
 
-    fn finish_frame(&mut self, now: Now, frame: Frame) {
+    fn handle_merged_frame(&mut self, now: Now, frame: Frame) {
         self.record_last_heard(now.mono, frame.sender);
         match frame.then {
             AfterMerge::Skip | AfterMerge::Wait => {}

@@ -11,7 +11,7 @@
 //!                                                       no ack by the end of the period: the target is suspected
 //! ```
 //!
-//! A probe names the id of its target. If another member has taken over the address, it does not respond.
+//! A probe carries the id of its target, so a different member that has taken over the address does not respond.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -30,7 +30,7 @@ const LATENESS_DIVISOR: u32 = 2;
 
 /// How an ack arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Path {
+pub(crate) enum AckPath {
     Direct,
     Relayed,
     Stream,
@@ -41,7 +41,7 @@ pub(crate) enum Path {
 struct Relay {
     id: Uuid,
     /// Whether the relay has sent an ack or a nack.
-    answered: bool,
+    responded: bool,
 }
 
 /// A probe of another member.
@@ -53,7 +53,7 @@ struct Probe {
     timestamp: HlcTimestamp,
     sent: Mono,
     acked: bool,
-    /// The target sent an ack by datagram, so the round trip is known.
+    /// Whether the target itself acked by datagram, which yields a round-trip time.
     acked_directly: bool,
     relays: Vec<Relay>,
     stream: Option<u64>,
@@ -63,13 +63,13 @@ impl Probe {
     /// Records a response from a relay. Returns false if `id` is not a relay of this probe.
     fn record_relay_response(&mut self, id: Uuid) -> bool {
         let Some(relay) = self.relays.iter_mut().find(|relay| relay.id == id) else { return false };
-        relay.answered = true;
+        relay.responded = true;
         true
     }
 
     /// Returns how many relays sent neither an ack nor a nack, or `None` if the probe used no relays.
     fn missed_nacks(&self) -> Option<u32> {
-        let missed = self.relays.iter().map(|relay| u32::from(!relay.answered)).sum();
+        let missed = self.relays.iter().map(|relay| u32::from(!relay.responded)).sum();
         (!self.relays.is_empty()).then_some(missed)
     }
 }
@@ -88,34 +88,35 @@ impl Probes {
         Self { last_seq, running: Vec::new() }
     }
 
-    /// The next sequence number. It only has to differ from those of running probes, so it may wrap.
+    /// Allocates the next probe sequence number. The counter may wrap, because a number only has to be unique among the
+    /// running probes.
     pub(crate) const fn next_seq(&mut self) -> u32 {
         self.last_seq = self.last_seq.wrapping_add(1);
         self.last_seq
     }
 
-    /// The probe with this number, if `target` is its target.
-    fn find(&mut self, seq: u32, target: Uuid) -> Option<&mut Probe> {
+    /// Returns the running probe that has this sequence number and this target.
+    fn find_mut(&mut self, seq: u32, target: Uuid) -> Option<&mut Probe> {
         self.running.iter_mut().find(|probe| probe.seq == seq && probe.target == target)
     }
 
-    /// The target of the probe with this number, unless it was acked.
+    /// Returns the target of the probe with this sequence number, unless the probe was acked.
     fn unacked_target(&self, seq: u32) -> Option<Uuid> {
         self.running.iter().find(|probe| probe.seq == seq && !probe.acked).map(|probe| probe.target)
     }
 
-    fn take(&mut self, seq: u32) -> Option<Probe> {
+    fn remove(&mut self, seq: u32) -> Option<Probe> {
         let index = self.running.iter().position(|probe| probe.seq == seq)?;
         Some(self.running.swap_remove(index))
     }
 
-    /// The number of the probe that uses this stream.
+    /// Returns the sequence number of the probe that uses this stream.
     pub(crate) fn seq_of_stream(&self, stream: u64) -> Option<u32> {
         self.running.iter().find(|probe| probe.stream == Some(stream)).map(|probe| probe.seq)
     }
 
-    /// Forgets a stream that ended. Returns whether a probe used it.
-    pub(crate) fn end_stream(&mut self, stream: u64) -> bool {
+    /// Detaches a closed stream from its probe. Returns false if no probe was using the stream.
+    pub(crate) fn detach_stream(&mut self, stream: u64) -> bool {
         let probe = self.running.iter_mut().find(|probe| probe.stream == Some(stream));
         probe.is_some_and(|probe| probe.stream.take().is_some())
     }
@@ -130,14 +131,14 @@ impl Swim {
                 self.health.increase(1);
             }
         }
-        let period = self.health.scale(self.parameters.probe_interval);
-        let period = self.jittered(period);
+        let period = self.health.scale_duration(self.parameters.probe_interval);
+        let period = self.add_jitter(period);
         self.timers.set(now.mono + period, Timer::Probe);
         if self.own.incarnation.is_none() || self.leaving.has_begun() {
             return;
         }
-        if let Some(slot) = self.probe_order.advance(&mut self.rng)
-            && let Some(target) = self.table.id_at(slot)
+        if let Some(slot) = self.probe_order.next_probe_target(&mut self.rng)
+            && let Some(target) = self.table.id_at_slot(slot)
         {
             self.start_probe(now, target);
         }
@@ -159,20 +160,20 @@ impl Swim {
             stream: None,
         });
         self.stats.probes += 1;
-        let timeout = self.health.scale(self.ack_timeout(target));
+        let timeout = self.health.scale_duration(self.ack_timeout(target));
         self.timers.set(now.mono + timeout, Timer::ProbeTimeout { seq });
-        let period = self.health.scale(self.parameters.probe_interval);
+        let period = self.health.scale_duration(self.parameters.probe_interval);
         self.timers.set(now.mono + period, Timer::ProbeEnds { seq });
         self.send_packet(now, Some(target), address, Some(&Message::Ping { seq, target }));
     }
 
-    /// How long a healthy member waits for a direct ack from `target`.
+    /// Returns how long to wait for a direct ack from `target`, before scaling by the health score.
     pub(crate) fn ack_timeout(&self, target: Uuid) -> Duration {
-        let peer = self.table.slot(&target).and_then(|slot| self.peers.get(&slot));
+        let peer = self.table.slot_of(&target).and_then(|slot| self.peers.get(&slot));
         let own = peer.map(|peer| peer.round_trips).unwrap_or_default();
         let min = self.parameters.probe_timeout_min;
         let max = self.parameters.probe_timeout;
-        round_trips::timeout(&own, &self.round_trips, min, max)
+        round_trips::adaptive_probe_timeout(&own, &self.round_trips, min, max)
     }
 
     /// Handles a missing direct ack by asking other members to probe the target, and by probing it over a stream.
@@ -182,12 +183,12 @@ impl Swim {
         let mut relays = Vec::new();
         for id in self.random_members(self.parameters.indirect_probes, Some(target)) {
             let Some(incarnation) = self.table.get(&id).and_then(|row| row.incarnation.as_ref()) else { continue };
-            relays.push(Relay { id, answered: false });
+            relays.push(Relay { id, responded: false });
             let to = incarnation.address;
             self.send_packet(now, Some(id), to, Some(&Message::PingReq { seq, target, address }));
         }
         let stream = self.parameters.stream_probes.then(|| self.probe_by_stream(seq, target, address));
-        if let Some(probe) = self.probes.find(seq, target) {
+        if let Some(probe) = self.probes.find_mut(seq, target) {
             probe.relays = relays;
             probe.stream = stream;
         }
@@ -195,7 +196,7 @@ impl Swim {
 
     /// Ends a probe, and suspects the target if no ack arrived.
     pub(crate) fn end_probe(&mut self, now: Now, due: Mono, seq: u32) {
-        let Some(probe) = self.probes.take(seq) else { return };
+        let Some(probe) = self.probes.remove(seq) else { return };
         if let Some(stream) = probe.stream {
             self.close_stream(stream);
         }
@@ -207,7 +208,7 @@ impl Swim {
             // This process was suspended. The ack may still be waiting in the socket, so don't accuse the target.
             return;
         }
-        // The failed probe says nothing about a newer incarnation, and a dead member needs no suspicion.
+        // Don't suspect the target if it has started a new incarnation since the probe began, or is already dead.
         let incarnation = self.table.get(&probe.target).and_then(|row| row.incarnation.as_ref());
         let same_incarnation = incarnation.is_some_and(|incarnation| incarnation.timestamp == probe.timestamp);
         if !same_incarnation || !self.is_live(probe.target) {
@@ -218,7 +219,7 @@ impl Swim {
         let missed_nacks = probe.missed_nacks();
         self.stats.nacks_missed += u64::from(missed_nacks.unwrap_or_default());
         self.health.increase(missed_nacks.unwrap_or(1));
-        self.apply_statement(now, Statement::suspect(probe.target, probe.timestamp, self.identity.id), None);
+        self.apply_statement(now, Statement::new_suspicion(probe.target, probe.timestamp, self.identity.id), None);
     }
 
     /// Pings one of the failed members, without waiting for the ack. If a partition has healed, both sides then
@@ -239,7 +240,7 @@ impl Swim {
             self.stats.not_for_us += 1;
             return;
         }
-        // A member without a timestamp has not started yet.
+        // Don't ack until our first timestamp is persisted, because this member has not finished starting until then.
         if self.own.incarnation.is_some() {
             self.send_packet(now, Some(sender), from, Some(&Message::Ack { seq, subject: target }));
         }
@@ -249,37 +250,37 @@ impl Swim {
         if self.forward_ack(now, sender, seq, subject) {
             return;
         }
-        if let Some(probe) = self.probes.find(seq, subject) {
+        if let Some(probe) = self.probes.find_mut(seq, subject) {
             if sender == subject {
                 let round_trip = now.mono.saturating_since(probe.sent);
                 if !std::mem::replace(&mut probe.acked_directly, true) {
                     self.record_round_trip(subject, round_trip);
                 }
-                self.mark_probe_acked(seq, subject, Path::Direct);
+                self.mark_probe_acked(seq, subject, AckPath::Direct);
             } else if probe.record_relay_response(sender) {
-                self.mark_probe_acked(seq, subject, Path::Relayed);
+                self.mark_probe_acked(seq, subject, AckPath::Relayed);
             }
         }
         if sender == subject {
-            self.confirm_leave(sender, seq);
+            self.record_leave_confirmation(sender, seq);
         }
     }
 
     /// Handles a nack, which means that the relay is reachable but got no ack from the target either.
     pub(crate) fn handle_nack(&mut self, sender: Uuid, seq: u32, subject: Uuid) {
-        if self.probes.find(seq, subject).is_some_and(|probe| probe.record_relay_response(sender)) {
+        if self.probes.find_mut(seq, subject).is_some_and(|probe| probe.record_relay_response(sender)) {
             self.stats.nacks_received += 1;
         }
     }
 
     /// Marks a probe as successful. Only its first ack counts.
-    pub(crate) fn mark_probe_acked(&mut self, seq: u32, target: Uuid, path: Path) {
-        let Some(probe) = self.probes.find(seq, target).filter(|probe| !probe.acked) else { return };
+    pub(crate) fn mark_probe_acked(&mut self, seq: u32, target: Uuid, path: AckPath) {
+        let Some(probe) = self.probes.find_mut(seq, target).filter(|probe| !probe.acked) else { return };
         probe.acked = true;
         match path {
-            Path::Direct => self.stats.probes_direct += 1,
-            Path::Relayed => self.stats.probes_indirect += 1,
-            Path::Stream => {
+            AckPath::Direct => self.stats.probes_direct += 1,
+            AckPath::Relayed => self.stats.probes_indirect += 1,
+            AckPath::Stream => {
                 self.stats.probes_stream += 1;
                 self.stats.last_by_stream = Some(target);
             }
@@ -288,9 +289,9 @@ impl Swim {
     }
 
     fn record_round_trip(&mut self, with: Uuid, round_trip: Duration) {
-        self.round_trips.note(round_trip);
-        if let Some(slot) = self.table.slot(&with) {
-            self.peers.entry(slot).or_default().round_trips.note(round_trip);
+        self.round_trips.record(round_trip);
+        if let Some(slot) = self.table.slot_of(&with) {
+            self.peers.entry(slot).or_default().round_trips.record(round_trip);
         }
     }
 }

@@ -17,9 +17,9 @@ use crate::swim::membership::table::Slot;
 
 /// The cluster size up to which [`ProbeOrder::random_slots`] shuffles all members. In a larger cluster, it draws random
 /// members until it has enough distinct ones.
-const SHUFFLE_ALL: usize = 32;
+const MAX_MEMBERS_TO_SHUFFLE: usize = 32;
 
-/// All live members except ourselves.
+/// The order in which this member probes all other live members.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ProbeOrder {
     /// Slots in probing order.
@@ -62,8 +62,8 @@ impl ProbeOrder {
         self.swap(index, self.live);
         self.live += 1;
         if rng.random_range(0..self.live) < self.next {
-            // The random position falls into the part that was already probed. Move the boundary, so that no other
-            // member is probed twice in this round.
+            // The new member's random position is in the part that was already probed in this round. Grow that part by
+            // one, so that no other member is probed twice in the round.
             self.swap(self.live - 1, self.next);
             self.next += 1;
         }
@@ -81,7 +81,7 @@ impl ProbeOrder {
     }
 
     /// Returns the next member to probe.
-    pub(crate) fn advance(&mut self, rng: &mut Xoshiro256PlusPlus) -> Option<Slot> {
+    pub(crate) fn next_probe_target(&mut self, rng: &mut Xoshiro256PlusPlus) -> Option<Slot> {
         if self.live == 0 {
             return None;
         }
@@ -94,15 +94,15 @@ impl ProbeOrder {
         Some(self.order[self.next as usize - 1])
     }
 
-    /// A random member.
+    /// Returns the table slot of a random live member.
     pub(crate) fn random_slot(&self, rng: &mut Xoshiro256PlusPlus) -> Option<Slot> {
         (self.live > 0).then(|| self.order[rng.random_range(0..self.live) as usize])
     }
 
-    /// Up to `count` different random members, none of them `except`.
+    /// Returns the table slots of up to `count` distinct random members, excluding `except`.
     pub(crate) fn random_slots(&self, count: usize, except: Option<Slot>, rng: &mut Xoshiro256PlusPlus) -> Vec<Slot> {
         let mut picked: Vec<Slot> = Vec::with_capacity(count.min(self.len()));
-        if self.len() <= SHUFFLE_ALL.max(count.saturating_mul(4)) {
+        if self.len() <= MAX_MEMBERS_TO_SHUFFLE.max(count.saturating_mul(4)) {
             picked.extend(self.iter().filter(|slot| Some(*slot) != except));
             picked.shuffle(rng);
             picked.truncate(count);
@@ -139,13 +139,13 @@ mod tests {
         for seed in 0..50 {
             let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
             let mut probe_order = probe_order(10, &mut rng);
-            let first: BTreeSet<_> = (0..5).filter_map(|_| probe_order.advance(&mut rng)).collect();
+            let first: BTreeSet<_> = (0..5).filter_map(|_| probe_order.next_probe_target(&mut rng)).collect();
             probe_order.insert(10, &mut rng);
             probe_order.remove(*first.first().expect("five were probed"));
-            let mut rest: Vec<_> = (0..5).filter_map(|_| probe_order.advance(&mut rng)).collect();
+            let mut rest: Vec<_> = (0..5).filter_map(|_| probe_order.next_probe_target(&mut rng)).collect();
             rest.retain(|slot| *slot != 10);
             assert!(rest.iter().all(|slot| !first.contains(slot)), "seed {seed}: probed twice in one round");
-            let next: BTreeSet<_> = (0..11).filter_map(|_| probe_order.advance(&mut rng)).collect();
+            let next: BTreeSet<_> = (0..11).filter_map(|_| probe_order.next_probe_target(&mut rng)).collect();
             assert_eq!(next.len(), 10, "seed {seed}");
         }
     }
@@ -179,7 +179,7 @@ mod tests {
                         set.remove(&slot);
                     }
                     _ => {
-                        let probed = probe_order.advance(&mut rng);
+                        let probed = probe_order.next_probe_target(&mut rng);
                         prop_assert_eq!(probed.is_none(), set.is_empty());
                         prop_assert!(probed.is_none_or(|probed| set.contains(&probed)));
                     }
@@ -189,7 +189,7 @@ mod tests {
             }
             let size = set.len();
             for _ in 0..(2 * size).saturating_sub(1) {
-                set.remove(&probe_order.advance(&mut rng).expect("there are some"));
+                set.remove(&probe_order.next_probe_target(&mut rng).expect("there are some"));
             }
             prop_assert!(set.is_empty(), "{set:?} of {size} were not probed");
         }

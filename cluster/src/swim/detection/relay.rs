@@ -16,7 +16,7 @@ use crate::swim::wire::Message;
 use crate::time::Now;
 
 /// The maximum number of relayed probes at a time. Further requests are dropped and counted.
-const RELAYED_PROBES: usize = 1_024;
+const MAX_RELAYED_PROBES: usize = 1_024;
 
 /// A probe on behalf of another member.
 #[derive(Debug, Clone, Copy)]
@@ -28,12 +28,12 @@ struct RelayedProbe {
     requester_seq: u32,
 }
 
-/// The relayed probes that are running, by this member's own sequence numbers.
+/// The probes that this member is relaying for others, keyed by the sequence number of its own ping.
 #[derive(Debug, Default)]
 pub(crate) struct RelayedProbes(BTreeMap<u32, RelayedProbe>);
 
 impl RelayedProbes {
-    pub(crate) fn end(&mut self, seq: u32) {
+    pub(crate) fn remove(&mut self, seq: u32) {
         self.0.remove(&seq);
     }
 
@@ -64,7 +64,7 @@ impl Swim {
             );
             return;
         }
-        if self.relayed_probes.len() >= RELAYED_PROBES {
+        if self.relayed_probes.len() >= MAX_RELAYED_PROBES {
             self.stats.overloaded += 1;
             return;
         }
@@ -91,13 +91,14 @@ impl Swim {
         self.send_packet(now, Some(probe.requester), probe.requester_address, Some(&nack));
     }
 
-    /// Forwards an ack to the member that asked for it. Returns false if the ack is not for a relayed probe.
+    /// Forwards an ack to the member that requested the indirect probe. Returns false if the ack does not belong to a
+    /// relayed probe.
     pub(crate) fn forward_ack(&mut self, now: Now, sender: Uuid, seq: u32, subject: Uuid) -> bool {
         let Some(probe) = self.relayed_probes.0.get(&seq).copied() else { return false };
         if probe.target != subject || sender != subject {
             return false;
         }
-        self.relayed_probes.end(seq);
+        self.relayed_probes.remove(seq);
         let ack = Message::Ack { seq: probe.requester_seq, subject };
         self.send_packet(now, Some(probe.requester), probe.requester_address, Some(&ack));
         true

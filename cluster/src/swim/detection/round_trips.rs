@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 /// The number of RTT samples kept per member.
-const RING: usize = 11;
+const SAMPLES_PER_MEMBER: usize = 11;
 
 /// The number of samples needed before a member's probe timeout is derived from its own round trips. The timeout then
 /// uses the largest sample, which stands in for the 99th percentile.
@@ -19,7 +19,7 @@ const MIN_SAMPLES_OVERALL: u32 = 32;
 const DECAY_AT: u32 = 2_048;
 
 /// The upper bounds of the buckets in [`Histogram`](crate::swim::Histogram).
-pub(crate) const BOUNDS: [Duration; 14] = [
+pub(crate) const HISTOGRAM_BOUNDS: [Duration; 14] = [
     Duration::from_micros(100),
     Duration::from_micros(250),
     Duration::from_micros(500),
@@ -65,29 +65,30 @@ fn add_ten_percent(longest: Duration) -> Duration {
 pub(crate) struct RoundTrips {
     /// The latest round-trip time in microseconds, or 0 if there is none.
     last: u32,
-    ring: [u8; RING],
-    /// Low nibble: the number of entries in the ring. High nibble: the index of the next one.
+    ring: [u8; SAMPLES_PER_MEMBER],
+    /// Packs two values: the low four bits are the number of samples in `ring`, and the high four bits are the index at
+    /// which the next sample is written.
     fill: u8,
 }
 
 impl RoundTrips {
-    pub(crate) fn note(&mut self, round_trip: Duration) {
+    pub(crate) fn record(&mut self, round_trip: Duration) {
         self.last = to_micros(round_trip);
         let count = self.fill & 0xf;
         let next = self.fill >> 4;
-        self.ring[usize::from(next) % RING] = size_class_of(self.last);
-        let count = (count + 1).min(RING as u8);
-        let next = (next + 1) % RING as u8;
+        self.ring[usize::from(next) % SAMPLES_PER_MEMBER] = size_class_of(self.last);
+        let count = (count + 1).min(SAMPLES_PER_MEMBER as u8);
+        let next = (next + 1) % SAMPLES_PER_MEMBER as u8;
         self.fill = count | (next << 4);
     }
 
-    /// The last round trip, not rounded.
+    /// Returns the exact duration of the most recent round trip.
     pub(crate) fn last(&self) -> Option<Duration> {
         (self.last > 0).then(|| Duration::from_micros(u64::from(self.last)))
     }
 
-    /// The timeout for this member, if there is enough history.
-    fn timeout(&self) -> Option<Duration> {
+    /// Returns the probe timeout for this member, or `None` if there are too few samples.
+    fn probe_timeout(&self) -> Option<Duration> {
         let count = self.fill & 0xf;
         if count < MIN_SAMPLES {
             return None;
@@ -102,14 +103,14 @@ impl RoundTrips {
 pub(crate) struct OverallRoundTrips {
     counts: [u16; 256],
     total: u32,
-    /// All round trips since the start, by the bounds of the histogram. The last bucket has no bound.
-    buckets: [u64; BOUNDS.len() + 1],
+    /// The histogram of all round trips since startup, with one count per bound and a final overflow bucket.
+    buckets: [u64; HISTOGRAM_BOUNDS.len() + 1],
     sum: Duration,
 }
 
 impl OverallRoundTrips {
     pub(crate) const fn new() -> Self {
-        Self { counts: [0; 256], total: 0, buckets: [0; BOUNDS.len() + 1], sum: Duration::ZERO }
+        Self { counts: [0; 256], total: 0, buckets: [0; HISTOGRAM_BOUNDS.len() + 1], sum: Duration::ZERO }
     }
 
     pub(crate) const fn buckets(&self) -> &[u64] {
@@ -120,8 +121,8 @@ impl OverallRoundTrips {
         self.sum
     }
 
-    pub(crate) fn note(&mut self, round_trip: Duration) {
-        self.buckets[BOUNDS.partition_point(|bound| *bound < round_trip)] += 1;
+    pub(crate) fn record(&mut self, round_trip: Duration) {
+        self.buckets[HISTOGRAM_BOUNDS.partition_point(|bound| *bound < round_trip)] += 1;
         self.sum = self.sum.saturating_add(round_trip);
         let count = &mut self.counts[usize::from(size_class_of(to_micros(round_trip)))];
         *count = count.saturating_add(1);
@@ -134,7 +135,7 @@ impl OverallRoundTrips {
         }
     }
 
-    /// A percentile of the recent round trips, rounded up.
+    /// Returns a percentile of the recent round-trip times, rounded up to its size class.
     pub(crate) fn percentile(&self, percent: u32) -> Option<Duration> {
         let mut beyond = self.total * (100 - percent.min(100)) / 100;
         for (class, count) in (0..=u8::MAX).zip(&self.counts).rev() {
@@ -147,7 +148,7 @@ impl OverallRoundTrips {
         None
     }
 
-    fn timeout(&self) -> Option<Duration> {
+    fn probe_timeout(&self) -> Option<Duration> {
         if self.total < MIN_SAMPLES_OVERALL {
             return None;
         }
@@ -155,9 +156,15 @@ impl OverallRoundTrips {
     }
 }
 
-/// The probe timeout for a member, from its own history or that of all members. Without enough history, it is `max`.
-pub(crate) fn timeout(own: &RoundTrips, all: &OverallRoundTrips, min: Duration, max: Duration) -> Duration {
-    own.timeout().or_else(|| all.timeout()).unwrap_or(max).clamp(min.min(max), max)
+/// Returns the probe timeout for a member, clamped to `min..=max`. It is derived from that member's round trips if
+/// there are enough, and otherwise from those of all members. With too few samples overall, the timeout is `max`.
+pub(crate) fn adaptive_probe_timeout(
+    own: &RoundTrips,
+    all: &OverallRoundTrips,
+    min: Duration,
+    max: Duration,
+) -> Duration {
+    own.probe_timeout().or_else(|| all.probe_timeout()).unwrap_or(max).clamp(min.min(max), max)
 }
 
 #[cfg(test)]
@@ -181,39 +188,39 @@ mod tests {
     fn the_timeout_follows_the_best_history() {
         let mut own = RoundTrips::default();
         let mut all = OverallRoundTrips::new();
-        assert_eq!(timeout(&own, &all, MIN, MAX), MAX);
-        (0..MIN_SAMPLES_OVERALL).for_each(|_| all.note(ms(100)));
-        assert!(near(timeout(&own, &all, MIN, MAX), ms(110)));
-        (0..MIN_SAMPLES - 1).for_each(|_| own.note(ms(10)));
-        assert!(near(timeout(&own, &all, MIN, MAX), ms(110)));
-        own.note(ms(20));
-        assert!(near(timeout(&own, &all, MIN, MAX), ms(22)));
+        assert_eq!(adaptive_probe_timeout(&own, &all, MIN, MAX), MAX);
+        (0..MIN_SAMPLES_OVERALL).for_each(|_| all.record(ms(100)));
+        assert!(near(adaptive_probe_timeout(&own, &all, MIN, MAX), ms(110)));
+        (0..MIN_SAMPLES - 1).for_each(|_| own.record(ms(10)));
+        assert!(near(adaptive_probe_timeout(&own, &all, MIN, MAX), ms(110)));
+        own.record(ms(20));
+        assert!(near(adaptive_probe_timeout(&own, &all, MIN, MAX), ms(22)));
         assert_eq!(own.last(), Some(ms(20)));
         // The slow round trip is replaced.
-        (0..RING).for_each(|_| own.note(ms(5)));
-        assert!(near(timeout(&own, &all, MIN, MAX), ms(5) + ms(5) / 10));
+        (0..SAMPLES_PER_MEMBER).for_each(|_| own.record(ms(5)));
+        assert!(near(adaptive_probe_timeout(&own, &all, MIN, MAX), ms(5) + ms(5) / 10));
         // The result stays within the bounds.
-        assert_eq!(timeout(&own, &all, ms(50), MAX), ms(50));
-        assert_eq!(timeout(&own, &all, MIN, ms(2)), ms(2));
+        assert_eq!(adaptive_probe_timeout(&own, &all, ms(50), MAX), ms(50));
+        assert_eq!(adaptive_probe_timeout(&own, &all, MIN, ms(2)), ms(2));
     }
 
     #[test]
     fn the_percentile_ignores_one_outlier_in_a_hundred() {
         let mut all = OverallRoundTrips::new();
-        (0..99).for_each(|_| all.note(ms(10)));
-        all.note(ms(400));
+        (0..99).for_each(|_| all.record(ms(10)));
+        all.record(ms(400));
         assert!(near(all.percentile(99).expect("a hundred"), ms(10)));
-        (0..98).for_each(|_| all.note(ms(10)));
-        all.note(ms(400));
-        all.note(ms(400));
+        (0..98).for_each(|_| all.record(ms(10)));
+        all.record(ms(400));
+        all.record(ms(400));
         assert!(near(all.percentile(99).expect("two hundred"), ms(400)));
     }
 
     #[test]
     fn recent_round_trips_weigh_more() {
         let mut all = OverallRoundTrips::new();
-        (0..1_000).for_each(|_| all.note(ms(300)));
-        (0..20_000).for_each(|_| all.note(ms(1)));
+        (0..1_000).for_each(|_| all.record(ms(300)));
+        (0..20_000).for_each(|_| all.record(ms(1)));
         assert!(near(all.percentile(99).expect("many"), ms(1)));
         assert!(all.total < DECAY_AT);
     }
@@ -222,7 +229,7 @@ mod tests {
     fn the_histogram_counts_each_round_trip_once() {
         let mut all = OverallRoundTrips::new();
         for micros in [1, 100, 101, 2_500_000, 2_500_001] {
-            all.note(Duration::from_micros(micros));
+            all.record(Duration::from_micros(micros));
         }
         assert_eq!((all.buckets()[0], all.buckets()[1], all.buckets()[13], all.buckets()[14]), (2, 1, 1, 1));
         assert_eq!(all.sum(), Duration::from_micros(5_000_203));

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   member ---Preface, kind Probe---> target
-//!          ---frame: Ping-----------> to the core: an open port alone does not prove that the member works
+//!          ---frame: Ping-----------> handled by the state machine, since an open port alone proves nothing
 //!          <-----------frame: Ack----
 //! ```
 
@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 
 use uuid::Uuid;
 
-use super::probe::Path;
+use super::probe::AckPath;
 use crate::swim::Swim;
 use crate::swim::io::{Output, StreamId};
 use crate::swim::wire::{Envelope, Message};
@@ -25,16 +25,16 @@ impl Swim {
         number
     }
 
-    /// Handles the response on the stream of probe `seq`.
+    /// Handles the response to the TCP probe with sequence number `seq`, and closes its stream.
     pub(crate) fn handle_stream_ack(&mut self, seq: u32, stream: u64, envelope: Option<&Envelope>) {
         if let Some(envelope) = envelope
             && let Some(Message::Ack { seq: acked, subject }) = envelope.messages.first()
             && *acked == seq
             && envelope.sender == *subject
         {
-            self.mark_probe_acked(seq, *subject, Path::Stream);
+            self.mark_probe_acked(seq, *subject, AckPath::Stream);
         }
-        self.probes.end_stream(stream);
+        self.probes.detach_stream(stream);
         self.close_stream(stream);
     }
 
@@ -42,7 +42,7 @@ impl Swim {
         if target != self.identity.id {
             self.stats.not_for_us += 1;
         }
-        if target == self.identity.id && self.own.incarnation.is_some() && !self.leaving.is_over() {
+        if target == self.identity.id && self.own.incarnation.is_some() && !self.leaving.is_finished() {
             let frame = self.encode_frame([Message::Ack { seq, subject: target }], &[]);
             self.outputs.push_back(Output::SendFrame { stream, frame, last: true });
         } else {

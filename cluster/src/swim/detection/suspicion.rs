@@ -1,8 +1,8 @@
 //! Suspicions: which members are suspected, and how long they have to refute.
 //!
-//! Every member that learns of a suspicion runs its own timer. The first whose timer expires declares the suspect
-//! failed and tells the others. The timeout starts long and shrinks with each independent accuser: one accuser may
-//! itself be the member that is cut off (Lifeguard, section IV-B).
+//! Every member that learns of a suspicion runs its own timer. The first member whose timer expires declares the
+//! suspect failed and tells the others. The timeout starts long and shrinks with each independent accuser, because a
+//! lone accuser may itself be the member that is cut off (Lifeguard, section IV-B).
 //!
 //! ```text
 //!   timeout
@@ -21,20 +21,20 @@ use rand::RngExt;
 use uuid::Uuid;
 
 use crate::swim::config::{SUSPICION_CONFIRMATIONS, SUSPICION_MAX_MULTIPLIER};
-use crate::swim::membership::lww::{Reason, Removal};
+use crate::swim::membership::lww::{Removal, RemovalReason};
 use crate::swim::metrics::accusations::AccusationEvent;
 use crate::swim::timer::Timer;
 use crate::swim::wire::Statement;
 use crate::swim::{HlcTimestamp, Swim};
 use crate::time::{Mono, Now};
 
-/// The maximum number of running suspicions whose timeouts are shortened when too few members remain to confirm them.
-/// With more suspicions than this, the local member has probably been cut off itself, so the timeouts are left alone.
+/// When few members remain to confirm suspicions, a new suspicion shortens the timeouts of the others. That is skipped
+/// if more than this many suspicions are running, because the local member has then probably been cut off itself.
 const MAX_RESCHEDULED: usize = 64;
 
-/// The shortest timeout: `multiplier * max(1, log10(n + 1)) * interval`. In a larger cluster, a refutation takes
-/// longer to arrive.
-pub(crate) fn min_timeout(multiplier: u32, interval: Duration, members: usize) -> Duration {
+/// Returns the minimum suspicion timeout, `multiplier * max(1, log10(members + 1)) * interval`. It grows with the
+/// cluster, because a refutation takes longer to spread.
+pub(crate) fn min_suspicion_timeout(multiplier: u32, interval: Duration, members: usize) -> Duration {
     let scale = (members as f64 + 1.0).log10().max(1.0);
     interval.saturating_mul(multiplier).mul_f64(scale)
 }
@@ -88,8 +88,9 @@ impl Suspicions {
         true
     }
 
-    /// Adds an accuser, up to `max`. Returns whether it is new.
-    fn accuse(&mut self, id: Uuid, timestamp: HlcTimestamp, by: Uuid, max: usize) -> bool {
+    /// Adds an accuser to a suspicion, unless the suspicion already has `max` accusers. Returns whether the accuser was
+    /// added.
+    fn add_accuser(&mut self, id: Uuid, timestamp: HlcTimestamp, by: Uuid, max: usize) -> bool {
         let Some(suspicion) = self.0.get_mut(&id).filter(|suspicion| suspicion.timestamp == timestamp) else {
             return false;
         };
@@ -110,7 +111,8 @@ impl Suspicions {
 }
 
 impl Swim {
-    /// Starts a suspicion, unless it is already running. `statement` is what caused it.
+    /// Starts the suspicion of a member, unless that incarnation is already suspected. The accusers are taken from
+    /// `statement`.
     pub(crate) fn start_suspicion(&mut self, now: Mono, id: Uuid, timestamp: HlcTimestamp, statement: &Statement) {
         // Jitter only lengthens the timeout, so the suspect always gets the full time to refute.
         let jitter = self.rng.random_range(1_000..=1_100);
@@ -126,12 +128,12 @@ impl Swim {
         {
             self.add_accusers(id, timestamp, by);
         }
-        self.schedule_failure(now, id);
-        if self.possible_confirmations() < SUSPICION_CONFIRMATIONS && self.suspicions.len() <= MAX_RESCHEDULED {
+        self.schedule_suspicion_timeout(now, id);
+        if self.count_possible_confirmers() < SUSPICION_CONFIRMATIONS && self.suspicions.len() <= MAX_RESCHEDULED {
             // The new suspect can no longer confirm other suspicions, so recompute their timeouts.
             let others: Vec<Uuid> = self.suspicions.0.keys().copied().filter(|other| *other != id).collect();
             for other in others {
-                self.schedule_failure(now, other);
+                self.schedule_suspicion_timeout(now, other);
             }
         }
     }
@@ -140,7 +142,7 @@ impl Swim {
     /// shortened and the suspicion is gossiped again.
     pub(crate) fn confirm_suspicion(&mut self, now: Mono, id: Uuid, timestamp: HlcTimestamp, by: &[Uuid]) {
         if self.add_accusers(id, timestamp, by) {
-            self.schedule_failure(now, id);
+            self.schedule_suspicion_timeout(now, id);
             self.queue_update(id);
         }
     }
@@ -150,24 +152,29 @@ impl Swim {
         let max = if self.parameters.lifeguard.suspicion { SUSPICION_CONFIRMATIONS + 1 } else { 1 };
         let mut added = false;
         for by in by.iter().filter(|by| **by != id) {
-            if self.suspicions.accuse(id, timestamp, *by, max) {
-                self.accusation_log.note(*by, id, AccusationEvent::Accused);
+            if self.suspicions.add_accuser(id, timestamp, *by, max) {
+                self.accusation_log.record(*by, id, AccusationEvent::Accused);
                 added = true;
             }
         }
         added
     }
 
-    /// How many members could still confirm a suspicion: those that are not suspected themselves.
-    fn possible_confirmations(&self) -> usize {
+    /// Returns how many members could still confirm a suspicion, which excludes members that are suspected themselves.
+    fn count_possible_confirmers(&self) -> usize {
         self.probe_order.len().saturating_sub(self.suspicions.len())
     }
 
-    /// Schedules the failure of a suspect based on its current accusers. Any earlier timer becomes stale.
-    fn schedule_failure(&mut self, now: Mono, id: Uuid) {
-        let min = min_timeout(self.parameters.suspicion_multiplier, self.parameters.probe_interval, self.live());
+    /// Sets the timer that declares a suspect failed, based on the current number of accusers. Any earlier timer for
+    /// the suspect becomes stale.
+    fn schedule_suspicion_timeout(&mut self, now: Mono, id: Uuid) {
+        let min = min_suspicion_timeout(
+            self.parameters.suspicion_multiplier,
+            self.parameters.probe_interval,
+            self.live_member_count(),
+        );
         let max = min.saturating_mul(SUSPICION_MAX_MULTIPLIER);
-        let possible = self.possible_confirmations();
+        let possible = self.count_possible_confirmers();
         let expected = if self.parameters.lifeguard.suspicion { SUSPICION_CONFIRMATIONS.min(possible) } else { 0 };
         let Some(suspicion) = self.suspicions.0.get_mut(&id) else { return };
         let timeout = suspicion_timeout(min, max, suspicion.confirmations(), expected);
@@ -186,10 +193,10 @@ impl Swim {
         if now.mono.saturating_since(due) > self.parameters.probe_interval {
             // This process was suspended and may have missed a refutation, so restart the timeout.
             suspicion.since = now.mono;
-            self.schedule_failure(now.mono, id);
+            self.schedule_suspicion_timeout(now.mono, id);
             return;
         }
-        let removal = Removal { timestamp, reason: Reason::Failed };
+        let removal = Removal { timestamp, reason: RemovalReason::Failed };
         self.apply_statement(now, Statement::Removed { id, removal, age_secs: 0 }, None);
     }
 
@@ -198,7 +205,7 @@ impl Swim {
         let Some(suspicion) = self.suspicions.0.remove(&id) else { return };
         let note = if refuted { AccusationEvent::Refuted } else { AccusationEvent::Upheld };
         for by in suspicion.accusers() {
-            self.accusation_log.note(*by, id, note);
+            self.accusation_log.record(*by, id, note);
         }
     }
 }
@@ -210,9 +217,9 @@ mod tests {
     #[test]
     fn the_timeout_grows_with_the_logarithm_of_the_members() {
         let second = Duration::from_secs(1);
-        assert_eq!(min_timeout(4, second, 3), Duration::from_secs(4));
-        assert_eq!(min_timeout(4, second, 9), Duration::from_secs(4));
-        assert_eq!(min_timeout(4, second, 99), Duration::from_secs(8));
+        assert_eq!(min_suspicion_timeout(4, second, 3), Duration::from_secs(4));
+        assert_eq!(min_suspicion_timeout(4, second, 9), Duration::from_secs(4));
+        assert_eq!(min_suspicion_timeout(4, second, 99), Duration::from_secs(8));
     }
 
     #[test]
@@ -247,7 +254,7 @@ mod tests {
         let id = Uuid::from_u128(1);
         let timestamp = HlcTimestamp::from_bits(2);
         suspicions.start(id, timestamp, Mono::ZERO, 1_000);
-        let mut accuse = |by, timestamp| suspicions.accuse(id, timestamp, Uuid::from_u128(by), 3);
+        let mut accuse = |by, timestamp| suspicions.add_accuser(id, timestamp, Uuid::from_u128(by), 3);
         assert!(accuse(2, timestamp));
         assert!(!accuse(2, timestamp));
         assert!(!accuse(3, HlcTimestamp::from_bits(1)), "another incarnation");

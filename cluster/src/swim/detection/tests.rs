@@ -5,7 +5,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::probe::Probes;
-use crate::swim::membership::lww::{Reason, Removal};
+use crate::swim::membership::lww::{Removal, RemovalReason};
 use crate::swim::tests::{address, alive, id, identity, now, outputs, persist, tell};
 use crate::swim::wire::{ClusterHash, Envelope, Message, Statement};
 use crate::swim::*;
@@ -14,7 +14,7 @@ use crate::swim::*;
 fn member_among(last: u8, config: Config) -> Swim {
     let mut swim = Swim::new(config, identity(1), 1, now(0)).expect("a sound configuration");
     persist(&mut swim, now(0));
-    let others: Vec<Message> = (2..=last).map(|number| alive(number, HlcTimestamp::at(now(0).wall))).collect();
+    let others: Vec<Message> = (2..=last).map(|number| alive(number, HlcTimestamp::from_wall(now(0).wall))).collect();
     tell(&mut swim, now(1), 2, &others);
     persist(&mut swim, now(1));
     swim
@@ -22,7 +22,7 @@ fn member_among(last: u8, config: Config) -> Swim {
 
 fn lan() -> Config {
     // Stream probes have tests of their own.
-    Config::lan("test").with(Parameters { stream_probes: false, ..Parameters::LAN })
+    Config::lan("test").with_parameters(Parameters { stream_probes: false, ..Parameters::LAN })
 }
 
 fn without(part: impl Fn(&mut Lifeguard)) -> Config {
@@ -32,7 +32,7 @@ fn without(part: impl Fn(&mut Lifeguard)) -> Config {
 }
 
 fn messages(bytes: &bytes::Bytes) -> Vec<Message> {
-    Envelope::open(bytes, ClusterHash::of("test"), HlcTimestamp::from_bits(u64::MAX), Vec::new())
+    Envelope::decode(bytes, ClusterHash::from_name("test"), HlcTimestamp::from_bits(u64::MAX), Vec::new())
         .expect("ours")
         .messages
 }
@@ -81,7 +81,11 @@ fn ack(_: u8, message: &Message) -> Option<Message> {
 
 fn suspect(number: u8, by: &[u8]) -> Message {
     let by: Vec<Uuid> = by.iter().map(|by| id((*by).into())).collect();
-    Message::Statement(Statement::Suspect { id: id(number.into()), timestamp: HlcTimestamp::at(now(0).wall), by })
+    Message::Statement(Statement::Suspect {
+        id: id(number.into()),
+        timestamp: HlcTimestamp::from_wall(now(0).wall),
+        by,
+    })
 }
 
 fn state(swim: &Swim, number: u8) -> MemberState {
@@ -192,7 +196,7 @@ fn failed_probes_slow_down_later_probes() {
     let (stretched, health, mut swim) = probes_in_silence(lan());
     assert!(health >= 6, "{health}");
     for number in 2..9 {
-        tell(&mut swim, now(14_010), number, &[alive(number, HlcTimestamp::at(now(14_010).wall))]);
+        tell(&mut swim, now(14_010), number, &[alive(number, HlcTimestamp::from_wall(now(14_010).wall))]);
     }
     run(&mut swim, 14_020, 100_000, ack);
     assert_eq!(swim.stats().health, 0);
@@ -247,7 +251,7 @@ fn a_relay_sends_a_nack_and_forwards_a_late_ack() {
 fn refutations_and_late_timers_raise_the_health_score() {
     let mut swim = member_among(3, lan());
     let timestamp = swim.member(id(1)).expect("we are there").incarnation;
-    tell(&mut swim, now(10), 2, &[Message::Statement(Statement::suspect(id(1), timestamp, id(2)))]);
+    tell(&mut swim, now(10), 2, &[Message::Statement(Statement::new_suspicion(id(1), timestamp, id(2)))]);
     assert_eq!(swim.stats().health, 1);
     persist(&mut swim, now(10));
 
@@ -300,18 +304,18 @@ fn sequence_numbers_wrap() {
 fn the_report_lists_accusations_and_their_results() {
     let mut swim = member_among(4, lan());
     tell(&mut swim, now(10), 3, &[suspect(2, &[3, 4])]);
-    tell(&mut swim, now(20), 2, &[alive(2, HlcTimestamp::at(now(20).wall))]);
+    tell(&mut swim, now(20), 2, &[alive(2, HlcTimestamp::from_wall(now(20).wall))]);
     let timestamp = swim.member(id(1)).expect("we are there").incarnation;
-    tell(&mut swim, now(30), 4, &[Message::Statement(Statement::suspect(id(1), timestamp, id(4)))]);
+    tell(&mut swim, now(30), 4, &[Message::Statement(Statement::new_suspicion(id(1), timestamp, id(4)))]);
     persist(&mut swim, now(30));
     tell(&mut swim, now(40), 3, &[suspect(4, &[3])]);
-    let removal = Removal { timestamp: HlcTimestamp::at(now(0).wall), reason: Reason::Failed };
+    let removal = Removal { timestamp: HlcTimestamp::from_wall(now(0).wall), reason: RemovalReason::Failed };
     tell(&mut swim, now(50), 3, &[Message::Statement(Statement::Removed { id: id(4), removal, age_secs: 0 })]);
-    let report = swim.report();
+    let report = swim.metrics_report();
     let line = |by: u128, of: u128, refuted, upheld| Accusations {
         by: id(by),
         of: id(of),
-        verdicts: Verdicts { accused: 1, refuted, upheld },
+        counts: AccusationCounts { accused: 1, refuted, upheld },
     };
     assert_eq!(report.accusations, [line(3, 2, 1, 0), line(3, 4, 0, 1), line(4, 1, 1, 0), line(4, 2, 1, 0)]);
 }
@@ -319,10 +323,10 @@ fn the_report_lists_accusations_and_their_results() {
 #[test]
 fn the_report_shows_the_current_state() {
     let mut swim = member_among(3, lan());
-    assert_eq!(swim.report().round_trip_p99, None);
+    assert_eq!(swim.metrics_report().round_trip_p99, None);
     run(&mut swim, 10, 10_000, ack);
     tell(&mut swim, now(10_010), 3, &[suspect(2, &[3])]);
-    let report = swim.report();
+    let report = swim.metrics_report();
     assert_eq!((report.live, report.suspected, report.known, report.health), (3, 1, 3, 0));
     let measured: u64 = report.round_trips.buckets.iter().map(|(_, count)| count).sum();
     assert_eq!(measured, swim.stats().probes_direct);

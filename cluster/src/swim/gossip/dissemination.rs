@@ -1,7 +1,7 @@
 //! The queues for gossip: [`Updates`] about members, at most one for each member, and user broadcasts.
 //!
-//! The least-transmitted items go first, and the newest among those. The two queues take turns at filling a packet
-//! first, so neither starves the other. Every operation takes O(log n) per item.
+//! The items that have been sent least often go first, and newer items win ties. The two queues take turns at filling a
+//! packet first, so neither starves the other. Every operation takes O(log n) per item.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,9 +14,9 @@ use crate::swim::membership::table::Slot;
 use crate::time::Mono;
 
 /// One in this many packets is filled with user broadcasts first, so that membership updates cannot starve them.
-const BROADCAST_TURN: u64 = 4;
+const BROADCASTS_FIRST_EVERY: u64 = 4;
 
-/// How many queued items may turn out too large for a packet before the packet is considered full.
+/// A packet is considered full after this many queued items have failed to fit into it.
 pub(crate) const MAX_MISSES: usize = 8;
 
 /// Returns how many times each gossip item is sent: `multiplier * ceil(ln(members + 1))`. The logarithm is natural
@@ -58,22 +58,22 @@ impl<K: Ord + Copy> Queue<K> {
     }
 
     /// Queues an encoded message, replacing any message with the same key.
-    pub(crate) fn put(&mut self, key: K, bytes: Vec<u8>, now: Mono) {
-        self.forget(key);
+    pub(crate) fn insert(&mut self, key: K, bytes: Vec<u8>, now: Mono) {
+        self.remove(key);
         let age = self.next_age;
         self.next_age += 1;
         self.items.insert(key, Item { sent: 0, age, since: now, bytes });
         self.order.insert((0, Reverse(age), key));
     }
 
-    pub(crate) fn forget(&mut self, key: K) {
+    pub(crate) fn remove(&mut self, key: K) {
         if let Some(item) = self.items.remove(&key) {
             self.order.remove(&(item.sent, Reverse(item.age), key));
         }
     }
 
-    /// Removes the item that was sent most often, or the oldest in case of a tie. Returns whether there was one.
-    pub(crate) fn evict(&mut self) -> bool {
+    /// Removes the item that was sent most often, or the oldest in case of a tie. Returns false if the queue was empty.
+    pub(crate) fn evict_most_sent(&mut self) -> bool {
         match self.order.pop_last() {
             Some((_, _, key)) => self.items.remove(&key).is_some(),
             None => false,
@@ -81,17 +81,17 @@ impl<K: Ord + Copy> Queue<K> {
     }
 
     /// Removes all items that were queued before this time, and returns their number. It takes O(n).
-    pub(crate) fn expire(&mut self, before: Mono) -> u64 {
+    pub(crate) fn remove_older_than(&mut self, before: Mono) -> u64 {
         let old: Vec<K> = self.items.iter().filter(|(_, item)| item.since < before).map(|(key, _)| *key).collect();
         for key in &old {
-            self.forget(*key);
+            self.remove(*key);
         }
         old.len() as u64
     }
 
     /// Appends queued items to `out` without letting it grow beyond `room` bytes. Removes items that have been sent
     /// `limit` times.
-    fn fill(&mut self, out: &mut Vec<u8>, room: usize, limit: u32) {
+    fn fill_packet(&mut self, out: &mut Vec<u8>, room: usize, limit: u32) {
         let mut left = room.saturating_sub(out.len());
         let mut picked = Vec::new();
         let mut misses = 0;
@@ -138,29 +138,36 @@ impl Dissemination {
     }
 
     /// Queues a broadcast, and returns how many others were evicted to make room.
-    pub(crate) fn broadcast(&mut self, key: BroadcastKey, bytes: Vec<u8>, now: Mono) -> u64 {
+    pub(crate) fn queue_broadcast(&mut self, key: BroadcastKey, bytes: Vec<u8>, now: Mono) -> u64 {
         let mut dropped = 0;
-        while self.broadcasts.len() >= BROADCAST_QUEUE && self.broadcasts.evict() {
+        while self.broadcasts.len() >= BROADCAST_QUEUE && self.broadcasts.evict_most_sent() {
             dropped += 1;
         }
-        self.broadcasts.put(key, bytes, now);
+        self.broadcasts.insert(key, bytes, now);
         dropped
     }
 
     /// Drops broadcasts that are too old, and returns their number.
-    pub(crate) fn expire(&mut self, now: Mono) -> u64 {
-        if now.since_origin() < BROADCAST_AGE { 0 } else { self.broadcasts.expire(now - BROADCAST_AGE) }
+    pub(crate) fn drop_expired_broadcasts(&mut self, now: Mono) -> u64 {
+        if now.since_origin() < BROADCAST_AGE { 0 } else { self.broadcasts.remove_older_than(now - BROADCAST_AGE) }
     }
 
-    /// Fills a packet up to `room` bytes. `encode` appends the update about a member.
-    pub(crate) fn fill(&mut self, out: &mut Vec<u8>, room: usize, limit: u32, encode: impl FnMut(Slot, &mut Vec<u8>)) {
+    /// Appends queued updates and broadcasts to the packet `out`, until it is `room` bytes long. The callback `encode`
+    /// appends the update about one member.
+    pub(crate) fn fill_packet(
+        &mut self,
+        out: &mut Vec<u8>,
+        room: usize,
+        limit: u32,
+        encode: impl FnMut(Slot, &mut Vec<u8>),
+    ) {
         self.packets += 1;
-        if self.packets.is_multiple_of(BROADCAST_TURN) {
-            self.broadcasts.fill(out, room, limit);
-            self.updates.fill(out, room, limit, encode);
+        if self.packets.is_multiple_of(BROADCASTS_FIRST_EVERY) {
+            self.broadcasts.fill_packet(out, room, limit);
+            self.updates.fill_packet(out, room, limit, encode);
         } else {
-            self.updates.fill(out, room, limit, encode);
-            self.broadcasts.fill(out, room, limit);
+            self.updates.fill_packet(out, room, limit, encode);
+            self.broadcasts.fill_packet(out, room, limit);
         }
     }
 }
@@ -176,18 +183,18 @@ mod tests {
 
     fn sent(queue: &mut Queue<u32>, room: usize, limit: u32) -> Vec<u8> {
         let mut out = Vec::new();
-        queue.fill(&mut out, room, limit);
+        queue.fill_packet(&mut out, room, limit);
         out
     }
 
     #[test]
     fn least_sent_items_go_first() {
         let mut queue = Queue::default();
-        queue.put(1, vec![1], Mono::ZERO);
-        queue.put(2, vec![2], Mono::ZERO);
+        queue.insert(1, vec![1], Mono::ZERO);
+        queue.insert(2, vec![2], Mono::ZERO);
         assert_eq!(sent(&mut queue, 1, 3), [2]);
         assert_eq!(sent(&mut queue, 1, 3), [1]);
-        queue.put(3, vec![3], Mono::ZERO);
+        queue.insert(3, vec![3], Mono::ZERO);
         assert_eq!(sent(&mut queue, 2, 3), [3, 2]);
         assert_eq!(sent(&mut queue, 9, 3), [3, 1, 2]);
         assert_eq!(sent(&mut queue, 9, 3), [3, 1], "2 was sent three times");
@@ -197,9 +204,9 @@ mod tests {
     #[test]
     fn a_new_message_replaces_the_old_one() {
         let mut queue = Queue::default();
-        queue.put(1, vec![1], Mono::ZERO);
+        queue.insert(1, vec![1], Mono::ZERO);
         assert_eq!(sent(&mut queue, 9, 2), [1]);
-        queue.put(1, vec![11], Mono::ZERO);
+        queue.insert(1, vec![11], Mono::ZERO);
         assert_eq!(queue.len(), 1);
         assert_eq!(sent(&mut queue, 9, 2), [11]);
         assert_eq!(sent(&mut queue, 9, 2), [11], "its count starts again");
@@ -209,8 +216,8 @@ mod tests {
     #[test]
     fn long_messages_wait_while_short_ones_are_sent() {
         let mut queue = Queue::default();
-        queue.put(1, vec![1], Mono::ZERO);
-        queue.put(2, vec![2; 5], Mono::ZERO);
+        queue.insert(1, vec![1], Mono::ZERO);
+        queue.insert(2, vec![2; 5], Mono::ZERO);
         assert_eq!(sent(&mut queue, 4, 9), [1]);
         assert_eq!(sent(&mut queue, 5, 9), [2; 5]);
     }
@@ -225,7 +232,7 @@ mod tests {
         let mut news = 0;
         for _ in 0..count {
             let mut packet = Vec::new();
-            both.fill(&mut packet, room * LEN, u32::MAX, |_, out| out.extend([b'n'; LEN]));
+            both.fill_packet(&mut packet, room * LEN, u32::MAX, |_, out| out.extend([b'n'; LEN]));
             first += usize::from(packet.first() == Some(&b'b'));
             broadcasts += packet.chunks(LEN).filter(|item| item[0] == b'b').count();
             news += packet.chunks(LEN).filter(|item| item[0] == b'n').count();
@@ -237,8 +244,8 @@ mod tests {
     fn neither_kind_starves_the_other() {
         let mut both = Dissemination::default();
         for i in 0..100 {
-            both.updates.put(i);
-            both.broadcast((Uuid::from_u128(1), 1, i.into()), vec![b'b'; LEN], Mono::ZERO);
+            both.updates.insert(i);
+            both.queue_broadcast((Uuid::from_u128(1), 1, i.into()), vec![b'b'; LEN], Mono::ZERO);
         }
         assert_eq!(shares(&mut both, 100, 1), (25, 25, 75));
     }
@@ -255,11 +262,11 @@ mod tests {
             let mut seq = 0;
             for (news, broadcasts) in rounds {
                 for slot in 0..news {
-                    both.updates.put(slot);
+                    both.updates.insert(slot);
                 }
                 for _ in 0..broadcasts {
                     seq += 1;
-                    both.broadcast((Uuid::from_u128(1), 1, seq), vec![b'b'; LEN], Mono::ZERO);
+                    both.queue_broadcast((Uuid::from_u128(1), 1, seq), vec![b'b'; LEN], Mono::ZERO);
                 }
                 let queued_news = both.updates.len();
                 let queued = both.broadcasts.len();
@@ -278,14 +285,14 @@ mod tests {
         let mut both = Dissemination::default();
         let key = |seq| (Uuid::from_u128(1), 1, seq);
         for seq in 0..BROADCAST_QUEUE as u64 {
-            assert_eq!(both.broadcast(key(seq), vec![b'o'], Mono::ZERO), 0);
+            assert_eq!(both.queue_broadcast(key(seq), vec![b'o'], Mono::ZERO), 0);
         }
         let newest = key(BROADCAST_QUEUE as u64 - 1);
-        both.fill(&mut Vec::new(), 1, 9, |_, _| {});
+        both.fill_packet(&mut Vec::new(), 1, 9, |_, _| {});
         let later = Mono::ZERO + BROADCAST_AGE + Duration::from_millis(1);
-        assert_eq!(both.broadcast(key(u64::MAX), vec![b'n'], later), 1);
+        assert_eq!(both.queue_broadcast(key(u64::MAX), vec![b'n'], later), 1);
         assert!(!both.broadcasts.items.contains_key(&newest), "it was sent most often");
-        assert_eq!(both.expire(later), BROADCAST_QUEUE as u64 - 1);
+        assert_eq!(both.drop_expired_broadcasts(later), BROADCAST_QUEUE as u64 - 1);
         assert_eq!(both.broadcasts.len(), 1);
     }
 

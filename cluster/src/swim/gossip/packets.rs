@@ -12,20 +12,21 @@ use crate::swim::io::{MAX_BROADCAST, MAX_MESSAGE, Output, Refused};
 use crate::swim::membership::apply::Source;
 use crate::swim::membership::member::MemberState;
 use crate::swim::wire::{
-    ENVELOPE_HEAD, Envelope, Message, PACKET_BUDGET, PACKET_ROOM, Statement, WireError, check_head, head_in,
+    ENVELOPE_HEAD, Envelope, MAX_MESSAGE_BYTES_PER_PACKET, Message, PACKET_BUDGET, Statement, WireError,
+    encode_header_into, validate_header,
 };
 use crate::swim::{HlcTimestamp, Swim};
 use crate::time::{Mono, Now};
 
 impl Swim {
-    /// Sends a datagram. It contains `first`, any accusation that the receiver has to refute, and as many updates and
-    /// broadcasts as fit.
+    /// Sends a datagram that contains the message `first`, any accusation that the receiver has to refute, and as many
+    /// queued updates and broadcasts as fit.
     pub(crate) fn send_packet(&mut self, now: Now, to: Option<Uuid>, address: SocketAddr, first: Option<&Message>) {
         let row = to.and_then(|id| self.table.get(&id).map(|row| (id, row)));
         let incarnation = row.and_then(|(_, row)| row.incarnation.as_ref());
         let boot = incarnation.map(|member| member.boot);
         let statement = row.and_then(|(id, row)| self.statement_about_receiver(now.mono, id, row, address));
-        let mut out = head_in(self.buffers.take(), self.cluster, self.identity.id);
+        let mut out = encode_header_into(self.buffers.take_outgoing(), self.cluster, self.identity.id);
         if let Some(first) = first {
             first.encode_into(&mut out);
         }
@@ -39,17 +40,17 @@ impl Swim {
         }
         self.append_queued_gossip(now, &mut out);
         self.stats.packets_sent += 1;
-        self.seals.seal(&mut out, boot);
+        self.crypto.seal_packet(&mut out, boot);
         self.stats.bytes_sent += out.len() as u64;
-        let bytes = self.buffers.finish(out);
+        let bytes = self.buffers.freeze_packet(out);
         self.outputs.push_back(Output::Datagram { to: address, bytes });
     }
 
     /// Fills a packet with updates and broadcasts.
     fn append_queued_gossip(&mut self, now: Now, out: &mut Vec<u8>) {
-        let limit = retransmit_limit(self.parameters.retransmit_multiplier, self.live());
+        let limit = retransmit_limit(self.parameters.retransmit_multiplier, self.live_member_count());
         let mut dissemination = std::mem::take(&mut self.dissemination);
-        dissemination.fill(out, ENVELOPE_HEAD + PACKET_ROOM, limit, |slot, out| {
+        dissemination.fill_packet(out, ENVELOPE_HEAD + MAX_MESSAGE_BYTES_PER_PACKET, limit, |slot, out| {
             if let Some(statement) = self.current_statement(now.mono, slot) {
                 Message::Statement(statement).encode_into(out);
             }
@@ -65,8 +66,8 @@ impl Swim {
         self.send_packet(now, Some(to), address, own.as_ref());
     }
 
-    /// Sends updates and broadcasts to random members, if there are any.
-    pub(crate) fn gossip(&mut self, now: Now) {
+    /// Sends the queued updates and broadcasts, if any, to a few random members.
+    pub(crate) fn run_gossip_round(&mut self, now: Now) {
         if self.own.incarnation.is_none() {
             return;
         }
@@ -85,19 +86,19 @@ impl Swim {
     }
 
     pub(crate) fn handle_datagram(&mut self, now: Now, from: SocketAddr, bytes: Bytes) {
-        if self.leaving.is_over() {
+        if self.leaving.is_finished() {
             return;
         }
         self.stats.packets_received += 1;
         self.stats.bytes_received += bytes.len() as u64;
         let (mut opened, messages) = self.buffers.take_incoming();
-        if let Some(fresh) = self.open_packet(&bytes, &mut opened)
-            && let Some(envelope) = self.read_envelope(now, &opened, messages)
+        if let Some(fresh) = self.decrypt_packet(&bytes, &mut opened)
+            && let Some(envelope) = self.decode_envelope(now, &opened, messages)
         {
             self.buffers.messages = self.handle_packet(now, from, envelope, fresh);
         }
         opened.clear();
-        self.buffers.opened = opened;
+        self.buffers.decrypted = opened;
     }
 
     /// Handles the messages of a packet, and returns the emptied message vector for reuse. If `fresh` is false, the
@@ -106,8 +107,8 @@ impl Swim {
         let Envelope { sender, mut messages, implausible } = envelope;
         self.stats.implausible_timestamps += implausible;
         if sender == self.identity.id {
-            // Either the network returned our own packet, or there is a duplicate. Other members will report a
-            // duplicate.
+            // Either the network returned our own packet, or another process uses our id. Drop the packet: in the
+            // second case, other members will report the duplicate.
             messages.clear();
             return messages;
         }
@@ -131,7 +132,7 @@ impl Swim {
                 Message::Ack { seq, subject } => {
                     self.handle_ack(now, sender, seq, subject);
                     // The ack may have confirmed our leave. After that, the rest of the packet is ignored.
-                    if self.leaving.is_over() {
+                    if self.leaving.is_finished() {
                         break;
                     }
                 }
@@ -152,7 +153,7 @@ impl Swim {
                     }
                 }
                 Message::Digest { sum } => digest = Some(sum),
-                // Valid in frames only.
+                // These messages are only valid on streams, so ignore them in a datagram.
                 Message::Sync
                 | Message::Page { .. }
                 | Message::Buckets { .. }
@@ -160,11 +161,11 @@ impl Swim {
                 | Message::Want { .. } => {}
             }
         }
-        if self.leaving.is_over() {
+        if self.leaving.is_finished() {
             return messages;
         }
         if refuted {
-            // The sender missed our refutation, and gossip no longer carries it.
+            // The sender missed our refutation, and gossip no longer carries it, so send our incarnation directly.
             self.send_own_incarnation(now, sender, from);
         }
         self.handle_contact(now, sender, from);
@@ -177,22 +178,22 @@ impl Swim {
 
     /// Decrypts a packet into `opened`. Returns `Some(true)` if its user messages may be delivered, and `Some(false)`
     /// if they could be a replay. If the packet is invalid, counts the error and returns `None`.
-    fn open_packet(&mut self, bytes: &[u8], opened: &mut Vec<u8>) -> Option<bool> {
+    fn decrypt_packet(&mut self, bytes: &[u8], opened: &mut Vec<u8>) -> Option<bool> {
         let head = if bytes.len() > PACKET_BUDGET {
-            // No member sends such packets, and the work per packet has to be bounded.
+            // Members never send oversized packets. Rejecting them bounds the work that one packet can cause.
             Err(WireError::Malformed("length"))
         } else {
-            check_head(bytes, self.cluster)
+            validate_header(bytes, self.cluster)
         };
         if let Err(error) = head {
             self.count_wire_error(error);
             return None;
         }
-        match self.seals.open(bytes, self.identity.boot, opened) {
+        match self.crypto.open_packet(bytes, self.identity.boot, opened) {
             Ok(fresh) => return Some(fresh),
             Err(OpenError::Plain) => self.stats.unsealed += 1,
             Err(OpenError::UnknownKey) => self.stats.unknown_keys += 1,
-            Err(OpenError::BadSeal) => self.stats.bad_seals += 1,
+            Err(OpenError::AuthenticationFailed) => self.stats.bad_seals += 1,
             Err(OpenError::Replayed) => self.stats.replayed += 1,
             Err(OpenError::Corrupt) => self.stats.corrupt += 1,
         }
@@ -200,8 +201,8 @@ impl Swim {
     }
 
     /// Decodes a packet or frame, or counts the error.
-    pub(crate) fn read_envelope(&mut self, now: Now, bytes: &[u8], messages: Vec<Message>) -> Option<Envelope> {
-        let envelope = Envelope::open(bytes, self.cluster, HlcTimestamp::max_plausible(now.wall), messages);
+    pub(crate) fn decode_envelope(&mut self, now: Now, bytes: &[u8], messages: Vec<Message>) -> Option<Envelope> {
+        let envelope = Envelope::decode(bytes, self.cluster, HlcTimestamp::max_plausible(now.wall), messages);
         envelope.map_err(|error| self.count_wire_error(error)).ok()
     }
 
@@ -229,7 +230,7 @@ impl Swim {
     }
 
     pub(crate) fn record_last_heard(&mut self, now: Mono, sender: Uuid) {
-        if let Some(slot) = self.table.slot(&sender) {
+        if let Some(slot) = self.table.slot_of(&sender) {
             self.peers.entry(slot).or_default().last_heard = Some(now);
         }
     }
@@ -248,7 +249,7 @@ impl Swim {
 
     /// Delivers another member's broadcast and forwards it, unless it is a duplicate.
     fn handle_broadcast(&mut self, now: Now, origin: Uuid, boot: u64, seq: u64, payload: Bytes) {
-        if origin == self.identity.id || !self.seen.insert(origin, boot, seq) {
+        if origin == self.identity.id || !self.seen_broadcasts.insert(origin, boot, seq) {
             return;
         }
         self.queue_broadcast(now, origin, boot, seq, payload.clone());
@@ -257,7 +258,7 @@ impl Swim {
 
     fn queue_broadcast(&mut self, now: Now, origin: Uuid, boot: u64, seq: u64, payload: Bytes) {
         let bytes = Message::Broadcast { origin, boot, seq, payload }.encode();
-        self.stats.broadcasts_dropped += self.dissemination.broadcast((origin, boot, seq), bytes, now.mono);
+        self.stats.broadcasts_dropped += self.dissemination.queue_broadcast((origin, boot, seq), bytes, now.mono);
     }
 
     /// Sends an application message to one member.

@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 /// The maximum number of broadcast origins that are tracked. Beyond that, the window of the least recently seen origin
 /// is evicted.
-const ORIGINS: usize = 4_096;
+const MAX_ORIGINS: usize = 4_096;
 
 /// How many recent sequence numbers a window tracks. Older numbers are treated as already seen.
 const WINDOW: u64 = 128;
@@ -21,21 +21,21 @@ struct Window {
 
 /// A duplicate detector, with one sliding window of sequence numbers per sender process.
 #[derive(Debug)]
-pub(crate) struct Seen {
+pub(crate) struct DuplicateFilter {
     windows: BTreeMap<(Uuid, u64), Window>,
     uses: u64,
     origins: usize,
 }
 
-impl Default for Seen {
+impl Default for DuplicateFilter {
     fn default() -> Self {
-        Self::with_origins(ORIGINS)
+        Self::with_max_origins(MAX_ORIGINS)
     }
 }
 
-impl Seen {
+impl DuplicateFilter {
     /// Creates a detector that keeps at most `origins` windows.
-    pub(crate) const fn with_origins(origins: usize) -> Self {
+    pub(crate) const fn with_max_origins(origins: usize) -> Self {
         Self { windows: BTreeMap::new(), uses: 0, origins }
     }
 
@@ -79,7 +79,7 @@ mod tests {
         /// Within the window, it behaves like a set.
         #[test]
         fn behaves_like_a_set(seqs in prop::collection::vec(0..WINDOW, 0..300)) {
-            let mut seen = Seen::default();
+            let mut seen = DuplicateFilter::default();
             let mut set = BTreeSet::new();
             for seq in seqs {
                 prop_assert_eq!(seen.insert(Uuid::from_u128(1), 1, seq), set.insert(seq));
@@ -88,7 +88,7 @@ mod tests {
 
         #[test]
         fn any_number_is_seen_afterwards(seqs in prop::collection::vec(any::<(u64, bool)>(), 0..50)) {
-            let mut seen = Seen::default();
+            let mut seen = DuplicateFilter::default();
             for (seq, boot) in seqs {
                 seen.insert(Uuid::from_u128(1), u64::from(boot), seq);
                 prop_assert!(!seen.insert(Uuid::from_u128(1), u64::from(boot), seq));
@@ -98,10 +98,10 @@ mod tests {
 
     #[test]
     fn origins_are_bounded() {
-        let mut seen = Seen::default();
-        for id in 1..=(ORIGINS as u128 + 10) {
+        let mut seen = DuplicateFilter::default();
+        for id in 1..=(MAX_ORIGINS as u128 + 10) {
             assert!(seen.insert(Uuid::from_u128(id), 1, 1));
         }
-        assert_eq!(seen.windows.len(), ORIGINS);
+        assert_eq!(seen.windows.len(), MAX_ORIGINS);
     }
 }

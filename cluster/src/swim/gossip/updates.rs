@@ -1,12 +1,13 @@
-//! The queue of membership updates to gossip. The least-transmitted updates go first, and the newest among those.
+//! The queue of membership updates to gossip. The updates that have been sent least often go first, and newer updates
+//! win ties.
 //!
 //! ```text
 //!   queue     a heap of (times sent, number, slot)
 //!   numbers   slot -> the number of the current update; entries of the heap with other numbers are stale
 //! ```
 //!
-//! Only the slot is queued. The statement is encoded from the table when it is sent, so it is always the latest. Each
-//! operation takes O(log n).
+//! The queue stores only the member's table slot. The statement is encoded from the table at send time, so it is always
+//! current. Each operation takes O(log n).
 
 use std::collections::{BinaryHeap, HashMap};
 use std::hash::{BuildHasherDefault, Hasher};
@@ -31,23 +32,23 @@ struct QueuedUpdate {
 }
 
 /// The mask for the update's sequence number in `QueuedUpdate::rank`.
-const NUMBER: u64 = (1 << 48) - 1;
+const SEQUENCE_MASK: u64 = (1 << 48) - 1;
 
 impl QueuedUpdate {
     const fn new(sent: u16, number: u64, slot: Slot) -> Self {
-        Self { rank: ((!sent as u64) << 48) | (number & NUMBER), slot }
+        Self { rank: ((!sent as u64) << 48) | (number & SEQUENCE_MASK), slot }
     }
 
-    const fn sent(self) -> u16 {
+    const fn send_count(self) -> u16 {
         !((self.rank >> 48) as u16)
     }
 
     const fn number(self) -> u64 {
-        self.rank & NUMBER
+        self.rank & SEQUENCE_MASK
     }
 }
 
-/// A fast hash for slots. The order of the map is never used.
+/// A fast hasher for table slots. Nothing depends on the iteration order of the map.
 #[derive(Debug, Default)]
 struct SlotHasher(u64);
 
@@ -89,9 +90,9 @@ impl Updates {
     }
 
     /// Queues an update about a member, replacing any earlier update.
-    pub(crate) fn put(&mut self, slot: Slot) {
+    pub(crate) fn insert(&mut self, slot: Slot) {
         self.last_number += 1;
-        let number = self.last_number & NUMBER;
+        let number = self.last_number & SEQUENCE_MASK;
         self.numbers.insert(slot, number);
         self.queue.push(QueuedUpdate::new(0, number, slot));
         if self.queue.len() > COMPACT_AT.max(2 * self.numbers.len()) {
@@ -100,13 +101,13 @@ impl Updates {
         }
     }
 
-    /// Removes the update about a member. Call it before the slot is reused.
-    pub(crate) fn forget(&mut self, slot: Slot) {
+    /// Removes the queued update about a member. This must be called before the member's table slot is reused.
+    pub(crate) fn remove(&mut self, slot: Slot) {
         self.numbers.remove(&slot);
-        self.release_memory();
+        self.shrink_if_empty();
     }
 
-    fn release_memory(&mut self) {
+    fn shrink_if_empty(&mut self) {
         if self.numbers.is_empty() {
             self.queue.clear();
             if self.numbers.capacity() > IDLE_CAPACITY {
@@ -118,7 +119,7 @@ impl Updates {
 
     /// Appends updates to `out` without letting it grow beyond `room` bytes. `encode` appends the update about one
     /// member. Removes updates that have been sent `limit` times or that encode to nothing.
-    pub(crate) fn fill(
+    pub(crate) fn fill_packet(
         &mut self,
         out: &mut Vec<u8>,
         room: usize,
@@ -136,15 +137,15 @@ impl Updates {
             if out.len() > room {
                 out.truncate(len);
                 self.missed.push(entry);
-            } else if out.len() == len || entry.sent() + 1 >= limit {
+            } else if out.len() == len || entry.send_count() + 1 >= limit {
                 self.numbers.remove(&entry.slot);
             } else {
-                self.sent.push(QueuedUpdate::new(entry.sent() + 1, entry.number(), entry.slot));
+                self.sent.push(QueuedUpdate::new(entry.send_count() + 1, entry.number(), entry.slot));
             }
         }
         self.queue.extend(self.missed.drain(..));
         self.queue.extend(self.sent.drain(..));
-        self.release_memory();
+        self.shrink_if_empty();
     }
 }
 
@@ -163,7 +164,7 @@ mod tests {
     fn sent(updates: &mut Updates, room: usize, limit: u32) -> Vec<Slot> {
         let mut out = Vec::new();
         let mut slots = Vec::new();
-        updates.fill(&mut out, room, limit, |slot, out| {
+        updates.fill_packet(&mut out, room, limit, |slot, out| {
             out.extend(std::iter::repeat_n(0, MIN_STATEMENT + slot as usize % 7));
             slots.push((out.len(), slot));
         });
@@ -174,11 +175,11 @@ mod tests {
     #[test]
     fn least_sent_updates_go_first() {
         let mut updates = Updates::default();
-        updates.put(7);
-        updates.put(14);
+        updates.insert(7);
+        updates.insert(14);
         assert_eq!(sent(&mut updates, MIN_STATEMENT, 3), [14]);
         assert_eq!(sent(&mut updates, MIN_STATEMENT, 3), [7]);
-        updates.put(21);
+        updates.insert(21);
         assert_eq!(sent(&mut updates, 2 * MIN_STATEMENT, 3), [21, 14]);
         assert_eq!(sent(&mut updates, ROOM, 3), [21, 7, 14]);
         assert_eq!(sent(&mut updates, ROOM, 3), [21, 7], "14 was sent three times");
@@ -188,9 +189,9 @@ mod tests {
     #[test]
     fn a_new_update_replaces_the_old_one() {
         let mut updates = Updates::default();
-        updates.put(7);
+        updates.insert(7);
         assert_eq!(sent(&mut updates, ROOM, 2), [7]);
-        updates.put(7);
+        updates.insert(7);
         assert_eq!(updates.len(), 1);
         assert_eq!(sent(&mut updates, ROOM, 2), [7]);
         assert_eq!(sent(&mut updates, ROOM, 2), [7], "its count starts again");
@@ -201,7 +202,7 @@ mod tests {
     fn stale_entries_are_deleted() {
         let mut updates = Updates::default();
         for round in 0..100_000_u32 {
-            updates.put(round % 100);
+            updates.insert(round % 100);
             assert!(updates.queue.len() <= COMPACT_AT + 1);
         }
         assert_eq!(updates.len(), 100);
@@ -242,11 +243,11 @@ mod tests {
                         prop_assert_eq!(sent(&mut updates, room, limit), wanted);
                     }
                     1 => {
-                        updates.forget(slot);
+                        updates.remove(slot);
                         model.remove(&slot);
                     }
                     _ => {
-                        updates.put(slot);
+                        updates.insert(slot);
                         model.insert(slot, (0, Reverse(age)));
                     }
                 }

@@ -18,31 +18,31 @@ use crate::swim::wire::Statement;
 use crate::time::{Mono, Now};
 
 /// How many earlier boot numbers are kept per member, to detect duplicates.
-const OLD_BOOTS: usize = 4;
+const MAX_OLD_BOOTS: usize = 4;
 
-/// How long a duplicate id keeps being reported after the two processes that share it last contradicted each other.
-pub(crate) const DUPLICATE_FOR: Duration = Duration::from_secs(60);
+/// How long a duplicate id is still reported after the last conflict between the two processes that share it.
+pub(crate) const DUPLICATE_REPORT_DURATION: Duration = Duration::from_secs(60);
 
 /// The longest interval at which expired records are deleted.
-const SWEEP: Duration = Duration::from_secs(60);
+const MAX_SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The last contact time and the round-trip times of a member that has contacted us.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Peer {
+pub(crate) struct PeerStats {
     pub(crate) last_heard: Option<Mono>,
     pub(crate) round_trips: RoundTrips,
 }
 
 /// Extra data that is only kept for members that were removed or restarted.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Record {
+pub(crate) struct MemberHistory {
     /// The age of the member's tombstone, and when that age was recorded. The tombstone may predate this process.
     pub(crate) removed: Option<(Duration, Mono)>,
     pub(crate) old_boots: Vec<u64>,
     pub(crate) duplicate_until: Option<Mono>,
 }
 
-impl Record {
+impl MemberHistory {
     fn tombstone_age(&self, now: Mono) -> Duration {
         self.removed.map_or(Duration::ZERO, |(age, at)| age.saturating_add(now.saturating_since(at)))
     }
@@ -63,14 +63,14 @@ impl Swim {
         }
         let id = statement.id();
         if id == self.identity.id {
-            self.apply_to_self(now, &statement, source);
+            self.handle_statement_about_self(now, &statement, source);
             return false;
         }
         let age = match &statement {
             Statement::Removed { age_secs, .. } => Duration::from_secs(u64::from(*age_secs)),
             Statement::Alive { .. } | Statement::Suspect { .. } => Duration::ZERO,
         };
-        if age >= self.tombstone_gossip_period() {
+        if age >= self.tombstone_gossip_duration() {
             // Every member has seen this removal, and some have already forgotten it. Applying it again would make it
             // circulate forever.
             return false;
@@ -93,17 +93,17 @@ impl Swim {
         }
         // The statement is new, so merge it into the member's row.
         let (old, old_state) = before.map_or((None, None), |row| (row.incarnation.clone(), row.state()));
-        self.table.change(id, |row| match &statement {
-            Statement::Alive { incarnation, .. } => row.add(Arc::clone(incarnation)),
-            Statement::Suspect { timestamp, .. } => row.suspect(*timestamp),
-            Statement::Removed { removal, .. } => row.remove(*removal),
+        self.table.update_row(id, |row| match &statement {
+            Statement::Alive { incarnation, .. } => row.merge_incarnation(Arc::clone(incarnation)),
+            Statement::Suspect { timestamp, .. } => row.merge_suspicion(*timestamp),
+            Statement::Removed { removal, .. } => row.merge_removal(*removal),
         });
         let row = self.table.get(&id).cloned().unwrap_or_default();
         if let Statement::Removed { .. } = statement {
             self.record_tombstone_age(now.mono, id, age, true);
         }
         // Gossip the change onward, then update everything that depends on the member's state.
-        self.comparison.view_changed();
+        self.digest_tracker.record_view_change();
         if describes_current_state(&row, &statement) {
             self.queue_update(id);
         }
@@ -112,15 +112,15 @@ impl Swim {
         old_state == Some(MemberState::Alive) && row.state() != old_state
     }
 
-    /// Records a tombstone's age, keeping the highest age seen. `new` means that there was no tombstone for this
-    /// incarnation yet.
+    /// Records the age of a member's tombstone. If `new` is true, the tombstone has just been created and `age`
+    /// replaces the stored age. Otherwise, the higher of the two ages is kept.
     pub(crate) fn record_tombstone_age(&mut self, now: Mono, id: Uuid, age: Duration, new: bool) {
         let record = self.records.entry(id).or_default();
         if new || age > record.tombstone_age(now) {
             record.removed = Some((age, now));
         }
         if new {
-            self.table.include_tombstone(id);
+            self.table.include_tombstone_in_digest(id);
         }
     }
 
@@ -142,10 +142,10 @@ impl Swim {
         let returned = record.old_boots.contains(&after.boot);
         record.old_boots.retain(|boot| *boot != before.boot);
         record.old_boots.insert(0, before.boot);
-        record.old_boots.truncate(OLD_BOOTS);
+        record.old_boots.truncate(MAX_OLD_BOOTS);
         if returned {
             let new = record.duplicate_until.is_none();
-            record.duplicate_until = Some(now + DUPLICATE_FOR);
+            record.duplicate_until = Some(now + DUPLICATE_REPORT_DURATION);
             if new {
                 self.emit_event(Event::Duplicate { id, boots: [before.boot, after.boot] });
             }
@@ -168,7 +168,7 @@ impl Swim {
         let is_live = after.is_some_and(MemberState::is_live);
         // Keep the probe order, the set of failed members, the suspicions and the seeds in step with the table.
         if was_live != is_live
-            && let Some(slot) = self.table.slot(&id)
+            && let Some(slot) = self.table.slot_of(&id)
         {
             if is_live {
                 self.probe_order.insert(slot, &mut self.rng);
@@ -181,12 +181,12 @@ impl Swim {
         } else {
             self.failed.remove(&id);
         }
-        match (row.suspicion(), &row.incarnation) {
+        match (row.active_suspicion(), &row.incarnation) {
             (Some(_), Some(suspect)) => self.start_suspicion(now.mono, id, suspect.timestamp, statement),
             (None | Some(_), _) => self.end_suspicion(id, is_live),
         }
         if let Some(incarnation) = &row.incarnation {
-            self.seeds.note_member(id, incarnation.address);
+            self.seeds.record_member_address(id, incarnation.address);
         }
         // Translate the state transition into events. A new timestamp alone does not count as an update.
         let updated = match (old, &row.incarnation) {
@@ -223,9 +223,9 @@ impl Swim {
 
     /// Picks up to `count` distinct live members at random, excluding `except`.
     pub(crate) fn random_members(&mut self, count: usize, except: Option<Uuid>) -> Vec<Uuid> {
-        let except = except.and_then(|id| self.table.slot(&id));
+        let except = except.and_then(|id| self.table.slot_of(&id));
         let slots = self.probe_order.random_slots(count, except, &mut self.rng);
-        slots.into_iter().filter_map(|slot| self.table.id_at(slot)).collect()
+        slots.into_iter().filter_map(|slot| self.table.id_at_slot(slot)).collect()
     }
 
     /// Whether a member is alive or suspected.
@@ -239,14 +239,14 @@ impl Swim {
 
     /// Queues an update about a member, which is encoded when it is sent.
     pub(crate) fn queue_update(&mut self, id: Uuid) {
-        if let Some(slot) = self.table.slot(&id) {
-            self.dissemination.updates.put(slot);
+        if let Some(slot) = self.table.slot_of(&id) {
+            self.dissemination.updates.insert(slot);
         }
     }
 
     /// Returns the statement that describes a member's current state, for gossip.
     pub(crate) fn current_statement(&self, now: Mono, slot: Slot) -> Option<Statement> {
-        let (id, row) = self.table.at(slot)?;
+        let (id, row) = self.table.get_by_slot(slot)?;
         let accusation = match row.current_removal() {
             Some(_) => self.removal_statement(now, id, row),
             None => self.suspicion_statement(id, row),
@@ -256,13 +256,14 @@ impl Swim {
 
     /// Returns all statements about a member, for an exchange.
     ///
-    /// They include removals of earlier incarnations, which are part of the replicated data. A removal precedes the
-    /// incarnation that it ends, so a dead member does not seem alive to the receiver for a moment. A suspicion
-    /// follows its incarnation, so the receiver counts its accusers.
+    /// The statements include removals of earlier incarnations, which are part of the replicated data. The order
+    /// matters: the removal comes before the incarnation, so that a dead member never briefly appears alive to the
+    /// receiver, and the suspicion comes last, so that the receiver counts its accusers.
     pub(crate) fn statements_about(&self, now: Mono, id: Uuid, row: &Row) -> impl Iterator<Item = Statement> + use<> {
         let sent =
-            self.records.get(&id).is_none_or(|record| record.tombstone_age(now) < self.tombstone_gossip_period());
-        // Without its tombstone, a dead member would seem alive, so nothing is sent about it.
+            self.records.get(&id).is_none_or(|record| record.tombstone_age(now) < self.tombstone_gossip_duration());
+        // Once a dead member's tombstone is too old to be sent, send nothing about the member. Its incarnation alone
+        // would make it appear alive.
         let silent = !sent && row.current_removal().is_some();
         let unannounced = id == self.identity.id && !self.own.announced;
         let alive = match &row.incarnation {
@@ -278,16 +279,16 @@ impl Swim {
 
     /// Returns how long a tombstone is passed on to other members: three quarters of its lifetime. Stopping early
     /// prevents a member from relearning a removal that it has just forgotten.
-    fn tombstone_gossip_period(&self) -> Duration {
+    fn tombstone_gossip_duration(&self) -> Duration {
         self.parameters.tombstone_ttl / 4 * 3
     }
 
     /// Returns the statement to put first in a packet for the member `id`: any accusation against that member, so that
     /// it can refute it. Lifeguard calls this the Buddy System (section IV-C).
     ///
-    /// If the member's address differs from the table, it is sent its own incarnation as we know it. If that
-    /// incarnation is outdated, the member corrects us. If it comes from another process, the member learns that it has
-    /// a duplicate.
+    /// If there is no accusation, but `address` differs from the address in the table, returns the member's incarnation
+    /// as we know it. The member then either corrects an outdated incarnation, or learns that another process is using
+    /// its id.
     pub(crate) fn statement_about_receiver(
         &self,
         now: Mono,
@@ -311,7 +312,7 @@ impl Swim {
     }
 
     fn suspicion_statement(&self, id: Uuid, row: &Row) -> Option<Statement> {
-        let timestamp = row.suspicion()?;
+        let timestamp = row.active_suspicion()?;
         let accusers = self.suspicions.get(id).map(Suspicion::accusers).unwrap_or_default();
         let by = if accusers.is_empty() { vec![self.identity.id] } else { accusers.to_vec() };
         Some(Statement::Suspect { id, timestamp, by })
@@ -328,15 +329,15 @@ impl Swim {
     }
 
     pub(crate) fn sweep_interval(&self) -> Duration {
-        SWEEP.min(BROADCAST_AGE).min(self.parameters.tombstone_ttl / 4)
+        MAX_SWEEP_INTERVAL.min(BROADCAST_AGE).min(self.parameters.tombstone_ttl / 4)
     }
 
     /// Deletes expired broadcasts, tombstones and reports of duplicates.
     pub(crate) fn delete_expired_records(&mut self, now: Now) {
-        self.stats.broadcasts_dropped += self.dissemination.expire(now.mono);
+        self.stats.broadcasts_dropped += self.dissemination.drop_expired_broadcasts(now.mono);
         self.own.expire_duplicate_report(now.mono);
         // Find the tombstones that have expired, and those that are too old to be sent.
-        let sent_for = self.tombstone_gossip_period();
+        let sent_for = self.tombstone_gossip_duration();
         let mut expired = Vec::new();
         let mut no_longer_sent = Vec::new();
         for (id, record) in &mut self.records {
@@ -350,15 +351,15 @@ impl Swim {
             }
         }
         for id in no_longer_sent {
-            self.table.exclude_tombstone(id);
+            self.table.exclude_tombstone_from_digest(id);
         }
         // When a tombstone expires, delete the member's row as well, unless the member has returned.
         for id in expired {
             let Some(row) = self.table.get(&id) else { continue };
             if row.current_removal().is_none() {
-                // The member has returned since.
-                self.table.change(id, Row::forget_removal);
-                self.table.include_tombstone(id);
+                // The member has rejoined since its removal, so delete only the tombstone.
+                self.table.update_row(id, Row::clear_removal);
+                self.table.include_tombstone_in_digest(id);
                 continue;
             }
             if id == self.identity.id {
@@ -367,8 +368,8 @@ impl Swim {
                 continue;
             }
             let reported = row.incarnation.is_some();
-            if let Some(slot) = self.table.slot(&id) {
-                self.dissemination.updates.forget(slot);
+            if let Some(slot) = self.table.slot_of(&id) {
+                self.dissemination.updates.remove(slot);
                 self.peers.remove(&slot);
             }
             self.table.remove(&id);
@@ -386,7 +387,7 @@ impl Swim {
 fn describes_current_state(row: &Row, statement: &Statement) -> bool {
     match statement {
         Statement::Alive { .. } => row.state().is_some_and(MemberState::is_live),
-        Statement::Suspect { timestamp, .. } => row.suspicion() == Some(*timestamp),
+        Statement::Suspect { timestamp, .. } => row.active_suspicion() == Some(*timestamp),
         Statement::Removed { removal, .. } => row.current_removal() == Some(*removal),
     }
 }

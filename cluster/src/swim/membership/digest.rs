@@ -1,4 +1,5 @@
-//! A digest of the table, updated in O(1) for each change: the sum of all rows' hashes, in total and by buckets of ids.
+//! A digest of the member table: the sum of all row hashes, both in total and per bucket of ids. Each change updates
+//! the digest in O(1).
 //!
 //! A row's hash covers the incarnation and the removal. It does not cover suspicions, which soon end in a new
 //! incarnation or a removal. The digest finds differences between honest members, and is no defense against malicious
@@ -6,7 +7,7 @@
 
 use uuid::Uuid;
 
-use super::lww::{Reason, Row};
+use super::lww::{RemovalReason, Row};
 
 /// The number of buckets in the digest. For a small table, they are combined into fewer buckets before being sent.
 pub(crate) const BUCKETS: usize = 1_024;
@@ -31,7 +32,7 @@ fn id_hash(id: Uuid) -> u64 {
     splitmix64(splitmix64(high) ^ low)
 }
 
-/// The hash of a row, with or without its removal. An empty row has the hash 0.
+/// Returns the hash of a row, which covers the row's removal only if `with_removal` is true. An empty row hashes to 0.
 pub(crate) fn row_hash(id: Uuid, row: &Row, with_removal: bool) -> u64 {
     let removal = if with_removal { row.removal() } else { None };
     if row.incarnation.is_none() && removal.is_none() {
@@ -40,8 +41,8 @@ pub(crate) fn row_hash(id: Uuid, row: &Row, with_removal: bool) -> u64 {
     let (timestamp, boot) = row.incarnation.as_ref().map_or((0, 0), |member| (member.timestamp.to_bits(), member.boot));
     let (removed, reason) = removal.map_or((0, 0), |removal| {
         let reason = match removal.reason {
-            Reason::Failed => 1,
-            Reason::Left => 2,
+            RemovalReason::Failed => 1,
+            RemovalReason::Left => 2,
         };
         (removal.timestamp.to_bits(), reason)
     });
@@ -49,7 +50,7 @@ pub(crate) fn row_hash(id: Uuid, row: &Row, with_removal: bool) -> u64 {
 }
 
 /// Returns the bucket of an id. `count` is the number of buckets, a power of two.
-pub(crate) fn bucket_of(id: Uuid, count: usize) -> usize {
+pub(crate) fn bucket_for_id(id: Uuid, count: usize) -> usize {
     (id_hash(id) % count.max(1) as u64) as usize
 }
 
@@ -58,7 +59,7 @@ pub(crate) fn bucket_count_for_rows(rows: usize) -> usize {
     (rows / ROWS_PER_BUCKET).next_power_of_two().clamp(MIN_BUCKETS, BUCKETS)
 }
 
-/// Sums of rows' hashes.
+/// The sums of the row hashes, in total and per bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Digest {
     total: u64,
@@ -73,10 +74,10 @@ impl Default for Digest {
 
 impl Digest {
     /// Updates the sums after a row's hash changed.
-    pub(crate) fn replace(&mut self, id: Uuid, old: u64, new: u64) {
+    pub(crate) fn replace_row_hash(&mut self, id: Uuid, old: u64, new: u64) {
         let change = new.wrapping_sub(old);
         self.total = self.total.wrapping_add(change);
-        let bucket = &mut self.buckets[bucket_of(id, BUCKETS)];
+        let bucket = &mut self.buckets[bucket_for_id(id, BUCKETS)];
         *bucket = bucket.wrapping_add(change);
     }
 
@@ -84,8 +85,9 @@ impl Digest {
         self.total
     }
 
-    /// The sums of `count` buckets, a power of two and at most [`BUCKETS`].
-    pub(crate) fn buckets(&self, count: usize) -> Vec<u64> {
+    /// Folds the digest into `count` buckets and returns their sums. `count` must be a power of two and at most
+    /// [`BUCKETS`].
+    pub(crate) fn bucket_sums(&self, count: usize) -> Vec<u64> {
         let mut sums = vec![0_u64; count.clamp(1, BUCKETS)];
         let len = sums.len();
         for (index, sum) in self.buckets.iter().enumerate() {

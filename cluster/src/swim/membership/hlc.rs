@@ -27,7 +27,8 @@ const MIN_WALL_MS: u64 = 1_767_225_600_000;
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// Timestamps further ahead than this are rejected. Ten years tolerate a clock with a wrong year.
+/// Timestamps that are further in the future than this are rejected. The limit is ten years, so that a clock set to the
+/// wrong year is tolerated.
 const MAX_AHEAD: Duration = YEAR.saturating_mul(10);
 
 /// The largest forward jump of the wall clock that the HLC follows. A timestamp after a larger jump could be rejected
@@ -51,9 +52,9 @@ impl HlcTimestamp {
         self.0
     }
 
-    /// The first timestamp of a millisecond.
+    /// Returns the lowest timestamp within the given wall-clock millisecond.
     #[must_use]
-    pub const fn at(wall: Wall) -> Self {
+    pub const fn from_wall(wall: Wall) -> Self {
         let ms = wall.as_millis();
         Self(if ms > MAX_MS { MAX_MS } else { ms } << COUNTER_BITS)
     }
@@ -81,7 +82,7 @@ impl HlcTimestamp {
     #[must_use]
     pub(crate) fn max_plausible(wall: Wall) -> Self {
         let from = wall.as_millis().max(MIN_WALL_MS);
-        Self::at(Wall::from_millis(from.saturating_add(millis(MAX_AHEAD))))
+        Self::from_wall(Wall::from_millis(from.saturating_add(duration_to_millis(MAX_AHEAD))))
     }
 }
 
@@ -91,7 +92,7 @@ impl fmt::Display for HlcTimestamp {
     }
 }
 
-fn millis(duration: Duration) -> u64 {
+fn duration_to_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
@@ -104,28 +105,28 @@ pub(crate) struct Hlc {
 
 /// Another member's timestamp was too far ahead, so the clock ignored it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Drift;
+pub(crate) struct ExcessiveDrift;
 
 impl Hlc {
-    /// A clock that issues timestamps above `last`.
+    /// Creates a clock whose timestamps are all higher than `last`.
     pub(crate) const fn new(last: HlcTimestamp) -> Self {
         Self { last }
     }
 
-    /// Issues a timestamp above all earlier ones and above `above`.
-    pub(crate) fn tick(&mut self, wall: Wall, above: HlcTimestamp) -> HlcTimestamp {
+    /// Issues a timestamp that is higher than all earlier timestamps, and higher than the argument `above`.
+    pub(crate) fn next_timestamp(&mut self, wall: Wall, above: HlcTimestamp) -> HlcTimestamp {
         let known = self.last.max(above);
         let leap = wall.as_millis().saturating_sub(known.wall().as_millis());
-        let follows = known == HlcTimestamp::ZERO || leap <= millis(MAX_JUMP);
-        self.last = if follows { HlcTimestamp::at(wall).max(known.next()) } else { known.next() };
+        let follows = known == HlcTimestamp::ZERO || leap <= duration_to_millis(MAX_JUMP);
+        self.last = if follows { HlcTimestamp::from_wall(wall).max(known.next()) } else { known.next() };
         self.last
     }
 
     /// Advances the clock to `heard`, a timestamp from another member. Fails without a change if `heard` is too far
     /// ahead of the wall clock.
-    pub(crate) fn observe(&mut self, wall: Wall, heard: HlcTimestamp) -> Result<(), Drift> {
-        if heard.wall().as_millis() > wall.as_millis().saturating_add(millis(DRIFT_BOUND)) {
-            return Err(Drift);
+    pub(crate) fn observe(&mut self, wall: Wall, heard: HlcTimestamp) -> Result<(), ExcessiveDrift> {
+        if heard.wall().as_millis() > wall.as_millis().saturating_add(duration_to_millis(DRIFT_BOUND)) {
+            return Err(ExcessiveDrift);
         }
         self.last = self.last.max(heard);
         Ok(())
@@ -141,9 +142,9 @@ mod tests {
     #[test]
     fn a_full_counter_carries() {
         let full = HlcTimestamp::from_bits((7 << 16) | 0xffff);
-        assert_eq!(full.next(), HlcTimestamp::at(Wall::from_millis(8)));
+        assert_eq!(full.next(), HlcTimestamp::from_wall(Wall::from_millis(8)));
         assert_eq!(HlcTimestamp::from_bits(u64::MAX).next(), HlcTimestamp::from_bits(u64::MAX));
-        assert_eq!(HlcTimestamp::at(Wall::from_millis(u64::MAX)).counter(), 0);
+        assert_eq!(HlcTimestamp::from_wall(Wall::from_millis(u64::MAX)).counter(), 0);
     }
 
     #[test]
@@ -151,7 +152,7 @@ mod tests {
         let mut clock = Hlc::new(HlcTimestamp::ZERO);
         let mut last = HlcTimestamp::ZERO;
         for _ in 0..1_000_000 {
-            let next = clock.tick(Wall::from_millis(5), HlcTimestamp::ZERO);
+            let next = clock.next_timestamp(Wall::from_millis(5), HlcTimestamp::ZERO);
             assert!(next > last);
             last = next;
         }
@@ -163,26 +164,33 @@ mod tests {
         let today = Wall::from_millis(MIN_WALL_MS);
         let leap = Wall::from_millis(2 * MIN_WALL_MS);
         let mut clock = Hlc::new(HlcTimestamp::ZERO);
-        let first = clock.tick(today, HlcTimestamp::ZERO);
-        assert_eq!(clock.tick(leap, HlcTimestamp::ZERO), first.next());
-        assert_eq!(clock.tick(leap, HlcTimestamp::at(leap)), HlcTimestamp::at(leap).next(), "a refutation may need it");
-        let year = Wall::from_millis(MIN_WALL_MS + millis(YEAR));
-        assert_eq!(Hlc::new(first).tick(year, HlcTimestamp::ZERO), HlcTimestamp::at(year));
+        let first = clock.next_timestamp(today, HlcTimestamp::ZERO);
+        assert_eq!(clock.next_timestamp(leap, HlcTimestamp::ZERO), first.next());
+        assert_eq!(
+            clock.next_timestamp(leap, HlcTimestamp::from_wall(leap)),
+            HlcTimestamp::from_wall(leap).next(),
+            "a refutation may need it"
+        );
+        let year = Wall::from_millis(MIN_WALL_MS + duration_to_millis(YEAR));
+        assert_eq!(Hlc::new(first).next_timestamp(year, HlcTimestamp::ZERO), HlcTimestamp::from_wall(year));
     }
 
     #[test]
     fn a_timestamp_far_ahead_is_ignored() {
         let mut clock = Hlc::new(HlcTimestamp::ZERO);
         let wall = Wall::from_millis(1_000);
-        assert_eq!(clock.observe(wall, HlcTimestamp::at(Wall::from_millis(1_501))), Err(Drift));
-        assert_eq!(clock.tick(wall, HlcTimestamp::ZERO), HlcTimestamp::at(wall));
-        assert_eq!(clock.observe(wall, HlcTimestamp::at(Wall::from_millis(1_500))), Ok(()));
-        assert_eq!(clock.tick(wall, HlcTimestamp::ZERO), HlcTimestamp::at(Wall::from_millis(1_500)).next());
+        assert_eq!(clock.observe(wall, HlcTimestamp::from_wall(Wall::from_millis(1_501))), Err(ExcessiveDrift));
+        assert_eq!(clock.next_timestamp(wall, HlcTimestamp::ZERO), HlcTimestamp::from_wall(wall));
+        assert_eq!(clock.observe(wall, HlcTimestamp::from_wall(Wall::from_millis(1_500))), Ok(()));
+        assert_eq!(
+            clock.next_timestamp(wall, HlcTimestamp::ZERO),
+            HlcTimestamp::from_wall(Wall::from_millis(1_500)).next()
+        );
     }
 
     #[test]
     fn a_clock_in_1970_accepts_current_timestamps() {
-        let today = HlcTimestamp::at(Wall::from_millis(MIN_WALL_MS + 1));
+        let today = HlcTimestamp::from_wall(Wall::from_millis(MIN_WALL_MS + 1));
         assert!(today < HlcTimestamp::max_plausible(Wall::from_millis(0)));
         assert!(HlcTimestamp::from_bits(u64::MAX) > HlcTimestamp::max_plausible(Wall::from_millis(MIN_WALL_MS)));
     }
@@ -198,7 +206,7 @@ mod tests {
                 let wall = Wall::from_millis(wall >> 20);
                 let heard = HlcTimestamp::from_bits(heard >> 2);
                 let pushed = clock.observe(wall, heard).is_ok();
-                let next = clock.tick(wall, if refute { heard } else { HlcTimestamp::ZERO });
+                let next = clock.next_timestamp(wall, if refute { heard } else { HlcTimestamp::ZERO });
                 prop_assert!(next > last, "{next} after {last}");
                 prop_assert!(!(pushed || refute) || next > heard, "{next} after hearing {heard}");
                 last = next;

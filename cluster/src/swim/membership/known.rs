@@ -1,4 +1,4 @@
-//! Simulated members that know each other from the start.
+//! A pre-populated member list, which lets simulated members start as an already converged cluster.
 
 use std::sync::Arc;
 
@@ -22,12 +22,12 @@ impl KnownMembers {
     pub fn new<'a>(members: impl IntoIterator<Item = &'a Identity>) -> Self {
         let mut table = Table::default();
         for member in members {
-            table.change(member.id, |row| row.add(Arc::new(member.incarnation())));
+            table.update_row(member.id, |row| row.merge_incarnation(Arc::new(member.to_incarnation())));
         }
         let mut probe_order = ProbeOrder::default();
         // Each member shuffles its probe order while it probes, so the order here does not matter.
         let mut rng = rand::SeedableRng::seed_from_u64(0);
-        for slot in table.iter().filter_map(|(id, _)| table.slot(&id)) {
+        for slot in table.iter().filter_map(|(id, _)| table.slot_of(&id)) {
             probe_order.insert(slot, &mut rng);
         }
         Self { table, probe_order }
@@ -35,7 +35,7 @@ impl KnownMembers {
 }
 
 impl Identity {
-    fn incarnation(&self) -> Incarnation {
+    fn to_incarnation(&self) -> Incarnation {
         Incarnation {
             timestamp: self.last_timestamp,
             boot: self.boot,
@@ -51,10 +51,10 @@ impl Swim {
     /// new timestamp and does not exchange the full state first.
     ///
     /// # Errors
-    /// As [`Swim::new`].
+    /// The same as for [`Swim::new`].
     ///
     /// # Panics
-    /// The member is not among `members`.
+    /// If `identity` is not in `members`.
     pub fn with_known_members(
         config: Config,
         identity: Identity,
@@ -62,17 +62,17 @@ impl Swim {
         now: Now,
         members: &KnownMembers,
     ) -> Result<Self, ConfigError> {
-        let mut swim = Self::build(config, identity, seed, now)?;
+        let mut swim = Self::new_without_timestamp(config, identity, seed, now)?;
         let KnownMembers { table, probe_order } = members.clone();
         swim.table = table;
         swim.probe_order = probe_order;
         let own = swim
             .table
-            .slot(&swim.identity.id)
-            .and_then(|slot| Some((slot, swim.table.at(slot)?.1.incarnation.clone()?)));
-        let Some((slot, incarnation)) = own else { panic!("the member is not among those that it knows") };
+            .slot_of(&swim.identity.id)
+            .and_then(|slot| Some((slot, swim.table.get_by_slot(slot)?.1.incarnation.clone()?)));
+        let Some((slot, incarnation)) = own else { panic!("the member's own id is missing from the known members") };
         swim.probe_order.remove(slot);
-        swim.own.resume(incarnation);
+        swim.own.resume_incarnation(incarnation);
         Ok(swim)
     }
 }

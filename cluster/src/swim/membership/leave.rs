@@ -1,10 +1,10 @@
-//! Leaving the cluster. The member repeats its removal until other members confirm it.
+//! Graceful departure from the cluster. The member keeps announcing its own removal until other members confirm it.
 
 use std::collections::BTreeSet;
 
 use uuid::Uuid;
 
-use super::lww::{Reason, Removal};
+use super::lww::{Removal, RemovalReason};
 use crate::swim::Swim;
 use crate::swim::event::Event;
 use crate::swim::timer::Timer;
@@ -15,9 +15,9 @@ use crate::time::Now;
 /// gossip the removal onward.
 const CONFIRMATIONS: usize = 3;
 
-/// Whether this member is leaving.
+/// How far this member's departure from the cluster has progressed.
 #[derive(Debug)]
-pub(crate) enum Leaving {
+pub(crate) enum LeaveState {
     No,
     Begun {
         /// The sequence numbers of the pings that announced this member's departure.
@@ -28,7 +28,7 @@ pub(crate) enum Leaving {
     Over,
 }
 
-impl Leaving {
+impl LeaveState {
     pub(crate) const fn has_begun(&self) -> bool {
         match self {
             Self::No => false,
@@ -36,7 +36,7 @@ impl Leaving {
         }
     }
 
-    pub(crate) const fn is_over(&self) -> bool {
+    pub(crate) const fn is_finished(&self) -> bool {
         match self {
             Self::No | Self::Begun { .. } => false,
             Self::Over => true,
@@ -49,15 +49,15 @@ impl Swim {
         if self.leaving.has_begun() {
             return;
         }
-        self.leaving = Leaving::Begun { pings: BTreeSet::new(), confirmed_by: BTreeSet::new() };
+        self.leaving = LeaveState::Begun { pings: BTreeSet::new(), confirmed_by: BTreeSet::new() };
         let timestamp = match &self.own.incarnation {
             Some(incarnation) if self.own.announced && !self.probe_order.is_empty() => incarnation.timestamp,
-            // No other member knows this one, so there is no one to tell.
+            // No other member knows about this member, so there is nobody to notify.
             _ => return self.finish_leave(),
         };
         let id = self.identity.id;
-        let removal = Removal { timestamp, reason: Reason::Left };
-        self.table.change(id, |row| row.remove(removal));
+        let removal = Removal { timestamp, reason: RemovalReason::Left };
+        self.table.update_row(id, |row| row.merge_removal(removal));
         self.queue_update(id);
         self.timers.set(now.mono + self.parameters.leave_timeout, Timer::LeaveEnds);
         self.announce_leave(now);
@@ -66,10 +66,10 @@ impl Swim {
     /// Sends this member's removal and a ping to a few members that have not confirmed the departure yet. An ack of the
     /// ping counts as confirmation.
     pub(crate) fn announce_leave(&mut self, now: Now) {
-        let Leaving::Begun { confirmed_by, .. } = &self.leaving else { return };
+        let LeaveState::Begun { confirmed_by, .. } = &self.leaving else { return };
         // Pick extra members, because those that have already confirmed are skipped.
         let others = self.random_members(CONFIRMATIONS + confirmed_by.len(), None);
-        let Leaving::Begun { pings, confirmed_by } = &mut self.leaving else { return };
+        let LeaveState::Begun { pings, confirmed_by } = &mut self.leaving else { return };
         let mut targets = Vec::new();
         for target in others.into_iter().filter(|target| !confirmed_by.contains(target)).take(CONFIRMATIONS) {
             let seq = self.probes.next_seq();
@@ -85,8 +85,8 @@ impl Swim {
         }
     }
 
-    pub(crate) fn confirm_leave(&mut self, by: Uuid, seq: u32) {
-        let Leaving::Begun { pings, confirmed_by } = &mut self.leaving else { return };
+    pub(crate) fn record_leave_confirmation(&mut self, by: Uuid, seq: u32) {
+        let LeaveState::Begun { pings, confirmed_by } = &mut self.leaving else { return };
         if pings.contains(&seq) {
             confirmed_by.insert(by);
             if confirmed_by.len() >= CONFIRMATIONS.min(self.probe_order.len()) {
@@ -96,9 +96,9 @@ impl Swim {
     }
 
     pub(crate) fn finish_leave(&mut self) {
-        let heard_by = match std::mem::replace(&mut self.leaving, Leaving::Over) {
-            Leaving::Begun { confirmed_by, .. } => confirmed_by.len(),
-            Leaving::No | Leaving::Over => return,
+        let heard_by = match std::mem::replace(&mut self.leaving, LeaveState::Over) {
+            LeaveState::Begun { confirmed_by, .. } => confirmed_by.len(),
+            LeaveState::No | LeaveState::Over => return,
         };
         self.timers.clear();
         self.emit_event(Event::LeaveDone { heard_by });

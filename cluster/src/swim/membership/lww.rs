@@ -5,8 +5,8 @@
 //! - A *removal* ends one incarnation and all earlier ones. So an old accusation has no effect on a newer
 //!   incarnation, and no other member can bring a dead member back.
 //!
-//! Merging is commutative, associative and idempotent, and reads no clock. [`outranks`] is the table of precedence
-//! between states.
+//! Merging is commutative, associative and idempotent, and reads no clock. [`state_takes_precedence`] defines the
+//! precedence between states.
 //!
 //! Expired tombstones are deleted by `membership`, and implausible timestamps are rejected by `wire`.
 
@@ -32,15 +32,15 @@ pub(crate) struct Incarnation {
 
 /// Why an incarnation ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Reason {
+pub(crate) enum RemovalReason {
     /// The member did not refute a suspicion in time.
     Failed,
     /// The member left.
     Left,
 }
 
-impl Reason {
-    pub(crate) const fn state(self) -> MemberState {
+impl RemovalReason {
+    pub(crate) const fn to_member_state(self) -> MemberState {
         match self {
             Self::Failed => MemberState::Failed,
             Self::Left => MemberState::Left,
@@ -48,12 +48,12 @@ impl Reason {
     }
 }
 
-/// The end of an incarnation.
+/// A record that an incarnation has ended, because the member failed or left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Removal {
     /// The timestamp of the incarnation.
     pub(crate) timestamp: HlcTimestamp,
-    pub(crate) reason: Reason,
+    pub(crate) reason: RemovalReason,
 }
 
 /// Everything that is known about one member. Accusations are boxed to keep a row at 16 bytes, because most members
@@ -77,7 +77,7 @@ struct Accusations {
 /// Whether the received state `theirs` takes precedence over the local state `mine` for the same incarnation.
 ///
 /// This is the order of SWIM, section 4.2, with one more state: a member that left is not reported as failed.
-pub(crate) fn outranks(theirs: MemberState, mine: MemberState) -> bool {
+pub(crate) fn state_takes_precedence(theirs: MemberState, mine: MemberState) -> bool {
     use MemberState::{Alive, Failed, Left, Suspect};
     match (mine, theirs) {
         (Alive, Alive) => false,
@@ -92,7 +92,7 @@ pub(crate) fn outranks(theirs: MemberState, mine: MemberState) -> bool {
 
 impl Row {
     /// Returns the timestamp of the latest incarnation that was suspected.
-    fn suspected(&self) -> Option<HlcTimestamp> {
+    fn last_suspected_timestamp(&self) -> Option<HlcTimestamp> {
         self.accusations.as_ref()?.suspected
     }
 
@@ -102,7 +102,7 @@ impl Row {
     }
 
     /// Deletes the removal. Returns whether there was one.
-    pub(crate) fn forget_removal(&mut self) -> bool {
+    pub(crate) fn clear_removal(&mut self) -> bool {
         let Some(accusations) = &mut self.accusations else { return false };
         let removed = accusations.removal.take().is_some();
         if accusations.suspected.is_none() {
@@ -125,18 +125,19 @@ impl Row {
     }
 
     fn lacks_suspicion(&self, timestamp: HlcTimestamp) -> bool {
-        self.suspected().is_none_or(|mine| timestamp > mine)
+        self.last_suspected_timestamp().is_none_or(|mine| timestamp > mine)
     }
 
     fn lacks_removal(&self, removal: Removal) -> bool {
         self.removal().is_none_or(|mine| {
             removal.timestamp > mine.timestamp
-                || (removal.timestamp == mine.timestamp && outranks(removal.reason.state(), mine.reason.state()))
+                || (removal.timestamp == mine.timestamp
+                    && state_takes_precedence(removal.reason.to_member_state(), mine.reason.to_member_state()))
         })
     }
 
     /// Adds an incarnation. Returns whether the row changed.
-    pub(crate) fn add(&mut self, incarnation: Arc<Incarnation>) -> bool {
+    pub(crate) fn merge_incarnation(&mut self, incarnation: Arc<Incarnation>) -> bool {
         let newer = self.lacks_incarnation(&incarnation);
         if newer {
             self.incarnation = Some(incarnation);
@@ -145,7 +146,7 @@ impl Row {
     }
 
     /// Adds a suspicion. Returns whether the row changed.
-    pub(crate) fn suspect(&mut self, timestamp: HlcTimestamp) -> bool {
+    pub(crate) fn merge_suspicion(&mut self, timestamp: HlcTimestamp) -> bool {
         let newer = self.lacks_suspicion(timestamp);
         if newer {
             self.accusations.get_or_insert_default().suspected = Some(timestamp);
@@ -154,7 +155,7 @@ impl Row {
     }
 
     /// Adds a removal. Returns whether the row changed.
-    pub(crate) fn remove(&mut self, removal: Removal) -> bool {
+    pub(crate) fn merge_removal(&mut self, removal: Removal) -> bool {
         let newer = self.lacks_removal(removal);
         if newer {
             self.accusations.get_or_insert_default().removal = Some(removal);
@@ -165,34 +166,35 @@ impl Row {
     /// Merges another row of the same member. Returns whether this one changed.
     #[cfg(test)]
     pub(crate) fn merge(&mut self, theirs: &Self) -> bool {
-        let added = theirs.incarnation.clone().is_some_and(|incarnation| self.add(incarnation));
-        let suspected = theirs.suspected().is_some_and(|timestamp| self.suspect(timestamp));
-        let removed = theirs.removal().is_some_and(|removal| self.remove(removal));
+        let added = theirs.incarnation.clone().is_some_and(|incarnation| self.merge_incarnation(incarnation));
+        let suspected = theirs.last_suspected_timestamp().is_some_and(|timestamp| self.merge_suspicion(timestamp));
+        let removed = theirs.removal().is_some_and(|removal| self.merge_removal(removal));
         added || suspected || removed
     }
 
     /// The state of the latest incarnation, if one is known.
     pub(crate) fn state(&self) -> Option<MemberState> {
         let incarnation = self.incarnation.as_ref()?;
-        // An accusation may be about a newer incarnation, whose own statement has not arrived yet. It counts as well.
+        // A suspicion or removal also applies if it names a newer incarnation than we know, whose `Alive` statement has
+        // not arrived yet.
         let mut state = MemberState::Alive;
-        if self.suspected().is_some_and(|timestamp| timestamp >= incarnation.timestamp) {
+        if self.last_suspected_timestamp().is_some_and(|timestamp| timestamp >= incarnation.timestamp) {
             state = MemberState::Suspect;
         }
         if let Some(removal) = self.current_removal()
-            && outranks(removal.reason.state(), state)
+            && state_takes_precedence(removal.reason.to_member_state(), state)
         {
-            state = removal.reason.state();
+            state = removal.reason.to_member_state();
         }
         Some(state)
     }
 
-    /// The suspicion, if the member is suspected.
-    pub(crate) fn suspicion(&self) -> Option<HlcTimestamp> {
-        if self.state() == Some(MemberState::Suspect) { self.suspected() } else { None }
+    /// Returns the timestamp of the suspected incarnation, if the member is currently suspected.
+    pub(crate) fn active_suspicion(&self) -> Option<HlcTimestamp> {
+        if self.state() == Some(MemberState::Suspect) { self.last_suspected_timestamp() } else { None }
     }
 
-    /// The removal, unless there is a newer incarnation.
+    /// Returns the member's removal, unless the member has since returned with a newer incarnation.
     pub(crate) fn current_removal(&self) -> Option<Removal> {
         self.removal().filter(|removal| {
             self.incarnation.as_ref().is_none_or(|incarnation| removal.timestamp >= incarnation.timestamp)
@@ -219,7 +221,7 @@ mod tests {
     fn removals() -> impl Strategy<Value = Removal> {
         (0..6_u64, any::<bool>()).prop_map(|(timestamp, left)| Removal {
             timestamp: HlcTimestamp::from_bits(timestamp),
-            reason: if left { Reason::Left } else { Reason::Failed },
+            reason: if left { RemovalReason::Left } else { RemovalReason::Failed },
         })
     }
 
@@ -283,12 +285,12 @@ mod tests {
         fn a_higher_timestamp_refutes(accused in rows(), mut incarnation in lives()) {
             let highest = [
                 accused.incarnation.as_ref().map(|incarnation| incarnation.timestamp),
-                accused.suspected(),
+                accused.last_suspected_timestamp(),
                 accused.removal().map(|removal| removal.timestamp),
             ];
             incarnation.timestamp = highest.into_iter().flatten().max().unwrap_or_default().next();
             let mut row = accused;
-            row.add(Arc::new(incarnation));
+            row.merge_incarnation(Arc::new(incarnation));
             prop_assert_eq!(row.state(), Some(MemberState::Alive));
         }
     }
@@ -304,7 +306,7 @@ mod tests {
         let order = [Alive, Suspect, Failed, Left];
         for (i, a) in order.into_iter().enumerate() {
             for (j, b) in order.into_iter().enumerate() {
-                assert_eq!(outranks(a, b), i > j, "{a:?} over {b:?}");
+                assert_eq!(state_takes_precedence(a, b), i > j, "{a:?} over {b:?}");
             }
         }
     }

@@ -16,11 +16,11 @@ use crate::time::{Mono, Wall};
 pub struct Identity {
     /// The id, which stays the same across restarts.
     pub id: Uuid,
-    /// A random number, drawn at every start. It tells two processes with the same id apart.
+    /// A random number, chosen each time the process starts. It distinguishes two processes that run under the same id.
     pub boot: u64,
     /// The address at which other members reach this one, by UDP and TCP.
     pub address: SocketAddr,
-    /// Data for the other members, at most [`MAX_METADATA`] bytes. The membership does not interpret it.
+    /// Opaque application data that is gossiped to the other members, at most [`MAX_METADATA`] bytes.
     pub metadata: Bytes,
     /// The last persisted timestamp, or [`HlcTimestamp::ZERO`] for a new member.
     pub last_timestamp: HlcTimestamp,
@@ -32,13 +32,13 @@ impl Identity {
             return Err(ConfigError::Clock { timestamp: self.last_timestamp });
         }
         if self.id.is_nil() {
-            return Err(ConfigError::Identity { what: "id is nil" });
+            return Err(ConfigError::Identity { what: "the id must not be nil" });
         }
         if !is_usable_address(&self.address) {
-            return Err(ConfigError::Identity { what: "address must name a host and a port that others can reach" });
+            return Err(ConfigError::Identity { what: "the address must be an IP and port that peers can reach" });
         }
         if self.metadata.len() > MAX_METADATA {
-            return Err(ConfigError::Identity { what: "metadata is longer than 512 bytes" });
+            return Err(ConfigError::Identity { what: "the metadata must not exceed 512 bytes" });
         }
         Ok(())
     }
@@ -49,7 +49,7 @@ pub(crate) fn is_usable_address(address: &SocketAddr) -> bool {
     address.port() != 0 && !address.ip().is_unspecified() && !address.ip().is_multicast()
 }
 
-/// What this member knows about a member at one moment.
+/// A snapshot of what the local member knows about a cluster member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// The member's id.
@@ -68,7 +68,7 @@ pub struct Member {
     pub incarnation: HlcTimestamp,
     /// When a packet or frame last arrived from the member. `None` for the local member, and before the first packet.
     pub last_heard: Option<Mono>,
-    /// The last round trip of a direct probe.
+    /// The round-trip time of the last direct probe of the member.
     pub round_trip: Option<Duration>,
     /// The members that suspect this member, starting with the first accuser.
     pub suspected_by: Vec<Uuid>,

@@ -6,16 +6,16 @@
 //!        +--- accused at this timestamp or a higher one in the meantime ----+
 //! ```
 //!
-//! One timestamp is written to disk at a time. Accusations and metadata changes that arrive in the meantime share that
-//! timestamp or the next one, so a burst of accusations causes few fsyncs. Other members never see a timestamp that is
-//! not on disk.
+//! Only one timestamp is written to disk at a time. Accusations and metadata changes that arrive during the write are
+//! covered by that timestamp or the next, so a burst of accusations causes few fsyncs. Other members never see a
+//! timestamp that is not on disk.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::apply::{DUPLICATE_FOR, Source};
+use super::apply::{DUPLICATE_REPORT_DURATION, Source};
 use super::lww::{Incarnation, Removal};
 use super::member::is_usable_address;
 use crate::swim::detection::suspicion;
@@ -32,7 +32,7 @@ const MAX_DIRECT_REFUTATIONS: usize = 16;
 
 /// The local member's own incarnation, and the state needed to refute accusations against it.
 #[derive(Debug, Default)]
-pub(crate) struct Own {
+pub(crate) struct LocalMember {
     /// The current incarnation. Its timestamp is on disk.
     pub(crate) incarnation: Option<Arc<Incarnation>>,
     /// Whether this member has announced itself to others. A member with seeds does so only after receiving the full
@@ -49,12 +49,12 @@ pub(crate) struct Own {
     /// The first timestamp that this process persisted after it started.
     first: Option<HlcTimestamp>,
     /// The highest timestamp at which this member was accused. The next timestamp must be above it.
-    accused: HlcTimestamp,
+    highest_accused: HlcTimestamp,
     /// The highest timestamp at which other members have suspected or removed this member. An `Alive` statement for our
     /// id up to this timestamp may be stale, so it does not prove that a duplicate process is running.
-    doubted: HlcTimestamp,
-    /// The latest removal of an incarnation of this member. It enters the table once there is a newer incarnation, so
-    /// this member is never dead in its own table.
+    highest_suspected_or_removed: HlcTimestamp,
+    /// The latest removal that other members have declared for this member. It is added to the table only after this
+    /// member has a newer incarnation, so that the member never appears dead in its own table.
     removal: Option<Removal>,
     /// The members to which the refutation is sent directly.
     accusers: Vec<Source>,
@@ -67,7 +67,7 @@ pub(crate) struct Own {
     wait_until: Option<Mono>,
 }
 
-impl Own {
+impl LocalMember {
     fn timestamp(&self) -> HlcTimestamp {
         self.incarnation.as_ref().map_or(HlcTimestamp::ZERO, |incarnation| incarnation.timestamp)
     }
@@ -82,9 +82,10 @@ impl Own {
         self.duplicate_until = self.duplicate_until.filter(|until| *until > now);
     }
 
-    /// Continues an incarnation that is on disk and known to the other members.
+    /// Adopts an incarnation that is already persisted and known to the other members, as if this member had joined
+    /// earlier.
     #[cfg(feature = "sim")]
-    pub(crate) fn resume(&mut self, incarnation: Arc<Incarnation>) {
+    pub(crate) fn resume_incarnation(&mut self, incarnation: Arc<Incarnation>) {
         self.first = Some(incarnation.timestamp);
         self.incarnation = Some(incarnation);
         self.announced = true;
@@ -93,12 +94,12 @@ impl Own {
 }
 
 impl Swim {
-    /// Asks the driver to persist a new timestamp that is above every accusation.
-    pub(crate) fn request_timestamp(&mut self, now: Now) {
+    /// Asks the driver to persist a new timestamp that is high enough to refute every accusation so far.
+    pub(crate) fn request_new_timestamp(&mut self, now: Now) {
         if self.own.pending.is_some() || self.leaving.has_begun() {
             return;
         }
-        let timestamp = self.clock.tick(now.wall, self.own.accused.max(self.own.timestamp()));
+        let timestamp = self.clock.next_timestamp(now.wall, self.own.highest_accused.max(self.own.timestamp()));
         self.own.pending = Some(timestamp);
         self.outputs.push_back(Output::PersistTimestamp { timestamp });
     }
@@ -108,9 +109,9 @@ impl Swim {
             return;
         }
         self.own.pending = None;
-        if self.own.accused >= timestamp {
+        if self.own.highest_accused >= timestamp {
             // A newer accusation arrived during the write, and this timestamp is too low to refute it.
-            self.request_timestamp(now);
+            self.request_new_timestamp(now);
             return;
         }
         let incarnation = Arc::new(Incarnation {
@@ -127,9 +128,9 @@ impl Swim {
         self.own.incarnation = Some(Arc::clone(&incarnation));
         let id = self.identity.id;
         if !self.own.announced {
-            self.table.hide(id);
+            self.table.exclude_from_digest(id);
         }
-        self.table.change(id, |row| {
+        self.table.update_row(id, |row| {
             row.incarnation = Some(incarnation);
             true
         });
@@ -152,7 +153,7 @@ impl Swim {
             return false;
         }
         self.own.announced = true;
-        self.table.unhide();
+        self.table.include_hidden_row_in_digest();
         self.gossip_own_incarnation(now);
         true
     }
@@ -161,14 +162,14 @@ impl Swim {
     /// tick.
     fn gossip_own_incarnation(&mut self, now: Now) {
         self.queue_update(self.identity.id);
-        self.gossip(now);
+        self.run_gossip_round(now);
     }
 
     /// Adds the removal of an earlier incarnation of this member to the table.
     fn record_own_removal(&mut self, now: Mono) {
         let id = self.identity.id;
         let Some(removal) = self.own.removal.filter(|removal| removal.timestamp < self.own.timestamp()) else { return };
-        if self.table.change(id, |row| row.remove(removal)) {
+        if self.table.update_row(id, |row| row.merge_removal(removal)) {
             self.record_tombstone_age(now, id, std::time::Duration::ZERO, true);
         }
     }
@@ -184,7 +185,7 @@ impl Swim {
     }
 
     /// Applies a statement about this member. The member never accepts such a statement, and refutes it if necessary.
-    pub(crate) fn apply_to_self(&mut self, now: Now, statement: &Statement, source: Option<Source>) {
+    pub(crate) fn handle_statement_about_self(&mut self, now: Now, statement: &Statement, source: Option<Source>) {
         let timestamp = statement.timestamp();
         let ours = self.own.timestamp();
         let held = self.identity.last_timestamp;
@@ -196,7 +197,8 @@ impl Swim {
                     return;
                 }
             }
-            // An incarnation of another process with our id: either an earlier run, or a running duplicate.
+            // The incarnation belongs to another process with our id: either an earlier run, or a duplicate that is
+            // still running.
             Statement::Alive { incarnation, .. } => {
                 if newer_than_disk {
                     self.report_rollback(timestamp);
@@ -206,22 +208,24 @@ impl Swim {
                 }
                 // We already overrode that process's timestamp once, and it has overridden ours again, so it must still
                 // be running.
-                if self.own.countered_with.is_some_and(|counter| timestamp > counter) && timestamp > self.own.doubted {
+                if self.own.countered_with.is_some_and(|counter| timestamp > counter)
+                    && timestamp > self.own.highest_suspected_or_removed
+                {
                     self.report_duplicate(now, incarnation.boot);
                 }
                 self.own.contested = true;
             }
-            // An accusation, which we have to refute unless our current incarnation is already newer.
+            // We have been accused, and have to refute the accusation unless our current incarnation is already newer.
             Statement::Suspect { .. } | Statement::Removed { .. } => {
-                self.own.doubted = self.own.doubted.max(timestamp);
+                self.own.highest_suspected_or_removed = self.own.highest_suspected_or_removed.max(timestamp);
                 if let Statement::Removed { removal, .. } = statement
                     && self.own.removal.is_none_or(|known| known.timestamp < removal.timestamp)
                 {
                     self.own.removal = Some(*removal);
                     self.record_own_removal(now.mono);
                 }
-                // A timestamp that this process did not issue and that is newer than the disk means that the disk was
-                // rolled back.
+                // If the accusation names a timestamp that this process never issued, and that is newer than the
+                // timestamp loaded at startup, our disk must have been rolled back.
                 let unknown = self.own.first.is_none_or(|first| timestamp < first || timestamp > ours);
                 if newer_than_disk && unknown {
                     self.report_rollback(timestamp);
@@ -229,13 +233,13 @@ impl Swim {
                 if timestamp < ours {
                     return;
                 }
-                if self.own.accused < timestamp {
+                if self.own.highest_accused < timestamp {
                     // Others did not hear from us in time, which suggests that we are slow.
                     self.health.increase(1);
                     if let Statement::Suspect { by, .. } = statement {
                         for by in by {
-                            self.accusation_log.note(*by, self.identity.id, AccusationEvent::Accused);
-                            self.accusation_log.note(*by, self.identity.id, AccusationEvent::Refuted);
+                            self.accusation_log.record(*by, self.identity.id, AccusationEvent::Accused);
+                            self.accusation_log.record(*by, self.identity.id, AccusationEvent::Refuted);
                         }
                     }
                 }
@@ -243,7 +247,7 @@ impl Swim {
         }
         // Refute the statement with a higher timestamp, and remember to send the refutation directly to the statement's
         // sender.
-        self.own.accused = self.own.accused.max(timestamp);
+        self.own.highest_accused = self.own.highest_accused.max(timestamp);
         if let Some(source) = source
             && self.own.accusers.len() < MAX_DIRECT_REFUTATIONS
             && self.own.accusers.iter().all(|other| other.id != source.id)
@@ -256,22 +260,22 @@ impl Swim {
     /// Requests a new timestamp if the current incarnation has been accused. Sets a timer instead if refutations are
     /// being delayed.
     pub(crate) fn refute_if_accused(&mut self, now: Now) {
-        if self.own.incarnation.is_none() || self.own.accused < self.own.timestamp() {
-            // Either everything is refuted, or the first timestamp is being written. In that case
-            // `handle_timestamp_persisted` checks again.
+        if self.own.incarnation.is_none() || self.own.highest_accused < self.own.timestamp() {
+            // Either all accusations are refuted, or our first timestamp is still being persisted. In the second case,
+            // `handle_timestamp_persisted` checks for accusations afterwards.
             return;
         }
         if let Some(until) = self.own.wait_until.filter(|until| *until > now.mono) {
             self.timers.set(until, Timer::Refute);
             return;
         }
-        self.request_timestamp(now);
+        self.request_new_timestamp(now);
     }
 
     fn report_rollback(&mut self, heard: HlcTimestamp) {
         if !self.own.rolled_back {
             self.own.rolled_back = true;
-            self.emit_event(Event::RolledBack { heard, held: self.identity.last_timestamp });
+            self.emit_event(Event::RolledBack { seen_by_cluster: heard, on_disk: self.identity.last_timestamp });
         }
     }
 
@@ -279,33 +283,34 @@ impl Swim {
         if self.own.duplicate_until.is_none() {
             self.emit_event(Event::Duplicate { id: self.identity.id, boots: [self.identity.boot, boot] });
         }
-        self.own.duplicate_until = Some(now.mono + DUPLICATE_FOR);
+        self.own.duplicate_until = Some(now.mono + DUPLICATE_REPORT_DURATION);
         // Delay the next refutation by the minimum suspicion timeout, so the others may suspect this member for a while
         // but do not remove it.
-        let wait = suspicion::min_timeout(self.parameters.suspicion_multiplier, self.parameters.probe_interval, 1);
+        let wait =
+            suspicion::min_suspicion_timeout(self.parameters.suspicion_multiplier, self.parameters.probe_interval, 1);
         self.own.wait_until = Some(now.mono + wait);
     }
 
-    pub(crate) fn handle_metadata(&mut self, now: Now, metadata: Bytes) -> Result<(), Refused> {
+    pub(crate) fn set_own_metadata(&mut self, now: Now, metadata: Bytes) -> Result<(), Refused> {
         if metadata.len() > MAX_METADATA {
             return Err(Refused::TooLarge { what: "the metadata", len: metadata.len(), max: MAX_METADATA });
         }
         self.refuse_if_leaving()?;
         if metadata != self.identity.metadata {
             self.identity.metadata = metadata;
-            self.request_timestamp(now);
+            self.request_new_timestamp(now);
         }
         Ok(())
     }
 
-    pub(crate) fn handle_address(&mut self, now: Now, address: SocketAddr) -> Result<(), Refused> {
+    pub(crate) fn set_own_address(&mut self, now: Now, address: SocketAddr) -> Result<(), Refused> {
         if !is_usable_address(&address) {
             return Err(Refused::Unreachable(address));
         }
         self.refuse_if_leaving()?;
         if address != self.identity.address {
             self.identity.address = address;
-            self.request_timestamp(now);
+            self.request_new_timestamp(now);
         }
         Ok(())
     }

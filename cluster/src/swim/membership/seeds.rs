@@ -41,7 +41,7 @@ impl Seeds {
     }
 
     /// Records which member has this address, if it is a seed address.
-    pub(crate) fn note_member(&mut self, id: Uuid, address: SocketAddr) {
+    pub(crate) fn record_member_address(&mut self, id: Uuid, address: SocketAddr) {
         if self.addresses.contains(&address) {
             self.members.insert(address, id);
         }
@@ -60,7 +60,7 @@ impl Swim {
                 seeds.push(address);
             }
         }
-        // DNS returns the addresses of a name in varying order.
+        // Sort before comparing with the current list, because DNS returns addresses in varying order.
         seeds.sort_unstable();
         if seeds == self.seeds.addresses || self.leaving.has_begun() {
             return;
@@ -70,10 +70,10 @@ impl Swim {
         let seeds = &mut self.seeds;
         for (id, row) in self.table.iter() {
             if let Some(incarnation) = &row.incarnation {
-                seeds.note_member(id, incarnation.address);
+                seeds.record_member_address(id, incarnation.address);
             }
         }
-        // A random start spreads new members over the seeds.
+        // Start at a random seed, so that new members don't all contact the same seed.
         self.seeds.next = self.rng.random_range(0..self.seeds.addresses.len().max(1));
         self.seeds.back_off = self.parameters.gossip_interval;
         self.seeds.round += 1;
@@ -93,7 +93,7 @@ impl Swim {
         let mut chosen = Vec::new();
         for index in (*next..addresses.len()).chain(0..*next) {
             let address = addresses[index];
-            let is_useful = alone || !self.is_live_member(&address);
+            let is_useful = alone || !self.has_live_member_at(&address);
             if is_useful && !self.exchanges.has_exchange_with(address, None) {
                 chosen.push((index, address));
                 if chosen.len() == limit {
@@ -110,11 +110,11 @@ impl Swim {
         let next = if alone { wait.saturating_mul(2) } else { self.parameters.gossip_interval };
         let max = self.parameters.probe_interval.saturating_mul(MAX_BACK_OFF_PERIODS);
         self.seeds.back_off = next.min(max).min(self.parameters.seed_interval);
-        let wait = self.jittered(wait);
+        let wait = self.add_jitter(wait);
         self.timers.set(now.mono + wait, Timer::Seeds { round });
     }
 
-    fn is_live_member(&self, address: &SocketAddr) -> bool {
+    fn has_live_member_at(&self, address: &SocketAddr) -> bool {
         let row = self.seeds.members.get(address).and_then(|id| self.table.get(id));
         let here = row.and_then(|row| row.incarnation.as_ref()).is_some_and(|member| member.address == *address);
         here && row.and_then(|row| row.state()).is_some_and(MemberState::is_live)

@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use uuid::Uuid;
 
 /// The maximum number of (accuser, accused) pairs that are tracked, enough for all pairs in a cluster of sixteen.
-const PAIRS: usize = 256;
+const MAX_PAIRS: usize = 256;
 
-/// The results of accusations.
+/// The number of accusations against a member, and of each outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Verdicts {
+pub struct AccusationCounts {
     /// How often the member was accused.
     pub accused: u64,
     /// How often the accused member refuted the accusation.
@@ -22,33 +22,33 @@ pub struct Verdicts {
     pub upheld: u64,
 }
 
-/// One member's accusations of another.
+/// The accusations that one member has made against another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Accusations {
     /// The accuser.
     pub by: Uuid,
     /// The accused, which may be this member.
     pub of: Uuid,
-    /// The results.
-    pub verdicts: Verdicts,
+    /// The number of accusations, and of each outcome.
+    pub counts: AccusationCounts,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct PairCounts {
-    verdicts: Verdicts,
+    counts: AccusationCounts,
     used: u64,
 }
 
-/// The accusations by pair.
+/// The accusation counts for each (accuser, accused) pair.
 #[derive(Debug, Default)]
 pub(crate) struct AccusationLog {
     pairs: BTreeMap<(Uuid, Uuid), PairCounts>,
     uses: u64,
     /// The totals of the evicted pairs.
-    others: Verdicts,
+    others: AccusationCounts,
 }
 
-/// An event to count.
+/// A step in the life of an accusation: it was made, refuted or upheld.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AccusationEvent {
     Accused,
@@ -57,33 +57,35 @@ pub(crate) enum AccusationEvent {
 }
 
 impl AccusationLog {
-    pub(crate) fn note(&mut self, by: Uuid, of: Uuid, note: AccusationEvent) {
-        if self.pairs.len() >= PAIRS && !self.pairs.contains_key(&(by, of)) {
+    pub(crate) fn record(&mut self, by: Uuid, of: Uuid, note: AccusationEvent) {
+        if self.pairs.len() >= MAX_PAIRS && !self.pairs.contains_key(&(by, of)) {
             self.evict_least_recent_pair();
         }
         self.uses += 1;
         let line = self.pairs.entry((by, of)).or_default();
         line.used = self.uses;
         match note {
-            AccusationEvent::Accused => line.verdicts.accused += 1,
-            AccusationEvent::Refuted => line.verdicts.refuted += 1,
-            AccusationEvent::Upheld => line.verdicts.upheld += 1,
+            AccusationEvent::Accused => line.counts.accused += 1,
+            AccusationEvent::Refuted => line.counts.refuted += 1,
+            AccusationEvent::Upheld => line.counts.upheld += 1,
         }
     }
 
     fn evict_least_recent_pair(&mut self) {
         let oldest = self.pairs.iter().min_by_key(|(_, line)| line.used).map(|(pair, _)| *pair);
-        let Some(PairCounts { verdicts, .. }) = oldest.and_then(|pair| self.pairs.remove(&pair)) else { return };
+        let Some(PairCounts { counts: verdicts, .. }) = oldest.and_then(|pair| self.pairs.remove(&pair)) else {
+            return;
+        };
         self.others.accused += verdicts.accused;
         self.others.refuted += verdicts.refuted;
         self.others.upheld += verdicts.upheld;
     }
 
-    pub(crate) fn pairs(&self) -> Vec<Accusations> {
-        self.pairs.iter().map(|(&(by, of), counts)| Accusations { by, of, verdicts: counts.verdicts }).collect()
+    pub(crate) fn counts_by_pair(&self) -> Vec<Accusations> {
+        self.pairs.iter().map(|(&(by, of), pair)| Accusations { by, of, counts: pair.counts }).collect()
     }
 
-    pub(crate) const fn evicted_totals(&self) -> Verdicts {
+    pub(crate) const fn evicted_totals(&self) -> AccusationCounts {
         self.others
     }
 }
@@ -97,16 +99,16 @@ mod tests {
         let mut accusation_log = AccusationLog::default();
         let first = Uuid::from_u128(1);
         let second = Uuid::from_u128(2);
-        accusation_log.note(first, second, AccusationEvent::Accused);
-        accusation_log.note(second, first, AccusationEvent::Accused);
-        accusation_log.note(first, second, AccusationEvent::Refuted);
-        for number in 10..10 + PAIRS as u128 - 1 {
-            accusation_log.note(Uuid::from_u128(number), first, AccusationEvent::Upheld);
+        accusation_log.record(first, second, AccusationEvent::Accused);
+        accusation_log.record(second, first, AccusationEvent::Accused);
+        accusation_log.record(first, second, AccusationEvent::Refuted);
+        for number in 10..10 + MAX_PAIRS as u128 - 1 {
+            accusation_log.record(Uuid::from_u128(number), first, AccusationEvent::Upheld);
         }
-        let pairs = accusation_log.pairs();
-        assert_eq!(pairs.len(), PAIRS);
+        let pairs = accusation_log.counts_by_pair();
+        assert_eq!(pairs.len(), MAX_PAIRS);
         let kept = pairs.iter().find(|line| line.by == first).expect("it was used last");
-        assert_eq!(kept.verdicts, Verdicts { accused: 1, refuted: 1, upheld: 0 });
-        assert_eq!(accusation_log.evicted_totals(), Verdicts { accused: 1, refuted: 0, upheld: 0 });
+        assert_eq!(kept.counts, AccusationCounts { accused: 1, refuted: 1, upheld: 0 });
+        assert_eq!(accusation_log.evicted_totals(), AccusationCounts { accused: 1, refuted: 0, upheld: 0 });
     }
 }

@@ -1,4 +1,5 @@
-//! Estimates for a cluster of this size: the chance that a member is probed, and how long updates take to spread.
+//! Estimates derived from the cluster size and the loss rate: the chance that a member is probed, and how long updates
+//! take to spread.
 
 use std::time::Duration;
 
@@ -8,37 +9,37 @@ const DECAY_AT: u32 = 1_024;
 /// An update counts as fully spread once the expected number of members that lack it falls below this value.
 const SPREAD: f64 = 0.5;
 
-/// An upper bound on the simulated rounds.
-const ROUNDS: u32 = 1_000;
+/// The maximum number of gossip rounds that the estimate of the dissemination time iterates over.
+const MAX_ROUNDS: u32 = 1_000;
 
 /// Estimates the datagram loss rate from the fraction of successful probes that were acked directly. A direct ack needs
 /// two datagrams to get through.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Loss {
-    answered: u32,
-    directly: u32,
+pub(crate) struct LossEstimator {
+    acked: u32,
+    acked_directly: u32,
 }
 
-impl Loss {
+impl LossEstimator {
     /// Counts a probe that was acked. `directly` is true if the target itself sent the ack by datagram.
     pub(crate) fn record_acked_probe(&mut self, directly: bool) {
-        self.answered += 1;
-        self.directly += u32::from(directly);
-        if self.answered >= DECAY_AT {
-            self.answered /= 2;
-            self.directly /= 2;
+        self.acked += 1;
+        self.acked_directly += u32::from(directly);
+        if self.acked >= DECAY_AT {
+            self.acked /= 2;
+            self.acked_directly /= 2;
         }
     }
 
     /// Returns the loss rate, from 0 to 1.
     pub(crate) fn loss_rate(self) -> f64 {
-        if self.answered == 0 { 0.0 } else { 1.0 - (f64::from(self.directly) / f64::from(self.answered)).sqrt() }
+        if self.acked == 0 { 0.0 } else { 1.0 - (f64::from(self.acked_directly) / f64::from(self.acked)).sqrt() }
     }
 }
 
 /// The chance that a member is probed within one period: `1 - (1 - 1 / (n - 1))^(n - 1)`, which approaches `1 - 1/e`
 /// (SWIM, section 3.1).
-pub(crate) fn ping_chance(members: usize) -> f64 {
+pub(crate) fn probe_probability_per_period(members: usize) -> f64 {
     let others = members.saturating_sub(1) as f64;
     if others < 1.0 {
         return 0.0;
@@ -46,14 +47,14 @@ pub(crate) fn ping_chance(members: usize) -> f64 {
     1.0 - (1.0 - 1.0 / others).powf(others)
 }
 
-/// How long an update takes to reach all members if each member that has it sends it to `fanout` random others in
-/// each round. This is an upper bound, because probes carry updates as well.
-pub(crate) fn dissemination_time(members: usize, fanout: usize, loss: f64, interval: Duration) -> Duration {
+/// Estimates how long an update takes to reach all members, if every informed member forwards it to `fanout` random
+/// members per round. This is an upper bound, because probes carry updates as well.
+pub(crate) fn estimate_dissemination_time(members: usize, fanout: usize, loss: f64, interval: Duration) -> Duration {
     let all = members as f64;
     let told = (fanout as f64 * (1.0 - loss) / (all - 1.0).max(1.0)).clamp(0.0, 1.0);
     let mut know = 1.0_f64.min(all);
     let mut rounds = 0;
-    while all - know >= SPREAD && rounds < ROUNDS {
+    while all - know >= SPREAD && rounds < MAX_ROUNDS {
         know = all - (all - know) * (1.0 - told).powf(know);
         rounds += 1;
     }
@@ -66,16 +67,16 @@ mod tests {
 
     #[test]
     fn the_ping_chance_is_that_of_the_paper() {
-        assert_eq!(ping_chance(1), 0.0);
-        assert_eq!(ping_chance(2), 1.0);
-        assert!((ping_chance(3) - 0.75).abs() < 1e-9);
-        assert!((ping_chance(10_000) - 0.632).abs() < 1e-3);
+        assert_eq!(probe_probability_per_period(1), 0.0);
+        assert_eq!(probe_probability_per_period(2), 1.0);
+        assert!((probe_probability_per_period(3) - 0.75).abs() < 1e-9);
+        assert!((probe_probability_per_period(10_000) - 0.632).abs() < 1e-3);
     }
 
     #[test]
     fn spreading_takes_logarithmic_time() {
         let tick = Duration::from_millis(200);
-        let time = |members, loss| dissemination_time(members, 3, loss, tick);
+        let time = |members, loss| estimate_dissemination_time(members, 3, loss, tick);
         assert_eq!(time(1, 0.0), Duration::ZERO);
         assert_eq!(time(2, 0.0), tick);
         // Serf's formula gives 1.4 s for 100 members and 2.0 s for 10,000, until 99 % have the update.
@@ -87,7 +88,7 @@ mod tests {
 
     #[test]
     fn loss_is_estimated_per_datagram() {
-        let mut loss = Loss::default();
+        let mut loss = LossEstimator::default();
         assert_eq!(loss.loss_rate(), 0.0);
         for number in 0..10_000 {
             // If 10 % of the datagrams are lost, 81 % of the probes are acked directly.

@@ -4,15 +4,15 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::accusations::{Accusations, Verdicts};
+use super::accusations::{AccusationCounts, Accusations};
 use super::estimates;
 use crate::swim::Swim;
-use crate::swim::detection::round_trips::BOUNDS;
+use crate::swim::detection::round_trips::HISTOGRAM_BOUNDS;
 
-/// The distribution of direct probes' round trips since the start.
+/// A histogram of the round-trip times of direct probes since startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Histogram {
-    /// Upper bounds, and how many round trips were between the previous bound and this one.
+    /// The upper bound and the count of each bucket. The counts are not cumulative.
     pub buckets: Vec<(Duration, u64)>,
     /// How many round trips were longer than the last bound.
     pub beyond: u64,
@@ -20,14 +20,14 @@ pub struct Histogram {
     pub sum: Duration,
 }
 
-/// The state of the membership at one moment.
+/// A snapshot of the protocol's gauges and estimates.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Report {
     /// Live members, including this one and suspected ones.
     pub live: usize,
     /// Suspected members.
     pub suspected: usize,
-    /// Members in the table, the dead included.
+    /// Members in the table, including dead ones.
     pub known: usize,
     /// This member's health score. 0 is healthy.
     pub health: u32,
@@ -54,15 +54,15 @@ pub struct Report {
     /// The accusation counts of the 256 most recent (accuser, accused) pairs.
     pub accusations: Vec<Accusations>,
     /// The summed counts of all pairs that were evicted from `accusations`.
-    pub other_accusations: Verdicts,
+    pub other_accusations: AccusationCounts,
 }
 
 impl Swim {
-    /// Returns the current state of the membership. It copies the accusations, so do not call it often.
+    /// Returns a snapshot of the gauges and estimates. This copies the accusation counts, so do not call it often.
     #[must_use]
-    pub fn report(&self) -> Report {
+    pub fn metrics_report(&self) -> Report {
         let parameters = &self.parameters;
-        let live = self.live();
+        let live = self.live_member_count();
         let loss = self.loss.loss_rate();
         Report {
             live,
@@ -75,20 +75,20 @@ impl Swim {
             exchanges: self.exchanges.len(),
             timers: self.timers.len(),
             round_trips: Histogram {
-                buckets: BOUNDS.into_iter().zip(self.round_trips.buckets().iter().copied()).collect(),
+                buckets: HISTOGRAM_BOUNDS.into_iter().zip(self.round_trips.buckets().iter().copied()).collect(),
                 beyond: self.round_trips.buckets().last().copied().unwrap_or_default(),
                 sum: self.round_trips.sum(),
             },
             round_trip_p99: self.round_trips.percentile(99),
             loss,
-            ping_chance: estimates::ping_chance(live),
-            dissemination_time: estimates::dissemination_time(
+            ping_chance: estimates::probe_probability_per_period(live),
+            dissemination_time: estimates::estimate_dissemination_time(
                 live,
                 parameters.gossip_fanout,
                 loss,
                 parameters.gossip_interval,
             ),
-            accusations: self.accusation_log.pairs(),
+            accusations: self.accusation_log.counts_by_pair(),
             other_accusations: self.accusation_log.evicted_totals(),
         }
     }

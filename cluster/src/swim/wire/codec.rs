@@ -20,60 +20,60 @@ impl<'a> Reader<'a> {
         self.0.is_empty()
     }
 
-    pub(super) fn bytes(&mut self, len: usize) -> Result<&'a [u8], WireError> {
+    pub(super) fn read_bytes(&mut self, len: usize) -> Result<&'a [u8], WireError> {
         let (head, rest) = self.0.split_at_checked(len).ok_or(WireError::Short)?;
         self.0 = rest;
         Ok(head)
     }
 
-    pub(super) fn rest(&mut self) -> &'a [u8] {
+    pub(super) fn read_remaining(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.0)
     }
 
-    fn array<const N: usize>(&mut self) -> Result<[u8; N], WireError> {
+    fn read_array<const N: usize>(&mut self) -> Result<[u8; N], WireError> {
         let (head, rest) = self.0.split_first_chunk().ok_or(WireError::Short)?;
         self.0 = rest;
         Ok(*head)
     }
 
-    pub(super) fn u8(&mut self) -> Result<u8, WireError> {
-        self.array().map(u8::from_le_bytes)
+    pub(super) fn read_u8(&mut self) -> Result<u8, WireError> {
+        self.read_array().map(u8::from_le_bytes)
     }
 
-    pub(super) fn u16(&mut self) -> Result<u16, WireError> {
-        self.array().map(u16::from_le_bytes)
+    pub(super) fn read_u16(&mut self) -> Result<u16, WireError> {
+        self.read_array().map(u16::from_le_bytes)
     }
 
-    pub(super) fn u32(&mut self) -> Result<u32, WireError> {
-        self.array().map(u32::from_le_bytes)
+    pub(super) fn read_u32(&mut self) -> Result<u32, WireError> {
+        self.read_array().map(u32::from_le_bytes)
     }
 
-    pub(super) fn u64(&mut self) -> Result<u64, WireError> {
-        self.array().map(u64::from_le_bytes)
+    pub(super) fn read_u64(&mut self) -> Result<u64, WireError> {
+        self.read_array().map(u64::from_le_bytes)
     }
 
-    /// An id, which must not be nil.
-    pub(super) fn id(&mut self) -> Result<Uuid, WireError> {
-        let id = self.id_or_nil()?;
+    /// Reads a member id, and rejects the nil id.
+    pub(super) fn read_id(&mut self) -> Result<Uuid, WireError> {
+        let id = self.read_id_or_nil()?;
         if id.is_nil() { Err(WireError::Malformed("nil id")) } else { Ok(id) }
     }
 
-    pub(super) fn id_or_nil(&mut self) -> Result<Uuid, WireError> {
-        self.array().map(Uuid::from_bytes)
+    pub(super) fn read_id_or_nil(&mut self) -> Result<Uuid, WireError> {
+        self.read_array().map(Uuid::from_bytes)
     }
 
-    /// Any timestamp. The caller rejects those that are too far ahead.
-    pub(super) fn timestamp(&mut self) -> Result<HlcTimestamp, WireError> {
-        self.u64().map(HlcTimestamp::from_bits)
+    /// Reads a timestamp without validating it. The caller rejects timestamps that are too far in the future.
+    pub(super) fn read_timestamp(&mut self) -> Result<HlcTimestamp, WireError> {
+        self.read_u64().map(HlcTimestamp::from_bits)
     }
 
-    pub(super) fn address(&mut self) -> Result<SocketAddr, WireError> {
-        let ip = match self.u8()? {
-            4 => IpAddr::V4(Ipv4Addr::from(self.array::<4>()?)),
-            6 => IpAddr::V6(Ipv6Addr::from(self.array::<16>()?)),
+    pub(super) fn read_address(&mut self) -> Result<SocketAddr, WireError> {
+        let ip = match self.read_u8()? {
+            4 => IpAddr::V4(Ipv4Addr::from(self.read_array::<4>()?)),
+            6 => IpAddr::V6(Ipv6Addr::from(self.read_array::<16>()?)),
             _ => return Err(WireError::Malformed("address family")),
         };
-        let address = SocketAddr::new(ip, self.u16()?);
+        let address = SocketAddr::new(ip, self.read_u16()?);
         // Reject unusable addresses. A multicast address in particular could make us send packets to a whole network.
         if crate::swim::membership::member::is_usable_address(&address) {
             Ok(address)
@@ -83,50 +83,50 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Appends to a buffer.
+/// Appends primitive values to a buffer.
 #[derive(Debug, Default)]
 pub(super) struct Writer(pub(super) Vec<u8>);
 
 impl Writer {
-    pub(super) fn u8(&mut self, value: u8) {
+    pub(super) fn write_u8(&mut self, value: u8) {
         self.0.push(value);
     }
 
-    pub(super) fn u16(&mut self, value: u16) {
+    pub(super) fn write_u16(&mut self, value: u16) {
         self.0.extend_from_slice(&value.to_le_bytes());
     }
 
-    pub(super) fn u32(&mut self, value: u32) {
+    pub(super) fn write_u32(&mut self, value: u32) {
         self.0.extend_from_slice(&value.to_le_bytes());
     }
 
-    pub(super) fn u64(&mut self, value: u64) {
+    pub(super) fn write_u64(&mut self, value: u64) {
         self.0.extend_from_slice(&value.to_le_bytes());
     }
 
-    pub(super) fn bytes(&mut self, value: &[u8]) {
+    pub(super) fn write_bytes(&mut self, value: &[u8]) {
         self.0.extend_from_slice(value);
     }
 
-    pub(super) fn id(&mut self, id: Uuid) {
-        self.bytes(id.as_bytes());
+    pub(super) fn write_id(&mut self, id: Uuid) {
+        self.write_bytes(id.as_bytes());
     }
 
-    pub(super) fn timestamp(&mut self, timestamp: HlcTimestamp) {
-        self.u64(timestamp.to_bits());
+    pub(super) fn write_timestamp(&mut self, timestamp: HlcTimestamp) {
+        self.write_u64(timestamp.to_bits());
     }
 
-    pub(super) fn address(&mut self, address: SocketAddr) {
+    pub(super) fn write_address(&mut self, address: SocketAddr) {
         match address.ip() {
             IpAddr::V4(ip) => {
-                self.u8(4);
-                self.bytes(&ip.octets());
+                self.write_u8(4);
+                self.write_bytes(&ip.octets());
             }
             IpAddr::V6(ip) => {
-                self.u8(6);
-                self.bytes(&ip.octets());
+                self.write_u8(6);
+                self.write_bytes(&ip.octets());
             }
         }
-        self.u16(address.port());
+        self.write_u16(address.port());
     }
 }

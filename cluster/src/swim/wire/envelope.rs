@@ -3,11 +3,11 @@
 use uuid::Uuid;
 
 use super::codec::{Reader, Writer};
-use super::message::{Message, is_payload};
+use super::message::{Message, is_user_message_type};
 use super::{ClusterHash, PACKET_BUDGET, SEAL_OVERHEAD, VERSIONS, WireError};
 use crate::swim::membership::hlc::HlcTimestamp;
 
-/// `MS`.
+/// The magic bytes at the start of every packet and frame.
 const MAGIC: [u8; 2] = *b"MS";
 
 /// The length of the packet header, which is never encrypted: magic, version, flags and cluster hash.
@@ -23,7 +23,7 @@ pub(crate) const FLAG_SEALED: u8 = 1;
 pub(crate) const FLAG_BOUND: u8 = 2;
 
 /// The number of bytes available for messages in one packet.
-pub(crate) const PACKET_ROOM: usize = PACKET_BUDGET - SEAL_OVERHEAD - ENVELOPE_HEAD;
+pub(crate) const MAX_MESSAGE_BYTES_PER_PACKET: usize = PACKET_BUDGET - SEAL_OVERHEAD - ENVELOPE_HEAD;
 
 /// A decoded packet or frame.
 #[derive(Debug)]
@@ -40,22 +40,23 @@ impl Envelope {
     /// Decodes a packet or frame. The messages go into the empty vector `messages`.
     ///
     /// # Errors
-    /// Some part is malformed. The caller then ignores all of it.
-    pub(crate) fn open(
+    /// If any part is malformed. The caller then ignores the whole packet or frame.
+    pub(crate) fn decode(
         bytes: &[u8],
         cluster: ClusterHash,
         max_plausible: HlcTimestamp,
         mut messages: Vec<Message>,
     ) -> Result<Self, WireError> {
-        // Any flag would change the format of what follows. Decryption has already cleared the encryption flags.
-        if check_head(bytes, cluster)? != 0 {
+        // Reject unknown flags, because a flag could change the format of the rest. The known flags concern encryption,
+        // and decryption has already cleared them.
+        if validate_header(bytes, cluster)? != 0 {
             return Err(WireError::Malformed("flags"));
         }
         let mut reader = Reader::new(bytes.get(PACKET_HEAD..).unwrap_or_default());
-        let sender = reader.id()?;
+        let sender = reader.read_id()?;
         let mut implausible = 0;
         while !reader.is_empty() {
-            match Message::read(&mut reader, max_plausible) {
+            match Message::decode(&mut reader, max_plausible) {
                 Ok(known) => messages.extend(known),
                 Err(WireError::ImplausibleTimestamp) => implausible += 1,
                 Err(error) => return Err(error),
@@ -69,29 +70,29 @@ impl Envelope {
 ///
 /// # Errors
 /// If the header belongs to another protocol, version or cluster.
-pub(crate) fn check_head(bytes: &[u8], cluster: ClusterHash) -> Result<u8, WireError> {
+pub(crate) fn validate_header(bytes: &[u8], cluster: ClusterHash) -> Result<u8, WireError> {
     let mut reader = Reader::new(bytes);
-    if reader.bytes(2)? != MAGIC {
+    if reader.read_bytes(2)? != MAGIC {
         return Err(WireError::Malformed("magic"));
     }
-    let version = reader.u8()?;
+    let version = reader.read_u8()?;
     // Release 3.4 speaks version 3, but writes 1 or 2 into frames and into packets for unknown members. Accept them, so
     // that the application sees such a member and can tell the operator to upgrade it.
     if !(1..=VERSIONS.max).contains(&version) {
         return Err(WireError::Version(version));
     }
-    let flags = reader.u8()?;
-    if reader.u64()? != cluster.to_bits() {
+    let flags = reader.read_u8()?;
+    if reader.read_u64()? != cluster.to_bits() {
         return Err(WireError::OtherCluster);
     }
     Ok(flags)
 }
 
 /// Whether a packet that this member built contains a user message or broadcast.
-pub(crate) fn carries_payload(packet: &[u8]) -> bool {
+pub(crate) fn packet_has_user_data(packet: &[u8]) -> bool {
     let mut rest = packet.get(ENVELOPE_HEAD..).unwrap_or_default();
     while let [kind, low, high, behind @ ..] = rest {
-        if is_payload(*kind) {
+        if is_user_message_type(*kind) {
             return true;
         }
         rest = behind.get(usize::from(u16::from_le_bytes([*low, *high]))..).unwrap_or_default();
@@ -100,17 +101,17 @@ pub(crate) fn carries_payload(packet: &[u8]) -> bool {
 }
 
 /// Returns a new buffer that holds the header and sender of a packet or frame.
-pub(crate) fn head(cluster: ClusterHash, sender: Uuid) -> Vec<u8> {
-    head_in(Vec::with_capacity(256), cluster, sender)
+pub(crate) fn encode_header(cluster: ClusterHash, sender: Uuid) -> Vec<u8> {
+    encode_header_into(Vec::with_capacity(256), cluster, sender)
 }
 
 /// Writes the header and sender of a packet or frame into an empty buffer.
-pub(crate) fn head_in(buffer: Vec<u8>, cluster: ClusterHash, sender: Uuid) -> Vec<u8> {
+pub(crate) fn encode_header_into(buffer: Vec<u8>, cluster: ClusterHash, sender: Uuid) -> Vec<u8> {
     let mut out = Writer(buffer);
-    out.bytes(&MAGIC);
-    out.u8(VERSIONS.min);
-    out.u8(0);
-    out.u64(cluster.to_bits());
-    out.id(sender);
+    out.write_bytes(&MAGIC);
+    out.write_u8(VERSIONS.min);
+    out.write_u8(0);
+    out.write_u64(cluster.to_bits());
+    out.write_id(sender);
     out.0
 }

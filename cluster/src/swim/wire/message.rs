@@ -9,7 +9,7 @@ use uuid::Uuid;
 use super::codec::{Reader, Writer};
 use super::{MAX_METADATA, VersionRange, WireError};
 use crate::swim::membership::hlc::HlcTimestamp;
-use crate::swim::membership::lww::{Incarnation, Reason, Removal};
+use crate::swim::membership::lww::{Incarnation, Removal, RemovalReason};
 use crate::swim::{MAX_BROADCAST, MAX_MESSAGE};
 
 /// The length of a message's header, which contains its type and its length.
@@ -33,7 +33,7 @@ pub(crate) const DIGEST_LEN: usize = MESSAGE_HEAD + 8;
 /// The length of the longest user broadcast.
 pub(crate) const BROADCAST_LEN: usize = MESSAGE_HEAD + 16 + 8 + 8 + MAX_BROADCAST;
 
-/// A statement about a member.
+/// A gossiped statement about a member: that it is alive, suspected, or removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Statement {
     /// An incarnation, issued by the member itself.
@@ -47,7 +47,7 @@ pub(crate) enum Statement {
 
 impl Statement {
     /// A suspicion with one accuser.
-    pub(crate) fn suspect(id: Uuid, timestamp: HlcTimestamp, by: Uuid) -> Self {
+    pub(crate) fn new_suspicion(id: Uuid, timestamp: HlcTimestamp, by: Uuid) -> Self {
         Self::Suspect { id, timestamp, by: vec![by] }
     }
 
@@ -68,7 +68,7 @@ impl Statement {
     }
 }
 
-/// A message.
+/// A protocol message. A packet or frame contains any number of messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Message {
     /// Asks `target` for an ack.
@@ -109,7 +109,7 @@ pub(crate) enum Message {
     Digest {
         sum: u64,
     },
-    /// The sums of the buckets of the sender's digest. First message of a frame.
+    /// The per-bucket sums of the sender's digest. This is always the first message of its frame.
     Buckets {
         sums: Vec<u64>,
     },
@@ -119,17 +119,19 @@ pub(crate) enum Message {
         bucket: u16,
         rows: Vec<(Uuid, u64)>,
     },
-    /// Asks for statements about these members. First message of a frame, before the statements that the receiver
-    /// lacks.
+    /// Requests the statements about these members. This is always the first message of its frame, and is followed by
+    /// the statements that the receiver lacks.
     Want {
         ids: Vec<Uuid>,
     },
-    /// Ends an exchange of differences. First message of a frame, before the statements that were wanted.
+    /// Ends an exchange of differences. This is always the first message of its frame, and is followed by the
+    /// statements that `Want` requested.
     Sync,
-    /// The statements that follow are a page of the full state, in order of the ids. First message of a frame.
+    /// Announces that the rest of the frame is one page of the full state, sorted by member id. This is always the
+    /// first message of its frame.
     ///
-    /// The dialler asks for the members after `after`. In the response, `after` is the last member of the page.
-    /// `complete`: this is the sender's last page.
+    /// In a request, the dialler asks for the members whose ids are above `after`. In the response, `after` is the last
+    /// id on the page. `complete` is true if this is the sender's last page.
     Page {
         after: Uuid,
         complete: bool,
@@ -158,7 +160,7 @@ const REASON_LEFT: u8 = 2;
 const COMPLETE: u8 = 1;
 
 /// Whether messages of this type carry data of the application.
-pub(super) const fn is_payload(kind: u8) -> bool {
+pub(super) const fn is_user_message_type(kind: u8) -> bool {
     matches!(kind, BROADCAST | MESSAGE)
 }
 
@@ -174,11 +176,11 @@ impl Message {
     pub(crate) fn encode_into(&self, out: &mut Vec<u8>) {
         let begin = out.len();
         let mut writer = Writer(std::mem::take(out));
-        writer.u8(0);
-        writer.u16(0);
+        writer.write_u8(0);
+        writer.write_u16(0);
         let kind = self.encode_body(&mut writer);
         *out = writer.0;
-        // All messages are shorter than 64 KiB.
+        // The length always fits into 16 bits, because all messages are shorter than 64 KiB.
         let len = u16::try_from(out.len() - begin - MESSAGE_HEAD).unwrap_or(u16::MAX);
         out[begin] = kind;
         out[begin + 1..begin + MESSAGE_HEAD].copy_from_slice(&len.to_le_bytes());
@@ -187,99 +189,99 @@ impl Message {
     fn encode_body(&self, out: &mut Writer) -> u8 {
         match self {
             Self::Ping { seq, target } => {
-                out.u32(*seq);
-                out.id(*target);
+                out.write_u32(*seq);
+                out.write_id(*target);
                 PING
             }
             Self::Ack { seq, subject } => {
-                out.u32(*seq);
-                out.id(*subject);
+                out.write_u32(*seq);
+                out.write_id(*subject);
                 ACK
             }
             Self::PingReq { seq, target, address } => {
-                out.u32(*seq);
-                out.id(*target);
-                out.address(*address);
+                out.write_u32(*seq);
+                out.write_id(*target);
+                out.write_address(*address);
                 PING_REQ
             }
             Self::Statement(Statement::Alive { id, incarnation }) => {
-                out.id(*id);
-                out.timestamp(incarnation.timestamp);
-                out.u64(incarnation.boot);
-                out.address(incarnation.address);
-                out.u8(incarnation.versions.min);
-                out.u8(incarnation.versions.max);
-                out.bytes(&incarnation.metadata);
+                out.write_id(*id);
+                out.write_timestamp(incarnation.timestamp);
+                out.write_u64(incarnation.boot);
+                out.write_address(incarnation.address);
+                out.write_u8(incarnation.versions.min);
+                out.write_u8(incarnation.versions.max);
+                out.write_bytes(&incarnation.metadata);
                 ALIVE
             }
             Self::Statement(Statement::Suspect { id, timestamp, by }) => {
-                out.id(*id);
-                out.timestamp(*timestamp);
+                out.write_id(*id);
+                out.write_timestamp(*timestamp);
                 for by in by.iter().take(MAX_ACCUSERS) {
-                    out.id(*by);
+                    out.write_id(*by);
                 }
                 SUSPECT
             }
             Self::Statement(Statement::Removed { id, removal, age_secs }) => {
-                out.id(*id);
-                out.timestamp(removal.timestamp);
-                out.u8(match removal.reason {
-                    Reason::Failed => REASON_FAILED,
-                    Reason::Left => REASON_LEFT,
+                out.write_id(*id);
+                out.write_timestamp(removal.timestamp);
+                out.write_u8(match removal.reason {
+                    RemovalReason::Failed => REASON_FAILED,
+                    RemovalReason::Left => REASON_LEFT,
                 });
-                out.u32(*age_secs);
+                out.write_u32(*age_secs);
                 REMOVED
             }
             Self::Broadcast { origin, boot, seq, payload } => {
-                out.id(*origin);
-                out.u64(*boot);
-                out.u64(*seq);
-                out.bytes(payload);
+                out.write_id(*origin);
+                out.write_u64(*boot);
+                out.write_u64(*seq);
+                out.write_bytes(payload);
                 BROADCAST
             }
             Self::Direct { to, payload } => {
-                out.id(*to);
-                out.bytes(payload);
+                out.write_id(*to);
+                out.write_bytes(payload);
                 MESSAGE
             }
             Self::Nack { seq, subject } => {
-                out.u32(*seq);
-                out.id(*subject);
+                out.write_u32(*seq);
+                out.write_id(*subject);
                 NACK
             }
             Self::Digest { sum } => {
-                out.u64(*sum);
+                out.write_u64(*sum);
                 DIGEST
             }
             Self::Buckets { sums } => {
                 for sum in sums.iter() {
-                    out.u64(*sum);
+                    out.write_u64(*sum);
                 }
                 BUCKETS
             }
             Self::Hashes { buckets, bucket, rows } => {
-                out.u16(*buckets);
-                out.u16(*bucket);
+                out.write_u16(*buckets);
+                out.write_u16(*bucket);
                 for (id, hash) in rows {
-                    out.id(*id);
-                    out.u64(*hash);
+                    out.write_id(*id);
+                    out.write_u64(*hash);
                 }
                 HASHES
             }
             Self::Want { ids } => {
                 for id in ids.iter() {
-                    out.id(*id);
+                    out.write_id(*id);
                 }
                 WANT
             }
             Self::Sync => {
                 // No flag is defined, but release 3.8 expects this byte.
-                out.u8(0);
+                out.write_u8(0);
                 SYNC
             }
             Self::Page { after, complete } => {
-                out.u8(if *complete { COMPLETE } else { 0 });
-                out.id(*after);
+                out.write_u8(if *complete { COMPLETE } else { 0 });
+                out.write_id(*after);
                 PAGE
             }
         }
@@ -287,35 +289,35 @@ impl Message {
 
     /// Decodes one message, or returns `None` for an unknown type. Extra bytes after the known fields are from a later
     /// version and are skipped, unless the body ends in a payload.
-    pub(super) fn read(reader: &mut Reader<'_>, max_plausible: HlcTimestamp) -> Result<Option<Self>, WireError> {
-        let kind = reader.u8()?;
-        let len = reader.u16()?;
-        let mut body = Reader::new(reader.bytes(usize::from(len))?);
+    pub(super) fn decode(reader: &mut Reader<'_>, max_plausible: HlcTimestamp) -> Result<Option<Self>, WireError> {
+        let kind = reader.read_u8()?;
+        let len = reader.read_u16()?;
+        let mut body = Reader::new(reader.read_bytes(usize::from(len))?);
         let message = match kind {
-            PING => Self::Ping { seq: body.u32()?, target: body.id()? },
-            ACK => Self::Ack { seq: body.u32()?, subject: body.id()? },
-            PING_REQ => Self::PingReq { seq: body.u32()?, target: body.id()?, address: body.address()? },
+            PING => Self::Ping { seq: body.read_u32()?, target: body.read_id()? },
+            ACK => Self::Ack { seq: body.read_u32()?, subject: body.read_id()? },
+            PING_REQ => Self::PingReq { seq: body.read_u32()?, target: body.read_id()?, address: body.read_address()? },
             ALIVE => Self::Statement(read_alive(&mut body)?),
             SUSPECT => Self::Statement(read_suspect(&mut body)?),
             REMOVED => Self::Statement(read_removed(&mut body)?),
             BROADCAST => Self::Broadcast {
-                origin: body.id()?,
-                boot: body.u64()?,
-                seq: body.u64()?,
-                payload: copy_payload(body.rest(), MAX_BROADCAST)?,
+                origin: body.read_id()?,
+                boot: body.read_u64()?,
+                seq: body.read_u64()?,
+                payload: copy_payload(body.read_remaining(), MAX_BROADCAST)?,
             },
-            MESSAGE => Self::Direct { to: body.id()?, payload: copy_payload(body.rest(), MAX_MESSAGE)? },
-            NACK => Self::Nack { seq: body.u32()?, subject: body.id()? },
-            DIGEST => Self::Digest { sum: body.u64()? },
-            BUCKETS => Self::Buckets { sums: read_until_end(&mut body, |body| body.u64())? },
+            MESSAGE => Self::Direct { to: body.read_id()?, payload: copy_payload(body.read_remaining(), MAX_MESSAGE)? },
+            NACK => Self::Nack { seq: body.read_u32()?, subject: body.read_id()? },
+            DIGEST => Self::Digest { sum: body.read_u64()? },
+            BUCKETS => Self::Buckets { sums: read_until_end(&mut body, |body| body.read_u64())? },
             HASHES => Self::Hashes {
-                buckets: body.u16()?,
-                bucket: body.u16()?,
-                rows: read_until_end(&mut body, |body| Ok((body.id()?, body.u64()?)))?,
+                buckets: body.read_u16()?,
+                bucket: body.read_u16()?,
+                rows: read_until_end(&mut body, |body| Ok((body.read_id()?, body.read_u64()?)))?,
             },
-            WANT => Self::Want { ids: read_until_end(&mut body, |body| body.id())? },
+            WANT => Self::Want { ids: read_until_end(&mut body, |body| body.read_id())? },
             SYNC => Self::Sync,
-            PAGE => Self::Page { complete: body.u8()? & COMPLETE != 0, after: body.id_or_nil()? },
+            PAGE => Self::Page { complete: body.read_u8()? & COMPLETE != 0, after: body.read_id_or_nil()? },
             _ => return Ok(None),
         };
         match &message {
@@ -325,8 +327,8 @@ impl Message {
     }
 }
 
-/// Calls `one` repeatedly until `body` is exhausted, and collects the values. A body has at most 64 KiB, which bounds
-/// the result.
+/// Calls the decoder `one` repeatedly until `body` is exhausted, and collects the values. The result is bounded,
+/// because a message body has at most 64 KiB.
 fn read_until_end<T>(
     body: &mut Reader<'_>,
     mut one: impl FnMut(&mut Reader<'_>) -> Result<T, WireError>,
@@ -339,37 +341,37 @@ fn read_until_end<T>(
 }
 
 fn read_alive(body: &mut Reader<'_>) -> Result<Statement, WireError> {
-    let id = body.id()?;
-    let timestamp = body.timestamp()?;
-    let boot = body.u64()?;
-    let address = body.address()?;
-    let versions = VersionRange { min: body.u8()?, max: body.u8()? };
+    let id = body.read_id()?;
+    let timestamp = body.read_timestamp()?;
+    let boot = body.read_u64()?;
+    let address = body.read_address()?;
+    let versions = VersionRange { min: body.read_u8()?, max: body.read_u8()? };
     if versions.min == 0 || versions.min > versions.max {
         return Err(WireError::Malformed("version range"));
     }
-    let metadata = check_max_len(body.rest(), MAX_METADATA)?.into();
+    let metadata = check_max_len(body.read_remaining(), MAX_METADATA)?.into();
     Ok(Statement::Alive { id, incarnation: Arc::new(Incarnation { timestamp, boot, address, versions, metadata }) })
 }
 
 fn read_suspect(body: &mut Reader<'_>) -> Result<Statement, WireError> {
-    let id = body.id()?;
-    let timestamp = body.timestamp()?;
-    let mut by = vec![body.id()?];
+    let id = body.read_id()?;
+    let timestamp = body.read_timestamp()?;
+    let mut by = vec![body.read_id()?];
     while by.len() < MAX_ACCUSERS && !body.is_empty() {
-        by.push(body.id()?);
+        by.push(body.read_id()?);
     }
     Ok(Statement::Suspect { id, timestamp, by })
 }
 
 fn read_removed(body: &mut Reader<'_>) -> Result<Statement, WireError> {
-    let id = body.id()?;
-    let timestamp = body.timestamp()?;
-    let reason = match body.u8()? {
-        REASON_FAILED => Reason::Failed,
-        REASON_LEFT => Reason::Left,
+    let id = body.read_id()?;
+    let timestamp = body.read_timestamp()?;
+    let reason = match body.read_u8()? {
+        REASON_FAILED => RemovalReason::Failed,
+        REASON_LEFT => RemovalReason::Left,
         _ => return Err(WireError::Malformed("reason of a removal")),
     };
-    Ok(Statement::Removed { id, removal: Removal { timestamp, reason }, age_secs: body.u32()? })
+    Ok(Statement::Removed { id, removal: Removal { timestamp, reason }, age_secs: body.read_u32()? })
 }
 
 /// Copies a payload, so that it does not keep a large frame buffer alive.

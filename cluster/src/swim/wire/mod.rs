@@ -13,8 +13,8 @@ mod tests;
 use std::fmt;
 
 pub(crate) use envelope::{
-    ENVELOPE_HEAD, Envelope, FLAG_BOUND, FLAG_SEALED, PACKET_HEAD, PACKET_ROOM, carries_payload, check_head, head,
-    head_in,
+    ENVELOPE_HEAD, Envelope, FLAG_BOUND, FLAG_SEALED, MAX_MESSAGE_BYTES_PER_PACKET, PACKET_HEAD, encode_header,
+    encode_header_into, packet_has_user_data, validate_header,
 };
 pub(crate) use message::{ACCUSATION_LEN, BROADCAST_LEN, DIGEST_LEN, MIN_STATEMENT, Message, PROBE_LEN, Statement};
 pub use preface::{Preface, PrefaceError, PrefaceResponse, Refusal, StreamKind};
@@ -40,7 +40,7 @@ pub struct VersionRange {
 impl VersionRange {
     /// The newest version in both ranges.
     #[must_use]
-    pub fn common(self, other: Self) -> Option<u8> {
+    pub fn highest_common_version(self, other: Self) -> Option<u8> {
         let version = self.max.min(other.max);
         (version >= self.min && version >= other.min).then_some(version)
     }
@@ -60,17 +60,17 @@ pub struct ClusterHash(u64);
 impl ClusterHash {
     /// The hash of a name.
     #[must_use]
-    pub fn of(name: &str) -> Self {
+    pub fn from_name(name: &str) -> Self {
         Self(fnv1a(name.as_bytes()))
     }
 
-    /// From the bits on the wire.
+    /// Creates a hash from its wire representation.
     #[must_use]
     pub const fn from_bits(bits: u64) -> Self {
         Self(bits)
     }
 
-    /// The bits on the wire.
+    /// Returns the wire representation.
     #[must_use]
     pub const fn to_bits(self) -> u64 {
         self.0
@@ -83,20 +83,21 @@ impl fmt::Display for ClusterHash {
     }
 }
 
-/// The longest datagram. With IPv6 and UDP headers and 52 bytes for a tunnel, it fits into an Ethernet frame.
+/// The maximum size of a datagram. It fits into an Ethernet frame together with the IPv6 and UDP headers and 52 bytes
+/// of tunnel overhead.
 pub const PACKET_BUDGET: usize = 1_400;
 
 /// The maximum size of a frame's body, enough for 25,000 members with metadata of the maximum size.
 pub const MAX_FRAME: usize = 16 << 20;
 
-/// The number of bytes before a frame's body.
+/// The size of a frame's length prefix.
 pub const FRAME_HEAD: usize = 4;
 
 /// Encodes the length prefix of a frame.
 ///
 /// # Errors
-/// The body is longer than [`MAX_FRAME`].
-pub fn frame_head(body: &[u8]) -> Result<[u8; FRAME_HEAD], FrameTooLong> {
+/// If the body is longer than [`MAX_FRAME`].
+pub fn encode_frame_length(body: &[u8]) -> Result<[u8; FRAME_HEAD], FrameTooLong> {
     match u32::try_from(body.len()) {
         Ok(len) if body.len() <= MAX_FRAME => Ok(len.to_le_bytes()),
         _ => Err(FrameTooLong { len: body.len() }),
@@ -107,37 +108,37 @@ pub fn frame_head(body: &[u8]) -> Result<[u8; FRAME_HEAD], FrameTooLong> {
 /// instead of allocating the full length up front.
 ///
 /// # Errors
-/// The body is longer than [`MAX_FRAME`]. Close the stream.
-pub const fn frame_len(head: [u8; FRAME_HEAD]) -> Result<usize, FrameTooLong> {
+/// If the body is longer than [`MAX_FRAME`]. The caller should close the stream.
+pub const fn decode_frame_length(head: [u8; FRAME_HEAD]) -> Result<usize, FrameTooLong> {
     let len = u32::from_le_bytes(head) as usize;
     if len > MAX_FRAME { Err(FrameTooLong { len }) } else { Ok(len) }
 }
 
 /// A frame longer than [`MAX_FRAME`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the frame has {len} bytes: the maximum is {MAX_FRAME}")]
+#[error("frame too large: {len} bytes, but the maximum is {MAX_FRAME}")]
 pub struct FrameTooLong {
     /// The frame's length.
     pub len: usize,
 }
 
-/// The space that encryption takes in a packet: 8 bytes for the name of the key, 24 for the nonce and 16 for the tag.
-/// It is reserved in all packets, so encryption never makes one too long.
+/// The overhead of encryption in a packet: 8 bytes for the key name, 24 for the nonce and 16 for the tag. This space is
+/// reserved in every packet, so encryption never pushes a packet over the size limit.
 pub const SEAL_OVERHEAD: usize = 48;
 
 // The longest broadcast fits alongside a ping, a digest and an accusation.
-const _: () = assert!(BROADCAST_LEN + PROBE_LEN + DIGEST_LEN + ACCUSATION_LEN <= PACKET_ROOM);
+const _: () = assert!(BROADCAST_LEN + PROBE_LEN + DIGEST_LEN + ACCUSATION_LEN <= MAX_MESSAGE_BYTES_PER_PACKET);
 
 /// Why a packet or frame cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum WireError {
-    #[error("truncated")]
+    #[error("truncated packet")]
     Short,
-    #[error("malformed: {0}")]
+    #[error("malformed packet: {0}")]
     Malformed(&'static str),
-    #[error("protocol version {0}")]
+    #[error("unsupported protocol version {0}")]
     Version(u8),
-    #[error("belongs to a different cluster")]
+    #[error("packet belongs to a different cluster")]
     OtherCluster,
     #[error("timestamp is years in the future")]
     ImplausibleTimestamp,

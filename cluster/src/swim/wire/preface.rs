@@ -6,27 +6,27 @@ use uuid::Uuid;
 use super::sum::crc8;
 use super::{ClusterHash, VERSIONS, VersionRange};
 
-/// `MSTR`.
+/// The magic bytes at the start of an unencrypted stream.
 const MAGIC: [u8; 4] = *b"MSTR";
 
 /// The position of the checksum in a preface.
-const SUM: usize = 7;
+const CHECKSUM_OFFSET: usize = 7;
 
 /// The purpose of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum StreamKind {
-    /// An exchange of the membership (0).
+    /// A membership state exchange (kind 0).
     Exchange,
-    /// A probe of a member that does not respond to datagrams (1).
+    /// A TCP probe of a member that does not respond to datagrams (kind 1).
     Probe,
     /// Reserved (2 to 15). Release 3.8 sends key management requests as kind 2, so that number must not be reused.
     Reserved(u8),
-    /// For the application (16 to 255).
+    /// An application-defined stream (kinds 16 to 255).
     Application(u8),
 }
 
 impl StreamKind {
-    /// From the byte on the wire.
+    /// Decodes a stream kind from its wire representation.
     #[must_use]
     pub const fn from_byte(byte: u8) -> Self {
         match byte {
@@ -37,7 +37,7 @@ impl StreamKind {
         }
     }
 
-    /// The byte on the wire.
+    /// Returns the wire representation.
     #[must_use]
     pub const fn to_byte(self) -> u8 {
         match self {
@@ -48,7 +48,7 @@ impl StreamKind {
     }
 }
 
-/// The first bytes of a stream, from the dialler.
+/// The header that the dialler sends at the start of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Preface {
     /// The versions that the dialler speaks.
@@ -59,7 +59,8 @@ pub struct Preface {
     pub cluster: ClusterHash,
     /// The dialler's id.
     pub sender: Uuid,
-    /// The id of the member to reach, or nil for any. A member with another id refuses the stream.
+    /// The id of the member that the dialler expects to reach, or nil if any member will do. A member with a different
+    /// id refuses the stream.
     pub target: Uuid,
 }
 
@@ -67,7 +68,7 @@ impl Preface {
     /// Length on the wire.
     pub const LEN: usize = 48;
 
-    /// A preface with the versions of this build.
+    /// Creates a preface that offers the protocol versions of this build.
     #[must_use]
     pub const fn new(kind: StreamKind, cluster: ClusterHash, sender: Uuid, target: Option<Uuid>) -> Self {
         let target = match target {
@@ -88,12 +89,12 @@ impl Preface {
         out[8..16].copy_from_slice(&self.cluster.to_bits().to_le_bytes());
         out[16..32].copy_from_slice(self.sender.as_bytes());
         out[32..].copy_from_slice(self.target.as_bytes());
-        out[SUM] = Self::checksum(&out);
+        out[CHECKSUM_OFFSET] = Self::checksum(&out);
         out
     }
 
     fn checksum(bytes: &[u8; Self::LEN]) -> u8 {
-        crc8(bytes[..SUM].iter().chain(&bytes[SUM + 1..]).copied())
+        crc8(bytes[..CHECKSUM_OFFSET].iter().chain(&bytes[CHECKSUM_OFFSET + 1..]).copied())
     }
 
     /// Decodes a preface and verifies its checksum.
@@ -125,26 +126,26 @@ impl Preface {
         })
     }
 
-    /// Builds the response of member `me` of `cluster`. The caller must refuse kinds that it does not serve, and
-    /// streams beyond its limit.
+    /// Checks this preface against the acceptor's cluster and id, `me`, and builds the response. The caller must still
+    /// refuse stream kinds that it does not serve, and streams beyond its limit.
     #[must_use]
-    pub fn respond(&self, cluster: ClusterHash, me: Uuid) -> PrefaceResponse {
+    pub fn build_response(&self, cluster: ClusterHash, me: Uuid) -> PrefaceResponse {
         let verdict = if self.cluster != cluster {
             Err(Refusal::OtherCluster)
         } else if !self.target.is_nil() && self.target != me {
-            Err(Refusal::NotMe)
+            Err(Refusal::WrongMember)
         } else {
-            VERSIONS.common(self.versions).ok_or(Refusal::Version)
+            VERSIONS.highest_common_version(self.versions).ok_or(Refusal::Version)
         };
-        PrefaceResponse { verdict, versions: VERSIONS, sender: me }
+        PrefaceResponse { result: verdict, versions: VERSIONS, sender: me }
     }
 }
 
 /// The acceptor's response to a [`Preface`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PrefaceResponse {
-    /// The version to speak, or the reason for the refusal.
-    pub verdict: Result<u8, Refusal>,
+    /// The negotiated protocol version, or the reason why the stream was refused.
+    pub result: Result<u8, Refusal>,
     /// The versions that the acceptor speaks.
     pub versions: VersionRange,
     /// The acceptor's id.
@@ -157,8 +158,8 @@ impl PrefaceResponse {
 
     /// Builds a response that refuses the stream.
     #[must_use]
-    pub const fn refuse(why: Refusal, me: Uuid) -> Self {
-        Self { verdict: Err(why), versions: VERSIONS, sender: me }
+    pub const fn new_refusal(why: Refusal, me: Uuid) -> Self {
+        Self { result: Err(why), versions: VERSIONS, sender: me }
     }
 
     /// Encodes the response for the wire.
@@ -166,7 +167,7 @@ impl PrefaceResponse {
     pub fn encode(&self) -> [u8; Self::LEN] {
         let mut out = [0; Self::LEN];
         out[..4].copy_from_slice(&MAGIC);
-        match self.verdict {
+        match self.result {
             Ok(version) => out[4] = version,
             Err(why) => out[5] = why.to_byte(),
         }
@@ -194,10 +195,10 @@ impl PrefaceResponse {
         let versions = VersionRange { min: *min, max: *max };
         // The version must be the highest one in both ranges. Otherwise a flipped bit would let the two sides speak
         // different versions.
-        if verdict.is_ok_and(|version| VERSIONS.common(versions) != Some(version)) {
+        if verdict.is_ok_and(|version| VERSIONS.highest_common_version(versions) != Some(version)) {
             return Err(PrefaceError::Malformed);
         }
-        Ok(Self { verdict, versions, sender: parse_uuid(sender)? })
+        Ok(Self { result: verdict, versions, sender: parse_uuid(sender)? })
     }
 }
 
@@ -209,25 +210,26 @@ fn parse_uuid(bytes: &[u8]) -> Result<Uuid, PrefaceError> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// There is no common version (1). Upgrade the older side.
-    #[error("the two sides have no protocol version in common")]
+    #[error("no common protocol version; upgrade the older member")]
     Version,
     /// The acceptor's cluster has another name (2).
-    #[error("it belongs to a cluster with a different name")]
+    #[error("cluster name mismatch")]
     OtherCluster,
-    /// The acceptor has another id (3). The member has moved, or another one uses its address now.
-    #[error("it is not the expected member")]
-    NotMe,
+    /// The acceptor does not have the expected id (3). The expected member has moved, or a different member now uses
+    /// its address.
+    #[error("member id mismatch")]
+    WrongMember,
     /// The acceptor does not serve this kind of stream (4).
-    #[error("it does not serve streams of this kind")]
-    Kind,
+    #[error("unsupported stream kind")]
+    UnsupportedKind,
     /// The acceptor has too many streams (5). Retry later.
-    #[error("it has too many streams")]
+    #[error("too many open streams")]
     Busy,
     /// The acceptor is stopping (6).
-    #[error("it is stopping")]
+    #[error("the member is shutting down")]
     Stopping,
-    /// A reason from a later version.
-    #[error("it refused for a reason that this version does not know ({0})")]
+    /// A reason code that only a newer release knows.
+    #[error("unknown reason code {0}")]
     Other(u8),
 }
 
@@ -236,8 +238,8 @@ impl Refusal {
         match self {
             Self::Version => 1,
             Self::OtherCluster => 2,
-            Self::NotMe => 3,
-            Self::Kind => 4,
+            Self::WrongMember => 3,
+            Self::UnsupportedKind => 4,
             Self::Busy => 5,
             Self::Stopping => 6,
             Self::Other(byte) => byte,
@@ -248,8 +250,8 @@ impl Refusal {
         match byte {
             1 => Self::Version,
             2 => Self::OtherCluster,
-            3 => Self::NotMe,
-            4 => Self::Kind,
+            3 => Self::WrongMember,
+            4 => Self::UnsupportedKind,
             5 => Self::Busy,
             6 => Self::Stopping,
             byte => Self::Other(byte),
@@ -257,18 +259,18 @@ impl Refusal {
     }
 }
 
-/// The head of a stream is invalid.
+/// The reason why a stream's preface, or the response to it, is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PrefaceError {
     /// The stream does not begin with the magic bytes.
-    #[error("the other side does not speak this protocol")]
+    #[error("the peer does not speak the Muster peer protocol")]
     Magic,
     /// A field other than the magic bytes is invalid.
-    #[error("the head of the stream is malformed")]
+    #[error("malformed stream handshake")]
     Malformed,
     /// The peer's response is not encrypted with our key.
-    #[error("its response is not encrypted with our key")]
-    Seal,
+    #[error("failed to decrypt the handshake response with the cluster key")]
+    WrongKey,
 }
 
 #[cfg(test)]
@@ -278,19 +280,19 @@ mod tests {
     use super::*;
 
     fn preface() -> Preface {
-        let cluster = ClusterHash::of("muster");
+        let cluster = ClusterHash::from_name("muster");
         Preface::new(StreamKind::Application(17), cluster, Uuid::from_u128(1), Some(Uuid::from_u128(2)))
     }
 
     #[test]
     fn prefaces_and_answers_round_trip() {
         assert_eq!(Preface::decode(&preface().encode()), Ok(preface()));
-        let cluster = ClusterHash::of("muster");
+        let cluster = ClusterHash::from_name("muster");
         for response in [
-            preface().respond(cluster, Uuid::from_u128(2)),
-            preface().respond(cluster, Uuid::from_u128(3)),
-            preface().respond(ClusterHash::of("other"), Uuid::from_u128(2)),
-            PrefaceResponse::refuse(Refusal::Busy, Uuid::from_u128(2)),
+            preface().build_response(cluster, Uuid::from_u128(2)),
+            preface().build_response(cluster, Uuid::from_u128(3)),
+            preface().build_response(ClusterHash::from_name("other"), Uuid::from_u128(2)),
+            PrefaceResponse::new_refusal(Refusal::Busy, Uuid::from_u128(2)),
         ] {
             assert_eq!(PrefaceResponse::decode(&response.encode()), Ok(response));
         }
@@ -298,14 +300,17 @@ mod tests {
 
     #[test]
     fn only_the_target_accepts_a_preface() {
-        let cluster = ClusterHash::of("muster");
-        assert_eq!(preface().respond(cluster, Uuid::from_u128(2)).verdict, Ok(VERSIONS.max));
-        assert_eq!(preface().respond(cluster, Uuid::from_u128(3)).verdict, Err(Refusal::NotMe));
-        assert_eq!(preface().respond(ClusterHash::of("x"), Uuid::from_u128(2)).verdict, Err(Refusal::OtherCluster));
+        let cluster = ClusterHash::from_name("muster");
+        assert_eq!(preface().build_response(cluster, Uuid::from_u128(2)).result, Ok(VERSIONS.max));
+        assert_eq!(preface().build_response(cluster, Uuid::from_u128(3)).result, Err(Refusal::WrongMember));
+        assert_eq!(
+            preface().build_response(ClusterHash::from_name("x"), Uuid::from_u128(2)).result,
+            Err(Refusal::OtherCluster)
+        );
         let newer = Preface { versions: VersionRange { min: 7, max: 9 }, ..preface() };
-        assert_eq!(newer.respond(cluster, Uuid::from_u128(2)).verdict, Err(Refusal::Version));
+        assert_eq!(newer.build_response(cluster, Uuid::from_u128(2)).result, Err(Refusal::Version));
         let anyone = Preface { target: Uuid::nil(), ..preface() };
-        assert_eq!(anyone.respond(cluster, Uuid::from_u128(3)).verdict, Ok(VERSIONS.max));
+        assert_eq!(anyone.build_response(cluster, Uuid::from_u128(3)).result, Ok(VERSIONS.max));
     }
 
     #[test]
@@ -321,7 +326,7 @@ mod tests {
     fn only_members_that_speak_version_3_are_accepted() {
         let verdict = |max| {
             let preface = Preface { versions: VersionRange { min: 1, max }, ..preface() };
-            preface.respond(ClusterHash::of("muster"), Uuid::from_u128(2)).verdict
+            preface.build_response(ClusterHash::from_name("muster"), Uuid::from_u128(2)).result
         };
         assert_eq!(verdict(2), Err(Refusal::Version));
         assert_eq!(verdict(3), Ok(3));
@@ -329,7 +334,7 @@ mod tests {
 
     #[test]
     fn an_answer_with_a_wrong_version_is_refused() {
-        let response = preface().respond(ClusterHash::of("muster"), Uuid::from_u128(2));
+        let response = preface().build_response(ClusterHash::from_name("muster"), Uuid::from_u128(2));
         // The agreed version and the low bits of the acceptor's versions. A flip in a higher bit does not change the
         // agreed version.
         for (byte, bits) in [(4, 0..8), (7, 0..2)] {

@@ -15,28 +15,29 @@ pub(crate) const SUM_LEN: usize = 3 + 4;
 
 /// The type and length bytes that begin the checksum message.
 const HEAD: [u8; 3] = [SUM, 4, 0];
-const AT: usize = ENVELOPE_HEAD + HEAD.len();
+const CHECKSUM_OFFSET: usize = ENVELOPE_HEAD + HEAD.len();
 
 /// Inserts a checksum before all other messages.
-pub(crate) fn put(packet: &mut Vec<u8>) {
+pub(crate) fn insert_checksum(packet: &mut Vec<u8>) {
     let len = packet.len();
     packet.resize(len + SUM_LEN, 0);
     packet.copy_within(ENVELOPE_HEAD..len, ENVELOPE_HEAD + SUM_LEN);
-    packet[ENVELOPE_HEAD..AT].copy_from_slice(&HEAD);
-    let sum = sum(packet);
-    packet[AT..AT + 4].copy_from_slice(&sum);
+    packet[ENVELOPE_HEAD..CHECKSUM_OFFSET].copy_from_slice(&HEAD);
+    let sum = compute_checksum(packet);
+    packet[CHECKSUM_OFFSET..CHECKSUM_OFFSET + 4].copy_from_slice(&sum);
 }
 
 /// Whether the packet has a correct checksum.
-pub(crate) fn verify(packet: &[u8]) -> bool {
-    packet.get(ENVELOPE_HEAD..AT) == Some(&HEAD) && packet.get(AT..AT + 4) == Some(&sum(packet))
+pub(crate) fn has_valid_checksum(packet: &[u8]) -> bool {
+    packet.get(ENVELOPE_HEAD..CHECKSUM_OFFSET) == Some(&HEAD)
+        && packet.get(CHECKSUM_OFFSET..CHECKSUM_OFFSET + 4) == Some(&compute_checksum(packet))
 }
 
-/// The checksum of everything except the checksum itself.
-fn sum(packet: &[u8]) -> [u8; 4] {
+/// Computes the CRC-32 of the whole packet, skipping the four bytes that store the checksum.
+fn compute_checksum(packet: &[u8]) -> [u8; 4] {
     let mut hasher = crc32fast::Hasher::new();
-    hasher.update(packet.get(..AT).unwrap_or(packet));
-    hasher.update(packet.get(AT + 4..).unwrap_or_default());
+    hasher.update(packet.get(..CHECKSUM_OFFSET).unwrap_or(packet));
+    hasher.update(packet.get(CHECKSUM_OFFSET + 4..).unwrap_or_default());
     hasher.finalize().to_le_bytes()
 }
 
@@ -54,17 +55,17 @@ mod tests {
     fn every_flipped_bit_is_detected() {
         let plain: Vec<u8> = (0..100).collect();
         let mut packet = plain.clone();
-        put(&mut packet);
-        assert!(verify(&packet));
+        insert_checksum(&mut packet);
+        assert!(has_valid_checksum(&packet));
         assert_eq!(packet.len(), plain.len() + SUM_LEN);
         assert_eq!((&packet[..ENVELOPE_HEAD], &packet[ENVELOPE_HEAD + SUM_LEN..]), plain.split_at(ENVELOPE_HEAD));
         for bit in 0..packet.len() * 8 {
             let mut flipped = packet.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert!(!verify(&flipped), "bit {bit}");
+            assert!(!has_valid_checksum(&flipped), "bit {bit}");
         }
         for len in 0..packet.len() {
-            assert!(!verify(&packet[..len]), "{len} bytes");
+            assert!(!has_valid_checksum(&packet[..len]), "{len} bytes");
         }
     }
 

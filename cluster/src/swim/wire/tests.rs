@@ -10,7 +10,7 @@ use uuid::Uuid;
 use super::message::MAX_ACCUSERS;
 use super::*;
 use crate::swim::membership::hlc::HlcTimestamp;
-use crate::swim::membership::lww::{Incarnation, Reason, Removal};
+use crate::swim::membership::lww::{Incarnation, Removal, RemovalReason};
 use crate::swim::{MAX_BROADCAST, MAX_MESSAGE};
 
 const CLUSTER: ClusterHash = ClusterHash::from_bits(7);
@@ -55,7 +55,7 @@ fn statement() -> impl Strategy<Value = Statement> {
         (id(), timestamp(), any::<bool>(), any::<u32>()).prop_map(|(id, timestamp, left, age_secs)| {
             Statement::Removed {
                 id,
-                removal: Removal { timestamp, reason: if left { Reason::Left } else { Reason::Failed } },
+                removal: Removal { timestamp, reason: if left { RemovalReason::Left } else { RemovalReason::Failed } },
                 age_secs,
             }
         }),
@@ -84,7 +84,7 @@ fn message() -> impl Strategy<Value = Message> {
 }
 
 fn packet(messages: &[Message]) -> Vec<u8> {
-    let mut out = head(CLUSTER, Uuid::from_u128(1));
+    let mut out = encode_header(CLUSTER, Uuid::from_u128(1));
     for message in messages {
         out.extend_from_slice(&message.encode());
     }
@@ -92,7 +92,7 @@ fn packet(messages: &[Message]) -> Vec<u8> {
 }
 
 fn open(bytes: Vec<u8>) -> Result<Envelope, WireError> {
-    Envelope::open(&bytes, CLUSTER, ANY, Vec::new())
+    Envelope::decode(&bytes, CLUSTER, ANY, Vec::new())
 }
 
 proptest! {
@@ -125,7 +125,7 @@ proptest! {
 
     #[test]
     fn frames_are_bounded(head: [u8; FRAME_HEAD]) {
-        if let Ok(len) = frame_len(head) {
+        if let Ok(len) = decode_frame_length(head) {
             prop_assert!(len <= MAX_FRAME);
         }
     }
@@ -171,7 +171,7 @@ fn a_timestamp_far_ahead_drops_one_statement_only() {
         })
     };
     let bytes = packet(&[suspect(11), suspect(10)]);
-    let envelope = Envelope::open(&bytes, CLUSTER, HlcTimestamp::from_bits(10), Vec::new()).expect("readable");
+    let envelope = Envelope::decode(&bytes, CLUSTER, HlcTimestamp::from_bits(10), Vec::new()).expect("readable");
     assert_eq!((envelope.messages, envelope.implausible), (vec![suspect(10)], 1));
 }
 
@@ -191,7 +191,7 @@ fn length_constants_are_correct() {
     let id = Uuid::from_u128(1);
     let suspect = Statement::Suspect { id, timestamp: ANY, by: vec![id; MAX_ACCUSERS] };
     assert_eq!(Message::Statement(suspect).encode().len(), ACCUSATION_LEN);
-    let removal = Removal { timestamp: ANY, reason: Reason::Left };
+    let removal = Removal { timestamp: ANY, reason: RemovalReason::Left };
     assert!(Message::Statement(Statement::Removed { id, removal, age_secs: 1 }).encode().len() <= ACCUSATION_LEN);
     let payload = Bytes::from(vec![0; MAX_BROADCAST]);
     assert_eq!(Message::Broadcast { origin: id, boot: 1, seq: 1, payload }.encode().len(), BROADCAST_LEN);
@@ -203,5 +203,8 @@ fn length_constants_are_correct() {
         metadata: vec![0; MAX_METADATA].into(),
     });
     let longest = Message::Statement(Statement::Alive { id, incarnation }).encode().len();
-    assert!(2 * longest + PROBE_LEN <= PACKET_ROOM, "two of the longest statements fit beside a probe");
+    assert!(
+        2 * longest + PROBE_LEN <= MAX_MESSAGE_BYTES_PER_PACKET,
+        "two of the longest statements fit beside a probe"
+    );
 }

@@ -3,32 +3,32 @@
 use muster_api::health::FaultKind;
 use uuid::Uuid;
 
-use super::{Evidence, Level, Report, statuses};
+use super::{Evidence, Level, Report, node_statuses};
 use crate::views;
-use crate::words::short;
+use crate::words::format_short_id;
 
 /// A disk is reported as slow if its p99 fsync latency exceeds this value, which is twice the default heartbeat
 /// interval. The latency matters because every write waits for an fsync of the log.
 const SLOW_SYNC_MS: f64 = 100.0;
-/// Less free disk space than this causes a warning. It is enough for a log segment and a snapshot, and leaves the
-/// operator a few minutes to act.
-const LITTLE_SPACE: u64 = 256 << 20;
+/// A node with less free disk space than this causes a warning. The amount is enough for a log segment and a snapshot,
+/// and leaves the operator a few minutes to act.
+const LOW_SPACE_BYTES: u64 = 256 << 20;
 
-const FREE_SPACE: &str =
+const DISK_FULL_ADVICE: &str =
     "Delete keys or free some space. For the ring, more nodes also help. Writes then resume by themselves.";
 
 impl Report<'_> {
     pub(super) fn check_disks(&mut self, evidence: &Evidence) {
-        for status in statuses(evidence) {
+        for status in node_statuses(evidence) {
             let node = self.name_and_id(status.id);
             if let Some(ms) = status.disk.stalled_ms {
                 let what = format!("the disk of {node} has not responded for {} s", ms / 1_000);
                 let advice = "The node neither leads nor acknowledges writes until the disk responds. Check the disk \
                     and the machine.";
-                self.add_member_problem(status.id, Level::Critical, what, advice);
+                self.add_member_finding(status.id, Level::Critical, what, advice);
             } else if status.disk.full {
                 let what = format!("the disk of {node} is full: it refuses writes");
-                self.add_member_problem(status.id, Level::Critical, what, FREE_SPACE);
+                self.add_member_finding(status.id, Level::Critical, what, DISK_FULL_ADVICE);
             }
         }
     }
@@ -42,33 +42,33 @@ impl Report<'_> {
                     // Skip a member that already has a finding, such as a full or stalled disk, which also explains its
                     // lag.
                     FaultKind::DiskFull | FaultKind::Lag if self.explained.contains(&id) => continue,
-                    FaultKind::DiskFull => (Level::Critical, FREE_SPACE.to_owned()),
+                    FaultKind::DiskFull => (Level::Critical, DISK_FULL_ADVICE.to_owned()),
                     FaultKind::Corruption => (Level::Warning, self.advice_for_corrupt_node(id)),
                     FaultKind::Lag => {
-                        let advice = "It catches up by itself once the cause is gone. Stop no other node meanwhile.";
+                        let advice = "The node catches up once the cause is fixed. Don't stop other nodes until then.";
                         (Level::Warning, advice.to_owned())
                     }
                     FaultKind::Clock => {
-                        let advice = "Check the time synchronization of its machine. Until then, it refuses ring \
+                        let advice = "Fix the time synchronization on that machine. Until then, the node refuses ring \
                             writes with a TTL.";
                         (Level::Warning, advice.to_owned())
                     }
                     FaultKind::Other => (Level::Warning, String::new()),
                 };
-                self.add_member_problem(id, level, format!("{} {}", self.name_and_id(id), fault.message), advice);
+                self.add_member_finding(id, level, format!("{} {}", self.name_and_id(id), fault.message), advice);
             }
         }
     }
 
     /// Reports the disks that are likely to cause a fault soon.
     pub(super) fn check_slow_disks(&mut self, evidence: &Evidence) {
-        for status in statuses(evidence) {
+        for status in node_statuses(evidence) {
             let node = self.name_and_id(status.id);
             let disk = &status.disk;
             if self.explained.contains(&status.id) {
                 continue;
             }
-            if disk.free_bytes > 0 && disk.free_bytes < LITTLE_SPACE {
+            if disk.free_bytes > 0 && disk.free_bytes < LOW_SPACE_BYTES {
                 let what = format!("the disk of {node} has only {} MiB left", disk.free_bytes >> 20);
                 self.add_finding(Level::Warning, what, "Free some space before the node has to refuse writes.");
             }
@@ -78,7 +78,7 @@ impl Report<'_> {
                 let what =
                     format!("the disk of {node} is slow: an fsync takes {p50:.0} ms at the median, {p99:.0} ms at p99");
                 let advice =
-                    "Check what else writes to it. If the node leads, `muster leader transfer` reduces the effect.";
+                    "Check what else writes to the disk. If the node is the leader, run `muster leader transfer`.";
                 self.add_finding(Level::Warning, what, advice);
             }
         }
@@ -87,17 +87,17 @@ impl Report<'_> {
     /// Returns the advice for a node with corrupt files. It suggests replacing the node only if the quorum does not
     /// depend on that node's data.
     fn advice_for_corrupt_node(&self, id: Uuid) -> String {
-        let wait = format!("`muster wait safe-to-stop={}`", short(id));
+        let wait = format!("`muster wait safe-to-stop={}`", format_short_id(id));
         let may_stop = self.best.and_then(|best| best.health_of(id)).is_some_and(|health| health.may_stop);
         if may_stop && self.no_leader.is_none() {
             format!(
-                "Check its disk, and replace it: once {wait} succeeds, stop the node, move its data directory away, \
-                 and start it with an empty one."
+                "Check the disk, and replace the node: once {wait} succeeds, stop the node, move its data directory \
+                 away, and start it with an empty directory."
             )
         } else {
             format!(
-                "Keep it running, and keep its data directory, because the cluster needs it. Repair the other nodes or \
-                 start new ones. Replace it only after {wait} succeeds."
+                "Keep the node running, and keep its data directory, because the cluster needs its data. Repair the \
+                 other nodes or start new ones. Replace this node only after {wait} succeeds."
             )
         }
     }

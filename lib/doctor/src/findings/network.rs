@@ -5,16 +5,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use muster_api::cluster::{Member, MemberState, Status};
 use uuid::Uuid;
 
-use super::{Evidence, Level, Report, statuses};
+use super::{Evidence, Level, Report, node_statuses};
 use crate::views::{NodeView, current_members};
-use crate::words::state_text;
+use crate::words::member_state_name;
 
 /// The prefix of a link's `last_error` if the peer was reachable but rejected the connection.
 const DECLINED: &str = "declined";
 
 impl Report<'_> {
-    pub(super) fn check_unreachable(&mut self, evidence: &Evidence) {
-        if evidence.nodes.is_empty() && evidence.registries.iter().any(|view| view.answer.is_err()) {
+    pub(super) fn check_unreachable_nodes(&mut self, evidence: &Evidence) {
+        if evidence.nodes.is_empty() && evidence.registries.iter().any(|view| view.response.is_err()) {
             let what = "no node is known, because the registry does not respond";
             return self.add_finding(Level::Critical, what, "The nodes may be running. Name one with --endpoint.");
         }
@@ -25,7 +25,7 @@ impl Report<'_> {
         let members: Vec<Member> = current_members(&self.members).cloned().collect();
         let mut unreachable = Vec::new();
         for member in &members {
-            let failure = request_error_at(evidence, &member.http);
+            let failure = find_status_request_error(evidence, &member.http);
             if self.up_elsewhere.contains(&member.id) {
                 unreachable.extend(failure.map(|_| format!("{} ({})", member.name, member.http)));
             } else if !self.reached.contains(&member.id) && !self.explained.contains(&member.id) {
@@ -35,7 +35,7 @@ impl Report<'_> {
         for node in &evidence.nodes {
             // The address of a former member needs no finding: that node has been replaced or removed.
             let is_known = self.members.iter().any(|member| member.http == node.address);
-            if let Some(why) = request_error_at(evidence, &node.address)
+            if let Some(why) = find_status_request_error(evidence, &node.address)
                 && !is_known
             {
                 let mut advice = advice_for_request_error(why).to_owned();
@@ -60,7 +60,7 @@ impl Report<'_> {
     fn report_down_member(&mut self, member: &Member, failure: Option<&str>, evidence: &Evidence) {
         let has_address = |other: &&Member| other.http == member.http && self.reached.contains(&other.id);
         let successor = self.members.iter().find(has_address);
-        // A node that is starting or has left only serves `/readyz`, and `check_readiness` reports that.
+        // A node that is starting or has left only serves `/readyz`, and `check_readiness` reports such a node.
         let is_unready =
             evidence.nodes.iter().any(|node| node.address == member.http && serves_only_failing_readyz(node));
         let why = match (successor, failure) {
@@ -72,19 +72,19 @@ impl Report<'_> {
         let at = if member.http.is_empty() { String::new() } else { format!(" at {}", member.http) };
         let what = format!("{} does not respond{at}: {why}", self.name_and_id(member.id));
         let advice = format!(
-            "{} If it is permanently gone, start a new node, which replaces it.",
+            "{} If the node is permanently gone, start a new node to replace it.",
             advice_for_request_error(&why)
         );
-        self.add_member_problem(member.id, Level::Warning, what, advice);
+        self.add_member_finding(member.id, Level::Warning, what, advice);
     }
 
     pub(super) fn check_peer_connections(&mut self, evidence: &Evidence) {
-        let of_a_cluster = || statuses(evidence).filter(|status| status.cluster_id.is_some());
+        let of_a_cluster = || node_statuses(evidence).filter(|status| status.cluster_id.is_some());
         let here: BTreeMap<Uuid, &Status> = of_a_cluster().map(|status| (status.id, status)).collect();
         let mut cut: BTreeMap<(Uuid, Uuid), &str> = BTreeMap::new();
         for from in here.values() {
             for link in from.network.iter().filter(|link| !link.connected) {
-                // Consider only links to nodes that responded, and that have an error. A link without one was never
+                // Consider only failed links to nodes that responded to the doctor. A link without an error was never
                 // tried.
                 let Some(to) = here.get(&link.id) else { continue };
                 let Some(why) = &link.last_error else { continue };
@@ -155,8 +155,9 @@ impl Report<'_> {
                 let advice = "UDP to its peer port may be blocked, or the node is overloaded or has just started.";
                 self.add_finding(Level::Warning, what, advice);
             } else if states.len() > 1 {
-                let sides =
-                    states.iter().map(|(state, by)| format!("{} at {}", state_text(*state), self.member_names(by)));
+                let sides = states
+                    .iter()
+                    .map(|(state, by)| format!("{} at {}", member_state_name(*state), self.member_names(by)));
                 let what = format!("nodes disagree about {name}: {}", sides.collect::<Vec<_>>().join(", "));
                 self.add_finding(
                     Level::Note,
@@ -169,7 +170,7 @@ impl Report<'_> {
 }
 
 /// Returns the error of the doctor's status request to `address`, or `None` if the node responded or was not queried.
-fn request_error_at<'a>(evidence: &'a Evidence, address: &str) -> Option<&'a str> {
+fn find_status_request_error<'a>(evidence: &'a Evidence, address: &str) -> Option<&'a str> {
     let asked = evidence.nodes.iter().filter(|node| node.address == address && !serves_only_failing_readyz(node));
     asked.filter_map(|node| node.status.as_ref().err()).map(String::as_str).next()
 }
@@ -183,10 +184,10 @@ fn advice_for_request_error(why: &str) -> &'static str {
     if ["TLS", "certificate", "profile", "password"].iter().any(|word| why.contains(word)) {
         "Check your --secret, --profile or --user, and the clocks of both machines."
     } else if why.contains("refused") {
-        "Nothing listens there. Start the node, or look at its log."
+        "Nothing is listening on that address. Start the node, or check its log."
     } else if why.contains("no answer") || why.contains("no response") {
-        "The process hangs, or the network is cut. Check that it runs, and look at its log."
+        "The process is hung or the network is down. Check that the node is running, and check its log."
     } else {
-        "Check that it runs, and look at its log."
+        "Check that the node is running, and check its log."
     }
 }

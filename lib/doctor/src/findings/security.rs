@@ -4,18 +4,19 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use muster_api::cluster::Security;
 
-use super::{Evidence, Level, Report, statuses};
+use super::{Evidence, Level, Report, node_statuses};
+use crate::words::format_count;
 
 const DAY: i64 = 24 * 3_600;
 /// A certificate that expires within this many seconds causes a warning. Automatic renewal usually happens a month
 /// before the expiry, so by this point it has probably failed.
-const SOON: i64 = 14 * DAY;
+const EXPIRY_WARNING_SECONDS: i64 = 14 * DAY;
 const ADVICE: &str = "One secret secures all ports: see docs/operations/secret.md.";
 
 impl Report<'_> {
     pub(super) fn check_security(&mut self, evidence: &Evidence) {
         let nodes: Vec<(&str, &Security)> =
-            statuses(evidence).filter_map(|status| Some((&*status.name, status.security.as_ref()?))).collect();
+            node_statuses(evidence).filter_map(|status| Some((&*status.name, status.security.as_ref()?))).collect();
         let has_begun = |node: &Security| {
             let has_keys = !node.secrets.is_empty() || !node.peer_keys.is_empty();
             node.authenticates || node.encrypts_clients || node.encrypts_peers || has_keys
@@ -30,7 +31,7 @@ impl Report<'_> {
             self.add_finding(
                 Level::Warning,
                 "the nodes do not all have the same secret file",
-                "Copy the newest file to all.",
+                "Copy the newest secret file to all nodes.",
             );
         } else if files.iter().any(|secrets| secrets.len() > 1) {
             self.add_finding(
@@ -50,7 +51,10 @@ impl Report<'_> {
             }
             let (level, what) = match node.certificate_seconds_left {
                 Some(..=0) => (Level::Critical, "has expired".to_owned()),
-                Some(left @ ..SOON) => (Level::Warning, format!("expires within {} days", left / DAY + 1)),
+                Some(left @ ..EXPIRY_WARNING_SECONDS) => (
+                    Level::Warning,
+                    format!("expires within {}", format_count((left / DAY + 1) as usize, "day", "days")),
+                ),
                 Some(_) | None => continue,
             };
             self.add_finding(

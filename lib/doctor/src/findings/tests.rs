@@ -161,7 +161,7 @@ fn nodes_with_addresses_that_are_not_valid_here_are_well() {
 #[test]
 fn a_hanging_node_is_reported_once_also_if_it_was_not_asked() {
     for asked in [3, 1] {
-        let mut evidence = Evidence { silent_peers: [id(3)].into(), ..well() };
+        let mut evidence = Evidence { unresponsive_peers: [id(3)].into(), ..well() };
         silence(&mut evidence, 3);
         evidence.nodes.truncate(asked);
         let found = found(&evidence);
@@ -197,7 +197,7 @@ fn a_replaced_member_has_no_finding() {
             ..members[0].clone()
         });
     }
-    evidence.nodes.push(NodeView::silent("h:4".to_owned(), "Connection refused".to_owned()));
+    evidence.nodes.push(NodeView::unreachable("h:4".to_owned(), "Connection refused".to_owned()));
     assert_eq!(found(&evidence), found(&well()));
 }
 
@@ -224,7 +224,7 @@ fn a_fault_gives_one_finding_and_its_advice_never_costs_the_quorum() {
     assert!(
         diagnose_with(FaultKind::Corruption, true).contains("once `muster wait safe-to-stop=00000003` succeeds, stop")
     );
-    assert!(diagnose_with(FaultKind::Corruption, false).starts_with("Keep it running"));
+    assert!(diagnose_with(FaultKind::Corruption, false).starts_with("Keep the node running"));
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn the_advice_for_a_lost_quorum_counts_the_newest_voters() {
 
 #[test]
 fn a_hanging_leader_is_critical_while_its_followers_still_name_it() {
-    let mut evidence = Evidence { silent_peers: [id(1)].into(), ..well() };
+    let mut evidence = Evidence { unresponsive_peers: [id(1)].into(), ..well() };
     silence(&mut evidence, 1);
     let what = "the leader, n1, does not respond, and no other node has taken over: writes fail";
     assert_eq!(found(&evidence)[0], (Level::Critical, what.to_owned()));
@@ -501,11 +501,12 @@ fn gossip_may_miss_a_node_that_is_up() {
 #[test]
 fn a_registry_may_be_down_or_know_another_cluster() {
     let mut evidence = well();
-    let away = RegistryView { is_open: false, address: "r1".to_owned(), answer: Err("Connection refused".to_owned()) };
+    let away =
+        RegistryView { is_open: false, address: "r1".to_owned(), response: Err("Connection refused".to_owned()) };
     let record = muster_api::registry::BootstrapRecord { cluster_id: Uuid::from_u128(5), bootstrap_node: id(1) };
     let cluster = Cluster { name: "muster".to_owned(), record: Some(record), seen: vec![CLUSTER] };
     let wrong = Registered { registry: String::new(), nodes: Vec::new(), cluster: Some(cluster) };
-    evidence.registries = vec![away, RegistryView { is_open: false, address: "r2".to_owned(), answer: Ok(wrong) }];
+    evidence.registries = vec![away, RegistryView { is_open: false, address: "r2".to_owned(), response: Ok(wrong) }];
     let found = found(&evidence);
     assert!(found[0].1.starts_with("the registry r1 does not respond"), "{found:?}");
     assert!(found[1].1.starts_with("the registry r2 records"), "{found:?}");
@@ -516,7 +517,7 @@ fn a_cluster_without_nodes_is_critical() {
     let nothing = Evidence { cluster: "muster".to_owned(), ..Evidence::default() };
     assert_eq!(found(&nothing)[0].0, Level::Critical);
     let silent =
-        RegistryView { is_open: false, address: "r1".to_owned(), answer: Err("Connection refused".to_owned()) };
+        RegistryView { is_open: false, address: "r1".to_owned(), response: Err("Connection refused".to_owned()) };
     let first = &diagnose(&Evidence { registries: vec![silent], ..nothing })[0];
     assert_eq!(first.what, "no node is known, because the registry does not respond");
     assert!(first.advice.starts_with("The nodes may be running"), "{}", first.advice);

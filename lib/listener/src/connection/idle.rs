@@ -31,7 +31,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::tls::{self, Socket};
-use super::untrusted::{Charge, UntrustedBudget};
+use super::untrusted::{MemoryCharge, UntrustedBudget};
 use crate::Limits;
 use crate::Peer;
 
@@ -56,17 +56,17 @@ enum Phase {
 /// The activity state of one connection, from which the idle monitor decides when to close it. Time is counted in
 /// monitor ticks, so that reads and writes need no clock call.
 #[derive(Debug)]
-pub(crate) struct Progress {
+pub(crate) struct ConnectionState {
     address: Option<IpAddr>,
     /// The connection's client. It is set after the TLS handshake.
     pub(crate) peer: OnceCell<Rc<Peer>>,
     /// How many bytes may still be read before the task yields to other connections.
-    pub(crate) allowance: Cell<u64>,
-    /// The estimated memory of the connection while it is untrusted.
-    charge: Charge,
+    pub(crate) read_allowance: Cell<u64>,
+    /// The estimated memory use of the connection. It is charged only until the client authenticates.
+    charge: MemoryCharge,
     monitor: Weak<IdleMonitor>,
     phase: Cell<Phase>,
-    /// Ticks since the phase began or something was written.
+    /// The number of monitor ticks since the last phase change or write.
     ticks: Cell<u32>,
     /// Bytes read since anything was last written.
     pending_bytes: Cell<u64>,
@@ -83,39 +83,43 @@ pub(crate) struct Progress {
     stream: RefCell<Option<Socket>>,
 }
 
-impl Progress {
-    /// Notes that the server has read bytes from the connection.
+impl ConnectionState {
+    /// Records that the server has read bytes from the connection.
     pub(crate) fn record_read(&self, bytes: usize) {
         self.pending_bytes.set(self.pending_bytes.get() + bytes as u64);
-        self.allowance.set(self.allowance.get().saturating_sub(bytes as u64));
+        self.read_allowance.set(self.read_allowance.get().saturating_sub(bytes as u64));
         if self.phase.get() == Phase::Idle && bytes > 0 {
-            self.enter(Phase::Active);
+            self.set_phase(Phase::Active);
         }
     }
 
     /// Charges memory to the budget for untrusted connections, unless this connection is trusted.
-    pub(crate) fn charge(&self, bytes: u64) {
+    pub(crate) fn charge_if_untrusted(&self, bytes: u64) {
         if self.is_trusted() { self.charge.release() } else { self.charge.add(bytes) }
     }
 
     /// Returns how many bytes to read in this poll: `if_trusted` for a trusted connection, and `otherwise` for an
     /// untrusted one. If untrusted connections exceed their memory budget, this evicts some of them and returns 0
     /// instead.
-    pub(crate) fn read_limit(&self, if_trusted: u64, otherwise: u64) -> u64 {
+    pub(crate) fn read_limit_for_poll(&self, if_trusted: u64, otherwise: u64) -> u64 {
         if self.is_trusted() {
             self.charge.release();
             return if_trusted;
         }
-        if self.monitor.upgrade().is_some_and(|monitor| monitor.shed_untrusted()) { 0 } else { otherwise }
+        if self.monitor.upgrade().is_some_and(|monitor| monitor.evict_untrusted_if_over_budget()) {
+            0
+        } else {
+            otherwise
+        }
     }
 
-    /// Notes that the server has written to the connection.
+    /// Records that the server has written to the connection.
     pub(crate) fn record_write(&self) {
         if self.calls.get().is_none_or(|calls| calls == 0) {
-            self.charge.end_exchange();
+            self.charge.finish_request();
         }
         self.pending_bytes.set(0);
-        self.enter(Phase::Idle);
+        self.set_phase(Phase::Idle);
     }
 
     /// Records that a write would block.
@@ -124,7 +128,7 @@ impl Progress {
             self.charge.charge_blocked_write();
         }
         if self.phase.get() != Phase::Blocked {
-            self.enter(Phase::Blocked);
+            self.set_phase(Phase::Blocked);
         }
     }
 
@@ -138,7 +142,7 @@ impl Progress {
     }
 
     /// Sets the number of open HTTP/2 calls.
-    pub(crate) fn set_calls(&self, calls: usize) {
+    pub(crate) fn set_open_calls(&self, calls: usize) {
         self.calls.set(Some(calls));
     }
 
@@ -169,15 +173,15 @@ impl Progress {
     }
 
     /// Records that the request is complete and that its response may take arbitrarily long.
-    pub(crate) fn begin_waiting(&self) {
+    pub(crate) fn disable_response_timeout(&self) {
         if !self.is_blocked() {
-            self.enter(Phase::Waiting);
+            self.set_phase(Phase::Waiting);
         }
     }
 
     /// Records that the head of an endless response was sent.
-    pub(crate) fn begin_endless(&self) {
-        self.enter(Phase::Endless);
+    pub(crate) fn begin_endless_response(&self) {
+        self.set_phase(Phase::Endless);
     }
 
     /// Takes over the socket when actix drops it, and closes it unless an endless body needs it.
@@ -187,12 +191,12 @@ impl Progress {
         } else if self.is_evicted() && self.is_blocked() {
             // Close with a TCP reset. After a normal close, the kernel would keep the unread response in memory for
             // many minutes.
-            let _ = tls::tcp(&stream).set_zero_linger();
+            let _ = tls::underlying_tcp_stream(&stream).set_zero_linger();
         }
     }
 
     /// Takes the socket for an endless body.
-    pub(crate) fn take_stream(&self) -> Option<Socket> {
+    pub(crate) fn take_socket(&self) -> Option<Socket> {
         self.stream.take()
     }
 
@@ -204,7 +208,7 @@ impl Progress {
         }
     }
 
-    fn enter(&self, phase: Phase) {
+    fn set_phase(&self, phase: Phase) {
         self.phase.set(phase);
         self.ticks.set(0);
     }
@@ -220,16 +224,16 @@ impl Progress {
 /// Tracks all connections of one worker thread, and closes those that time out or must make room for new ones.
 #[derive(Debug)]
 pub(crate) struct IdleMonitor {
-    connections: RefCell<BTreeMap<u64, Rc<Progress>>>,
+    connections: RefCell<BTreeMap<u64, Rc<ConnectionState>>>,
     next: Cell<u64>,
     /// The timeout of each phase, in ticks.
     idle_ticks: u32,
     active_ticks: u32,
     blocked_ticks: u32,
     max_pending_bytes: u64,
-    /// At this number of connections, the worker starts evicting some.
-    room: usize,
-    /// At this number of connections, the worker stops accepting.
+    /// The number of open connections at which the worker starts evicting.
+    eviction_threshold: usize,
+    /// The number of open connections at which the worker stops accepting new ones.
     capacity: usize,
     untrusted_budget: Rc<UntrustedBudget>,
 }
@@ -242,30 +246,30 @@ impl IdleMonitor {
             next: Cell::new(0),
             // The idle timeout is slightly longer than actix's own timeouts, so that actix gets the chance to close the
             // connection gracefully first.
-            idle_ticks: ticks(limits.keep_alive.max(limits.head) + limits.linger + TICK),
-            active_ticks: ticks(limits.response),
-            blocked_ticks: ticks(limits.stall),
+            idle_ticks: ticks(limits.keep_alive.max(limits.header_timeout) + limits.linger + TICK),
+            active_ticks: ticks(limits.response_timeout),
+            blocked_ticks: ticks(limits.stall_timeout),
             max_pending_bytes: limits.max_pending_bytes,
-            // actix stops accepting at the maximum, so leave an eighth for clients that connect before the evictions
-            // take effect.
-            room: limits.connections_per_worker - limits.connections_per_worker / 8,
+            // actix stops accepting at the connection limit. Start evicting at 7/8 of the limit, so that new clients
+            // can still connect while the evicted connections close.
+            eviction_threshold: limits.connections_per_worker - limits.connections_per_worker / 8,
             capacity: limits.connections_per_worker,
             untrusted_budget: Rc::new(UntrustedBudget::new(limits.workers.unwrap_or(1))),
         }
     }
 
-    /// Monitors a connection until the returned value is dropped.
-    pub(crate) fn enter(self: &Rc<Self>, address: Option<IpAddr>) -> Watched {
-        if self.connections.borrow().len() >= self.room {
+    /// Registers a new connection, which is monitored until the returned value is dropped.
+    pub(crate) fn register_connection(self: &Rc<Self>, address: Option<IpAddr>) -> MonitoredConnection {
+        if self.connections.borrow().len() >= self.eviction_threshold {
             self.evict_if_full();
         }
         let number = self.next.get();
         self.next.set(number + 1);
-        let progress = Rc::new(Progress {
+        let state = Rc::new(ConnectionState {
             address,
             peer: OnceCell::new(),
-            allowance: Cell::new(u64::MAX),
-            charge: Charge::new(Rc::clone(&self.untrusted_budget)),
+            read_allowance: Cell::new(u64::MAX),
+            charge: MemoryCharge::new(Rc::clone(&self.untrusted_budget)),
             monitor: Rc::downgrade(self),
             phase: Cell::new(Phase::Idle),
             ticks: Cell::new(0),
@@ -278,36 +282,36 @@ impl IdleMonitor {
             waker: RefCell::new(None),
             stream: RefCell::new(None),
         });
-        self.connections.borrow_mut().insert(number, Rc::clone(&progress));
-        Watched { monitor: Rc::clone(self), number, progress }
+        self.connections.borrow_mut().insert(number, Rc::clone(&state));
+        MonitoredConnection { monitor: Rc::clone(self), number, state }
     }
 
-    /// Checks the connections for as long as it is polled.
+    /// Checks the connections' timeouts once per tick. Never returns.
     pub(crate) async fn run(self: Rc<Self>) {
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            self.check_timeouts();
+            self.evict_timed_out_connections();
         }
     }
 
-    fn check_timeouts(&self) {
-        for progress in self.connections.borrow().values() {
-            let ticks = progress.ticks.get().saturating_add(1);
-            progress.ticks.set(ticks);
-            let limit = match progress.phase.get() {
-                Phase::Idle | Phase::Active if progress.calls.get().is_some() => u32::MAX,
+    fn evict_timed_out_connections(&self) {
+        for state in self.connections.borrow().values() {
+            let ticks = state.ticks.get().saturating_add(1);
+            state.ticks.set(ticks);
+            let limit = match state.phase.get() {
+                Phase::Idle | Phase::Active if state.calls.get().is_some() => u32::MAX,
                 Phase::Idle => self.idle_ticks,
                 Phase::Active => self.active_ticks,
                 Phase::Blocked => {
-                    self.blocked_ticks.max(progress.peer.get().map_or(0, |peer| peer.max_pause().as_secs() as u32))
+                    self.blocked_ticks.max(state.peer.get().map_or(0, |peer| peer.max_read_pause().as_secs() as u32))
                 }
                 Phase::Waiting | Phase::Endless => u32::MAX,
             };
             // Use `>` rather than `>=`, because the first tick may come right after the phase began.
             if ticks > limit {
-                progress.evict();
+                state.evict();
             }
         }
     }
@@ -316,78 +320,79 @@ impl IdleMonitor {
     ///
     /// The oldest are closed first, because a new connection may be about to authenticate. Connections that cost less
     /// than the average, such as health checks, are closed last.
-    fn shed_untrusted(&self) -> bool {
+    fn evict_untrusted_if_over_budget(&self) -> bool {
         if self.untrusted_budget.bytes_to_free() == 0 {
             return false;
         }
         let connections = self.connections.borrow();
         // Stop charging connections that have become trusted since their last read.
-        connections.values().filter(|progress| progress.is_trusted()).for_each(|progress| progress.charge.release());
-        // Order the rest: those already closing, then the expensive ones, each group oldest first.
-        let mut charged: Vec<_> = connections.values().filter(|progress| progress.charge.bytes() > 0).collect();
-        let average = charged.iter().map(|progress| progress.charge.bytes()).sum::<u64>() / charged.len().max(1) as u64;
-        charged.sort_by_key(|progress| (!progress.evicted.get(), progress.charge.bytes() < average));
+        connections.values().filter(|state| state.is_trusted()).for_each(|state| state.charge.release());
+        // Choose the eviction order: connections that are already closing, then those with above-average memory use,
+        // then the others. Within each group, the oldest connection comes first.
+        let mut charged: Vec<_> = connections.values().filter(|state| state.charge.bytes() > 0).collect();
+        let average = charged.iter().map(|state| state.charge.bytes()).sum::<u64>() / charged.len().max(1) as u64;
+        charged.sort_by_key(|state| (!state.evicted.get(), state.charge.bytes() < average));
         let mut excess = self.untrusted_budget.bytes_to_free();
         let is_exceeded = excess > 0;
-        for progress in charged {
+        for state in charged {
             if excess == 0 {
                 break;
             }
-            excess = excess.saturating_sub(progress.charge.bytes());
-            progress.evict();
+            excess = excess.saturating_sub(state.charge.bytes());
+            state.evict();
         }
         is_exceeded
     }
 
-    /// Evicts connections if the worker is nearly full. It evicts a sixteenth of them at once, so that it rarely has to
-    /// run.
+    /// Evicts connections if the worker is nearly full. A sixteenth of the connections are evicted at once, so that
+    /// this scan is rarely needed.
     ///
     /// Every connection starts out untrusted, so an eighth of the capacity is reserved for the newest untrusted
     /// connections, shared evenly among their addresses. Other untrusted connections are evicted first, whatever they
     /// are doing.
     fn evict_if_full(&self) {
         let connections = self.connections.borrow();
-        let open = || connections.values().filter(|progress| !progress.evicted.get());
+        let open = || connections.values().filter(|state| !state.evicted.get());
         let count = open().count();
-        if count < self.room {
+        if count < self.eviction_threshold {
             return;
         }
-        // Rank each untrusted connection by how many newer ones its address has. The lowest ranks are protected.
+        // Rank each untrusted connection by the number of newer connections from the same IP address. The connections
+        // with the lowest ranks are protected from eviction.
         let mut counts = BTreeMap::<_, usize>::new();
         let mut untrusted = Vec::new();
-        for progress in open().rev().filter(|progress| !progress.is_trusted()) {
-            let newer = counts.entry(progress.address).or_default();
-            untrusted.push((*newer, progress));
+        for state in open().rev().filter(|state| !state.is_trusted()) {
+            let newer = counts.entry(state.address).or_default();
+            untrusted.push((*newer, state));
             *newer += 1;
         }
         untrusted.sort_by_key(|(newer, _)| *newer);
-        let surplus = untrusted.iter().skip(self.room / 8).rev().map(|(_, progress)| *progress);
-        // Next come trusted connections, longest idle first.
-        let mut idle: Vec<_> = open().filter(|progress| progress.is_trusted() && progress.is_idle()).collect();
-        idle.sort_by_key(|progress| Reverse(progress.ticks.get()));
+        let surplus = untrusted.iter().skip(self.eviction_threshold / 8).rev().map(|(_, state)| *state);
+        // After the surplus untrusted connections, evict idle trusted connections, longest idle first.
+        let mut idle: Vec<_> = open().filter(|state| state.is_trusted() && state.is_idle()).collect();
+        idle.sort_by_key(|state| Reverse(state.ticks.get()));
         // If the worker is about to stop accepting, even a protected connection may be evicted.
-        let last_resort =
-            if count + 1 >= self.capacity { untrusted.last().map(|(_, progress)| *progress) } else { None };
-        for progress in surplus.chain(idle).chain(last_resort).take(self.room / 16 + 1) {
-            progress.evict();
+        let last_resort = if count + 1 >= self.capacity { untrusted.last().map(|(_, state)| *state) } else { None };
+        for state in surplus.chain(idle).chain(last_resort).take(self.eviction_threshold / 16 + 1) {
+            state.evict();
         }
     }
 }
 
 /// A connection's registration with its [`IdleMonitor`], which ends on drop.
 #[derive(Debug)]
-pub(crate) struct Watched {
+pub(crate) struct MonitoredConnection {
     monitor: Rc<IdleMonitor>,
     number: u64,
-    pub(crate) progress: Rc<Progress>,
+    pub(crate) state: Rc<ConnectionState>,
 }
 
-impl Drop for Watched {
+impl Drop for MonitoredConnection {
     fn drop(&mut self) {
         self.monitor.connections.borrow_mut().remove(&self.number);
-        // Release the memory charge now instead of when `progress` is dropped, because actix pools finished requests,
-        // and they keep `progress` alive.
-        self.progress.charge.release();
+        // Release the memory charge now instead of when `state` is dropped, because actix pools finished requests,
+        // and they keep `state` alive.
+        self.state.charge.release();
     }
 }
 
@@ -399,28 +404,28 @@ mod tests {
         Rc::new(IdleMonitor::new(&Limits {
             workers: None,
             connections_per_worker: connections,
-            own_files: 10,
-            head: Duration::from_secs(1),
+            reserved_files: 10,
+            header_timeout: Duration::from_secs(1),
             keep_alive: Duration::from_secs(3),
-            response: Duration::from_secs(2),
+            response_timeout: Duration::from_secs(2),
             max_pending_bytes: 100,
-            stall: Duration::from_secs(1),
+            stall_timeout: Duration::from_secs(1),
             linger: Duration::from_secs(1),
             shutdown_seconds: 1,
         }))
     }
 
-    fn trusted(watch: &Rc<IdleMonitor>) -> Watched {
-        let watched = watch.enter(None);
-        watched.progress.peer.get_or_init(Rc::default).trust();
+    fn trusted(watch: &Rc<IdleMonitor>) -> MonitoredConnection {
+        let watched = watch.register_connection(None);
+        watched.state.peer.get_or_init(Rc::default).mark_trusted();
         watched
     }
 
-    fn looks_until_given_up(watch: &IdleMonitor, watched: &Watched) -> u32 {
+    fn looks_until_given_up(watch: &IdleMonitor, watched: &MonitoredConnection) -> u32 {
         (1..100)
             .find(|_| {
-                watch.check_timeouts();
-                watched.progress.is_evicted()
+                watch.evict_timed_out_connections();
+                watched.state.is_evicted()
             })
             .unwrap()
     }
@@ -430,15 +435,15 @@ mod tests {
         let watch = watch(100);
         assert_eq!(looks_until_given_up(&watch, &trusted(&watch)), 6, "resting");
         let asking = trusted(&watch);
-        asking.progress.record_read(1);
-        watch.check_timeouts();
-        asking.progress.record_read(1);
+        asking.state.record_read(1);
+        watch.evict_timed_out_connections();
+        asking.state.record_read(1);
         assert_eq!(looks_until_given_up(&watch, &asking), 2, "a drip more is no answer");
         let stuck = trusted(&watch);
-        stuck.progress.record_blocked_write();
-        watch.check_timeouts();
-        stuck.progress.record_write();
-        stuck.progress.record_blocked_write();
+        stuck.state.record_blocked_write();
+        watch.evict_timed_out_connections();
+        stuck.state.record_write();
+        stuck.state.record_blocked_write();
         assert_eq!(looks_until_given_up(&watch, &stuck), 2);
         drop((asking, stuck));
         assert!(watch.connections.borrow().is_empty());
@@ -448,38 +453,38 @@ mod tests {
     fn only_so_many_bytes_may_come_before_an_answer() {
         let watch = watch(100);
         let watched = trusted(&watch);
-        watched.progress.record_read(100);
-        watched.progress.record_write();
-        watched.progress.record_read(100);
-        assert!(!watched.progress.is_evicted());
-        watched.progress.record_read(1);
-        assert!(watched.progress.is_evicted());
+        watched.state.record_read(100);
+        watched.state.record_write();
+        watched.state.record_read(100);
+        assert!(!watched.state.is_evicted());
+        watched.state.record_read(1);
+        assert!(watched.state.is_evicted());
     }
 
     #[test]
     fn a_full_worker_closes_what_rested_longest() {
         let watch = watch(8);
         let working = trusted(&watch);
-        working.progress.record_read(1);
-        let old: Vec<Watched> = (0..3).map(|_| trusted(&watch)).collect();
-        watch.check_timeouts();
-        let fresh: Vec<Watched> = (0..3).map(|_| trusted(&watch)).collect();
+        working.state.record_read(1);
+        let old: Vec<MonitoredConnection> = (0..3).map(|_| trusted(&watch)).collect();
+        watch.evict_timed_out_connections();
+        let fresh: Vec<MonitoredConnection> = (0..3).map(|_| trusted(&watch)).collect();
         let _ = trusted(&watch);
-        assert_eq!(old.iter().filter(|watched| watched.progress.is_evicted()).count(), 1);
-        assert!(fresh.iter().chain([&working]).all(|watched| !watched.progress.is_evicted()));
+        assert_eq!(old.iter().filter(|watched| watched.state.is_evicted()).count(), 1);
+        assert!(fresh.iter().chain([&working]).all(|watched| !watched.state.is_evicted()));
     }
 
     #[test]
     fn a_crowd_without_credentials_displaces_only_itself() {
         let watch = watch(64);
         let user = trusted(&watch);
-        let newcomer = watch.enter(Some([10, 0, 0, 1].into()));
+        let newcomer = watch.register_connection(Some([10, 0, 0, 1].into()));
         let mut crowd = Vec::new();
         for _ in 0..200 {
-            crowd.push_mut(watch.enter(Some([10, 0, 0, 2].into()))).progress.record_read(1);
+            crowd.push_mut(watch.register_connection(Some([10, 0, 0, 2].into()))).state.record_read(1);
         }
-        crowd.retain(|watched| !watched.progress.is_evicted());
+        crowd.retain(|watched| !watched.state.is_evicted());
         assert!((48..56).contains(&crowd.len()), "{}", crowd.len());
-        assert!(!user.progress.is_evicted() && !newcomer.progress.is_evicted());
+        assert!(!user.state.is_evicted() && !newcomer.state.is_evicted());
     }
 }

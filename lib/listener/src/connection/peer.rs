@@ -36,12 +36,12 @@ impl Peer {
     }
 
     /// Reads the client's identity from a verified certificate.
-    pub(crate) fn read_certificate(&mut self, der: &[u8]) {
+    pub(crate) fn set_identity_from_certificate(&mut self, der: &[u8]) {
         let Ok(certificate) = Certificate::from_der(der) else { return };
         let subject = certificate.tbs_certificate().subject();
         if subject.iter().filter(|attribute| attribute.oid == CN).count() > 1 {
             self.missing_credential =
-                Some("the certificate has several common names; sign one that names only its user");
+                Some("the certificate has several common names; use a certificate whose only common name is the user");
             return;
         }
         let issuer = certificate.tbs_certificate().issuer();
@@ -61,21 +61,21 @@ impl Peer {
 
     /// Marks the connection as trusted, because a request on it had all required credentials. An untrusted connection
     /// may have only a few concurrent calls, and a full server evicts it first.
-    pub fn trust(&self) {
+    pub fn mark_trusted(&self) {
         self.is_trusted.set(true);
     }
 
-    /// Lets the client stop reading for longer than [`Limits::stall`](crate::Limits::stall), for the rest of the
-    /// connection.
-    pub fn allow_pauses(&self, max_pause: Duration) {
+    /// Lets the client stop reading for longer than [`Limits::stall_timeout`](crate::Limits::stall_timeout), for the
+    /// rest of the connection.
+    pub fn set_max_read_pause(&self, max_pause: Duration) {
         self.max_pause.set(max_pause);
     }
 
-    pub(crate) fn max_pause(&self) -> Duration {
+    pub(crate) fn max_read_pause(&self) -> Duration {
         self.max_pause.get()
     }
 
-    /// Whether [`Self::trust`] was called.
+    /// Whether [`Self::mark_trusted`] was called.
     pub fn is_trusted(&self) -> bool {
         self.is_trusted.get()
     }

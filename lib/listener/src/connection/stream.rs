@@ -7,57 +7,57 @@ use std::task::{Context, Poll};
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-use super::idle::Progress;
+use super::idle::ConnectionState;
 use super::tls::Socket;
 use super::untrusted;
 use crate::Peer;
-use crate::http2::authority::Renamer;
+use crate::http2::authority::AuthorityRenamer;
 
 /// The stream that actix or h2 reads and writes.
 #[derive(Debug)]
 pub(crate) struct WatchedStream {
-    /// The socket. It is `None` only during `drop`, which hands it to `progress`.
+    /// The socket. It is `None` only during `drop`, which hands it to `state`.
     stream: Option<Socket>,
     /// The first bytes, which were read to detect the protocol.
     first: Vec<u8>,
     /// Rewrites the `:authority` header in incoming bytes. It is set only for HTTP/2 connections.
-    renamer: Option<Renamer>,
+    renamer: Option<AuthorityRenamer>,
     has_written: bool,
     pub(crate) peer: Rc<Peer>,
-    pub(crate) progress: Rc<Progress>,
+    pub(crate) state: Rc<ConnectionState>,
 }
 
 impl WatchedStream {
-    pub(crate) fn new(stream: Socket, peer: Peer, progress: Rc<Progress>) -> Self {
-        let peer = Rc::clone(progress.peer.get_or_init(|| Rc::new(peer)));
-        Self { stream: Some(stream), first: Vec::new(), renamer: None, has_written: false, peer, progress }
+    pub(crate) fn new(stream: Socket, peer: Peer, state: Rc<ConnectionState>) -> Self {
+        let peer = Rc::clone(state.peer.get_or_init(|| Rc::new(peer)));
+        Self { stream: Some(stream), first: Vec::new(), renamer: None, has_written: false, peer, state }
     }
 
-    /// Whether the client starts with the HTTP/2 preface.
-    pub(crate) async fn is_http2(&mut self) -> io::Result<bool> {
+    /// Reads the first bytes of the connection, and returns whether they start the HTTP/2 preface.
+    pub(crate) async fn detect_http2(&mut self) -> io::Result<bool> {
         let mut first = [0; 3];
         self.read_exact(&mut first).await?;
         self.first = first.into();
         // `PRI` starts the 24-byte HTTP/2 preface. The first frame follows the rest of the preface.
-        self.renamer = (&first == b"PRI").then(|| Renamer::after(24 - first.len()));
+        self.renamer = (&first == b"PRI").then(|| AuthorityRenamer::with_first_frame_at(24 - first.len()));
         Ok(self.renamer.is_some())
     }
 
-    /// Reports the result of a write to `progress`.
+    /// Reports the result of a write to `state`.
     fn record_write_result(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         self.has_written = true;
         match written {
             Poll::Ready(Ok(length @ 1..)) => {
-                self.progress.charge(length as u64 * untrusted::BYTE);
-                self.progress.record_write();
+                self.state.charge_if_untrusted(length as u64 * untrusted::BYTE_COST);
+                self.state.record_write();
             }
             Poll::Ready(Ok(0) | Err(_)) => {}
-            Poll::Pending => self.progress.record_blocked_write(),
+            Poll::Pending => self.state.record_blocked_write(),
         }
         written
     }
 
-    fn stream(&mut self) -> io::Result<Pin<&mut Socket>> {
+    fn pinned_socket(&mut self) -> io::Result<Pin<&mut Socket>> {
         self.stream.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 }
@@ -65,7 +65,7 @@ impl WatchedStream {
 impl Drop for WatchedStream {
     fn drop(&mut self) {
         if let Some(stream) = self.stream.take() {
-            self.progress.take_over_or_close_socket(stream);
+            self.state.take_over_or_close_socket(stream);
         }
     }
 }
@@ -77,21 +77,21 @@ impl AsyncRead for WatchedStream {
             into.put_slice(self.first.drain(..length).as_slice());
             return Poll::Ready(Ok(()));
         }
-        let allowance = usize::try_from(self.progress.allowance.get()).unwrap_or(usize::MAX);
-        if allowance == 0 {
-            // The read limit for this poll is used up. No waker is needed here, because `serve_http1` or `http2::serve`
-            // wakes the task again.
+        let read_allowance = usize::try_from(self.state.read_allowance.get()).unwrap_or(usize::MAX);
+        if read_allowance == 0 {
+            // The read limit for this poll is used up. No waker is needed here, because `serve_http1` or
+            // `http2::serve_connection` wakes the task again.
             return Poll::Pending;
         }
         let before = into.filled().len();
-        let read = if allowance < into.remaining() {
-            let mut part = ReadBuf::new(into.initialize_unfilled_to(allowance));
-            let read = self.stream()?.poll_read(cx, &mut part);
+        let read = if read_allowance < into.remaining() {
+            let mut part = ReadBuf::new(into.initialize_unfilled_to(read_allowance));
+            let read = self.pinned_socket()?.poll_read(cx, &mut part);
             let length = part.filled().len();
             into.advance(length);
             read
         } else {
-            self.stream()?.poll_read(cx, into)
+            self.pinned_socket()?.poll_read(cx, into)
         };
         let read = match read {
             // Many clients disconnect without a TLS close_notify. The HTTP layer detects a truncated request anyway.
@@ -103,12 +103,12 @@ impl AsyncRead for WatchedStream {
         let header_cost = match &mut self.renamer {
             Some(renamer) => renamer.rename_authority(bytes),
             None if is_trusted => 0,
-            None => untrusted::cost_of_http1_heads(bytes),
+            None => untrusted::estimate_http1_header_memory(bytes),
         };
-        self.progress.charge(header_cost + bytes.len() as u64 * untrusted::BYTE);
-        self.progress.record_read(bytes.len());
+        self.state.charge_if_untrusted(header_cost + bytes.len() as u64 * untrusted::BYTE_COST);
+        self.state.record_read(bytes.len());
         if read.is_ready() && into.filled().len() == before && into.remaining() > 0 {
-            self.progress.disconnected.send_replace(true);
+            self.state.disconnected.send_replace(true);
         }
         read
     }
@@ -116,7 +116,7 @@ impl AsyncRead for WatchedStream {
 
 impl AsyncWrite for WatchedStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        let written = self.stream()?.poll_write(cx, bytes);
+        let written = self.pinned_socket()?.poll_write(cx, bytes);
         self.record_write_result(written)
     }
 
@@ -127,26 +127,27 @@ impl AsyncWrite for WatchedStream {
     ) -> Poll<io::Result<usize>> {
         let written = match slices {
             // Write a single slice without vectoring, because the `send` system call is cheaper than `writev`.
-            [only] => self.stream()?.poll_write(cx, only),
-            _ => self.stream()?.poll_write_vectored(cx, slices),
+            [only] => self.pinned_socket()?.poll_write(cx, only),
+            _ => self.pinned_socket()?.poll_write_vectored(cx, slices),
         };
         self.record_write_result(written)
     }
 
-    /// Lets h2 write the head and data of a large frame together. h2 calls this once at startup and again for each
-    /// write. The first call must return false, or every response over 256 bytes would get its own system call.
+    /// Enables vectored writes after the first write, so that h2 sends a large frame's header and data in one system
+    /// call. h2's first call, at startup, must get false. Otherwise h2 would stop batching responses over 256 bytes,
+    /// and each would need its own system call.
     fn is_write_vectored(&self) -> bool {
         self.has_written
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // A flush can block too, because TLS buffers outgoing data, so report the result to `progress`.
-        let flushed = self.stream()?.poll_flush(cx);
-        self.progress.record_flush(flushed.is_ready());
+        // A flush can block too, because TLS buffers outgoing data, so report the result to `state`.
+        let flushed = self.pinned_socket()?.poll_flush(cx);
+        self.state.record_flush(flushed.is_ready());
         flushed
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.stream()?.poll_shutdown(cx)
+        self.pinned_socket()?.poll_shutdown(cx)
     }
 }

@@ -37,11 +37,11 @@ use crate::{Peer, SecurityError};
 /// The first byte of a TLS handshake.
 const HANDSHAKE: u8 = 0x16;
 /// How often a server renews the certificate that it signs for itself with the cluster secret.
-const RENEWAL: Duration = Duration::from_secs(24 * 3_600);
+const CERTIFICATE_RENEWAL_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 /// The number of local addresses for which a certificate is cached.
 const MAX_ADDRESSES: usize = 64;
-/// How often a connection checks that the secret which signed its certificate is still valid.
-const REVOCATION_CHECK: Duration = Duration::from_secs(2);
+/// How often the server checks that the CA of a client's certificate has not been rotated out.
+const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 static FAILED_HANDSHAKES: LogRateLimit = LogRateLimit::new();
 
@@ -85,7 +85,7 @@ pub struct TlsFlags {
 /// A server's TLS configuration. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Tls {
-    setup: Arc<Reloading<Setup>>,
+    setup: Arc<Reloading<CertificateFiles>>,
     secret: Option<SecretFile>,
     /// The names for the certificates that the server signs with the secret.
     names: Arc<[String]>,
@@ -97,7 +97,7 @@ pub struct Tls {
 struct Clock(Mutex<Box<dyn Fn() -> SystemTime + Send>>);
 
 /// The content of the certificate files.
-struct Setup {
+struct CertificateFiles {
     /// The certificate and key from `--tls-cert` and `--tls-key`, or `None` if the server signs its own certificates
     /// with the cluster secret.
     identity: Option<Arc<CertifiedKey>>,
@@ -108,7 +108,7 @@ struct Setup {
 
 struct CachedConfig {
     config: Arc<ServerConfig>,
-    made: SystemTime,
+    created_at: SystemTime,
     secrets: Option<Arc<Secrets>>,
 }
 
@@ -116,7 +116,7 @@ struct CachedConfig {
 pub(crate) type Socket = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 fn parse_server_name(text: &str) -> Result<String, &'static str> {
-    if text.parse::<IpAddr>().is_ok() { Ok(text.to_owned()) } else { crate::host_name(text) }
+    if text.parse::<IpAddr>().is_ok() { Ok(text.to_owned()) } else { crate::parse_host_name(text) }
 }
 
 impl TlsFlags {
@@ -125,7 +125,7 @@ impl TlsFlags {
     ///
     /// # Errors
     /// When the flags are incomplete, or a file is missing or cannot be used.
-    pub fn load(&self, names: &[String]) -> Result<Option<Tls>, SecurityError> {
+    pub fn load_tls(&self, names: &[String]) -> Result<Option<Tls>, SecurityError> {
         if *self == Self::default() {
             return Ok(None);
         }
@@ -138,7 +138,7 @@ impl TlsFlags {
         let paths = [&self.tls_cert, &self.tls_key, &self.tls_client_ca].into_iter().flatten().cloned();
         let flags = self.clone();
         let secret = self.secret.as_deref().map(SecretFile::open).transpose()?;
-        // Checked here because clap's `requires` does not see flags from the configuration file.
+        // Check the flag combination here, because clap's `requires` does not see flags from the configuration file.
         if !matches!((&self.tls_cert, &self.tls_key, &secret), (Some(_), Some(_), _) | (None, None, Some(_))) {
             return Err(SecurityError::IncompleteTlsFlags);
         }
@@ -149,7 +149,7 @@ impl TlsFlags {
             needs_certificate: self.tls_client_ca.is_some(),
             clock: Arc::default(),
         };
-        if tls.expiry().is_some_and(|expiry| expiry < SystemTime::now()) {
+        if tls.certificate_expiry().is_some_and(|expiry| expiry < SystemTime::now()) {
             log::warn!(
                 event = "certificate_expired";
                 "the certificate of --tls-cert has expired, so clients will refuse it; replace its file"
@@ -158,17 +158,17 @@ impl TlsFlags {
         Ok(Some(tls))
     }
 
-    fn read_certificate_files(&self) -> Result<Setup, FileError> {
+    fn read_certificate_files(&self) -> Result<CertificateFiles, FileError> {
         let identity = match (&self.tls_cert, &self.tls_key) {
             (Some(cert), Some(key)) => {
-                Some(Arc::new(tls::identity(&tls::Source::file(cert), &tls::Source::file(key))?))
+                Some(Arc::new(tls::load_certified_key(&tls::Source::file(cert), &tls::Source::file(key))?))
             }
             _ => None,
         };
         let given =
-            self.tls_client_ca.as_ref().map(|path| tls::ca_certificates(&tls::Source::file(path))).transpose()?;
+            self.tls_client_ca.as_ref().map(|path| tls::load_ca_certificates(&tls::Source::file(path))).transpose()?;
         let client_cas = given.map_or_else(RootCertStore::empty, Arc::unwrap_or_clone);
-        Ok(Setup { identity, client_cas, configs: Mutex::default() })
+        Ok(CertificateFiles { identity, client_cas, configs: Mutex::default() })
     }
 }
 
@@ -197,7 +197,7 @@ impl std::fmt::Debug for Clock {
 }
 
 impl Tls {
-    /// Uses this clock instead of the system clock to sign and validate certificates. This affects all clones.
+    /// Replaces the system clock with `now` for signing and validating certificates, in all clones of this value.
     pub fn set_clock(&self, now: impl Fn() -> SystemTime + Send + 'static) {
         *self.clock.0.lock() = Box::new(now);
     }
@@ -219,29 +219,29 @@ impl Tls {
     }
 
     /// Whether all clients must present a certificate.
-    pub fn needs_certificate(&self) -> bool {
+    pub fn requires_client_certificate(&self) -> bool {
         self.needs_certificate
     }
 
     /// Returns the earliest expiry in the `--tls-cert` chain, or `None` if the server renews its own certificate.
-    pub fn expiry(&self) -> Option<SystemTime> {
+    pub fn certificate_expiry(&self) -> Option<SystemTime> {
         let identity = self.setup.current().identity.clone()?;
         let chain = identity.cert.iter().filter_map(|der| Certificate::from_der(der).ok());
         chain.map(|one| SystemTime::UNIX_EPOCH + one.tbs_certificate().validity().not_after.to_unix_duration()).min()
     }
 
-    fn has_ca(&self, name: &str) -> bool {
-        self.secret.iter().any(|secret| secret.current().authorities().iter().any(|ca| ca.name() == name))
+    fn has_secret_ca_named(&self, name: &str) -> bool {
+        self.secret.iter().any(|secret| secret.current().certificate_authorities().iter().any(|ca| ca.name() == name))
     }
 
     /// Returns the configuration for clients that connect to this local address.
-    fn config(&self, address: IpAddr) -> io::Result<Arc<ServerConfig>> {
+    fn server_config_for(&self, address: IpAddr) -> io::Result<Arc<ServerConfig>> {
         let now = self.clock.now();
         let setup = self.setup.current();
         let secrets = self.secret.as_ref().map(SecretFile::current);
         let mut configs = setup.configs.lock();
         if let Some(cached) = configs.get(&address)
-            && now.duration_since(cached.made).is_ok_and(|age| age < RENEWAL)
+            && now.duration_since(cached.created_at).is_ok_and(|age| age < CERTIFICATE_RENEWAL_INTERVAL)
             && cached.secrets.as_ref().map(Arc::as_ptr) == secrets.as_ref().map(Arc::as_ptr)
         {
             return Ok(cached.config.clone());
@@ -249,14 +249,14 @@ impl Tls {
         if configs.len() == MAX_ADDRESSES {
             configs.clear();
         }
-        let config = Arc::new(self.make_config(&setup, secrets.as_deref(), address).map_err(io::Error::other)?);
-        configs.insert(address, CachedConfig { config: config.clone(), made: now, secrets });
+        let config = Arc::new(self.build_server_config(&setup, secrets.as_deref(), address).map_err(io::Error::other)?);
+        configs.insert(address, CachedConfig { config: config.clone(), created_at: now, secrets });
         Ok(config)
     }
 
-    fn make_config(
+    fn build_server_config(
         &self,
-        setup: &Setup,
+        setup: &CertificateFiles,
         secrets: Option<&Secrets>,
         address: IpAddr,
     ) -> Result<ServerConfig, Box<dyn std::error::Error + Send + Sync>> {
@@ -264,20 +264,21 @@ impl Tls {
             Some(identity) => identity.clone(),
             None => {
                 let names = [&self.names[..], &[address.to_string()]].concat();
-                let ca = secrets.ok_or("there is neither a certificate nor a secret")?.signing_ca();
-                Arc::new(ca.issue_to_server(&names, self.clock.now())?.into_identity()?)
+                let ca = secrets.ok_or("no TLS certificate or cluster secret configured")?.signing_ca();
+                Arc::new(ca.issue_server_certificate(&names, self.clock.now())?.into_identity()?)
             }
         };
         let mut client_cas = setup.client_cas.clone();
-        client_cas
-            .add_parsable_certificates(secrets.iter().flat_map(|all| all.authorities()).map(CertificateAuthority::der));
+        client_cas.add_parsable_certificates(
+            secrets.iter().flat_map(|all| all.certificate_authorities()).map(CertificateAuthority::der),
+        );
         let clients = match client_cas {
             none if none.is_empty() => WebPkiClientVerifier::no_client_auth(),
-            some => WebPkiClientVerifier::builder_with_provider(some.into(), tls::provider())
+            some => WebPkiClientVerifier::builder_with_provider(some.into(), tls::crypto_provider())
                 .allow_unauthenticated()
                 .build()?,
         };
-        let mut config = ServerConfig::builder_with_details(tls::provider(), self.clock.clone())
+        let mut config = ServerConfig::builder_with_details(tls::crypto_provider(), self.clock.clone())
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(clients)
             .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
@@ -288,7 +289,7 @@ impl Tls {
 }
 
 /// Performs the TLS handshake if the client starts one.
-pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<(Socket, Peer)> {
+pub(crate) async fn accept_with_optional_tls(tls: Option<&Tls>, stream: TcpStream) -> io::Result<(Socket, Peer)> {
     let mut peer = Peer::new(stream.peer_addr().ok());
     let Some(tls) = tls else { return Ok((Either::Left(stream), peer)) };
     let mut first = [0];
@@ -301,22 +302,22 @@ pub(crate) async fn accept(tls: Option<&Tls>, stream: TcpStream) -> io::Result<(
         return Ok((Either::Left(stream), peer));
     }
     let client = stream.peer_addr()?;
-    let config = tls.config(stream.local_addr()?.ip().to_canonical())?;
+    let config = tls.server_config_for(stream.local_addr()?.ip().to_canonical())?;
     let stream = TlsAcceptor::from(config).accept(stream).await.inspect_err(|error| {
         if error.kind() == io::ErrorKind::InvalidData
-            && let Some(suppressed) = FAILED_HANDSHAKES.admit()
+            && let Some(suppressed) = FAILED_HANDSHAKES.try_acquire()
         {
             log::warn!(
                 event = "tls_handshake_failed", client:%, error:%, suppressed;
                 "TLS handshake with the client at {} failed: {}{suppressed}",
                 client.ip(),
-                tls::with_advice(&error.to_string())
+                tls::append_tls_error_hint(&error.to_string())
             );
         }
     })?;
     peer.has_tls = true;
     match stream.get_ref().1.peer_certificates().and_then(<[_]>::first) {
-        Some(certificate) => peer.read_certificate(certificate),
+        Some(certificate) => peer.set_identity_from_certificate(certificate),
         None => peer.missing_credential = tls.needs_certificate.then_some("this server needs a client certificate"),
     }
     Ok((Either::Right(Box::new(stream)), peer))
@@ -331,15 +332,15 @@ pub(crate) async fn wait_until_revoked(tls: Option<&Tls>, peer: &Peer) {
         return std::future::pending().await;
     };
     loop {
-        tokio::time::sleep(REVOCATION_CHECK).await;
-        if issuer.map_or_else(|| tls.is_required(), |issuer| !tls.has_ca(issuer)) {
+        tokio::time::sleep(REVOCATION_CHECK_INTERVAL).await;
+        if issuer.map_or_else(|| tls.is_required(), |issuer| !tls.has_secret_ca_named(issuer)) {
             return;
         }
     }
 }
 
 /// Returns the underlying TCP stream.
-pub(crate) fn tcp(socket: &Socket) -> &TcpStream {
+pub(crate) fn underlying_tcp_stream(socket: &Socket) -> &TcpStream {
     match socket {
         Either::Left(stream) => stream,
         Either::Right(stream) => stream.get_ref().0,
@@ -355,15 +356,15 @@ mod tests {
         let secret = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&secret, Secrets::generate(false).unwrap().to_text()).unwrap();
         let tls =
-            TlsFlags { secret: Some(secret.path().to_owned()), ..TlsFlags::default() }.load(&[]).unwrap().unwrap();
+            TlsFlags { secret: Some(secret.path().to_owned()), ..TlsFlags::default() }.load_tls(&[]).unwrap().unwrap();
         let address = IpAddr::from([127, 0, 0, 1]);
-        let is_renewed = |made: SystemTime| {
-            let old = tls.config(address).unwrap();
-            tls.setup.current().configs.lock().get_mut(&address).unwrap().made = made;
-            !Arc::ptr_eq(&old, &tls.config(address).unwrap())
+        let is_renewed = |created_at: SystemTime| {
+            let old = tls.server_config_for(address).unwrap();
+            tls.setup.current().configs.lock().get_mut(&address).unwrap().created_at = created_at;
+            !Arc::ptr_eq(&old, &tls.server_config_for(address).unwrap())
         };
-        assert!(!is_renewed(SystemTime::now() - RENEWAL / 2));
-        assert!(is_renewed(SystemTime::now() - RENEWAL));
-        assert!(is_renewed(SystemTime::now() + RENEWAL));
+        assert!(!is_renewed(SystemTime::now() - CERTIFICATE_RENEWAL_INTERVAL / 2));
+        assert!(is_renewed(SystemTime::now() - CERTIFICATE_RENEWAL_INTERVAL));
+        assert!(is_renewed(SystemTime::now() + CERTIFICATE_RENEWAL_INTERVAL));
     }
 }

@@ -1,11 +1,11 @@
 //! Bounds the memory of all untrusted connections, which have not presented credentials yet.
 //!
 //! The buffers of actix, h2 and rustls cannot be measured and never shrink. Each connection is therefore charged an
-//! estimate, based on what the server read and wrote in the connection's largest exchange. When the total exceeds the
-//! budget, the server closes the oldest expensive connections, and stops reading from untrusted connections until they
-//! are gone.
+//! estimate, based on what the server read and wrote for the connection's largest request and response. When the total
+//! exceeds the budget, the server closes the oldest expensive connections, and stops reading from untrusted connections
+//! until they are gone.
 //!
-//! - A connection stops counting as soon as it is [trusted](crate::Peer::trust), usually with its first request.
+//! - A connection stops counting as soon as it is [trusted](crate::Peer::mark_trusted), usually with its first request.
 //! - An untrusted connection is read in small steps, so the budget is exceeded by at most one step.
 
 use std::cell::Cell;
@@ -17,33 +17,33 @@ const BUDGET: u64 = 16 << 20;
 const MIN_WORKER_BUDGET: u64 = 4 << 20;
 
 /// How many bytes are read from an untrusted connection before the task yields to other connections.
-pub(crate) const HTTP1_READ: u64 = 4 << 10;
-pub(crate) const HTTP2_READ: u64 = 1 << 10;
+pub(crate) const HTTP1_READ_LIMIT: u64 = 4 << 10;
+pub(crate) const HTTP2_READ_LIMIT: u64 = 1 << 10;
 
 /// The memory cost charged for each byte read or written. It is 2 because a buffer may be twice as large as its
 /// content.
-pub(crate) const BYTE: u64 = 2;
+pub(crate) const BYTE_COST: u64 = 2;
 /// The memory cost charged for each HTTP/1.1 request. actix parses all pipelined requests at once, and allocates a
 /// header table for each.
-const REQUEST: u64 = 8 << 10;
+const REQUEST_COST: u64 = 8 << 10;
 /// The memory cost charged for each HTTP/1.1 header line, however short it is.
-const LINE: u64 = 256;
+const HEADER_LINE_COST: u64 = 256;
 /// The memory cost charged for each byte of HTTP/2 header data. It is high because one HPACK byte can expand into a
 /// whole header field.
-pub(crate) const HEADER_BYTE: u64 = 128;
+pub(crate) const HEADER_BYTE_COST: u64 = 128;
 /// The memory cost charged for the state of each HTTP/2 stream.
-pub(crate) const STREAM: u64 = 2 << 10;
+pub(crate) const STREAM_COST: u64 = 2 << 10;
 /// The memory cost charged once when a client stops reading, for the output buffers that then fill up.
-const BLOCKED: u64 = 256 << 10;
+const BLOCKED_WRITE_COST: u64 = 256 << 10;
 
 /// Estimates the memory that these HTTP/1.1 bytes take once they are parsed into requests and headers.
-pub(crate) fn cost_of_http1_heads(bytes: &[u8]) -> u64 {
-    // Count requests by the `P/1` in `HTTP/1.x`. A client could evade that by splitting the text across two reads, so
-    // also count a read that ends partway through it.
+pub(crate) fn estimate_http1_header_memory(bytes: &[u8]) -> u64 {
+    // Count requests by the `P/1` in `HTTP/1.x`. A client could evade the count by splitting `P/1` across two reads, so
+    // a read that ends in `P` or `/` also counts as a request.
     let is_split = bytes.ends_with(b"P") || bytes.ends_with(b"/");
     let requests = bytes.windows(3).filter(|window| window == b"P/1").count() + usize::from(is_split);
     let lines = bytes.iter().filter(|byte| **byte == b'\n').count();
-    requests as u64 * REQUEST + lines as u64 * LINE
+    requests as u64 * REQUEST_COST + lines as u64 * HEADER_LINE_COST
 }
 
 /// The memory budget for one worker's untrusted connections.
@@ -67,7 +67,7 @@ impl UntrustedBudget {
 
 /// The estimated memory of one connection. It counts against the budget until it is released or dropped.
 #[derive(Debug)]
-pub(crate) struct Charge {
+pub(crate) struct MemoryCharge {
     budget: Rc<UntrustedBudget>,
     /// The memory cost of the current request and its response. The budget is charged for the highest such cost so far.
     exchange: Cell<u64>,
@@ -75,7 +75,7 @@ pub(crate) struct Charge {
     was_blocked: Cell<bool>,
 }
 
-impl Charge {
+impl MemoryCharge {
     pub(crate) fn new(budget: Rc<UntrustedBudget>) -> Self {
         Self { budget, exchange: Cell::new(0), peak: Cell::new(0), was_blocked: Cell::new(false) }
     }
@@ -95,12 +95,12 @@ impl Charge {
     /// connection.
     pub(crate) fn charge_blocked_write(&self) {
         if !self.was_blocked.replace(true) {
-            self.add(BLOCKED);
+            self.add(BLOCKED_WRITE_COST);
         }
     }
 
-    /// Records that all requests have been served, so the next ones will reuse the buffers.
-    pub(crate) fn end_exchange(&self) {
+    /// Records that all requests have been served, so later requests will reuse their buffers.
+    pub(crate) fn finish_request(&self) {
         self.exchange.set(0);
     }
 
@@ -110,7 +110,7 @@ impl Charge {
     }
 }
 
-impl Drop for Charge {
+impl Drop for MemoryCharge {
     fn drop(&mut self) {
         self.release();
     }

@@ -3,9 +3,9 @@
 //! That client sends `:authority: #initially=[...]`. The value is invalid, so h2 resets the stream and has no option to
 //! allow it. gRPC does not need the field, so the server renames it to `host` before h2 reads it.
 //!
-//! In HPACK (RFC 7541), this changes a single byte. It is done only for Go's field order, in which no pseudo-header
-//! follows. The shorter name makes the server's dynamic table keep old entries longer than the client's does, but that
-//! changes no index.
+//! In HPACK (RFC 7541), this changes a single byte. The field is renamed only if the headers are in Go's order, where
+//! no other pseudo-header follows it. The shorter name makes the server's dynamic table keep old entries longer than
+//! the client's does, but that changes no index.
 
 use crate::connection::untrusted;
 
@@ -19,23 +19,23 @@ const CONTINUATION: u8 = 9;
 const MAX_FIELDS: u64 = 2_048;
 /// The mask for the PADDED and PRIORITY flags of a HEADERS frame. Either flag shifts the header fields within the
 /// payload, so such frames are left unchanged.
-const MOVED: u8 = 0x28;
+const PADDED_OR_PRIORITY: u8 = 0x28;
 /// How many bytes of a HEADERS payload are searched for `:authority`. In Go's field order, it follows only the method,
 /// the scheme and the path.
-const REACH: usize = 131;
+const MAX_SEARCH_BYTES: usize = 131;
 
 /// Scans the bytes that an HTTP/2 client sends, and renames the `:authority` header to `host` in place.
 #[derive(Debug)]
-pub(crate) struct Renamer {
+pub(crate) struct AuthorityRenamer {
     /// How many bytes of the current frame remain to be skipped without inspection.
     skip: usize,
     /// The bytes of the current frame that have been inspected so far.
     frame: Vec<u8>,
 }
 
-impl Renamer {
+impl AuthorityRenamer {
     /// Creates a renamer for a connection whose first frame starts after `skip` more bytes.
-    pub(crate) fn after(skip: usize) -> Self {
+    pub(crate) fn with_first_frame_at(skip: usize) -> Self {
         Self { skip, frame: Vec::new() }
     }
 
@@ -48,16 +48,16 @@ impl Renamer {
             self.skip -= skipped;
             let Some((byte, rest)) = bytes[skipped..].split_first_mut() else { return cost };
             bytes = rest;
-            if *byte == AUTHORITY && ends_with_path(&self.frame) {
+            if *byte == AUTHORITY && is_authority_field_next(&self.frame) {
                 *byte = HOST;
             }
             self.frame.push(*byte);
             if let [high, middle, low, kind, flags, _, _, _, _, ref payload @ ..] = self.frame[..] {
                 let left = u32::from_be_bytes([0, high, middle, low]) as usize - payload.len();
                 if payload.is_empty() && matches!(kind, HEADERS | CONTINUATION) {
-                    cost += untrusted::STREAM + untrusted::HEADER_BYTE * (left as u64).min(MAX_FIELDS);
+                    cost += untrusted::STREAM_COST + untrusted::HEADER_BYTE_COST * (left as u64).min(MAX_FIELDS);
                 }
-                if left == 0 || kind != HEADERS || flags & MOVED != 0 || payload.len() > REACH {
+                if left == 0 || kind != HEADERS || flags & PADDED_OR_PRIORITY != 0 || payload.len() > MAX_SEARCH_BYTES {
                     self.skip = left;
                     self.frame.clear();
                 }
@@ -68,7 +68,7 @@ impl Renamer {
 
 /// Whether the HEADERS frame so far contains exactly `:method: POST`, a scheme and a path, so that Go's client sends
 /// `:authority` next. The path is an HPACK index or a literal of up to 126 bytes.
-fn ends_with_path(frame: &[u8]) -> bool {
+fn is_authority_field_next(frame: &[u8]) -> bool {
     let Some([0x83, 0x86 | 0x87, path @ ..]) = frame.get(9..) else { return false };
     match path {
         [0x80..=0xfe] | [0xff, 0..=0x7f] => true,
@@ -109,9 +109,9 @@ mod tests {
         let mut start = 0;
         while let Some(&[high, middle, low, kind, flags]) = bytes.get(start..start + 5) {
             let end = start + 9 + u32::from_be_bytes([0, high, middle, low]) as usize;
-            if kind == HEADERS && flags & MOVED == 0 {
+            if kind == HEADERS && flags & PADDED_OR_PRIORITY == 0 {
                 for at in start..end.min(bytes.len()) {
-                    if bytes[at] == AUTHORITY && ends_with_path(&bytes[start..at]) {
+                    if bytes[at] == AUTHORITY && is_authority_field_next(&bytes[start..at]) {
                         bytes[at] = HOST;
                     }
                 }
@@ -128,10 +128,10 @@ mod tests {
             let expected = renamed_slowly(sent);
             for piece in [1, 10, usize::MAX] {
                 let mut bytes = sent.to_vec();
-                let mut renamer = Renamer::after(0);
+                let mut renamer = AuthorityRenamer::with_first_frame_at(0);
                 for piece in bytes.chunks_mut(piece) {
                     renamer.rename_authority(piece);
-                    assert!(renamer.frame.len() <= 9 + REACH);
+                    assert!(renamer.frame.len() <= 9 + MAX_SEARCH_BYTES);
                 }
                 assert_eq!(bytes, expected);
             }
@@ -146,7 +146,7 @@ mod tests {
         let sent = [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec(), calls()].concat();
         for piece in [1, 7, sent.len()] {
             let mut bytes = sent.clone();
-            let mut renamer = Renamer::after(24);
+            let mut renamer = AuthorityRenamer::with_first_frame_at(24);
             for piece in bytes.chunks_mut(piece) {
                 renamer.rename_authority(piece);
             }

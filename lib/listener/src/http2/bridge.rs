@@ -21,12 +21,12 @@ use h2::server::SendResponse;
 use h2::{Reason, RecvStream};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{send, unless_reset};
-use crate::endless::Endless;
+use super::{await_unless_stream_reset, send_with_backpressure};
+use crate::endless::EndlessBody;
 use crate::{Limits, Peer};
 
 /// Handles a request. An error resets its stream. If the client resets the stream, the handler is dropped.
-pub(crate) async fn handle(
+pub(crate) async fn handle_plain_request(
     routes: &impl Service<Request, Response = ServiceResponse, Error = actix_web::Error>,
     limits: &Limits,
     request: http::Request<RecvStream>,
@@ -34,7 +34,7 @@ pub(crate) async fn handle(
     peer: Rc<Peer>,
 ) -> Result<(), h2::Error> {
     let is_head = request.method() == http::Method::HEAD;
-    let mut response = match to_actix(request, Rc::clone(&peer), limits.response) {
+    let mut response = match to_actix_request(request, Rc::clone(&peer), limits.response_timeout) {
         None => HttpResponse::BadRequest().finish(),
         Some(request) => tokio::select! {
             biased;
@@ -42,31 +42,34 @@ pub(crate) async fn handle(
             result = routes.call(request) => result.map_or_else(HttpResponse::from_error, HttpResponse::from),
         },
     };
-    let head = response_head(&response).map_err(|_| Reason::INTERNAL_ERROR)?;
+    let head = to_http2_response_head(&response).map_err(|_| Reason::INTERNAL_ERROR)?;
     let is_complete = is_head || response.body().size().is_eof();
     let mut stream = respond.send_response(head, is_complete)?;
     if is_complete {
         return Ok(());
     }
-    let endless = response.extensions_mut().remove::<Endless>();
+    let endless = response.extensions_mut().remove::<EndlessBody>();
     let mut body = response.into_body();
-    if let Some(Endless { mut messages, outgoing }) = endless {
-        while let Some(message) = unless_reset(&mut stream, messages.next()).await? {
+    if let Some(EndlessBody { mut messages, outgoing }) = endless {
+        while let Some(message) = await_unless_stream_reset(&mut stream, messages.next()).await? {
             for part in message {
-                send(&mut stream, part, || outgoing.wait_for_stall_timeout()).await?;
+                send_with_backpressure(&mut stream, part, || outgoing.wait_for_stall_timeout()).await?;
             }
         }
     } else {
-        while let Some(piece) = unless_reset(&mut stream, poll_fn(|cx| Pin::new(&mut body).poll_next(cx))).await? {
+        while let Some(piece) =
+            await_unless_stream_reset(&mut stream, poll_fn(|cx| Pin::new(&mut body).poll_next(cx))).await?
+        {
             let piece = piece.map_err(|_| Reason::INTERNAL_ERROR)?;
-            send(&mut stream, piece, || sleep(limits.stall.max(peer.max_pause()))).await?;
+            send_with_backpressure(&mut stream, piece, || sleep(limits.stall_timeout.max(peer.max_read_pause())))
+                .await?;
         }
     }
     stream.send_data(Bytes::new(), true)
 }
 
 /// Converts a request to actix's types, which use an older version of `http`. The body must arrive within `limit`.
-fn to_actix(request: http::Request<RecvStream>, peer: Rc<Peer>, limit: Duration) -> Option<Request> {
+fn to_actix_request(request: http::Request<RecvStream>, peer: Rc<Peer>, limit: Duration) -> Option<Request> {
     let (given, body) = request.into_parts();
     let mut request = Request::with_payload(to_actix_payload(body, Instant::now() + limit));
     let head = request.head_mut();
@@ -94,7 +97,7 @@ fn to_actix_payload(body: RecvStream, deadline: Instant) -> Payload {
     Payload::Stream { payload: Box::pin(pieces) }
 }
 
-fn response_head(response: &HttpResponse) -> http::Result<http::Response<()>> {
+fn to_http2_response_head(response: &HttpResponse) -> http::Result<http::Response<()>> {
     let status = response.status().as_u16();
     let date = HttpDate::from(SystemTime::now()).to_string();
     let mut head = http::Response::builder().status(status).header(http::header::DATE, date);

@@ -20,7 +20,7 @@ use tokio::time::timeout;
 
 use crate::connection::stream::WatchedStream;
 use crate::connection::untrusted;
-use crate::{Budget, NoRoom, Peer, Share};
+use crate::{Budget, BudgetExceeded, BudgetShare, Peer};
 
 /// The flow control windows: how many request bytes may wait unread per call and per connection.
 const CALL_WINDOW: u32 = 256 << 10;
@@ -29,7 +29,7 @@ const CONNECTION_WINDOW: u32 = 1 << 20;
 const MAX_HEAD: u32 = 64 << 10;
 /// The limit on concurrent calls, including watches, across all trusted connections.
 const MAX_CALLS: usize = 1 << 16;
-/// The limit on concurrent calls across all connections that are not [trusted](Peer::trust).
+/// The limit on concurrent calls across all connections that are not [trusted](Peer::mark_trusted).
 const MAX_UNTRUSTED_CALLS: usize = 1_024;
 /// An untrusted connection is closed after this many of its calls were refused.
 const MAX_UNTRUSTED_REFUSALS: usize = 4_096;
@@ -44,10 +44,10 @@ const READ_AHEAD: u64 = 64 << 10;
 /// and its reset take at least 25 bytes, so one read of [`READ_AHEAD`] bytes cannot reach this limit.
 const MAX_EARLY_RESETS: usize = READ_AHEAD as usize / 8;
 /// Responses are sent in pieces of this size, and the stall timeout restarts after each piece.
-const PROGRESS: usize = 64 << 10;
+const SEND_PIECE_BYTES: usize = 64 << 10;
 
 /// Handles one gRPC call. The future is dropped when the connection ends.
-pub type Grpc =
+pub type GrpcHandler =
     Arc<dyn Fn(Request<RecvStream>, SendResponse<Bytes>, Rc<Peer>) -> LocalBoxFuture<'static, ()> + Send + Sync>;
 
 /// Limits the open calls of all connections. A call that gets no permit is refused with `REFUSED_STREAM`, which clients
@@ -64,12 +64,17 @@ impl CallBudgets {
     }
 
     /// Takes a permit for a new call on a connection that already has `open` calls.
-    fn take(&self, peer: &Peer, open: usize, request: &Request<RecvStream>) -> Result<Option<Share>, NoRoom> {
+    fn try_acquire_call_permit(
+        &self,
+        peer: &Peer,
+        open: usize,
+        request: &Request<RecvStream>,
+    ) -> Result<Option<BudgetShare>, BudgetExceeded> {
         if open < FREE_CALLS {
             return Ok(None);
         }
         let budget = if peer.is_trusted() { &self.trusted } else { &self.untrusted };
-        budget.take(peer.address, if is_grpc(request) { 1 } else { PLAIN_WEIGHT }).map(Some)
+        budget.try_acquire(peer.address, if is_grpc(request) { 1 } else { PLAIN_WEIGHT }).map(Some)
     }
 }
 
@@ -81,49 +86,53 @@ pub(crate) fn is_grpc(request: &Request<RecvStream>) -> bool {
 }
 
 /// Serves a connection. Once `stopping` completes, it accepts no more calls and returns after the last one.
-pub(crate) async fn serve<'a>(
+pub(crate) async fn serve_connection<'a>(
     stream: WatchedStream,
     handler: impl Fn(Request<RecvStream>, SendResponse<Bytes>, Rc<Peer>) -> LocalBoxFuture<'a, ()>,
     call_budgets: &CallBudgets,
     head: Duration,
     stopping: impl Future<Output = ()>,
 ) -> Result<(), h2::Error> {
-    let progress = Rc::clone(&stream.progress);
+    let state = Rc::clone(&stream.state);
     let peer = Rc::clone(&stream.peer);
     let mut builder = Builder::new();
     builder.initial_window_size(CALL_WINDOW).initial_connection_window_size(CONNECTION_WINDOW);
     builder.max_header_list_size(MAX_HEAD).max_pending_accept_reset_streams(MAX_EARLY_RESETS);
-    // Go clients send all their calls over one connection. Advertise a stream limit below the call budget, so that they
-    // queue further calls instead of having them refused.
+    // Go clients send all their calls over one connection. Advertise a stream limit below the call budget, so that such
+    // a client queues further calls instead of sending calls that the server would refuse.
     builder.max_concurrent_streams((MAX_CALLS / 4 * 3) as u32);
     let mut connection = tokio::select! {
         handshake = timeout(head, builder.handshake(stream)) => handshake.map_err(|_| Reason::SETTINGS_TIMEOUT)??,
-        () = progress.wait_until_evicted() => return Ok(()),
+        () = state.wait_until_evicted() => return Ok(()),
     };
     let mut calls = FuturesUnordered::new();
     let mut untrusted_refusals = 0;
     let mut stopping = std::pin::pin!(stopping.fuse());
     poll_fn(|cx| {
-        if progress.is_evicted() {
+        if state.is_evicted() {
             return Poll::Ready(Ok(()));
         }
-        progress.register_waker(cx);
+        state.register_waker(cx);
         if stopping.poll_unpin(cx).is_ready() {
             connection.graceful_shutdown();
         }
         // Decide how much to read in this poll. Read nothing from an untrusted client that is not reading our
         // responses, because h2 would queue an unbounded number of stream resets for it.
-        let may_read = || peer.is_trusted() || !progress.is_blocked();
-        progress.allowance.set(if may_read() { progress.read_limit(READ_AHEAD, untrusted::HTTP2_READ) } else { 0 });
+        let may_read = || peer.is_trusted() || !state.is_blocked();
+        state.read_allowance.set(if may_read() {
+            state.read_limit_for_poll(READ_AHEAD, untrusted::HTTP2_READ_LIMIT)
+        } else {
+            0
+        });
         loop {
             // Drive the open calls.
             while let Poll::Ready(Some(())) = calls.poll_next_unpin(cx) {}
-            progress.set_calls(calls.len());
+            state.set_open_calls(calls.len());
             let before = calls.len();
             // Accept new calls. This also flushes the responses of the calls above.
             while let Poll::Ready(accepted) = connection.poll_accept(cx) {
                 let Some((request, mut respond)) = accepted.transpose()? else { return Poll::Ready(Ok(())) };
-                let Ok(permit) = call_budgets.take(&peer, calls.len(), &request) else {
+                let Ok(permit) = call_budgets.try_acquire_call_permit(&peer, calls.len(), &request) else {
                     untrusted_refusals += usize::from(!peer.is_trusted());
                     if untrusted_refusals > MAX_UNTRUSTED_REFUSALS {
                         return Poll::Ready(Err(Reason::ENHANCE_YOUR_CALM.into()));
@@ -137,10 +146,10 @@ pub(crate) async fn serve<'a>(
                     break;
                 }
             }
-            // Return only if no call was added, because new calls must be polled once first. If reading stopped at the
-            // per-poll limit, wake this task again to read the rest.
+            // If a call was accepted, loop again so that it gets its first poll. If reading stopped at the per-poll
+            // limit, wake this task again to read the rest.
             if calls.len() == before {
-                if progress.allowance.get() == 0 && may_read() {
+                if state.read_allowance.get() == 0 && may_read() {
                     cx.waker().wake_by_ref();
                 }
                 return Poll::Pending;
@@ -154,13 +163,13 @@ pub(crate) async fn serve<'a>(
 ///
 /// # Errors
 /// If the stream has ended, or if `stalled` completes before the client makes progress, which resets the stream.
-pub async fn send<F: Future<Output = ()>>(
+pub async fn send_with_backpressure<F: Future<Output = ()>>(
     stream: &mut SendStream<Bytes>,
     mut bytes: Bytes,
     stalled: impl Fn() -> F,
 ) -> Result<(), h2::Error> {
     while !bytes.is_empty() {
-        let piece = bytes.split_to(bytes.len().min(PROGRESS));
+        let piece = bytes.split_to(bytes.len().min(SEND_PIECE_BYTES));
         tokio::select! {
             biased;
             sent = send_piece(stream, piece) => sent?,
@@ -186,11 +195,14 @@ async fn send_piece(stream: &mut SendStream<Bytes>, mut piece: Bytes) -> Result<
     Ok(())
 }
 
-/// Awaits `next` unless the client resets the stream.
+/// Awaits `next`, but gives up if the client resets the stream first.
 ///
 /// # Errors
 /// When the client resets the stream first.
-pub async fn unless_reset<T>(stream: &mut SendStream<Bytes>, next: impl Future<Output = T>) -> Result<T, h2::Error> {
+pub async fn await_unless_stream_reset<T>(
+    stream: &mut SendStream<Bytes>,
+    next: impl Future<Output = T>,
+) -> Result<T, h2::Error> {
     tokio::select! {
         biased;
         reason = poll_fn(|cx| stream.poll_reset(cx)) => Err(reason?.into()),

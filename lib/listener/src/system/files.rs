@@ -17,22 +17,22 @@ pub fn raise_file_limit() {
     let _: Result<_, _> = setrlimit(Resource::Nofile, limit);
 }
 
-/// Returns the connection limit for each worker thread. This is `most`, or less if the open file limit is too low for
-/// that many connections after `own` descriptors are reserved for the service itself.
-pub(crate) fn connections_per_worker(most: usize, workers: usize, own: usize) -> usize {
+/// Returns the connection limit for each worker thread. The result is `max_connections`, or less if the open file limit
+/// is too low for that many connections after `reserved` descriptors are reserved for the service itself.
+pub(crate) fn connection_limit_per_worker(max_connections: usize, workers: usize, reserved: usize) -> usize {
     let open = getrlimit(Resource::Nofile).current;
-    // `None` is no limit.
-    let Some(open) = open.map(|open| usize::try_from(open).unwrap_or(usize::MAX)) else { return most };
-    let each = files_per_worker(open, workers, own);
-    if each < most / 2 {
+    // `None` means that the number of open files is unlimited.
+    let Some(open) = open.map(|open| usize::try_from(open).unwrap_or(usize::MAX)) else { return max_connections };
+    let each = files_per_worker(open, workers, reserved);
+    if each < max_connections / 2 {
         log::warn!(
             count = each * workers;
             "the open file limit of {open} allows only {} concurrent clients instead of {}; raise `ulimit -n`",
             each * workers,
-            most * workers
+            max_connections * workers
         );
     }
-    each.min(most)
+    each.min(max_connections)
 }
 
 /// Checks that this process can open enough file descriptors to start `threads` runtimes, plus a few more. tokio and
@@ -47,10 +47,10 @@ pub fn check_file_limit(threads: usize) -> io::Result<()> {
     (0..EACH * threads + OTHERS).map(|_| File::open("/dev/null")).collect::<io::Result<Vec<_>>>().map(drop)
 }
 
-/// Divides the open file limit `open` among `workers`, after reserving `own` descriptors for the service itself. At
-/// most half of the limit is reserved.
-fn files_per_worker(open: usize, workers: usize, own: usize) -> usize {
-    ((open - own.min(open / 2)) / workers.max(1)).max(1)
+/// Divides the open file limit `open` among `workers`, after reserving `reserved` descriptors for the service itself.
+/// At most half of the limit is reserved.
+fn files_per_worker(open: usize, workers: usize, reserved: usize) -> usize {
+    ((open - reserved.min(open / 2)) / workers.max(1)).max(1)
 }
 
 #[cfg(test)]

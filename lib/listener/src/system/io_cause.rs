@@ -24,7 +24,7 @@ pub enum IoCause {
 
 impl IoCause {
     /// Classifies an error.
-    pub fn of(error: &Error) -> Self {
+    pub fn classify(error: &Error) -> Self {
         match (Errno::from_io_error(error), error.kind()) {
             (Some(Errno::MFILE | Errno::NFILE), _) => Self::OpenFiles,
             (_, ErrorKind::OutOfMemory) => Self::Memory,
@@ -77,7 +77,7 @@ mod tests {
             (Errno::IO, IoCause::Device),
         ];
         for (errno, expected) in table {
-            let cause = IoCause::of(&errno.into());
+            let cause = IoCause::classify(&errno.into());
             assert_eq!(cause, expected, "{errno:?}");
             assert_eq!(cause.is_temporary(), cause.to_string().contains("the data is not affected"));
         }

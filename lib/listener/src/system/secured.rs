@@ -16,22 +16,22 @@ const MARKER: &str = "secured";
 ///
 /// # Errors
 /// If the server would expose a secured directory, or the marker cannot be read or removed.
-pub fn stay_secured(
+pub fn prevent_security_downgrade(
     dir: &Path,
     is_secured: bool,
     allow_insecure: bool,
     flags: &'static str,
 ) -> Result<(), SecurityError> {
     let marker = dir.join(MARKER);
-    let was_secured = marker.try_exists().map_err(|error| FileError::of(&marker, error))?;
+    let was_secured = marker.try_exists().map_err(|error| FileError::new(&marker, error))?;
     match (was_secured, is_secured) {
         (true, true) | (false, false) => Ok(()),
         (false, true) => {
             // A server with a full disk must still start, so that its clients can delete data.
-            if let Err(error) = mark_secured(dir) {
+            if let Err(error) = mark_data_dir_secured(dir) {
                 log::warn!(
                     path:% = marker.display(), error:%;
-                    "cannot create {}: {error}; will retry at the next start",
+                    "failed to create {}: {error}; will retry at the next start",
                     marker.display()
                 );
             }
@@ -43,7 +43,7 @@ pub fn stay_secured(
                 "--allow-insecure: {} is no longer marked as secured",
                 dir.display()
             );
-            fs::remove_file(&marker).map_err(|error| FileError::of(&marker, error).into())
+            fs::remove_file(&marker).map_err(|error| FileError::new(&marker, error).into())
         }
         (true, false) => Err(SecurityError::Downgrade { dir: dir.to_owned(), flags }),
     }
@@ -53,7 +53,7 @@ pub fn stay_secured(
 ///
 /// # Errors
 /// When the file cannot be created.
-pub fn mark_secured(dir: &Path) -> io::Result<()> {
+pub fn mark_data_dir_secured(dir: &Path) -> io::Result<()> {
     File::create(dir.join(MARKER))?;
     File::open(dir)?.sync_all()
 }

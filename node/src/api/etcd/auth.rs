@@ -12,7 +12,7 @@ use muster_etcd_wire::{Method, Status};
 
 use super::Call;
 use super::range::parse_key_range;
-use crate::api::gate::Level;
+use crate::api::gate::PrivilegeLevel;
 use crate::api::login;
 use crate::model::Keys;
 use crate::model::auth::users::{Permission, Secrets, UserChange};
@@ -23,7 +23,7 @@ use crate::model::kv::keys::Span;
 const TOKEN_TTL: Duration = Duration::from_secs(3_600);
 
 /// Handles `AuthStatus`.
-pub(super) async fn status(call: &Call, _: Empty) -> Result<AuthStatusResponse, Status> {
+pub(super) async fn handle_auth_status(call: &Call, _: Empty) -> Result<AuthStatusResponse, Status> {
     call.app.gate.wait_for_latest_users().await;
     let users = call.app.gate.users();
     Ok(AuthStatusResponse { header: call.current_header(), enabled: users.enabled, auth_revision: users.changes + 1 })
@@ -33,13 +33,13 @@ pub(super) async fn status(call: &Call, _: Empty) -> Result<AuthStatusResponse, 
 pub(super) async fn authenticate(call: &Call, request: AuthenticateRequest) -> Result<AuthenticateResponse, Status> {
     let gate = &call.app.gate;
     let login = gate.log_in(call.caller.address, &request.name, &request.password).await?;
-    if !gate.is_enabled() {
+    if !gate.is_auth_enabled() {
         return Err(Status::AUTH_DISABLED);
     }
     let login = login.ok_or(Status::WRONG_PASSWORD)?;
     Ok(AuthenticateResponse {
         header: call.current_header(),
-        token: call.app.gate.logins.issue_token(&login, TOKEN_TTL, true),
+        token: call.app.gate.authenticator.issue_token(&login, TOKEN_TTL, true),
     })
 }
 
@@ -47,7 +47,11 @@ pub(super) async fn authenticate(call: &Call, request: AuthenticateRequest) -> R
 pub(super) async fn get_user(call: &Call, request: NameRequest) -> Result<RolesResponse, Status> {
     call.app.gate.wait_for_latest_users().await;
     let is_own = call.caller.name() == Some(&request.name);
-    call.app.gate.check_level_and_audit(&call.caller, if is_own { Level::User } else { Level::Root }, "UserGet")?;
+    call.app.gate.check_privilege_and_audit(
+        &call.caller,
+        if is_own { PrivilegeLevel::User } else { PrivilegeLevel::Root },
+        "UserGet",
+    )?;
     let roles = call.app.gate.users().users.get(&request.name).ok_or(Status::NO_USER)?.roles.iter().cloned().collect();
     Ok(RolesResponse { header: call.current_header(), roles })
 }
@@ -55,7 +59,7 @@ pub(super) async fn get_user(call: &Call, request: NameRequest) -> Result<RolesR
 /// Handles `UserList`.
 pub(super) async fn list_users(call: &Call, _: Empty) -> Result<UsersResponse, Status> {
     call.app.gate.wait_for_latest_users().await;
-    call.app.gate.check_level(&call.caller, Level::Root)?;
+    call.app.gate.check_privilege(&call.caller, PrivilegeLevel::Root)?;
     Ok(UsersResponse { header: call.current_header(), users: call.app.gate.users().users.keys().cloned().collect() })
 }
 
@@ -65,7 +69,11 @@ pub(super) async fn get_role(call: &Call, RoleRequest { role }: RoleRequest) -> 
     let users = call.app.gate.users();
     let is_own =
         call.caller.name().and_then(|name| users.users.get(name)).is_some_and(|user| user.roles.contains(&role));
-    call.app.gate.check_level_and_audit(&call.caller, if is_own { Level::User } else { Level::Root }, "RoleGet")?;
+    call.app.gate.check_privilege_and_audit(
+        &call.caller,
+        if is_own { PrivilegeLevel::User } else { PrivilegeLevel::Root },
+        "RoleGet",
+    )?;
     let permissions =
         users.roles.get(&role).ok_or(Status::NO_ROLE)?.iter().filter(|given| given.space == KeyspaceKind::Kv);
     let everything = Permission { access: Access::ReadWrite, space: KeyspaceKind::Kv, keys: Keys::ALL };
@@ -80,7 +88,7 @@ pub(super) async fn get_role(call: &Call, RoleRequest { role }: RoleRequest) -> 
 /// Handles `RoleList`.
 pub(super) async fn list_roles(call: &Call, _: Empty) -> Result<RolesResponse, Status> {
     call.app.gate.wait_for_latest_users().await;
-    call.app.gate.check_level(&call.caller, Level::Root)?;
+    call.app.gate.check_privilege(&call.caller, PrivilegeLevel::Root)?;
     Ok(RolesResponse { header: call.current_header(), roles: call.app.gate.users().roles.keys().cloned().collect() })
 }
 
@@ -144,8 +152,8 @@ pub(super) async fn change_users_or_roles(call: &Call, method: Method, request: 
 /// with a certificate.
 async fn build_user_secrets(call: &Call, password: String, hash: &str) -> Result<Secrets, Status> {
     Ok(Secrets::new(match (password.is_empty(), hash.is_empty()) {
-        (_, false) => Some(login::parse_hash(hash)?),
-        (false, true) => Some(call.app.gate.logins.hash_password(password).await?),
+        (_, false) => Some(login::parse_password_hash(hash)?),
+        (false, true) => Some(call.app.gate.authenticator.hash_password(password).await?),
         (true, true) => None,
     }))
 }
@@ -173,7 +181,7 @@ fn permission_to_proto(permission: &Permission) -> pb::Permission {
         Access::Write => PermissionType::WRITE,
         Access::ReadWrite => PermissionType::READWRITE,
     };
-    let Span { start: key, end } = Span::of(&permission.keys);
+    let Span { start: key, end } = Span::from_keys(&permission.keys);
     let range_end =
         if let Keys::One(_) = permission.keys { Bytes::new() } else { end.unwrap_or(Bytes::from_static(&[0])) };
     pb::Permission { kind, key, range_end }

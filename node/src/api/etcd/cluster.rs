@@ -15,18 +15,18 @@ use muster_etcd_wire::messages::{
 use muster_etcd_wire::{Code, Status};
 use tokio::time::{Instant, sleep};
 
-use super::{Call, Reply, VERSION, etcd_id};
+use super::{Call, Reply, VERSION, uuid_to_etcd_id};
 use crate::api::audit::Action;
-use crate::api::gate::Level;
+use crate::api::gate::PrivilegeLevel;
 use crate::model::{Freshness, Keys, ReadError};
 use crate::service::backup::BackupOptions;
 use crate::storage::state::Reader;
 
 /// The error returned for `MemberAdd` and `MemberUpdate`, which Muster does not need because nodes join by themselves.
-pub(super) const MEMBERS_JOIN: Status = Status {
+pub(super) const MEMBER_CHANGE_UNSUPPORTED: Status = Status {
     code: Code::FailedPrecondition,
     message: Cow::Borrowed(
-        "Muster's nodes join and announce their addresses by themselves; start the node with --join or --registry-address",
+        "not supported: Muster nodes join automatically; start the node with --join or --registry-address",
     ),
 };
 /// How often `Health/Watch` polls the node's health.
@@ -35,26 +35,26 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Handles `MemberList` by returning the Raft voters and learners.
 pub(super) async fn list_members(call: &Call, request: MemberListRequest) -> Result<MembersResponse, Status> {
     if request.linearizable {
-        call.app.keyspace.linearize(Instant::now() + call.timeout).await?;
-        call.app.gate.check_level(&call.caller, Level::User)?;
+        call.app.keyspace.ensure_linearizable(Instant::now() + call.timeout).await?;
+        call.app.gate.check_privilege(&call.caller, PrivilegeLevel::User)?;
     }
     let url =
         |scheme: &str, address: String| Vec::from_iter((!address.is_empty()).then(|| format!("{scheme}://{address}")));
     let member = |member: cluster::Member| Member {
-        id: etcd_id(member.id),
+        id: uuid_to_etcd_id(member.id),
         name: member.name,
         peer_urls: url("http", member.peer),
         client_urls: url(call.app.etcd.scheme, member.http),
         is_learner: member.role == Some(Role::Learner),
     };
-    Ok(MembersResponse { header: call.header(0), members: raft_members(call).map(member).collect() })
+    Ok(MembersResponse { header: call.response_header(0), members: raft_members(call).map(member).collect() })
 }
 
 /// Handles `MemberRemove`.
 pub(super) async fn remove_member(call: &Call, request: MemberRequest) -> Result<MembersResponse, Status> {
     let member = find_raft_member(call, request.id).ok_or(Status::NO_MEMBER)?;
     let admin = &call.app.admin;
-    let removed = admin.remove(member.id, member.state == MemberState::Alive, &call.caller.author, call.timeout);
+    let removed = admin.remove_member(member.id, member.state == MemberState::Alive, &call.caller.author, call.timeout);
     call.caller.audit(Action::RemoveMember(member.id), removed).await?;
     let mut response = list_members(call, MemberListRequest::default()).await?;
     // Filter out the removed member, because this node may not have applied the removal yet.
@@ -64,7 +64,7 @@ pub(super) async fn remove_member(call: &Call, request: MemberRequest) -> Result
 
 /// Handles `MemberPromote`. It always fails, because Muster promotes learners automatically.
 pub(super) async fn promote_member(call: &Call, request: MemberRequest) -> Result<MembersResponse, Status> {
-    let why = "Muster promotes learners by itself while it has fewer voters than `muster config voters` says";
+    let why = "not supported: Muster promotes learners automatically, up to `muster config voters` voters";
     Err(match find_raft_member(call, request.id).ok_or(Status::NO_MEMBER)?.role {
         Some(Role::Learner) => Status::new(Code::FailedPrecondition, why),
         _ => Status::NOT_A_LEARNER,
@@ -76,7 +76,7 @@ pub(super) async fn move_leader(call: &Call, request: MoveLeaderRequest) -> Resu
     let to = find_raft_member(call, request.target_id)
         .filter(|to| to.role != Some(Role::Learner))
         .ok_or(Status::BAD_TRANSFEREE)?;
-    let moved = call.app.admin.transfer(Some(to.id), &call.caller.author, call.timeout);
+    let moved = call.app.admin.transfer_leadership(Some(to.id), &call.caller.author, call.timeout);
     call.caller.audit(Action::TransferLeadership(Some(to.id)), moved).await?;
     Ok(call.header_only_response())
 }
@@ -86,15 +86,15 @@ fn raft_members(call: &Call) -> impl Iterator<Item = cluster::Member> {
 }
 
 fn find_raft_member(call: &Call, id: u64) -> Option<cluster::Member> {
-    raft_members(call).find(|member| etcd_id(member.id) == id)
+    raft_members(call).find(|member| uuid_to_etcd_id(member.id) == id)
 }
 
 /// Handles `Alarm`. Lists the alarms of all members. Members raise and clear their alarms automatically.
-pub(super) async fn alarm(call: &Call, request: AlarmRequest) -> Result<AlarmResponse, Status> {
-    let level = if request.action == AlarmAction::GET { Level::User } else { Level::Root };
-    call.app.gate.check_level_and_audit(&call.caller, level, "Alarm")?;
+pub(super) async fn handle_alarm(call: &Call, request: AlarmRequest) -> Result<AlarmResponse, Status> {
+    let level = if request.action == AlarmAction::GET { PrivilegeLevel::User } else { PrivilegeLevel::Root };
+    call.app.gate.check_privilege_and_audit(&call.caller, level, "Alarm")?;
     if request.action == AlarmAction::ACTIVATE {
-        return Err(Status::new(Code::FailedPrecondition, "Muster raises and clears its alarms by itself"));
+        return Err(Status::new(Code::FailedPrecondition, "not supported: Muster manages alarms automatically"));
     }
     let mut alarms =
         if request.action == AlarmAction::GET { active_alarms(&call.app.admin.status()) } else { Vec::new() };
@@ -111,14 +111,14 @@ fn active_alarms(status: &cluster::Status) -> Vec<Alarm> {
                 FaultKind::Corruption => AlarmType::CORRUPT,
                 FaultKind::Lag | FaultKind::Clock | FaultKind::Other => continue,
             };
-            alarms.push(Alarm { member_id: etcd_id(member.id), alarm });
+            alarms.push(Alarm { member_id: uuid_to_etcd_id(member.id), alarm });
         }
     }
     alarms
 }
 
 /// Handles `Status`.
-pub(super) async fn status(call: &Call, _: Empty) -> Result<StatusResponse, Status> {
+pub(super) async fn handle_status(call: &Call, _: Empty) -> Result<StatusResponse, Status> {
     let status = call.app.admin.status();
     let size = (status.disk.state_bytes + status.disk.history_bytes).max(1) as i64;
     let mut errors = Vec::new();
@@ -126,7 +126,7 @@ pub(super) async fn status(call: &Call, _: Empty) -> Result<StatusResponse, Stat
         errors.push(Status::NO_LEADER.message.into());
     }
     for Alarm { member_id, alarm } in active_alarms(&status) {
-        if member_id == etcd_id(status.id) {
+        if member_id == uuid_to_etcd_id(status.id) {
             let name = if alarm == AlarmType::NOSPACE { "NOSPACE" } else { "CORRUPT" };
             errors.push(format!("memberID:{member_id} alarm:{name} "));
         }
@@ -135,7 +135,7 @@ pub(super) async fn status(call: &Call, _: Empty) -> Result<StatusResponse, Stat
         header: call.current_header(),
         version: VERSION.to_owned(),
         db_size: size,
-        leader: status.leader.map_or(0, etcd_id),
+        leader: status.leader.map_or(0, uuid_to_etcd_id),
         raft_index: status.committed_index,
         raft_term: status.term,
         raft_applied_index: status.applied_index,
@@ -153,68 +153,68 @@ pub(super) async fn hash_keys(call: &Call, request: HashRequest) -> Result<HashR
     let revision = (request.revision > 0).then_some(request.revision as u64);
     let hash = move |reader: &Reader| {
         let mut hasher = crc32fast::Hasher::new();
-        let unencodable = |error| ReadError::Storage(format!("a key cannot be encoded: {error}"));
-        reader.moment(revision)?.scan(&Keys::ALL, None, |row| {
+        let unencodable = |error| ReadError::Storage(format!("failed to encode a key: {error}"));
+        reader.view_at_revision(revision)?.scan(&Keys::ALL, None, |row| {
             hasher.update(&postcard::to_stdvec(&(row.key, row.read()?)).map_err(unencodable)?);
             Ok(Continue(()))
         })?;
         Ok(hasher.finalize())
     };
-    let reading = call.scan(revision, Freshness::default(), hash).await?;
-    call.app.gate.check_level(&call.caller, Level::Root)?;
+    let reading = call.read_from_snapshot(revision, Freshness::default(), hash).await?;
+    call.app.gate.check_privilege(&call.caller, PrivilegeLevel::Root)?;
     Ok(HashResponse {
-        header: call.header(reading.revision),
+        header: call.response_header(reading.revision),
         hash: reading.data,
-        compact_revision: call.app.keyspace.history().map_or(0, |history| history.floor as i64),
+        compact_revision: call.app.keyspace.history_range().map_or(0, |history| history.floor as i64),
         hash_revision: revision.unwrap_or(reading.revision) as i64,
     })
 }
 
-/// Handles `Snapshot`: streams a backup for `muster restore`. As in etcd, it works without a quorum, but the backup is then
-/// marked as stale.
-pub(super) async fn snapshot(call: &Call, _: Empty) -> Result<Reply, Status> {
+/// Handles `Snapshot`: streams a backup for `muster restore`. As in etcd, it works without a quorum, but the backup is
+/// then marked as stale.
+pub(super) async fn handle_snapshot(call: &Call, _: Empty) -> Result<Reply, Status> {
     let options = BackupOptions { with_ring: true, allow_partial_ring: false, allow_stale: true };
-    let backup = call.caller.audit(Action::Backup, call.app.admin.backup(options, call.timeout)).await;
+    let backup = call.caller.audit(Action::Backup, call.app.admin.start_backup(options, call.timeout)).await;
     let (revision, pieces) = backup.map_err(|error| match error {
         // Pass the reason on instead of mapping it to one of etcd's fixed messages. The operator needs to see it, for
         // example when the limit on concurrent backups is reached.
         ReadError::NotReady(why) => Status::new(Code::Unavailable, why),
         error => error.into(),
     })?;
-    let header = call.header(revision);
+    let header = call.response_header(revision);
     let response =
         move |blob| SnapshotResponse { header: header.clone(), remaining_bytes: 0, blob, version: VERSION.to_owned() };
     let Call { app, caller, .. } = call.clone();
     Ok(call.streaming_reply(pieces.map(move |piece| {
-        app.gate.check_level(&caller, Level::Root)?;
+        app.gate.check_privilege(&caller, PrivilegeLevel::Root)?;
         Ok(response(piece?))
     })))
 }
 
 /// Handles `Downgrade`. It always fails, because Muster has no etcd release to downgrade to.
-pub(super) async fn downgrade(_: &Call, request: DowngradeRequest) -> Result<Done, Status> {
+pub(super) async fn handle_downgrade(_: &Call, request: DowngradeRequest) -> Result<Done, Status> {
     Err(match request.action {
         DowngradeAction::CANCEL => Status::NO_DOWNGRADE,
         _ => Status::new(
             Code::FailedPrecondition,
-            "this is Muster, which cannot become a release of etcd; see its changelog for downgrades",
+            "etcd downgrades are not supported; see Muster's changelog for how to downgrade Muster",
         ),
     })
 }
 
 /// Handles `grpc.health.v1.Health/Check`, the equivalent of `/readyz`.
-pub(super) async fn health(call: &Call, request: HealthRequest) -> Result<HealthResponse, Status> {
-    match serving_status(call, &request) {
+pub(super) async fn handle_health_check(call: &Call, request: HealthRequest) -> Result<HealthResponse, Status> {
+    match grpc_serving_status(call, &request) {
         ServingStatus::SERVICE_UNKNOWN => Err(Status::new(Code::NotFound, "unknown service")),
         status => Ok(HealthResponse { status }),
     }
 }
 
 /// Handles `grpc.health.v1.Health/Watch`.
-pub(super) async fn watch_health(call: &Call, request: HealthRequest) -> Result<Reply, Status> {
+pub(super) async fn handle_health_watch(call: &Call, request: HealthRequest) -> Result<Reply, Status> {
     Ok(call.streaming_reply(stream::unfold((call.clone(), request, None), async |(call, request, reported)| {
         loop {
-            let status = serving_status(&call, &request);
+            let status = grpc_serving_status(&call, &request);
             if reported != Some(status) {
                 return Some((Ok(HealthResponse { status }), (call, request, Some(status))));
             }
@@ -223,10 +223,10 @@ pub(super) async fn watch_health(call: &Call, request: HealthRequest) -> Result<
     })))
 }
 
-fn serving_status(call: &Call, request: &HealthRequest) -> i32 {
+fn grpc_serving_status(call: &Call, request: &HealthRequest) -> i32 {
     if !request.service.is_empty() {
         ServingStatus::SERVICE_UNKNOWN
-    } else if call.app.admin.health_checks().values().all(|check| check.ok) {
+    } else if call.app.admin.run_readiness_checks().values().all(|check| check.ok) {
         ServingStatus::SERVING
     } else {
         ServingStatus::NOT_SERVING

@@ -19,7 +19,10 @@ impl Codec {
     /// Rejects a request that would take far more memory once decoded than its length suggests.
     pub(super) fn check_complexity(self, method: Method, request: &[u8], limits: WriteLimits) -> Result<(), Status> {
         let is_too_complex = match self {
-            Self::Grpc => method == Method::Txn && complexity::txn_exceeds(request, limits.max_nested_operations()),
+            Self::Grpc => {
+                method == Method::Txn
+                    && complexity::txn_exceeds_operation_limit(request, limits.max_nested_operations())
+            }
             Self::Json => complexity::count_json_elements(request) > limits.max_json_elements(),
         };
         match (is_too_complex, method) {
@@ -31,11 +34,11 @@ impl Codec {
 
     pub(super) fn decode<M: Message>(self, request: Bytes) -> Result<M, Status> {
         match self {
-            Self::Grpc => grpc::decode(request),
+            Self::Grpc => grpc::decode_message(request),
             Self::Json if request.trim_ascii().is_empty() => Ok(M::default()),
             Self::Json => {
-                let value: serde_json::Value = serde_json::from_slice(&request).map_err(invalid_json)?;
-                M::read(&value, &[]).map_err(invalid_json)
+                let value: serde_json::Value = serde_json::from_slice(&request).map_err(invalid_json_status)?;
+                M::read(&value, &[]).map_err(invalid_json_status)
             }
         }
     }
@@ -43,20 +46,20 @@ impl Codec {
     /// Encodes the response to a unary call.
     pub(super) fn encode(self, response: &impl Message) -> Bytes {
         match self {
-            Self::Grpc => grpc::frame(response),
+            Self::Grpc => grpc::encode_frame(response),
             Self::Json => response.to_json().into(),
         }
     }
 
     /// Encodes one response of a stream.
-    pub(super) fn encode_item(self, response: &impl Message) -> Bytes {
+    pub(super) fn encode_stream_item(self, response: &impl Message) -> Bytes {
         match self {
-            Self::Grpc => grpc::frame(response),
+            Self::Grpc => grpc::encode_frame(response),
             Self::Json => [b"{\"result\":", &response.to_json()[..], b"}\n"].concat().into(),
         }
     }
 
-    /// Encodes an event for [`Self::encode_events`].
+    /// Encodes an event for [`Self::encode_watch_response`].
     pub(super) fn encode_event(self, event: Event) -> Bytes {
         match self {
             Self::Grpc => prost::Message::encode_to_vec(&WatchResponse { events: vec![event], ..Default::default() }),
@@ -65,22 +68,23 @@ impl Codec {
         .into()
     }
 
-    /// Encodes a watch response as a list of parts. `head` holds all fields except the events.
-    pub(super) fn encode_events(self, head: &WatchResponse, events: Vec<Bytes>) -> Vec<Bytes> {
+    /// Encodes a watch response as a list of byte buffers to be sent in order. `head` holds all fields except the
+    /// events.
+    pub(super) fn encode_watch_response(self, head: &WatchResponse, events: Vec<Bytes>) -> Vec<Bytes> {
         if events.is_empty() {
-            return vec![self.encode_item(head)];
+            return vec![self.encode_stream_item(head)];
         }
-        let beginning = self.begin_events(head, events.iter().map(Bytes::len).sum());
-        self.continue_events(Some(beginning), events, true)
+        let beginning = self.encode_watch_response_start(head, events.iter().map(Bytes::len).sum());
+        self.encode_next_events(Some(beginning), events, true)
     }
 
     /// Encodes the opening bytes of a watch response: `head`, and the framing for events whose encoded size totals
     /// `length` bytes.
-    pub(super) fn begin_events(self, head: &WatchResponse, length: usize) -> Bytes {
+    pub(super) fn encode_watch_response_start(self, head: &WatchResponse, length: usize) -> Bytes {
         match self {
             Self::Grpc => {
                 let head = prost::Message::encode_to_vec(head);
-                [&grpc::prefix((head.len() + length) as u32)[..], &head].concat().into()
+                [&grpc::encode_length_prefix((head.len() + length) as u32)[..], &head].concat().into()
             }
             Self::Json => {
                 let mut head = head.to_json();
@@ -90,9 +94,9 @@ impl Codec {
         }
     }
 
-    /// Encodes the next events of a response that was started with [`Self::begin_events`]. Pass the result of that call
-    /// as `beginning` with the first events, and `None` afterwards.
-    pub(super) fn continue_events(self, beginning: Option<Bytes>, events: Vec<Bytes>, is_last: bool) -> Vec<Bytes> {
+    /// Encodes the next events of a response that was started with [`Self::encode_watch_response_start`]. Pass the
+    /// result of that call as `beginning` with the first events, and `None` afterwards.
+    pub(super) fn encode_next_events(self, beginning: Option<Bytes>, events: Vec<Bytes>, is_last: bool) -> Vec<Bytes> {
         let is_first = beginning.is_some();
         let mut parts = Vec::from_iter(beginning);
         match self {
@@ -111,14 +115,19 @@ impl Codec {
     /// Encodes the opening bytes of a response that is sent in pieces. `head` has all fields except the keys, and
     /// `first` has the first keys. `rest` is the protobuf size of all later keys, which gRPC's length prefix must
     /// include.
-    pub(super) fn begin_keys<R: WithKeys>(self, head: R, first: Vec<KeyValue>, rest: usize) -> Result<Bytes, Status> {
+    pub(super) fn encode_key_list_start<R: WithKeys>(
+        self,
+        head: R,
+        first: Vec<KeyValue>,
+        rest: usize,
+    ) -> Result<Bytes, Status> {
         Ok(match self {
             Self::Grpc => {
-                let beginning = [head.encode_to_vec(), R::of_keys(first).encode_to_vec()].concat();
+                let beginning = [head.encode_to_vec(), R::from_keys(first).encode_to_vec()].concat();
                 let too_long =
                     |_| Status::new(Code::ResourceExhausted, "the response exceeds 2 GiB; ask for fewer keys");
                 let length = i32::try_from(beginning.len() + rest).map_err(too_long)?;
-                [&grpc::prefix(length as u32), &beginning[..]].concat().into()
+                [&grpc::encode_length_prefix(length as u32), &beginning[..]].concat().into()
             }
             Self::Json => {
                 let mut text = head.to_json();
@@ -130,11 +139,11 @@ impl Codec {
         })
     }
 
-    /// Encodes the next keys of a response that was started with [`Self::begin_keys`]. For protobuf, this is simply a
-    /// message with only these keys, because decoders concatenate repeated fields.
-    pub(super) fn continue_keys<R: WithKeys>(self, kvs: Vec<KeyValue>, is_last: bool) -> Bytes {
+    /// Encodes the next keys of a response that was started with [`Self::encode_key_list_start`]. For protobuf, this is
+    /// simply a message with only these keys, because decoders concatenate repeated fields.
+    pub(super) fn encode_next_keys<R: WithKeys>(self, kvs: Vec<KeyValue>, is_last: bool) -> Bytes {
         match self {
-            Self::Grpc => R::of_keys(kvs).encode_to_vec().into(),
+            Self::Grpc => R::from_keys(kvs).encode_to_vec().into(),
             Self::Json => {
                 let array = kvs.to_json();
                 [b",", &array[1..array.len() - 1], if is_last { "]}" } else { "" }.as_bytes()].concat().into()
@@ -144,7 +153,7 @@ impl Codec {
 }
 
 /// Returns the status for an unparsable JSON request. The message may quote the request, so it is truncated.
-fn invalid_json(error: impl std::fmt::Display) -> Status {
+fn invalid_json_status(error: impl std::fmt::Display) -> Status {
     Status::new(Code::InvalidArgument, format!("the body is not valid JSON for this call: {:.300}", error.to_string()))
 }
 
@@ -154,13 +163,13 @@ pub(super) trait WithKeys: Message {
     const FIELD: &str;
 
     /// Creates a response that contains `kvs` and leaves all other fields at their defaults.
-    fn of_keys(kvs: Vec<KeyValue>) -> Self;
+    fn from_keys(kvs: Vec<KeyValue>) -> Self;
 }
 
 impl WithKeys for RangeResponse {
     const FIELD: &str = "kvs";
 
-    fn of_keys(kvs: Vec<KeyValue>) -> Self {
+    fn from_keys(kvs: Vec<KeyValue>) -> Self {
         Self { kvs, ..Self::default() }
     }
 }
@@ -168,7 +177,7 @@ impl WithKeys for RangeResponse {
 impl WithKeys for DeleteRangeResponse {
     const FIELD: &str = "prev_kvs";
 
-    fn of_keys(prev_kvs: Vec<KeyValue>) -> Self {
+    fn from_keys(prev_kvs: Vec<KeyValue>) -> Self {
         Self { prev_kvs, ..Self::default() }
     }
 }

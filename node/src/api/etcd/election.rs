@@ -9,7 +9,7 @@ use muster_api::users::{Access, KeyspaceKind};
 use muster_etcd_wire::messages::{
     CampaignRequest, CampaignResponse, Compare, CompareTarget, DeleteRangeRequest, Done, KeyValue, LeaderKey,
     LeaderRequest, LeaderResponse, LockResponse, ProclaimRequest, PutRequest, RangeRequest, RequestOp, SortTarget,
-    TxnRequest, TxnResponse, UnlockRequest, prefix_end,
+    TxnRequest, TxnResponse, UnlockRequest, range_end_for_prefix,
 };
 use muster_etcd_wire::{Code, Status};
 use tokio::time::timeout;
@@ -22,19 +22,19 @@ use crate::service::lock::{Contender, LockLease, LockName, LockRequest};
 const DEFAULT_TTL: Duration = Duration::from_secs(60);
 
 /// Handles `Lock`.
-pub(super) async fn lock(call: &Call, request: CampaignRequest) -> Result<LockResponse, Status> {
+pub(super) async fn handle_lock(call: &Call, request: CampaignRequest) -> Result<LockResponse, Status> {
     let holder = acquire_lock(call, &request, None).await?;
     Ok(LockResponse { header: call.current_header(), key: holder.key })
 }
 
 /// Handles `Unlock`.
-pub(super) async fn unlock(call: &Call, request: UnlockRequest) -> Result<Done, Status> {
+pub(super) async fn handle_unlock(call: &Call, request: UnlockRequest) -> Result<Done, Status> {
     let deleted = kv::delete_in_txn(call, DeleteRangeRequest { key: request.key, ..Default::default() }).await?;
     Ok(Done { header: deleted.header })
 }
 
 /// Handles `Campaign`.
-pub(super) async fn campaign(call: &Call, request: CampaignRequest) -> Result<CampaignResponse, Status> {
+pub(super) async fn handle_campaign(call: &Call, request: CampaignRequest) -> Result<CampaignResponse, Status> {
     if request.value.len() > call.app.etcd_limits.value_size {
         return Err(Status::TOO_LARGE);
     }
@@ -44,7 +44,7 @@ pub(super) async fn campaign(call: &Call, request: CampaignRequest) -> Result<Ca
 }
 
 /// Handles `Proclaim`.
-pub(super) async fn proclaim(call: &Call, request: ProclaimRequest) -> Result<Done, Status> {
+pub(super) async fn handle_proclaim(call: &Call, request: ProclaimRequest) -> Result<Done, Status> {
     let put = |leader: LeaderKey| {
         PutRequest { key: leader.key, value: request.value, lease: leader.lease, ..Default::default() }.into()
     };
@@ -56,14 +56,14 @@ pub(super) async fn proclaim(call: &Call, request: ProclaimRequest) -> Result<Do
 }
 
 /// Handles `Resign`.
-pub(super) async fn resign(call: &Call, request: ProclaimRequest) -> Result<Done, Status> {
+pub(super) async fn handle_resign(call: &Call, request: ProclaimRequest) -> Result<Done, Status> {
     let delete = |leader: LeaderKey| DeleteRangeRequest { key: leader.key, ..Default::default() }.into();
     Ok(Done { header: run_if_still_leader(call, request.leader, delete).await?.header })
 }
 
 /// Handles `Leader`.
-pub(super) async fn leader(call: &Call, request: LeaderRequest) -> Result<LeaderResponse, Status> {
-    let response = oldest_contender(call, &LockName::of_etcd(&request.name), 0).await?;
+pub(super) async fn get_election_leader(call: &Call, request: LeaderRequest) -> Result<LeaderResponse, Status> {
+    let response = read_current_leader(call, &LockName::from_etcd_name(&request.name), 0).await?;
     if response.kv.is_none() {
         return Err(Status::new(Code::Unknown, "election: no leader"));
     }
@@ -71,10 +71,10 @@ pub(super) async fn leader(call: &Call, request: LeaderRequest) -> Result<Leader
 }
 
 /// Handles `Observe`: streams each leader and each value that it proclaims.
-pub(super) async fn observe(call: &Call, request: LeaderRequest) -> Result<Reply, Status> {
+pub(super) async fn observe_election(call: &Call, request: LeaderRequest) -> Result<Reply, Status> {
     let call = Call { timeout: MAX_WAIT, ..call.clone() };
-    let name = LockName::of_etcd(&request.name);
-    let current = oldest_contender(&call, &name, 0).await?;
+    let name = LockName::from_etcd_name(&request.name);
+    let current = read_current_leader(&call, &name, 0).await?;
     let from = current.header.as_ref().map(|header| header.revision as u64 + 1);
     let watcher =
         call.app.keyspace.watch(Keys::Prefix(name.prefix.clone()), from, Freshness::default(), call.timeout).await?;
@@ -86,12 +86,12 @@ pub(super) async fn observe(call: &Call, request: LeaderRequest) -> Result<Reply
         let (call, name, mut watcher, mut revisions, reported) = state;
         loop {
             let Some(revision) = revisions.pop_first() else {
-                revisions.extend(watcher.next().await?.iter().map(|event| event.at.revision));
+                revisions.extend(watcher.next_events().await?.iter().map(|event| event.at.revision));
                 continue;
             };
-            let kv = oldest_contender(&call, &name, revision as i64).await?.kv;
+            let kv = read_current_leader(&call, &name, revision as i64).await?.kv;
             if kv.is_some() && kv != reported {
-                let response = LeaderResponse { header: call.header(revision), kv: kv.clone() };
+                let response = LeaderResponse { header: call.response_header(revision), kv: kv.clone() };
                 return Ok(Some((response, (call, name, watcher, revisions, kv))));
             }
         }
@@ -101,9 +101,9 @@ pub(super) async fn observe(call: &Call, request: LeaderRequest) -> Result<Reply
 
 /// Returns the key of the oldest contender, which is the current leader. Reads at `revision`, or at the latest revision
 /// if `revision` is 0.
-async fn oldest_contender(call: &Call, name: &LockName, revision: i64) -> Result<LeaderResponse, Status> {
+async fn read_current_leader(call: &Call, name: &LockName, revision: i64) -> Result<LeaderResponse, Status> {
     let key = name.prefix.clone();
-    let range_end = prefix_end(&name.prefix);
+    let range_end = range_end_for_prefix(&name.prefix);
     let serializable = revision > 0;
     let oldest = RangeRequest {
         key,
@@ -114,7 +114,7 @@ async fn oldest_contender(call: &Call, name: &LockName, revision: i64) -> Result
         sort_target: SortTarget::CREATE,
         ..Default::default()
     };
-    let mut response = range::range_in_one_piece(call, oldest).await?;
+    let mut response = range::read_small_range(call, oldest).await?;
     Ok(LeaderResponse { header: response.header, kv: response.kvs.pop() })
 }
 
@@ -132,11 +132,12 @@ async fn run_if_still_leader(
         create_revision: leader.rev,
         ..Default::default()
     };
-    kv::txn(call, TxnRequest { compare: vec![same], success: vec![operation(leader)], failure: Vec::new() }).await
+    kv::handle_txn(call, TxnRequest { compare: vec![same], success: vec![operation(leader)], failure: Vec::new() })
+        .await
 }
 
 async fn acquire_lock(call: &Call, request: &CampaignRequest, value: Option<Bytes>) -> Result<Contender, Status> {
-    let name = LockName::of_etcd(&request.name);
+    let name = LockName::from_etcd_name(&request.name);
     let given = lease::to_lease_id(request.lease);
     // Reject a name that would make the contender's key too long.
     range::parse_key_range(&[&name.prefix, &[0; 17][..]].concat().into(), &Bytes::new())?;
@@ -147,7 +148,7 @@ async fn acquire_lock(call: &Call, request: &CampaignRequest, value: Option<Byte
     };
     allow()?;
     gate.check_lease_access(&call.caller, Access::Write, given.into_iter().collect(), call.timeout).await?;
-    let _permit = call.app.load.begin_long_wait(call.caller.address)?;
+    let _permit = call.app.load_limits.begin_long_wait(call.caller.address)?;
     let lease = given.map_or(LockLease::New(DEFAULT_TTL), LockLease::Given);
     let request = LockRequest {
         name: name.clone(),
@@ -157,7 +158,7 @@ async fn acquire_lock(call: &Call, request: &CampaignRequest, value: Option<Byte
         wait: None,
         timeout: MAX_WAIT,
     };
-    let locked = gate.while_allowed(allow, keyspace.lock(&request));
+    let locked = gate.run_while_authorized(allow, keyspace.acquire_lock(&request));
     // Enforce the deadline here, because a hung or partitioned client will not cancel its call.
     let locked = timeout(call.client_timeout.unwrap_or(Duration::MAX), locked).await;
     let locked = locked.map_err(|_| Status::new(Code::DeadlineExceeded, "context deadline exceeded"))?;

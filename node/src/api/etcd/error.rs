@@ -11,8 +11,8 @@ use crate::model::{AccessError, ReadError, Rejection, WriteError};
 use crate::service::admin::AdminError;
 use crate::service::kv::STOPPING;
 
-pub(in crate::api) fn unknown_method(path: &str) -> Status {
-    Status::new(Code::Unimplemented, format!("etcd's API has no call {path:.100}"))
+pub(in crate::api) fn unknown_method_status(path: &str) -> Status {
+    Status::new(Code::Unimplemented, format!("unknown etcd API method {path:.100}"))
 }
 
 /// Returns the status for a node that cannot serve a call right now. etcd's clients match on exact error messages, so

@@ -8,7 +8,7 @@ use muster_etcd_wire::messages::{
 };
 
 use super::{Codec, kv, parse_permission};
-use crate::api::login::{self, Logins};
+use crate::api::login::{self, Authenticator};
 use crate::api::state::WriteLimits;
 use crate::model::auth::users::{Secrets, UserChange, Users};
 
@@ -19,21 +19,21 @@ pub(crate) fn request(bytes: &[u8]) {
     let mut deframer = Deframer::default();
     for piece in bytes.chunks(7) {
         deframer.push(piece);
-        while let Ok(Some(message)) = deframer.poll(1 << 10) {
-            message_of(Codec::Grpc, message);
+        while let Ok(Some(message)) = deframer.try_next_message(1 << 10) {
+            fuzz_message(Codec::Grpc, message);
         }
     }
-    message_of(Codec::Json, Bytes::copy_from_slice(bytes));
-    let _ = grpc::timeout(bytes);
+    fuzz_message(Codec::Json, Bytes::copy_from_slice(bytes));
+    let _ = grpc::parse_timeout_header(bytes);
 }
 
-fn message_of(codec: Codec, bytes: Bytes) {
+fn fuzz_message(codec: Codec, bytes: Bytes) {
     let _ = codec.decode::<WatchRequest>(bytes.clone());
     let _ = codec
         .decode::<RoleGrantPermissionRequest>(bytes.clone())
         .map(|request| request.perm.as_ref().map(parse_permission));
     let Ok(request) = codec.decode::<TxnRequest>(bytes) else { return };
-    assert_eq!(grpc::decode(grpc::frame(&request).slice(5..)).as_ref(), Ok(&request));
+    assert_eq!(grpc::decode_message(grpc::encode_frame(&request).slice(5..)).as_ref(), Ok(&request));
     assert_eq!(Codec::Json.decode(request.to_json().into()).as_ref(), Ok(&request));
     // Every replica must decode the same transaction from the log.
     if let Ok((txn, _)) = kv::validate_txn(request, LIMITS) {
@@ -52,21 +52,29 @@ pub(crate) fn request_samples() -> Vec<Vec<u8>> {
     let delete = DeleteRangeRequest { key, range_end, prev_kv: true };
     let outer = TxnRequest { compare: Vec::new(), success: vec![inner.clone().into()], failure: vec![delete.into()] };
     assert!(kv::validate_txn(outer.clone(), LIMITS).is_ok());
-    vec![grpc::frame(&inner).into(), grpc::frame(&outer).into(), inner.to_json(), outer.to_json(), b"500m".into()]
+    vec![
+        grpc::encode_frame(&inner).into(),
+        grpc::encode_frame(&outer).into(),
+        inner.to_json(),
+        outer.to_json(),
+        b"500m".into(),
+    ]
 }
 
 /// The header `Authorization`. No mutation of a token is valid without the secret that signed it.
 pub(crate) fn credentials(bytes: &[u8]) {
     let user = UserChange::AddUser("alice".to_owned(), Secrets { hash: None, signer: [7; 32] });
     assert!(
-        Logins::new(None, Default::default()).check_token(bytes, &Users::default().changed(&[user]).unwrap()).is_none()
+        Authenticator::new(None, Default::default())
+            .check_token(bytes, &Users::default().apply_changes(&[user]).unwrap())
+            .is_none()
     );
-    let _ = (login::parse_basic_credentials(bytes), login::parse_hash(&String::from_utf8_lossy(bytes)));
+    let _ = (login::parse_basic_credentials(bytes), login::parse_password_hash(&String::from_utf8_lossy(bytes)));
 }
 
 pub(crate) fn credentials_samples() -> Vec<Vec<u8>> {
     let hash = "JDJhJDEwJE45cW84dUxPaWNrZ3gyWk1SWm9NeWVJalpBZ2NmbDdwOTJsZEd4YWQ2OExKWmRMMTdsaFd5";
-    assert!(login::parse_hash(hash).is_ok());
+    assert!(login::parse_password_hash(hash).is_ok());
     ["Basic YWxpY2U6c2VjcmV0", "Bearer AAAA_____wBhbGljZQ.AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA", hash]
         .map(Vec::from)
         .to_vec()

@@ -12,7 +12,7 @@ use muster_etcd_wire::messages::{
 };
 use tokio::time::Instant;
 
-use super::range::{self, MAX_AT_ONCE, Query, parse_key_range};
+use super::range::{self, MAX_BUFFERED_BYTES, RangeQuery, parse_key_range};
 use super::{Call, Reply, lease};
 use crate::api::audit::Action;
 use crate::api::state::WriteLimits;
@@ -24,29 +24,29 @@ use crate::storage::state::Reader;
 
 /// The reads that a transaction's steps need, in a tree with the same shape as the transaction.
 #[derive(Debug, Default)]
-pub(super) struct Reads {
-    branches: [Vec<Read>; 2],
+pub(super) struct TxnReads {
+    branches: [Vec<StepRead>; 2],
 }
 
 #[derive(Debug)]
-enum Read {
+enum StepRead {
     /// The read for one step. It is `Some` for a range, and for a put or delete that returns previous values.
-    Step(Option<Box<Query>>),
-    Txn(Reads),
+    Step(Option<Box<RangeQuery>>),
+    Txn(TxnReads),
 }
 
-/// A step of the transaction returns keys, so the response needs a [`Reader`].
+/// The error for a transaction response that cannot be built without a [`Reader`], because a step returns keys.
 struct NeedsReader;
 
 /// Handles `Put`.
-pub(super) async fn put(call: &Call, request: PutRequest) -> Result<PutResponse, Status> {
+pub(super) async fn handle_put(call: &Call, request: PutRequest) -> Result<PutResponse, Status> {
     let lease = lease::to_lease_id(request.lease);
     let result = execute_put(call, request).await;
     // Outside a transaction, etcd reports a missing lease before a missing key.
     if let Some(lease) = lease
         && result.as_ref().err() == Some(&Status::NO_KEY)
     {
-        Box::pin(call.app.keyspace.lease(lease, None, 0, call.timeout)).await?;
+        Box::pin(call.app.keyspace.fetch_lease_with_keys(lease, None, 0, call.timeout)).await?;
     }
     result
 }
@@ -57,22 +57,22 @@ async fn execute_put(call: &Call, request: PutRequest) -> Result<PutResponse, St
         return Ok(PutResponse { header, ..only.response_put.unwrap_or_default() });
     }
     let written = authorize_and_write(call, validate_put(&request, call.app.etcd_limits)?.into()).await?;
-    Ok(PutResponse { header: call.header(written.revision), prev_kv: None })
+    Ok(PutResponse { header: call.response_header(written.revision), prev_kv: None })
 }
 
 /// Handles `DeleteRange`.
-pub(super) async fn delete(call: &Call, request: DeleteRangeRequest) -> Result<Reply, Status> {
+pub(super) async fn handle_delete_range(call: &Call, request: DeleteRangeRequest) -> Result<Reply, Status> {
     match (parse_key_range(&request.key, &request.range_end)?, request.prev_kv) {
         (Keys::One(key), false) => {
             let written = authorize_and_write(call, Operation::Delete(key, Condition::Always)).await?;
-            let header = call.header(written.revision);
+            let header = call.response_header(written.revision);
             call.unary_reply(&DeleteRangeResponse { header, deleted: written.existed as i64, prev_kvs: Vec::new() })
         }
         (Keys::One(_), true) | (_, false) => call.unary_reply(&delete_in_txn(call, request).await?),
         (keys, true) => {
             // The previous values may not fit in memory, so they are streamed from the revision before the delete.
             call.app.gate.check_read_access(&call.caller, &keys)?;
-            let hold = call.app.keyspace.hold_history(None);
+            let hold = call.app.keyspace.pin_history(None);
             let response = delete_in_txn(call, DeleteRangeRequest { prev_kv: false, ..request.clone() }).await?;
             match response.deleted {
                 0 => call.unary_reply(&response),
@@ -88,7 +88,7 @@ pub(super) async fn delete_in_txn(call: &Call, request: DeleteRangeRequest) -> R
 }
 
 /// Handles `Compact`.
-pub(super) async fn compact(call: &Call, request: CompactionRequest) -> Result<Done, Status> {
+pub(super) async fn handle_compact(call: &Call, request: CompactionRequest) -> Result<Done, Status> {
     let revision = request.revision.max(0) as u64;
     let compacted = call.app.keyspace.compact(revision, &call.caller.author, call.timeout);
     match call.caller.audit(Action::Compact(revision), compacted).await {
@@ -105,12 +105,12 @@ pub(super) async fn authorize_and_write(call: &Call, operation: Operation) -> Re
 }
 
 async fn run_as_txn(call: &Call, operation: RequestOp) -> Result<(Option<Header>, ResponseOp), Status> {
-    let mut response = txn(call, TxnRequest { success: vec![operation], ..TxnRequest::default() }).await?;
+    let mut response = handle_txn(call, TxnRequest { success: vec![operation], ..TxnRequest::default() }).await?;
     Ok((response.header, response.responses.pop().unwrap_or_default()))
 }
 
 /// Handles `Txn`.
-pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse, Status> {
+pub(super) async fn handle_txn(call: &Call, request: TxnRequest) -> Result<TxnResponse, Status> {
     // As in etcd, a transaction is serializable only if it consists entirely of serializable ranges.
     let is_serializable = |op: &RequestOp| op.request_range.as_ref().is_some_and(|range| range.serializable);
     let linearizable = !request.success.iter().chain(&request.failure).all(is_serializable)
@@ -118,8 +118,8 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
     let (txn, reads) = validate_txn(request, call.app.etcd_limits)?;
     let txn = Arc::new(txn);
     let keyspace = &call.app.keyspace;
-    if linearizable || !txn.only_reads() {
-        keyspace.await_leader_contact(call.timeout).await?;
+    if linearizable || !txn.is_read_only() {
+        keyspace.wait_for_current_users(call.timeout).await?;
     }
     // Check the permissions for the operations, and for the previous values that they return.
     let operation = Operation::Txn(txn.clone());
@@ -127,25 +127,25 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
     let read_keys = reads.keys();
     let allow_reads = || read_keys.iter().try_for_each(|keys| call.app.gate.check_read_access(&call.caller, keys));
     allow_reads()?;
-    let (response, revision) = if txn.only_reads() {
+    let (response, revision) = if txn.is_read_only() {
         // A read-only transaction bypasses the log and runs on a snapshot.
-        let read = move |reader: &Reader| reads.respond(&txn, &reader.decide(&txn)?, reader);
-        let reading = Box::pin(call.scan(None, call.freshness(!linearizable), read)).await?;
+        let read = move |reader: &Reader| reads.build_response(&txn, &reader.choose_txn_branches(&txn)?, reader);
+        let reading = Box::pin(call.read_from_snapshot(None, call.read_freshness(!linearizable), read)).await?;
         call.app.gate.check_operation_access(&call.caller, &operation)?;
         (reading.data, reading.revision)
     } else {
         // Prevent compaction of the history, so that the results can still be read after the transaction is applied.
         let deadline = Instant::now() + call.timeout;
-        let _hold = keyspace.hold_history(txn.oldest_read());
-        let outcome = keyspace.apply_txn(txn.clone(), call.caller.origin(), deadline).await?;
+        let _hold = keyspace.pin_history(txn.oldest_read_revision());
+        let outcome = keyspace.propose_txn(txn.clone(), call.caller.origin(), deadline).await?;
         let revision = outcome.revision;
         // Try to build the response without reading any keys. This works for most transactions, and avoids a switch to
         // a blocking thread.
-        match reads.respond_without_reading(&txn, &outcome) {
+        match reads.build_response_without_reads(&txn, &outcome) {
             Ok(response) => (response, revision),
             Err(NeedsReader) => {
-                let read = move |reader: &Reader| reads.respond(&txn, &outcome, reader);
-                let response = Box::pin(keyspace.read_results(revision, deadline, read)).await?;
+                let read = move |reader: &Reader| reads.build_response(&txn, &outcome, reader);
+                let response = Box::pin(keyspace.read_txn_results(revision, deadline, read)).await?;
                 // Check the read permissions again. The replicas could not check them when they applied the
                 // transaction, because the log entry does not say which previous values are returned.
                 allow_reads()
@@ -154,17 +154,17 @@ pub(super) async fn txn(call: &Call, request: TxnRequest) -> Result<TxnResponse,
             }
         }
     };
-    Ok(TxnResponse { header: call.header(revision), ..response })
+    Ok(TxnResponse { header: call.response_header(revision), ..response })
 }
 
 /// Validates a transaction and translates it for the keyspace.
-pub(super) fn validate_txn(request: TxnRequest, limits: WriteLimits) -> Result<(Txn, Reads), Status> {
+pub(super) fn validate_txn(request: TxnRequest, limits: WriteLimits) -> Result<(Txn, TxnReads), Status> {
     let (txn, reads) = translate_txn(request, limits, &Cell::new(limits.max_nested_operations()))?;
-    txn.check(limits.txn_operations)?;
+    txn.validate(limits.txn_operations)?;
     Ok((txn, reads))
 }
 
-fn translate_txn(request: TxnRequest, limits: WriteLimits, left: &Cell<usize>) -> Result<(Txn, Reads), Status> {
+fn translate_txn(request: TxnRequest, limits: WriteLimits, left: &Cell<usize>) -> Result<(Txn, TxnReads), Status> {
     let TxnRequest { compare: compares, success, failure } = request;
     let largest = compares.len().max(success.len()).max(failure.len());
     let room = limits.txn_operations.checked_sub(largest).ok_or(Status::TOO_MANY_OPERATIONS)?;
@@ -178,39 +178,43 @@ fn translate_txn(request: TxnRequest, limits: WriteLimits, left: &Cell<usize>) -
     };
     let (then, then_reads) = branch(success)?;
     let (otherwise, otherwise_reads) = branch(failure)?;
-    Ok((Txn { compares, then, otherwise }, Reads { branches: [then_reads, otherwise_reads] }))
+    Ok((Txn { compares, then, otherwise }, TxnReads { branches: [then_reads, otherwise_reads] }))
 }
 
-fn translate_operation(operation: RequestOp, limits: WriteLimits, left: &Cell<usize>) -> Result<(Step, Read), Status> {
+fn translate_operation(
+    operation: RequestOp,
+    limits: WriteLimits,
+    left: &Cell<usize>,
+) -> Result<(Step, StepRead), Status> {
     Ok(match operation {
         RequestOp { request_range: Some(range), .. } => {
-            let query = Query::new(*range)?;
+            let query = RangeQuery::new(*range)?;
             (
                 Step::Read(PageQuery { revision: query.revision(), ..query.keys.clone().into() }),
-                Read::Step(Some(Box::new(query))),
+                StepRead::Step(Some(Box::new(query))),
             )
         }
         RequestOp { request_put: Some(put), .. } => {
-            (Step::Put(validate_put(&put, limits)?), previous_values_read(put.prev_kv, put.key, Bytes::new())?)
+            (Step::Put(validate_put(&put, limits)?), plan_prev_kv_read(put.prev_kv, put.key, Bytes::new())?)
         }
         RequestOp { request_delete_range: Some(delete), .. } => (
             Step::Delete(parse_key_range(&delete.key, &delete.range_end)?),
-            previous_values_read(delete.prev_kv, delete.key, delete.range_end)?,
+            plan_prev_kv_read(delete.prev_kv, delete.key, delete.range_end)?,
         ),
         RequestOp { request_txn: Some(nested), .. } => {
-            translate_txn(*nested, limits, left).map(|(txn, reads)| (Step::Txn(txn), Read::Txn(reads)))?
+            translate_txn(*nested, limits, left).map(|(txn, reads)| (Step::Txn(txn), StepRead::Txn(reads)))?
         }
         _ => return Err(Status::NO_KEY),
     })
 }
 
 /// Returns the read for the previous values of a put or delete, if the client `wanted` them.
-fn previous_values_read(wanted: bool, key: Bytes, range_end: Bytes) -> Result<Read, Status> {
+fn plan_prev_kv_read(wanted: bool, key: Bytes, range_end: Bytes) -> Result<StepRead, Status> {
     if !wanted {
-        return Ok(Read::Step(None));
+        return Ok(StepRead::Step(None));
     }
-    let query = Query::new(RangeRequest { key, range_end, ..RangeRequest::default() })?;
-    Ok(Read::Step(Some(Box::new(query))))
+    let query = RangeQuery::new(RangeRequest { key, range_end, ..RangeRequest::default() })?;
+    Ok(StepRead::Step(Some(Box::new(query))))
 }
 
 fn validate_put(request: &PutRequest, limits: WriteLimits) -> Result<Put, Status> {
@@ -231,7 +235,7 @@ fn validate_put(request: &PutRequest, limits: WriteLimits) -> Result<Put, Status
 
 fn translate_compare(compare: pb::Compare) -> Result<Compare, Status> {
     let keys = parse_key_range(&compare.key, &compare.range_end)?;
-    let invalid = || Status::new(muster_etcd_wire::Code::InvalidArgument, "a compare has an unknown result or target");
+    let invalid = || Status::new(muster_etcd_wire::Code::InvalidArgument, "invalid compare: unknown result or target");
     let relation = match compare.result {
         CompareResult::EQUAL => Relation::Equal,
         CompareResult::GREATER => Relation::Greater,
@@ -256,43 +260,43 @@ fn translate_compare(compare: pb::Compare) -> Result<Compare, Status> {
     Ok(Compare { keys, relation, field: field(number as u64) })
 }
 
-impl Reads {
+impl TxnReads {
     /// Returns all keys and ranges whose values the transaction may return, in either branch.
     fn keys(&self) -> Vec<Keys> {
         let mut keys = Vec::new();
         for read in self.branches.iter().flatten() {
             match read {
-                Read::Step(query) => keys.extend(query.iter().map(|query| query.keys.clone())),
-                Read::Txn(nested) => keys.extend(nested.keys()),
+                StepRead::Step(query) => keys.extend(query.iter().map(|query| query.keys.clone())),
+                StepRead::Txn(nested) => keys.extend(nested.keys()),
             }
         }
         keys
     }
 
     /// Builds the transaction's response, without its header. Uses `reader` for the keys that the steps return.
-    fn respond(&self, txn: &Txn, outcome: &TxnOutcome, reader: &Reader) -> Result<TxnResponse, ReadError> {
-        let mut room = MAX_AT_ONCE;
-        self.respond_with(txn, outcome, |query, steps, at| {
-            query.read_whole_response(&reader.before_step(outcome, steps, at)?, &mut room)
+    fn build_response(&self, txn: &Txn, outcome: &TxnOutcome, reader: &Reader) -> Result<TxnResponse, ReadError> {
+        let mut room = MAX_BUFFERED_BYTES;
+        self.build_response_with(txn, outcome, |query, steps, at| {
+            query.read_whole_response(&reader.view_before_txn_step(outcome, steps, at)?, &mut room)
         })
     }
 
     /// Builds the response without its header, provided that no executed step returns keys.
-    fn respond_without_reading(&self, txn: &Txn, outcome: &TxnOutcome) -> Result<TxnResponse, NeedsReader> {
-        self.respond_with(txn, outcome, |_, _, _| Err(NeedsReader))
+    fn build_response_without_reads(&self, txn: &Txn, outcome: &TxnOutcome) -> Result<TxnResponse, NeedsReader> {
+        self.build_response_with(txn, outcome, |_, _, _| Err(NeedsReader))
     }
 
     /// Builds the transaction's response, calling `read` for each executed step that returns keys. The arguments of
     /// `read` are the step's query, the list of all executed steps, and the step's index in that list.
-    fn respond_with<E>(
+    fn build_response_with<E>(
         &self,
         txn: &Txn,
         outcome: &TxnOutcome,
-        mut read: impl FnMut(&Query, &[&Step], usize) -> Result<pb::RangeResponse, E>,
+        mut read: impl FnMut(&RangeQuery, &[&Step], usize) -> Result<pb::RangeResponse, E>,
     ) -> Result<TxnResponse, E> {
-        let steps = txn.steps(&outcome.path);
+        let steps = txn.executed_steps(&outcome.path);
         let mut at = 0;
-        let before = outcome.revision - u64::from(outcome.changes(&steps));
+        let before = outcome.revision - u64::from(outcome.changed_any_key(&steps));
         self.build_branch_responses(&mut outcome.path.iter(), &mut |query| {
             let step = steps[at];
             let existed = outcome.existed[at];
@@ -303,7 +307,7 @@ impl Reads {
             at += 1;
             // Each step's result carries the store's revision as of the end of that step.
             let header = Some(Header {
-                revision: (before + u64::from(outcome.changes(&steps[..at]))) as i64,
+                revision: (before + u64::from(outcome.changed_any_key(&steps[..at]))) as i64,
                 ..Header::default()
             });
             let mut result = ResponseOp::default();
@@ -324,12 +328,12 @@ impl Reads {
     fn build_branch_responses<E>(
         &self,
         path: &mut std::slice::Iter<'_, bool>,
-        step: &mut impl FnMut(Option<&Query>) -> Result<ResponseOp, E>,
+        step: &mut impl FnMut(Option<&RangeQuery>) -> Result<ResponseOp, E>,
     ) -> Result<TxnResponse, E> {
         let succeeded = path.next() == Some(&true);
         let responses = self.branches[usize::from(!succeeded)].iter().map(|read| match read {
-            Read::Step(query) => step(query.as_deref()),
-            Read::Txn(nested) => Ok(ResponseOp {
+            StepRead::Step(query) => step(query.as_deref()),
+            StepRead::Txn(nested) => Ok(ResponseOp {
                 response_txn: Some(nested.build_branch_responses(path, step)?),
                 ..ResponseOp::default()
             }),

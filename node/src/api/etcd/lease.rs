@@ -19,7 +19,7 @@ use crate::model::{LeaseId, Operation, ReadError, Rejection};
 const MIN_TTL: i64 = 2;
 const MAX_TTL: i64 = 9_000_000_000;
 /// How many renewals of one stream run concurrently. A client renews all its leases over a single stream.
-const RENEWALS: usize = 128;
+const MAX_CONCURRENT_RENEWALS: usize = 128;
 
 /// Converts etcd's lease ID, where 0 means no lease.
 pub(super) fn to_lease_id(number: i64) -> Option<LeaseId> {
@@ -27,7 +27,7 @@ pub(super) fn to_lease_id(number: i64) -> Option<LeaseId> {
 }
 
 /// Handles `LeaseGrant`.
-pub(super) async fn grant(call: &Call, request: LeaseGrantRequest) -> Result<LeaseResponse, Status> {
+pub(super) async fn grant_lease(call: &Call, request: LeaseGrantRequest) -> Result<LeaseResponse, Status> {
     let ttl = request.ttl.max(MIN_TTL);
     if ttl > MAX_TTL {
         return Err(Status::TTL_TOO_LARGE);
@@ -35,20 +35,20 @@ pub(super) async fn grant(call: &Call, request: LeaseGrantRequest) -> Result<Lea
     let granted = call
         .app
         .keyspace
-        .grant(to_lease_id(request.id), Duration::from_secs(ttl as u64), call.caller.origin(), call.timeout)
+        .grant_lease(to_lease_id(request.id), Duration::from_secs(ttl as u64), call.caller.origin(), call.timeout)
         .await?;
     Ok(LeaseResponse { header: call.current_header(), id: granted.0.get() as i64, ttl })
 }
 
 /// Handles `LeaseRevoke`.
-pub(super) async fn revoke(call: &Call, request: Lease) -> Result<Done, Status> {
+pub(super) async fn revoke_lease(call: &Call, request: Lease) -> Result<Done, Status> {
     let written =
         kv::authorize_and_write(call, Operation::Revoke(to_lease_id(request.id).ok_or(Status::NO_LEASE)?)).await?;
-    Ok(Done { header: call.header(written.revision) })
+    Ok(Done { header: call.response_header(written.revision) })
 }
 
 /// Handles `LeaseKeepAlive`. An expired or revoked lease is reported with a TTL of 0.
-pub(super) fn keep_alive(call: Call, requests: Messages) -> Reply {
+pub(super) fn handle_lease_keep_alive(call: Call, requests: Messages) -> Reply {
     let own = call.clone();
     let renew = move |request: Result<_, Status>| {
         let call = own.clone();
@@ -57,19 +57,19 @@ pub(super) fn keep_alive(call: Call, requests: Messages) -> Reply {
         let renewal = Box::pin(async move {
             let request: Lease = call.codec.decode(request?)?;
             let header = call.current_header();
-            let _share = call.app.load.admit_request(false)?;
+            let _share = call.app.load_limits.admit_request(false)?;
             let Some(id) = to_lease_id(request.id) else { return Ok(LeaseResponse { header, id: 0, ttl: 0 }) };
             call.app.gate.check_lease_access(&call.caller, Access::Write, vec![id], MAX_WAIT).await?;
-            let ttl = none_if_lease_missing(call.app.keyspace.renew(id, MAX_WAIT).await)?;
-            Ok(LeaseResponse { header, id: request.id, ttl: ttl.map_or(0, seconds) })
+            let ttl = none_if_lease_missing(call.app.keyspace.renew_lease(id, MAX_WAIT).await)?;
+            Ok(LeaseResponse { header, id: request.id, ttl: ttl.map_or(0, ttl_in_seconds) })
         });
         AbortOnDropHandle::new(tokio::task::spawn_local(renewal)).map(|done| done.unwrap_or(Err(Status::STOPPED)))
     };
-    call.streaming_reply(requests.map(renew).buffered(RENEWALS))
+    call.streaming_reply(requests.map(renew).buffered(MAX_CONCURRENT_RENEWALS))
 }
 
 /// Handles `LeaseTimeToLive`. An expired or revoked lease is reported with a TTL of -1.
-pub(super) async fn time_to_live(
+pub(super) async fn handle_lease_time_to_live(
     call: &Call,
     request: LeaseTimeToLiveRequest,
 ) -> Result<LeaseTimeToLiveResponse, Status> {
@@ -82,27 +82,27 @@ pub(super) async fn time_to_live(
     };
     let Some(id) = to_lease_id(request.id) else { return Ok(ended()) };
     let limit = if request.keys { usize::MAX } else { 0 };
-    let found = none_if_lease_missing(call.app.keyspace.lease(id, None, limit, call.timeout).await)?;
+    let found = none_if_lease_missing(call.app.keyspace.fetch_lease_with_keys(id, None, limit, call.timeout).await)?;
     let Some((time, keys)) = found else { return Ok(ended()) };
     let keys = if request.keys { keys } else { Vec::new() };
     call.app.gate.check_leased_keys_readable(&call.caller, id, &keys)?;
     Ok(LeaseTimeToLiveResponse {
         ttl: time.remaining.as_secs() as i64,
-        granted_ttl: seconds(time.ttl),
+        granted_ttl: ttl_in_seconds(time.ttl),
         keys,
         ..ended()
     })
 }
 
 /// Handles `LeaseLeases`.
-pub(super) async fn list(call: &Call, _: Empty) -> Result<LeaseLeasesResponse, Status> {
-    let ids = call.app.keyspace.leases(call.timeout).await?;
+pub(super) async fn list_leases(call: &Call, _: Empty) -> Result<LeaseLeasesResponse, Status> {
+    let ids = call.app.keyspace.list_leases(call.timeout).await?;
     let leases = ids.iter().map(|id| Lease { id: id.0.get() as i64 }).collect();
     call.app.gate.check_lease_access(&call.caller, Access::Read, ids, call.timeout).await?;
     Ok(LeaseLeasesResponse { header: call.current_header(), leases })
 }
 
-fn seconds(ttl: Duration) -> i64 {
+fn ttl_in_seconds(ttl: Duration) -> i64 {
     ttl.as_secs() as i64
 }
 

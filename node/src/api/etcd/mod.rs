@@ -30,50 +30,50 @@ use std::time::Duration;
 pub(crate) use auth::parse_permission;
 use bytes::Bytes;
 pub(super) use codec::Codec;
-pub(super) use error::unknown_method;
+pub(super) use error::unknown_method_status;
 use futures_util::stream::LocalBoxStream;
 use futures_util::{Stream, StreamExt, TryStreamExt};
-use muster_common::metrics::{Latencies, Page};
+use muster_common::metrics::{LatencyHistogram, MetricsPage};
 use muster_etcd_wire::messages::{Done, Header};
 use muster_etcd_wire::{Code, Message, Method, Status};
-use muster_listener::{Budget, Guarded, Parts, Peer};
-pub(crate) use range::versioned;
+use muster_listener::{Budget, GuardedStream, MessageParts, Peer};
+pub(crate) use range::from_etcd_key_value;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::AppState;
 use super::admission::{self, CallClass};
-use super::gate::{Caller, Level};
-use super::observer::Observer;
-use crate::model::{Freshness, ReadError, Reading};
+use super::gate::{Caller, PrivilegeLevel};
+use super::observer::RequestObserver;
+use crate::model::{Freshness, ReadError, ReadResult};
 use crate::storage::state::Reader;
 use crate::trace::{self, Phase};
 
 /// The etcd version that this API emulates. Clients parse it as three numbers and use it to detect features.
 pub(super) const VERSION: &str = "3.6.0";
-/// The maximum time that the server lets a call wait, as in etcd. If the client's own deadline is later, it still has
-/// time to try another node.
+/// The maximum time that the server lets a call wait, as in etcd. A client with a later deadline then still has time to
+/// try another node.
 const MAX_WAIT: Duration = Duration::from_secs(7);
 /// How long a call with the `hasleader` flag waits for a leader before it fails. This is longer than a normal election.
 const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size limit for each request in a client stream. It is enough for a watch request with two maximum-length keys.
-const STREAMED_REQUEST: usize = 64 << 10;
+const MAX_STREAMED_REQUEST_BYTES: usize = 64 << 10;
 /// The request size limit for an unauthenticated client.
-const UNAUTHENTICATED_REQUEST: usize = 4 << 10;
+const MAX_UNAUTHENTICATED_REQUEST_BYTES: usize = 4 << 10;
 /// The limit on concurrent unauthenticated `Health/Watch` calls, the only call that can stay open without credentials.
-/// The listener's limit for untrusted connections is not enough, because a proxy may send such calls over a connection
-/// that another client has authenticated.
+/// Limiting unauthenticated connections is not enough, because a proxy may send such calls over a connection that
+/// another client has authenticated.
 const MAX_HEALTH_WATCHES: usize = 4_096;
 
 /// The per-node state of the etcd API: caches, limits and metrics.
 #[derive(Debug)]
-pub(super) struct Etcd {
+pub(super) struct EtcdApiState {
     /// The URL scheme (`http` or `https`) used for the client URLs in `MemberList`.
     scheme: &'static str,
-    counts: Arc<range::Counts>,
+    key_counts: Arc<range::KeyCountCache>,
     health_watches: Budget,
     /// For each method, its call counts by status code, and its latencies.
-    calls: Vec<([AtomicU64; Code::ALL.len()], Latencies)>,
+    calls: Vec<([AtomicU64; Code::ALL.len()], LatencyHistogram)>,
 }
 
 /// The metadata of a call, as parsed by its transport.
@@ -91,7 +91,7 @@ pub(super) struct CallMetadata<'a> {
 pub(super) type Messages = LocalBoxStream<'static, Result<Bytes, Status>>;
 
 /// The encoded responses of a stream.
-pub(super) type Responses = LocalBoxStream<'static, Result<Parts, Status>>;
+pub(super) type Responses = LocalBoxStream<'static, Result<MessageParts, Status>>;
 
 /// The requests of a call.
 pub(super) enum Requests {
@@ -120,7 +120,7 @@ struct Call {
 }
 
 /// Whether a method is a health check.
-pub(super) fn is_health(method: Method) -> bool {
+pub(super) fn is_health_check(method: Method) -> bool {
     matches!(method, Method::HealthCheck | Method::HealthWatch)
 }
 
@@ -140,20 +140,20 @@ pub(super) fn is_client_streaming(method: Method) -> bool {
 
 /// Returns a method's admission class and required privilege. Handlers check keys separately, and a transaction that
 /// writes waits for a leader in its handler.
-fn access_policy(method: Method) -> (CallClass, Level) {
+fn access_policy(method: Method) -> (CallClass, PrivilegeLevel) {
     use Method::*;
     match method {
-        HealthCheck | HealthWatch => (CallClass::Health, Level::Anyone),
+        HealthCheck | HealthWatch => (CallClass::Health, PrivilegeLevel::Anyone),
         // `Watch` is open to anyone here, because permissions are checked for each watch created on the stream.
-        Authenticate | AuthStatus | Watch => (CallClass::Read, Level::Anyone),
-        Range | RangeStream | Txn | Observe | MemberList | Status | Alarm => (CallClass::Read, Level::User),
-        Snapshot => (CallClass::Read, Level::Root),
+        Authenticate | AuthStatus | Watch => (CallClass::Read, PrivilegeLevel::Anyone),
+        Range | RangeStream | Txn | Observe | MemberList | Status | Alarm => (CallClass::Read, PrivilegeLevel::User),
+        Snapshot => (CallClass::Read, PrivilegeLevel::Root),
         Put | DeleteRange | LeaseGrant | LeaseRevoke | LeaseKeepAlive | LeaseTimeToLive | LeaseLeases | UserGet
-        | RoleGet | Lock | Unlock | Campaign | Proclaim | Leader | Resign => (CallClass::Write, Level::User),
+        | RoleGet | Lock | Unlock | Campaign | Proclaim | Leader | Resign => (CallClass::Write, PrivilegeLevel::User),
         Compact | MemberAdd | MemberRemove | MemberUpdate | MemberPromote | Defragment | Hash | HashKv | MoveLeader
         | Downgrade | AuthEnable | AuthDisable | UserAdd | UserList | UserDelete | UserChangePassword
         | UserGrantRole | UserRevokeRole | RoleAdd | RoleList | RoleDelete | RoleGrantPermission
-        | RoleRevokePermission => (CallClass::Write, Level::Root),
+        | RoleRevokePermission => (CallClass::Write, PrivilegeLevel::Root),
     }
 }
 
@@ -161,15 +161,19 @@ fn access_policy(method: Method) -> (CallClass, Level) {
 ///
 /// `read` receives the request size limit and is called only after the client has been admitted. It returns the
 /// requests, and any permits that must be held until the response is ready.
-pub(super) async fn handle<R>(
+pub(super) async fn handle_etcd_call<R>(
     app: &Arc<AppState>,
     head: CallMetadata<'_>,
     read: impl AsyncFnOnce(usize) -> Result<(Requests, R), Status>,
 ) -> Result<Reply, Status> {
     let method = head.method;
-    let observer =
-        Observer::new(app, method.name(), head.peer.and_then(|peer| peer.address), expects_prompt_response(method));
-    let reply = observer.run(pin!(serve(app, head, read))).await;
+    let observer = RequestObserver::new(
+        app,
+        method.name(),
+        head.peer.and_then(|peer| peer.address),
+        expects_prompt_response(method),
+    );
+    let reply = observer.run_with_trace(pin!(authorize_and_run_call(app, head, read))).await;
     let took = observer.elapsed();
     let (codes, times) = &app.etcd.calls[method as usize];
     let code = reply.as_ref().map_or_else(|status| status.code, |_| Code::Ok);
@@ -178,7 +182,7 @@ pub(super) async fn handle<R>(
     reply
 }
 
-async fn serve<R>(
+async fn authorize_and_run_call<R>(
     app: &Arc<AppState>,
     head: CallMetadata<'_>,
     read: impl AsyncFnOnce(usize) -> Result<(Requests, R), Status>,
@@ -187,67 +191,72 @@ async fn serve<R>(
     let (class, level) = access_policy(method);
     // Ignore credentials on health checks. These calls are open to clients without a certificate, who must not be able
     // to use them to test passwords.
-    let credentials = if is_health(method) { None } else { credentials };
+    let credentials = if is_health_check(method) { None } else { credentials };
     let timeout = timeout.map_or(MAX_WAIT, |given| given.min(MAX_WAIT));
 
     // Wait until this node can serve the call. If the client set `hasleader` and there is no leader, wait only briefly,
     // so that the client can fail over to another node.
     let wait =
         || if needs_leader && app.keyspace.leader().is_none() { timeout.min(NO_LEADER_TIMEOUT) } else { timeout };
-    admission::admit(app, class, peer, credentials, wait).await?;
+    admission::admit_call(app, class, peer, credentials, wait).await?;
     if needs_leader && app.keyspace.leader().is_none() {
-        let _permit = app.load.admit_unauthenticated_wait(peer)?;
-        Box::pin(require_leader(app)).await?;
+        let _permit = app.load_limits.admit_unauthenticated_wait(peer)?;
+        Box::pin(wait_for_leader(app)).await?;
     }
-    if !is_health(method) && app.keyspace.history().is_none() {
+    if !is_health_check(method) && app.keyspace.history_range().is_none() {
         // Wait until the node has begun to record history. Before that, the store is at revision 0, which etcd's
         // clients treat as an error.
-        Box::pin(app.keyspace.wait_for_history(Instant::now() + timeout)).await?;
+        Box::pin(app.keyspace.wait_until_history_started(Instant::now() + timeout)).await?;
     }
     // Authenticate the client. Some calls are open to anyone, but unauthenticated clients get tighter limits.
-    let caller = app.gate.identify(credentials, peer).await?;
-    app.gate.check_level_and_audit(&caller, level, method.name())?;
-    let denial = if level == Level::Anyone { app.gate.check_level(&caller, Level::User).err() } else { None };
+    let caller = app.gate.authenticate_client(credentials, peer).await?;
+    app.gate.check_privilege_and_audit(&caller, level, method.name())?;
+    let denial = if level == PrivilegeLevel::Anyone {
+        app.gate.check_privilege(&caller, PrivilegeLevel::User).err()
+    } else {
+        None
+    };
     let is_unauthenticated = peer.is_some_and(|peer| peer.missing_credential.is_some()) || denial.is_some();
     let health_watch_permit = if is_unauthenticated && method == Method::HealthWatch {
-        Some(app.etcd.health_watches.take(caller.address, 1).map_err(|_| Status::OVERLOADED)?)
+        Some(app.etcd.health_watches.try_acquire(caller.address, 1).map_err(|_| Status::OVERLOADED)?)
     } else {
         None
     };
 
     // Read the request.
     let limit = if is_client_streaming(method) {
-        STREAMED_REQUEST
+        MAX_STREAMED_REQUEST_BYTES
     } else {
         app.gate.request_size_limit(&caller, app.max_request_size())
     };
-    let phase = trace::enter(Phase::Receiving);
-    let (requests, _reserved) = read(if is_unauthenticated { UNAUTHENTICATED_REQUEST } else { limit }).await?;
+    let phase = trace::enter_phase(Phase::Receiving);
+    let (requests, _reserved) =
+        read(if is_unauthenticated { MAX_UNAUTHENTICATED_REQUEST_BYTES } else { limit }).await?;
     drop(phase);
     // Check the privilege level again, because it may have been revoked while the client was sending its request.
-    app.gate.check_level(&caller, level)?;
+    app.gate.check_privilege(&caller, level)?;
     if let Requests::One(request) = &requests {
         codec.check_complexity(method, request, app.etcd_limits)?;
     }
     // Run the handler.
     let call = Call { app: app.clone(), codec, caller, timeout, client_timeout: head.timeout };
     let reply = match (method, requests) {
-        (Method::Watch, Requests::Many(requests)) => watch::serve(call, requests),
-        (_, Requests::Many(requests)) => lease::keep_alive(call, requests),
-        (Method::Range, Requests::One(request)) => range::range(&call, codec.decode(request)?).await?,
+        (Method::Watch, Requests::Many(requests)) => watch::serve_watch_stream(call, requests),
+        (_, Requests::Many(requests)) => lease::handle_lease_keep_alive(call, requests),
+        (Method::Range, Requests::One(request)) => range::handle_range(&call, codec.decode(request)?).await?,
         // Box these handlers' large futures. Otherwise they would enlarge this function's future for every call.
         (Method::Put, Requests::One(request)) => {
-            call.unary_reply(&Box::pin(kv::put(&call, codec.decode(request)?)).await?)?
+            call.unary_reply(&Box::pin(kv::handle_put(&call, codec.decode(request)?)).await?)?
         }
-        (_, Requests::One(request)) => Box::pin(dispatch(&call, method, request)).await?,
+        (_, Requests::One(request)) => Box::pin(dispatch_to_handler(&call, method, request)).await?,
     };
     // For a streaming reply, add the conditions under which the server ends the stream.
     Ok(match (reply, denial) {
         // The client is unauthenticated, so any watch that it creates is rejected. Send the first rejection and close
         // the stream, which makes the client log in and open a new stream.
         (Reply::Many(mut responses), Some(denial)) if method == Method::Watch => {
-            // With JSON, all requests arrived in the body, so don't wait for more. Waiting would needlessly count
-            // against the limit on in-flight requests.
+            // With JSON, all requests arrived in the body, so don't wait for more. A waiting call would needlessly
+            // count against the limit on in-flight requests.
             let wait = if codec == Codec::Json { Duration::ZERO } else { MAX_WAIT };
             match Box::pin(tokio::time::timeout(wait, responses.next())).await {
                 Ok(Some(rejection)) => Reply::One(rejection?.concat().into()),
@@ -255,14 +264,14 @@ async fn serve<R>(
             }
         }
         (Reply::Many(responses), _) => {
-            let responses = Guarded::new(responses, health_watch_permit).boxed_local();
+            let responses = GuardedStream::new(responses, health_watch_permit).boxed_local();
             Reply::Many(end_on_stop_or_leader_loss(app.clone(), needs_leader, responses))
         }
         (reply, _) => reply,
     })
 }
 
-async fn dispatch(call: &Call, method: Method, request: Bytes) -> Result<Reply, Status> {
+async fn dispatch_to_handler(call: &Call, method: Method, request: Bytes) -> Result<Reply, Status> {
     macro_rules! unary {
         ($handler:path) => {
             call.unary_reply(&$handler(call, call.codec.decode(request)?).await?)
@@ -275,27 +284,27 @@ async fn dispatch(call: &Call, method: Method, request: Bytes) -> Result<Reply, 
     }
     use Method::*;
     match method {
-        Range | Put | Watch | LeaseKeepAlive => Err(unknown_method(method.grpc_path())),
-        RangeStream => streaming!(range::stream),
-        Txn => unary!(kv::txn),
-        DeleteRange => streaming!(kv::delete),
-        Compact => unary!(kv::compact),
-        LeaseGrant => unary!(lease::grant),
-        LeaseRevoke => unary!(lease::revoke),
-        LeaseTimeToLive => unary!(lease::time_to_live),
-        LeaseLeases => unary!(lease::list),
-        MemberAdd | MemberUpdate => Err(cluster::MEMBERS_JOIN),
+        Range | Put | Watch | LeaseKeepAlive => Err(unknown_method_status(method.grpc_path())),
+        RangeStream => streaming!(range::handle_range_stream),
+        Txn => unary!(kv::handle_txn),
+        DeleteRange => streaming!(kv::handle_delete_range),
+        Compact => unary!(kv::handle_compact),
+        LeaseGrant => unary!(lease::grant_lease),
+        LeaseRevoke => unary!(lease::revoke_lease),
+        LeaseTimeToLive => unary!(lease::handle_lease_time_to_live),
+        LeaseLeases => unary!(lease::list_leases),
+        MemberAdd | MemberUpdate => Err(cluster::MEMBER_CHANGE_UNSUPPORTED),
         MemberRemove => unary!(cluster::remove_member),
         MemberList => unary!(cluster::list_members),
         MemberPromote => unary!(cluster::promote_member),
-        Alarm => unary!(cluster::alarm),
-        Status => unary!(cluster::status),
+        Alarm => unary!(cluster::handle_alarm),
+        Status => unary!(cluster::handle_status),
         Defragment => call.unary_reply(&call.header_only_response()),
         Hash | HashKv => unary!(cluster::hash_keys),
-        Snapshot => streaming!(cluster::snapshot),
+        Snapshot => streaming!(cluster::handle_snapshot),
         MoveLeader => unary!(cluster::move_leader),
-        Downgrade => unary!(cluster::downgrade),
-        AuthStatus => unary!(auth::status),
+        Downgrade => unary!(cluster::handle_downgrade),
+        AuthStatus => unary!(auth::handle_auth_status),
         Authenticate => unary!(auth::authenticate),
         UserGet => unary!(auth::get_user),
         UserList => unary!(auth::list_users),
@@ -305,20 +314,20 @@ async fn dispatch(call: &Call, method: Method, request: Bytes) -> Result<Reply, 
         | RoleAdd | RoleDelete | RoleGrantPermission | RoleRevokePermission => {
             call.unary_reply(&auth::change_users_or_roles(call, method, request).await?)
         }
-        Lock => unary!(election::lock),
-        Unlock => unary!(election::unlock),
-        Campaign => unary!(election::campaign),
-        Proclaim => unary!(election::proclaim),
-        Leader => unary!(election::leader),
-        Observe => streaming!(election::observe),
-        Resign => unary!(election::resign),
-        HealthCheck => unary!(cluster::health),
-        HealthWatch => streaming!(cluster::watch_health),
+        Lock => unary!(election::handle_lock),
+        Unlock => unary!(election::handle_unlock),
+        Campaign => unary!(election::handle_campaign),
+        Proclaim => unary!(election::handle_proclaim),
+        Leader => unary!(election::get_election_leader),
+        Observe => streaming!(election::observe_election),
+        Resign => unary!(election::handle_resign),
+        HealthCheck => unary!(cluster::handle_health_check),
+        HealthWatch => streaming!(cluster::handle_health_watch),
     }
 }
 
 /// Waits for a leader, for up to [`NO_LEADER_TIMEOUT`].
-async fn require_leader(app: &AppState) -> Result<(), Status> {
+async fn wait_for_leader(app: &AppState) -> Result<(), Status> {
     let until = Instant::now() + NO_LEADER_TIMEOUT;
     while app.keyspace.leader().is_none() {
         if Instant::now() >= until {
@@ -329,16 +338,16 @@ async fn require_leader(app: &AppState) -> Result<(), Status> {
     Ok(())
 }
 
-/// Ends a stream with an error when the node stops, or loses the leader that the client needs.
+/// Ends a stream with an error when the node stops or, if `needs_leader` is set, when the node loses its leader.
 fn end_on_stop_or_leader_loss(app: Arc<AppState>, needs_leader: bool, responses: Responses) -> Responses {
     let ended = async move {
         let leaderless = async {
-            while require_leader(&app).await.is_ok() {
+            while wait_for_leader(&app).await.is_ok() {
                 sleep(NO_LEADER_TIMEOUT / 2).await;
             }
         };
         tokio::select! {
-            _ = app.keyspace.stopped() => Status::STOPPED,
+            _ = app.keyspace.wait_for_shutdown() => Status::STOPPED,
             () = leaderless, if needs_leader => Status::NO_LEADER,
         }
     };
@@ -356,38 +365,40 @@ fn end_on_stop_or_leader_loss(app: Arc<AppState>, needs_leader: bool, responses:
 }
 
 /// Returns etcd's 64-bit ID for a member or cluster. It is never 0, because it includes the UUID's version bits.
-fn etcd_id(id: Uuid) -> u64 {
+fn uuid_to_etcd_id(id: Uuid) -> u64 {
     id.as_u64_pair().0
 }
 
 impl Call {
-    /// Runs `read` on a consistent snapshot of the keyspace. The wait for `freshness` is limited by the server's
-    /// timeout, but the scan itself only by the client's deadline.
-    async fn scan<T: Send + 'static>(
+    /// Runs `read` on a consistent snapshot of the keyspace. The server's timeout limits the wait for sufficiently
+    /// fresh data. Only the client's deadline limits the scan itself.
+    async fn read_from_snapshot<T: Send + 'static>(
         &self,
         revision: Option<u64>,
         freshness: Freshness,
         read: impl Fn(&Reader) -> Result<T, ReadError> + Send + Sync + 'static,
-    ) -> Result<Reading<T>, Status> {
+    ) -> Result<ReadResult<T>, Status> {
         let keyspace = &self.app.keyspace;
-        keyspace.prepare_read(revision, freshness, Instant::now() + self.timeout).await?;
-        let scanned = tokio::time::timeout(self.client_timeout.unwrap_or(Duration::MAX), keyspace.scan(read)).await;
+        keyspace.wait_until_readable(revision, freshness, Instant::now() + self.timeout).await?;
+        let scanned =
+            tokio::time::timeout(self.client_timeout.unwrap_or(Duration::MAX), keyspace.read_local_snapshot(read))
+                .await;
         Ok(scanned.map_err(|_| Status::new(Code::DeadlineExceeded, "context deadline exceeded"))??)
     }
 
-    fn header(&self, revision: u64) -> Option<Header> {
+    fn response_header(&self, revision: u64) -> Option<Header> {
         let view = &self.app.admin.view;
-        let cluster_id = view.cluster_id().map_or(0, etcd_id);
-        let member_id = etcd_id(view.me());
+        let cluster_id = view.cluster_id().map_or(0, uuid_to_etcd_id);
+        let member_id = uuid_to_etcd_id(view.me());
         Some(Header { cluster_id, member_id, revision: revision as i64, raft_term: view.term() })
     }
 
     /// Returns a header with this node's current revision.
     fn current_header(&self) -> Option<Header> {
-        self.header(self.app.keyspace.revision())
+        self.response_header(self.app.keyspace.revision())
     }
 
-    fn freshness(&self, serializable: bool) -> Freshness {
+    fn read_freshness(&self, serializable: bool) -> Freshness {
         if serializable { Freshness::default() } else { Freshness::LINEARIZABLE }
     }
 
@@ -399,8 +410,12 @@ impl Call {
         // If the response does not fit the memory budget, report `Unknown`. On `OVERLOADED`, the client would wrongly
         // assume that the call had no effect.
         let unread =
-            |_| Status::new(Code::Unknown, "the call is complete, but clients have left too many responses unread");
-        self.app.outgoing.try_charge(self.caller.address, self.codec.encode(response)).map(Reply::One).map_err(unread)
+            |_| Status::new(Code::Unknown, "call completed, but its response was dropped: too many unread responses");
+        self.app
+            .response_budget
+            .try_charge(self.caller.address, self.codec.encode(response))
+            .map(Reply::One)
+            .map_err(unread)
     }
 
     /// Like [`Self::unary_reply`], for a call without side effects. If the response does not fit the memory budget,
@@ -416,31 +431,31 @@ impl Call {
     ) -> Reply {
         let codec = self.codec;
         let address = self.caller.address;
-        let events = self.app.events.clone();
+        let events = self.app.event_budget.clone();
         let encode = move |response: M| {
             let events = events.clone();
             async move {
                 events.wait_for_capacity(address, response.encoded_len()).await;
-                Ok(vec![events.force_charge(address, codec.encode_item(&response))])
+                Ok(vec![events.force_charge(address, codec.encode_stream_item(&response))])
             }
         };
         Reply::Many(responses.and_then(encode).boxed_local())
     }
 }
 
-impl Etcd {
+impl EtcdApiState {
     pub(super) fn new(has_tls: bool) -> Self {
         let calls = Method::ALL.iter().map(|_| Default::default()).collect();
         Self {
             scheme: if has_tls { "https" } else { "http" },
-            counts: Arc::default(),
+            key_counts: Arc::default(),
             health_watches: Budget::new(MAX_HEALTH_WATCHES),
             calls,
         }
     }
 
     /// Adds this API's metrics to `/metrics`.
-    pub(super) fn collect(&self, into: &mut Page) {
+    pub(super) fn collect_metrics(&self, into: &mut MetricsPage) {
         let methods = || Method::ALL.iter().map(|method| method.name()).zip(&self.calls);
         let mut calls = Vec::new();
         for (method, (codes, _)) in methods() {
@@ -449,13 +464,13 @@ impl Etcd {
                 calls.push(([method.to_owned(), format!("{code:?}")], count));
             }
         }
-        into.counters_by(
+        into.add_multi_label_counters(
             "muster_etcd_requests_total",
             "Calls of etcd's API by method and gRPC code. A stream counts when it begins.",
             ["method", "code"],
             calls,
         );
-        into.latencies(
+        into.add_latency_histograms(
             "muster_etcd_request_seconds",
             "Time from a request of etcd's API to its first response, by method.",
             "method",

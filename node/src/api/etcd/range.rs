@@ -4,8 +4,8 @@
 //!
 //! A large response in key order needs memory for only one piece. gRPC sends the length first, so a first pass measures
 //! the response without reading large values. A second pass then reads it piece by piece at the same revision. Once a
-//! response has started, neither a compaction nor other clients can abort it, because it holds the history of its
-//! revision and the budget for one piece.
+//! response has started, neither a compaction nor other clients can abort it, because the response pins its revision in
+//! the history and reserves the memory for one piece.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -28,28 +28,28 @@ use tokio::time::Instant;
 use super::{Call, Reply};
 use crate::model::kv::keys::Span;
 use crate::model::{Freshness, Keys, LeaseId, ReadError, Versioned};
-use crate::storage::state::{Hold, KeyRow, Moment, Reader};
+use crate::storage::state::{HistoryGuard, KeyRow, Reader, RevisionView};
 
-/// A larger response is sent in pieces of this size.
-const PIECE: usize = 2 << 20;
+/// A range response larger than this many bytes is streamed in pieces of this size.
+const PIECE_BYTES: usize = 2 << 20;
 /// The memory limit for a sorted range, or for all results of a transaction.
-pub(super) const MAX_AT_ONCE: usize = 64 << 20;
-/// The number of recent range counts that [`Counts`] caches.
-const LISTINGS: usize = 64;
+pub(super) const MAX_BUFFERED_BYTES: usize = 64 << 20;
+/// The number of recent range counts that [`KeyCountCache`] caches.
+const MAX_CACHED_COUNTS: usize = 64;
 
 /// One piece of a large response: its keys, and whether it is the last piece.
 type Piece = (Vec<KeyValue>, bool);
 
 /// A validated range request.
 #[derive(Debug, Clone)]
-pub(super) struct Query {
+pub(super) struct RangeQuery {
     pub(super) keys: Keys,
     request: RangeRequest,
 }
 
 /// The number and size of the keys that did not fit into the first piece of a response.
 #[derive(Debug, Clone, Default)]
-struct Rest {
+struct RemainingKeys {
     keys: usize,
     /// The total protobuf size of those keys and their values, in bytes.
     bytes: usize,
@@ -60,47 +60,48 @@ struct Rest {
 /// Kubernetes lists in pages, and each page reports the number of remaining keys. Counting them for every page would
 /// take quadratic time, so the node starts from an earlier page's count and subtracts the keys in between.
 #[derive(Debug, Default)]
-pub(super) struct Counts(Mutex<VecDeque<Counted>>);
+pub(super) struct KeyCountCache(Mutex<VecDeque<CachedKeyCount>>);
 
 #[derive(Debug)]
-struct Counted {
+struct CachedKeyCount {
     revision: u64,
     span: Span,
     count: i64,
 }
 
 /// Handles `Range`.
-pub(super) async fn range(call: &Call, request: RangeRequest) -> Result<Reply, Status> {
-    let query = Query::new(request)?;
+pub(super) async fn handle_range(call: &Call, request: RangeRequest) -> Result<Reply, Status> {
+    let query = RangeQuery::new(request)?;
     // Fast path: a single key at the latest revision needs no scan.
     if let Keys::One(key) = &query.keys
         && query.revision().is_none()
     {
         call.app.gate.check_read_access(&call.caller, &query.keys)?;
         let reading =
-            call.app.keyspace.get(key, None, call.freshness(query.request.serializable), call.timeout).await?;
+            call.app.keyspace.get(key, None, call.read_freshness(query.request.serializable), call.timeout).await?;
         call.app.gate.check_read_access(&call.caller, &query.keys)?;
         let count = reading.data.is_some().into();
         let kvs = reading
             .data
             .filter(|found| query.matches_filters(found))
-            .map(|found| query.strip_value_if_keys_only(key_value(key.clone(), found)));
+            .map(|found| query.strip_value_if_keys_only(to_etcd_key_value(key.clone(), found)));
         return call.read_only_reply(&RangeResponse {
-            header: call.header(reading.revision),
+            header: call.response_header(reading.revision),
             kvs: kvs.into_iter().collect(),
             more: false,
             count,
         });
     }
-    let hold = call.app.keyspace.hold_history(query.revision());
+    let hold = call.app.keyspace.pin_history(query.revision());
     let (first, rest, revision) = Box::pin(read_first_piece(call, &query)).await?;
     if rest.keys == 0 {
         return call.read_only_reply(&first);
     }
     let codec = call.codec;
     let pieces = stream_remaining_pieces(call, query, &first, &rest, revision, hold)?
-        .map(move |piece| piece.map(|(kvs, is_last)| codec.continue_keys::<RangeResponse>(kvs, is_last)));
-    let beginning = codec.begin_keys(RangeResponse { kvs: Vec::new(), ..first.clone() }, first.kvs, rest.bytes)?;
+        .map(move |piece| piece.map(|(kvs, is_last)| codec.encode_next_keys::<RangeResponse>(kvs, is_last)));
+    let beginning =
+        codec.encode_key_list_start(RangeResponse { kvs: Vec::new(), ..first.clone() }, first.kvs, rest.bytes)?;
     Ok(Reply::Long(stream::iter([Ok(beginning)]).chain(pieces).boxed_local()))
 }
 
@@ -110,18 +111,19 @@ pub(super) async fn reply_with_deleted_values(
     call: &Call,
     DeleteRangeRequest { key, range_end, .. }: DeleteRangeRequest,
     response: DeleteRangeResponse,
-    hold: Hold,
+    hold: HistoryGuard,
 ) -> Result<Reply, Status> {
     let revision = response.header.as_ref().map_or(0, |header| header.revision as u64);
-    let query = Query::new(RangeRequest { key, range_end, ..RangeRequest::default() })?;
+    let query = RangeQuery::new(RangeRequest { key, range_end, ..RangeRequest::default() })?;
     let own = query.clone();
-    let read = move |reader: &Reader| own.read_range(&reader.held(revision - 1)?, None, PIECE);
-    let (first, rest) = call.app.keyspace.read_results(revision, Instant::now() + call.timeout, read).await?;
+    let read =
+        move |reader: &Reader| own.read_range(&reader.view_at_guarded_revision(revision - 1)?, None, PIECE_BYTES);
+    let (first, rest) = call.app.keyspace.read_txn_results(revision, Instant::now() + call.timeout, read).await?;
     // The delete has been applied, so from here on an error must not suggest that the call had no effect.
     let applied = |status: Status| {
         Status::new(
             Code::Unknown,
-            format!("the keys were deleted, but their values cannot be returned: {}", status.message),
+            format!("the keys were deleted, but returning their values failed: {}", status.message),
         )
     };
     call.app.gate.check_read_access(&call.caller, &query.keys).map_err(|denial| applied(denial.into()))?;
@@ -130,16 +132,16 @@ pub(super) async fn reply_with_deleted_values(
     }
     let codec = call.codec;
     let pieces = stream_remaining_pieces(call, query, &first, &rest, revision - 1, hold).map_err(applied)?;
-    let pieces =
-        pieces.map(move |piece| piece.map(|(kvs, is_last)| codec.continue_keys::<DeleteRangeResponse>(kvs, is_last)));
-    let beginning = codec.begin_keys(response, first.kvs, rest.bytes).map_err(applied)?;
+    let pieces = pieces
+        .map(move |piece| piece.map(|(kvs, is_last)| codec.encode_next_keys::<DeleteRangeResponse>(kvs, is_last)));
+    let beginning = codec.encode_key_list_start(response, first.kvs, rest.bytes).map_err(applied)?;
     Ok(Reply::Long(stream::iter([Ok(beginning)]).chain(pieces.map_err(applied)).boxed_local()))
 }
 
 /// Handles `RangeStream`. Only the last response has the header and the count.
-pub(super) async fn stream(call: &Call, request: RangeRequest) -> Result<Reply, Status> {
-    let query = Query::new(request)?;
-    let hold = call.app.keyspace.hold_history(query.revision());
+pub(super) async fn handle_range_stream(call: &Call, request: RangeRequest) -> Result<Reply, Status> {
+    let query = RangeQuery::new(request)?;
+    let hold = call.app.keyspace.pin_history(query.revision());
     let (mut last, rest, revision) = read_first_piece(call, &query).await?;
     let pieces = stream_remaining_pieces(call, query, &last, &rest, revision, hold)?;
     let first: Piece = (std::mem::take(&mut last.kvs), rest.keys == 0);
@@ -149,29 +151,30 @@ pub(super) async fn stream(call: &Call, request: RangeRequest) -> Result<Reply, 
         let (kvs, is_last) = piece?;
         let others = if is_last { last.clone() } else { RangeResponse::default() };
         let range_response = Some(RangeResponse { kvs, ..others });
-        Ok(vec![codec.encode_item(&RangeStreamResponse { range_response })])
+        Ok(vec![codec.encode_stream_item(&RangeStreamResponse { range_response })])
     });
     Ok(Reply::Many(responses.boxed_local()))
 }
 
 /// Returns the whole response to a request whose result fits in one piece.
-pub(super) async fn range_in_one_piece(call: &Call, request: RangeRequest) -> Result<RangeResponse, Status> {
-    Ok(read_first_piece(call, &Query::new(request)?).await?.0)
+pub(super) async fn read_small_range(call: &Call, request: RangeRequest) -> Result<RangeResponse, Status> {
+    Ok(read_first_piece(call, &RangeQuery::new(request)?).await?.0)
 }
 
 /// Reads the first piece of a range response. Also returns the number and size of the remaining keys, and the revision
 /// that was read.
-async fn read_first_piece(call: &Call, query: &Query) -> Result<(RangeResponse, Rest, u64), Status> {
+async fn read_first_piece(call: &Call, query: &RangeQuery) -> Result<(RangeResponse, RemainingKeys, u64), Status> {
     call.app.gate.check_read_access(&call.caller, &query.keys)?;
     let own = query.clone();
-    let counts = call.app.etcd.counts.clone();
-    let read = move |reader: &Reader| own.read_range(&reader.moment(own.revision())?, Some(&counts), PIECE);
-    let freshness = call.freshness(query.request.serializable);
-    let reading = call.scan(query.revision(), freshness, read).await?;
+    let counts = call.app.etcd.key_counts.clone();
+    let read =
+        move |reader: &Reader| own.read_range(&reader.view_at_revision(own.revision())?, Some(&counts), PIECE_BYTES);
+    let freshness = call.read_freshness(query.request.serializable);
+    let reading = call.read_from_snapshot(query.revision(), freshness, read).await?;
     call.app.gate.check_read_access(&call.caller, &query.keys)?;
     let (response, rest) = reading.data;
     Ok((
-        RangeResponse { header: call.header(reading.revision), ..response },
+        RangeResponse { header: call.response_header(reading.revision), ..response },
         rest,
         query.revision().unwrap_or(reading.revision),
     ))
@@ -181,13 +184,13 @@ async fn read_first_piece(call: &Call, query: &Query) -> Result<(RangeResponse, 
 /// fails if that exceeds the client's budget.
 fn stream_remaining_pieces(
     call: &Call,
-    query: Query,
+    query: RangeQuery,
     first: &RangeResponse,
-    rest: &Rest,
+    rest: &RemainingKeys,
     revision: u64,
-    hold: Hold,
+    hold: HistoryGuard,
 ) -> Result<impl Stream<Item = Result<Piece, Status>> + use<>, Status> {
-    let share = call.app.outgoing.budget().take(call.caller.address, first.encoded_len());
+    let share = call.app.response_budget.budget().try_acquire(call.caller.address, first.encoded_len());
     let share = share.map_err(|_| Status::OVERLOADED)?;
     let after = first.kvs.last().map(|last| last.key.clone());
     let pieces = stream::try_unfold(
@@ -200,27 +203,27 @@ fn stream_remaining_pieces(
             let read = move |reader: &Reader| {
                 let mut kvs = Vec::new();
                 let mut bytes = 0;
-                reader.held(revision)?.scan(&own.keys, after.as_deref(), |row| {
+                reader.view_at_guarded_revision(revision)?.scan(&own.keys, after.as_deref(), |row| {
                     if own.matches_filters(&row.without_value()) {
                         let kv = row_to_key_value(row, !own.request.keys_only)?;
                         bytes += encoded_size(&kv);
                         kvs.push(kv);
                     }
-                    Ok(if bytes < PIECE && kvs.len() < left { Continue(()) } else { Break(()) })
+                    Ok(if bytes < PIECE_BYTES && kvs.len() < left { Continue(()) } else { Break(()) })
                 })?;
                 Ok(kvs)
             };
-            let kvs = call.scan(Some(revision), Freshness::default(), read).await?.data;
+            let kvs = call.read_from_snapshot(Some(revision), Freshness::default(), read).await?.data;
             call.app.gate.check_read_access(&call.caller, &query.keys)?;
             let after = kvs.last().ok_or(Status::COMPACTED)?.key.clone();
             let left = left - kvs.len();
             Ok(Some(((kvs, left == 0), (call, query, Some(after), left))))
         },
     );
-    Ok(muster_listener::Guarded::new(pieces.boxed_local(), (share, hold)))
+    Ok(muster_listener::GuardedStream::new(pieces.boxed_local(), (share, hold)))
 }
 
-impl Query {
+impl RangeQuery {
     pub(super) fn new(request: RangeRequest) -> Result<Self, Status> {
         let keys = parse_key_range(&request.key, &request.range_end)?;
         let is_valid = (0..=SortOrder::DESCEND).contains(&request.sort_order)
@@ -263,7 +266,7 @@ impl Query {
     /// the response's size from it, or fails if the response does not fit.
     pub(super) fn read_whole_response(
         &self,
-        moment: &Moment<'_>,
+        moment: &RevisionView<'_>,
         room: &mut usize,
     ) -> Result<RangeResponse, ReadError> {
         let (response, rest) = self.read_range(moment, None, *room)?;
@@ -275,23 +278,23 @@ impl Query {
     }
 
     /// Reads the range and builds the response, without its header. For ascending key order, only about the first
-    /// `piece` bytes are loaded, and the remaining keys are just measured in the returned [`Rest`].
+    /// `piece` bytes are loaded, and the remaining keys are just measured in the returned [`RemainingKeys`].
     fn read_range(
         &self,
-        moment: &Moment<'_>,
-        counts: Option<&Counts>,
+        moment: &RevisionView<'_>,
+        counts: Option<&KeyCountCache>,
         piece: usize,
-    ) -> Result<(RangeResponse, Rest), ReadError> {
+    ) -> Result<(RangeResponse, RemainingKeys), ReadError> {
         if self.request.count_only {
-            let count = moment.count(&self.keys, None)? as i64;
-            return Ok((RangeResponse { count, ..Default::default() }, Rest::default()));
+            let count = moment.count_keys(&self.keys, None)? as i64;
+            return Ok((RangeResponse { count, ..Default::default() }, RemainingKeys::default()));
         }
         if self.request.sort_target != SortTarget::KEY || self.request.sort_order == SortOrder::DESCEND {
-            return Ok((self.read_sorted_range(moment)?, Rest::default()));
+            return Ok((self.read_sorted_range(moment)?, RemainingKeys::default()));
         }
         // Scan up to the limit. Load the keys of the first piece, and only measure the rest.
         let mut response = RangeResponse::default();
-        let mut rest = Rest::default();
+        let mut rest = RemainingKeys::default();
         let mut first_omitted = None;
         let mut bytes = 0;
         moment.scan(&self.keys, None, |row| {
@@ -307,7 +310,9 @@ impl Query {
                 } else {
                     rest.keys += 1;
                     let value_len = if self.request.keys_only { 0 } else { row.value_len() };
-                    rest.bytes += field_size(row_to_key_value(row, false)?.encoded_len() + field_size(value_len));
+                    rest.bytes += protobuf_field_size(
+                        row_to_key_value(row, false)?.encoded_len() + protobuf_field_size(value_len),
+                    );
                 }
             }
             Ok(Continue(()))
@@ -317,17 +322,17 @@ impl Query {
         response.more = true;
         response.count = match counts.map(|counts| counts.lookup(moment, &self.keys)).transpose()?.flatten() {
             Some(known) => known,
-            None => response.count + moment.count(&self.keys, Some(&first_omitted))? as i64,
+            None => response.count + moment.count_keys(&self.keys, Some(&first_omitted))? as i64,
         };
         if let Some(counts) = counts
             && let Some(revision) = moment.revision()
         {
-            counts.remember(Counted { revision, span: Span::of(&self.keys), count: response.count });
+            counts.insert(CachedKeyCount { revision, span: Span::from_keys(&self.keys), count: response.count });
         }
         Ok((response, rest))
     }
 
-    fn read_sorted_range(&self, moment: &Moment<'_>) -> Result<RangeResponse, ReadError> {
+    fn read_sorted_range(&self, moment: &RevisionView<'_>) -> Result<RangeResponse, ReadError> {
         let mut response = RangeResponse::default();
         let mut bytes = 0;
         // Sorts the keys, drops all beyond the limit, and returns the memory size of those that remain. Calling this
@@ -346,12 +351,12 @@ impl Query {
                 bytes += memory_size(&kv);
                 response.kvs.push(kv);
             }
-            if response.kvs.len() / 2 > self.limit() || bytes > MAX_AT_ONCE {
+            if response.kvs.len() / 2 > self.limit() || bytes > MAX_BUFFERED_BYTES {
                 bytes = keep_first(&mut response);
             }
-            Ok(if bytes > MAX_AT_ONCE { Break(()) } else { Continue(()) })
+            Ok(if bytes > MAX_BUFFERED_BYTES { Break(()) } else { Continue(()) })
         })?;
-        if bytes > MAX_AT_ONCE {
+        if bytes > MAX_BUFFERED_BYTES {
             return Err(result_too_large_error());
         }
         keep_first(&mut response);
@@ -362,27 +367,28 @@ impl Query {
     }
 }
 
-impl Counts {
+impl KeyCountCache {
     /// Derives the number of keys in `keys` from a cached count. This needs a cached range at the same revision, with
     /// the same end and the same or an earlier start. Returns `None` if there is none.
-    fn lookup(&self, moment: &Moment<'_>, keys: &Keys) -> Result<Option<i64>, ReadError> {
-        let Span { start, end } = Span::of(keys);
-        let fits =
-            |old: &&Counted| Some(old.revision) == moment.revision() && old.span.end == end && old.span.start <= start;
+    fn lookup(&self, moment: &RevisionView<'_>, keys: &Keys) -> Result<Option<i64>, ReadError> {
+        let Span { start, end } = Span::from_keys(keys);
+        let fits = |old: &&CachedKeyCount| {
+            Some(old.revision) == moment.revision() && old.span.end == end && old.span.start <= start
+        };
         let nearest = self.0.lock().iter().filter(fits).map(|old| (old.span.start.clone(), old.count)).max();
         let Some((earlier, mut count)) = nearest else { return Ok(None) };
-        if Span::of(keys).is_empty() {
+        if Span::from_keys(keys).is_empty() {
             return Ok(None);
         }
         if earlier < start {
-            count -= moment.count(&Keys::Range { start: earlier, end: Some(start) }, None)? as i64;
+            count -= moment.count_keys(&Keys::Range { start: earlier, end: Some(start) }, None)? as i64;
         }
         Ok(Some(count))
     }
 
-    fn remember(&self, counted: Counted) {
+    fn insert(&self, counted: CachedKeyCount) {
         let mut all = self.0.lock();
-        all.truncate(LISTINGS - 1);
+        all.truncate(MAX_CACHED_COUNTS - 1);
         all.push_front(counted);
     }
 }
@@ -396,7 +402,7 @@ pub(super) fn parse_key_range(key: &Bytes, range_end: &Bytes) -> Result<Keys, St
         // The bounds of a range may be one byte longer than a key, because clients append a zero byte to mean "after
         // this key".
         (length, end) if length.max(end.len()) > MAX_STORED_KEY + usize::from(!end.is_empty()) => {
-            Err(Status::new(Code::InvalidArgument, format!("a key has at most {MAX_STORED_KEY} bytes")))
+            Err(Status::new(Code::InvalidArgument, format!("key too long: the limit is {MAX_STORED_KEY} bytes")))
         }
         (_, []) => Ok(Keys::One(copy(key))),
         (_, [0]) => Ok(Keys::Range { start: copy(key), end: None }),
@@ -406,10 +412,10 @@ pub(super) fn parse_key_range(key: &Bytes, range_end: &Bytes) -> Result<Keys, St
 
 fn row_to_key_value(row: KeyRow<'_>, with_value: bool) -> Result<KeyValue, ReadError> {
     let found = if with_value { row.read()? } else { row.without_value() };
-    Ok(key_value(Bytes::copy_from_slice(row.key), found))
+    Ok(to_etcd_key_value(Bytes::copy_from_slice(row.key), found))
 }
 
-pub(super) fn key_value(key: Bytes, found: Versioned) -> KeyValue {
+pub(super) fn to_etcd_key_value(key: Bytes, found: Versioned) -> KeyValue {
     KeyValue {
         key,
         create_revision: found.create_revision as i64,
@@ -420,8 +426,8 @@ pub(super) fn key_value(key: Bytes, found: Versioned) -> KeyValue {
     }
 }
 
-/// Converts etcd's `KeyValue` to Muster's stored value. This is the inverse of [`key_value`].
-pub(crate) fn versioned(kv: KeyValue) -> Versioned {
+/// Converts etcd's `KeyValue` to Muster's stored value. This is the inverse of [`to_etcd_key_value`].
+pub(crate) fn from_etcd_key_value(kv: KeyValue) -> Versioned {
     Versioned {
         value: kv.value,
         content_type: None,
@@ -434,12 +440,12 @@ pub(crate) fn versioned(kv: KeyValue) -> Versioned {
 
 /// Returns the number of bytes that `kv` adds to a protobuf response.
 fn encoded_size(kv: &KeyValue) -> usize {
-    field_size(kv.encoded_len())
+    protobuf_field_size(kv.encoded_len())
 }
 
 /// Returns the encoded size of a length-delimited protobuf field with `content` bytes. An empty field is omitted, so
 /// its size is 0.
-fn field_size(content: usize) -> usize {
+fn protobuf_field_size(content: usize) -> usize {
     if content == 0 { 0 } else { 1 + prost::length_delimiter_len(content) + content }
 }
 
@@ -450,7 +456,7 @@ fn memory_size(kv: &KeyValue) -> usize {
 
 fn result_too_large_error() -> ReadError {
     ReadError::TooLarge(format!(
-        "a sorted range or a transaction returns at most {} MiB; ask for fewer keys, or read them in the order of their keys",
-        MAX_AT_ONCE >> 20
+        "a sorted range or a transaction may return at most {} MiB; request fewer keys, or sort by ascending key",
+        MAX_BUFFERED_BYTES >> 20
     ))
 }

@@ -18,10 +18,10 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, AbortHandle, Abortable, LocalBoxStream, SelectAll};
 use muster_etcd_wire::Status;
 use muster_etcd_wire::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
-use muster_listener::{Parts, Share};
+use muster_listener::{BudgetShare, MessageParts};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::events::{Batch, LargeRevision, Source};
+use super::events::{EventBatch, LargeRevision, WatchEventReader};
 use super::range::parse_key_range;
 use super::{Call, MAX_WAIT, Messages, Reply};
 use crate::model::kv::keys::Span;
@@ -35,23 +35,23 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The maximum size of a fragment, as in etcd.
-const FRAGMENT: usize = 3 << 19;
+const MAX_FRAGMENT_BYTES: usize = 3 << 19;
 /// The maximum number of watches on a node. This many take about 300 MB of memory.
 const MAX_WATCHES: usize = 1 << 18;
 /// The maximum number of watches on ranges that are not prefixes. They are expensive, because each event may have to be
 /// compared with all of them.
 const MAX_ARBITRARY_RANGES: usize = 4_096;
-/// The id in responses that belong to no watch.
+/// The `watch_id` of responses that do not refer to a specific watch.
 const NO_WATCH: i64 = -1;
 
 /// A batch of events together with its memory reservation, or the error that ends the watch.
-type Delivery = Result<(Batch, Share), ReadError>;
+type BatchResult = Result<(EventBatch, BudgetShare), ReadError>;
 
-struct Watches {
+struct WatchStream {
     call: Call,
     requests: stream::Fuse<Messages>,
-    open: BTreeMap<i64, Open>,
-    batches: SelectAll<Abortable<LocalBoxStream<'static, (i64, Delivery)>>>,
+    open: BTreeMap<i64, OpenWatch>,
+    batches: SelectAll<Abortable<LocalBoxStream<'static, (i64, BatchResult)>>>,
     group: WatchGroup,
     next_id: i64,
     /// The large response that is currently being sent in pieces. No other response is sent until it is complete.
@@ -59,9 +59,9 @@ struct Watches {
     /// The responses that are queued for sending, each with its encoded events.
     ready: VecDeque<(WatchResponse, Vec<Bytes>)>,
     /// The memory reservation for the events in `ready`.
-    share: Option<Share>,
+    share: Option<BudgetShare>,
     /// The highest revision of an event that was sent.
-    sent: u64,
+    last_sent_revision: u64,
     /// A pending progress request: the store's revision when it arrived, and its deadline.
     progress_request: Option<(u64, Instant)>,
     /// The earliest time at which `progress_request` is checked again.
@@ -69,23 +69,23 @@ struct Watches {
     next_progress: Instant,
 }
 
-struct Open {
+struct OpenWatch {
     keys: Keys,
     /// The revision that the client has asked to start at, or 0.
-    start: u64,
+    start_revision: u64,
     /// The store's revision when the watch began.
-    created: u64,
+    created_revision: u64,
     fragments: bool,
     /// Whether the watch has had no event since the last progress notification. `None` if the client did not ask for
     /// `progress_notify`.
-    is_quiet: Option<bool>,
+    is_idle: Option<bool>,
     progress: Box<dyn Fn() -> u64>,
     cancel: AbortHandle,
 }
 
 /// Handles `Watch`. The stream stays open after the client's last request.
-pub(super) fn serve(call: Call, requests: Messages) -> Reply {
-    let watches = Watches {
+pub(super) fn serve_watch_stream(call: Call, requests: Messages) -> Reply {
+    let watches = WatchStream {
         call,
         requests: requests.fuse(),
         open: BTreeMap::new(),
@@ -95,22 +95,24 @@ pub(super) fn serve(call: Call, requests: Messages) -> Reply {
         large: None,
         ready: VecDeque::new(),
         share: None,
-        sent: 0,
+        last_sent_revision: 0,
         progress_request: None,
         next_check: Instant::now(),
         next_progress: Instant::now() + PROGRESS_INTERVAL,
     };
-    let next = async |mut watches: Box<Watches>| Ok(Some((watches.next().await?, watches)));
+    let next = async |mut watches: Box<WatchStream>| Ok(Some((watches.next_response().await?, watches)));
     Reply::Many(stream::try_unfold(Box::new(watches), next).boxed_local())
 }
 
-impl Watches {
-    async fn next(&mut self) -> Result<Parts, Status> {
+impl WatchStream {
+    async fn next_response(&mut self) -> Result<MessageParts, Status> {
         loop {
             // Send pending output first: the pieces of a large response, and then the queued responses.
             if let Some((head, large)) = &mut self.large {
-                match Box::pin(large.next(&self.call, head)).await? {
-                    Some(parts) => return Ok(self.call.app.events.assemble_message(self.call.caller.address, &parts)),
+                match Box::pin(large.next_piece(&self.call, head)).await? {
+                    Some(parts) => {
+                        return Ok(self.call.app.event_budget.assemble_message(self.call.caller.address, &parts));
+                    }
                     None => self.large = None,
                 }
             }
@@ -118,23 +120,23 @@ impl Watches {
                 if self.ready.is_empty() {
                     self.share = None;
                 }
-                let parts = self.call.codec.encode_events(&head, events);
-                return Ok(self.call.app.events.assemble_message(self.call.caller.address, &parts));
+                let parts = self.call.codec.encode_watch_response(&head, events);
+                return Ok(self.call.app.event_budget.assemble_message(self.call.caller.address, &parts));
             }
             // Nothing is left to send, so wait for a request, events or a timer.
             tokio::select! {
                 Some(request) = self.requests.next() => self.handle_request(self.call.codec.decode(request?)?).await?,
                 Some((id, batch)) = self.batches.next() => self.queue_batch(id, batch)?,
-                () = sleep_until(self.next_progress), if !self.open.is_empty() => self.report_quiet_watches(),
+                () = sleep_until(self.next_progress), if !self.open.is_empty() => self.notify_idle_watches_of_progress(),
                 () = async { sleep(POLL_INTERVAL).await }, if self.progress_request.is_some() => {}
                 else => std::future::pending().await,
             }
-            self.check_progress_request();
+            self.poll_progress_request();
         }
     }
 
     fn empty_response(&self, watch_id: i64, revision: u64) -> WatchResponse {
-        WatchResponse { header: self.call.header(revision), watch_id, ..WatchResponse::default() }
+        WatchResponse { header: self.call.response_header(revision), watch_id, ..WatchResponse::default() }
     }
 
     fn queue_response(&mut self, response: WatchResponse) {
@@ -173,7 +175,7 @@ impl Watches {
             .watch(keys.clone(), (start > 0).then_some(start), Freshness::default(), MAX_WAIT)
             .await
         {
-            Ok(watcher) => watcher.in_group(&self.group),
+            Ok(watcher) => watcher.with_group(&self.group),
             Err(ReadError::Rejected(Rejection::Compacted { oldest })) => {
                 self.queue_response(WatchResponse { created: true, ..self.empty_response(id, keyspace.revision()) });
                 self.queue_response(WatchResponse {
@@ -185,20 +187,28 @@ impl Watches {
             }
             Err(error) => return Err(error.into()),
         };
-        // Choose the revision for the "created" response. A client that gave no start revision uses it to resume after
-        // a reconnect, so it must be the watcher's actual position.
-        let revision = if start == 0 { watcher.progress() } else { keyspace.revision() };
+        // Choose the revision for the "created" response. A client that gave no start revision resumes from this
+        // revision after a reconnect, so the revision must be the watcher's actual position.
+        let revision = if start == 0 { watcher.delivered_revision() } else { keyspace.revision() };
         self.queue_response(WatchResponse { created: true, ..self.empty_response(id, revision) });
         let (cancel, registration) = AbortHandle::new_pair();
-        let progress = Box::new(watcher.gauge());
+        let progress = Box::new(watcher.delivered_revision_reader());
         let is_quiet = request.progress_notify.then_some(true);
         self.open.insert(
             id,
-            Open { keys, start, created: revision, fragments: request.fragment, is_quiet, progress, cancel },
+            OpenWatch {
+                keys,
+                start_revision: start,
+                created_revision: revision,
+                fragments: request.fragment,
+                is_idle: is_quiet,
+                progress,
+                cancel,
+            },
         );
-        let source = Source::new(self.call.clone(), watcher, &request, revision);
+        let source = WatchEventReader::new(self.call.clone(), watcher, &request, revision);
         let batches =
-            stream::unfold(source, move |mut source| async move { Some(((id, source.next().await), source)) });
+            stream::unfold(source, move |mut source| async move { Some(((id, source.next_batch().await), source)) });
         self.batches.push(Abortable::new(batches.boxed_local(), registration));
         Ok(Ok(()))
     }
@@ -209,17 +219,17 @@ impl Watches {
         let key = if request.key.is_empty() { &Bytes::from_static(&[0]) } else { &request.key };
         let keys = parse_key_range(key, &request.range_end).map_err(|status| status.to_string())?;
         let Call { app, caller, .. } = &self.call;
-        let allowed = app.gate.require_unexpired(caller).and_then(|()| app.gate.check_read_access(caller, &keys));
+        let allowed = app.gate.check_token_not_expired(caller).and_then(|()| app.gate.check_read_access(caller, &keys));
         allowed.map_err(|denial| Status::from(denial).to_string())?;
-        if Span::of(&keys).is_empty() {
+        if Span::from_keys(&keys).is_empty() {
             return Err("mvcc: watcher range is empty".to_owned());
         }
-        // Long keys take more memory, so fewer watches may have them.
-        if self.call.app.keyspace.watches() >= MAX_WATCHES / (1 + keys.size() / 1024) {
+        // A watch on long keys takes more memory, so lower the watch limit in proportion to the key size.
+        if self.call.app.keyspace.watch_count() >= MAX_WATCHES / (1 + keys.size() / 1024) {
             return Err(Status::OVERLOADED.to_string());
         }
-        if keys.is_arbitrary_range() && self.call.app.keyspace.arbitrary_range_watches() >= MAX_ARBITRARY_RANGES {
-            return Err(format!("a node has at most {MAX_ARBITRARY_RANGES} watches on ranges that are not prefixes"));
+        if keys.is_arbitrary_range() && self.call.app.keyspace.arbitrary_range_watch_count() >= MAX_ARBITRARY_RANGES {
+            return Err(format!("too many watches on non-prefix ranges: the limit is {MAX_ARBITRARY_RANGES} per node"));
         }
         let id = match request.watch_id {
             0 => {
@@ -245,7 +255,7 @@ impl Watches {
     }
 
     /// Queues the responses for a batch, or cancels the watch if it was compacted or has lost its permission.
-    fn queue_batch(&mut self, id: i64, batch: Delivery) -> Result<(), Status> {
+    fn queue_batch(&mut self, id: i64, batch: BatchResult) -> Result<(), Status> {
         let Some(open) = self.open.get_mut(&id) else { return Ok(()) };
         if let Err(denial) = self.call.app.gate.check_read_access(&self.call.caller, &open.keys) {
             self.cancel_watch(WatchResponse {
@@ -254,7 +264,7 @@ impl Watches {
             });
             return Ok(());
         }
-        let (Batch { large, events, is_cut_short }, share) = match batch {
+        let (EventBatch { large, events, has_more_catch_up_events: is_cut_short }, share) = match batch {
             Ok(batch) => batch,
             Err(ReadError::Rejected(Rejection::Compacted { oldest })) => {
                 self.cancel_watch(WatchResponse { compact_revision: oldest as i64, ..self.empty_response(id, 0) });
@@ -262,15 +272,15 @@ impl Watches {
             }
             Err(error) => return Err(error.into()),
         };
-        if let Some(is_quiet) = &mut open.is_quiet {
+        if let Some(is_quiet) = &mut open.is_idle {
             *is_quiet = false;
         }
-        let limit = if open.fragments { FRAGMENT } else { usize::MAX };
-        self.sent = self.sent.max(events.last().map_or(0, |(revision, _)| *revision));
-        let created = open.created;
+        let limit = if open.fragments { MAX_FRAGMENT_BYTES } else { usize::MAX };
+        self.last_sent_revision = self.last_sent_revision.max(events.last().map_or(0, |(revision, _)| *revision));
+        let created = open.created_revision;
         self.share = Some(share);
         if let Some(large) = large {
-            self.sent = self.sent.max(large.revision);
+            self.last_sent_revision = self.last_sent_revision.max(large.revision);
             self.large = Some((self.empty_response(id, large.revision), large));
         }
         let (past, new) = events.split_at(events.partition_point(|(revision, _)| *revision <= created));
@@ -300,13 +310,13 @@ impl Watches {
         self.ready.push_back((head, fragment));
     }
 
-    fn report_quiet_watches(&mut self) {
+    fn notify_idle_watches_of_progress(&mut self) {
         let latest = self.call.app.keyspace.revision();
         let mut due = Vec::new();
         self.next_progress = Instant::now() + PROGRESS_INTERVAL;
-        for (id, open) in self.open.iter_mut().filter(|(_, open)| open.is_quiet.is_some()) {
+        for (id, open) in self.open.iter_mut().filter(|(_, open)| open.is_idle.is_some()) {
             let progress = (open.progress)().min(latest);
-            if open.is_quiet.replace(true) == Some(true) && progress >= open.start {
+            if open.is_idle.replace(true) == Some(true) && progress >= open.start_revision {
                 due.push((*id, progress));
             }
         }
@@ -315,16 +325,18 @@ impl Watches {
         }
     }
 
-    fn check_progress_request(&mut self) {
+    fn poll_progress_request(&mut self) {
         let Some((wanted, until)) = self.progress_request else { return };
         let now = Instant::now();
         if now < self.next_check {
             return;
         }
-        // A check visits every watch, so rate-limit it on streams with thousands of watches.
+        // Checking the progress request iterates over all watches, so check less often on streams with thousands of
+        // watches.
         self.next_check = now + POLL_INTERVAL * (self.open.len() / 1_024) as u32;
         let latest = self.call.app.keyspace.revision();
-        let least = self.open.values().map(|open| open.start).fold(wanted.max(self.sent), u64::max);
+        let least =
+            self.open.values().map(|open| open.start_revision).fold(wanted.max(self.last_sent_revision), u64::max);
         let common = self.open.values().map(|open| (open.progress)()).fold(latest, u64::min);
         let is_answered = common >= least && !self.open.is_empty();
         if is_answered {

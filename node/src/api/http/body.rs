@@ -7,7 +7,7 @@ use actix_web::http::header::{self, HeaderMap};
 use actix_web::web::Payload;
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
-use muster_listener::Share;
+use muster_listener::BudgetShare;
 use serde::de::DeserializeOwned;
 
 use super::error::ApiError;
@@ -16,74 +16,74 @@ use crate::api::limits::Overloaded;
 use crate::trace::{self, Phase};
 
 /// The size limit for small JSON bodies that have only a few short fields.
-pub(super) const SHORT: usize = 4 << 10;
+pub(super) const MAX_SMALL_JSON_BYTES: usize = 4 << 10;
 
 /// The base timeout for receiving a body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time added to the body timeout for each MiB, enough for a 4 Mbit/s link. The largest body (16 MiB) gets 42 s in
 /// total, which is within the listener's own timeout.
-const FOR_EACH_MIB: Duration = Duration::from_secs(2);
+const TIMEOUT_PER_MIB: Duration = Duration::from_secs(2);
 
-/// Bodies up to this size are copied out of the connection's read buffer. That is cheaper than keeping the buffer,
-/// which would force the connection to allocate a new one of 32 KiB.
-const COPIED: usize = 4 * 1024;
+/// Bodies up to this size are copied out of the connection's read buffer. Copying is cheaper than holding on to the
+/// read buffer, which would force the connection to allocate a new 32 KiB buffer.
+const MAX_COPIED_BYTES: usize = 4 * 1024;
 
-/// The buffer for the declared `Content-Length` is allocated only once 1/`TRUSTED` of the body has arrived, so that a
-/// client cannot cause a large allocation just by announcing one.
-const TRUSTED: usize = 8;
+/// The buffer for the declared `Content-Length` is allocated only once 1/`PREALLOCATION_DIVISOR` of the body has
+/// arrived, so that a client cannot cause a large allocation just by declaring a large body.
+const PREALLOCATION_DIVISOR: usize = 8;
 
 /// Reads a body of up to `limit` bytes. Also returns the body's reservation in the memory budget, which the caller must
 /// keep for as long as it keeps the bytes.
 ///
 /// A `Content-Length` over the limit is rejected before the body is read. The request does not count as in flight while
 /// the client is sending. The client's privileges may be revoked meanwhile, so they are checked again afterwards.
-pub(super) async fn read(
+pub(super) async fn read_request_body(
     app: &AppState,
     request: &HttpRequest,
     payload: Payload,
     limit: usize,
-) -> Result<(Bytes, Share), ApiError> {
-    reject_partial_or_encoded(request.headers())?;
+) -> Result<(Bytes, BudgetShare), ApiError> {
+    reject_partial_or_encoded_body(request.headers())?;
     let declared = request.headers().get(header::CONTENT_LENGTH);
     let declared = declared.and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
     // Without a declared length, the body may reach the limit.
     let length = usize::try_from(declared.unwrap_or(limit as u64)).unwrap_or(usize::MAX);
     if length > limit {
-        return Err(ApiError::too_large(limit));
+        return Err(ApiError::body_too_large(limit));
     }
-    let mut share = app.load.admit_body(request.peer_addr(), length)?;
+    let mut share = app.load_limits.admit_body(request.peer_addr(), length)?;
     if length == 0 {
         return Ok((Bytes::new(), share));
     }
-    let _phase = trace::enter(Phase::Receiving);
-    let permit = app.load.begin_wait_for_client();
-    let body = with_timeout(length, collect_chunks(payload, declared, limit, &mut share)).await?;
+    let _phase = trace::enter_phase(Phase::Receiving);
+    let permit = app.load_limits.begin_wait_for_client();
+    let body = with_body_timeout(length, collect_chunks(payload, declared, limit, &mut share)).await?;
     permit.resume()?;
     app.metrics.record_received_bytes(body.len());
-    super::recheck_level(app, request)?;
+    super::recheck_privilege(app, request)?;
     Ok((body, share))
 }
 
-/// Like [`read`], but parses the body as JSON. An empty body is treated as `{}`.
+/// Like [`read_request_body`], but parses the body as JSON. An empty body is treated as `{}`.
 pub(super) async fn read_json<T: DeserializeOwned>(
     app: &AppState,
     request: &HttpRequest,
     payload: Payload,
     limit: usize,
-) -> Result<(T, Share), ApiError> {
-    let (bytes, share) = read(app, request, payload, limit).await?;
+) -> Result<(T, BudgetShare), ApiError> {
+    let (bytes, share) = read_request_body(app, request, payload, limit).await?;
     let parsed = serde_json::from_slice(if bytes.is_empty() { b"{}" } else { &bytes });
-    Ok((parsed.map_err(invalid_json)?, share))
+    Ok((parsed.map_err(invalid_json_error)?, share))
 }
 
 /// Returns the error for an unparsable body. The message may quote the body, so it is truncated.
-pub(super) fn invalid_json(error: serde_json::Error) -> ApiError {
+pub(super) fn invalid_json_error(error: serde_json::Error) -> ApiError {
     ApiError::bad_request(format!("the body is not valid JSON for this call: {:.300}", error.to_string()))
 }
 
 /// Rejects a request with `Content-Range` or `Content-Encoding`, whose body is not the plain, complete value.
 /// `Transfer-Encoding` needs no check, because actix rejects everything except `chunked`.
-fn reject_partial_or_encoded(headers: &HeaderMap) -> Result<(), ApiError> {
+fn reject_partial_or_encoded_body(headers: &HeaderMap) -> Result<(), ApiError> {
     let given = |name| headers.get_all(name).map(|value| String::from_utf8_lossy(value.as_bytes()));
     if let Some(range) = given(header::CONTENT_RANGE).next() {
         let range: String = range.chars().take(100).collect();
@@ -98,37 +98,37 @@ fn reject_partial_or_encoded(headers: &HeaderMap) -> Result<(), ApiError> {
 }
 
 /// Bounds the time that a body of up to `length` bytes may take.
-async fn with_timeout<T>(length: usize, body: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
-    let time = BODY_TIMEOUT + FOR_EACH_MIB.mul_f64(length as f64 / f64::from(1 << 20));
-    tokio::time::timeout(time, body).await.map_err(|_| ApiError::slow_body(time))?
+async fn with_body_timeout<T>(length: usize, body: impl Future<Output = Result<T, ApiError>>) -> Result<T, ApiError> {
+    let time = BODY_TIMEOUT + TIMEOUT_PER_MIB.mul_f64(length as f64 / f64::from(1 << 20));
+    tokio::time::timeout(time, body).await.map_err(|_| ApiError::body_timeout(time))?
 }
 
 async fn collect_chunks(
     mut payload: Payload,
     declared: Option<u64>,
     limit: usize,
-    share: &mut Share,
+    share: &mut BudgetShare,
 ) -> Result<Bytes, ApiError> {
     let Some(first) = payload.next().await else { return Ok(Bytes::new()) };
     let first = first.map_err(truncated_body_error)?;
-    share.grow(first.len()).map_err(Overloaded::from)?;
+    share.try_grow(first.len()).map_err(Overloaded::from)?;
     if declared == Some(first.len() as u64) {
         // `first` is a slice of the connection's read buffer. Copy a small body, so that the connection can reuse that
         // buffer.
-        return Ok(if first.len() <= COPIED { Bytes::copy_from_slice(&first) } else { first });
+        return Ok(if first.len() <= MAX_COPIED_BYTES { Bytes::copy_from_slice(&first) } else { first });
     }
     let mut body = BytesMut::with_capacity(first.len());
     body.extend_from_slice(&first);
     let declared = declared.map_or(0, |length| length as usize);
     loop {
         if body.len() > limit {
-            return Err(ApiError::too_large(limit));
+            return Err(ApiError::body_too_large(limit));
         }
         let Some(piece) = payload.next().await else { return Ok(body.freeze()) };
         let piece = piece.map_err(truncated_body_error)?;
-        share.grow(piece.len()).map_err(Overloaded::from)?;
-        if body.capacity() - body.len() < piece.len() && body.len() >= declared / TRUSTED {
-            // Enough has arrived to trust the declared length. Before that, the buffer grows with the body.
+        share.try_grow(piece.len()).map_err(Overloaded::from)?;
+        if body.capacity() - body.len() < piece.len() && body.len() >= declared / PREALLOCATION_DIVISOR {
+            // Enough of the body has arrived to trust `Content-Length`, so allocate the full size now.
             body.reserve(declared.saturating_sub(body.len()));
         }
         body.extend_from_slice(&piece);
@@ -161,7 +161,7 @@ mod tests {
         let length = mib << 20;
         let mut share = admission.admit_body(None, length).unwrap();
         let since = tokio::time::Instant::now();
-        let body = with_timeout(length, collect_chunks(payload, Some(length as u64), length, &mut share)).await;
+        let body = with_body_timeout(length, collect_chunks(payload, Some(length as u64), length, &mut share)).await;
         (body.is_ok_and(|body| body.len() == length), since.elapsed())
     }
 

@@ -22,8 +22,8 @@ enum Tags {
 }
 
 /// Parses the condition of a write.
-pub(super) fn parse_for_write(headers: &HeaderMap) -> Result<Condition, ApiError> {
-    match (parse_tag_header(headers, "If-Match")?, parse_tag_header(headers, "If-None-Match")?) {
+pub(super) fn parse_write_precondition(headers: &HeaderMap) -> Result<Condition, ApiError> {
+    match (parse_etag_header(headers, "If-Match")?, parse_etag_header(headers, "If-None-Match")?) {
         (None, None) => Ok(Condition::Always),
         (Some(Tags::Any), None) => Ok(Condition::Exists),
         (Some(Tags::Revisions(revisions)), None) => Ok(Condition::ModifiedAt(revisions)),
@@ -33,11 +33,11 @@ pub(super) fn parse_for_write(headers: &HeaderMap) -> Result<Condition, ApiError
     }
 }
 
-/// The result of a read's conditions.
+/// The result of evaluating `If-Match` and `If-None-Match` for a read.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum PreconditionResult {
     /// The conditions hold, so send the value.
-    Go,
+    Passed,
     /// 304: the client already has this value.
     NotModified,
     /// 412: `If-Match` does not hold.
@@ -46,25 +46,25 @@ pub(super) enum Verdict {
 
 /// The conditions of a read, parsed before the read begins.
 #[derive(Debug)]
-pub(super) struct OfRead {
+pub(super) struct ReadPreconditions {
     if_match: Option<Tags>,
     if_none_match: Option<Tags>,
 }
 
 /// Parses the conditions of a read.
-pub(super) fn parse_for_read(headers: &HeaderMap) -> Result<OfRead, ApiError> {
-    Ok(OfRead {
-        if_match: parse_tag_header(headers, "If-Match")?,
-        if_none_match: parse_tag_header(headers, "If-None-Match")?,
+pub(super) fn parse_read_preconditions(headers: &HeaderMap) -> Result<ReadPreconditions, ApiError> {
+    Ok(ReadPreconditions {
+        if_match: parse_etag_header(headers, "If-Match")?,
+        if_none_match: parse_etag_header(headers, "If-None-Match")?,
     })
 }
 
-impl OfRead {
+impl ReadPreconditions {
     /// Whether the client's copy of the key is up to date. `current` is the key's modify revision, or `None` if the key
     /// is absent. A client that sent no `If-None-Match` is assumed to believe that the key is absent.
     pub(super) fn matches_client_copy(&self, current: Option<u64>) -> bool {
         match self.if_none_match {
-            Some(_) => self.check(current) == Verdict::NotModified,
+            Some(_) => self.evaluate(current) == PreconditionResult::NotModified,
             None => current.is_none(),
         }
     }
@@ -78,20 +78,24 @@ impl OfRead {
     }
 
     /// Compares the conditions with a key's modify revision, in the order of RFC 9110, section 13.2.2.
-    pub(super) fn check(&self, current: Option<u64>) -> Verdict {
+    pub(super) fn evaluate(&self, current: Option<u64>) -> PreconditionResult {
         let listed = |tags: &Tags| match (tags, current) {
             (_, None) => false,
             (Tags::Any, Some(_)) => true,
             (Tags::Revisions(revisions), Some(current)) => revisions.contains(&current),
         };
         if self.if_match.as_ref().is_some_and(|tags| !listed(tags)) {
-            return Verdict::Failed;
+            return PreconditionResult::Failed;
         }
-        if self.if_none_match.as_ref().is_some_and(listed) { Verdict::NotModified } else { Verdict::Go }
+        if self.if_none_match.as_ref().is_some_and(listed) {
+            PreconditionResult::NotModified
+        } else {
+            PreconditionResult::Passed
+        }
     }
 }
 
-fn parse_tag_header(headers: &HeaderMap, name: &'static str) -> Result<Option<Tags>, ApiError> {
+fn parse_etag_header(headers: &HeaderMap, name: &'static str) -> Result<Option<Tags>, ApiError> {
     let header = if name == "If-Match" { IF_MATCH } else { IF_NONE_MATCH };
     if !headers.contains_key(&header) {
         return Ok(None);
@@ -104,7 +108,7 @@ fn parse_tag_header(headers: &HeaderMap, name: &'static str) -> Result<Option<Ta
     let mut revisions = Vec::new();
     let mut any = false;
     let mut seen = 0;
-    // Several lines of one header form one list.
+    // HTTP allows a header to be repeated, so combine the tags from all occurrences.
     for line in headers.get_all(&header) {
         let mut rest = line.as_bytes().trim_ascii();
         if rest == b"*" {
@@ -116,7 +120,7 @@ fn parse_tag_header(headers: &HeaderMap, name: &'static str) -> Result<Option<Ta
                 rest = after.trim_ascii_start();
                 continue;
             }
-            let (tag, after) = split_first_tag(rest).ok_or_else(malformed)?;
+            let (tag, after) = split_first_etag(rest).ok_or_else(malformed)?;
             seen += 1;
             if seen > MAX_TAGS {
                 return Err(ApiError::bad_request(format!("{name} has more than {MAX_TAGS} tags")));
@@ -136,7 +140,7 @@ fn parse_tag_header(headers: &HeaderMap, name: &'static str) -> Result<Option<Ta
 }
 
 /// Parses one `[W/]"..."` tag, and returns it with the remaining text.
-fn split_first_tag(text: &[u8]) -> Option<(&str, &[u8])> {
+fn split_first_etag(text: &[u8]) -> Option<(&str, &[u8])> {
     let quoted = text.strip_prefix(b"W/").unwrap_or(text).strip_prefix(b"\"")?;
     let end = quoted.iter().position(|&byte| byte == b'"')?;
     let etagc = |byte: &u8| matches!(byte, 0x21 | 0x23..=0x7e | 0x80..=0xff);
@@ -159,7 +163,7 @@ mod tests {
         for line in lines {
             headers.append(IF_MATCH, HeaderValue::from_str(line).unwrap());
         }
-        parse_for_write(&headers)
+        parse_write_precondition(&headers)
     }
 
     #[test]
@@ -184,7 +188,7 @@ mod tests {
         let mut both = HeaderMap::new();
         both.insert(IF_MATCH, HeaderValue::from_static("*"));
         both.insert(IF_NONE_MATCH, HeaderValue::from_static("*"));
-        assert!(parse_for_write(&both).is_err());
+        assert!(parse_write_precondition(&both).is_err());
     }
 
     #[test]
@@ -192,15 +196,15 @@ mod tests {
         let check = |header, value: &'static str, current| {
             let mut headers = HeaderMap::new();
             headers.insert(header, HeaderValue::from_static(value));
-            parse_for_read(&headers).unwrap().check(current)
+            parse_read_preconditions(&headers).unwrap().evaluate(current)
         };
-        assert_eq!(check(IF_NONE_MATCH, "\"5\"", Some(5)), Verdict::NotModified);
-        assert_eq!(check(IF_NONE_MATCH, "W/\"5\"", Some(5)), Verdict::NotModified);
-        assert_eq!(check(IF_NONE_MATCH, "*", Some(5)), Verdict::NotModified);
-        assert_eq!(check(IF_NONE_MATCH, "\"4\"", Some(5)), Verdict::Go);
-        assert_eq!(check(IF_NONE_MATCH, "*", None), Verdict::Go);
-        assert_eq!(check(IF_MATCH, "\"5\"", Some(5)), Verdict::Go);
-        assert_eq!(check(IF_MATCH, "W/\"5\"", Some(5)), Verdict::Go);
-        assert_eq!(check(IF_MATCH, "*", None), Verdict::Failed);
+        assert_eq!(check(IF_NONE_MATCH, "\"5\"", Some(5)), PreconditionResult::NotModified);
+        assert_eq!(check(IF_NONE_MATCH, "W/\"5\"", Some(5)), PreconditionResult::NotModified);
+        assert_eq!(check(IF_NONE_MATCH, "*", Some(5)), PreconditionResult::NotModified);
+        assert_eq!(check(IF_NONE_MATCH, "\"4\"", Some(5)), PreconditionResult::Passed);
+        assert_eq!(check(IF_NONE_MATCH, "*", None), PreconditionResult::Passed);
+        assert_eq!(check(IF_MATCH, "\"5\"", Some(5)), PreconditionResult::Passed);
+        assert_eq!(check(IF_MATCH, "W/\"5\"", Some(5)), PreconditionResult::Passed);
+        assert_eq!(check(IF_MATCH, "*", None), PreconditionResult::Failed);
     }
 }

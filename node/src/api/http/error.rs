@@ -63,12 +63,12 @@ impl ApiError {
     /// Creates the error for a path that matches no route.
     pub(super) fn no_such_path(path: &str) -> Self {
         let shown: String = path.chars().take(100).collect();
-        Self::new(ErrorCode::NotFound, format!("there is no path `{shown}`; /openapi.json lists the paths"))
+        Self::new(ErrorCode::NotFound, format!("path `{shown}` not found; /openapi.json lists the paths"))
     }
 
     /// Creates the error for a key that does not exist.
     pub(super) fn no_such_key() -> Self {
-        Self::new(ErrorCode::NotFound, "there is no such key")
+        Self::new(ErrorCode::NotFound, "key not found")
     }
 
     /// The path does not support this method. `allow` is the value of the `Allow` header.
@@ -94,7 +94,7 @@ impl ApiError {
     }
 
     /// Creates the error for a body that is larger than `limit` bytes.
-    pub(super) fn too_large(limit: usize) -> Self {
+    pub(super) fn body_too_large(limit: usize) -> Self {
         let limit = Size(limit as u64);
         let message = format!(
             "the body is too large: this call takes up to {limit} (for values, --max-value-size sets the limit); \
@@ -114,11 +114,11 @@ impl ApiError {
 
     /// Creates the error for a node that currently knows no leader.
     pub(super) fn no_leader(reason: &str) -> Self {
-        Self::new(ErrorCode::NoLeader, format!("this node knows no leader: {reason}"))
+        Self::new(ErrorCode::NoLeader, format!("no known leader: {reason}"))
     }
 
     /// Creates the error for a body that did not arrive within `limit`.
-    pub(super) fn slow_body(limit: std::time::Duration) -> Self {
+    pub(super) fn body_timeout(limit: std::time::Duration) -> Self {
         let message = format!("the body did not arrive within {} s; nothing was written", limit.as_secs());
         Self::new(ErrorCode::RequestTimeout, message)
     }
@@ -194,7 +194,7 @@ impl From<TooMuchUnread> for ApiError {
 
 impl From<TooManyStreams> for ApiError {
     fn from(_: TooManyStreams) -> Self {
-        Self::new(ErrorCode::Overloaded, "this node has too many watches; use another one, or raise its `ulimit -n`")
+        Self::new(ErrorCode::Overloaded, "this node has too many watches; use another node, or raise its `ulimit -n`")
     }
 }
 

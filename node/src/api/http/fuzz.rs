@@ -12,19 +12,25 @@ const LIMITS: WriteLimits = WriteLimits { value_size: 64, txn_operations: 128 };
 
 /// A query, and values of the headers that we read.
 pub(crate) fn request<'a>(query: &str, values: impl Iterator<Item = &'a str>) {
-    let _ = Route::of(query);
+    let _ = Route::match_path(query);
     if let Ok(mut query) = Query::parse(query) {
-        let _ = (query.freshness(), query.timeout(), query.number("limit"), query.flag("all"), query.text("prefix"));
-        let _: Result<_, _> = query.finish();
+        let _ = (
+            query.take_freshness(),
+            query.take_timeout(),
+            query.take_number("limit"),
+            query.take_bool("all"),
+            query.take_text("prefix"),
+        );
+        let _: Result<_, _> = query.reject_unknown_parameters();
     }
     for value in values {
         let Ok(value) = HeaderValue::from_str(value) else { continue };
         for name in [header::IF_MATCH, header::IF_NONE_MATCH, HeaderName::from_static("idempotency-key")] {
             let mut headers = HeaderMap::new();
             headers.insert(name, value.clone());
-            let _ = (condition::parse_for_read(&headers), condition::parse_for_write(&headers));
+            let _ = (condition::parse_read_preconditions(&headers), condition::parse_write_precondition(&headers));
             let delete = Operation::Delete("key".into(), Condition::default());
-            let _: Result<_, _> = idempotency::retry_mark(&headers, None, &delete);
+            let _: Result<_, _> = idempotency::build_retry_id(&headers, None, &delete);
         }
     }
 }
@@ -35,8 +41,8 @@ pub(crate) fn transaction(body: &[u8]) {
     let logged = postcard::to_stdvec(&txn).expect("it can be encoded");
     assert_eq!(postcard::from_bytes(&logged).as_ref(), Ok(&txn));
     for holds in [true, false] {
-        let path = txn.choose(&mut |_| Ok::<_, ()>(holds)).expect("no condition fails");
-        assert!(txn.steps(&path).len() <= txn.then.len().max(txn.otherwise.len()));
+        let path = txn.choose_branches(&mut |_| Ok::<_, ()>(holds)).expect("no condition fails");
+        assert!(txn.executed_steps(&path).len() <= txn.then.len().max(txn.otherwise.len()));
     }
 }
 

@@ -1,7 +1,7 @@
 //! Idempotent writes. A client identifies a write with a session and sequence number or with an `Idempotency-Key`, so
 //! that the cluster can recognize a retry.
 //!
-//! The resulting [`RetryMark`] includes a digest of the request, so that the cluster notices if the same identifier is
+//! The resulting [`RetryId`] includes a digest of the request, so that the cluster notices if the same identifier is
 //! reused for a different request.
 
 use actix_web::http::header::{HeaderMap, HeaderName};
@@ -11,7 +11,7 @@ use muster_api::session::{PARAMETER, WriteId, WriteIdError};
 
 use super::error::ApiError;
 use super::query::Query;
-use crate::model::{Command, Condition, Idempotency, Lifetime, Operation, Put, RetryMark};
+use crate::model::{Command, Condition, Idempotency, Lifetime, Operation, Put, RetryId};
 
 const NAME: HeaderName = HeaderName::from_static(IDEMPOTENCY_KEY);
 /// The maximum number of writes in a session whose results the client has not acknowledged yet. Every node keeps those
@@ -19,33 +19,35 @@ const NAME: HeaderName = HeaderName::from_static(IDEMPOTENCY_KEY);
 const MAX_UNSETTLED: u64 = 1 << 16;
 
 /// Takes the write's session and sequence number from the query.
-pub(super) fn take_session(query: &mut Query<'_>) -> Result<Option<WriteId>, ApiError> {
-    let Some(text) = query.text(PARAMETER) else { return Ok(None) };
+pub(super) fn take_session_write_id(query: &mut Query<'_>) -> Result<Option<WriteId>, ApiError> {
+    let Some(text) = query.take_text(PARAMETER) else { return Ok(None) };
     let id: WriteId = text.parse().map_err(|error: WriteIdError| ApiError::bad_request(error.to_string()))?;
     match id.number - id.settled_below {
         0..MAX_UNSETTLED => Ok(Some(id)),
-        _ => Err(ApiError::bad_request(format!("a session has at most {MAX_UNSETTLED} writes that are not settled"))),
+        _ => Err(ApiError::bad_request(format!(
+            "too many outstanding writes in this session: the limit is {MAX_UNSETTLED}"
+        ))),
     }
 }
 
 /// Returns the identifier by which the cluster recognizes retries of `operation`, built from `session` or the
 /// `Idempotency-Key` header. Returns `None` if the client sent neither.
-pub(super) fn retry_mark(
+pub(super) fn build_retry_id(
     headers: &HeaderMap,
     session: Option<WriteId>,
     operation: &Operation,
-) -> Result<Option<RetryMark>, ApiError> {
-    match (parse_key_header(headers)?, session) {
-        (None, session) => Ok(session.map(|id| RetryMark::Session { id, digest: operation_digest(operation) })),
+) -> Result<Option<RetryId>, ApiError> {
+    match (parse_idempotency_key(headers)?, session) {
+        (None, session) => Ok(session.map(|id| RetryId::Session { id, digest: operation_digest(operation) })),
         (Some(key), None) => {
-            Ok(Some(RetryMark::Key(Idempotency { key: key.to_owned(), digest: operation_digest(operation) })))
+            Ok(Some(RetryId::Key(Idempotency { key: key.to_owned(), digest: operation_digest(operation) })))
         }
         (Some(_), Some(_)) => Err(ApiError::bad_request("a write can have a session or an Idempotency-Key, not both")),
     }
 }
 
 /// Returns the validated `Idempotency-Key` header.
-pub(super) fn parse_key_header(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
+pub(super) fn parse_idempotency_key(headers: &HeaderMap) -> Result<Option<&str>, ApiError> {
     let mut lines = headers.get_all(&NAME);
     let Some(line) = lines.next() else { return Ok(None) };
     let text = line.as_bytes();
@@ -58,10 +60,10 @@ pub(super) fn parse_key_header(headers: &HeaderMap) -> Result<Option<&str>, ApiE
     }
 }
 
-/// Returns a digest of `operation`, made of one checksum of the value and one of everything else.
+/// Returns a digest of `operation` that combines two checksums: one over the value, and one over all other fields.
 ///
-/// The digest detects mistakes, not attacks. Nodes of different releases compare it, so it must be the same in every
-/// build. The standard library's hasher does not guarantee that.
+/// The digest detects mistakes, not attacks. Nodes of different releases compare digests, so the algorithm must be
+/// stable across builds, which the standard library's hasher is not.
 fn operation_digest(operation: &Operation) -> u64 {
     let mut rest = Hasher::new();
     let mut of_value = Hasher::new();
@@ -145,7 +147,7 @@ mod tests {
         let given = |value: &[u8]| {
             let mut headers = HeaderMap::new();
             headers.insert(NAME, HeaderValue::from_bytes(value).unwrap());
-            parse_key_header(&headers).map(|key| key.map(str::to_owned))
+            parse_idempotency_key(&headers).map(|key| key.map(str::to_owned))
         };
         assert_eq!(given(b"order 17").unwrap().unwrap(), "order 17");
         assert!(given(&[b'x'; 128]).is_ok());

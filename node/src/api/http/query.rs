@@ -26,7 +26,7 @@ const MAX_PARAMETERS: usize = 32;
 /// The query parameters that a handler has not consumed yet.
 #[derive(Debug, Default)]
 pub(super) struct Query<'a> {
-    left: Vec<(Cow<'a, str>, Cow<'a, [u8]>)>,
+    remaining: Vec<(Cow<'a, str>, Cow<'a, [u8]>)>,
 }
 
 impl<'a> Query<'a> {
@@ -39,73 +39,73 @@ impl<'a> Query<'a> {
                 return Err(ApiError::bad_request(format!("the query has more than {MAX_PARAMETERS} parameters")));
             }
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            let name = text(decode_component(name)?);
+            let name = decode_utf8_lossy(decode_query_component(name)?);
             if left.iter().any(|(known, _)| *known == name) {
                 return Err(ApiError::bad_request(format!(
                     "the query parameter `{}` is given twice",
                     truncate_for_error(&name)
                 )));
             }
-            left.push((name, decode_component(value)?));
+            left.push((name, decode_query_component(value)?));
         }
-        Ok(Self { left })
+        Ok(Self { remaining: left })
     }
 
-    fn bytes(&mut self, name: &str) -> Option<Cow<'a, [u8]>> {
-        let at = self.left.iter().position(|(known, _)| known == name)?;
-        Some(self.left.swap_remove(at).1)
+    fn take_bytes(&mut self, name: &str) -> Option<Cow<'a, [u8]>> {
+        let at = self.remaining.iter().position(|(known, _)| known == name)?;
+        Some(self.remaining.swap_remove(at).1)
     }
 
     /// Removes the parameter `name` and returns it as text. Invalid UTF-8 becomes U+FFFD, which the caller's parser
     /// then rejects.
-    pub(super) fn text(&mut self, name: &str) -> Option<Cow<'a, str>> {
-        self.bytes(name).map(text)
+    pub(super) fn take_text(&mut self, name: &str) -> Option<Cow<'a, str>> {
+        self.take_bytes(name).map(decode_utf8_lossy)
     }
 
     /// Removes the parameter `name` and parses it as a key, prefix or range bound, which may be empty.
-    pub(super) fn key(&mut self, name: &str) -> Result<Option<Key>, ApiError> {
-        self.bytes(name).map(|bytes| validate_key_bound(name, bytes.into_owned().into())).transpose()
+    pub(super) fn take_key(&mut self, name: &str) -> Result<Option<Key>, ApiError> {
+        self.take_bytes(name).map(|bytes| validate_key_bound(name, bytes.into_owned().into())).transpose()
     }
 
-    /// Like [`Self::key`], for the ring, whose keys are UTF-8.
-    pub(super) fn ring_key(&mut self, name: &str) -> Result<Option<String>, ApiError> {
-        self.key(name)?.map(|key| Ok(key.to_str()?.to_owned())).transpose()
+    /// Like [`Self::take_key`], for the ring, whose keys are UTF-8.
+    pub(super) fn take_ring_key(&mut self, name: &str) -> Result<Option<String>, ApiError> {
+        self.take_key(name)?.map(|key| Ok(key.to_str()?.to_owned())).transpose()
     }
 
     /// Removes the parameter `name` and parses it as `true` or `false`. A missing parameter means `false`.
-    pub(super) fn flag(&mut self, name: &str) -> Result<bool, ApiError> {
-        match self.text(name).as_deref() {
+    pub(super) fn take_bool(&mut self, name: &str) -> Result<bool, ApiError> {
+        match self.take_text(name).as_deref() {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
-            Some(other) => Err(invalid_parameter(name, other, "write true or false")),
+            Some(other) => Err(invalid_parameter(name, other, "expected true or false")),
         }
     }
 
     /// Removes the parameter `name` and parses it as a node id.
-    pub(super) fn id(&mut self, name: &str) -> Result<Option<uuid::Uuid>, ApiError> {
-        self.text(name)
-            .map(|text| text.parse().map_err(|_| invalid_parameter(name, &text, "write the id of a member")))
+    pub(super) fn take_node_id(&mut self, name: &str) -> Result<Option<uuid::Uuid>, ApiError> {
+        self.take_text(name)
+            .map(|text| text.parse().map_err(|_| invalid_parameter(name, &text, "expected a member id")))
             .transpose()
     }
 
     /// Removes the parameter `name` and parses it as an unsigned integer.
-    pub(super) fn number(&mut self, name: &str) -> Result<Option<u64>, ApiError> {
-        let Some(text) = self.text(name) else { return Ok(None) };
+    pub(super) fn take_number(&mut self, name: &str) -> Result<Option<u64>, ApiError> {
+        let Some(text) = self.take_text(name) else { return Ok(None) };
         let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
         match text.parse() {
             Ok(number) if digits => Ok(Some(number)),
-            _ => Err(invalid_parameter(name, &text, "write a whole number")),
+            _ => Err(invalid_parameter(name, &text, "expected a whole number")),
         }
     }
 
     /// Removes the `limit` parameter and returns it as a validated page size, or the default page size.
-    pub(super) fn page_limit(&mut self) -> Result<usize, ApiError> {
-        validate_page_limit(self.number("limit")?)
+    pub(super) fn take_page_limit(&mut self) -> Result<usize, ApiError> {
+        validate_page_limit(self.take_number("limit")?)
     }
 
     /// Removes the `depth` parameter and parses it as a number of directory levels from 1 to `max`.
-    pub(super) fn depth(&mut self, max: usize) -> Result<Option<usize>, ApiError> {
-        match self.number("depth")? {
+    pub(super) fn take_depth(&mut self, max: usize) -> Result<Option<usize>, ApiError> {
+        match self.take_number("depth")? {
             Some(depth) if !(1..=max as u64).contains(&depth) => {
                 Err(invalid_parameter("depth", &depth.to_string(), &format!("it must be 1 to {max}")))
             }
@@ -114,78 +114,78 @@ impl<'a> Query<'a> {
     }
 
     /// Removes the parameter `name` and parses it as a duration, such as `200ms`.
-    pub(super) fn duration(&mut self, name: &str) -> Result<Option<Duration>, ApiError> {
-        let Some(text) = self.text(name) else { return Ok(None) };
+    pub(super) fn take_duration(&mut self, name: &str) -> Result<Option<Duration>, ApiError> {
+        let Some(text) = self.take_text(name) else { return Ok(None) };
         match Span::from_str(&text) {
             Ok(span) => Ok(Some(span.0)),
             Err(_) => {
-                Err(invalid_parameter(name, &text, "write a whole number and ms, s, m or h, such as 200ms or 5s"))
+                Err(invalid_parameter(name, &text, "expected a whole number and ms, s, m or h, such as 200ms or 5s"))
             }
         }
     }
 
     /// Removes the `time` parameter and parses it as an age or a timestamp.
-    pub(super) fn time(&mut self) -> Result<Option<Time>, ApiError> {
+    pub(super) fn take_time(&mut self) -> Result<Option<Time>, ApiError> {
         let parse = |text: Cow<'_, str>| {
             Time::from_str(&text).map_err(|why| invalid_parameter("time", &text, &why.to_string()))
         };
-        self.text("time").map(parse).transpose()
+        self.take_text("time").map(parse).transpose()
     }
 
     /// Removes and parses the `revision` and `time` parameters, which are mutually exclusive.
-    pub(super) fn revision_or_time(&mut self) -> Result<(Option<u64>, Option<Time>), ApiError> {
-        match (self.number("revision")?, self.time()?) {
+    pub(super) fn take_revision_or_time(&mut self) -> Result<(Option<u64>, Option<Time>), ApiError> {
+        match (self.take_number("revision")?, self.take_time()?) {
             (Some(_), Some(_)) => Err(ApiError::bad_request("`time` cannot be combined with `revision`")),
             either => Ok(either),
         }
     }
 
     /// Removes and parses the `timeout` parameter, or returns the default timeout.
-    pub(super) fn timeout(&mut self) -> Result<Duration, ApiError> {
-        Ok(self.wait_duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT))
+    pub(super) fn take_timeout(&mut self) -> Result<Duration, ApiError> {
+        Ok(self.take_wait_duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT))
     }
 
     /// Removes the parameter `name` and parses it as a duration of at most [`MAX_TIMEOUT`].
-    pub(super) fn wait_duration(&mut self, name: &str) -> Result<Option<Duration>, ApiError> {
-        self.duration(name)?.map(|wanted| validate_wait(name, wanted)).transpose()
+    pub(super) fn take_wait_duration(&mut self, name: &str) -> Result<Option<Duration>, ApiError> {
+        self.take_duration(name)?.map(|wanted| validate_wait_duration(name, wanted)).transpose()
     }
 
     /// Returns a request's `timeout` parameter, for use before the handler runs. An invalid query gives the default
     /// timeout, and the handler reports the error later.
-    pub(super) fn timeout_of(request: &'a HttpRequest) -> Duration {
-        Self::parse(request.query_string()).and_then(|mut query| query.timeout()).unwrap_or(DEFAULT_TIMEOUT)
+    pub(super) fn peek_timeout(request: &'a HttpRequest) -> Duration {
+        Self::parse(request.query_string()).and_then(|mut query| query.take_timeout()).unwrap_or(DEFAULT_TIMEOUT)
     }
 
     /// Checks that a request has no query parameters.
     pub(super) fn require_empty(request: &'a HttpRequest) -> Result<(), ApiError> {
-        Self::parse(request.query_string())?.finish()
+        Self::parse(request.query_string())?.reject_unknown_parameters()
     }
 
     /// Parses a query whose only allowed parameter is `timeout`.
-    pub(super) fn only_timeout(request: &'a HttpRequest) -> Result<Duration, ApiError> {
+    pub(super) fn parse_timeout_only(request: &'a HttpRequest) -> Result<Duration, ApiError> {
         let mut query = Self::parse(request.query_string())?;
-        let timeout = query.timeout()?;
-        query.finish()?;
+        let timeout = query.take_timeout()?;
+        query.reject_unknown_parameters()?;
         Ok(timeout)
     }
 
     /// Removes and parses `consistency`, `max_staleness` and `min_revision`, which say how fresh a read must be.
-    pub(super) fn freshness(&mut self) -> Result<Freshness, ApiError> {
-        let linearizable = match self.text("consistency").as_deref() {
+    pub(super) fn take_freshness(&mut self) -> Result<Freshness, ApiError> {
+        let linearizable = match self.take_text("consistency").as_deref() {
             None | Some("local") => false,
             Some("linearizable") => true,
-            Some(other) => return Err(invalid_parameter("consistency", other, "write local or linearizable")),
+            Some(other) => return Err(invalid_parameter("consistency", other, "expected local or linearizable")),
         };
-        let max_staleness = self.duration("max_staleness")?;
-        Ok(Freshness { linearizable, max_staleness, min_revision: self.number("min_revision")? })
+        let max_staleness = self.take_duration("max_staleness")?;
+        Ok(Freshness { linearizable, max_staleness, min_revision: self.take_number("min_revision")? })
     }
 
     /// Fails if any parameter is left that the handler has not consumed.
-    pub(super) fn finish(self) -> Result<(), ApiError> {
-        match self.left.first() {
+    pub(super) fn reject_unknown_parameters(self) -> Result<(), ApiError> {
+        match self.remaining.first() {
             None => Ok(()),
             Some((name, _)) => {
-                Err(ApiError::bad_request(format!("this call has no query parameter `{}`", truncate_for_error(name))))
+                Err(ApiError::bad_request(format!("unknown query parameter `{}`", truncate_for_error(name))))
             }
         }
     }
@@ -201,7 +201,7 @@ pub(super) fn validate_page_limit(limit: Option<u64>) -> Result<usize, ApiError>
 }
 
 /// Checks that `wanted`, the value of the parameter `name`, does not exceed [`MAX_TIMEOUT`].
-pub(super) fn validate_wait(name: &str, wanted: Duration) -> Result<Duration, ApiError> {
+pub(super) fn validate_wait_duration(name: &str, wanted: Duration) -> Result<Duration, ApiError> {
     if wanted > MAX_TIMEOUT {
         return Err(ApiError::bad_request(format!("invalid `{name}` {}: the maximum is 1m", Span(wanted))));
     }
@@ -215,7 +215,7 @@ pub(super) fn validate_key_bound(name: &str, key: Key) -> Result<Key, ApiError> 
         // `start_after` may be longer, because the previous page may end with a key written through etcd's API, which
         // allows longer keys.
         ..=MAX_STORED_KEY if name == "start_after" => Ok(key),
-        long => Err(ApiError::bad_request(format!("`{name}` has {long} bytes; no key has more than {MAX_KEY}"))),
+        long => Err(ApiError::bad_request(format!("`{name}` is too long: {long} bytes, but the limit is {MAX_KEY}"))),
     }
 }
 
@@ -229,14 +229,14 @@ fn truncate_for_error(text: &str) -> String {
     text.chars().take(64).collect()
 }
 
-fn text(bytes: Cow<'_, [u8]>) -> Cow<'_, str> {
+fn decode_utf8_lossy(bytes: Cow<'_, [u8]>) -> Cow<'_, str> {
     match bytes {
         Cow::Borrowed(bytes) => String::from_utf8_lossy(bytes),
         Cow::Owned(bytes) => String::from_utf8_lossy(&bytes).into_owned().into(),
     }
 }
 
-fn decode_component(raw: &str) -> Result<Cow<'_, [u8]>, ApiError> {
+fn decode_query_component(raw: &str) -> Result<Cow<'_, [u8]>, ApiError> {
     let bytes = raw.as_bytes();
     let whole = |at: usize| bytes.get(at + 1..at + 3).is_some_and(|two| two.iter().all(u8::is_ascii_hexdigit));
     if (0..bytes.len()).any(|at| bytes[at] == b'%' && !whole(at)) {
@@ -264,29 +264,29 @@ mod tests {
     #[test]
     fn a_plus_is_a_space_and_an_escaped_plus_a_plus() {
         let mut query = Query::parse("prefix=a+b%2Bc%20d&&").unwrap();
-        assert_eq!(query.text("prefix").unwrap(), "a b+c d");
-        query.finish().unwrap();
+        assert_eq!(query.take_text("prefix").unwrap(), "a b+c d");
+        query.reject_unknown_parameters().unwrap();
     }
 
     #[test]
     fn unknown_repeated_and_invalid_parameters_are_named() {
-        assert!(refusal(Query::parse("limt=3").unwrap().finish()).contains("limt"));
+        assert!(refusal(Query::parse("limt=3").unwrap().reject_unknown_parameters()).contains("limt"));
         assert!(refusal(Query::parse("limit=3&limit=4")).contains("`limit` is given twice"));
         assert!(refusal(Query::parse("a=%2")).contains("%25"));
-        assert!(refusal(Query::parse("a=%ff").unwrap().ring_key("a")).contains("UTF-8"));
-        assert!(refusal(Query::parse("n=-1").unwrap().number("n")).contains("whole number"));
-        assert!(refusal(Query::parse("n=%2B1").unwrap().number("n")).contains("whole number"));
-        assert!(refusal(Query::parse("n").unwrap().number("n")).contains("whole number"));
-        assert!(refusal(Query::parse("f=yes").unwrap().flag("f")).contains("true or false"));
-        assert!(refusal(Query::parse("timeout=61s").unwrap().timeout()).contains("1m"));
-        assert!(refusal(Query::parse("consistency=strong").unwrap().freshness()).contains("linearizable"));
+        assert!(refusal(Query::parse("a=%ff").unwrap().take_ring_key("a")).contains("UTF-8"));
+        assert!(refusal(Query::parse("n=-1").unwrap().take_number("n")).contains("whole number"));
+        assert!(refusal(Query::parse("n=%2B1").unwrap().take_number("n")).contains("whole number"));
+        assert!(refusal(Query::parse("n").unwrap().take_number("n")).contains("whole number"));
+        assert!(refusal(Query::parse("f=yes").unwrap().take_bool("f")).contains("true or false"));
+        assert!(refusal(Query::parse("timeout=61s").unwrap().take_timeout()).contains("1m"));
+        assert!(refusal(Query::parse("consistency=strong").unwrap().take_freshness()).contains("linearizable"));
     }
 
     #[test]
     fn the_defaults_are_a_local_read_and_five_seconds() {
         let mut query = Query::parse("").unwrap();
-        assert_eq!(query.freshness().unwrap(), Freshness::default());
-        assert_eq!(query.timeout().unwrap(), Duration::from_secs(5));
+        assert_eq!(query.take_freshness().unwrap(), Freshness::default());
+        assert_eq!(query.take_timeout().unwrap(), Duration::from_secs(5));
     }
 
     #[test]

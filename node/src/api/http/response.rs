@@ -10,11 +10,11 @@ use bytes::Bytes;
 use muster_api::header as muster;
 use muster_api::kv::{self, Item, Value};
 use muster_api::watch::{Event, EventKind};
-use muster_listener::{Outgoing, TooMuchUnread};
+use muster_listener::{ResponseBudget, TooMuchUnread};
 use serde::Serialize;
 use uuid::Uuid;
 
-use crate::model::{Page, Reading, Versioned};
+use crate::model::{Page, ReadResult, Versioned};
 
 /// `Muster-Node`.
 pub(super) const NODE: HeaderName = HeaderName::from_static(muster::NODE);
@@ -40,7 +40,7 @@ pub(super) fn json<T: Serialize>(status: StatusCode, body: &T) -> HttpResponse {
 }
 
 /// A response with status 200 and a JSON body.
-pub(super) fn ok<T: Serialize>(body: &T) -> HttpResponse {
+pub(super) fn ok_json<T: Serialize>(body: &T) -> HttpResponse {
     json(StatusCode::OK, body)
 }
 
@@ -48,14 +48,14 @@ pub(super) fn ok<T: Serialize>(body: &T) -> HttpResponse {
 ///
 /// # Errors
 /// If clients have left too many responses unread.
-pub(super) fn charge_to_budget(
+pub(super) fn charge_to_memory_budget(
     response: HttpResponse,
     request: &HttpRequest,
-    outgoing: &Outgoing,
+    outgoing: &ResponseBudget,
 ) -> Result<HttpResponse, TooMuchUnread> {
     let (head, body) = response.into_parts();
     match body.try_into_bytes() {
-        Ok(bytes) => Ok(head.set_body(outgoing.body(request.peer_addr(), bytes)?)),
+        Ok(bytes) => Ok(head.set_body(outgoing.try_build_body(request.peer_addr(), bytes)?)),
         Err(body) => Ok(head.set_body(body)),
     }
 }
@@ -104,7 +104,7 @@ pub(super) fn item_to_json(key: &Bytes, found: &Versioned) -> Item {
 pub(super) fn page_to_json(page: &Page, keys_only: bool) -> kv::Page {
     let items = page.items.iter().map(|(key, found)| item_to_json(key, found));
     let items = items.map(|item| if keys_only { Item { value: None, ..item } } else { item });
-    kv::Page { revision: page.revision, items: items.collect(), next: page.next().map(Into::into) }
+    kv::Page { revision: page.revision, items: items.collect(), next: page.next_start_after().map(Into::into) }
 }
 
 /// Builds the JSON event for a change to a key. `current` is `None` for a delete.
@@ -127,7 +127,7 @@ pub(super) fn set_revision_header(headers: &mut HeaderMap, revision: u64) {
 }
 
 /// Sets `Muster-Revision`, `Muster-Staleness-Ms` and `Muster-Leader` for a read.
-pub(super) fn set_freshness_headers<T>(headers: &mut HeaderMap, reading: &Reading<T>) {
+pub(super) fn set_freshness_headers<T>(headers: &mut HeaderMap, reading: &ReadResult<T>) {
     set_revision_header(headers, reading.revision);
     let staleness = match reading.staleness {
         // Rounded up, because it is an upper bound.

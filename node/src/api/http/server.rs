@@ -11,7 +11,7 @@ use actix_web::HttpRequest;
 use actix_web::dev::ServerHandle;
 use actix_web::http::header::HeaderMap;
 use actix_web::web::{self, Payload, ServiceConfig};
-use muster_listener::{Limits, Site};
+use muster_listener::{Limits, SiteConfig};
 use tokio::net::TcpSocket;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -27,26 +27,26 @@ const LIMITS: Limits = Limits {
     // An idle connection costs about 20 KiB, so this allows about 160 MiB per worker.
     connections_per_worker: 8_192,
     // File descriptors reserved for the storage engine, the Raft log and connections to other nodes.
-    own_files: 2_048,
+    reserved_files: 2_048,
     // Five seconds is plenty, because the request headers fit into a packet or two.
-    head: Duration::from_secs(5),
+    header_timeout: Duration::from_secs(5),
     // Longer than common clients keep idle connections (reqwest: 90 s), so that they never reuse a connection that the
     // server is closing.
     keep_alive: Duration::from_secs(120),
     // Enough for the longest `timeout` parameter (60 s), plus time to receive the body.
-    response: Duration::from_secs(75),
+    response_timeout: Duration::from_secs(75),
     // Enough for two pipelined requests with maximum-size values.
     max_pending_bytes: 34 << 20,
-    // The kernel accepts more data only after the client has read about 85 KiB, which takes 21 s on a slow 4 KiB/s
-    // link.
-    stall: Duration::from_secs(30),
+    // Long enough not to disconnect a slow client. A full socket becomes writable again only after the client has read
+    // about 85 KiB, which takes 21 s at 4 KiB/s.
+    stall_timeout: Duration::from_secs(30),
     linger: Duration::from_secs(1),
     shutdown_seconds: 2,
 };
 
 /// A socket that is bound but not served yet, so that its address can already be announced.
 #[derive(Debug)]
-pub(crate) struct Bound {
+pub(crate) struct BoundSocket {
     /// The address, with the port that was picked for port 0.
     pub(crate) address: SocketAddr,
     listener: TcpListener,
@@ -54,7 +54,7 @@ pub(crate) struct Bound {
 
 /// A running server.
 #[derive(Debug)]
-pub(crate) struct Running {
+pub(crate) struct RunningServer {
     app: Arc<AppState>,
     handle: ServerHandle,
     task: JoinHandle<io::Result<()>>,
@@ -63,39 +63,43 @@ pub(crate) struct Running {
 }
 
 /// Binds the socket. Must be called within a tokio runtime.
-pub(crate) fn bind(address: SocketAddr) -> io::Result<Bound> {
+pub(crate) fn bind(address: SocketAddr) -> io::Result<BoundSocket> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     // A restarted server can bind while connections of its predecessor are still in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     let listener = socket.listen(BACKLOG)?.into_std()?;
-    Ok(Bound { address: listener.local_addr()?, listener })
+    Ok(BoundSocket { address: listener.local_addr()?, listener })
 }
 
-impl Bound {
+impl BoundSocket {
     /// Serves on one thread for each core. Must be called within a tokio runtime.
-    pub(crate) fn serve(self, site: Site, app: AppState) -> io::Result<Running> {
+    pub(crate) fn serve(self, site: SiteConfig, app: AppState) -> io::Result<RunningServer> {
         let node = response::id_header_value(app.admin.view.me());
         let (in_use, released) = mpsc::channel(1);
         let app = Arc::new(AppState { _in_use: Some(in_use), ..app });
-        app.admin.inspector.set_respondent(Arc::<AppState>::downgrade(&app));
+        app.admin.inspector.set_handler(Arc::<AppState>::downgrade(&app));
         tokio::spawn(refresh_staleness(Arc::downgrade(&app)));
         tokio::spawn(activity::sample_periodically(Arc::downgrade(&app)));
         tokio::spawn(security::keep_auth_enabled(Arc::downgrade(&app)));
-        tokio::spawn(security::announce_users(app.keyspace.users(), app.admin.lifecycle.metadata.clone()));
+        tokio::spawn(security::gossip_auth_status(
+            app.keyspace.subscribe_users(),
+            app.admin.lifecycle.metadata.clone(),
+        ));
         let shared = Arc::clone(&app);
         let routes = move |routes: &mut ServiceConfig| {
             let app = Arc::clone(&shared);
             routes.default_service(web::to(move |request: HttpRequest, payload: Payload| {
                 let app = Arc::clone(&app);
-                async move { super::serve(&app, &request, payload).await }
+                async move { super::handle_http_request(&app, &request, payload).await }
             }));
         };
-        // Double the limit on a single core, so that such a node can also hold 10,000 watches.
+        // A single-core machine has only one worker, so double the per-worker connection limit to still allow 10,000
+        // watches.
         let alone = std::thread::available_parallelism().is_ok_and(|cores| cores.get() == 1);
         let factor = if alone { 2 } else { 1 };
         let limits = Limits { connections_per_worker: factor * LIMITS.connections_per_worker, ..LIMITS };
-        let cluster_id = app.admin.storage.follow_cluster_id();
+        let cluster_id = app.admin.storage.subscribe_cluster_id();
         let cluster = OnceLock::new();
         let add_headers = move |headers: &mut HeaderMap| {
             headers.insert(response::NODE, node.clone());
@@ -109,20 +113,20 @@ impl Bound {
                 headers.insert(response::CLUSTER, id.clone());
             }
         };
-        let grpc = Some(etcd::grpc::handler(Arc::clone(&app)));
-        let site = Site { add_headers: Some(Arc::new(add_headers)), has_users: true, grpc, ..site };
+        let grpc = Some(etcd::grpc::create_grpc_handler(Arc::clone(&app)));
+        let site = SiteConfig { add_headers: Some(Arc::new(add_headers)), has_users: true, grpc, ..site };
         let server = muster_listener::serve(self.listener, limits, site, routes)?;
         let handle = server.handle();
-        Ok(Running { app, handle, task: tokio::spawn(server), released })
+        Ok(RunningServer { app, handle, task: tokio::spawn(server), released })
     }
 
     /// Serves a node that has left its cluster: liveness checks pass, and everything else fails with `why`.
-    pub(crate) fn serve_left(self, site: Site, why: String) -> io::Result<ServerHandle> {
+    pub(crate) fn serve_after_leaving_cluster(self, site: SiteConfig, why: String) -> io::Result<ServerHandle> {
         let routes = move |routes: &mut ServiceConfig| {
             let why = why.clone();
             routes.default_service(web::to(move |request: HttpRequest| {
-                let reply =
-                    super::routes::health::handle_after_leaving(&request, &why).unwrap_or_else(ApiError::into_response);
+                let reply = super::routes::health::handle_request_after_leaving_cluster(&request, &why)
+                    .unwrap_or_else(ApiError::into_response);
                 async move { reply }
             }));
         };
@@ -133,11 +137,11 @@ impl Bound {
     }
 }
 
-impl Running {
+impl RunningServer {
     /// Closes the socket and idle connections, and gives in-flight requests two seconds to finish. When this returns,
     /// no server thread keeps the data directory open.
     ///
-    /// Call [`Keyspace::stop_waiting`](crate::service::kv::Keyspace::stop_waiting) first, so that waiting requests end
+    /// Call [`Keyspace::begin_shutdown`](crate::service::kv::Keyspace::begin_shutdown) first, so that waiting requests end
     /// in time.
     pub(crate) async fn stop(self) {
         let Self { app, handle, task, mut released } = self;
@@ -154,7 +158,7 @@ impl Running {
 /// it, and the first read after an idle period would report a large staleness.
 async fn refresh_staleness(app: Weak<AppState>) {
     while let Some(app) = app.upgrade() {
-        app.keyspace.renew_staleness();
+        app.keyspace.request_freshness_check();
         drop(app);
         tokio::time::sleep(Duration::from_secs(1)).await;
     }

@@ -18,29 +18,29 @@ use tokio_util::task::TaskTracker;
 use uuid::Uuid;
 
 use super::schedule::Schedule;
-use super::status::{ClusterStatus, LastResponse, RegistryResponse, merge_responses, successful_responses};
+use super::status::{ClusterStatus, LastResponse, RegistryResponse, merge_registry_responses, successful_responses};
 use crate::members::route;
 
-/// The grace period before reporting that a cluster has no registered members. This is briefly normal for a new
-/// cluster, or when all nodes restart.
+/// The grace period before reporting that a cluster has no registered members. Having no members is normal for a short
+/// time in a new cluster, or when all nodes restart.
 const NO_MEMBERS_AFTER: Duration = Duration::from_secs(15);
 
 /// The combined latest responses of all registries.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct DiscoveryState {
-    /// Whether there is a cluster of this name.
+    /// Whether the registries know a cluster with this node's cluster name.
     pub status: ClusterStatus,
     /// Whether a reachable registry reports that an operator deleted the cluster's bootstrap record.
-    pub forgotten: bool,
+    pub is_record_deleted: bool,
     /// Seed nodes, with cluster members first. They are kept when all registries become unreachable.
     pub seeds: Vec<Seed>,
     /// The number of registries that responded to the latest request.
-    pub responding: usize,
+    pub responding_registries: usize,
     /// The id of the cluster that this node belongs to, as sent to the registries.
-    pub own: Option<Uuid>,
+    pub own_cluster_id: Option<Uuid>,
     /// The clusters that this node's cluster replaced. For a restored node without a cluster, the clusters that it will
     /// replace.
-    pub replaced: Vec<Uuid>,
+    pub replaced_clusters: Vec<Uuid>,
     /// Whether this node has waited 15 s for a cluster that has no registered members.
     pub has_no_members: bool,
     /// The `muster` flags that select these registries and this cluster, for use in messages.
@@ -53,9 +53,9 @@ impl DiscoveryState {
     ///
     /// An unreachable registry is not a problem, because a running cluster does not need it. Neither is a leftover
     /// record of a cluster that this cluster replaced.
-    pub fn problem(&self) -> Option<String> {
-        let is_ours = |id: &Uuid| self.own == Some(*id) || self.replaced.contains(id);
-        match (&self.status, self.own) {
+    pub fn cluster_conflict_message(&self) -> Option<String> {
+        let is_ours = |id: &Uuid| self.own_cluster_id == Some(*id) || self.replaced_clusters.contains(id);
+        match (&self.status, self.own_cluster_id) {
             (ClusterStatus::Conflict(ids), _) if ids.iter().all(is_ours) => None,
             (ClusterStatus::Cluster(id), Some(_)) if is_ours(id) => None,
             (ClusterStatus::Conflict(ids), _) => {
@@ -77,24 +77,24 @@ impl DiscoveryState {
     /// Returns a one-line summary for the log and `/readyz`, including what a node without a cluster is waiting for.
     pub fn summary(&self) -> String {
         match &self.status {
-            _ if self.responding == 0 && self.own.is_some() => {
+            _ if self.responding_registries == 0 && self.own_cluster_id.is_some() => {
                 "no registry is responding; the cluster keeps running without them".to_owned()
             }
-            ClusterStatus::Pending => "no cluster yet; waiting until every registry has been asked for one".to_owned(),
+            ClusterStatus::Pending => "no cluster yet; waiting for the first response from every registry".to_owned(),
             ClusterStatus::Unreachable(registry) => format!("no cluster yet; waiting for {registry}"),
             ClusterStatus::Waiting(reason) => format!("no cluster yet; {reason}"),
-            ClusterStatus::Offered => "no cluster yet; this node may bootstrap it".to_owned(),
+            ClusterStatus::MayBootstrap => "no cluster yet; this node may bootstrap it".to_owned(),
             ClusterStatus::Cluster(id) if self.has_no_members => format!(
                 "the registries know cluster {id}, but none of its members. Start the nodes of that cluster. Only if \
                  their data is permanently lost, restore a backup, or abandon the cluster: run \
                  `muster registry {} --forget {id}` where this node runs",
                 self.command_flags
             ),
-            ClusterStatus::Cluster(id) if self.own.is_none() => {
+            ClusterStatus::Cluster(id) if self.own_cluster_id.is_none() => {
                 format!("the registries know cluster {id}; waiting for a member to admit this node")
             }
             ClusterStatus::Cluster(id) => format!("the registries know cluster {id}"),
-            ClusterStatus::Conflict(_) => self.problem().unwrap_or_else(|| {
+            ClusterStatus::Conflict(_) => self.cluster_conflict_message().unwrap_or_else(|| {
                 "the registries still know a cluster that this cluster replaced; its disks cannot join this cluster"
                     .to_owned()
             }),
@@ -102,8 +102,8 @@ impl DiscoveryState {
     }
 }
 
-/// A handle to the registry agent. Clones share one agent, which stops when `leave` or `stop` is called or the last
-/// clone is dropped.
+/// A handle to the registry agent. Clones share one agent, which stops when `stop` or `stop_and_deregister` is called
+/// or the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Discovery {
     pub(super) shared: Arc<AgentShared>,
@@ -154,7 +154,12 @@ impl Discovery {
         let replaced = registration.replaces.clone();
         let addresses: String = registries.iter().map(|registry| format!("-r {} ", registry.endpoint())).collect();
         let command_flags = format!("{addresses}--cluster {:?}", registration.cluster);
-        let state = watch::Sender::new(DiscoveryState { own, replaced, command_flags, ..DiscoveryState::default() });
+        let state = watch::Sender::new(DiscoveryState {
+            own_cluster_id: own,
+            replaced_clusters: replaced,
+            command_flags,
+            ..DiscoveryState::default()
+        });
         let shared = AgentShared {
             id,
             registries,
@@ -166,7 +171,7 @@ impl Discovery {
         let responses = Arc::new(Mutex::new(Responses { registries: unheard, state, without_members_since: None }));
         for (at, registry) in shared.registries.iter().enumerate() {
             let agent = Agent {
-                at,
+                registry_index: at,
                 id,
                 registry: registry.clone(),
                 registration: shared.registration.subscribe(),
@@ -179,22 +184,22 @@ impl Discovery {
     }
 
     /// Subscribes to the combined responses of the registries.
-    pub fn state(&self) -> watch::Receiver<DiscoveryState> {
+    pub fn subscribe_state(&self) -> watch::Receiver<DiscoveryState> {
         self.shared.state.clone()
     }
 
     /// Changes this node's registration, and sends it to the registries immediately.
-    pub fn update(&self, change: impl FnOnce(&mut Registration)) {
+    pub fn update_registration(&self, change: impl FnOnce(&mut Registration)) {
         self.shared.registration.send_modify(change);
     }
 
     /// Returns the addresses of the registries as `host:port`.
-    pub fn addresses(&self) -> Vec<String> {
+    pub fn registry_addresses(&self) -> Vec<String> {
         self.shared.registries.iter().map(registry_host_port).collect()
     }
 
     /// The name of the cluster.
-    pub(super) fn cluster(&self) -> String {
+    pub(super) fn cluster_name(&self) -> String {
         self.shared.registration.borrow().cluster.clone()
     }
 
@@ -207,7 +212,7 @@ impl Discovery {
 
     /// Stops the agent and deregisters this node, which takes up to about a second. An unreachable registry forgets the
     /// node when its lease expires.
-    pub async fn leave(&self) {
+    pub async fn stop_and_deregister(&self) {
         self.stop().await;
         let goodbyes = self.shared.registries.iter().map(|registry| async move {
             if let Err(error) = registry.forget(self.shared.id).await {
@@ -225,7 +230,7 @@ impl Discovery {
 /// The task that talks to one registry.
 struct Agent {
     /// The index of the registry in [`Responses::registries`].
-    at: usize,
+    registry_index: usize,
     id: Uuid,
     registry: Registry,
     registration: watch::Receiver<Registration>,
@@ -255,7 +260,7 @@ impl Agent {
                     let wanted = if foreign { self.local_ip_towards_registry().await } else { None };
                     let again = registration.advertise.is_none() && wanted.is_some() && wanted != substitute;
                     if again {
-                        self.warn_about_address(response.observed_ip, wanted);
+                        self.warn_once_about_observed_address(response.observed_ip, wanted);
                     }
                     substitute = wanted;
                     (LastResponse::Received(response), wait, again)
@@ -281,7 +286,7 @@ impl Agent {
         addresses.find_map(route::source_ip_towards)
     }
 
-    fn warn_about_address(&mut self, observed: IpAddr, substitute: Option<IpAddr>) {
+    fn warn_once_about_observed_address(&mut self, observed: IpAddr, substitute: Option<IpAddr>) {
         if let Some(own) = substitute
             && !self.warned_about_address
         {
@@ -299,7 +304,7 @@ impl Agent {
     fn handle_response(&self, last: LastResponse, own: Option<Uuid>, replaced: &[Uuid]) {
         let mut responses = self.responses.lock();
         let url = self.registry.endpoint();
-        match (&responses.registries[self.at].1, &last) {
+        match (&responses.registries[self.registry_index].1, &last) {
             (LastResponse::Pending | LastResponse::Failed(_), LastResponse::Received(response)) => {
                 info!(
                     registry = url, address:% = response.observed_ip;
@@ -307,7 +312,7 @@ impl Agent {
                     response.observed_ip
                 );
             }
-            // Retrying will not fix this, so log a warning.
+            // Retrying will not fix rejected credentials, so log a warning.
             (before, LastResponse::Failed(reason)) if *before != last && is_credentials_error(reason) => {
                 warn!(
                     event = "registry_unreachable", registry = url, error:% = reason;
@@ -333,8 +338,8 @@ impl Agent {
         }
 
         // Recompute the combined state.
-        responses.registries[self.at].1 = last;
-        let mut state = build_state(&responses.registries, own, replaced, &responses.state.borrow());
+        responses.registries[self.registry_index].1 = last;
+        let mut state = build_discovery_state(&responses.registries, own, replaced, &responses.state.borrow());
         let has_member = own.is_some() || state.seeds.iter().any(|seed| seed.cluster_id.is_some());
         if matches!(state.status, ClusterStatus::Cluster(_)) && !has_member {
             state.has_no_members =
@@ -349,7 +354,7 @@ impl Agent {
                 return false;
             }
             if current.summary() != state.summary() && state.status != ClusterStatus::Pending {
-                match state.problem() {
+                match state.cluster_conflict_message() {
                     Some(problem) => warn!(event = "cluster_conflict"; "{problem}"),
                     None => info!("{}", state.summary()),
                 }
@@ -382,7 +387,7 @@ fn describe_error(error: &Error) -> String {
     }
 }
 
-fn build_state(
+fn build_discovery_state(
     registries: &[RegistryResponse],
     own: Option<Uuid>,
     replaced: &[Uuid],
@@ -393,7 +398,7 @@ fn build_state(
     let forgotten = received.iter().any(|(_, response)| response.forgotten);
     let mut seeds: BTreeMap<Uuid, Seed> = BTreeMap::new();
     for seed in received.iter().flat_map(|(_, response)| &response.seeds) {
-        // Registries may briefly disagree about a seed. The entry that has a cluster id is the newer one.
+        // Registries may briefly disagree about a seed. The entry that has a cluster id is more recent.
         let known = seeds.entry(seed.id).or_insert_with(|| seed.clone());
         if known.cluster_id.is_none() {
             *known = seed.clone();
@@ -405,12 +410,12 @@ fn build_state(
         seeds.clone_from(&before.seeds);
     }
     DiscoveryState {
-        status: merge_responses(registries, if own.is_none() { replaced } else { &[] }),
-        forgotten,
+        status: merge_registry_responses(registries, if own.is_none() { replaced } else { &[] }),
+        is_record_deleted: forgotten,
         seeds,
-        responding,
-        own,
-        replaced: replaced.to_vec(),
+        responding_registries: responding,
+        own_cluster_id: own,
+        replaced_clusters: replaced.to_vec(),
         has_no_members: false,
         command_flags: before.command_flags.clone(),
     }

@@ -4,10 +4,10 @@
 //!  one task per registry: register, renew, back off                     (agent)
 //!        |  the latest response of each registry
 //!        v
-//!  merge_responses(): a cluster, an offer, a conflict, or nothing yet   (status, no I/O)
+//!  merge_registry_responses(): a cluster, a conflict, or none yet       (status, no I/O)
 //!        |
 //!        v
-//!  decide(): record the bootstrap in the first registry, or join        (decision)
+//!  decide_bootstrap_or_join(): record the bootstrap, or join            (decision)
 //! ```
 //!
 //! A registry only gives hints. It never decides who votes or what is committed, and a node that belongs to a cluster
@@ -19,7 +19,7 @@ mod schedule;
 mod status;
 
 pub use agent::{Discovery, DiscoveryState};
-pub use decision::{Claims, Decision};
+pub use decision::{BootstrapClaimStore, Decision};
 pub use status::ClusterStatus;
 
 #[cfg(test)]

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-/// A node without a cluster renews three times as often as required, about four times a second in a small cluster, so
-/// that bootstrapping and joining are not delayed.
+/// A node without a cluster renews its registration three times as often as required, about four times a second in a
+/// small cluster, so that bootstrapping and joining are not delayed.
 const NEWCOMER_SPEEDUP: u32 = 3;
 /// The minimum interval, even if a registry asks for less, so that a node never polls in a tight loop.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 /// The delay before the first retry, which is about as long as a registry takes to restart.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The maximum retry delay, including jitter. A registry that starts without saved data waits two seconds before it
-/// offers a bootstrap. Every member must reach it within that time, even a member whose request to the unreachable host
-/// has only just started.
+/// offers a bootstrap. Every existing member must register within those two seconds, even a member that first has to
+/// wait for a failed request to time out.
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(600);
 
 /// The request schedule for one registry.
@@ -26,19 +26,19 @@ impl Schedule {
     pub(super) fn delay_after_response(&mut self, renewal: Duration, has_cluster: bool, chance: f64) -> Duration {
         self.failures = 0;
         let wanted = if has_cluster { renewal } else { renewal / NEWCOMER_SPEEDUP };
-        jittered(wanted.max(MIN_INTERVAL), chance)
+        apply_jitter(wanted.max(MIN_INTERVAL), chance)
     }
 
     /// Returns the delay after a failed request, with exponential backoff.
     pub(super) fn delay_after_failure(&mut self, chance: f64) -> Duration {
         let doubled = FIRST_RETRY_DELAY.saturating_mul(1 << self.failures.min(8));
         self.failures = self.failures.saturating_add(1);
-        jittered(doubled.min(MAX_RETRY_DELAY), chance)
+        apply_jitter(doubled.min(MAX_RETRY_DELAY), chance)
     }
 }
 
 /// Returns 75 % to 100 % of `full`. Jitter never lengthens the delay, so it cannot make a lease expire.
-fn jittered(full: Duration, chance: f64) -> Duration {
+fn apply_jitter(full: Duration, chance: f64) -> Duration {
     full.mul_f64(0.75 + 0.25 * chance)
 }
 

@@ -35,7 +35,7 @@ pub enum ClusterStatus {
     /// There is no cluster yet, and this node may not bootstrap it. Holds the reason.
     Waiting(String),
     /// There is no cluster yet, and this node may bootstrap it.
-    Offered,
+    MayBootstrap,
     /// Exactly one cluster exists.
     Cluster(Uuid),
     /// Several clusters exist, sorted by id. An operator must resolve the conflict.
@@ -61,7 +61,7 @@ fn known_clusters(response: &RegistrationResponse, ignored: &[Uuid]) -> impl Ite
 /// Combines the responses of all registries into one status. The first registry chooses the bootstrap node.
 /// `predecessors` are the clusters that a restored node replaces: their bootstrap records are ignored once none of
 /// their nodes is registered.
-pub(super) fn merge_responses(registries: &[RegistryResponse], predecessors: &[Uuid]) -> ClusterStatus {
+pub(super) fn merge_registry_responses(registries: &[RegistryResponse], predecessors: &[Uuid]) -> ClusterStatus {
     let Some((decides, last)) = registries.first() else { return ClusterStatus::Pending };
     let responses = successful_responses(registries);
 
@@ -77,7 +77,7 @@ pub(super) fn merge_responses(registries: &[RegistryResponse], predecessors: &[U
         _ => return ClusterStatus::Conflict(clusters.into_iter().collect()),
     }
 
-    // Any registry may know a cluster, so wait until each has been tried once.
+    // Any registry may know a cluster, so wait until each registry has been tried once.
     if registries.iter().any(|(_, last)| *last == LastResponse::Pending) {
         return ClusterStatus::Pending;
     }
@@ -94,10 +94,10 @@ pub(super) fn merge_responses(registries: &[RegistryResponse], predecessors: &[U
 
     // No cluster is known, so the first registry decides.
     match last {
-        LastResponse::Received(response) if response.may_bootstrap => ClusterStatus::Offered,
+        LastResponse::Received(response) if response.may_bootstrap => ClusterStatus::MayBootstrap,
         LastResponse::Received(response) => ClusterStatus::Waiting(match &response.waits_for {
             Some(reason) => format!("registry {decides} says: {reason}"),
-            // A registry newer than 3.8 would have made an offer or given a reason.
+            // A registry newer than 3.8 would have either allowed the bootstrap or given a reason to wait.
             None if known_clusters(response, &[]).next().is_some() => format!(
                 "registry {decides} still records the cluster that this node replaces; if the registry runs release \
                  3.8, upgrade it or run `muster registry -r {decides} --forget`"
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     fn merge_responses(registries: &[RegistryResponse]) -> ClusterStatus {
-        super::merge_responses(registries, &[])
+        merge_registry_responses(registries, &[])
     }
 
     fn id(n: u128) -> Uuid {
@@ -178,13 +178,13 @@ mod tests {
         assert_eq!(weighed([LastResponse::Pending]), ClusterStatus::Pending);
         assert!(waits(&weighed([silent()]), "registry http://a:1 (connection refused)"));
         assert!(waits(&weighed([nothing()]), "1 of 3 nodes"));
-        assert_eq!(weighed([offer()]), ClusterStatus::Offered);
+        assert_eq!(weighed([offer()]), ClusterStatus::MayBootstrap);
         assert_eq!(weighed([knows(7)]), ClusterStatus::Cluster(id(7)));
     }
 
     #[test]
     fn of_several_the_first_decides() {
-        assert_eq!(weighed([offer(), silent()]), ClusterStatus::Offered);
+        assert_eq!(weighed([offer(), silent()]), ClusterStatus::MayBootstrap);
         assert!(waits(&weighed([nothing(), offer()]), "http://a:1"));
         assert!(waits(&weighed([silent(), offer()]), "registry http://a:1 (connection refused), which chooses"));
         assert_eq!(weighed([knows(7), nothing(), silent()]), ClusterStatus::Cluster(id(7)));

@@ -8,14 +8,14 @@ use futures_util::FutureExt;
 use muster_api::registry::{BootstrapRecord, Registration};
 use muster_client::http::{RecordOutcome, Registry};
 use muster_registry::flags::Flags;
-use muster_registry::startup::{Serving, StartError};
+use muster_registry::startup::{RunningRegistry, StartError};
 use muster_registry::store::StoreError;
 use tempfile::TempDir;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::{Claims, ClusterStatus, Decision, Discovery};
+use super::{BootstrapClaimStore, ClusterStatus, Decision, Discovery};
 
 /// Far longer than anything here takes.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -49,7 +49,7 @@ impl Running {
             runtime.block_on(async {
                 let began = Instant::now();
                 let serving = loop {
-                    match Serving::start(&flags) {
+                    match RunningRegistry::start(&flags) {
                         Ok(serving) => break serving,
                         // Threads of an earlier one in this process let go of the directory a moment after its stop.
                         Err(StartError::Store(StoreError::Locked(_))) if began.elapsed() < DEADLINE => {
@@ -87,24 +87,24 @@ impl Disk {
     }
 }
 
-impl Claims for Disk {
+impl BootstrapClaimStore for Disk {
     type Error = std::convert::Infallible;
 
-    async fn unconfirmed(&self) -> Option<Uuid> {
+    async fn load_claim(&self) -> Option<Uuid> {
         *self.0.lock().unwrap()
     }
 
-    async fn may_claim(&self) -> bool {
+    async fn may_claim_bootstrap(&self) -> bool {
         true
     }
 
-    async fn write_claim(&self) -> Result<Uuid, Self::Error> {
+    async fn create_claim(&self) -> Result<Uuid, Self::Error> {
         let id = Uuid::new_v4();
         assert_eq!(self.0.lock().unwrap().replace(id), None, "a claim was standing");
         Ok(id)
     }
 
-    async fn drop_claim(&self) -> Result<(), Self::Error> {
+    async fn delete_claim(&self) -> Result<(), Self::Error> {
         assert!(self.0.lock().unwrap().take().is_some(), "there was no claim");
         Ok(())
     }
@@ -130,7 +130,7 @@ fn node(n: u128, registries: &[&Running], expect: u32) -> Discovery {
 }
 
 async fn settled(node: &Discovery, disk: &Disk) -> Decision {
-    timeout(DEADLINE, node.decide(disk)).await.expect("settles").unwrap()
+    timeout(DEADLINE, node.decide_bootstrap_or_join(disk)).await.expect("settles").unwrap()
 }
 
 fn id_of(settled: &Decision) -> Uuid {
@@ -140,7 +140,7 @@ fn id_of(settled: &Decision) -> Uuid {
 }
 
 async fn until(node: &Discovery, what: impl Fn(&super::DiscoveryState) -> bool) {
-    timeout(DEADLINE, node.state().wait_for(what)).await.expect("comes about").unwrap();
+    timeout(DEADLINE, node.subscribe_state().wait_for(what)).await.expect("comes about").unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -154,10 +154,10 @@ async fn of_three_that_start_one_bootstraps_and_two_join() {
     assert!(matches!(a, Decision::Bootstrap { .. }), "{a:?}");
     assert!(matches!(b, Decision::Join { .. }) && matches!(c, Decision::Join { .. }), "{b:?} {c:?}");
     assert!(id_of(&a) == id_of(&b) && id_of(&b) == id_of(&c));
-    assert_eq!(disks[0].unconfirmed().await, Some(id_of(&a)), "until the cluster stands");
-    nodes[0].update(|said| said.cluster_id = Some(id_of(&a)));
+    assert_eq!(disks[0].load_claim().await, Some(id_of(&a)), "until the cluster stands");
+    nodes[0].update_registration(|said| said.cluster_id = Some(id_of(&a)));
     until(&nodes[1], |state| state.seeds.first().is_some_and(|seed| seed.cluster_id == Some(id_of(&a)))).await;
-    nodes[2].leave().await;
+    nodes[2].stop_and_deregister().await;
     assert!(registry.client().nodes("muster").await.unwrap().iter().all(|node| node.id != Uuid::from_u128(3)));
 }
 
@@ -173,7 +173,7 @@ async fn a_bootstrap_node_that_comes_back_goes_on_or_joins() {
     let second = node(2, &[&registry], 1);
     let disk = Disk::claiming(Uuid::from_u128(200));
     assert_eq!(id_of(&settled(&second, &disk).await), claim);
-    assert_eq!(disk.unconfirmed().await, None);
+    assert_eq!(disk.load_claim().await, None);
 }
 
 /// Two registries in alphabetical order of their URLs.
@@ -203,8 +203,8 @@ async fn nothing_is_bootstrapped_without_the_first_registry() {
     let url = first.url.clone();
     drop(first);
     let disk = Disk::claiming(Uuid::from_u128(100));
-    assert!(timeout(Duration::from_secs(3), node.decide(&disk)).await.is_err());
-    let summary = node.state().borrow().summary();
+    assert!(timeout(Duration::from_secs(3), node.decide_bootstrap_or_join(&disk)).await.is_err());
+    let summary = node.subscribe_state().borrow().summary();
     assert!(summary.contains(&format!("waiting for registry {url}")), "{summary}");
     assert!(second.client().clusters().await.unwrap().clusters.iter().all(|cluster| cluster.record.is_none()));
     // It comes back with its port.
@@ -230,7 +230,7 @@ async fn recorders_with_different_names_for_a_registry_agree() {
             let disk = Disk::claiming(Uuid::from_u128(100 * (n as u128 + 1)));
             let settled = settled(&node, &disk).await;
             if let Decision::Bootstrap { cluster_id } = settled {
-                node.update(|said| said.cluster_id = Some(cluster_id));
+                node.update_registration(|said| said.cluster_id = Some(cluster_id));
             }
             (node, settled)
         })
@@ -250,12 +250,12 @@ async fn a_wiped_registry_learns_from_a_member_and_offers_nothing() {
     let registry = Running::start(dir.path());
     let cluster = Uuid::from_u128(100);
     let member = node(1, &[&registry], 1);
-    member.update(|said| said.cluster_id = Some(cluster));
+    member.update_registration(|said| said.cluster_id = Some(cluster));
     let newcomer = node(2, &[&registry], 1);
     until(&newcomer, |state| state.status == ClusterStatus::Cluster(cluster)).await;
     drop(registry);
-    until(&member, |state| state.responding == 0).await;
-    assert_eq!(member.state().borrow().problem(), None, "silence is no trouble");
+    until(&member, |state| state.responding_registries == 0).await;
+    assert_eq!(member.subscribe_state().borrow().cluster_conflict_message(), None, "silence is no trouble");
     for file in ["foundings", "nodes"] {
         // The first is written when it has listened for two seconds.
         let _: Result<_, _> = std::fs::remove_file(dir.path().join(file));
@@ -279,13 +279,13 @@ async fn a_node_bootstraps_once_a_person_has_the_old_record_deleted() {
     let disk = Disk::default();
     assert!(matches!(settled(&node, &disk).await, Decision::Join { cluster_id } if cluster_id == lost.cluster_id));
     drop(registry);
-    until(&node, |state| state.responding == 0).await;
-    assert_eq!(node.wait_until_gone(lost.cluster_id).now_or_never(), None, "silence says nothing");
+    until(&node, |state| state.responding_registries == 0).await;
+    assert_eq!(node.wait_until_cluster_is_gone(lost.cluster_id).now_or_never(), None, "silence says nothing");
     let registry = Running::start(dir.path());
-    until(&node, |state| state.responding == 1).await;
-    assert_eq!(node.wait_until_gone(lost.cluster_id).now_or_never(), None, "it is there still");
+    until(&node, |state| state.responding_registries == 1).await;
+    assert_eq!(node.wait_until_cluster_is_gone(lost.cluster_id).now_or_never(), None, "it is there still");
     assert!(registry.client().forget_cluster("muster").await.unwrap());
-    timeout(DEADLINE, node.wait_until_gone(lost.cluster_id)).await.expect("it is gone");
+    timeout(DEADLINE, node.wait_until_cluster_is_gone(lost.cluster_id)).await.expect("it is gone");
     let bootstrapped = settled(&node, &disk).await;
     assert!(
         matches!(bootstrapped, Decision::Bootstrap { cluster_id } if cluster_id != lost.cluster_id),
@@ -308,8 +308,8 @@ async fn a_node_goes_on_waiting_when_the_registry_loses_its_data() {
         std::fs::remove_file(dir.path().join(lost)).unwrap();
     }
     let registry = Running::start(dir.path());
-    until(&node, |state| state.status == ClusterStatus::Offered).await;
-    let mut wait_until_gone = Box::pin(node.wait_until_gone(down.cluster_id));
+    until(&node, |state| state.status == ClusterStatus::MayBootstrap).await;
+    let mut wait_until_gone = Box::pin(node.wait_until_cluster_is_gone(down.cluster_id));
     assert!(timeout(Duration::from_secs(3), &mut wait_until_gone).await.is_err(), "its members may only be down");
     assert!(!registry.client().forget_cluster("muster").await.unwrap(), "there is no record any more");
     timeout(DEADLINE, wait_until_gone).await.expect("a person gave it up");
@@ -321,14 +321,14 @@ async fn of_two_clusters_of_one_name_none_is_joined() {
     let registry = Running::start(dir.path());
     let members = [node(1, &[&registry], 1), node(2, &[&registry], 1)];
     for (member, cluster) in members.iter().zip([100, 200]) {
-        member.update(|said| said.cluster_id = Some(Uuid::from_u128(cluster)));
+        member.update_registration(|said| said.cluster_id = Some(Uuid::from_u128(cluster)));
     }
     let newcomer = node(3, &[&registry], 1);
     until(&newcomer, |state| matches!(state.status, ClusterStatus::Conflict(_))).await;
-    let problem = newcomer.state().borrow().problem().unwrap();
+    let problem = newcomer.subscribe_state().borrow().cluster_conflict_message().unwrap();
     assert!(problem.contains(&Uuid::from_u128(100).to_string()), "{problem}");
-    until(&members[0], |state| state.problem().is_some()).await;
+    until(&members[0], |state| state.cluster_conflict_message().is_some()).await;
     // Once the nodes of one have gone, the other is joined.
-    members[1].leave().await;
+    members[1].stop_and_deregister().await;
     assert_eq!(id_of(&settled(&newcomer, &Disk::default()).await), Uuid::from_u128(100));
 }

@@ -51,9 +51,9 @@ pub enum Rights<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[allow(missing_docs, reason = "the messages document the variants")]
 pub enum AccessError {
-    #[error("this cluster has users; send a name and a password, or a token")]
+    #[error("authentication required; send a user name and password, or a token")]
     Anonymous,
-    #[error("the name, the password or the token is wrong, or the token has expired")]
+    #[error("authentication failed: wrong user name or password, or invalid or expired token")]
     Unproven,
     #[error("the certificate's common name is not a user")]
     UnknownCertificate,
@@ -92,18 +92,18 @@ impl Author {
     }
 }
 
-/// The keys and leases that a write needs permission for. For a transaction, both branches count.
+/// The keys and leases that a write needs permission for. A transaction needs the permissions of both branches.
 #[derive(Debug, Default)]
-pub struct Needs {
+pub struct RequiredPermissions {
     keys: Vec<(Access, Keys)>,
     /// The author must be allowed to write all keys of these leases.
     pub leases: BTreeSet<LeaseId>,
 }
 
-impl Needs {
+impl RequiredPermissions {
     /// Returns the permissions that `operation` needs, or `None` if it requires the role `root`. A conditional write
     /// also needs read permission for its key.
-    pub fn of(operation: &Operation) -> Option<Self> {
+    pub fn for_operation(operation: &Operation) -> Option<Self> {
         let mut needs = Self::default();
         let access =
             |condition: &Condition| if *condition == Condition::Always { Access::Write } else { Access::ReadWrite };

@@ -20,8 +20,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use crate::model::Keys;
 use crate::model::kv::keys::Span;
 
-/// The size limit for all users and roles together, because every change rewrites all of them. The limit allows about
-/// 5,000 of each.
+/// The limit on the encoded size of all users and roles, enough for about 5,000 of each. The size is limited because
+/// every change rewrites the whole `Users` record.
 const MAX_BYTES: usize = 1 << 20;
 /// The longest name of a user or a role, in bytes.
 const MAX_NAME: usize = 255;
@@ -59,7 +59,7 @@ pub struct Secrets {
     pub signer: [u8; 32],
 }
 
-/// The right to use some keys.
+/// Grants read or write access to a range of keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Permission {
     /// Whether it allows reads, writes or both.
@@ -103,11 +103,11 @@ pub enum UserChange {
 pub enum UserError {
     #[error("the name of a user or a role must be 1 to {MAX_NAME} bytes long")]
     InvalidName,
-    #[error("there is no such user")]
+    #[error("user not found")]
     NoUser,
     #[error("this user already exists")]
     UserExists,
-    #[error("there is no such role")]
+    #[error("role not found")]
     NoRole,
     #[error("this role already exists")]
     RoleExists,
@@ -115,17 +115,17 @@ pub enum UserError {
     RoleNotGranted,
     #[error("the role has no permission for exactly these keys")]
     PermissionNotGranted,
-    #[error("the permission covers no key")]
+    #[error("invalid permission: the key range is empty")]
     NoKeys,
-    #[error("the user `root` must exist first")]
+    #[error("cannot enable authentication: create the user `root` first")]
     NoRootUser,
-    #[error("the user `root` must have the role `root` first")]
+    #[error("cannot enable authentication: grant the role `root` to the user `root` first")]
     NoRootRole,
     #[error("the user `root` and its role cannot be removed while authentication is enabled")]
     RootMustStay,
     #[error("users and roles are limited to 1 MiB in total")]
     TooMany,
-    #[error("a cluster with --secret always needs a user")]
+    #[error("cannot disable authentication on a cluster that uses --secret")]
     RequiredBySecret,
 }
 
@@ -134,7 +134,7 @@ impl Users {
     ///
     /// # Errors
     /// Returns the error of the first invalid change, or [`UserError::TooMany`] if the result is too large.
-    pub fn changed(mut self, changes: &[UserChange]) -> Result<Self, UserError> {
+    pub fn apply_changes(mut self, changes: &[UserChange]) -> Result<Self, UserError> {
         changes.iter().try_for_each(|change| self.apply_change(change.clone()))?;
         self.changes += 1;
         match postcard::to_stdvec(&self) {
@@ -190,10 +190,10 @@ impl Users {
                     user.roles.retain(|role| *role != name);
                 }
             }
-            Allow(_, Permission { keys, .. }) if Span::of(&keys).is_empty() => return Err(UserError::NoKeys),
+            Allow(_, Permission { keys, .. }) if Span::from_keys(&keys).is_empty() => return Err(UserError::NoKeys),
             Allow(role, permission) => {
                 let all = self.roles.get_mut(&role).ok_or(UserError::NoRole)?;
-                match all.iter_mut().find(|old| old.is_for(permission.space, &permission.keys)) {
+                match all.iter_mut().find(|old| old.has_scope(permission.space, &permission.keys)) {
                     Some(old) => old.access = permission.access,
                     None => all.push(permission),
                 }
@@ -201,7 +201,9 @@ impl Users {
             }
             Disallow(role, space, keys) => {
                 let all = self.roles.get_mut(&role).ok_or(UserError::NoRole)?;
-                all.remove(all.iter().position(|old| old.is_for(space, &keys)).ok_or(UserError::PermissionNotGranted)?);
+                all.remove(
+                    all.iter().position(|old| old.has_scope(space, &keys)).ok_or(UserError::PermissionNotGranted)?,
+                );
             }
         }
         Ok(())
@@ -222,7 +224,7 @@ impl Users {
     }
 
     /// Returns the keys of each permission that gives a user this access.
-    pub fn granted(&self, user: &str, access: Access, space: KeyspaceKind) -> impl Iterator<Item = &Keys> {
+    pub fn granted_key_ranges(&self, user: &str, access: Access, space: KeyspaceKind) -> impl Iterator<Item = &Keys> {
         let roles = self.users.get(user).into_iter().flat_map(|user| &user.roles);
         let all = roles.filter_map(|role| self.roles.get(role)).flatten().filter(move |given| given.space == space);
         all.filter(move |given| given.access == access || given.access == Access::ReadWrite).map(|given| &given.keys)
@@ -231,7 +233,8 @@ impl Users {
     /// Returns whether a user's permissions together cover `wanted`.
     pub fn allows(&self, user: &str, wanted: &Permission) -> bool {
         let covers = |access| {
-            Span::of(&wanted.keys).lies_within(self.granted(user, access, wanted.space).map(Span::of).collect())
+            Span::from_keys(&wanted.keys)
+                .is_covered_by(self.granted_key_ranges(user, access, wanted.space).map(Span::from_keys).collect())
         };
         self.is_root(user)
             || match wanted.access {
@@ -242,16 +245,16 @@ impl Users {
 }
 
 impl Permission {
-    fn is_for(&self, space: KeyspaceKind, keys: &Keys) -> bool {
-        self.space == space && Span::of(&self.keys) == Span::of(keys)
+    fn has_scope(&self, space: KeyspaceKind, keys: &Keys) -> bool {
+        self.space == space && Span::from_keys(&self.keys) == Span::from_keys(keys)
     }
 
     /// Returns the permission as Muster's API shows it.
     pub fn to_json(&self) -> json::Permission {
-        let keys = match (&self.keys, Span::of(&self.keys)) {
+        let keys = match (&self.keys, Span::from_keys(&self.keys)) {
             (Keys::One(key), _) => Scope::Key(key.clone().into()),
-            (_, all) if all == Span::of(&Keys::ALL) => Scope::Prefix(Bytes::new().into()),
-            (_, span) if span == Span::of(&Keys::Prefix(span.start.clone())) => Scope::Prefix(span.start.into()),
+            (_, all) if all == Span::from_keys(&Keys::ALL) => Scope::Prefix(Bytes::new().into()),
+            (_, span) if span == Span::from_keys(&Keys::Prefix(span.start.clone())) => Scope::Prefix(span.start.into()),
             (_, Span { start, end }) => Scope::Range { start: start.into(), end: end.map(Into::into) },
         };
         json::Permission { access: self.access, keys, keyspace: self.space }
@@ -270,7 +273,7 @@ impl Secrets {
 }
 
 /// Returns whether checking a password against this hash would be slow enough to delay all other logins.
-pub fn is_too_costly(hash: &str) -> bool {
+pub fn exceeds_max_bcrypt_cost(hash: &str) -> bool {
     hash.parse::<bcrypt::HashParts>().is_ok_and(|parts| parts.get_cost() > MAX_COST)
 }
 
@@ -280,7 +283,7 @@ pub fn fingerprint(signer: &[u8; 32]) -> u64 {
     xxh3_64(signer)
 }
 
-/// Omits the secrets.
+/// Prints only the type name, so that the password hash and signing key never appear in logs.
 impl fmt::Debug for Secrets {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Secrets")
@@ -337,7 +340,7 @@ mod tests {
             let one = longer(&[Vec::new()]);
             let all = [longer(&longer(&one)), longer(&one), one].concat();
             let expected = all.iter().all(|key| !wanted.contains(key) || given.iter().any(|keys| keys.contains(key)));
-            prop_assert_eq!(Span::of(&wanted).lies_within(given.iter().map(Span::of).collect()), expected);
+            prop_assert_eq!(Span::from_keys(&wanted).is_covered_by(given.iter().map(Span::from_keys).collect()), expected);
         }
     }
 }

@@ -12,17 +12,17 @@ pub struct Cursor {
     /// The revision.
     pub revision: u64,
     /// The zero-based index of the event within its revision.
-    pub nth: u64,
+    pub index: u64,
 }
 
 impl Cursor {
     /// Returns the position of the first event of a revision.
-    pub fn at(revision: u64) -> Self {
-        Self { revision, nth: 0 }
+    pub fn start_of_revision(revision: u64) -> Self {
+        Self { revision, index: 0 }
     }
 
     /// Returns the last revision whose events all precede this position.
-    pub fn completed(self) -> u64 {
+    pub fn last_complete_revision(self) -> u64 {
         self.revision.saturating_sub(1)
     }
 }

@@ -1,7 +1,7 @@
 //! The keys that a read, a delete, a condition or a watch covers.
 
 use bytes::Bytes;
-use muster_etcd_wire::messages::prefix_end;
+use muster_etcd_wire::messages::range_end_for_prefix;
 use serde::{Deserialize, Serialize};
 
 /// The smallest possible key. It is a single zero byte, because keys cannot be empty.
@@ -46,7 +46,9 @@ impl Keys {
     pub fn common_prefix(&self) -> Bytes {
         match self {
             Self::One(prefix) | Self::Prefix(prefix) => prefix.clone(),
-            Self::Range { start, .. } if Span::of(self) == Span::of(&Self::Prefix(start.clone())) => start.clone(),
+            Self::Range { start, .. } if Span::from_keys(self) == Span::from_keys(&Self::Prefix(start.clone())) => {
+                start.clone()
+            }
             Self::Range { start, end } => {
                 start.slice(..start.iter().zip(end.iter().flatten()).take_while(|(a, b)| a == b).count())
             }
@@ -55,7 +57,8 @@ impl Keys {
 
     /// Returns whether the set is a range that cannot be expressed as a prefix.
     pub fn is_arbitrary_range(&self) -> bool {
-        matches!(self, Self::Range { .. }) && Span::of(self) != Span::of(&Self::Prefix(self.common_prefix()))
+        matches!(self, Self::Range { .. })
+            && Span::from_keys(self) != Span::from_keys(&Self::Prefix(self.common_prefix()))
     }
 
     /// Returns the size of the bounds in bytes.
@@ -78,10 +81,10 @@ pub struct Span {
 
 impl Span {
     /// Returns the span that covers these keys.
-    pub fn of(keys: &Keys) -> Self {
+    pub fn from_keys(keys: &Keys) -> Self {
         let end = match keys {
             Keys::One(key) => Some([key, &[0][..]].concat().into()),
-            Keys::Prefix(prefix) => Some(prefix_end(prefix)).filter(|end| *end != FIRST_KEY),
+            Keys::Prefix(prefix) => Some(range_end_for_prefix(prefix)).filter(|end| *end != FIRST_KEY),
             Keys::Range { end, .. } => end.clone(),
         };
         Self { start: keys.start().clone().max(FIRST_KEY), end }
@@ -93,7 +96,7 @@ impl Span {
     }
 
     /// Returns whether the union of `spans` covers this span.
-    pub fn lies_within(mut self, mut spans: Vec<Self>) -> bool {
+    pub fn is_covered_by(mut self, mut spans: Vec<Self>) -> bool {
         spans.sort();
         for span in spans {
             if span.start <= self.start {
@@ -111,8 +114,8 @@ pub struct KeySet(Vec<Span>);
 
 impl KeySet {
     /// Returns the union of these keys.
-    pub fn of<'a>(parts: impl IntoIterator<Item = &'a Keys>) -> Self {
-        let mut parts: Vec<Span> = parts.into_iter().map(Span::of).filter(|span| !span.is_empty()).collect();
+    pub fn union_of<'a>(parts: impl IntoIterator<Item = &'a Keys>) -> Self {
+        let mut parts: Vec<Span> = parts.into_iter().map(Span::from_keys).filter(|span| !span.is_empty()).collect();
         parts.sort();
         let mut spans: Vec<Span> = Vec::new();
         for part in parts {
@@ -125,8 +128,8 @@ impl KeySet {
     }
 
     /// Returns the part of the set that lies within `keys`.
-    pub fn within(self, keys: &Keys) -> Self {
-        let bounds = Span::of(keys);
+    pub fn intersect(self, keys: &Keys) -> Self {
+        let bounds = Span::from_keys(keys);
         let clip = |Span { start, end }| Span {
             start: start.max(bounds.start.clone()),
             end: end.into_iter().chain(bounds.end.clone()).min(),
@@ -169,7 +172,7 @@ mod tests {
     proptest! {
         #[test]
         fn a_set_has_each_of_its_keys_once(parts in prop::collection::vec(keys(), 0..5), bounds in keys(), key in key()) {
-            let set = KeySet::of(&parts).within(&bounds);
+            let set = KeySet::union_of(&parts).intersect(&bounds);
             let expected = bounds.contains(&key) && parts.iter().any(|part| part.contains(&key));
             prop_assert_eq!(set.contains(&key), expected);
             prop_assert_eq!(set.ranges().filter(|range| range.contains(&key)).count(), usize::from(expected));

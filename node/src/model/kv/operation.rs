@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::model::auth::users::UserError;
 use crate::model::{AccessError, Keys, LeaseId, Step, Txn};
 
-/// The most bytes of stored values that applying one write may read. The same limit applies separately to the key
-/// ranges in its conditions. The limit exists because all other writes wait in the meantime, on every replica. The
-/// disk's reserve is large enough for a copy of this size.
+/// Limits how many bytes of stored values a replica may read while applying one write, because applying a write blocks
+/// all other writes. Key ranges scanned by the write's conditions have a separate limit of the same size. Nodes reserve
+/// enough disk space to copy this many bytes.
 pub const MAX_STORED_BYTES: usize = 16 << 20;
 
 /// The stored data that applying an operation may read, in either branch of a transaction. Even a small operation can
@@ -34,7 +34,7 @@ impl<'a> StoredReads<'a> {
     }
 
     /// Returns the keys whose values count against [`MAX_STORED_BYTES`].
-    pub fn values(&self) -> impl Iterator<Item = &'a Bytes> {
+    pub fn value_keys(&self) -> impl Iterator<Item = &'a Bytes> {
         self.copied.iter().chain(&self.compared).copied()
     }
 
@@ -71,7 +71,7 @@ pub enum Operation {
     Delete(Bytes, Condition),
     /// Removes every key with this prefix. An empty prefix removes all keys.
     DeletePrefix(Bytes),
-    /// Runs a transaction, which must have passed [`Txn::check`].
+    /// Runs a transaction, which must have passed [`Txn::validate`].
     Txn(Arc<Txn>),
     /// Creates a lease.
     Grant {
@@ -132,22 +132,23 @@ impl From<Put> for Operation {
 }
 
 impl Operation {
-    /// Returns the first keys that the operation names, and whether the operation writes or only reads.
-    pub fn first_keys(&self) -> Option<(Access, Keys)> {
+    /// Returns whether the operation reads or writes, and its first key or range. Used to label the request in
+    /// statistics and in the slow request log.
+    pub fn access_and_first_keys(&self) -> Option<(Access, Keys)> {
         Some(match self {
             Self::Put(Put { key, .. }, _) | Self::Delete(key, _) => (Access::Write, Keys::One(key.clone())),
             Self::DeletePrefix(prefix) => (Access::Write, Keys::Prefix(prefix.clone())),
-            Self::Txn(txn) => (if txn.only_reads() { Access::Read } else { Access::Write }, txn.first_keys()?),
+            Self::Txn(txn) => (if txn.is_read_only() { Access::Read } else { Access::Write }, txn.first_keys()?),
             Self::Grant { .. } | Self::Revoke(_) | Self::Compact(_) => return None,
         })
     }
 
-    /// Returns whether the operation is refused on a full disk. Deletes and compactions are not, because they free
-    /// space.
-    pub fn needs_space(&self) -> bool {
+    /// Returns whether the operation is refused on a full disk. Deletes and compactions are always allowed, because
+    /// they free space.
+    pub fn needs_disk_space(&self) -> bool {
         match self {
             Self::Put(..) | Self::Grant { .. } => true,
-            Self::Txn(txn) => txn.any(&|step| matches!(step, Step::Put(_))),
+            Self::Txn(txn) => txn.any_step(&|step| matches!(step, Step::Put(_))),
             Self::Delete(..) | Self::DeletePrefix(_) | Self::Revoke(_) | Self::Compact(_) => false,
         }
     }
@@ -164,11 +165,11 @@ impl Operation {
     }
 
     /// Returns whether applying the operation may take much longer than its size suggests.
-    pub fn may_take_long(&self) -> bool {
+    pub fn may_be_slow_to_apply(&self) -> bool {
         let deletes_a_range = |step: &Step| matches!(step, Step::Delete(keys) if !matches!(keys, Keys::One(_)));
         match self {
             Self::DeletePrefix(_) | Self::Revoke(_) | Self::Compact(_) => true,
-            Self::Txn(txn) => txn.any(&deletes_a_range) || !self.stored_reads().is_empty(),
+            Self::Txn(txn) => txn.any_step(&deletes_a_range) || !self.stored_reads().is_empty(),
             // A put without a value copies the stored value, which may be large.
             Self::Put(put, _) => put.value.is_none(),
             Self::Delete(..) | Self::Grant { .. } => false,
@@ -195,7 +196,7 @@ pub enum Condition {
 impl Condition {
     /// Returns whether the condition holds for a key with the modify revision `current`, which is `None` for an absent
     /// key.
-    pub fn holds(&self, current: Option<u64>) -> bool {
+    pub fn is_satisfied_by(&self, current: Option<u64>) -> bool {
         match self {
             Self::Always => true,
             Self::Exists => current.is_some(),
@@ -249,14 +250,14 @@ pub enum Outcome {
         /// The key's modify revision, if the key exists.
         current: Option<u64>,
     },
-    /// The idempotency key or sequence number was already used by a different request, or by a request that the client
-    /// has settled; nothing changed.
+    /// The idempotency key or sequence number was already used by a different request, or the client has already
+    /// declared that it will not retry this write; nothing changed.
     IdempotencyMismatch,
     /// A transaction was applied. The results of its reads are obtained from the history.
     Txn {
         /// The revision of this write.
         revision: u64,
-        /// The branches that the transaction took; see [`Txn::choose`].
+        /// The branches that the transaction took; see [`Txn::choose_branches`].
         path: Vec<bool>,
         /// For each step that ran, the number of keys that it replaced or deleted.
         existed: Vec<u64>,
@@ -273,13 +274,13 @@ pub enum Outcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {
     /// The lease does not exist.
-    #[error("there is no lease {0}: it has expired, was revoked, or was never granted")]
+    #[error("lease {0} not found: it has expired, was revoked, or was never granted")]
     NoLease(LeaseId),
     /// A lease with this id exists.
     #[error("the lease {0} already exists")]
     LeaseExists(LeaseId),
     /// The put asks to reuse the key's current value or lease, but the key does not exist.
-    #[error("there is no such key")]
+    #[error("key not found")]
     NoKey,
     /// The history no longer has the revision.
     #[error("the history no longer has this revision; the oldest one that is available is {oldest}")]
@@ -295,8 +296,8 @@ pub enum Rejection {
     },
     /// The write would read more than [`MAX_STORED_BYTES`].
     #[error(
-        "a transaction that writes may cover 16 MiB of stored data with conditions on ranges, and 16 MiB with \
-         `ignore_value` and with < or > on values; split it, or use longer prefixes"
+        "transaction reads too much stored data: the limit is 16 MiB for range conditions, and 16 MiB for \
+         `ignore_value` puts and < or > value comparisons; split it, or use longer prefixes"
     )]
     TooManyKeys,
     /// The lease was created for the TTL of a single key.

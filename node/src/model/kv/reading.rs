@@ -21,7 +21,7 @@ pub struct Freshness {
 }
 
 impl Freshness {
-    /// The read includes every earlier write.
+    /// Requests a linearizable read, which reflects every previously acknowledged write.
     pub const LINEARIZABLE: Self = Self { linearizable: true, max_staleness: None, min_revision: None };
 }
 
@@ -36,8 +36,8 @@ pub struct Versioned {
     pub create_revision: u64,
     /// The revision that last modified the key.
     pub modify_revision: u64,
-    /// The number of writes to the key since it was created, starting at 1. All writes from before the history was
-    /// enabled count as one.
+    /// The number of writes to the key since it was created, starting at 1. All writes made before the cluster began to
+    /// record history count as a single write.
     pub version: u64,
     /// The lease that the key is attached to.
     pub lease: Option<LeaseId>,
@@ -45,14 +45,14 @@ pub struct Versioned {
 
 /// The result of a read, and how fresh it is.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reading<T> {
+pub struct ReadResult<T> {
     /// The data.
     pub data: T,
     /// The last revision that this node had applied.
     pub revision: u64,
     /// An upper bound on how stale the data is, if one is known.
     pub staleness: Option<Duration>,
-    /// The leader as this node knows it.
+    /// The current leader, if this node knows of one.
     pub leader: Option<Uuid>,
 }
 
@@ -91,7 +91,7 @@ pub struct Page {
 
 impl Page {
     /// Returns the `start_after` of the next page, if there is one.
-    pub fn next(&self) -> Option<Bytes> {
+    pub fn next_start_after(&self) -> Option<Bytes> {
         if !self.more {
             return None;
         }

@@ -13,11 +13,11 @@ use muster_api::time::Time;
 pub enum UnknownTime {
     #[error("this time is in the future")]
     Future,
-    #[error("this time is before the history, which only has times after {0}")]
+    #[error("this time is before the history begins; use a time after {0}")]
     TooEarly(Time),
     #[error("this time is ambiguous, because the leader's clock jumped backwards past it; use a revision")]
     Ambiguous,
-    #[error("the history has no times yet, because releases before 3.8 did not record them; use a revision")]
+    #[error("the history has no timestamps yet (releases before 3.8 did not record them); use a revision")]
     NoTimes,
 }
 
@@ -34,8 +34,9 @@ impl TimeSearch {
         Self { wanted, result: Err(UnknownTime::NoTimes) }
     }
 
-    /// Records that the store was at `revision` during `second`. Call it for the newest revision first.
-    pub fn note(&mut self, second: u64, revision: u64) {
+    /// Records that the store was at `revision` during `second`. Calls must be ordered from the newest revision to the
+    /// oldest.
+    pub fn record_revision_time(&mut self, second: u64, revision: u64) {
         let is_earlier = second < self.wanted;
         self.result = match (self.result, is_earlier) {
             (Ok(found), true) => Ok(found),
@@ -45,7 +46,7 @@ impl TimeSearch {
         };
     }
 
-    /// Returns the result of the search. Call this after passing all recorded times to [`Self::note`].
+    /// Returns the result of the search. Call this after passing all recorded times to [`Self::record_revision_time`].
     pub fn finish(self) -> Result<u64, UnknownTime> {
         self.result
     }
@@ -57,7 +58,7 @@ mod tests {
 
     fn find(wanted: u64, facts: &[(u64, u64)]) -> Result<u64, UnknownTime> {
         let mut search = TimeSearch::new(wanted);
-        facts.iter().rev().for_each(|(second, revision)| search.note(*second, *revision));
+        facts.iter().rev().for_each(|(second, revision)| search.record_revision_time(*second, *revision));
         search.finish()
     }
 

@@ -1,8 +1,8 @@
-//! How the state recognizes a retried write of a session (see [`muster_api::session`]).
+//! How the state machine recognizes a retried write of a session (see [`muster_api::session`]).
 //!
 //! A write is *settled* once its client has declared that it will not retry the write. The state machine only stores
-//! the outcomes of unsettled writes, which are a few per client instead of ten minutes' worth. Each node also opens its
-//! own session for writes that arrive without one.
+//! the outcomes of unsettled writes, so it keeps only a few outcomes per client, whereas idempotency keys are kept for
+//! ten minutes. Each node also opens its own session, for writes that arrive without a session.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use super::idempotency::RETRY_WINDOW_MS;
 use crate::model::kv::operation::Outcome;
 
-/// The maximum number of open sessions, which take about 50 MB on each node. Further clients fall back to idempotency
-/// keys, which are stored on disk. All replicas must agree on this limit, so changing it requires a new cluster
-/// version.
+/// The maximum number of open sessions. This many sessions take about 50 MB of memory on each node. Further clients
+/// fall back to idempotency keys, which are stored on disk. All replicas must agree on this limit, so changing it
+/// requires a new cluster version.
 pub const MAX_SESSIONS: usize = 1 << 16;
 
 /// The owner of a session. New variants go at the end.
@@ -33,9 +33,9 @@ pub enum SessionOwner {
 
 impl SessionOwner {
     /// Returns whether this owner may open another session. `own` is the number of sessions that the owner has, and
-    /// `all` is the total. A user must leave as many sessions available as it has open, so one user gets at most half
-    /// of [`MAX_SESSIONS`], and the next user half of the remainder.
-    pub fn has_room(&self, own: usize, all: usize) -> bool {
+    /// `all` is the total. A user may open a session only while more sessions are free than the user already has. So
+    /// one user gets at most half of [`MAX_SESSIONS`], and the next user half of the remainder.
+    pub fn can_open_session(&self, own: usize, all: usize) -> bool {
         let free = MAX_SESSIONS.saturating_sub(all);
         match self {
             Self::Node => true,
@@ -72,7 +72,7 @@ pub enum RetryStatus {
     /// The write was applied with this outcome.
     Applied(Outcome),
     /// A different request was applied with the same number.
-    Taken,
+    UsedByOtherRequest,
     /// The client has declared that it will not retry the write, so the outcome was discarded. The write must not be
     /// applied (again).
     Settled,
@@ -82,7 +82,9 @@ impl SessionOutcomes {
     /// Looks up whether a write has been applied before.
     pub fn retry_status(&self, id: WriteId, digest: Option<u64>) -> RetryStatus {
         match self.outcomes.get(&id.number) {
-            Some(first) if first.digest.zip(digest).is_some_and(|(first, now)| first != now) => RetryStatus::Taken,
+            Some(first) if first.digest.zip(digest).is_some_and(|(first, now)| first != now) => {
+                RetryStatus::UsedByOtherRequest
+            }
             Some(first) => RetryStatus::Applied(first.outcome.clone()),
             None if id.number < self.settled_below => RetryStatus::Settled,
             None => RetryStatus::New,
@@ -91,7 +93,7 @@ impl SessionOutcomes {
 
     /// Stores the outcome of a write, and discards the outcomes of the writes below `id.settled_below`, which the
     /// client will not retry.
-    pub fn remember(&mut self, id: WriteId, write: SessionWrite, now_ms: u64) {
+    pub fn record_outcome(&mut self, id: WriteId, write: SessionWrite, now_ms: u64) {
         self.log_time_ms = self.log_time_ms.max(now_ms);
         self.settled_below = self.settled_below.max(id.settled_below);
         self.outcomes.insert(id.number, write);
@@ -102,8 +104,8 @@ impl SessionOutcomes {
         }
     }
 
-    /// Merges outcomes that were loaded from disk. The parts may arrive in any order.
-    pub fn restore(
+    /// Merges outcomes that were loaded from disk. A session's stored rows may be merged in any order.
+    pub fn merge_stored_outcomes(
         &mut self,
         settled_below: u64,
         log_time_ms: u64,
@@ -155,24 +157,24 @@ mod tests {
     #[test]
     fn a_write_is_applied_once_and_never_after_it_is_settled() {
         let mut session = SessionOutcomes::default();
-        session.remember(write(1, 1), applied(10), 0);
-        session.remember(write(3, 1), applied(11), 0);
+        session.record_outcome(write(1, 1), applied(10), 0);
+        session.record_outcome(write(3, 1), applied(11), 0);
         assert_eq!(session.retry_status(write(1, 1), None), RetryStatus::Applied(outcome(10)));
         assert_eq!(session.retry_status(write(2, 1), None), RetryStatus::New, "write 3 overtook it");
-        session.remember(write(4, 3), applied(12), 0);
+        session.record_outcome(write(4, 3), applied(12), 0);
         assert_eq!(session.retry_status(write(1, 1), None), RetryStatus::Settled);
         assert_eq!(session.retry_status(write(2, 1), None), RetryStatus::Settled, "it may have been applied");
         assert_eq!(session.retry_status(write(3, 1), None), RetryStatus::Applied(outcome(11)));
         // An older proposal with a lower limit brings nothing back.
-        session.remember(write(5, 1), applied(13), 0);
+        session.record_outcome(write(5, 1), applied(13), 0);
         assert_eq!(session.retry_status(write(2, 1), None), RetryStatus::Settled);
     }
 
     #[test]
     fn it_is_forgotten_ten_minutes_after_its_last_write() {
         let mut session = SessionOutcomes::default();
-        session.remember(write(1, 1), applied(1), 5_000);
-        session.remember(write(2, 1), applied(1), 4_000);
+        session.record_outcome(write(1, 1), applied(1), 5_000);
+        session.record_outcome(write(2, 1), applied(1), 4_000);
         assert!(!session.is_expired(5_000 + RETRY_WINDOW_MS - 1));
         assert!(session.is_expired(5_000 + RETRY_WINDOW_MS));
         assert!(!session.is_expired(0));

@@ -39,8 +39,8 @@ mod tests;
 /// How many requests may be queued for one peer. The connection's task buffers up to the same number again. Additional
 /// requests are refused immediately.
 const QUEUE: usize = 1024;
-/// How many requests of one peer are served concurrently. At this limit, the server stops reading until one of them is
-/// done.
+/// How many requests of one peer are served concurrently. At this limit, the server stops reading until a request
+/// completes.
 const MAX_CONCURRENT: usize = 1024;
 /// A connection is closed when no response has arrived, or a write has made no progress, for this long. TCP itself
 /// would take many minutes to notice.
@@ -48,17 +48,17 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The most concurrent connection attempts to one peer. Overlapping attempts help because TCP waits a second before it
 /// retransmits a lost SYN, whereas a new attempt sends one immediately.
 const MAX_DIALS: usize = 4;
-/// The interval between two dials, in heartbeats. It covers several LAN round trips, and is short enough to reach a
-/// returning peer within an election.
+/// The delay between two overlapping connection attempts, in heartbeat intervals. The delay covers several LAN round
+/// trips, but is short enough to reach a restarted peer before an election ends.
 const REDIAL_HEARTBEATS: u32 = 4;
 /// Frames are coalesced into one write up to this size. Under load, the system call costs more than the request itself.
 const COALESCE_BYTES: usize = 8 * 1024;
 /// The frame number that is reserved for the client's keepalive pings. Responses with this number are ignored.
-const PING: u64 = u64::MAX;
+const PING_FRAME_NUMBER: u64 = u64::MAX;
 /// Requests above this size use a separate connection, so that they don't delay votes and reads. At 8 Mbit/s, 16 KiB
 /// take 16 ms to send, whereas a value of 1 MiB takes a second.
-const MAX_SHORT_REQUEST: usize = 16 * 1024;
-/// How long a ping waits for its response after a peer has connected.
+const MAX_SMALL_REQUEST_BYTES: usize = 16 * 1024;
+/// The timeout for the pings of [`RpcClient::ping_open_connections`].
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request of one protocol between nodes.
@@ -97,8 +97,8 @@ type Queues<Q> = BTreeMap<(Uuid, bool), mpsc::Sender<Job<Q>>>;
 struct Job<Q: Request> {
     request: Q,
     responder: Responder<Q>,
-    /// Set by the connection when it starts to send the request, or by a caller that gives up before then. Whoever sets
-    /// it first decides whether the request is sent.
+    /// Set by the connection's task when it starts to send the request, or by a caller that gives up before then.
+    /// Whoever sets the flag first decides whether the request is sent.
     claimed: Arc<AtomicBool>,
 }
 
@@ -120,7 +120,7 @@ pub(crate) enum RpcError {
     #[error("not sent: {QUEUE} requests are already queued for this peer")]
     Overloaded,
     /// The request was sent, but no response arrived. The peer may have executed the request.
-    #[error("no answer: {0}")]
+    #[error("no response: {0}")]
     Lost(#[source] TransportError),
 }
 
@@ -132,38 +132,42 @@ impl<Q: Request> RpcClient<Q> {
 
     /// Sends a request, and waits up to `timeout` for the response.
     pub(crate) async fn call(&self, peer: Uuid, request: Q, timeout: Duration) -> Result<Q::Response, RpcError> {
-        self.send(peer, request).within(timeout).await
+        self.start_call(peer, request).wait_with_timeout(timeout).await
     }
 
     /// Sends a request without a timeout. The response may take any time, as long as the peer responds to pings.
-    pub(crate) fn send(&self, peer: Uuid, request: Q) -> Pending<Q> {
+    pub(crate) fn start_call(&self, peer: Uuid, request: Q) -> PendingResponse<Q> {
         let start = || {
             let (jobs, queue) = mpsc::channel(QUEUE);
             self.runtime.spawn(maintain_connection(self.peers.clone(), peer, self.kind, self.heartbeat, queue));
             jobs
         };
-        let queue =
-            self.queues.lock().entry((peer, request.size_hint() > MAX_SHORT_REQUEST)).or_insert_with(start).clone();
-        Pending::new(&queue, request)
+        let queue = self
+            .queues
+            .lock()
+            .entry((peer, request.size_hint() > MAX_SMALL_REQUEST_BYTES))
+            .or_insert_with(start)
+            .clone();
+        PendingResponse::new(&queue, request)
     }
 
     /// Pings `peer` on each open connection, to detect connections that are dead. Called when the peer has connected to
     /// this node: it may have restarted, and a connection to its former process looks open until a request fails.
     pub(crate) fn ping_open_connections(&self, peer: Uuid) {
         for (_, queue) in self.queues.lock().range((peer, false)..=(peer, true)) {
-            tokio::spawn(Pending::new(queue, Q::ping()).within(PING_TIMEOUT));
+            tokio::spawn(PendingResponse::new(queue, Q::ping()).wait_with_timeout(PING_TIMEOUT));
         }
     }
 }
 
 /// A future for the response to a request. If the future is dropped while the request is still queued, the request is
 /// never sent.
-pub(crate) struct Pending<Q: Request> {
+pub(crate) struct PendingResponse<Q: Request> {
     receiver: oneshot::Receiver<Result<Q::Response, RpcError>>,
     claimed: Arc<AtomicBool>,
 }
 
-impl<Q: Request> Pending<Q> {
+impl<Q: Request> PendingResponse<Q> {
     fn new(queue: &mpsc::Sender<Job<Q>>, request: Q) -> Self {
         let (responder, receiver) = oneshot::channel();
         let job = Job::new(request, responder);
@@ -174,27 +178,27 @@ impl<Q: Request> Pending<Q> {
         Self { receiver, claimed }
     }
 
-    async fn within(mut self, timeout: Duration) -> Result<Q::Response, RpcError> {
+    async fn wait_with_timeout(mut self, timeout: Duration) -> Result<Q::Response, RpcError> {
         let result = tokio::time::timeout(timeout, &mut self).await;
-        result.unwrap_or_else(|_| Err(self.give_up(TransportError::ResponseTimeout(timeout))))
+        result.unwrap_or_else(|_| Err(self.cancel_with_error(TransportError::ResponseTimeout(timeout))))
     }
 
-    /// Prevents the request from being sent. Returns false if it is too late for that.
-    pub(crate) fn withdraw(&self) -> bool {
+    /// Prevents the request from being sent. Returns false if sending has already started.
+    pub(crate) fn try_cancel(&self) -> bool {
         !self.claimed.swap(true, Ordering::AcqRel)
     }
 
-    fn give_up(&self, cause: TransportError) -> RpcError {
-        if self.withdraw() { RpcError::Unsent(ConnectError::Unreachable(cause)) } else { RpcError::Lost(cause) }
+    fn cancel_with_error(&self, cause: TransportError) -> RpcError {
+        if self.try_cancel() { RpcError::Unsent(ConnectError::Unreachable(cause)) } else { RpcError::Lost(cause) }
     }
 }
 
-impl<Q: Request> Future for Pending<Q> {
+impl<Q: Request> Future for PendingResponse<Q> {
     type Output = Result<Q::Response, RpcError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let poll = self.receiver.poll_unpin(context);
-        poll.map(|result| result.unwrap_or_else(|_| Err(self.give_up(TransportError::Closed))))
+        poll.map(|result| result.unwrap_or_else(|_| Err(self.cancel_with_error(TransportError::Closed))))
     }
 }
 
@@ -206,7 +210,7 @@ async fn maintain_connection<Q: Request>(
     heartbeat: Duration,
     mut queue: mpsc::Receiver<Job<Q>>,
 ) {
-    let dial = || dial(&peers, peer, kind, heartbeat * REDIAL_HEARTBEATS);
+    let dial = || dial_with_overlapping_attempts(&peers, peer, kind, heartbeat * REDIAL_HEARTBEATS);
     while let Some(first) = queue.recv().await {
         let mut next = match dial().await {
             Ok(stream) => Some((stream, vec![first])),
@@ -220,17 +224,18 @@ async fn maintain_connection<Q: Request>(
                 None
             }
         };
-        // Use the connection until it fails. If it is replaced, resend the idempotent requests on the new one.
+        // Use the connection until it fails. If the connection is replaced, resend the idempotent requests on the new
+        // connection.
         while let Some((stream, requests)) = next.take() {
             let (reader, writer) = stream.into_split();
-            let mut halves = Halves { reader: FrameReader::new(reader), writer };
+            let mut halves = SplitStream { reader: FrameReader::new(reader), writer };
             let mut in_flight = InFlight::new();
             let redial = || -> BoxFuture<'_, _> { Box::pin(dial()) };
-            match exchange(&mut halves, requests, &mut queue, &mut in_flight, heartbeat, redial).await {
+            match drive_connection(&mut halves, requests, &mut queue, &mut in_flight, heartbeat, redial).await {
                 Ok(None) => return,
                 Ok(Some(fresh)) => {
                     log::debug!(peer_id:% = peer; "replaced an unresponsive stream to peer {peer}");
-                    let again = take_repeatable(&mut in_flight);
+                    let again = take_repeatable_requests(&mut in_flight);
                     tokio::spawn(drain_responses(halves, in_flight));
                     next = Some((fresh, again));
                 }
@@ -243,8 +248,14 @@ async fn maintain_connection<Q: Request>(
     }
 }
 
-/// Opens a connection. Starts additional dials while the first is pending, and returns the first result.
-async fn dial(peers: &Peers, peer: Uuid, kind: u8, again: Duration) -> Result<PeerStream, ConnectError> {
+/// Opens a connection. Starts another attempt after each interval `again` while the earlier attempts are pending, and
+/// returns the first result.
+async fn dial_with_overlapping_attempts(
+    peers: &Peers,
+    peer: Uuid,
+    kind: u8,
+    again: Duration,
+) -> Result<PeerStream, ConnectError> {
     let mut dials = FuturesUnordered::new();
     loop {
         dials.push(peers.connect(peer, kind));
@@ -255,24 +266,24 @@ async fn dial(peers: &Peers, peer: Uuid, kind: u8, again: Duration) -> Result<Pe
     }
 }
 
-struct Halves<R, W> {
+struct SplitStream<R, W> {
     reader: FrameReader<R>,
     writer: W,
 }
 
-/// A request that was sent.
-struct Sent<Q: Request> {
+/// A request that was sent and is waiting for its response.
+struct SentRequest<Q: Request> {
     responder: Responder<Q>,
     /// The request itself, if it may be sent a second time.
-    again: Option<Q>,
+    request_to_resend: Option<Q>,
     at: Instant,
 }
 
-type InFlight<Q> = BTreeMap<u64, Sent<Q>>;
+type InFlight<Q> = BTreeMap<u64, SentRequest<Q>>;
 
-fn take_repeatable<Q: Request>(in_flight: &mut InFlight<Q>) -> Vec<Job<Q>> {
-    let repeatable = in_flight.extract_if(.., |_, sent| sent.again.is_some());
-    repeatable.filter_map(|(_, sent)| Some(Job::new(sent.again?, sent.responder))).collect()
+fn take_repeatable_requests<Q: Request>(in_flight: &mut InFlight<Q>) -> Vec<Job<Q>> {
+    let repeatable = in_flight.extract_if(.., |_, sent| sent.request_to_resend.is_some());
+    repeatable.filter_map(|(_, sent)| Some(Job::new(sent.request_to_resend?, sent.responder))).collect()
 }
 
 fn fail_in_flight_requests<Q: Request>(in_flight: InFlight<Q>, error: io::Error) {
@@ -291,14 +302,17 @@ fn peer_closed_error() -> io::Error {
 }
 
 /// Delivers the responses that may still arrive on a replaced connection.
-async fn drain_responses<Q: Request, R: AsyncRead + Unpin, W>(mut halves: Halves<R, W>, mut in_flight: InFlight<Q>) {
+async fn drain_responses<Q: Request, R: AsyncRead + Unpin, W>(
+    mut halves: SplitStream<R, W>,
+    mut in_flight: InFlight<Q>,
+) {
     let deadline = Instant::now() + SILENCE_TIMEOUT;
     in_flight.retain(|_, sent| !sent.responder.is_closed());
     let error = loop {
         if in_flight.is_empty() {
             return;
         }
-        match timeout_at(deadline, halves.reader.next::<Q::Response>()).await {
+        match timeout_at(deadline, halves.reader.next_frame::<Q::Response>()).await {
             Ok(Ok(Some((number, response)))) => deliver_response(&mut in_flight, number, response),
             Ok(Ok(None)) => break peer_closed_error(),
             Ok(Err(error)) => break error,
@@ -316,8 +330,8 @@ fn deliver_response<Q: Request>(in_flight: &mut InFlight<Q>, number: u64, respon
 
 /// Sends requests on one connection and delivers their responses. Returns a new connection that replaces this one, or
 /// `None` when the client has been dropped.
-async fn exchange<'d, Q, R, W, S>(
-    Halves { reader, writer }: &mut Halves<R, W>,
+async fn drive_connection<'d, Q, R, W, S>(
+    SplitStream { reader, writer }: &mut SplitStream<R, W>,
     requests: Vec<Job<Q>>,
     queue: &mut mpsc::Receiver<Job<Q>>,
     in_flight: &mut InFlight<Q>,
@@ -330,12 +344,13 @@ where
     W: AsyncWrite + Unpin,
 {
     let mut number = 0;
-    let mut lateness = Lateness::since(Instant::now());
+    let mut lateness = ResponseTimer::starting_at(Instant::now());
     let mut dialling: Option<BoxFuture<'d, Result<S, ConnectError>>> = None;
     let mut next = VecDeque::from(requests);
     let mut arrived = Vec::new();
     let mut fastest_response: Option<Duration> = None;
-    // The frames that are being sent, when sending started, and when it last made progress.
+    // `out` holds the frames that are being sent. `began` is when sending started, and `taken` is when the socket last
+    // accepted data.
     let mut out = BytesMut::new();
     let mut began = Instant::now();
     let mut taken = Instant::now();
@@ -352,11 +367,14 @@ where
                 began = Instant::now();
                 taken = Instant::now();
             }
-            frame::put(&mut out, number, &request)?;
+            frame::encode_frame(&mut out, number, &request)?;
             if in_flight.is_empty() {
-                lateness = Lateness::since(began);
+                lateness = ResponseTimer::starting_at(began);
             }
-            in_flight.insert(number, Sent { responder, again: request.is_repeatable().then_some(request), at: began });
+            in_flight.insert(
+                number,
+                SentRequest { responder, request_to_resend: request.is_repeatable().then_some(request), at: began },
+            );
             number += 1;
         }
         let sending = !out.is_empty();
@@ -366,45 +384,45 @@ where
         // Allow at least 1.5 round trips, so that the responses of a distant peer don't always count as late.
         let late_after = heartbeat.max((fastest_response.unwrap_or_default() * 3 / 2).min(PING_TIMEOUT / 2));
         tokio::select! {
-            // Check for responses first. After this process was paused, they may have arrived although their timeout
-            // has expired.
+            // Check for responses first. If this process was paused, responses may be waiting in the socket even though
+            // their timeout has expired.
             biased;
-            response = reader.next::<Q::Response>() => match response? {
+            response = reader.next_frame::<Q::Response>() => match response? {
                 Some((number, response)) => {
-                    lateness = Lateness::since(Instant::now());
+                    lateness = ResponseTimer::starting_at(Instant::now());
                     dialling = None;
                     let took = in_flight.get(&number).map(|sent| sent.at.elapsed());
                     fastest_response = fastest_response.into_iter().chain(took).min();
                     deliver_response(in_flight, number, response);
-                    while let Some((number, response)) = reader.take()? {
+                    while let Some((number, response)) = reader.take_buffered_frame()? {
                         deliver_response(in_flight, number, response);
                     }
                 }
                 None => return Err(peer_closed_error()),
             },
-            written = writer.write(frame::next_chunk(&out)), if sending => {
+            written = writer.write(frame::next_write_chunk(&out)), if sending => {
                 match written? {
                     0 => return Err(io::ErrorKind::WriteZero.into()),
                     written => out.advance(written),
                 }
                 taken = Instant::now();
                 if out.is_empty() {
-                    frame::clear(&mut out);
+                    frame::clear_frame_buffer(&mut out);
                     // The peer could not respond while it was receiving a large request, so restart the timer.
                     if began.elapsed() > heartbeat {
-                        lateness = Lateness::since(taken);
+                        lateness = ResponseTimer::starting_at(taken);
                     }
                 }
             }
             // Give up on a connection that makes no progress in either direction.
-            () = sleep_until(taken + SILENCE_TIMEOUT), if sending => return Err(frame::stalled(SILENCE_TIMEOUT)),
+            () = sleep_until(taken + SILENCE_TIMEOUT), if sending => return Err(frame::write_stalled_error(SILENCE_TIMEOUT)),
             () = sleep_until(lateness.silent_since + SILENCE_TIMEOUT), if awaits_response => {
                 return Err(silence_timeout_error());
             }
             // A response is late: send a ping.
             () = sleep_until(lateness.silent_since + late_after), if awaits_response && !lateness.pinged => {
                 lateness.pinged = true;
-                frame::put(&mut out, PING, &Q::ping())?;
+                frame::encode_frame(&mut out, PING_FRAME_NUMBER, &Q::ping())?;
                 began = Instant::now();
                 taken = Instant::now();
             }
@@ -421,7 +439,7 @@ where
                 dialling = None;
                 match connected {
                     Ok(fresh) => return Ok(Some(fresh)),
-                    // The process at the other end is gone.
+                    // A refused connection means that the peer's process is gone, so the old connection is dead too.
                     Err(refused @ ConnectError::Refused(_)) => {
                         return Err(io::Error::new(io::ErrorKind::ConnectionReset, refused));
                     }
@@ -443,22 +461,23 @@ async fn wait_for_dial<T>(dialling: &mut Option<BoxFuture<'_, T>>) -> T {
     }
 }
 
-/// How long a connection has been waiting for a response, and what the client has done about it.
-struct Lateness {
+/// How long a connection has been waiting for a response, and whether the client has already pinged or redialed the
+/// peer.
+struct ResponseTimer {
     silent_since: Instant,
     pinged: bool,
     /// When the peer was last redialed.
     dialled: Option<Instant>,
 }
 
-impl Lateness {
-    fn since(silent_since: Instant) -> Self {
+impl ResponseTimer {
+    fn starting_at(silent_since: Instant) -> Self {
         Self { silent_since, pinged: false, dialled: None }
     }
 }
 
 /// Serves the requests of one peer until it closes the connection.
-pub(crate) async fn serve<Q, Fut>(
+pub(crate) async fn serve_requests<Q, Fut>(
     (reader, mut writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
     handle: impl Fn(Q) -> Fut,
 ) -> io::Result<()>
@@ -471,25 +490,25 @@ where
     let mut working = FuturesUnordered::new();
     loop {
         tokio::select! {
-            request = reader.next::<Q>(), if working.len() < MAX_CONCURRENT => {
+            request = reader.next_frame::<Q>(), if working.len() < MAX_CONCURRENT => {
                 let Some(first) = request? else { return Ok(()) };
                 let mut next = Some(first);
                 // Start all buffered requests, so that their responses can share one write.
                 while let Some((number, request)) = next {
                     working.push(handle(request).map(move |response| (number, response)));
-                    next = if working.len() < MAX_CONCURRENT { reader.take()? } else { None };
+                    next = if working.len() < MAX_CONCURRENT { reader.take_buffered_frame()? } else { None };
                 }
             }
             Some((number, response)) = working.next() => {
                 buffer.clear();
-                frame::put(&mut buffer, number, &response)?;
+                frame::encode_frame(&mut buffer, number, &response)?;
                 while buffer.len() < COALESCE_BYTES
                     && let Some(Some((number, response))) = working.next().now_or_never()
                 {
-                    frame::put(&mut buffer, number, &response)?;
+                    frame::encode_frame(&mut buffer, number, &response)?;
                 }
                 // The other requests make no progress until the response is written.
-                frame::write(&mut writer, &buffer, SILENCE_TIMEOUT).await?;
+                frame::write_with_stall_timeout(&mut writer, &buffer, SILENCE_TIMEOUT).await?;
             }
         }
     }

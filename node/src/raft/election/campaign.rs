@@ -1,16 +1,17 @@
 //! Decides when this node campaigns, using the bully election of the cluster library. Only the Raft vote decides which
 //! node becomes the leader.
 //!
-//! This driver feeds the election core with what the node observes: entries and heartbeats, gossip about the leader,
-//! broken connections, and which voters are reachable. The core decides when to campaign. openraft then runs the
-//! campaign, starting with a pre-vote, so that a node that cannot win does not disturb the cluster.
+//! This driver feeds the election state machine ([`Election`]) with what the node observes: entries and heartbeats,
+//! gossip about the leader, broken connections, and which voters are reachable. The state machine decides when to
+//! campaign. openraft then runs the campaign, starting with a pre-vote, so that a node that cannot win does not disturb
+//! the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use muster_cluster::election::{Activity, Config, Election, Freshness, Input, Message, Output};
+use muster_cluster::election::{Activity, Config, Election, Input, LastLogPosition, Message, Output};
 use muster_cluster::swim::MemberState;
 use muster_cluster::time::Mono;
 use openraft::async_runtime::WatchReceiver;
@@ -19,32 +20,32 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 use uuid::Uuid;
 
-use super::tally::{Tally, VoteRefusal};
+use super::tally::{RefusalTally, VoteRefusal};
 use super::{dead_leader, leader_lease};
 use crate::peers::Peers;
 use crate::peers::rpc::RpcError;
 use crate::raft::view::ClusterView;
 use crate::raft::view::leadership::Leadership;
-use crate::raft::wire::{Call, Calls};
+use crate::raft::wire::{Call, RaftRpcClient};
 
 /// The capacity of the queue of election messages from peers. When it is full, new messages are dropped.
-pub(in crate::raft) const MAILBOX: usize = 256;
-/// How often the driver checks for a new leader while there is none.
+pub(in crate::raft) const MESSAGE_QUEUE_CAPACITY: usize = 256;
+/// How often the driver checks for a new leader while no leader is known.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How often peers are pinged while there is a leader.
 const STABLE_PING_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The dependencies of the driver.
+/// The dependencies of the election driver.
 pub(in crate::raft) struct Context {
     pub(in crate::raft) view: Arc<ClusterView>,
     pub(in crate::raft) peers: Peers,
-    pub(in crate::raft) calls: Calls,
+    pub(in crate::raft) calls: RaftRpcClient,
     pub(in crate::raft) priority: i32,
     pub(in crate::raft) config: Config,
     /// Set during shutdown, when the node no longer campaigns.
     pub(in crate::raft) stopping: Arc<AtomicBool>,
-    pub(in crate::raft) mail: mpsc::Receiver<(Uuid, Vec<u8>)>,
-    /// The votes that other nodes refused to this node.
+    pub(in crate::raft) messages: mpsc::Receiver<(Uuid, Vec<u8>)>,
+    /// Receives a message for each voter that did not grant this node's vote request.
     pub(in crate::raft) refusals: mpsc::Receiver<VoteRefusal>,
     pub(in crate::raft) activity: watch::Sender<Activity>,
 }
@@ -52,15 +53,15 @@ pub(in crate::raft) struct Context {
 /// The result of a background probe.
 enum ProbeResult {
     /// Whether a peer is reachable.
-    Reach(Uuid, bool),
+    Reachability(Uuid, bool),
     /// A connection from the leader broke. `dead` is true if its process is known to be gone.
-    Broken { leader: Uuid, dead: bool },
+    LeaderStreamBroke { leader: Uuid, dead: bool },
 }
 
-/// Drives the election core until the node stops.
-pub(in crate::raft) async fn run(mut election: Election, mut context: Context) {
+/// Drives the election state machine until the node stops.
+pub(in crate::raft) async fn run_election_driver(mut election: Election, mut context: Context) {
     let view = context.view.clone();
-    let mut leadership = view.leadership();
+    let mut leadership = view.subscribe_leadership();
     let mut member_list = view.member_list.clone();
     let mut membership = view.raft.server_metrics();
     if view.eligibility.clone().wait_for(|now| now.may_campaign).await.is_err() {
@@ -68,22 +69,22 @@ pub(in crate::raft) async fn run(mut election: Election, mut context: Context) {
     }
     let started = Instant::now();
     let clock = move || Mono::new(started.elapsed());
-    let (results, mut probe_results) = mpsc::channel(MAILBOX);
-    let mut tally = Tally::default();
+    let (results, mut probe_results) = mpsc::channel(MESSAGE_QUEUE_CAPACITY);
+    let mut tally = RefusalTally::default();
     // The leaders that are being probed. A leader has several connections, but one probe is enough.
     let mut probed_leaders = BTreeSet::new();
-    let mut observed = Observed::default();
+    let mut observed = ElectionInputs::default();
     let mut campaign = None;
-    observed.update_core(&context, &mut election, clock());
+    observed.feed_election(&context, &mut election, clock());
     election.handle(clock(), Input::Start);
     loop {
-        // Update the core, and execute its decisions.
-        observed.update_core(&context, &mut election, clock());
+        // Pass the latest observations to the election state machine, and execute its decisions.
+        observed.feed_election(&context, &mut election, clock());
         while let Some(output) = election.poll() {
             if output == Output::Campaign {
-                tally.begin(Instant::now(), &observed.unreachable);
+                tally.start_campaign(Instant::now(), &observed.unreachable);
             }
-            handle_output(&context, output, &results, &mut campaign);
+            handle_election_output(&context, output, &results, &mut campaign);
         }
 
         // Publish the state of the election, which error messages and `/readyz` report.
@@ -95,24 +96,24 @@ pub(in crate::raft) async fn run(mut election: Election, mut context: Context) {
             std::mem::replace(activity, now) != now
         });
 
-        // Wait for the next event, and pass it to the core.
+        // Wait for the next event, and pass it to the election state machine.
         let next_poll = observed.ping_voters_if_due(&context, election.activity(), &results);
         let due = election.next_deadline().map(|at| started + at.since_origin());
         tokio::select! {
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
-                // This tick may start an election, so bring the core up to date first.
-                observed.update_core(&context, &mut election, clock());
+                // This tick may start an election, so bring the election state machine up to date first.
+                observed.feed_election(&context, &mut election, clock());
                 election.handle(clock(), Input::Tick);
             }
-            mail = context.mail.recv() => {
+            mail = context.messages.recv() => {
                 let Some((from, bytes)) = mail else { return };
                 if let Ok(message) = Message::decode(&bytes) {
-                    observed.update_core(&context, &mut election, clock());
+                    observed.feed_election(&context, &mut election, clock());
                     election.handle(clock(), Input::Message { from, message });
                 }
             }
             result = probe_results.recv() => match result {
-                Some(ProbeResult::Reach(peer, reachable)) => {
+                Some(ProbeResult::Reachability(peer, reachable)) => {
                     observed.pings_in_flight.remove(&peer);
                     if reachable {
                         observed.unreachable.remove(&peer);
@@ -121,10 +122,10 @@ pub(in crate::raft) async fn run(mut election: Election, mut context: Context) {
                     }
                     election.handle(clock(), Input::Reachable { peer, reachable });
                 }
-                Some(ProbeResult::Broken { leader, dead }) => {
+                Some(ProbeResult::LeaderStreamBroke { leader, dead }) => {
                     probed_leaders.remove(&leader);
                     if dead {
-                        observed.update_core(&context, &mut election, clock());
+                        observed.feed_election(&context, &mut election, clock());
                         election.handle(clock(), Input::LeaderDead { leader });
                     }
                 }
@@ -136,14 +137,14 @@ pub(in crate::raft) async fn run(mut election: Election, mut context: Context) {
             peer = view.contact.wait_for_broken_stream() => {
                 log::debug!(peer_id:% = peer; "a stream from {peer} broke");
                 if view.leadership.borrow().leader == Some(peer) && probed_leaders.insert(peer) {
-                    tokio::spawn(probe_leader(context.peers.clone(), peer, context.config.window(), results.clone()));
+                    tokio::spawn(check_if_leader_dead(context.peers.clone(), peer, context.config.leader_silence_timeout(), results.clone()));
                 }
             }
             refused = context.refusals.recv() => {
                 let Some(refused) = refused else { return };
-                log::debug!(peer_id:% = refused.by; "{} did not grant its vote ({:?})", refused.by, refused.round);
+                log::debug!(peer_id:% = refused.voter; "{} did not grant its vote ({:?})", refused.voter, refused.round);
                 if tally.record_refusal(refused, &observed.electorate, observed.majority) {
-                    observed.update_core(&context, &mut election, clock());
+                    observed.feed_election(&context, &mut election, clock());
                     election.handle(clock(), Input::CampaignFailed);
                 }
             }
@@ -152,9 +153,9 @@ pub(in crate::raft) async fn run(mut election: Election, mut context: Context) {
     }
 }
 
-/// The inputs that were last passed to the election core, so that only changes are passed on.
+/// The inputs that were last passed to the election state machine, so that only changes are passed on.
 #[derive(Default)]
-struct Observed {
+struct ElectionInputs {
     electorate: BTreeSet<Uuid>,
     /// The number of votes that wins an election.
     majority: usize,
@@ -169,18 +170,18 @@ struct Observed {
     unreachable: BTreeSet<Uuid>,
 }
 
-impl Observed {
-    /// Passes the current voters, log position, timings and leader to the election core.
-    fn update_core(&mut self, context: &Context, election: &mut Election, now: Mono) {
+impl ElectionInputs {
+    /// Passes the current voters, log position, timings and leader to the election state machine.
+    fn feed_election(&mut self, context: &Context, election: &mut Election, now: Mono) {
         let view = &context.view;
-        self.refresh_voters(view, election, now);
+        self.feed_voter_changes(view, election, now);
         let last = view.raft.data_metrics().borrow_watched().last_log;
-        let freshness = last.map(|last| Freshness { term: last.committed_leader_id().term, index: last.index });
-        election.handle(now, Input::Rank { freshness: freshness.unwrap_or_default(), priority: context.priority });
-        election.handle(now, Input::SyncTime(view.sync_time()));
+        let freshness = last.map(|last| LastLogPosition { term: last.committed_leader_id().term, index: last.index });
+        election.handle(now, Input::Rank { last_log: freshness.unwrap_or_default(), priority: context.priority });
+        election.handle(now, Input::FsyncLatency(view.fsync_latency()));
         election.handle(now, Input::RoundTrip(view.round_trips.longest()));
-        self.refresh_leader(view, election, now);
-        // Tell the core when gossip suspects the leader, but only once per incarnation of the leader.
+        self.feed_leader_changes(view, election, now);
+        // Tell the election state machine when gossip suspects the leader, but only once per incarnation of the leader.
         if let Some(leader) = self.leadership.0
             && leader != view.me()
             && let Some(entry) = view.member_list().members.get(&leader)
@@ -191,19 +192,19 @@ impl Observed {
         }
     }
 
-    fn refresh_voters(&mut self, view: &ClusterView, election: &mut Election, now: Mono) {
+    fn feed_voter_changes(&mut self, view: &ClusterView, election: &mut Election, now: Mono) {
         let metrics = view.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<Uuid> = membership.voter_ids().map(Uuid::from).collect();
         // During a joint configuration, an election needs a majority of both the old and the new voters. The larger of
-        // the two majorities is a lower bound for that.
+        // the two majorities is a lower bound for the number of votes needed.
         let majority = membership.get_joint_config().iter().map(|voters| voters.len() / 2 + 1).max().unwrap_or(1);
         if (&voters, majority) != (&self.electorate, self.majority) {
             self.electorate.clone_from(&voters);
             self.majority = majority;
             self.unreachable.retain(|peer| voters.contains(peer));
-            view.round_trips.retain(&voters);
+            view.round_trips.retain_voters(&voters);
             // Ping immediately, because a new voter counts as unreachable until it has responded.
             self.pinged = None;
             election.handle(now, Input::Electorate(voters));
@@ -211,12 +212,12 @@ impl Observed {
         }
     }
 
-    /// Tells the core about heartbeats and changes of leader.
-    fn refresh_leader(&mut self, view: &ClusterView, election: &mut Election, now: Mono) {
+    /// Tells the election state machine about heartbeats and changes of leader.
+    fn feed_leader_changes(&mut self, view: &ClusterView, election: &mut Election, now: Mono) {
         let Leadership { leader, term, .. } = *view.leadership.borrow();
         let (old_leader, old_term) = std::mem::replace(&mut self.leadership, (leader, term));
-        // Heartbeats don't wake this driver, so report the last one with the time at which it actually arrived.
-        let heard = view.contact.heard_at().filter(|heard| Some(*heard) > self.heard);
+        // Heartbeats don't wake this driver, so report the last heartbeat with the time at which it actually arrived.
+        let heard = view.contact.last_contact_at().filter(|heard| Some(*heard) > self.heard);
         if let Some(at) = heard
             && let Some(leader) = old_leader
         {
@@ -251,12 +252,12 @@ impl Observed {
         activity: Activity,
         results: &mpsc::Sender<ProbeResult>,
     ) -> Instant {
-        // Without a leader, the core waits until it can reach a quorum, so ping more often.
+        // Without a leader, the election state machine waits until it can reach a quorum, so ping more often.
         let settled = matches!(activity, Activity::Following | Activity::Leading | Activity::Idle);
         let view = &context.view;
         let has_leader = view.leadership.borrow().leader.is_some();
         let heard = activity == Activity::Leading
-            || view.contact.time_since_heard().is_some_and(|age| age < STABLE_PING_INTERVAL);
+            || view.contact.time_since_last_contact().is_some_and(|age| age < STABLE_PING_INTERVAL);
         let is_stable = settled && has_leader && heard;
         let every = if is_stable { STABLE_PING_INTERVAL } else { context.config.heartbeat * 3 / 2 };
         let now = Instant::now();
@@ -268,7 +269,7 @@ impl Observed {
         self.pinged = Some(now);
         // Count a peer as unreachable if its response takes longer than `limit`, because its vote would come too late
         // as well.
-        let limit = context.view.round_trips.timeout(context.config.lease);
+        let limit = context.view.round_trips.adjust_timeout_for_distance(context.config.lease);
         for peer in self.electorate.iter().copied().filter(|peer| *peer != view.me()) {
             if !self.pings_in_flight.insert(peer) {
                 continue;
@@ -280,13 +281,13 @@ impl Observed {
             let ping = tokio::spawn(async move {
                 let response = calls.call(peer, Call::Ping, limit.max(STABLE_PING_INTERVAL)).await;
                 if response.is_ok() {
-                    round_trips.note(peer, now.elapsed());
+                    round_trips.record_sample(peer, now.elapsed());
                 }
                 response.is_ok()
             });
             tokio::spawn(async move {
                 let reached = matches!(timeout(limit, ping).await, Ok(Ok(true)));
-                let _: Result<_, _> = results.send(ProbeResult::Reach(peer, reached)).await;
+                let _: Result<_, _> = results.send(ProbeResult::Reachability(peer, reached)).await;
             });
         }
         if is_stable { now + STABLE_PING_INTERVAL } else { now + POLL_INTERVAL }
@@ -294,13 +295,13 @@ impl Observed {
 }
 
 /// Checks whether the leader's process is gone, and reports the result to the driver.
-async fn probe_leader(peers: Peers, leader: Uuid, limit: Duration, results: mpsc::Sender<ProbeResult>) {
-    let dead = dead_leader::confirm_dead(&peers, leader, limit).await;
-    let _: Result<_, _> = results.send(ProbeResult::Broken { leader, dead }).await;
+async fn check_if_leader_dead(peers: Peers, leader: Uuid, limit: Duration, results: mpsc::Sender<ProbeResult>) {
+    let dead = dead_leader::confirm_leader_dead(&peers, leader, limit).await;
+    let _: Result<_, _> = results.send(ProbeResult::LeaderStreamBroke { leader, dead }).await;
 }
 
-/// Executes one decision of the core. `campaign` is the task of the last campaign.
-fn handle_output(
+/// Executes one decision of the election state machine. `campaign` holds the task of the most recent campaign.
+fn handle_election_output(
     context: &Context,
     output: Output,
     results: &mpsc::Sender<ProbeResult>,
@@ -310,10 +311,10 @@ fn handle_output(
         Output::Send { to, message } => {
             let calls = context.calls.clone();
             let results = results.clone();
-            let limit = context.view.round_trips.timeout(context.config.lease);
+            let limit = context.view.round_trips.adjust_timeout_for_distance(context.config.lease);
             tokio::spawn(async move {
                 if let Err(RpcError::Unsent(_)) = calls.call(to, Call::Election(message.encode()), limit).await {
-                    let _: Result<_, _> = results.send(ProbeResult::Reach(to, false)).await;
+                    let _: Result<_, _> = results.send(ProbeResult::Reachability(to, false)).await;
                 }
             });
         }
@@ -327,7 +328,7 @@ fn handle_output(
         Output::Campaign => {
             let view = &context.view;
             // A voter with a stalled disk leaves the leadership to the others, unless it is the only voter.
-            let is_unfit = view.disk.borrow().stalled().is_some() && view.voters().len() > 1;
+            let is_unfit = view.disk.borrow().stall_duration().is_some() && view.voters().len() > 1;
             if is_unfit
                 || view.has_dropped_state()
                 || context.stopping.load(Ordering::Relaxed)
@@ -335,8 +336,8 @@ fn handle_output(
             {
                 return;
             }
-            // Don't start a campaign while the previous one is still running. openraft first fsyncs its own vote, and a
-            // new request would restart the campaign, which would then never finish on a slow disk.
+            // Don't start a campaign while the previous campaign is still running. openraft first fsyncs its own vote,
+            // and a new request would restart the campaign, which would then never finish on a slow disk.
             if campaign.as_ref().is_some_and(|campaign| !campaign.is_finished()) {
                 return;
             }
@@ -347,7 +348,7 @@ fn handle_output(
             );
             let view = view.clone();
             *campaign = Some(tokio::spawn(async move {
-                let stopped = match leader_lease::campaign(&view).await {
+                let stopped = match leader_lease::campaign_if_lease_expired(&view).await {
                     Ok(()) => view.raft.is_initialized().await.err(),
                     Err(stopped) => Some(stopped),
                 };

@@ -17,20 +17,20 @@ use std::time::Duration;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, sleep};
 
-use super::transfer::Transfer;
+use super::transfer::LeadershipTransfer;
 use crate::raft::view::ClusterView;
-use crate::raft::wire::{Call, Calls};
+use crate::raft::wire::{Call, RaftRpcClient};
 
 /// How often the leader checks its quorum.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a leader stays the leader while a quorum responds to pings, but not to heartbeats. After that, the voters'
 /// disks are considered stalled rather than slow.
-const MAX_PINGS_ONLY: Duration = Duration::from_secs(3);
+const MAX_TIME_WITHOUT_HEARTBEAT_ACKS: Duration = Duration::from_secs(3);
 
 /// Makes this node step down whenever it is the leader and loses its quorum. Runs until the future is dropped.
-pub(in crate::raft) async fn run(transfer: Transfer, calls: Calls) {
+pub(in crate::raft) async fn run_quorum_check(transfer: LeadershipTransfer, calls: RaftRpcClient) {
     let view = &transfer.view;
-    let mut leadership = view.leadership();
+    let mut leadership = view.subscribe_leadership();
     while leadership.wait_for(|now| now.leader == Some(view.me())).await.is_ok() {
         let term = view.term();
         tokio::select! {
@@ -44,7 +44,7 @@ pub(in crate::raft) async fn run(transfer: Transfer, calls: Calls) {
 }
 
 /// Waits until this leader has lost its quorum.
-async fn wait_for_quorum_loss(view: &ClusterView, calls: &Calls) {
+async fn wait_for_quorum_loss(view: &ClusterView, calls: &RaftRpcClient) {
     let mut had_quorum = Instant::now();
     loop {
         sleep(POLL_INTERVAL).await;
@@ -52,14 +52,15 @@ async fn wait_for_quorum_loss(view: &ClusterView, calls: &Calls) {
             had_quorum = Instant::now();
             continue;
         }
-        let is_slow = had_quorum.elapsed() < MAX_PINGS_ONLY && quorum_responds_to_pings(view, calls).await;
+        let is_slow =
+            had_quorum.elapsed() < MAX_TIME_WITHOUT_HEARTBEAT_ACKS && quorum_responds_to_pings(view, calls).await;
         if !is_slow && !view.has_quorum() {
             return;
         }
     }
 }
 
-async fn quorum_responds_to_pings(view: &ClusterView, calls: &Calls) -> bool {
+async fn quorum_responds_to_pings(view: &ClusterView, calls: &RaftRpcClient) -> bool {
     let ping = |voter| async move { calls.call(voter, Call::Ping, view.liveness_window).await.ok().map(|_| voter) };
     let others = view.voters().into_iter().filter(|voter| *voter != view.me());
     let mut responses: FuturesUnordered<_> = others.map(ping).collect();

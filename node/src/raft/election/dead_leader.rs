@@ -15,7 +15,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(3);
 
 /// Dials the leader until its host refuses the connection, the leader responds, or `limit` has passed. Returns true if
 /// the connection was refused, which means that no process is listening on the port.
-pub(super) async fn confirm_dead(peers: &Peers, leader: Uuid, limit: Duration) -> bool {
+pub(super) async fn confirm_leader_dead(peers: &Peers, leader: Uuid, limit: Duration) -> bool {
     let deadline = Instant::now() + limit;
     loop {
         match peers.connect(leader, CALL_STREAM).await {

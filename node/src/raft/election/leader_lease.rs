@@ -6,26 +6,26 @@
 //!
 //! # Workaround for openraft 0.10.2
 //!
-//! openraft has such a lease, but its length is fixed, and only a leadership transfer ends it early. Ours grows with
-//! fsync and round-trip times, and ends immediately when the leader's process is dead. We know of no upstream issue. An
-//! API that ends the lease would make the synthetic transfer request below unnecessary.
+//! openraft has such a lease, but its length is fixed, and only a leadership transfer ends it early. Our lease grows
+//! with fsync and round-trip times, and ends immediately when the leader's process is dead. We know of no upstream
+//! issue. An API that ends the lease would make the synthetic transfer request below unnecessary.
 //!
-//! We therefore give openraft a long lease (`options.rs`), and end it here when ours has expired. Without this, a
-//! failover takes five seconds, and `testing/sim/tests/lost_majority.rs` fails.
+//! We therefore give openraft a long lease (`options.rs`), and end it here when our own lease has expired. Without
+//! this, a failover takes five seconds, and `testing/sim/tests/lost_majority.rs` fails.
 
 use openraft::Instant as _;
 use openraft::errors::{Fatal, RaftError};
 use openraft::raft::{TransferLeaderRequest, VoteResponse};
 
-use super::tally::Round;
+use super::tally::VoteRound;
 use crate::raft::types::{NodeId, TypeConfig};
 use crate::raft::view::ClusterView;
 use crate::raft::wire::VoteRequest;
 
 /// Handles a vote or pre-vote request.
-pub(in crate::raft) async fn handle_vote(
+pub(in crate::raft) async fn handle_vote_request(
     view: &ClusterView,
-    round: Round,
+    round: VoteRound,
     request: VoteRequest,
 ) -> Result<VoteResponse<TypeConfig>, RaftError<TypeConfig>> {
     let VoteRequest { vote, last_log_id, leadership_transfer } = request;
@@ -34,58 +34,64 @@ pub(in crate::raft) async fn handle_vote(
         // The lease doesn't apply to a successor that the leader has chosen. openraft needs that leader's vote in the
         // request.
         request.leadership_transfer_from = Some(view.raft.with_raft_state(|state| *state.vote_ref()).await?);
-    } else if let Lease::Holds { refusal } = end_lease_if_expired(view, round, vote.leader_id.voted_for).await? {
+    } else if let LeaseStatus::Valid { refusal } = end_lease_if_expired(view, round, vote.leader_id.voted_for).await? {
         return Ok(refusal);
     }
-    if round == Round::PreVote {
+    if round == VoteRound::PreVote {
         return view.raft.pre_vote(request).await;
     }
     // Start the candidate's grace period before the vote is fsynced, and restart it afterwards.
-    view.contact.note_candidate(vote);
+    view.contact.record_vote_request(vote);
     let response = view.raft.vote(request).await;
-    view.contact.note_candidate(vote);
+    view.contact.record_vote_request(vote);
     response
 }
 
 /// Starts a pre-vote, unless the current leader's lease is still valid.
-pub(in crate::raft) async fn campaign(view: &ClusterView) -> Result<(), Fatal<TypeConfig>> {
-    match end_lease_if_expired(view, Round::PreVote, NodeId(view.me())).await? {
-        Lease::Holds { .. } => Ok(()),
-        Lease::Over => view.raft.trigger().elect(true).await,
+pub(in crate::raft) async fn campaign_if_lease_expired(view: &ClusterView) -> Result<(), Fatal<TypeConfig>> {
+    match end_lease_if_expired(view, VoteRound::PreVote, NodeId(view.me())).await? {
+        LeaseStatus::Valid { .. } => Ok(()),
+        LeaseStatus::Expired => view.raft.trigger().elect(true).await,
     }
 }
 
-enum Lease {
-    Holds { refusal: VoteResponse<TypeConfig> },
-    Over,
+enum LeaseStatus {
+    Valid { refusal: VoteResponse<TypeConfig> },
+    Expired,
 }
 
 /// Checks whether the leader lease is still valid, in which case `candidate` must be refused. Also ends openraft's own
 /// lease if the leader is silent, is dead, or is transferring the leadership.
-async fn end_lease_if_expired(view: &ClusterView, round: Round, candidate: NodeId) -> Result<Lease, Fatal<TypeConfig>> {
+async fn end_lease_if_expired(
+    view: &ClusterView,
+    round: VoteRound,
+    candidate: NodeId,
+) -> Result<LeaseStatus, Fatal<TypeConfig>> {
     let state = view
         .raft
         .with_raft_state(|state| (*state.vote_ref(), state.vote_last_modified(), state.log_ids.last().copied()));
     let (vote, received, last_entry) = state.await?;
     let leader = vote.leader_id.voted_for;
-    let holds = Lease::Holds { refusal: VoteResponse::new(vote, last_entry, false) };
+    let holds = LeaseStatus::Valid { refusal: VoteResponse::new(vote, last_entry, false) };
     if leader.0 == view.me() {
-        return Ok(Lease::Over);
+        return Ok(LeaseStatus::Expired);
     }
     if !vote.committed {
         // This node has voted for a candidate that has not won yet. Only reject the pre-votes of rivals: a rival that
         // asks for a real vote has already raised its term, and would depose the winner anyway.
-        let is_rival = round == Round::PreVote && candidate != leader;
-        let is_recent =
-            view.contact.candidate_age(vote).is_some_and(|age| view.is_silence_tolerable(age, view.quorum_timeout));
-        return Ok(if is_rival && is_recent { holds } else { Lease::Over });
+        let is_rival = round == VoteRound::PreVote && candidate != leader;
+        let is_recent = view
+            .contact
+            .time_since_vote_request(vote)
+            .is_some_and(|age| view.is_silence_tolerable(age, view.quorum_timeout));
+        return Ok(if is_rival && is_recent { holds } else { LeaseStatus::Expired });
     }
-    if let Some(since_answer) = view.contact.time_since_heard()
+    if let Some(since_response) = view.contact.time_since_last_contact()
         && !view.contact.has_ended_leader_lease(vote.leader_id.term)
     {
         // On a slow disk, the response to a heartbeat is sent long after the heartbeat arrived. Both events renew the
         // lease.
-        let silence = received.map_or(since_answer, |received| received.elapsed().min(since_answer));
+        let silence = received.map_or(since_response, |received| received.elapsed().min(since_response));
         if view.is_silence_tolerable(silence, view.election_timeout) {
             return Ok(holds);
         }
@@ -94,5 +100,5 @@ async fn end_lease_if_expired(view: &ClusterView, round: Round, candidate: NodeI
     // so it does not make any node campaign.
     let _: Result<_, _> =
         view.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, leader, last_entry)).await?;
-    Ok(Lease::Over)
+    Ok(LeaseStatus::Expired)
 }

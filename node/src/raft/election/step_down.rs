@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::transfer::Transfer;
+use super::transfer::LeadershipTransfer;
 use crate::raft::health::NodeReport;
 use crate::storage::DiskSpace;
 
@@ -13,15 +13,15 @@ use crate::storage::DiskSpace;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum time between two transfer attempts. Without it, the leadership would move constantly when every disk is
 /// bad, and each transfer pauses writes for a few milliseconds.
-const PAUSE: Duration = Duration::from_secs(15);
+const MIN_TRANSFER_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Transfers the leadership away whenever this node is the leader and is unfit for it. Runs until the task is aborted.
-pub(in crate::raft) async fn run(transfer: Transfer) {
+pub(in crate::raft) async fn transfer_leadership_when_unfit(transfer: LeadershipTransfer) {
     let view = &transfer.view;
     let mut tried: Option<Instant> = None;
     let mut hung = false;
     let mut space = view.disk.clone();
-    let mut configuration = view.configuration();
+    let mut configuration = view.subscribe_configuration();
     let mut pause = POLL_INTERVAL;
     loop {
         tokio::select! {
@@ -33,7 +33,7 @@ pub(in crate::raft) async fn run(transfer: Transfer) {
 
         // Log when the disk stalls or recovers.
         let disk = *view.disk.borrow();
-        let stalled = disk.stalled();
+        let stalled = disk.stall_duration();
         if hung != stalled.is_some() {
             hung = stalled.is_some();
             match stalled {
@@ -53,15 +53,15 @@ pub(in crate::raft) async fn run(transfer: Transfer) {
             (Some(_), _) => "its disk is stalled",
             (None, DiskSpace::Low | DiskSpace::Critical) => "its disk is full",
             (None, DiskSpace::Ok) if view.is_removed(view.me()) => "it was removed from the cluster",
-            (None, DiskSpace::Ok) if view.leads() && is_corrupt_with_healthy_successor(&transfer) => {
+            (None, DiskSpace::Ok) if view.is_active_leader() && is_corrupt_with_healthy_successor(&transfer) => {
                 "it has corrupt data"
             }
             (None, DiskSpace::Ok) => {
-                pause = disk.until_stalled();
+                pause = disk.time_until_stalled();
                 continue;
             }
         };
-        if tried.is_some_and(|at| at.elapsed() < PAUSE) || !view.leads() {
+        if tried.is_some_and(|at| at.elapsed() < MIN_TRANSFER_INTERVAL) || !view.is_active_leader() {
             continue;
         }
         tried = Some(Instant::now());
@@ -69,20 +69,24 @@ pub(in crate::raft) async fn run(transfer: Transfer) {
             term = view.term(), reason = why;
             "this node is transferring the leadership to another voter because {why}"
         );
-        if let Err(refusal) = transfer.to_best_successor().await {
+        if let Err(refusal) = transfer.transfer_to_best_successor().await {
             log::warn!(
                 term = view.term(), error:% = refusal;
-                "failed to transfer the leadership: {refusal}; retrying in {PAUSE:?}"
+                "failed to transfer the leadership: {refusal}; retrying in {MIN_TRANSFER_INTERVAL:?}"
             );
         }
     }
 }
 
 /// Whether this node's copy of `/kv` is corrupt, and another voter is healthy.
-fn is_corrupt_with_healthy_successor(transfer: &Transfer) -> bool {
-    if transfer.health.own_report(None).kv_corruption.is_none() {
+fn is_corrupt_with_healthy_successor(transfer: &LeadershipTransfer) -> bool {
+    if transfer.health.build_own_report(None).kv_corruption.is_none() {
         return false;
     }
-    let health = transfer.health.current();
-    transfer.view.voters().into_iter().any(|voter| health.report(voter).is_some_and(NodeReport::counts_for_kv))
+    let health = transfer.health.cached_health();
+    transfer
+        .view
+        .voters()
+        .into_iter()
+        .any(|voter| health.node_report(voter).is_some_and(NodeReport::counts_toward_kv_quorum))
 }

@@ -5,7 +5,8 @@
 //! A transfer cannot be cancelled. After `Trigger::transfer_leader`, the leader accepts no writes and sends no
 //! heartbeats, even if the successor never campaigns (<https://github.com/databendlabs/openraft/issues/1747>,
 //! <https://github.com/databendlabs/openraft/issues/2088>). So we try one voter after another, and finally make the
-//! leader step down so that the others can hold an election. A transfer with a timeout would replace `try_successors`.
+//! leader step down so that the others can hold an election. A transfer with a timeout would replace
+//! `try_successors_in_turn`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,8 +23,8 @@ use crate::raft::types::{LogId, NodeId, Vote};
 use crate::raft::view::ClusterView;
 use crate::raft::wire::AdminRefusal;
 
-/// The timeout for a leadership transfer, which normally takes a few milliseconds. If a vote is expected to take longer
-/// than this, that duration is used instead.
+/// The timeout for a leadership transfer, which normally takes a few milliseconds. If an election is expected to take
+/// longer, the expected election time is used instead.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for a requested successor to become eligible. A newly elected leader has not heard from all voters
 /// yet.
@@ -32,7 +33,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Transfers this node's leadership. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Transfer {
+pub(crate) struct LeadershipTransfer {
     pub(in crate::raft) view: Arc<ClusterView>,
     pub(in crate::raft) health: Arc<HealthMonitor>,
 }
@@ -41,26 +42,30 @@ fn raft_stopped_error() -> AdminRefusal {
     AdminRefusal::Conflict("Raft has stopped".to_owned())
 }
 
-impl Transfer {
+impl LeadershipTransfer {
     /// Transfers the leadership to the best successor, and waits until another node is the leader.
-    pub(in crate::raft) async fn to_best_successor(&self) -> Result<(), AdminRefusal> {
-        self.hand_over(None, Instant::now() + TRANSFER_TIMEOUT.max(self.expected_election_time())).await
+    pub(in crate::raft) async fn transfer_to_best_successor(&self) -> Result<(), AdminRefusal> {
+        self.transfer_leadership(None, Instant::now() + TRANSFER_TIMEOUT.max(self.expected_election_time())).await
     }
 
     /// Transfers the leadership to `to`, or else to the best successor, and waits until another node is the leader.
     /// [`AdminRefusal::Timeout`] means that the transfer has started and continues in the background.
-    pub(in crate::raft) async fn hand_over(&self, to: Option<Uuid>, deadline: Instant) -> Result<(), AdminRefusal> {
+    pub(in crate::raft) async fn transfer_leadership(
+        &self,
+        to: Option<Uuid>,
+        deadline: Instant,
+    ) -> Result<(), AdminRefusal> {
         let voters = self.view.voters();
         let successor = match to {
             Some(to) if to == self.view.me() => return Ok(()),
-            Some(to) => self.check_requested_successor(to, &voters, deadline).await?,
+            Some(to) => self.wait_until_successor_eligible(to, &voters, deadline).await?,
             None => self
-                .best_successor(&voters)
-                .ok_or_else(|| AdminRefusal::Conflict("no other voter is alive and has room on its disk".to_owned()))?,
+                .choose_best_successor(&voters)
+                .ok_or_else(|| AdminRefusal::Conflict("no other live voter has free disk space".to_owned()))?,
         };
         let name = self.view.name(successor);
         // Spawn a task, because a transfer that has started must be completed even if the caller gives up.
-        let passing = tokio::spawn(self.clone().try_successors(successor, voters));
+        let passing = tokio::spawn(self.clone().try_successors_in_turn(successor, voters));
         let deadline = deadline.min(Instant::now() + TRANSFER_TIMEOUT.max(self.expected_election_time()));
         match timeout_at(deadline, passing).await.map(|ended| ended.unwrap_or_else(|_| Err(raft_stopped_error()))) {
             Ok(Ok(leader)) if to.is_none_or(|wanted| wanted == leader) => {
@@ -73,7 +78,7 @@ impl Transfer {
                 Ok(())
             }
             Ok(Ok(leader)) => Err(AdminRefusal::Conflict(format!(
-                "{name} did not take over in time; {} leads now",
+                "{name} did not take over in time; {} is now the leader",
                 self.view.name(leader)
             ))),
             Ok(Err(refusal)) => Err(refusal),
@@ -84,7 +89,7 @@ impl Transfer {
     }
 
     /// Checks that the requested node can take over, waiting briefly for it to become eligible.
-    async fn check_requested_successor(
+    async fn wait_until_successor_eligible(
         &self,
         to: Uuid,
         voters: &BTreeSet<Uuid>,
@@ -93,9 +98,9 @@ impl Transfer {
         let name = self.view.name(to);
         if !voters.contains(&to) {
             return Err(if self.view.member_list().members.contains_key(&to) {
-                AdminRefusal::Conflict(format!("{name} does not vote, and only a voter can lead"))
+                AdminRefusal::Conflict(format!("{name} is not a voter, so it cannot become the leader"))
             } else {
-                AdminRefusal::NotFound(format!("there is no member {to}"))
+                AdminRefusal::NotFound(format!("member {to} not found"))
             });
         }
         let deadline = deadline.min(Instant::now() + SUCCESSOR_TIMEOUT);
@@ -109,8 +114,8 @@ impl Transfer {
     }
 
     /// Tries one successor after another until another node is the leader, and returns that node. Each successor gets
-    /// the time for one vote. None is asked twice, because that would restart a slow node's campaign.
-    async fn try_successors(self, first: Uuid, mut untried: BTreeSet<Uuid>) -> Result<Uuid, AdminRefusal> {
+    /// enough time for one election. No successor is asked twice, because that would restart a slow node's campaign.
+    async fn try_successors_in_turn(self, first: Uuid, mut untried: BTreeSet<Uuid>) -> Result<Uuid, AdminRefusal> {
         let another = || self.view.wait_for_other_leader(self.view.me());
         let Some((mut term, _)) = self.term_if_leader().await? else {
             return Err(AdminRefusal::NotLeader(self.view.leader()));
@@ -127,7 +132,7 @@ impl Transfer {
             if let Ok(leader) = timeout(self.expected_election_time(), another()).await {
                 return leader.ok_or_else(raft_stopped_error);
             }
-            next = self.best_successor(&untried);
+            next = self.choose_best_successor(&untried);
             if let Some(next) = next {
                 log::info!(
                     peer = self.view.name(next), peer_id:% = next, term;
@@ -150,7 +155,8 @@ impl Transfer {
 
     /// Returns how long a successor may need to win the election and notify this node.
     fn expected_election_time(&self) -> Duration {
-        let needed = self.view.sync_time() * SYNCS_PER_VOTE + self.view.round_trips.longest() * ROUND_TRIPS_PER_VOTE;
+        let needed =
+            self.view.fsync_latency() * SYNCS_PER_VOTE + self.view.round_trips.longest() * ROUND_TRIPS_PER_VOTE;
         needed.max(self.view.election_timeout / 2)
     }
 
@@ -167,8 +173,9 @@ impl Transfer {
 
     /// Gives up the leadership of `term`, and logs the reason.
     ///
-    /// openraft only steps down for a candidate with a later term, and ignores its lease if the leader has chosen that
-    /// candidate. So this node votes for the successor, which may never have asked, or for an id that no node has.
+    /// openraft has no API for stepping down. A leader only steps down when it grants a vote for a later term, and its
+    /// lease prevents that unless the request belongs to a leadership transfer. So this function makes up such a vote
+    /// request, from `successor` if given and otherwise from the nil id.
     pub(in crate::raft) async fn step_down(
         &self,
         successor: Option<Uuid>,
@@ -190,32 +197,32 @@ impl Transfer {
 
     /// Checks that a voter could accept writes soon. The error completes a sentence that starts with the voter's name.
     fn check_can_take_over(&self, to: Uuid) -> Result<(), String> {
-        if !self.view.acked_recently(to) {
-            return Err("does not answer".to_owned());
+        if !self.view.has_acked_recently(to) {
+            return Err("is not responding".to_owned());
         }
         if self.view.full_disks.is_full(to) {
             return Err("has a full disk".to_owned());
         }
-        match self.health.lag_of(to) {
+        match self.health.replica_lag(to) {
             Some(lag) if lag.is_caught_up() => Ok(()),
             Some(lag) => Err(format!("is {} s and {} MiB behind", lag.time.as_secs(), lag.bytes >> 20)),
-            None => Err("has not been sent the log yet".to_owned()),
+            None => Err("has not replicated any log entries yet".to_owned()),
         }
     }
 
     /// Picks the best live voter, by health, then log length, then priority. Voters with a full disk are skipped,
     /// because they could not append writes.
-    fn best_successor(&self, voters: &BTreeSet<Uuid>) -> Option<Uuid> {
+    fn choose_best_successor(&self, voters: &BTreeSet<Uuid>) -> Option<Uuid> {
         let member_list = self.view.member_list();
-        let matched = self.view.matched();
-        let health = self.health.current();
+        let matched = self.view.match_indexes();
+        let health = self.health.cached_health();
         let live = |id: &&Uuid| {
             member_list.members.get(*id).is_some_and(|entry| entry.state == MemberState::Alive)
-                || self.view.acked_recently(**id)
+                || self.view.has_acked_recently(**id)
         };
         let rank = |id: &Uuid| {
             let index = matched.get(id).copied().flatten();
-            let is_healthy = health.report(*id).is_some_and(NodeReport::counts_for_kv);
+            let is_healthy = health.node_report(*id).is_some_and(NodeReport::counts_toward_kv_quorum);
             (is_healthy, index, member_list.members.get(id).map(|entry| entry.metadata.priority), *id)
         };
         let others = voters.iter().filter(|id| **id != self.view.me() && !self.view.full_disks.is_full(**id));
@@ -235,7 +242,7 @@ mod tests {
         let silent: BTreeSet<Uuid> = (2..12).map(id).collect();
         let node = bootstrap(silent.iter().copied(), Duration::from_millis(500)).await;
         let me = node.view.me();
-        let mut leadership = node.view.leadership();
+        let mut leadership = node.view.subscribe_leadership();
         let mut leads = async |after: u64| {
             let elected = leadership.wait_for(|now| now.leader == Some(me) && now.term > after);
             timeout(DEADLINE, elected).await.expect("it is elected").unwrap().term
@@ -245,7 +252,7 @@ mod tests {
             node.proposer.propose(vec![operation.into()], Instant::now() + DEADLINE)
         };
         let first = leads(0).await;
-        let passing = tokio::spawn(node.transfer.clone().try_successors(id(2), silent));
+        let passing = tokio::spawn(node.transfer.clone().try_successors_in_turn(id(2), silent));
         while write().await.is_ok() {}
         // Deposed for another reason, it is elected again while the transfer goes on.
         node.transfer.step_down(Some(id(2)), first, "a test").await.unwrap();

@@ -10,20 +10,21 @@ use super::MIN_VOTERS;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Blocker {
     /// These voters are down.
-    Votes(BTreeSet<Uuid>),
-    /// These nodes are leaving. They vote until they have handed off all their data, which a full disk can prevent.
-    Departures(BTreeSet<Uuid>),
+    VotersDown(BTreeSet<Uuid>),
+    /// These nodes are leaving. They vote until they have handed off all their data, and a full disk can stall the
+    /// handoff.
+    VotersLeaving(BTreeSet<Uuid>),
     /// The voters are changing, or are about to change.
-    VotersChange,
+    VotersChanging,
     /// The given nodes are down or leaving, and still store the given number of slots, which can be moved to other
     /// nodes.
-    Slots(BTreeSet<Uuid>, usize),
-    /// This many slots do not have a third owner yet.
-    Copies(usize),
-    /// Only this many nodes are up.
-    FewNodes(usize),
-    /// The configuration asks for only this many voters.
-    FewVoters(usize),
+    SlotsNotMoved(BTreeSet<Uuid>, usize),
+    /// The given number of ring slots do not have a third owner yet.
+    UnderReplicatedSlots(usize),
+    /// Too few nodes are up to tolerate a failure. Contains the number of nodes that are up and not leaving.
+    TooFewNodes(usize),
+    /// The configured number of voters, which the variant contains, is too low to tolerate a failure.
+    TooFewVoters(usize),
     /// These nodes are down, and this many slots have no quorum without them.
     LostSlots(BTreeSet<Uuid>, usize),
     /// A quorum would depend on these unhealthy nodes. Each string describes the fault, and completes a sentence that
@@ -44,14 +45,18 @@ impl Blocker {
             names.join(", ")
         };
         match self {
-            Self::Votes(ids) => format!("these voters are down and have not been replaced yet: {}", names(ids)),
-            Self::Departures(ids) => format!("these voters are still leaving: {}", names(ids)),
-            Self::VotersChange => "the voters are changing".to_owned(),
-            Self::Slots(ids, count) => format!("{count} slots of the ring have not yet moved away from {}", names(ids)),
-            Self::Copies(count) => format!("{count} slots of the ring do not have their third copy yet"),
-            Self::FewNodes(count) => format!("it takes {MIN_VOTERS} running nodes to tolerate a failure, not {count}"),
-            Self::FewVoters(count) => {
-                format!("it takes {MIN_VOTERS} voters to tolerate a failure, but `muster config voters` is {count}")
+            Self::VotersDown(ids) => format!("these voters are down and have not been replaced yet: {}", names(ids)),
+            Self::VotersLeaving(ids) => format!("these voters are still leaving: {}", names(ids)),
+            Self::VotersChanging => "the voters are changing".to_owned(),
+            Self::SlotsNotMoved(ids, count) => {
+                format!("{count} slots of the ring have not yet moved away from {}", names(ids))
+            }
+            Self::UnderReplicatedSlots(count) => format!("{count} slots of the ring do not have their third copy yet"),
+            Self::TooFewNodes(count) => {
+                format!("tolerating a failure requires {MIN_VOTERS} running nodes, not {count}")
+            }
+            Self::TooFewVoters(count) => {
+                format!("tolerating a failure requires {MIN_VOTERS} voters, but `muster config voters` is {count}")
             }
             Self::LostSlots(ids, count) => format!(
                 "{count} slots of the ring have no quorum without the disks of {}; start these nodes again, or see \
@@ -67,7 +72,7 @@ impl Blocker {
                 names(ids)
             ),
             Self::NoMajority(ids) if ids.is_empty() => "no other voter would remain".to_owned(),
-            Self::NoMajority(ids) => format!("the live voters would be no majority; not seen: {}", names(ids)),
+            Self::NoMajority(ids) => format!("the live voters would not form a quorum; not seen: {}", names(ids)),
         }
     }
 }

@@ -5,15 +5,15 @@
 //! offset   a 0          b 0          c +2 h
 //! ```
 //!
-//! A node's offset is the smallest difference from its own clock that covers the clocks of a majority of the voters. So
-//! one wrong clock affects only its own node, and if no majority agrees, every node has a large offset.
+//! A node's offset is the smallest distance from its own clock within which the clocks of a majority of the voters lie.
+//! So one wrong clock affects only its own node, and if no majority agrees, every node has a large offset.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::clock::FAR;
+use crate::clock::MAX_CLOCK_SKEW;
 use crate::uptime::Uptime;
 
 /// The last reading of each voter's clock. A reading advances with this node's monotonic clock, so it stays useful
@@ -22,40 +22,41 @@ use crate::uptime::Uptime;
 pub(super) struct VoterClocks(BTreeMap<Uuid, (Duration, Uptime)>);
 
 impl VoterClocks {
-    /// Records that a voter's clock showed `wall_clock` at a point in time.
-    pub(super) fn record(&mut self, voter: Uuid, wall_clock: Duration, at: Uptime) {
+    /// Records that a voter's clock showed `wall_clock` at the local time `at`.
+    pub(super) fn record_reading(&mut self, voter: Uuid, wall_clock: Duration, at: Uptime) {
         self.0.insert(voter, (wall_clock, at));
     }
 
     /// Forgets the nodes that no longer vote.
-    pub(super) fn retain(&mut self, voters: &BTreeSet<Uuid>) {
+    pub(super) fn retain_voters(&mut self, voters: &BTreeSet<Uuid>) {
         self.0.retain(|id, _| voters.contains(id));
     }
 
     /// Returns by how many milliseconds `wall_clock`, the clock of node `me`, is ahead of the majority. Returns `None`
     /// until a majority of the clocks is known.
-    pub(super) fn offset_ms(
+    pub(super) fn offset_from_majority_ms(
         &self,
         me: Uuid,
         voters: &BTreeSet<Uuid>,
         wall_clock: Duration,
         now: Uptime,
     ) -> Option<i64> {
-        self.offsets_ms(me, voters, wall_clock, now).get(voters.len() / 2).copied()
+        self.offsets_from_voters_ms(me, voters, wall_clock, now).get(voters.len() / 2).copied()
     }
 
-    /// Like [`Self::offset_ms`], but only if the clocks of a majority agree with each other. Otherwise there is no time
-    /// that a node could use instead of its own.
-    pub(super) fn agreed_offset_ms(
+    /// Like [`Self::offset_from_majority_ms`], but only if the clocks of a majority agree with each other. Otherwise
+    /// there is no time that a node could use instead of its own.
+    pub(super) fn offset_from_agreeing_majority_ms(
         &self,
         me: Uuid,
         voters: &BTreeSet<Uuid>,
         wall_clock: Duration,
         now: Uptime,
     ) -> Option<i64> {
-        let offsets = self.offsets_ms(me, voters, wall_clock, now);
+        let offsets = self.offsets_from_voters_ms(me, voters, wall_clock, now);
         for candidate in &offsets {
-            let agreeing = offsets.iter().filter(|other| Duration::from_millis(other.abs_diff(*candidate)) <= FAR);
+            let agreeing =
+                offsets.iter().filter(|other| Duration::from_millis(other.abs_diff(*candidate)) <= MAX_CLOCK_SKEW);
             if agreeing.count() > voters.len() / 2 {
                 return Some(*candidate);
             }
@@ -64,14 +65,14 @@ impl VoterClocks {
     }
 
     /// Returns the offsets from all known voter clocks, smallest first.
-    fn offsets_ms(&self, me: Uuid, voters: &BTreeSet<Uuid>, wall_clock: Duration, now: Uptime) -> Vec<i64> {
+    fn offsets_from_voters_ms(&self, me: Uuid, voters: &BTreeSet<Uuid>, wall_clock: Duration, now: Uptime) -> Vec<i64> {
         let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
         let mut offsets = Vec::new();
         for voter in voters {
             if *voter == me {
                 offsets.push(0);
             } else if let Some((reading, at)) = self.0.get(voter) {
-                let theirs = reading.saturating_add(now.since_start().saturating_sub(at.since_start()));
+                let theirs = reading.saturating_add(now.since_boot().saturating_sub(at.since_boot()));
                 offsets.push(millis(wall_clock) - millis(theirs));
             }
         }
@@ -91,11 +92,11 @@ mod tests {
         for (id, reading) in (1..).map(Uuid::from_u128).zip(others) {
             voters.insert(id);
             if let Some(reading) = reading {
-                clocks.record(id, Duration::from_secs(*reading), Uptime::new(Duration::ZERO));
+                clocks.record_reading(id, Duration::from_secs(*reading), Uptime::new(Duration::ZERO));
             }
         }
         let now = Uptime::new(Duration::from_secs(60));
-        clocks.offset_ms(Uuid::nil(), &voters, Duration::from_secs(own + 60), now).map(|ms| ms / 1_000)
+        clocks.offset_from_majority_ms(Uuid::nil(), &voters, Duration::from_secs(own + 60), now).map(|ms| ms / 1_000)
     }
 
     #[test]
@@ -114,9 +115,9 @@ mod tests {
         let voters = BTreeSet::from([me, second, third]);
         let now = Uptime::new(Duration::ZERO);
         let mut clocks = VoterClocks::default();
-        clocks.record(second, Duration::from_secs(400), now);
-        assert_eq!(clocks.agreed_offset_ms(me, &voters, Duration::from_secs(100), now), None);
-        clocks.record(third, Duration::from_secs(401), now);
-        assert_eq!(clocks.agreed_offset_ms(me, &voters, Duration::from_secs(100), now), Some(-300_000));
+        clocks.record_reading(second, Duration::from_secs(400), now);
+        assert_eq!(clocks.offset_from_agreeing_majority_ms(me, &voters, Duration::from_secs(100), now), None);
+        clocks.record_reading(third, Duration::from_secs(401), now);
+        assert_eq!(clocks.offset_from_agreeing_majority_ms(me, &voters, Duration::from_secs(100), now), Some(-300_000));
     }
 }

@@ -7,9 +7,10 @@
 //! ```
 //!
 //! - Every signal is derived from a [`ClusterHealth`], so they all follow the same rules.
-//! - Signals that are polled use the latest probes, which are about a second old.
-//! - A decision that could cost a quorum uses fresh probes, because gossip and heartbeats take a while to notice a
-//!   failure.
+//! - Signals that clients poll, such as `/readyz`, use the results of the latest periodic probes, which are about a
+//!   second old.
+//! - A decision that could break a quorum sends new probes first, because gossip and heartbeats take a while to notice
+//!   a failure.
 
 mod blocker;
 mod clocks;

@@ -1,7 +1,8 @@
 //! Probes the other nodes, responds to their probes, and feeds the results into the [health model](super::model).
 //!
 //! The leader probes all members. The other nodes probe the voters, and the members that the leader suspects, so the
-//! traffic grows only linearly with the size of the cluster. They assume that the remaining live members are healthy.
+//! traffic grows only linearly with the size of the cluster. Those nodes assume that the remaining live members are
+//! healthy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use crate::raft::keyspace::read_index::ReadIndex;
 use crate::raft::view::ClusterView;
 use crate::raft::wire::lag::Lag;
 use crate::raft::wire::node_report::{NodeReport, Presence, ProbeResponse};
-use crate::raft::wire::{Call, Calls, Response};
+use crate::raft::wire::{Call, RaftRpcClient, Response};
 use crate::storage::Storage;
 use crate::uptime::Uptime;
 
@@ -45,7 +46,7 @@ type Responses = BTreeMap<Uuid, ProbeResponse>;
 #[derive(Debug)]
 pub(crate) struct HealthMonitor {
     view: Arc<ClusterView>,
-    calls: Calls,
+    calls: RaftRpcClient,
     storage: Arc<Storage>,
     reads: ReadIndex,
     stopping: Arc<AtomicBool>,
@@ -60,7 +61,7 @@ pub(crate) struct HealthMonitor {
 impl HealthMonitor {
     pub(in crate::raft) fn new(
         view: Arc<ClusterView>,
-        calls: Calls,
+        calls: RaftRpcClient,
         storage: Arc<Storage>,
         reads: ReadIndex,
         stopping: Arc<AtomicBool>,
@@ -70,48 +71,51 @@ impl HealthMonitor {
     }
 
     /// Returns the health according to the latest probes. Does not wait for any other node.
-    pub(crate) fn current(&self) -> ClusterHealth {
+    pub(crate) fn cached_health(&self) -> ClusterHealth {
         let mut responses = self.responses.lock().clone();
-        responses.insert(self.view.me(), self.local_probe_response(None));
+        responses.insert(self.view.me(), self.build_probe_response(None));
         let voters = self.view.voters();
-        if !self.view.leads() {
+        if !self.view.is_active_leader() {
             for id in self.live_members().difference(&voters) {
                 let report = Some(NodeReport { can_serve: true, ..NodeReport::default() });
                 responses.entry(*id).or_insert(ProbeResponse { report, ..ProbeResponse::default() });
             }
         }
-        // Ignore the responses of nodes that heartbeats or gossip show to be down, because those may notice a failure
-        // before the next probe does.
-        responses.retain(|id, _| if voters.contains(id) { self.view.seen_alive(*id) } else { self.is_alive(*id) });
+        // Ignore the responses of nodes that heartbeats or gossip show to be down, because heartbeats and gossip may
+        // notice a failure before the next probe does.
+        responses.retain(|id, _| if voters.contains(id) { self.view.appears_alive(*id) } else { self.is_alive(*id) });
         self.build_cluster_health(responses)
     }
 
     /// Probes all members now, and returns the health. A node counts toward the quorum of `/kv` only if it has every
     /// write that this node has applied. A silent node delays the result by about two seconds.
-    pub(crate) async fn probe_all(&self) -> ClusterHealth {
+    pub(crate) async fn probe_all_members(&self) -> ClusterHealth {
         let applied = self.applied_index();
-        let responses = self.probe_each(&self.members(), applied, self.view.liveness_window + APPLY_TIMEOUT).await;
+        let responses = self
+            .probe_nodes(&self.replicas_and_live_members(), applied, self.view.liveness_window + APPLY_TIMEOUT)
+            .await;
         self.build_cluster_health(responses)
     }
 
-    /// Probes these nodes now, and returns those that are up. Waits for about a second, and no longer than `limit`.
-    pub(crate) async fn find_up(&self, ids: &BTreeSet<Uuid>, limit: Duration) -> BTreeSet<Uuid> {
-        let responses = self.probe_each(ids, None, limit.min(self.view.liveness_window)).await;
+    /// Probes these nodes now, and returns those that are up. The probes time out after the liveness window (about a
+    /// second), or after `limit` if that is shorter.
+    pub(crate) async fn find_responsive_nodes(&self, ids: &BTreeSet<Uuid>, limit: Duration) -> BTreeSet<Uuid> {
+        let responses = self.probe_nodes(ids, None, limit.min(self.view.liveness_window)).await;
         responses.into_iter().filter(|(_, response)| response.report.is_some()).map(|(id, _)| id).collect()
     }
 
     /// Returns how far a replica is behind, or `None` unless this node is the leader and has heard from that replica.
-    pub(crate) fn lag_of(&self, id: Uuid) -> Option<Lag> {
-        self.view.matched().get(&id).copied().flatten().map(|index| self.lag_at(index))
+    pub(crate) fn replica_lag(&self, id: Uuid) -> Option<Lag> {
+        self.view.match_indexes().get(&id).copied().flatten().map(|index| self.lag_at_index(index))
     }
 
     /// Handles a probe, after waiting briefly for the entry at index `wanted` to be applied.
     pub(in crate::raft) async fn handle_probe(&self, wanted: Option<u64>) -> ProbeResponse {
-        let mut progress = self.storage.state().progress();
+        let mut progress = self.storage.state().subscribe_progress();
         let reached = progress.wait_for(|now| now.applied.map(|applied| applied.index) >= wanted);
         let _: Result<_, _> = timeout(APPLY_TIMEOUT, reached).await.map(drop);
-        let mut response = self.local_probe_response(wanted);
-        if self.view.leads() {
+        let mut response = self.build_probe_response(wanted);
+        if self.view.is_active_leader() {
             let is_fine =
                 |report: &NodeReport| report.can_serve && report.is_healthy() && report.joined_cluster_of.is_none();
             let responses = self.responses.lock();
@@ -122,16 +126,16 @@ impl HealthMonitor {
     }
 
     /// Handles a probe from release 3.8. That release knows only one fault, so every fault is reported as a full disk.
-    pub(in crate::raft) fn handle_presence(&self) -> Option<Presence> {
-        let report = self.local_probe_response(None).report?;
+    pub(in crate::raft) fn handle_legacy_probe(&self) -> Option<Presence> {
+        let report = self.build_probe_response(None).report?;
         Some(Presence { is_full: !report.is_healthy(), is_departing: report.is_departing })
     }
 
     /// Probes the other nodes regularly. Runs until it is dropped.
     pub(in crate::raft) async fn run(self: Arc<Self>) {
-        let mut leadership = self.view.leadership();
+        let mut leadership = self.view.subscribe_leadership();
         let mut member_list = self.view.member_list.clone();
-        // Each node has at most one probe in flight, so a silent node delays no other.
+        // Each node has at most one probe in flight, so an unresponsive node doesn't delay the probes of other nodes.
         let mut probes = FuturesUnordered::new();
         let mut in_flight = BTreeSet::new();
         let mut interval = MIN_INTERVAL;
@@ -143,7 +147,7 @@ impl HealthMonitor {
                 }
                 Ok(()) = leadership.changed() => interval = MIN_INTERVAL,
                 Ok(()) = member_list.changed() => interval = MIN_INTERVAL,
-                () = self.view.replicas_changed() => interval = MIN_INTERVAL,
+                () = self.view.wait_for_membership_change() => interval = MIN_INTERVAL,
                 () = sleep_until(last_round + interval) => {
                     last_round = Instant::now();
                     interval = MAX_INTERVAL.min(interval * 2);
@@ -158,14 +162,15 @@ impl HealthMonitor {
     }
 
     /// Records that this new node is still joining, and the size of the cluster that it joins.
-    pub(crate) fn note_joining(&self) {
+    pub(crate) fn record_joining(&self) {
         let state = self.storage.state();
         // In a cluster that is still being set up, a new node doesn't replace any other node.
-        if state.progress().borrow().revision <= 1 && state.layout().borrow().version == 0 {
+        if state.subscribe_progress().borrow().revision <= 1 && state.subscribe_layout().borrow().version == 0 {
             return;
         }
         let mut others = &self.view.voters() | &self.view.learners();
-        others.retain(|id| *id != self.view.me() && (self.phase(*id) != Phase::Joining || !self.is_alive(*id)));
+        others
+            .retain(|id| *id != self.view.me() && (self.lifecycle_phase(*id) != Phase::Joining || !self.is_alive(*id)));
         let mut joined = self.joined.lock();
         let size = joined.map_or(others.len(), |(size, _)| size);
         if size >= MIN_VOTERS {
@@ -176,14 +181,19 @@ impl HealthMonitor {
     /// Returns the nodes to probe in this round, and forgets the responses of all others.
     fn select_probe_targets(&self) -> BTreeSet<Uuid> {
         let voters = self.view.voters();
-        self.clocks.lock().retain(&voters);
-        let agreed = self.clocks.lock().agreed_offset_ms(self.view.me(), &voters, world::wall_clock(), Uptime::now());
-        self.view.clock.observe(agreed);
-        self.view.clock.set_disputed(agreed.is_none() && self.clock_offset_ms().is_some());
+        self.clocks.lock().retain_voters(&voters);
+        let agreed = self.clocks.lock().offset_from_agreeing_majority_ms(
+            self.view.me(),
+            &voters,
+            world::wall_clock(),
+            Uptime::now(),
+        );
+        self.view.clock.record_offset(agreed);
+        self.view.clock.set_clocks_disagree(agreed.is_none() && self.clock_offset_ms().is_some());
         // Followers normally probe only the voters and the members that the leader suspects. A leader of release 3.8
         // reports no suspects, so followers then probe all members.
-        let probes_all = self.view.leads() || self.view.version() < ClusterVersion::V4_0;
-        let mut targets = if probes_all { self.members() } else { voters };
+        let probes_all = self.view.is_active_leader() || self.view.cluster_version() < ClusterVersion::V4_0;
+        let mut targets = if probes_all { self.replicas_and_live_members() } else { voters };
         let mut responses = self.responses.lock();
         targets.extend(responses.values().flat_map(|response| &response.suspects));
         targets.remove(&self.view.me());
@@ -194,23 +204,26 @@ impl HealthMonitor {
     /// Probes a node, stores the result, and returns the node's id.
     async fn probe_and_record(&self, id: Uuid) -> Uuid {
         let sent = Uptime::now();
-        let response = self.probe(id, None, PROBE_TIMEOUT.max(self.view.liveness_window)).await;
+        let response = self.probe_node(id, None, PROBE_TIMEOUT.max(self.view.liveness_window)).await;
         if let Some(wall_clock) = response.wall_clock {
-            let halfway = Uptime::new(sent.since_start() + sent.elapsed() / 2);
-            self.clocks.lock().record(id, wall_clock, halfway);
+            let halfway = Uptime::new(sent.since_boot() + sent.elapsed() / 2);
+            self.clocks.lock().record_reading(id, wall_clock, halfway);
         }
         self.responses.lock().insert(id, response);
         id
     }
 
-    async fn probe_each(&self, ids: &BTreeSet<Uuid>, wanted: Option<u64>, limit: Duration) -> Responses {
-        join_all(ids.iter().map(async |id| (*id, self.probe(*id, wanted, limit).await))).await.into_iter().collect()
+    async fn probe_nodes(&self, ids: &BTreeSet<Uuid>, wanted: Option<u64>, limit: Duration) -> Responses {
+        join_all(ids.iter().map(async |id| (*id, self.probe_node(*id, wanted, limit).await)))
+            .await
+            .into_iter()
+            .collect()
     }
 
     /// Probes any node, including this one. Returns an empty response if the node does not respond in time.
-    async fn probe(&self, id: Uuid, wanted: Option<u64>, limit: Duration) -> ProbeResponse {
+    async fn probe_node(&self, id: Uuid, wanted: Option<u64>, limit: Duration) -> ProbeResponse {
         if id == self.view.me() {
-            return self.local_probe_response(wanted);
+            return self.build_probe_response(wanted);
         }
         let Some(version) = self.view.member_list().members.get(&id).map(|entry| entry.metadata.version) else {
             return ProbeResponse::default();
@@ -221,7 +234,7 @@ impl HealthMonitor {
             Ok(Response::Presence(Some(presence))) => presence,
             Ok(_) | Err(_) => return ProbeResponse::default(),
         };
-        let can_serve = self.phase(id) != Phase::Joining;
+        let can_serve = self.lifecycle_phase(id) != Phase::Joining;
         let report = Some(NodeReport { can_serve, is_full, is_departing, ..NodeReport::default() });
         ProbeResponse { report, ..ProbeResponse::default() }
     }
@@ -229,12 +242,13 @@ impl HealthMonitor {
     /// Combines the responses with the roles of the nodes.
     fn build_cluster_health(&self, responses: Responses) -> ClusterHealth {
         let view = &self.view;
-        // Also use the leader's measurements. It knows how many bytes a replica lacks, and it notices the lag of a
-        // replica that has just resumed from a pause.
+        // Also use the lag that the leader has measured. Only the leader knows how many bytes a replica lacks, and it
+        // notices the lag of a replica that has just resumed from a pause.
         let leader = view.leadership.borrow().leader;
         let lags = leader.and_then(|leader| responses.get(&leader)).map(|response| response.lags.clone());
         let lags = lags.unwrap_or_default();
-        let mut departing: BTreeSet<Uuid> = self.members().into_iter().filter(|id| view.is_removed(*id)).collect();
+        let mut departing: BTreeSet<Uuid> =
+            self.replicas_and_live_members().into_iter().filter(|id| view.is_removed(*id)).collect();
         let mut reports = BTreeMap::new();
         for (id, response) in responses {
             let Some(mut report) = response.report else { continue };
@@ -249,11 +263,11 @@ impl HealthMonitor {
         let configuration = view.configuration.borrow().clone();
         let layout = view.ring.borrow().clone();
         ClusterHealth {
-            electorates: view.all_electorates(),
+            voter_sets: view.all_voter_sets(),
             learners: view.learners(),
             leader: view.leader(),
-            is_changing: view.is_changing(),
-            wanted_voters: settings::voters(&configuration),
+            is_membership_changing: view.is_membership_changing(),
+            wanted_voters: settings::target_voter_count(&configuration),
             min_voters: settings::min_voters(&configuration),
             layout,
             alive: self.live_members(),
@@ -262,17 +276,17 @@ impl HealthMonitor {
         }
     }
 
-    fn local_probe_response(&self, wanted: Option<u64>) -> ProbeResponse {
+    fn build_probe_response(&self, wanted: Option<u64>) -> ProbeResponse {
         let mut response = ProbeResponse { wall_clock: Some(world::wall_clock()), ..ProbeResponse::default() };
-        let is_stalled = self.view.disk.borrow().stalled().is_some();
+        let is_stalled = self.view.disk.borrow().stall_duration().is_some();
         if self.view.may_vote() && !is_stalled && !self.stopping.load(Ordering::Relaxed) {
-            response.report = Some(self.own_report(wanted));
+            response.report = Some(self.build_own_report(wanted));
         }
-        for (id, matched) in self.view.matched() {
+        for (id, matched) in self.view.match_indexes() {
             // A replica that needs a snapshot has no matching entry to measure from, so use the time since this leader
             // was elected as its lag.
             let unmatched = Lag { time: self.view.leadership.borrow().since.elapsed(), bytes: 0 };
-            let lag = matched.map_or(unmatched, |index| self.lag_at(index));
+            let lag = matched.map_or(unmatched, |index| self.lag_at_index(index));
             if !lag.is_caught_up() && id != self.view.me() {
                 response.lags.insert(id, lag);
             }
@@ -281,29 +295,29 @@ impl HealthMonitor {
     }
 
     /// Returns this node's report. The node counts as catching up unless it has applied the entry at index `wanted`.
-    pub(crate) fn own_report(&self, wanted: Option<u64>) -> NodeReport {
+    pub(crate) fn build_own_report(&self, wanted: Option<u64>) -> NodeReport {
         let view = &self.view;
         let applied = self.applied_index();
         let has_leader = view.leader().is_some();
         let is_in_sync = has_leader && self.reads.has_caught_up() && !view.has_dropped_state();
         // Lag is measured against the leader, so it is zero while there is no leader.
-        let lag = if has_leader { self.lag_at(applied.unwrap_or(0)) } else { Lag::default() };
+        let lag = if has_leader { self.lag_at_index(applied.unwrap_or(0)) } else { Lag::default() };
         let corrupt_files = self.storage.corrupt_files();
         let corruption = |in_ring: bool| {
             let file = corrupt_files.iter().find(|file| file.in_ring == in_ring)?;
             Some(format!("{} ({})", file.path, file.reason))
         };
-        let replace_after = settings::replace_after(&view.configuration.borrow());
+        let replace_after = settings::node_replacement_delay(&view.configuration.borrow());
         let joined = self.joined.lock().filter(|(_, at)| at.elapsed() < replace_after);
         let is_full = view.disk.borrow().is_full();
         NodeReport {
-            can_serve: is_in_sync && !view.cannot_apply() && self.phase(view.me()) != Phase::Joining,
+            can_serve: is_in_sync && !view.is_too_full_to_apply() && self.lifecycle_phase(view.me()) != Phase::Joining,
             is_departing: view.is_departing(view.me()),
             is_full,
             is_catching_up: !is_in_sync || applied < wanted,
             has_dropped_state: view.has_dropped_state(),
             lag,
-            lag_cause: if lag.is_caught_up() { String::new() } else { self.lag_cause() },
+            lag_cause: if lag.is_caught_up() { String::new() } else { self.describe_lag_cause() },
             kv_corruption: corruption(false),
             ring_corruption: corruption(true),
             clock_offset_ms: self.clock_offset_ms(),
@@ -312,19 +326,19 @@ impl HealthMonitor {
     }
 
     /// Describes the most likely reason why this node lags behind the leader.
-    fn lag_cause(&self) -> String {
+    fn describe_lag_cause(&self) -> String {
         let view = &self.view;
-        let has_the_entries = self.lag_at(view.raft_metrics().last_log_index).is_caught_up();
+        let has_the_entries = self.lag_at_index(view.raft_metrics().last_log_index).is_caught_up();
         if let Some(shortage) = view.snapshot_shortage() {
             let free = shortage.free_bytes >> 20;
             let needed = shortage.needed_bytes >> 20;
-            format!("it has no room for a snapshot ({free} MiB are free, {needed} MiB are needed)")
+            format!("it lacks the disk space for a snapshot ({free} MiB are free, {needed} MiB are needed)")
         } else if view.has_dropped_state() {
             "it has dropped its outdated data to make room for a snapshot".to_owned()
         } else if view.disk.borrow().is_full() {
             "its disk is full".to_owned()
-        } else if view.sync_time() >= SLOW_SYNC {
-            format!("its disk takes {} ms for an fsync", view.sync_time().as_millis())
+        } else if view.fsync_latency() >= SLOW_SYNC {
+            format!("its disk takes {} ms for an fsync", view.fsync_latency().as_millis())
         } else if has_the_entries {
             "it applies writes too slowly (check its CPU and disk)".to_owned()
         } else {
@@ -333,21 +347,21 @@ impl HealthMonitor {
     }
 
     /// Returns the lag of a replica that has the entries up to `index`.
-    fn lag_at(&self, index: u64) -> Lag {
-        Lag { time: self.view.contact.staleness(index), bytes: self.storage.log().bytes_after(index) }
+    fn lag_at_index(&self, index: u64) -> Lag {
+        Lag { time: self.view.contact.staleness_at_index(index), bytes: self.storage.log().bytes_after_index(index) }
     }
 
     fn applied_index(&self) -> Option<u64> {
-        self.storage.state().progress().borrow().applied.map(|applied| applied.index)
+        self.storage.state().subscribe_progress().borrow().applied.map(|applied| applied.index)
     }
 
     fn clock_offset_ms(&self) -> Option<i64> {
         let voters = self.view.voters();
-        self.clocks.lock().offset_ms(self.view.me(), &voters, world::wall_clock(), Uptime::now())
+        self.clocks.lock().offset_from_majority_ms(self.view.me(), &voters, world::wall_clock(), Uptime::now())
     }
 
     /// Returns the replicas, and the members of this cluster that may be alive.
-    fn members(&self) -> BTreeSet<Uuid> {
+    fn replicas_and_live_members(&self) -> BTreeSet<Uuid> {
         &(&self.view.voters() | &self.view.learners()) | &self.live_members()
     }
 
@@ -366,7 +380,7 @@ impl HealthMonitor {
         id == self.view.me() || state == Some(MemberState::Alive)
     }
 
-    fn phase(&self, id: Uuid) -> Phase {
+    fn lifecycle_phase(&self, id: Uuid) -> Phase {
         self.view.member_list.borrow().members.get(&id).map(|entry| entry.metadata.phase).unwrap_or_default()
     }
 }

@@ -56,7 +56,7 @@ fn cluster(up: &[u32], voters: &[u32], owners: &[u32]) -> ClusterHealth {
     }
     let healthy = NodeReport { can_serve: true, ..NodeReport::default() };
     ClusterHealth {
-        electorates: vec![ids(voters)],
+        voter_sets: vec![ids(voters)],
         learners: &ids(up) - &ids(voters),
         wanted_voters: 5,
         min_voters: 3,
@@ -73,7 +73,7 @@ impl ClusterHealth {
     }
 
     fn may_stop(&self) -> Vec<u32> {
-        (1..=5).filter(|number| self.is_up(id(*number)) && self.why_must_not_stop(id(*number)).is_none()).collect()
+        (1..=5).filter(|number| self.is_up(id(*number)) && self.find_stop_blocker(id(*number)).is_none()).collect()
     }
 
     fn ready(&self) -> Vec<u32> {
@@ -89,12 +89,18 @@ fn describe(blockers: &[Blocker]) -> String {
 
 #[test]
 fn any_node_may_stop_once_live_nodes_have_all_roles() {
-    assert_eq!(cluster(ALL, ALL, ALL).blockers(), []);
-    assert_eq!(cluster(ALL, ALL, &[]).blockers(), []);
-    assert_eq!(cluster(ALL, &[1], &[1]).blockers(), [Blocker::VotersChange, Blocker::Copies(1)]);
-    assert_eq!(cluster(&[1, 2, 4], ALL, ALL).blockers(), [Blocker::Votes(ids(&[3])), Blocker::Slots(ids(&[3]), 1)]);
+    assert_eq!(cluster(ALL, ALL, ALL).fault_tolerance_blockers(), []);
+    assert_eq!(cluster(ALL, ALL, &[]).fault_tolerance_blockers(), []);
+    assert_eq!(
+        cluster(ALL, &[1], &[1]).fault_tolerance_blockers(),
+        [Blocker::VotersChanging, Blocker::UnderReplicatedSlots(1)]
+    );
+    assert_eq!(
+        cluster(&[1, 2, 4], ALL, ALL).fault_tolerance_blockers(),
+        [Blocker::VotersDown(ids(&[3])), Blocker::SlotsNotMoved(ids(&[3]), 1)]
+    );
     let leaves = ClusterHealth { departing: ids(&[3]), ..cluster(&[1, 2, 3, 4], &[1, 2, 4], ALL) };
-    assert_eq!(leaves.blockers(), [Blocker::Slots(ids(&[3]), 1)]);
+    assert_eq!(leaves.fault_tolerance_blockers(), [Blocker::SlotsNotMoved(ids(&[3]), 1)]);
 }
 
 #[test]
@@ -103,14 +109,16 @@ fn an_unhealthy_node_is_no_spare_and_is_the_only_one_that_may_stop() {
         for (voters, owners) in [(ALL, &[][..]), (FIVE, ALL)] {
             let health = cluster(voters, voters, owners).with(3, fault);
             assert_eq!(health.failures_tolerated(), 0);
-            assert!(matches!(&health.blockers()[..], [Blocker::Unhealthy(nodes)] if nodes.keys().eq([&id(3)])));
+            assert!(
+                matches!(&health.fault_tolerance_blockers()[..], [Blocker::Unhealthy(nodes)] if nodes.keys().eq([&id(3)]))
+            );
             assert_eq!(health.may_stop(), voters[2..]);
         }
-        assert_eq!(cluster(FIVE, FIVE, &[]).with(3, fault).blockers(), []);
+        assert_eq!(cluster(FIVE, FIVE, &[]).with(3, fault).fault_tolerance_blockers(), []);
         assert_eq!(cluster(ALL, ALL, ALL).with(2, fault).with(3, fault).may_stop(), [0; 0]);
     }
     assert_eq!(
-        describe(&cluster(ALL, ALL, ALL).with(3, lagging).blockers()),
+        describe(&cluster(ALL, ALL, ALL).with(3, lagging).fault_tolerance_blockers()),
         "n3 is 32 s and 15 MiB behind the leader"
     );
 }
@@ -137,10 +145,10 @@ fn a_fault_makes_a_node_unready_only_while_a_healthier_node_is_ready() {
 
 #[test]
 fn a_new_node_waits_for_the_ring_but_not_for_a_larger_or_healthier_cluster() {
-    let waits = |health: ClusterHealth| health.why_new_node_waits(id(2));
+    let waits = |health: ClusterHealth| health.new_node_readiness_blockers(id(2));
     assert_eq!(waits(cluster(ALL, ALL, &[1, 4, 5])), [Blocker::LostSlots(ids(&[4, 5]), 1)]);
     assert_eq!(waits(cluster(&[1, 2], &[1], &[1, 4])), [Blocker::LostSlots(ids(&[4]), 1)]);
-    assert_eq!(describe(&waits(cluster(&[1, 2], ALL, &[]))), "n3 does not answer");
+    assert_eq!(describe(&waits(cluster(&[1, 2], ALL, &[]))), "n3 is not responding");
     assert_eq!(describe(&waits(cluster(ALL, ALL, ALL).with(2, full))), "n2 has a full disk");
     assert_eq!(waits(cluster(&[1, 2], &[1], &[1])), []);
     assert_eq!(waits(ClusterHealth { wanted_voters: 1, ..cluster(ALL, &[1], ALL) }), []);
@@ -153,27 +161,27 @@ fn a_new_node_waits_for_the_ring_but_not_for_a_larger_or_healthier_cluster() {
     let mut stuck = cluster(ALL, ALL, &[1, 2, 4]).with(3, full);
     let owners = ALL.iter().copied().map(NodeNumber).collect();
     Arc::make_mut(&mut stuck.layout).slots[0].next = Some(Move { owners, step: Step::Fill });
-    assert_eq!(describe(&stuck.blockers()), "n3 has a full disk");
+    assert_eq!(describe(&stuck.fault_tolerance_blockers()), "n3 has a full disk");
     assert_eq!(waits(stuck), []);
 }
 
 #[test]
 fn a_voter_that_keeps_its_vote_while_down_only_uses_up_a_spare() {
     let fixed = |up| ClusterHealth { min_voters: 5, ..cluster(up, FIVE, &[]) };
-    assert_eq!(fixed(&[1, 2, 3, 4]).blockers(), []);
-    assert_eq!(fixed(ALL).blockers(), [Blocker::Votes(ids(&[4, 5]))]);
+    assert_eq!(fixed(&[1, 2, 3, 4]).fault_tolerance_blockers(), []);
+    assert_eq!(fixed(ALL).fault_tolerance_blockers(), [Blocker::VotersDown(ids(&[4, 5]))]);
 }
 
 #[test]
 fn a_new_node_replaces_one_other_node() {
     let joined = |voters| cluster(&[2, 3, 4], voters, &[]).with(4, |report| report.joined_cluster_of = Some(3));
-    assert!(joined(&[1, 2, 3, 4]).has_replacement());
-    assert!(!joined(&[2, 3, 4]).has_replacement());
+    assert!(joined(&[1, 2, 3, 4]).has_pending_replacement_node());
+    assert!(!joined(&[2, 3, 4]).has_pending_replacement_node());
 }
 
 #[test]
 fn a_member_that_a_quorum_needs_must_not_leave() {
-    let why = |health: ClusterHealth, number| health.why_must_not_leave(id(number));
+    let why = |health: ClusterHealth, number| health.find_removal_blocker(id(number));
     assert_eq!(why(cluster(ALL, ALL, ALL), 3), None);
     assert_eq!(why(cluster(&[1, 2], ALL, ALL), 3), None);
     assert_eq!(why(cluster(&[1, 2], ALL, &[]), 2), Some(Blocker::NoMajority(ids(&[3]))));
@@ -199,8 +207,8 @@ proptest! {
             }
         }
         prop_assert_eq!(health.ready().is_empty(), up.is_empty());
-        let all_may_stop = FIVE.iter().all(|number| health.why_must_not_stop(id(*number)).is_none());
+        let all_may_stop = FIVE.iter().all(|number| health.find_stop_blocker(id(*number)).is_none());
         prop_assert_eq!(all_may_stop, health.failures_tolerated() > 0);
-        prop_assert!(all_may_stop || !health.blockers().is_empty());
+        prop_assert!(all_may_stop || !health.fault_tolerance_blockers().is_empty());
     }
 }

@@ -1,5 +1,5 @@
-//! Admission control for writes that cost more than the proposer's window accounts for: very large writes, and writes
-//! that read or copy stored data when they are applied.
+//! Admission control for writes that the proposer's limit on bytes in flight does not cover adequately: very large
+//! writes, and writes that read or copy stored data when they are applied.
 //!
 //! ```text
 //! 8 KB: 128 puts with `ignore_value` ──> measured: 128 MiB ──> rejected, and never in the log
@@ -22,7 +22,7 @@ use crate::model::{Command, MAX_STORED_BYTES, ReadError, StoredReads};
 use crate::storage::Storage;
 
 /// Writes above this size count as costly. They are only possible with a raised `--max-value-size`.
-const LARGE: usize = 4 << 20;
+const LARGE_WRITE_BYTES: usize = 4 << 20;
 /// The factor by which a write's size is multiplied to estimate its disk usage. A write is stored in the log and in the
 /// state, and its keys also in the history.
 const COPIES_ON_DISK: usize = 3;
@@ -37,7 +37,7 @@ pub(super) struct CostlyWrites {
     storage: Arc<Storage>,
     budget: Arc<Semaphore>,
     /// Locked by the write that is being admitted, so that only one write's cost is measured at a time.
-    head: Mutex<()>,
+    admission_lock: Mutex<()>,
 }
 
 /// The decision on a costly write.
@@ -46,12 +46,12 @@ pub(super) enum Admission {
     /// The write may be proposed. Keep the permit until it is applied.
     Granted(OwnedSemaphorePermit),
     /// The write would read more than [`MAX_STORED_BYTES`] of values.
-    TooManyValues,
+    ReadsTooMuchData,
     /// The write could exhaust the disk's reserve.
-    NoRoom,
+    DiskFull,
 }
 
-/// The bytes of stored data that a write reads.
+/// How many bytes of stored data a write reads, from single values and from key ranges.
 #[derive(Debug, Default)]
 struct Cost {
     values: usize,
@@ -59,37 +59,37 @@ struct Cost {
 }
 
 /// Returns whether a command needs an [`Admission`].
-pub(super) fn is_costly(command: &Command) -> bool {
-    command.size() > LARGE || !command.stored_reads().is_empty()
+pub(super) fn is_costly_write(command: &Command) -> bool {
+    command.size() > LARGE_WRITE_BYTES || !command.stored_reads().is_empty()
 }
 
 impl CostlyWrites {
     pub(super) fn new(storage: Arc<Storage>) -> Self {
-        Self { storage, budget: Arc::new(Semaphore::new(PERMITS as usize)), head: Mutex::default() }
+        Self { storage, budget: Arc::new(Semaphore::new(PERMITS as usize)), admission_lock: Mutex::default() }
     }
 
     /// Waits for the budget, and decides whether to admit a command. Only the leader refuses commands.
-    pub(super) async fn admit(&self, command: &Command, is_leader: bool) -> Result<Admission, ReadError> {
-        let _head = self.head.lock().await;
-        let reads_values = command.stored_reads().values().next().is_some();
+    pub(super) async fn wait_for_admission(&self, command: &Command, is_leader: bool) -> Result<Admission, ReadError> {
+        let _head = self.admission_lock.lock().await;
+        let reads_values = command.stored_reads().value_keys().next().is_some();
         let mut permit = self.acquire_budget(if reads_values { PERMITS } else { 1 }).await?;
         let cost = self.measure_cost(command).await?;
         // A follower's state may be stale, so it leaves the decision to the leader.
         if is_leader && cost.values > MAX_STORED_BYTES {
-            return Ok(Admission::TooManyValues);
+            return Ok(Admission::ReadsTooMuchData);
         }
         let written = COPIES_ON_DISK * command.size();
         let permits = (written + cost.ranges).div_ceil(PERMIT_BYTES).min(PERMITS as usize);
         permit.merge(self.acquire_budget(permits.saturating_sub(permit.num_permits()) as u32).await?);
 
-        let needs_space = matches!(command, Command::Kv(operation) if operation.needs_space());
+        let needs_space = matches!(command, Command::Kv(operation) if operation.needs_disk_space());
         if is_leader && needs_space {
             // Measure the free disk space now, because the periodic measurement may not include the previous costly
             // write.
             let log = self.storage.log().clone();
             let disk = world::spawn_blocking(move || log.measure_disk()).await.map_err(storage_error)?;
-            if !disk.has_room_for((written + cost.values) as u64) {
-                return Ok(Admission::NoRoom);
+            if !disk.has_space_for((written + cost.values) as u64) {
+                return Ok(Admission::DiskFull);
             }
         }
         Ok(Admission::Granted(permit))
@@ -112,11 +112,11 @@ impl CostlyWrites {
 fn measure_stored_reads(storage: &Storage, reads: &StoredReads<'_>) -> Result<Cost, ReadError> {
     let reader = storage.state().reader()?;
     let mut cost = Cost::default();
-    for key in reads.values() {
+    for key in reads.value_keys() {
         cost.values += reader.value_len(key)?;
     }
     for keys in &reads.ranges {
-        cost.ranges += reader.stored_bytes(keys, MAX_STORED_BYTES.saturating_sub(cost.ranges))?;
+        cost.ranges += reader.stored_size_of_keys(keys, MAX_STORED_BYTES.saturating_sub(cost.ranges))?;
     }
     Ok(cost)
 }

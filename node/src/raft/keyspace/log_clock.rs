@@ -5,8 +5,8 @@
 //! clock. As a result:
 //!
 //! - A jump of the wall clock has no effect.
-//! - Time may be lost when all nodes restart, or when the leader changes while there are no writes. Records then live
-//!   longer, which is harmless.
+//! - Time may be lost when all nodes restart, or when the leader changes while there are no writes. Idempotency records
+//!   then live longer, which is harmless.
 //! - A leader discards the time that it counted in an earlier term. The leaders in between may have lost time, and
 //!   resuming the old count could expire their records immediately.
 //!
@@ -20,12 +20,12 @@ use tokio::time::Instant;
 /// One node's clock for log time. It never goes back within a term.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct LogClock {
-    last: Option<Last>,
+    last: Option<ReferencePoint>,
 }
 
 /// The reference point of the clock: the log time that was assigned at instant `at` in `term`.
 #[derive(Debug, Clone, Copy)]
-struct Last {
+struct ReferencePoint {
     term: u64,
     at: Instant,
     log_time: u64,
@@ -34,7 +34,7 @@ struct Last {
 impl LogClock {
     /// Returns the log time, in milliseconds, for an entry that the leader of `term` proposes now. `applied` is the
     /// highest log time that this node has applied, or 0. `wall` is the time since the Unix epoch.
-    pub(crate) fn next(&mut self, now: Instant, term: u64, applied: u64, wall: Duration) -> u64 {
+    pub(crate) fn next_log_time_ms(&mut self, now: Instant, term: u64, applied: u64, wall: Duration) -> u64 {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let counted = self.last.filter(|last| last.term == term);
         let counted = counted.map(|last| last.log_time.saturating_add(millis(now.saturating_duration_since(last.at))));
@@ -44,7 +44,7 @@ impl LogClock {
             None if applied == 0 => millis(wall),
             Some(_) | None => applied,
         };
-        self.last = Some(Last { term, at: now, log_time });
+        self.last = Some(ReferencePoint { term, at: now, log_time });
         log_time
     }
 }
@@ -61,10 +61,13 @@ mod tests {
     fn a_wall_clock_that_jumps_moves_no_stamp() {
         let start = Instant::now();
         let mut log_clock = LogClock::default();
-        let first = log_clock.next(start, 1, 0, WALL);
+        let first = log_clock.next_log_time_ms(start, 1, 0, WALL);
         assert_eq!(first, 1_700_000_000_000);
         for (passed, wall) in [(10, WALL + DAY), (20, WALL - DAY), (30, Duration::ZERO), (40, Duration::MAX)] {
-            assert_eq!(log_clock.next(start + Duration::from_millis(passed), 1, first, wall), first + passed);
+            assert_eq!(
+                log_clock.next_log_time_ms(start + Duration::from_millis(passed), 1, first, wall),
+                first + passed
+            );
         }
     }
 
@@ -74,11 +77,14 @@ mod tests {
         let applied = 5_000;
         let mut log_clock = LogClock::default();
         // Its wall clock is a day ahead of that of the leader before.
-        assert_eq!(log_clock.next(start, 1, applied, WALL + DAY), applied);
+        assert_eq!(log_clock.next_log_time_ms(start, 1, applied, WALL + DAY), applied);
         // Deposed for a minute; the other one's stamps go on, a little faster.
         let later = start + Duration::from_secs(60);
-        assert_eq!(log_clock.next(later, 3, applied + 60_100, WALL + DAY), applied + 60_100);
-        assert_eq!(log_clock.next(later + Duration::from_secs(1), 3, applied + 60_100, WALL), applied + 61_100);
+        assert_eq!(log_clock.next_log_time_ms(later, 3, applied + 60_100, WALL + DAY), applied + 60_100);
+        assert_eq!(
+            log_clock.next_log_time_ms(later + Duration::from_secs(1), 3, applied + 60_100, WALL),
+            applied + 61_100
+        );
     }
 
     #[test]
@@ -86,14 +92,14 @@ mod tests {
         let start = Instant::now();
         let mut one = LogClock::default();
         let mut other = LogClock::default();
-        let first = one.next(start, 1, 0, WALL);
+        let first = one.next_log_time_ms(start, 1, 0, WALL);
         // There are no writes for an hour, and then another node leads. For that one, no time has passed since the last
         // write.
         let hour = start + Duration::from_secs(3_600);
-        let recorded = other.next(hour, 2, first, WALL);
+        let recorded = other.next_log_time_ms(hour, 2, first, WALL);
         assert_eq!(recorded, first);
         // The first node is the leader again a second later, and a client that lost its response retries.
-        let retried = one.next(hour + Duration::from_secs(1), 3, recorded, WALL);
+        let retried = one.next_log_time_ms(hour + Duration::from_secs(1), 3, recorded, WALL);
         assert!(retried - recorded < RETRY_WINDOW_MS, "forgotten after a second: {recorded} {retried}");
     }
 
@@ -101,11 +107,12 @@ mod tests {
     fn a_record_lives_for_ten_minutes_of_monotonic_time() {
         let start = Instant::now();
         let mut log_clock = LogClock::default();
-        let first = log_clock.next(start, 1, 0, WALL);
+        let first = log_clock.next_log_time_ms(start, 1, 0, WALL);
         let forgotten = |log_time: u64| log_time - first >= RETRY_WINDOW_MS;
         let mut applied = first;
         for minute in 1..=11 {
-            applied = log_clock.next(start + Duration::from_secs(60 * minute), 1, applied, WALL + DAY * 400);
+            applied =
+                log_clock.next_log_time_ms(start + Duration::from_secs(60 * minute), 1, applied, WALL + DAY * 400);
             assert_eq!(forgotten(applied), minute >= 10, "minute {minute}");
         }
     }
@@ -114,10 +121,10 @@ mod tests {
     fn fractions_of_a_millisecond_add_up() {
         let start = Instant::now();
         let mut log_clock = LogClock::default();
-        let first = log_clock.next(start, 1, 0, WALL);
+        let first = log_clock.next_log_time_ms(start, 1, 0, WALL);
         let mut applied = first;
         for step in 1..=10_000u32 {
-            applied = log_clock.next(start + Duration::from_micros(100) * step, 1, applied, WALL);
+            applied = log_clock.next_log_time_ms(start + Duration::from_micros(100) * step, 1, applied, WALL);
         }
         assert_eq!(applied, first + 1_000);
     }

@@ -5,8 +5,8 @@
 //! another task. A follower forwards its batches to the leader.
 //!
 //! When the CPU is the bottleneck, each batch waits for the previous one, which makes batches large. When commits wait
-//! for a distant voter or a slow disk, batches are pipelined instead. They may then overtake each other on their way to
-//! the log. This is safe because all their writes are concurrent, and because log times and sessions tolerate any
+//! for a distant voter or a slow disk, batches are pipelined instead. Batches may then overtake each other on their way
+//! to the log. This is safe because all their writes are concurrent, and because log times and sessions tolerate any
 //! order.
 //!
 //! A [costly write](super::costly_writes) is never batched, so that its refusal affects no other write.
@@ -27,42 +27,44 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit, mpsc, onesho
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use uuid::Uuid;
 
-use super::costly_writes::{Admission, CostlyWrites, is_costly};
+use super::costly_writes::{Admission, CostlyWrites, is_costly_write};
 use super::log_clock::LogClock;
 use crate::memory;
 use crate::model::{ClusterOperation, ClusterVersion, Command, Outcome, Rejection, Write};
 use crate::peers::rpc::RpcError;
 use crate::raft::types::Batch;
 use crate::raft::view::ClusterView;
-use crate::raft::wire::{Call, Calls, Commit, Refusal, Response};
+use crate::raft::wire::{Call, Commit, RaftRpcClient, Refusal, Response};
 use crate::storage::Storage;
-use crate::storage::state::Progress;
+use crate::storage::state::ApplyProgress;
 
 /// How many requests may wait for a batch. Additional requests are refused as overloaded.
-const QUEUE: usize = 16 * 1024;
+const QUEUE_CAPACITY: usize = 16 * 1024;
 /// The number of permits that limit concurrent proposals. A single write takes one permit, so that two writers don't
 /// wait for each other. A batch takes all permits, because most of the cost is per batch rather than per write, and two
 /// concurrent batches would each be half as large.
-const IN_FLIGHT: u32 = 2;
+const IN_FLIGHT_PERMITS: u32 = 2;
 /// If a round trip plus an fsync take this long, commits are limited by latency rather than by the CPU.
 const SLOW_COMMIT: Duration = Duration::from_millis(2);
 /// How long a batch waits for in-flight permits before it proceeds without them: `SHORT_WAIT` when commits are slow, so
 /// that batches are pipelined, and `LONG_WAIT` when they are fast, so that batches grow.
 const SHORT_WAIT: Duration = Duration::from_micros(500);
 const LONG_WAIT: Duration = Duration::from_millis(20);
-/// The size of the window that limits the bytes of all batches in flight, in units of 64 KiB (16 MiB in total). It also
-/// applies to batches without in-flight permits. When the window is full, requests wait in the queue.
-const WINDOW: u32 = 256;
-const WINDOW_UNIT: usize = 64 << 10;
+/// The size of the window that limits the bytes of all batches in flight, in units of 64 KiB (16 MiB in total). The
+/// window also limits the batches that stopped waiting for in-flight permits. When the window is full, requests wait in
+/// the queue.
+const WINDOW_UNITS: u32 = 256;
+const WINDOW_UNIT_BYTES: usize = 64 << 10;
 /// The most writes and bytes in a batch, not counting its first request, which may be of any size. A batch is applied
 /// in one step and should not delay the next batches. It must also fit into a frame
 /// ([`crate::peers::frame::MAX_BODY`]), or it could never be replicated.
 const BATCH_WRITES: usize = 1024;
 const BATCH_BYTES: usize = 1024 * 1024;
-/// A forwarded batch without a response after this time has an unknown outcome. It exceeds the usual request timeout.
+/// How long a follower waits for the leader's response to a forwarded batch before it reports an unknown outcome. This
+/// is longer than the usual request timeout.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The writes of one request.
+/// The writes of one client request, queued for the batcher.
 #[derive(Debug)]
 struct Job {
     writes: Vec<Write>,
@@ -91,8 +93,8 @@ pub(crate) struct Proposer {
 #[derive(Debug)]
 struct Context {
     view: Arc<ClusterView>,
-    calls: Calls,
-    progress: watch::Receiver<Progress>,
+    calls: RaftRpcClient,
+    progress: watch::Receiver<ApplyProgress>,
     costly_writes: CostlyWrites,
     log_clock: Mutex<LogClock>,
     /// The term and the wall-clock second of the last `NoteTime` that this node has committed.
@@ -100,17 +102,17 @@ struct Context {
 }
 
 impl Proposer {
-    pub(in crate::raft) fn start(view: Arc<ClusterView>, calls: Calls, storage: Arc<Storage>) -> Self {
-        let (queue, jobs) = mpsc::channel(QUEUE);
+    pub(in crate::raft) fn start(view: Arc<ClusterView>, calls: RaftRpcClient, storage: Arc<Storage>) -> Self {
+        let (queue, jobs) = mpsc::channel(QUEUE_CAPACITY);
         let context = Arc::new(Context {
             view,
             calls,
-            progress: storage.state().progress(),
+            progress: storage.state().subscribe_progress(),
             costly_writes: CostlyWrites::new(storage),
             log_clock: Mutex::default(),
             noted_time: Mutex::default(),
         });
-        let in_flight = Arc::new(Semaphore::new(IN_FLIGHT as usize));
+        let in_flight = Arc::new(Semaphore::new(IN_FLIGHT_PERMITS as usize));
         tokio::spawn(run_batcher(context.clone(), in_flight.clone(), jobs));
         Self { queue, context, in_flight }
     }
@@ -119,7 +121,7 @@ impl Proposer {
     /// Of all errors, only [`Refusal::Unknown`] means that the writes may have been applied: a write that is still
     /// queued at the deadline is withdrawn.
     pub(crate) async fn propose(&self, writes: Vec<Write>, deadline: Instant) -> Result<Vec<Outcome>, Refusal> {
-        self.propose_once(writes, false, deadline).await
+        self.propose_without_retry(writes, false, deadline).await
     }
 
     /// Like [`Self::propose`], but fails unless this node is the leader.
@@ -128,7 +130,7 @@ impl Proposer {
         writes: Vec<Write>,
         deadline: Instant,
     ) -> Result<Vec<Outcome>, Refusal> {
-        self.propose_once(writes, true, deadline).await
+        self.propose_without_retry(writes, true, deadline).await
     }
 
     /// Proposes writes that another node has forwarded. That node enforces the client's timeout.
@@ -136,22 +138,22 @@ impl Proposer {
         self.propose_as_leader(writes, Instant::now() + FORWARD_TIMEOUT).await
     }
 
-    async fn propose_once(
+    async fn propose_without_retry(
         &self,
         writes: Vec<Write>,
         forwarded: bool,
         deadline: Instant,
     ) -> Result<Vec<Outcome>, Refusal> {
-        if writes.iter().any(|write| is_costly(&write.command)) {
+        if writes.iter().any(|write| is_costly_write(&write.command)) {
             // Box this rare path, so that it doesn't enlarge the future of every request.
-            return Box::pin(self.propose_costly_separately(writes, forwarded, deadline)).await;
+            return Box::pin(self.propose_with_costly_writes_separated(writes, forwarded, deadline)).await;
         }
         self.propose_batched(writes, forwarded, deadline).await
     }
 
     /// Proposes the ordinary writes together, and then each costly write by itself. Only followers of release 3.8
     /// forward a costly write together with other writes.
-    async fn propose_costly_separately(
+    async fn propose_with_costly_writes_separated(
         &self,
         writes: Vec<Write>,
         forwarded: bool,
@@ -160,7 +162,7 @@ impl Proposer {
         let mut ordinary = Vec::new();
         let mut costly = Vec::new();
         for (position, write) in writes.into_iter().enumerate() {
-            if is_costly(&write.command) {
+            if is_costly_write(&write.command) {
                 costly.push((position, write));
             } else {
                 ordinary.push(write);
@@ -171,7 +173,7 @@ impl Proposer {
             outcomes = self.propose_batched(ordinary, forwarded, deadline).await?;
         }
         for (position, write) in costly {
-            match self.propose_costly(write, forwarded, deadline).await {
+            match self.admit_and_propose_costly_write(write, forwarded, deadline).await {
                 Ok(outcome) => outcomes.insert(position.min(outcomes.len()), outcome),
                 Err(refusal) if outcomes.is_empty() => return Err(refusal),
                 // Some writes were already applied, and every refusal except `Unknown` would claim that nothing was
@@ -182,19 +184,25 @@ impl Proposer {
         Ok(outcomes)
     }
 
-    async fn propose_costly(&self, write: Write, forwarded: bool, deadline: Instant) -> Result<Outcome, Refusal> {
+    async fn admit_and_propose_costly_write(
+        &self,
+        write: Write,
+        forwarded: bool,
+        deadline: Instant,
+    ) -> Result<Outcome, Refusal> {
         let leader = self.context.view.leadership.borrow().leader;
         let is_leader = leader == Some(self.context.view.me());
         if leader.is_none() || (forwarded && !is_leader) {
             return Err(Refusal::NotLeader(leader));
         }
-        let admission = timeout_at(deadline, self.context.costly_writes.admit(&write.command, is_leader)).await;
+        let admission =
+            timeout_at(deadline, self.context.costly_writes.wait_for_admission(&write.command, is_leader)).await;
         let permit = match admission {
             Ok(Ok(Admission::Granted(permit))) => permit,
-            Ok(Ok(Admission::TooManyValues)) => return Ok(Outcome::Rejected(Rejection::TooManyKeys)),
-            Ok(Ok(Admission::NoRoom)) => return Err(Refusal::DiskFull),
+            Ok(Ok(Admission::ReadsTooMuchData)) => return Ok(Outcome::Rejected(Rejection::TooManyKeys)),
+            Ok(Ok(Admission::DiskFull)) => return Err(Refusal::DiskFull),
             Ok(Err(error)) => {
-                log::warn!(error:%; "refused a write because its cost could not be estimated: {error}");
+                log::warn!(error:%; "failed to estimate the cost of a write, refusing it: {error}");
                 return Err(Refusal::Overloaded);
             }
             Err(_) => return Err(Refusal::Overloaded),
@@ -241,16 +249,16 @@ impl Proposer {
     /// Returns a permit to propose directly if nothing is queued. Going through the queue's task would add 10 % to the
     /// latency of a single writer.
     fn try_acquire_direct_permit(&self, writes: &[Write]) -> Option<SemaphorePermit<'_>> {
-        if self.queue.capacity() < QUEUE {
+        if self.queue.capacity() < QUEUE_CAPACITY {
             return None;
         }
-        self.in_flight.try_acquire_many(if writes.len() > 1 { IN_FLIGHT } else { 1 }).ok()
+        self.in_flight.try_acquire_many(if writes.len() > 1 { IN_FLIGHT_PERMITS } else { 1 }).ok()
     }
 }
 
 /// Turns queued jobs into batches, and spawns a task to propose each batch.
 async fn run_batcher(context: Arc<Context>, in_flight: Arc<Semaphore>, mut jobs: mpsc::Receiver<Job>) {
-    let window = Arc::new(Semaphore::new(WINDOW as usize));
+    let window = Arc::new(Semaphore::new(WINDOW_UNITS as usize));
     let mut next = None;
     loop {
         // Start with the job that did not fit into the previous batch, or wait for a new job.
@@ -261,28 +269,28 @@ async fn run_batcher(context: Arc<Context>, in_flight: Arc<Semaphore>, mut jobs:
         let Some(first) = waited else { return };
 
         // Wait briefly for the batches in flight. More jobs arrive in the meantime, which makes this batch larger.
-        let is_slow = context.view.round_trips.longest() + context.view.sync_time() >= SLOW_COMMIT;
-        let permit = acquire_in_flight(&in_flight, || !jobs.is_empty() || first.writes.len() > 1);
+        let is_slow = context.view.round_trips.longest() + context.view.fsync_latency() >= SLOW_COMMIT;
+        let permit = acquire_in_flight_permits(&in_flight, || !jobs.is_empty() || first.writes.len() > 1);
         let permit = timeout(if is_slow { SHORT_WAIT } else { LONG_WAIT }, permit).await.unwrap_or(None);
         let (batch, leftover) = collect_batch(first, &mut jobs);
         next = leftover;
 
         // Apply backpressure: wait until the batch fits into the window.
         let bytes: usize = batch.iter().map(Job::size).sum();
-        let units = WINDOW.min(1 + (bytes / memory::fit(WINDOW_UNIT)) as u32);
+        let units = WINDOW_UNITS.min(1 + (bytes / memory::scale_to_memory_limit(WINDOW_UNIT_BYTES)) as u32);
         let Ok(window_permit) = window.clone().acquire_many_owned(units).await else { return };
         tokio::spawn(propose_batch(context.clone(), batch, (permit, window_permit)));
     }
 }
 
 /// Acquires one in-flight permit for a single write, or all permits for several writes.
-async fn acquire_in_flight(
+async fn acquire_in_flight_permits(
     in_flight: &Arc<Semaphore>,
     has_several_writes: impl Fn() -> bool,
 ) -> Option<OwnedSemaphorePermit> {
     let mut permit = in_flight.clone().acquire_owned().await.ok()?;
     if has_several_writes() {
-        permit.merge(in_flight.clone().acquire_many_owned(IN_FLIGHT - 1).await.ok()?);
+        permit.merge(in_flight.clone().acquire_many_owned(IN_FLIGHT_PERMITS - 1).await.ok()?);
     }
     Some(permit)
 }
@@ -314,25 +322,26 @@ async fn propose_batch<P>(context: Arc<Context>, mut batch: Vec<Job>, permit: P)
     }
     // A leader with a full disk refuses a whole batch if any write in it needs space. Propose the other jobs
     // separately, so that deletes still succeed.
-    if leader.is_some_and(|leader| context.view.leader_refuses_values(leader)) {
-        let (values, others) = batch.into_iter().partition(|job| job.writes.iter().any(needs_space));
+    if leader.is_some_and(|leader| context.view.is_leader_out_of_space(leader)) {
+        let (values, others) = batch.into_iter().partition(|job| job.writes.iter().any(needs_disk_space));
         let permit = Arc::new(permit);
         tokio::join!(
-            propose_jobs(&context, leader, others, permit.clone()),
-            propose_jobs(&context, leader, values, permit)
+            propose_jobs_as_one_entry(&context, leader, others, permit.clone()),
+            propose_jobs_as_one_entry(&context, leader, values, permit)
         );
         return;
     }
-    propose_jobs(&context, leader, batch, permit).await;
+    propose_jobs_as_one_entry(&context, leader, batch, permit).await;
 }
 
-/// Returns whether a write is refused on a full disk. Deletes free space, and settings are small.
-fn needs_space(write: &Write) -> bool {
-    matches!(&write.command, Command::Kv(operation) if operation.needs_space())
+/// Returns whether a write is refused on a full disk. Deletes are allowed because they free space, and cluster settings
+/// because they are small.
+fn needs_disk_space(write: &Write) -> bool {
+    matches!(&write.command, Command::Kv(operation) if operation.needs_disk_space())
 }
 
 /// Proposes the writes of several jobs as one entry, and distributes the outcomes.
-async fn propose_jobs<P>(context: &Context, leader: Option<Uuid>, mut batch: Vec<Job>, permit: P) {
+async fn propose_jobs_as_one_entry<P>(context: &Context, leader: Option<Uuid>, mut batch: Vec<Job>, permit: P) {
     // Skip the jobs whose callers have given up. They were told that nothing was written.
     batch.retain(|job| !job.response.is_closed() && !job.claimed.swap(true, Ordering::AcqRel));
     if batch.is_empty() {
@@ -407,7 +416,7 @@ fn prepend_setup_commands(context: &Context, writes: &mut Vec<Write>) -> usize {
     if context.progress.borrow().history.is_none() {
         commands.push(ClusterOperation::BeginHistory);
     }
-    if context.view.version() < ClusterVersion::OLDEST {
+    if context.view.cluster_version() < ClusterVersion::OLDEST {
         commands.push(ClusterOperation::RaiseVersion(ClusterVersion::OLDEST));
     }
     let count = commands.len();
@@ -418,7 +427,9 @@ fn prepend_setup_commands(context: &Context, writes: &mut Vec<Write>) -> usize {
 /// Appends the writes to the leader's log as one entry, and waits until it is applied.
 async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<Vec<Outcome>, Refusal> {
     let view = &context.view;
-    if view.cannot_apply() || (context.view.leader_refuses_values(view.me()) && writes.iter().any(needs_space)) {
+    if view.is_too_full_to_apply()
+        || (context.view.is_leader_out_of_space(view.me()) && writes.iter().any(needs_disk_space))
+    {
         return Err(Refusal::DiskFull);
     }
     let term = view.leadership.borrow().term;
@@ -426,7 +437,8 @@ async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<V
         return Err(Refusal::NoMajority);
     }
 
-    // Prepend the node's own commands: the setup of a new cluster, and the wall-clock time once per second.
+    // Prepend internal commands: the setup commands of a new cluster, and, once per second, a `NoteTime` that records
+    // the wall-clock time.
     let applied = context.progress.borrow().log_time_ms;
     let prepended = prepend_setup_commands(context, &mut writes);
     let time = view.clock.now();
@@ -434,7 +446,7 @@ async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<V
     if notes_time {
         writes.insert(prepended, ClusterOperation::NoteTime(time.as_secs()).into());
     }
-    let log_time_ms = context.log_clock.lock().next(Instant::now(), term, applied, time);
+    let log_time_ms = context.log_clock.lock().next_log_time_ms(Instant::now(), term, applied, time);
 
     // Propose the entry, and return only the outcomes of the caller's writes.
     match view.raft.client_write(Batch::new(log_time_ms, writes)).await {
@@ -447,7 +459,7 @@ async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<V
         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(ForwardToLeader { leader_id, .. }))) => {
             Err(Refusal::NotLeader(leader_id.map(Uuid::from)))
         }
-        // The entry is in the log, and another leader may commit it.
+        // The outcome is unknown, because the entry may be in the log, and a later leader may still commit it.
         Err(error) => {
             log::warn!(term = context.view.term(), error:%; "the outcome of a batch of writes is unknown: {error}");
             Err(Refusal::Unknown)
@@ -463,8 +475,8 @@ async fn forward_to_leader(
     mut writes: Vec<Write>,
     deadline: Instant,
 ) -> Result<(Vec<Outcome>, Commit), Refusal> {
-    // Add the setup commands on the follower too, because a leader of release 3.8 raises the version only to 1 before a
-    // write.
+    // Add the setup commands on the follower too, because a leader that runs release 3.8 would only raise the cluster
+    // version to 1 by itself.
     let prepended = prepend_setup_commands(context, &mut writes);
     let left = deadline.saturating_duration_since(Instant::now());
     let response = tokio::select! {
@@ -491,7 +503,7 @@ async fn forward_to_leader(
 
 /// Waits until this node has applied the writes that the leader has just acknowledged.
 async fn wait_until_applied(context: &Context, commit: Commit) -> Result<(), Refusal> {
-    announce_commit(&context.view, commit);
+    advance_local_commit_index(&context.view, commit);
     let index = commit.entry.index;
     let mut progress = context.progress.clone();
     let applied = progress.wait_for(|now| now.applied.is_some_and(|applied| applied.index >= index)).await;
@@ -501,7 +513,7 @@ async fn wait_until_applied(context: &Context, commit: Commit) -> Result<(), Ref
 /// Passes the leader's commit index to openraft as a synthetic heartbeat. The replication stream delivers the same
 /// index later (see `transport/commit_delay.rs`), so this only saves a millisecond per forwarded write
 /// (`testing/sim/tests/distance.rs`).
-fn announce_commit(view: &ClusterView, Commit { entry, vote }: Commit) {
+fn advance_local_commit_index(view: &ClusterView, Commit { entry, vote }: Commit) {
     let own_vote = view.raft.server_metrics().borrow_watched().vote;
     let follows = vote == own_vote && vote.committed && vote.leader_id.voted_for.0 != view.me();
     if follows && view.may_vote() {
@@ -540,7 +552,7 @@ mod tests {
 
     /// The number of jobs in each batch that is made of these.
     fn batches(waiting: impl IntoIterator<Item = Vec<Write>>) -> Vec<usize> {
-        let (queue, mut jobs) = mpsc::channel(QUEUE);
+        let (queue, mut jobs) = mpsc::channel(QUEUE_CAPACITY);
         waiting.into_iter().for_each(|writes| queue.try_send(job(writes)).unwrap());
         let mut next = jobs.try_recv().ok();
         let mut lengths = Vec::new();
@@ -566,10 +578,10 @@ mod tests {
         let node = bootstrap(others, Duration::from_millis(500)).await;
         let _changing = node.let_vote(others).await;
         for id in others {
-            node.view.full_disks.note(id, true);
+            node.view.full_disks.record_report(id, true);
         }
-        node.view.full_disks.recount(node.view.me(), false, &node.view.voters());
-        assert!(node.proposer.context.view.leader_refuses_values(node.view.me()));
+        node.view.full_disks.recount_full_voters(node.view.me(), false, &node.view.voters());
+        assert!(node.proposer.context.view.is_leader_out_of_space(node.view.me()));
         // From now on openraft never responds, as if it were waiting for a quorum.
         let (pausing, paused) = oneshot::channel();
         let (resume, resumed) = std::sync::mpsc::channel::<()>();
@@ -601,12 +613,12 @@ mod tests {
             }
         };
         timeout(DEADLINE, admitted).await.unwrap();
-        assert_eq!(node.view.version(), ClusterVersion(0));
+        assert_eq!(node.view.cluster_version(), ClusterVersion(0));
 
         let put = vec![Operation::from(Put::new("k", "v")).into()];
         let outcomes = node.proposer.propose(put, Instant::now() + DEADLINE).await.unwrap();
         assert_eq!(outcomes, [Outcome::Put { revision: 2, created: true }]);
-        assert_eq!(node.view.version(), ClusterVersion::OLDEST);
+        assert_eq!(node.view.cluster_version(), ClusterVersion::OLDEST);
         assert!(node.proposer.context.progress.borrow().history.is_some());
         node.shutdown().await;
     }
@@ -617,12 +629,12 @@ mod tests {
         let small = || write(BATCH_BYTES / BATCH_WRITES - MAX_KEY);
         let mut forwarded = vec![write(MAX_VALUE as usize), write(MAX_VALUE as usize)];
         forwarded.extend((0..BATCH_WRITES).map(|_| small()));
-        let (queue, mut jobs) = mpsc::channel(QUEUE);
+        let (queue, mut jobs) = mpsc::channel(QUEUE_CAPACITY);
         (0..=BATCH_WRITES).for_each(|_| queue.try_send(job(vec![small()])).unwrap());
         let (batch, leftover) = collect_batch(job(forwarded), &mut jobs);
         assert!(batch.len() == BATCH_WRITES + 1 && leftover.is_some(), "this is the longest batch");
         let writes = batch.into_iter().flat_map(|job| job.writes).collect();
-        frame::put(&mut BytesMut::new(), 1, &Batch::new(u64::MAX, writes)).unwrap();
+        frame::encode_frame(&mut BytesMut::new(), 1, &Batch::new(u64::MAX, writes)).unwrap();
     }
 
     /// A transaction that keeps the values of these keys.

@@ -6,7 +6,7 @@
 //! new index.
 //!
 //! With up to three voters, a follower's read needs no round of heartbeats. The request carries the follower's term. If
-//! that is also the leader's term, the two nodes form a quorum that knew of no later leader when the read started.
+//! the leader is in the same term, the two nodes form a quorum that knew of no later leader when the read started.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,74 +19,75 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until, timeout};
 use uuid::Uuid;
 
-use super::rounds::{Question, Rounds, question};
+use super::rounds::{CoalescingReceiver, CoalescingSender, coalescing_channel};
 use crate::peers::rpc::RpcError;
 use crate::raft::store::Raft;
 use crate::raft::store::log_store::LogStore;
 use crate::raft::types::NodeId;
 use crate::raft::view::ClusterView;
-use crate::raft::wire::{Call, Calls, FollowerState, Refusal, Response};
-use crate::storage::state::Progress;
+use crate::raft::wire::{Call, FollowerState, RaftRpcClient, Refusal, Response};
+use crate::storage::state::ApplyProgress;
 use crate::uptime::Uptime;
 
 /// The timeout for a quorum to confirm a round. Readers with a later deadline retry.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often this node confirms that its data is fresh, as long as readers ask about it. Each confirmation costs one
-/// round trip to the leader.
+/// How often this node confirms that its data is fresh, as long as readers keep asking how stale the data is. Each
+/// confirmation costs one round trip to the leader.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Provides read indexes, and tracks when this node's data was last confirmed to be fresh. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct ReadIndex {
     /// The queue through which this node's readers request a read index from the leader.
-    point: Question<Point>,
+    reader_requests: CoalescingSender<ConfirmedIndex>,
     /// The queue for read index requests that this node serves as the leader, for itself or for followers.
-    here: Question<u64>,
-    proof: Arc<FreshnessProof>,
+    leadership_checks: CoalescingSender<u64>,
+    freshness: Arc<FreshnessTracker>,
 }
 
-/// A read index, and the time `asked` at which it was requested. Once a node has applied `index`, it has every write
-/// that was acknowledged before `asked`.
+/// A read index, and the time at which it was requested. Once a node has applied `index`, it has every write that was
+/// acknowledged before `requested_at`.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Point {
+pub(crate) struct ConfirmedIndex {
     pub(crate) index: u64,
-    pub(crate) asked: Uptime,
+    pub(crate) requested_at: Uptime,
 }
 
+/// Tracks when this node's data was last confirmed to include all acknowledged writes.
 #[derive(Debug, Default)]
-struct FreshnessProof {
+struct FreshnessTracker {
     /// The uptime in microseconds when the data was last confirmed fresh. Stored plus 1, so that 0 means never.
     fresh_at: AtomicU64,
     /// Whether a reader has asked for `fresh_at` since it was last updated.
-    wanted: AtomicBool,
-    /// Wakes the [`ReadIndex::refresh`] task. Only the first reader after an update notifies, so that readers do not
-    /// contend.
-    renew: Notify,
+    refresh_requested: AtomicBool,
+    /// Wakes the [`ReadIndex::run_freshness_checks`] task. Only the first reader after an update notifies, so that
+    /// readers do not contend.
+    wake_refresher: Notify,
 }
 
 impl ReadIndex {
-    pub(in crate::raft) fn start(view: Arc<ClusterView>, calls: Calls, log: LogStore) -> Self {
-        let (point, points) = question();
-        let (here, asked_here) = question();
-        let this = Self { point, here: here.clone(), proof: Arc::default() };
+    pub(in crate::raft) fn start(view: Arc<ClusterView>, calls: RaftRpcClient, log: LogStore) -> Self {
+        let (point, points) = coalescing_channel();
+        let (here, asked_here) = coalescing_channel();
+        let this = Self { reader_requests: point, leadership_checks: here.clone(), freshness: Arc::default() };
         tokio::spawn(run_leadership_checks(view.raft.clone(), asked_here));
         tokio::spawn(fetch_read_indexes(view, calls, log, here, points));
         this
     }
 
     /// Returns a read index that was confirmed after this call started. Does not retry.
-    pub(crate) async fn confirm(&self) -> Result<Point, Refusal> {
-        self.point.ask().await
+    pub(crate) async fn get_read_index(&self) -> Result<ConfirmedIndex, Refusal> {
+        self.reader_requests.wait_for_next_result().await
     }
 
-    /// Like [`Self::confirm`], but fails unless this node is the leader.
-    pub(crate) async fn confirm_as_leader(&self) -> Result<u64, Refusal> {
-        self.here.ask().await
+    /// Like [`Self::get_read_index`], but fails unless this node is the leader.
+    pub(crate) async fn get_read_index_as_leader(&self) -> Result<u64, Refusal> {
+        self.leadership_checks.wait_for_next_result().await
     }
 
     /// Returns a read index for the follower `from`. Skips the round of heartbeats if that follower and this leader
     /// form a quorum.
-    pub(in crate::raft) async fn confirm_for(
+    pub(in crate::raft) async fn get_read_index_for_follower(
         &self,
         view: &ClusterView,
         from: Uuid,
@@ -99,25 +100,28 @@ impl ReadIndex {
             if follower.applied < index {
                 // The follower's readers must wait until the follower learns the commit index. Start a round of
                 // heartbeats, which delivers the index immediately.
-                let _: Option<_> = self.confirm_as_leader().now_or_never();
+                let _: Option<_> = self.get_read_index_as_leader().now_or_never();
             }
             return Ok(index);
         }
-        self.confirm_as_leader().await
+        self.get_read_index_as_leader().await
     }
 
-    /// Records that this node has applied the log up to `point.index`, so that its data is fresh as of `point.asked`.
-    pub(crate) fn applied(&self, point: Point) {
-        let asked = point.asked.since_start().as_micros();
-        self.proof.fresh_at.fetch_max(u64::try_from(asked).unwrap_or(u64::MAX - 1) + 1, Ordering::Release);
+    /// Records that this node has applied the log up to `point.index`, so that its data is fresh as of
+    /// `point.requested_at`.
+    pub(crate) fn record_applied(&self, point: ConfirmedIndex) {
+        let asked = point.requested_at.since_boot().as_micros();
+        self.freshness.fresh_at.fetch_max(u64::try_from(asked).unwrap_or(u64::MAX - 1) + 1, Ordering::Release);
     }
 
     /// Returns a time such that this node has applied all writes acknowledged before it, or `None` if freshness was
     /// never confirmed. Also triggers a new confirmation in the background. Call this before reading the data, because
     /// a later confirmation says nothing about what was read.
-    pub(crate) fn fresh_at(&self) -> Option<Uptime> {
-        if !self.proof.wanted.load(Ordering::Relaxed) && !self.proof.wanted.swap(true, Ordering::Relaxed) {
-            self.proof.renew.notify_one();
+    pub(crate) fn fresh_as_of(&self) -> Option<Uptime> {
+        if !self.freshness.refresh_requested.load(Ordering::Relaxed)
+            && !self.freshness.refresh_requested.swap(true, Ordering::Relaxed)
+        {
+            self.freshness.wake_refresher.notify_one();
         }
         self.last_fresh_at()
     }
@@ -125,14 +129,14 @@ impl ReadIndex {
     fn last_fresh_at(&self) -> Option<Uptime> {
         // `Acquire` ensures that a reader that sees this timestamp also sees the writes that were applied before it was
         // stored.
-        let fresh_at = self.proof.fresh_at.load(Ordering::Acquire).checked_sub(1)?;
+        let fresh_at = self.freshness.fresh_at.load(Ordering::Acquire).checked_sub(1)?;
         Some(Uptime::new(Duration::from_micros(fresh_at)))
     }
 
     /// Returns whether this node is the leader, or has caught up once and has heard from a leader ever since. Does not
     /// contact other nodes.
-    pub(crate) fn is_in_touch(&self, view: &ClusterView) -> bool {
-        view.leads()
+    pub(crate) fn is_in_sync_with_leader(&self, view: &ClusterView) -> bool {
+        view.is_active_leader()
             || view
                 .contact
                 .continuous_contact_time()
@@ -144,31 +148,31 @@ impl ReadIndex {
     pub(crate) fn has_caught_up(&self) -> bool {
         // `Acquire` ensures that a reader that sees this timestamp also sees the writes that were applied before it was
         // stored.
-        self.proof.fresh_at.load(Ordering::Acquire) != 0
+        self.freshness.fresh_at.load(Ordering::Acquire) != 0
     }
 
     /// Returns an upper bound on the staleness of the data, or `None` if its freshness was never confirmed.
     pub(crate) fn staleness(&self) -> Option<Duration> {
-        self.fresh_at().map(Uptime::elapsed)
+        self.fresh_as_of().map(Uptime::elapsed)
     }
 
     /// Confirms once that this node has caught up with the leader, and then repeats the confirmation while readers ask
     /// how fresh the data is. Runs until the future is dropped.
-    pub(in crate::raft) async fn refresh(self, mut progress: watch::Receiver<Progress>) {
+    pub(in crate::raft) async fn run_freshness_checks(self, mut progress: watch::Receiver<ApplyProgress>) {
         loop {
             let first = !self.has_caught_up();
             if !first {
-                self.proof.renew.notified().await;
-                self.proof.wanted.store(false, Ordering::Relaxed);
+                self.freshness.wake_refresher.notified().await;
+                self.freshness.refresh_requested.store(false, Ordering::Relaxed);
             }
             let next = Instant::now() + REFRESH_INTERVAL;
-            if let Ok(point) = self.confirm().await {
-                let reached = |now: &Progress| now.applied.is_some_and(|applied| applied.index >= point.index);
-                // The first time, wait without a timeout. Each new index would lie further ahead, so a slow node would
-                // never reach one.
+            if let Ok(point) = self.get_read_index().await {
+                let reached = |now: &ApplyProgress| now.applied.is_some_and(|applied| applied.index >= point.index);
+                // Wait without a timeout for the first read index. Each retry would get a higher index, so a slow node
+                // might never catch up.
                 let limit = if first { Duration::MAX } else { ROUND_TIMEOUT };
                 if matches!(timeout(limit, progress.wait_for(reached)).await, Ok(Ok(_))) {
-                    self.applied(point);
+                    self.record_applied(point);
                 }
             }
             sleep_until(next).await;
@@ -177,8 +181,8 @@ impl ReadIndex {
 }
 
 /// Confirms this node's leadership with a quorum, once for all waiting requests.
-async fn run_leadership_checks(raft: Raft, mut rounds: Rounds<u64>) {
-    while let Some(round) = rounds.next().await {
+async fn run_leadership_checks(raft: Raft, mut rounds: CoalescingReceiver<u64>) {
+    while let Some(round) = rounds.next_round().await {
         let index = match timeout(ROUND_TIMEOUT, raft.get_read_linearizer(ReadPolicy::ReadIndex)).await {
             Ok(Ok(linearizer)) => Ok(linearizer.read_log_id().index()),
             Ok(Err(error)) => match error.forward_to_leader() {
@@ -187,11 +191,12 @@ async fn run_leadership_checks(raft: Raft, mut rounds: Rounds<u64>) {
             },
             Err(_) => Err(Refusal::NoMajority),
         };
-        round.end(&index);
+        round.send_result_to_callers(&index);
     }
 }
 
-/// Returns the read index if this node leads in `term`, and forms a quorum with a follower that was in that term.
+/// Returns the read index if this node is the leader of `term`, and this node and `follower` together form a quorum.
+/// `term` is the term that the follower reported.
 async fn read_index_if_pair_is_quorum(view: &ClusterView, follower: NodeId, term: u64) -> Option<u64> {
     let me = NodeId(view.me());
     let pair = BTreeSet::from([me, follower]);
@@ -210,44 +215,44 @@ async fn read_index_if_pair_is_quorum(view: &ClusterView, follower: NodeId, term
 /// Fetches a read index from the leader, once for all waiting readers.
 async fn fetch_read_indexes(
     view: Arc<ClusterView>,
-    calls: Calls,
+    calls: RaftRpcClient,
     log: LogStore,
-    here: Question<u64>,
-    mut rounds: Rounds<Point>,
+    here: CoalescingSender<u64>,
+    mut rounds: CoalescingReceiver<ConfirmedIndex>,
 ) {
-    while let Some(round) = rounds.next().await {
+    while let Some(round) = rounds.next_round().await {
         let asked = Uptime::now();
         let index = timeout(ROUND_TIMEOUT, request_read_index(&view, &calls, &log, &here))
             .await
             .unwrap_or(Err(Refusal::NoMajority));
-        round.end(&index.map(|index| Point { index, asked }));
+        round.send_result_to_callers(&index.map(|index| ConfirmedIndex { index, requested_at: asked }));
     }
 }
 
 async fn request_read_index(
     view: &ClusterView,
-    calls: &Calls,
+    calls: &RaftRpcClient,
     log: &LogStore,
-    here: &Question<u64>,
+    here: &CoalescingSender<u64>,
 ) -> Result<u64, Refusal> {
     let leader = view.leadership.borrow().leader.ok_or(Refusal::NotLeader(None))?;
     if leader == view.me() {
-        return here.ask().await;
+        return here.wait_for_next_result().await;
     }
-    // Only send this node's term if it may vote. Until the rollback guard has cleared the disk, the node may have
-    // forgotten a later vote, so its term cannot confirm the leader.
+    // Only send this node's term if it may vote. Until the rollback guard has confirmed that the disk was not rolled
+    // back, the node may have forgotten a later vote, so its term cannot confirm the leader.
     let state = log.follower_state();
     let follower = if view.may_vote() { state } else { None };
-    match call_leader(view, calls, leader, Call::ReadIndex(follower), ROUND_TIMEOUT).await? {
+    match send_call_to_leader(view, calls, leader, Call::ReadIndex(follower), ROUND_TIMEOUT).await? {
         Response::ReadIndex(result) => result,
         _ => Err(Refusal::NotLeader(None)),
     }
 }
 
 /// Sends an idempotent call to the leader.
-pub(in crate::raft) async fn call_leader(
+pub(in crate::raft) async fn send_call_to_leader(
     view: &ClusterView,
-    calls: &Calls,
+    calls: &RaftRpcClient,
     leader: Uuid,
     call: Call,
     timeout: Duration,

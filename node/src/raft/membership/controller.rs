@@ -12,15 +12,15 @@ use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
 use super::probation::Probations;
-use super::rules::{self, Liveness, MembershipChange, View};
+use super::rules::{self, LeaderView, Liveness, MembershipChange};
 use crate::members::member_list::MemberList;
 use crate::model::settings;
-use crate::raft::election::transfer::Transfer;
+use crate::raft::election::transfer::LeadershipTransfer;
 use crate::raft::health::{HealthMonitor, NodeReport};
 use crate::raft::keyspace::read_index::ReadIndex;
 use crate::raft::types::{Node, NodeId};
 use crate::raft::view::ClusterView;
-use crate::raft::wire::{AdminCall, Call, Calls};
+use crate::raft::wire::{AdminCall, Call, RaftRpcClient};
 
 /// How often the leader re-evaluates the membership rules. Polling is needed because no event signals that a replica
 /// has caught up or that a timeout has expired.
@@ -28,35 +28,35 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to wait for a change to be committed. The next evaluation shows whether it succeeded later.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Watches the members, and changes their roles while this node leads.
-pub(in crate::raft) struct Controller {
+/// Adds, promotes, demotes and removes members while this node is the leader.
+pub(in crate::raft) struct MembershipController {
     cluster: Arc<ClusterView>,
     health: Arc<HealthMonitor>,
-    calls: Calls,
-    transfer: Transfer,
+    calls: RaftRpcClient,
+    transfer: LeadershipTransfer,
     reads: ReadIndex,
     /// How long each node has been down, as observed by this leader. A new leader starts counting from zero, which only
     /// delays changes.
-    absent: Streaks,
+    absent: ConditionTimers,
     /// How long each replica has kept up with the log.
-    caught_up: Streaks,
+    caught_up: ConditionTimers,
     /// How long each node has had a fault.
-    faulty: Streaks,
+    faulty: ConditionTimers,
     probations: Probations,
     last_voters: BTreeSet<Uuid>,
     last_leader: Option<Uuid>,
     /// The last failure that was logged. A failed change is retried at each evaluation, but only logged once.
-    refused: String,
+    last_logged_failure: String,
 }
 
 /// Tracks, for each node, how long a condition has been continuously true.
 #[derive(Default)]
-struct Streaks(BTreeMap<Uuid, Instant>);
+struct ConditionTimers(BTreeMap<Uuid, Instant>);
 
-impl Streaks {
+impl ConditionTimers {
     /// Records whether the condition is true for node `id` now. Returns how long it has been true, or `None` if it is
     /// false.
-    fn note(&mut self, id: Uuid, holds: bool) -> Option<Duration> {
+    fn update_and_get_duration(&mut self, id: Uuid, holds: bool) -> Option<Duration> {
         if !holds {
             self.0.remove(&id);
             return None;
@@ -65,37 +65,37 @@ impl Streaks {
     }
 }
 
-impl Controller {
-    pub(in crate::raft) fn new(calls: Calls, transfer: Transfer, reads: ReadIndex) -> Self {
+impl MembershipController {
+    pub(in crate::raft) fn new(calls: RaftRpcClient, transfer: LeadershipTransfer, reads: ReadIndex) -> Self {
         Self {
             cluster: transfer.view.clone(),
             health: transfer.health.clone(),
             calls,
             transfer,
             reads,
-            absent: Streaks::default(),
-            caught_up: Streaks::default(),
-            faulty: Streaks::default(),
+            absent: ConditionTimers::default(),
+            caught_up: ConditionTimers::default(),
+            faulty: ConditionTimers::default(),
             probations: Probations::default(),
             last_voters: BTreeSet::new(),
             last_leader: None,
-            refused: String::new(),
+            last_logged_failure: String::new(),
         }
     }
 
     /// Applies membership changes whenever this node is the leader. Runs until the node stops.
     pub(in crate::raft) async fn run(mut self) {
         let cluster = self.cluster.clone();
-        let mut leadership = cluster.leadership();
+        let mut leadership = cluster.subscribe_leadership();
         let mut member_list = cluster.member_list.clone();
-        let mut configuration = cluster.configuration();
+        let mut configuration = cluster.subscribe_configuration();
         loop {
             let leads = leadership.borrow().leader == Some(cluster.me());
             let goes_on = tokio::select! {
                 changed = leadership.changed() => changed.is_ok(),
                 changed = member_list.changed() => changed.is_ok(),
                 changed = configuration.changed() => changed.is_ok(),
-                () = cluster.replicas_changed() => true,
+                () = cluster.wait_for_membership_change() => true,
                 () = tokio::time::sleep(POLL_INTERVAL), if leads => true,
             };
             if !goes_on {
@@ -104,13 +104,13 @@ impl Controller {
             self.record_lost_roles();
             // A node that may not campaign must not change the membership, even if Raft still considers it the leader.
             if leadership.borrow().leader != Some(cluster.me()) || !cluster.eligibility.borrow().may_campaign {
-                self.absent = Streaks::default();
-                self.caught_up = Streaks::default();
-                self.faulty = Streaks::default();
+                self.absent = ConditionTimers::default();
+                self.caught_up = ConditionTimers::default();
+                self.faulty = ConditionTimers::default();
                 continue;
             }
-            let view = self.build_rules_view();
-            if let Some(change) = rules::next_change(&view) {
+            let view = self.build_leader_view();
+            if let Some(change) = rules::next_membership_change(&view) {
                 let result = self.apply_change(&view, &change).await;
                 self.log_change_result(&change, result);
             }
@@ -134,7 +134,7 @@ impl Controller {
         // A node that is catching up replays old membership changes, which must not count.
         if self.reads.has_caught_up() {
             for id in demoted.chain(&deposed) {
-                self.probations.note_loss(*id, Instant::now());
+                self.probations.record_lost_role(*id, Instant::now());
             }
         }
         self.last_voters = voters;
@@ -142,14 +142,14 @@ impl Controller {
     }
 
     /// Collects the input of the rules from Raft, gossip, the health monitor and the configuration.
-    fn build_rules_view(&mut self) -> View {
+    fn build_leader_view(&mut self) -> LeaderView {
         let cluster = &self.cluster;
         let now = Instant::now();
         let metrics = cluster.raft.metrics().borrow_watched().clone();
         let membership = metrics.membership_config.membership();
         let voters: BTreeSet<Uuid> = membership.voter_ids().map(Uuid::from).collect();
         let learners: BTreeSet<Uuid> = membership.non_write_voter_ids().map(Uuid::from).collect();
-        let health = self.health.current();
+        let health = self.health.cached_health();
         let last_response = |id: Uuid| *metrics.heartbeat.as_ref()?.get(&NodeId(id))?;
 
         let member_list = cluster.member_list();
@@ -162,82 +162,87 @@ impl Controller {
             let state = entry.map_or(MemberState::Failed, |entry| entry.state);
             let metadata = entry.map(|entry| entry.metadata.clone()).unwrap_or_default();
 
-            // Is the node alive?
+            // Decide whether the node is alive.
             let silent_for = last_response(id).map_or(Duration::MAX, |at| at.elapsed());
             let has_stopped = state == MemberState::Left;
             let responds = silent_for < if has_stopped { cluster.liveness_window / 2 } else { cluster.liveness_window };
             // For a voter, only Raft acknowledgements count, because a node with a stalled disk still responds to
             // gossip.
             let is_alive = id == cluster.me() || responds || !voters.contains(&id) && state == MemberState::Alive;
-            let liveness = match self.absent.note(id, !is_alive) {
+            let liveness = match self.absent.update_and_get_duration(id, !is_alive) {
                 None => Liveness::Alive,
                 Some(time) if has_stopped => Liveness::Stopped(time),
                 Some(time) => Liveness::Silent(time),
             };
             if !is_alive {
-                self.probations.note_absence(id, now);
+                self.probations.record_node_down(id, now);
             }
 
-            // Decide whether the node is fit to vote. A leaving node is not, and neither is a node with an older
-            // release, which stops as soon as it applies the cluster version.
-            let stays = !cluster.is_departing(id) && metadata.version >= cluster.version();
-            let keeps_up = responds && self.health.lag_of(id).is_some_and(|lag| lag.is_caught_up()) && stays;
+            // Decide whether the node is fit to vote. Leaving nodes are unfit. So are nodes with an outdated release,
+            // because they stop as soon as they apply the entry that raised the cluster version.
+            let stays = !cluster.is_departing(id) && metadata.version >= cluster.cluster_version();
+            let keeps_up = responds && self.health.replica_lag(id).is_some_and(|lag| lag.is_caught_up()) && stays;
 
             // Decide whether the node may be a replica at all. A removed node that is still alive stays a member until
             // it has handed off its ring data.
-            let removed =
-                if id == cluster.me() || state.is_live() { cluster.may_leave(id) } else { cluster.is_removed(id) };
-            // If two nodes run with the same id, neither is added while both are running. These checks only apply to
-            // new members, so gossip alone never removes a learner or demotes a voter for that.
-            let may_join = entry.is_none_or(|entry| !entry.duplicate && !metadata.is_outdated())
+            let removed = if id == cluster.me() || state.is_live() {
+                cluster.is_removed_and_drained(id)
+            } else {
+                cluster.is_removed(id)
+            };
+            // If two nodes run with the same id, neither is added while both are running. The checks in `may_join` only
+            // apply to new members, so they never remove an existing learner or demote a voter.
+            let may_join = entry.is_none_or(|entry| !entry.duplicate && !metadata.runs_unsupported_release())
                 && (metadata.pending_restore().is_none()
-                    || cluster.cluster_id().is_some_and(|own| cluster.member_list().may_join(id, own)));
+                    || cluster.cluster_id().is_some_and(|own| cluster.member_list().may_join_cluster(id, own)));
             let may_learn = !metadata.is_in_other_cluster(cluster.cluster_id()) && (learners.contains(&id) || may_join);
             let node = rules::Node {
                 liveness,
                 eligible: !removed && (voters.contains(&id) || may_learn),
-                caught_up_for: self.caught_up.note(id, keeps_up),
-                probation: self.probations.of(id, now),
-                faulty_for: self.faulty.note(id, !health.report(id).is_some_and(NodeReport::is_healthy)),
+                caught_up_for: self.caught_up.update_and_get_duration(id, keeps_up),
+                probation: self.probations.probation_period(id, now),
+                faulty_for: self
+                    .faulty
+                    .update_and_get_duration(id, !health.node_report(id).is_some_and(NodeReport::is_healthy)),
                 zone: metadata.zone,
                 priority: metadata.priority,
             };
             nodes.insert(id, node);
         }
         let configuration = cluster.configuration.borrow().clone();
-        View {
+        LeaderView {
             leader: cluster.me(),
             joint: membership.get_joint_config().len() > 1,
             voters,
             learners,
             nodes,
-            wanted_voters: settings::voters(&configuration),
+            wanted_voters: settings::target_voter_count(&configuration),
             min_voters: settings::min_voters(&configuration),
-            has_replacement: health.has_replacement(),
-            replace_after: settings::replace_after(&configuration),
+            has_replacement: health.has_pending_replacement_node(),
+            replace_after: settings::node_replacement_delay(&configuration),
         }
     }
 
     /// Applies one change. The error is a message for the log that says why the change has not succeeded yet.
-    async fn apply_change(&mut self, view: &View, change: &MembershipChange) -> Result<(), String> {
+    async fn apply_change(&mut self, view: &LeaderView, change: &MembershipChange) -> Result<(), String> {
         let member_list = self.cluster.member_list();
-        let node = |id: &Uuid| (NodeId(*id), Node { name: member_list.name(*id) });
+        let node = |id: &Uuid| (NodeId(*id), Node { name: member_list.display_name(*id) });
         let ids = |set: &BTreeSet<Uuid>| set.iter().map(|id| NodeId(*id)).collect::<BTreeSet<NodeId>>();
         let members = match change {
-            MembershipChange::Finish => ChangeMembers::AddVoterIds(BTreeSet::new()),
+            MembershipChange::FinishJointConfig => ChangeMembers::AddVoterIds(BTreeSet::new()),
             MembershipChange::AddLearners(new) => ChangeMembers::AddNodes(new.iter().map(node).collect()),
-            MembershipChange::Forget(lost) => ChangeMembers::RemoveNodes(ids(lost)),
+            MembershipChange::RemoveLearners(lost) => ChangeMembers::RemoveNodes(ids(lost)),
             MembershipChange::SetVoters(voters) => {
                 // A node that has just died still appears alive, and making it a voter could cost the quorum. Probe the
                 // new voters first.
-                let expected = view.alive(voters);
-                let up = self.health.find_up(&expected, Duration::MAX).await;
+                let expected = view.filter_live_nodes(voters);
+                let up = self.health.find_responsive_nodes(&expected, Duration::MAX).await;
                 if let Some(silent) = expected.difference(&up).next() {
-                    return Err(format!("{} does not respond", member_list.name(*silent)));
+                    return Err(format!("{} is not responding", member_list.display_name(*silent)));
                 }
                 ChangeMembers::ReplaceAllVoters(ids(voters))
             }
-            MembershipChange::HandOver(to) => return self.hand_over(*to).await,
+            MembershipChange::TransferLeadership(to) => return self.transfer_leadership_to(*to).await,
         };
         match timeout(CHANGE_TIMEOUT, self.cluster.raft.change_membership(members, true)).await {
             Ok(Ok(_)) => Ok(()),
@@ -245,16 +250,16 @@ impl Controller {
                 Err("this node is no longer the leader".to_owned())
             }
             Ok(Err(error)) => Err(error.to_string()),
-            Err(_) => Err(format!("it was not committed within {CHANGE_TIMEOUT:?}")),
+            Err(_) => Err(format!("the change was not committed within {CHANGE_TIMEOUT:?}")),
         }
     }
 
-    async fn hand_over(&mut self, to: Uuid) -> Result<(), String> {
-        let result = self.transfer.hand_over(Some(to), Instant::now() + CHANGE_TIMEOUT).await;
+    async fn transfer_leadership_to(&mut self, to: Uuid) -> Result<(), String> {
+        let result = self.transfer.transfer_leadership(Some(to), Instant::now() + CHANGE_TIMEOUT).await;
         if result.is_err() {
             // Each attempt pauses writes, so back off before trying this node again.
-            self.caught_up.note(to, false);
-            self.probations.note_loss(to, Instant::now());
+            self.caught_up.update_and_get_duration(to, false);
+            self.probations.record_lost_role(to, Instant::now());
         }
         result.map_err(|refusal| refusal.to_string())
     }
@@ -264,48 +269,53 @@ impl Controller {
         let term = self.cluster.term();
         let Err(why) = result else {
             let event = match change {
-                MembershipChange::Finish | MembershipChange::SetVoters(_) => Some("voters_changed"),
-                MembershipChange::AddLearners(_) | MembershipChange::Forget(_) => Some("learners_changed"),
+                MembershipChange::FinishJointConfig | MembershipChange::SetVoters(_) => Some("voters_changed"),
+                MembershipChange::AddLearners(_) | MembershipChange::RemoveLearners(_) => Some("learners_changed"),
                 // The transfer logs its own event.
-                MembershipChange::HandOver(_) => None,
+                MembershipChange::TransferLeadership(_) => None,
             };
             log::info!(
                 event, term, index = self.cluster.membership_index(),
-                voters = self.cluster.names(self.cluster.voters()),
-                learners = self.cluster.names(self.cluster.learners());
+                voters = self.cluster.format_names(self.cluster.voters()),
+                learners = self.cluster.format_names(self.cluster.learners());
                 "{description}"
             );
             return;
         };
         let refused = format!("membership change still pending ({description}): {why}");
-        if self.refused != refused {
+        if self.last_logged_failure != refused {
             log::info!(term, error:% = why; "{refused}");
-            self.refused = refused;
+            self.last_logged_failure = refused;
         }
     }
 }
 
 fn describe_change(change: &MembershipChange, member_list: &MemberList) -> String {
-    let names = |ids: &BTreeSet<Uuid>| ids.iter().map(|id| member_list.name(*id)).collect::<Vec<_>>().join(", ");
+    let names =
+        |ids: &BTreeSet<Uuid>| ids.iter().map(|id| member_list.display_name(*id)).collect::<Vec<_>>().join(", ");
     match change {
-        MembershipChange::Finish => "finished an interrupted change of the voters".to_owned(),
+        MembershipChange::FinishJointConfig => "finished an interrupted change of the voters".to_owned(),
         MembershipChange::AddLearners(new) => format!("added as learners: {}", names(new)),
-        MembershipChange::Forget(lost) => format!("removed learners: {}", names(lost)),
+        MembershipChange::RemoveLearners(lost) => format!("removed learners: {}", names(lost)),
         MembershipChange::SetVoters(voters) => format!("the voters are now {}", names(voters)),
-        MembershipChange::HandOver(to) => {
-            format!("{} takes over as the leader because of its higher priority", member_list.name(*to))
+        MembershipChange::TransferLeadership(to) => {
+            format!("{} takes over as the leader because of its higher priority", member_list.display_name(*to))
         }
     }
 }
 
-/// Tells removed nodes that they have left. It waits until they are out of the committed membership, because the change
-/// that removes them may need their votes.
-fn notify_removed_nodes(cluster: &ClusterView, calls: &Calls) {
+/// Tells removed nodes that they have left. A node is only told once it is out of the committed membership, because
+/// committing its removal may need its acknowledgement.
+fn notify_removed_nodes(cluster: &ClusterView, calls: &RaftRpcClient) {
     let metrics = cluster.raft.server_metrics();
     let replicates =
         |id: Uuid| metrics.borrow_watched().committed_membership_config.membership().get_node(&NodeId(id)).is_some();
     for (&id, entry) in &cluster.member_list().members {
-        if entry.state == MemberState::Alive && id != cluster.me() && !replicates(id) && cluster.may_leave(id) {
+        if entry.state == MemberState::Alive
+            && id != cluster.me()
+            && !replicates(id)
+            && cluster.is_removed_and_drained(id)
+        {
             let calls = calls.clone();
             tokio::spawn(async move { calls.call(id, Call::Admin(AdminCall::YouHaveLeft), CHANGE_TIMEOUT).await });
         }

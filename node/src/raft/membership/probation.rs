@@ -5,8 +5,8 @@
 //! time that it must keep up before it gets it back    0   0   5 s   10 s  20 s  ...  1 h
 //! ```
 //!
-//! The changes stop once the probation is longer than the node's uptime. Every node keeps these counts, because the
-//! leader itself may be the node that flaps.
+//! A flapping node stops causing membership changes once its probation period is longer than the time that it stays up.
+//! Every node keeps these counts, because the leader itself may be the node that flaps.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 /// How often a node may lose a role without any probation, because a restart or two are normal.
-const FREE_LOSSES: u32 = 2;
+const LOSSES_WITHOUT_PROBATION: u32 = 2;
 const FIRST_PROBATION: Duration = Duration::from_secs(5);
 /// The longest probation. A node's count of lost roles is also reset after it has been stable for this long.
 const MAX_PROBATION: Duration = Duration::from_secs(3_600);
@@ -26,14 +26,14 @@ pub(super) struct Probations(BTreeMap<Uuid, (u32, Instant)>);
 
 impl Probations {
     /// Records that a node has lost its vote or its leadership.
-    pub(super) fn note_loss(&mut self, id: Uuid, now: Instant) {
+    pub(super) fn record_lost_role(&mut self, id: Uuid, now: Instant) {
         self.0.retain(|_, (_, last)| now - *last < MAX_PROBATION);
         let losses = self.0.get(&id).map_or(0, |(losses, _)| *losses);
         self.0.insert(id, (losses.saturating_add(1), now));
     }
 
-    /// Records that a node is down, so that its losses are not forgotten while it keeps flapping.
-    pub(super) fn note_absence(&mut self, id: Uuid, now: Instant) {
+    /// Records that a node is down, so that its count of lost roles is not reset while it keeps flapping.
+    pub(super) fn record_node_down(&mut self, id: Uuid, now: Instant) {
         if let Some((_, last)) = self.0.get_mut(&id)
             && now - *last < MAX_PROBATION
         {
@@ -42,9 +42,9 @@ impl Probations {
     }
 
     /// Returns how long a node must stay caught up before it gets a role back.
-    pub(super) fn of(&self, id: Uuid, now: Instant) -> Duration {
+    pub(super) fn probation_period(&self, id: Uuid, now: Instant) -> Duration {
         let recent = self.0.get(&id).filter(|(_, last)| now - *last < MAX_PROBATION);
-        match recent.and_then(|(losses, _)| losses.checked_sub(FREE_LOSSES + 1)) {
+        match recent.and_then(|(losses, _)| losses.checked_sub(LOSSES_WITHOUT_PROBATION + 1)) {
             Some(doublings) => FIRST_PROBATION.saturating_mul(2_u32.saturating_pow(doublings)).min(MAX_PROBATION),
             None => Duration::ZERO,
         }
@@ -64,13 +64,13 @@ mod tests {
         let mut losses = 0;
         for _ in 0..720 {
             now += 2 * up;
-            if probations.of(id, now) <= up {
-                probations.note_loss(id, now);
+            if probations.probation_period(id, now) <= up {
+                probations.record_lost_role(id, now);
                 losses += 1;
             }
-            probations.note_absence(id, now);
+            probations.record_node_down(id, now);
         }
         assert_eq!(losses, 7);
-        assert_eq!(probations.of(id, now + MAX_PROBATION), Duration::ZERO);
+        assert_eq!(probations.probation_period(id, now + MAX_PROBATION), Duration::ZERO);
     }
 }

@@ -16,71 +16,78 @@ use crate::model::{
     AccessError, Author, ClusterOperation, Command, Envelope, Outcome, Rejection, Rights, Write, settings,
 };
 use crate::peers::rpc::RpcError;
-use crate::raft::election::transfer::Transfer;
+use crate::raft::election::transfer::LeadershipTransfer;
 use crate::raft::health::HealthMonitor;
 use crate::raft::keyspace::proposer::Proposer;
 use crate::raft::types::NodeId;
 use crate::raft::view::ClusterView;
-use crate::raft::wire::{AdminCall, AdminRefusal, Call, Calls, Refusal, Response};
+use crate::raft::wire::{AdminCall, AdminRefusal, Call, RaftRpcClient, Refusal, Response};
 
 /// How long the leader works on a forwarded request.
-const FORWARDED_TIMEOUT: Duration = Duration::from_secs(10);
+const LEADER_EXECUTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the forwarding node waits for the response.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(13);
 /// How long a request waits for a leader. This is longer than an election takes.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
-const RETRY: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Executes membership requests, or forwards them to the leader.
-pub struct Requests {
+pub struct MembershipRequests {
     pub(in crate::raft) view: Arc<ClusterView>,
-    pub(in crate::raft) calls: Calls,
+    pub(in crate::raft) calls: RaftRpcClient,
     pub(in crate::raft) proposer: Proposer,
-    pub(in crate::raft) transfer: Transfer,
+    pub(in crate::raft) transfer: LeadershipTransfer,
     pub(in crate::raft) health: Arc<HealthMonitor>,
     pub(in crate::raft) users: watch::Receiver<Arc<Users>>,
 }
 
-impl Requests {
+impl MembershipRequests {
     /// Transfers the leadership to `to`, or else to the best successor.
     ///
     /// # Errors
     /// Fails if the request is refused, or does not finish by the deadline.
-    pub async fn transfer(&self, to: Option<Uuid>, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
-        self.execute_on_leader(AdminCall::TransferLeader(to), author, deadline).await
+    pub async fn transfer_leadership(
+        &self,
+        to: Option<Uuid>,
+        author: &Author,
+        deadline: Instant,
+    ) -> Result<(), AdminRefusal> {
+        self.route_to_leader(AdminCall::TransferLeader(to), author, deadline).await
     }
 
-    /// Removes a live member once it has handed off its data. Fails like [`Self::transfer`].
-    pub async fn leave(&self, id: Uuid, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
-        let result = self.execute_on_leader(AdminCall::Leave(id), author, deadline).await;
+    /// Removes a live member once it has handed off its data. Fails like [`Self::transfer_leadership`].
+    pub async fn remove_live_member(&self, id: Uuid, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
+        let result = self.route_to_leader(AdminCall::Leave(id), author, deadline).await;
         while result.is_err() && self.view.is_removed(id) && Instant::now() < deadline {
             if !self.view.is_replica(id) {
                 return Ok(());
             }
-            sleep_until(deadline.min(Instant::now() + RETRY)).await;
+            sleep_until(deadline.min(Instant::now() + RETRY_DELAY)).await;
         }
         result
     }
 
-    /// Removes a dead member. Fails like [`Self::transfer`].
-    pub async fn remove(&self, id: Uuid, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
-        self.execute_on_leader(AdminCall::Remove(id), author, deadline).await
+    /// Removes a dead member. Fails like [`Self::transfer_leadership`].
+    pub async fn remove_dead_member(&self, id: Uuid, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
+        self.route_to_leader(AdminCall::Remove(id), author, deadline).await
     }
 
     /// Retries until a leader accepts the request.
-    async fn execute_on_leader(&self, call: AdminCall, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
+    async fn route_to_leader(&self, call: AdminCall, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
         let last_try = deadline.min(Instant::now() + LEADER_TIMEOUT);
         loop {
             // Try the last known leader even if it has been silent recently, because it may still be reachable.
-            let leader = self.view.leadership().borrow().leader;
+            let leader = self.view.subscribe_leadership().borrow().leader;
             let result = match leader {
-                Some(leader) if leader == self.view.me() => self.execute(call.clone(), author, deadline).await,
+                Some(leader) if leader == self.view.me() => {
+                    self.execute_as_leader(call.clone(), author, deadline).await
+                }
                 Some(leader) => self.forward_to_leader(leader, call.clone(), author, deadline).await,
                 None => Err(AdminRefusal::NotLeader(None)),
             };
             match result {
                 Err(AdminRefusal::NotLeader(_)) if Instant::now() < last_try => {
-                    sleep_until(last_try.min(Instant::now() + RETRY)).await;
+                    sleep_until(last_try.min(Instant::now() + RETRY_DELAY)).await;
                 }
                 result => return result,
             }
@@ -111,27 +118,27 @@ impl Requests {
         call: AdminCall,
         author: &Author,
     ) -> Result<(), AdminRefusal> {
-        self.execute(call, author, Instant::now() + FORWARDED_TIMEOUT).await
+        self.execute_as_leader(call, author, Instant::now() + LEADER_EXECUTION_TIMEOUT).await
     }
 
-    async fn execute(&self, call: AdminCall, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
-        if !self.view.leads() || Instant::now() >= deadline {
+    async fn execute_as_leader(&self, call: AdminCall, author: &Author, deadline: Instant) -> Result<(), AdminRefusal> {
+        if !self.view.is_active_leader() || Instant::now() >= deadline {
             return Err(AdminRefusal::NotLeader(self.view.leader()));
         }
         if author.rights(&self.users.borrow()).map_err(AdminRefusal::Denied)? != Rights::All {
             return Err(AdminRefusal::Denied(AccessError::NotRoot));
         }
         match call {
-            AdminCall::TransferLeader(to) => self.transfer.hand_over(to, deadline).await,
-            AdminCall::Leave(id) => self.remove_member(id, true, author, deadline).await,
-            AdminCall::Remove(id) => self.remove_member(id, false, author, deadline).await,
+            AdminCall::TransferLeader(to) => self.transfer.transfer_leadership(to, deadline).await,
+            AdminCall::Leave(id) => self.propose_removal(id, true, author, deadline).await,
+            AdminCall::Remove(id) => self.propose_removal(id, false, author, deadline).await,
             AdminCall::YouHaveLeft => Ok(()),
         }
     }
 
     /// Records the removal in the replicated configuration. The [controller](super::controller) then changes the
     /// membership.
-    async fn remove_member(
+    async fn propose_removal(
         &self,
         id: Uuid,
         wants_live: bool,
@@ -139,20 +146,21 @@ impl Requests {
         deadline: Instant,
     ) -> Result<(), AdminRefusal> {
         let late = |_| AdminRefusal::Conflict("not all members responded in time; nothing was changed".to_owned());
-        timeout_at(deadline, self.check_removal(id, wants_live)).await.map_err(late)??;
+        timeout_at(deadline, self.check_removal_is_safe(id, wants_live)).await.map_err(late)??;
         let name = self.view.name(id);
         // A leader cannot remove itself. It transfers the leadership, and the caller retries with the new leader.
         if id == self.view.me() {
-            self.transfer.hand_over(None, deadline).await?;
+            self.transfer.transfer_leadership(None, deadline).await?;
             return Err(AdminRefusal::NotLeader(self.view.leader()));
         }
-        let operation = ClusterOperation::Configure { name: settings::removed(id), value: name.clone() };
+        let operation =
+            ClusterOperation::Configure { name: settings::removed_node_setting_name(id), value: name.clone() };
         let envelope = Envelope::Authored(author.into());
         let write = Write { command: Command::Cluster(operation), envelope };
         match self.proposer.propose_as_leader(vec![write], deadline).await.as_deref() {
             Ok([Outcome::Rejected(Rejection::Denied(error))]) => Err(AdminRefusal::Denied(*error)),
             Ok(_) => self.wait_until_removed(id, &name, deadline).await,
-            // Another leader may find the entry in its log.
+            // The entry may be in the log, so a later leader may still commit it.
             Err(Refusal::Unknown) => Err(AdminRefusal::Timeout(format!(
                 "no quorum confirmed the removal of {name} in time; check the member list to see if it was removed"
             ))),
@@ -162,18 +170,18 @@ impl Requests {
         }
     }
 
-    /// Probes all members, and checks that the cluster can do without this one.
-    pub(crate) async fn check_removal(&self, id: Uuid, wants_live: bool) -> Result<(), AdminRefusal> {
+    /// Probes all members, and checks that the cluster can tolerate the removal of member `id`.
+    pub(crate) async fn check_removal_is_safe(&self, id: Uuid, wants_live: bool) -> Result<(), AdminRefusal> {
         if !self.view.is_replica(id) && !self.view.member_list().members.contains_key(&id) {
-            return Err(AdminRefusal::NotFound(format!("there is no member {id}")));
+            return Err(AdminRefusal::NotFound(format!("member {id} not found")));
         }
         let name = self.view.name(id);
-        let health = self.health.probe_all().await;
-        let why = match (health.is_up(id), wants_live, health.why_must_not_leave(id)) {
-            (true, false, _) => format!("{name} is alive; `muster leave` removes a live node"),
-            (false, true, _) => format!("{name} does not answer; `muster remove` removes a dead node"),
+        let health = self.health.probe_all_members().await;
+        let why = match (health.is_up(id), wants_live, health.find_removal_blocker(id)) {
+            (true, false, _) => format!("{name} is alive; use `muster leave` to remove a live node"),
+            (false, true, _) => format!("{name} is not responding; use `muster remove` to remove a dead node"),
             (_, _, Some(blocker)) => {
-                format!("the cluster needs {name}: {}", blocker.describe(|id| self.view.label(id)))
+                format!("the cluster needs {name}: {}", blocker.describe(|id| self.view.name_with_short_id(id)))
             }
             (_, _, None) => return Ok(()),
         };
@@ -188,8 +196,8 @@ impl Requests {
         );
         gone.await.map(|_| ()).map_err(|_| {
             AdminRefusal::Timeout(format!(
-                "the removal of {name} is recorded, but the membership has not changed yet; it will as soon as a \
-                 quorum agrees and other nodes have its ring data (`muster ring`)"
+                "the removal of {name} is recorded, but the membership has not changed yet; the node leaves once a \
+                 quorum commits the change and its ring data has moved to other nodes (see `muster ring`)"
             ))
         })
     }
@@ -204,7 +212,7 @@ mod tests {
     async fn without_a_leader_nothing_was_done_whatever_the_time_out() {
         let node = follow(id(2), [id(2), id(3)]).await;
         for time_out in [Duration::ZERO, Duration::from_millis(100), DEADLINE * 100] {
-            let removal = node.requests.remove(id(3), &Author::Node, Instant::now() + time_out);
+            let removal = node.requests.remove_dead_member(id(3), &Author::Node, Instant::now() + time_out);
             let refused = tokio::time::timeout(DEADLINE, removal).await.expect("the node gives up without a leader");
             assert!(matches!(refused, Err(AdminRefusal::NotLeader(_))), "{time_out:?}: {refused:?}");
         }

@@ -12,9 +12,10 @@
 //! Gossip and timeouts only suggest changes. Each change is a membership entry that openraft commits, one at a time.
 //! 1. An interrupted change is finished first.
 //! 2. A live member that does not replicate yet becomes a learner.
-//! 3. The best live nodes vote (see [`best_voters`]). The live voters form a quorum before and after each change.
+//! 3. The best live nodes vote (see [`choose_best_voters`]). The live voters form a quorum before and after each
+//!    change.
 //! 4. Learners are dropped if they were removed, were replaced by a new node, or stay down for `replace_after`.
-//! 5. A steady voter of higher priority takes over the leadership.
+//! 5. A voter with a higher priority takes over the leadership once it has stayed caught up for 10 s.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,17 +25,17 @@ use uuid::Uuid;
 
 use crate::raft::health::MIN_VOTERS;
 
-/// How long a learner waits for a second one if its vote would make the number of voters even. Two voters tolerate no
-/// more failures than one, so learners are promoted in pairs if possible.
+/// How long a learner's promotion waits for a second learner if the promotion would make the number of voters even. Two
+/// voters tolerate no more failures than one, so learners are promoted in pairs if possible.
 pub(super) const PAIR_WAIT: Duration = Duration::from_secs(2);
 /// How long a voter that is down or faulty keeps its vote. This is longer than a process restart.
-pub(super) const GRACE: Duration = Duration::from_secs(10);
+pub(super) const VOTER_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How long a voter with a higher priority must stay caught up with the log before the leadership is transferred to it.
-pub(super) const STEADY: Duration = Duration::from_secs(10);
+pub(super) const MIN_CAUGHT_UP_TIME_TO_LEAD: Duration = Duration::from_secs(10);
 
 /// The cluster as the leader sees it. All durations are measured on the leader's monotonic clock.
 #[derive(Debug, Clone)]
-pub(super) struct View {
+pub(super) struct LeaderView {
     /// The leader itself, which always votes.
     pub(super) leader: Uuid,
     /// The voters of the effective membership.
@@ -87,37 +88,37 @@ pub(super) enum Liveness {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum MembershipChange {
     /// Complete a change of voters that was interrupted in its joint configuration.
-    Finish,
+    FinishJointConfig,
     /// Add these nodes as learners.
     AddLearners(BTreeSet<Uuid>),
     /// Stop replicating to these learners.
-    Forget(BTreeSet<Uuid>),
+    RemoveLearners(BTreeSet<Uuid>),
     /// Make exactly these nodes the voters, including the leader. The other voters become learners.
     SetVoters(BTreeSet<Uuid>),
     /// Transfer the leadership to this voter.
-    HandOver(Uuid),
+    TransferLeadership(Uuid),
 }
 
 type Candidate<'a> = (&'a Uuid, &'a Node);
 
-impl View {
+impl LeaderView {
     /// Returns the live nodes among `ids`.
-    pub(super) fn alive(&self, ids: &BTreeSet<Uuid>) -> BTreeSet<Uuid> {
-        self.nodes_among(ids).filter(|(_, node)| node.liveness == Liveness::Alive).map(|(id, _)| *id).collect()
+    pub(super) fn filter_live_nodes(&self, ids: &BTreeSet<Uuid>) -> BTreeSet<Uuid> {
+        self.lookup_nodes(ids).filter(|(_, node)| node.liveness == Liveness::Alive).map(|(id, _)| *id).collect()
     }
 
     /// Whether `node` is fit to lead and has a higher priority than the current leader.
-    fn prefers_as_leader(&self, node: &Node) -> bool {
+    fn is_preferred_over_leader(&self, node: &Node) -> bool {
         node.is_fit_to_lead() && self.nodes.get(&self.leader).is_some_and(|leader| node.priority > leader.priority)
     }
 
-    fn nodes_among<'a>(&'a self, ids: &'a BTreeSet<Uuid>) -> impl Iterator<Item = Candidate<'a>> {
+    fn lookup_nodes<'a>(&'a self, ids: &'a BTreeSet<Uuid>) -> impl Iterator<Item = Candidate<'a>> {
         ids.iter().filter_map(|id| self.nodes.get_key_value(id))
     }
 }
 
 impl Node {
-    fn absent_for(&self) -> Option<Duration> {
+    fn downtime(&self) -> Option<Duration> {
         match self.liveness {
             Liveness::Alive => None,
             Liveness::Silent(time) | Liveness::Stopped(time) => Some(time),
@@ -131,23 +132,23 @@ impl Node {
 
     /// Whether the node is healthy, and has been caught up for long enough to become the leader.
     fn is_fit_to_lead(&self) -> bool {
-        self.eligible && self.is_healthy() && self.caught_up_for >= Some(STEADY)
+        self.eligible && self.is_healthy() && self.caught_up_for >= Some(MIN_CAUGHT_UP_TIME_TO_LEAD)
     }
 }
 
 /// Returns the next change, if one is due.
-pub(super) fn next_change(view: &View) -> Option<MembershipChange> {
+pub(super) fn next_membership_change(view: &LeaderView) -> Option<MembershipChange> {
     if view.joint {
-        return Some(MembershipChange::Finish);
+        return Some(MembershipChange::FinishJointConfig);
     }
-    add_new_learners(view)
-        .or_else(|| change_voters(view))
-        .or_else(|| remove_lost_learners(view))
-        .or_else(|| transfer_to_preferred_leader(view))
+    plan_adding_learners(view)
+        .or_else(|| plan_voter_change(view))
+        .or_else(|| plan_removing_learners(view))
+        .or_else(|| plan_leadership_transfer(view))
 }
 
 /// Rule 2: adds the live members that do not replicate yet as learners.
-fn add_new_learners(view: &View) -> Option<MembershipChange> {
+fn plan_adding_learners(view: &LeaderView) -> Option<MembershipChange> {
     let replicates = |id: &Uuid| view.voters.contains(id) || view.learners.contains(id);
     let new =
         view.nodes.iter().filter(|(id, node)| node.eligible && node.liveness == Liveness::Alive && !replicates(id));
@@ -156,12 +157,12 @@ fn add_new_learners(view: &View) -> Option<MembershipChange> {
 }
 
 /// Rule 3: changes the voters if better ones are available and the change is safe.
-fn change_voters(view: &View) -> Option<MembershipChange> {
-    let mut next = best_voters(view);
+fn plan_voter_change(view: &LeaderView) -> Option<MembershipChange> {
+    let mut next = choose_best_voters(view);
     if let Some(learner) = find_unpaired_new_voter(view, &next) {
         next.remove(&learner);
     }
-    let has_quorum = |voters| view.alive(voters).len() * 2 > voters.len();
+    let has_quorum = |voters| view.filter_live_nodes(voters).len() * 2 > voters.len();
     let is_due = next != view.voters
         && !should_wait_for_absent_voter(view, &next)
         && has_quorum(&view.voters)
@@ -171,24 +172,25 @@ fn change_voters(view: &View) -> Option<MembershipChange> {
 
 /// Returns the nodes that should vote. Earlier goals take precedence over later goals:
 ///
-/// 1. There are `min_voters` voters, even if that takes unhealthy learners or absent voters.
+/// 1. There are `min_voters` voters, even if that requires promoting unhealthy learners or keeping voters that are
+///    down.
 /// 2. While three zones are up, the loss of any one zone leaves a quorum.
-/// 3. As many healthy nodes vote as are wanted. A faulty voter keeps its vote until a healthy learner can take it.
-fn best_voters(view: &View) -> BTreeSet<Uuid> {
-    // Rank the live candidates, best first. The fit ones are the current voters and the healthy learners.
+/// 3. Healthy nodes vote, up to `wanted_voters`. A faulty voter keeps its vote until a healthy learner can take it.
+fn choose_best_voters(view: &LeaderView) -> BTreeSet<Uuid> {
+    // Rank the live candidates, best first. The fit candidates are the current voters and the healthy learners.
     let is_fit = |(id, node): &Candidate<'_>| view.voters.contains(id) || node.is_healthy();
-    let caught_up = view.nodes_among(&view.learners).filter(|(_, node)| node.caught_up_for.is_some());
-    let mut live: Vec<Candidate<'_>> = view.nodes_among(&view.voters).chain(caught_up).collect();
+    let caught_up = view.lookup_nodes(&view.learners).filter(|(_, node)| node.caught_up_for.is_some());
+    let mut live: Vec<Candidate<'_>> = view.lookup_nodes(&view.voters).chain(caught_up).collect();
     // The leader stays a candidate even if it was removed, because it has to transfer the leadership first.
     live.retain(|(id, node)| **id == view.leader || node.eligible && node.liveness == Liveness::Alive);
     live.sort_by_key(|candidate @ &(id, node)| {
-        let is_sound = node.faulty_for < Some(GRACE);
+        let is_sound = node.faulty_for < Some(VOTER_GRACE_PERIOD);
         let is_voter = view.voters.contains(id);
         Reverse((
             *id == view.leader,
             is_fit(candidate),
             is_sound,
-            view.prefers_as_leader(node),
+            view.is_preferred_over_leader(node),
             node.priority,
             is_voter,
         ))
@@ -197,19 +199,19 @@ fn best_voters(view: &View) -> BTreeSet<Uuid> {
 
     // Choose as many fit nodes as the zones allow. If there are too few, fall back to all live candidates.
     let by_zone =
-        live.iter().any(|(_, node)| !node.zone.is_empty()) && choose_voters(&live, MIN_VOTERS, true).is_some();
+        live.iter().any(|(_, node)| !node.zone.is_empty()) && fill_voter_seats(&live, MIN_VOTERS, true).is_some();
     let fewest = if by_zone { MIN_VOTERS } else { view.wanted_voters.clamp(1, MIN_VOTERS) };
-    // Even if only one voter is wanted, a second one is needed temporarily to transfer the leadership to a preferred
+    // Even if only one voter is wanted, a second voter is needed temporarily to transfer the leadership to a preferred
     // node.
-    let hands_over = fit.iter().any(|(_, node)| view.prefers_as_leader(node));
+    let hands_over = fit.iter().any(|(_, node)| view.is_preferred_over_leader(node));
     let most = view.wanted_voters.max(1 + usize::from(hands_over)).min(fit.len());
-    let healthy = (fewest..=most).rev().find_map(|seats| choose_voters(&fit, seats, by_zone));
-    let mut chosen = healthy.or_else(|| choose_voters(&live, fewest, by_zone)).unwrap_or_default();
+    let healthy = (fewest..=most).rev().find_map(|seats| fill_voter_seats(&fit, seats, by_zone));
+    let mut chosen = healthy.or_else(|| fill_voter_seats(&live, fewest, by_zone)).unwrap_or_default();
 
     // If there are still too few voters, add live nodes first, and then the voters that went down most recently.
-    let mut absent: Vec<Candidate<'_>> = view.nodes_among(&view.voters).collect();
+    let mut absent: Vec<Candidate<'_>> = view.lookup_nodes(&view.voters).collect();
     absent.retain(|(_, node)| node.eligible && node.liveness != Liveness::Alive);
-    absent.sort_by_key(|(_, node)| node.absent_for());
+    absent.sort_by_key(|(_, node)| node.downtime());
     for (id, _) in live.into_iter().chain(absent) {
         if chosen.len() < fewest.max(view.min_voters) {
             chosen.insert(*id);
@@ -220,7 +222,7 @@ fn best_voters(view: &View) -> BTreeSet<Uuid> {
 
 /// Chooses the first `seats` candidates as voters. With `by_zone`, skips candidates so that each zone has fewer than
 /// half of the voters. Returns `None` if there are not enough candidates.
-fn choose_voters(candidates: &[Candidate<'_>], seats: usize, by_zone: bool) -> Option<BTreeSet<Uuid>> {
+fn fill_voter_seats(candidates: &[Candidate<'_>], seats: usize, by_zone: bool) -> Option<BTreeSet<Uuid>> {
     let mut chosen: Vec<Candidate<'_>> = Vec::new();
     for &(id, node) in candidates {
         let in_zone = chosen.iter().filter(|(_, other)| !other.zone.is_empty() && other.zone == node.zone).count();
@@ -234,57 +236,59 @@ fn choose_voters(candidates: &[Candidate<'_>], seats: usize, by_zone: bool) -> O
 
 /// Returns a learner in `next` whose promotion should wait for a second learner, so that the number of voters stays odd
 /// (see [`PAIR_WAIT`]).
-fn find_unpaired_new_voter(view: &View, next: &BTreeSet<Uuid>) -> Option<Uuid> {
+fn find_unpaired_new_voter(view: &LeaderView, next: &BTreeSet<Uuid>) -> Option<Uuid> {
     let needs_pair = next.len().is_multiple_of(2) && view.voters.len() < next.len() && next.len() < view.wanted_voters;
     if !needs_pair {
         return None;
     }
     let is_new = |(id, node): &Candidate<'_>| !view.voters.contains(id) && node.caught_up_for < Some(PAIR_WAIT);
-    view.nodes_among(next).find(is_new).map(|(id, _)| *id)
+    view.lookup_nodes(next).find(is_new).map(|(id, _)| *id)
 }
 
 /// Whether the change to the voters `next` should wait because a voter that is down may be about to return. A change
 /// that removes a member from the cluster never waits.
-fn should_wait_for_absent_voter(view: &View, next: &BTreeSet<Uuid>) -> bool {
+fn should_wait_for_absent_voter(view: &LeaderView, next: &BTreeSet<Uuid>) -> bool {
     let has_successor = !next.is_subset(&view.voters);
     let may_return = |node: &Node| match (node.liveness, has_successor) {
         (Liveness::Alive, _) | (Liveness::Stopped(_), true) => false,
         // Cap the wait at `replace_after`, so that a voter is replaced no later than its ring data is moved.
-        (Liveness::Silent(time), true) => time < GRACE.min(view.replace_after),
-        (Liveness::Silent(time) | Liveness::Stopped(time), false) => time < GRACE,
+        (Liveness::Silent(time), true) => time < VOTER_GRACE_PERIOD.min(view.replace_after),
+        (Liveness::Silent(time) | Liveness::Stopped(time), false) => time < VOTER_GRACE_PERIOD,
     };
-    let voters = || view.nodes_among(&view.voters).map(|(_, node)| node);
+    let voters = || view.lookup_nodes(&view.voters).map(|(_, node)| node);
     let is_removal = voters().any(|node| !node.eligible);
     voters().any(may_return) && !is_removal
 }
 
 /// Rule 4: drops the learners that are not expected to return.
-fn remove_lost_learners(view: &View) -> Option<MembershipChange> {
-    let is_lost = |(_, node): &Candidate<'_>| !node.eligible || node.absent_for() >= Some(view.replace_after);
-    let lost: BTreeSet<Uuid> = view.nodes_among(&view.learners).filter(is_lost).map(|(id, _)| *id).collect();
+fn plan_removing_learners(view: &LeaderView) -> Option<MembershipChange> {
+    let is_lost = |(_, node): &Candidate<'_>| !node.eligible || node.downtime() >= Some(view.replace_after);
+    let lost: BTreeSet<Uuid> = view.lookup_nodes(&view.learners).filter(is_lost).map(|(id, _)| *id).collect();
     if !lost.is_empty() {
-        return Some(MembershipChange::Forget(lost));
+        return Some(MembershipChange::RemoveLearners(lost));
     }
     if !view.has_replacement {
         return None;
     }
-    // Remove only one learner, because a new node replaces only one.
-    let is_down = |node: &Node| matches!(node.liveness, Liveness::Stopped(_)) || node.absent_for() >= Some(GRACE);
-    let (replaced, _) = view.nodes_among(&view.learners).find(|(_, node)| is_down(node))?;
-    Some(MembershipChange::Forget([*replaced].into()))
+    // Remove only one learner, because each new node replaces only one old node.
+    let is_down =
+        |node: &Node| matches!(node.liveness, Liveness::Stopped(_)) || node.downtime() >= Some(VOTER_GRACE_PERIOD);
+    let (replaced, _) = view.lookup_nodes(&view.learners).find(|(_, node)| is_down(node))?;
+    Some(MembershipChange::RemoveLearners([*replaced].into()))
 }
 
 /// Rule 5: transfers the leadership to a voter with a higher priority.
-fn transfer_to_preferred_leader(view: &View) -> Option<MembershipChange> {
+fn plan_leadership_transfer(view: &LeaderView) -> Option<MembershipChange> {
     let steady_voters =
-        || view.nodes_among(&view.voters).filter(|(id, node)| node.is_fit_to_lead() && **id != view.leader);
-    let best = steady_voters().max_by_key(|(_, node)| node.priority).filter(|(_, node)| view.prefers_as_leader(node));
+        || view.lookup_nodes(&view.voters).filter(|(id, node)| node.is_fit_to_lead() && **id != view.leader);
+    let best =
+        steady_voters().max_by_key(|(_, node)| node.priority).filter(|(_, node)| view.is_preferred_over_leader(node));
     // A learner with a higher priority may only be able to become a voter in place of the leader, because they share a
     // zone. The leader cannot demote itself, so it first transfers the leadership to another voter.
     let seats_better_learner = |leader: Uuid| {
-        let voters = best_voters(&View { leader, ..view.clone() });
-        view.nodes_among(&view.learners).any(|(id, node)| view.prefers_as_leader(node) && voters.contains(id))
+        let voters = choose_best_voters(&LeaderView { leader, ..view.clone() });
+        view.lookup_nodes(&view.learners).any(|(id, node)| view.is_preferred_over_leader(node) && voters.contains(id))
     };
     let deputy = || steady_voters().find(|(id, _)| seats_better_learner(**id) && !seats_better_learner(view.leader));
-    best.or_else(deputy).map(|(id, _)| MembershipChange::HandOver(*id))
+    best.or_else(deputy).map(|(id, _)| MembershipChange::TransferLeadership(*id))
 }

@@ -33,8 +33,8 @@ fn healthy() -> Node {
 }
 
 /// Healthy nodes from 1 on. Node 1 leads.
-fn cluster(voters: u128, learners: u128) -> View {
-    View {
+fn cluster(voters: u128, learners: u128) -> LeaderView {
+    LeaderView {
         leader: id(1),
         voters: (1..=voters).map(id).collect(),
         learners: (voters + 1..=voters + learners).map(id).collect(),
@@ -47,7 +47,7 @@ fn cluster(voters: u128, learners: u128) -> View {
     }
 }
 
-impl View {
+impl LeaderView {
     fn with(mut self, number: u128, change: impl FnOnce(&mut Node)) -> Self {
         change(self.nodes.entry(id(number)).or_insert_with(healthy));
         self
@@ -67,12 +67,12 @@ impl View {
     /// Makes all changes that are due, and checks that each keeps the leader and a live majority.
     fn settled(mut self) -> Self {
         for _ in 0..12 {
-            match next_change(&self) {
+            match next_membership_change(&self) {
                 None => return self,
-                Some(MembershipChange::Finish) => self.joint = false,
+                Some(MembershipChange::FinishJointConfig) => self.joint = false,
                 Some(MembershipChange::AddLearners(new)) => self.learners.extend(new),
-                Some(MembershipChange::Forget(lost)) => self.learners = &self.learners - &lost,
-                Some(MembershipChange::HandOver(to)) => self.leader = to,
+                Some(MembershipChange::RemoveLearners(lost)) => self.learners = &self.learners - &lost,
+                Some(MembershipChange::TransferLeadership(to)) => self.leader = to,
                 Some(MembershipChange::SetVoters(next)) => {
                     assert!(next.contains(&self.leader) && self.has_quorum(&next), "{next:?}");
                     for new in next.difference(&self.voters) {
@@ -87,7 +87,7 @@ impl View {
     }
 
     fn has_quorum(&self, voters: &BTreeSet<Uuid>) -> bool {
-        self.alive(voters).len() * 2 > voters.len()
+        self.filter_live_nodes(voters).len() * 2 > voters.len()
     }
 
     fn is_available(&self, id: &Uuid) -> bool {
@@ -97,20 +97,23 @@ impl View {
 }
 
 #[track_caller]
-fn assert_voters(view: View, expected: &[u128]) {
+fn assert_voters(view: LeaderView, expected: &[u128]) {
     assert_eq!(view.settled().voters, ids(expected));
 }
 
 #[test]
 fn an_interrupted_change_is_finished_before_anything_else() {
-    assert_eq!(next_change(&View { joint: true, ..cluster(1, 2) }), Some(MembershipChange::Finish));
+    assert_eq!(
+        next_membership_change(&LeaderView { joint: true, ..cluster(1, 2) }),
+        Some(MembershipChange::FinishJointConfig)
+    );
 }
 
 #[test]
 fn live_members_become_learners_unless_they_belong_elsewhere() {
     let view = cluster(1, 0).with_life(2, Liveness::Alive).with_life(3, Liveness::Silent(NOW));
     let view = view.with(4, |node| node.eligible = false);
-    assert_eq!(next_change(&view), Some(MembershipChange::AddLearners(ids(&[2]))));
+    assert_eq!(next_membership_change(&view), Some(MembershipChange::AddLearners(ids(&[2]))));
 }
 
 #[test]
@@ -125,15 +128,17 @@ fn learners_that_caught_up_are_promoted_in_pairs() {
 #[test]
 fn a_learner_takes_the_vote_of_an_absent_voter() {
     assert_voters(cluster(3, 1).with_life(3, Liveness::Stopped(NOW)), &[1, 2, 4]);
-    assert_voters(cluster(3, 1).with_life(3, Liveness::Silent(GRACE / 2)), &[1, 2, 3]);
-    assert_voters(cluster(3, 1).with_life(3, Liveness::Silent(GRACE)), &[1, 2, 4]);
+    assert_voters(cluster(3, 1).with_life(3, Liveness::Silent(VOTER_GRACE_PERIOD / 2)), &[1, 2, 3]);
+    assert_voters(cluster(3, 1).with_life(3, Liveness::Silent(VOTER_GRACE_PERIOD)), &[1, 2, 4]);
 }
 
 #[test]
 fn absent_voters_lose_their_votes_down_to_three() {
-    assert_voters(cluster(5, 0).with_life(5, Liveness::Stopped(GRACE / 2)), &[1, 2, 3, 4, 5]);
+    assert_voters(cluster(5, 0).with_life(5, Liveness::Stopped(VOTER_GRACE_PERIOD / 2)), &[1, 2, 3, 4, 5]);
     assert_voters(
-        cluster(5, 0).with_life(4, Liveness::Silent(GRACE)).with_life(5, Liveness::Stopped(GRACE)),
+        cluster(5, 0)
+            .with_life(4, Liveness::Silent(VOTER_GRACE_PERIOD))
+            .with_life(5, Liveness::Stopped(VOTER_GRACE_PERIOD)),
         &[1, 2, 3],
     );
     assert_voters(cluster(3, 0).with_life(3, Liveness::Silent(LONG)), &[1, 2, 3]);
@@ -143,25 +148,28 @@ fn absent_voters_lose_their_votes_down_to_three() {
 fn absent_voters_keep_their_votes_down_to_the_minimum() {
     let two_down =
         |learners| cluster(5, learners).with_life(4, Liveness::Silent(LONG)).with_life(5, Liveness::Silent(2 * LONG));
-    assert_voters(View { min_voters: 5, ..two_down(0) }, &[1, 2, 3, 4, 5]);
-    assert_voters(View { min_voters: 5, ..two_down(1) }, &[1, 2, 3, 4, 6]);
-    assert_voters(View { min_voters: 5, ..cluster(5, 0).in_zones("aaabc") }, &[1, 2, 3, 4, 5]);
-    assert_voters(View { min_voters: 5, ..cluster(5, 0).with(5, |node| node.eligible = false) }, &[1, 2, 3, 4]);
+    assert_voters(LeaderView { min_voters: 5, ..two_down(0) }, &[1, 2, 3, 4, 5]);
+    assert_voters(LeaderView { min_voters: 5, ..two_down(1) }, &[1, 2, 3, 4, 6]);
+    assert_voters(LeaderView { min_voters: 5, ..cluster(5, 0).in_zones("aaabc") }, &[1, 2, 3, 4, 5]);
+    assert_voters(LeaderView { min_voters: 5, ..cluster(5, 0).with(5, |node| node.eligible = false) }, &[1, 2, 3, 4]);
 }
 
 #[test]
 fn a_healthy_learner_takes_the_vote_of_a_faulty_voter() {
     let faulty = |learners, time| cluster(5, learners).with(2, |node| node.faulty_for = Some(time));
-    assert_voters(faulty(1, GRACE), &[1, 3, 4, 5, 6]);
-    assert_voters(faulty(1, GRACE / 2), &[1, 2, 3, 4, 5]);
+    assert_voters(faulty(1, VOTER_GRACE_PERIOD), &[1, 3, 4, 5, 6]);
+    assert_voters(faulty(1, VOTER_GRACE_PERIOD / 2), &[1, 2, 3, 4, 5]);
     assert_voters(faulty(0, LONG), &[1, 2, 3, 4, 5]);
 }
 
 #[test]
 fn a_replaced_learner_is_forgotten_at_once() {
     let two_down = || cluster(5, 2).with_life(6, Liveness::Silent(NOW)).with_life(7, Liveness::Stopped(NOW));
-    assert_eq!(next_change(&two_down()), None);
-    assert_eq!(next_change(&View { has_replacement: true, ..two_down() }), Some(MembershipChange::Forget(ids(&[7]))));
+    assert_eq!(next_membership_change(&two_down()), None);
+    assert_eq!(
+        next_membership_change(&LeaderView { has_replacement: true, ..two_down() }),
+        Some(MembershipChange::RemoveLearners(ids(&[7])))
+    );
 }
 
 #[test]
@@ -180,15 +188,15 @@ fn a_removed_voter_loses_its_vote_if_a_majority_stays() {
     assert_voters(removed(0), &[1, 2]);
     assert_voters(removed(0).with_life(3, Liveness::Silent(NOW)), &[1, 2]);
     assert_voters(removed(0).with_life(2, Liveness::Silent(NOW)), &[1, 2, 3]);
-    assert_eq!(next_change(&removed(1)), Some(MembershipChange::SetVoters(ids(&[1, 2, 4]))));
+    assert_eq!(next_membership_change(&removed(1)), Some(MembershipChange::SetVoters(ids(&[1, 2, 4]))));
 }
 
 #[test]
 fn lost_learners_are_forgotten_and_surplus_voters_demoted() {
     let lost = cluster(5, 3).with_life(6, Liveness::Silent(5 * LONG)).with_life(7, Liveness::Silent(LONG));
     assert_eq!(lost.with(8, |node| node.eligible = false).settled().learners, ids(&[7]));
-    assert_voters(View { wanted_voters: 3, leader: id(5), ..cluster(5, 0) }, &[1, 2, 5]);
-    assert_voters(View { wanted_voters: 1, ..cluster(5, 0) }, &[1]);
+    assert_voters(LeaderView { wanted_voters: 3, leader: id(5), ..cluster(5, 0) }, &[1, 2, 5]);
+    assert_voters(LeaderView { wanted_voters: 1, ..cluster(5, 0) }, &[1]);
 }
 
 #[test]
@@ -196,8 +204,8 @@ fn zones_outrank_the_number_of_voters() {
     assert_voters(cluster(5, 4).in_zones("aaabbbccc"), &[1, 2, 4, 5, 7]);
     assert_voters(cluster(5, 0).in_zones("aaabc"), &[1, 4, 5]);
     assert_voters(cluster(5, 0).in_zones("aaabb"), &[1, 2, 3, 4, 5]);
-    assert_voters(cluster(5, 1).in_zones("aabbcb").with_life(2, Liveness::Stopped(GRACE)), &[1, 3, 5]);
-    assert_voters(View { wanted_voters: 1, ..cluster(1, 2).in_zones("abc") }, &[1, 2, 3]);
+    assert_voters(cluster(5, 1).in_zones("aabbcb").with_life(2, Liveness::Stopped(VOTER_GRACE_PERIOD)), &[1, 3, 5]);
+    assert_voters(LeaderView { wanted_voters: 1, ..cluster(1, 2).in_zones("abc") }, &[1, 2, 3]);
 }
 
 #[test]
@@ -205,8 +213,11 @@ fn a_steady_node_of_higher_priority_leads() {
     let preferred = || cluster(5, 1).with(6, |node| node.priority = 1);
     assert_eq!(preferred().settled().leader, id(6));
     assert_eq!(preferred().in_zones("abcaaa").settled().leader, id(6));
-    assert_voters(View { wanted_voters: 1, ..preferred() }, &[6]);
-    assert_eq!(preferred().with(6, |node| node.caught_up_for = Some(STEADY / 2)).settled().leader, id(1));
+    assert_voters(LeaderView { wanted_voters: 1, ..preferred() }, &[6]);
+    assert_eq!(
+        preferred().with(6, |node| node.caught_up_for = Some(MIN_CAUGHT_UP_TIME_TO_LEAD / 2)).settled().leader,
+        id(1)
+    );
     assert_eq!(preferred().with(6, |node| node.probation = 2 * LONG).settled().leader, id(1));
 }
 
@@ -225,12 +236,12 @@ prop_compose! {
 }
 
 /// A cluster in which a majority of the voters is alive and stays.
-fn any_cluster(zones: &'static [&'static str]) -> impl Strategy<Value = View> {
+fn any_cluster(zones: &'static [&'static str]) -> impl Strategy<Value = LeaderView> {
     let parts = (prop::collection::vec(any_node(zones), 1..10), 1..8_u128, 1..8_usize);
     let views = parts.prop_map(|(nodes, voters, wanted_voters)| {
         let count = nodes.len() as u128;
         let nodes = (1..).map(id).zip(nodes).collect();
-        View { nodes, wanted_voters, ..cluster(voters.min(count), count.saturating_sub(voters)) }
+        LeaderView { nodes, wanted_voters, ..cluster(voters.min(count), count.saturating_sub(voters)) }
     });
     views.prop_filter("no majority", |view| {
         let available = view.voters.iter().filter(|id| view.is_available(id)).count();
@@ -245,7 +256,7 @@ proptest! {
     fn votes_follow_the_live_nodes(before in any_cluster(&[""])) {
         let after = before.clone().settled();
         let available = || after.nodes.iter().filter(|(id, _)| after.is_available(id));
-        let live_voters = after.alive(&after.voters).len();
+        let live_voters = after.filter_live_nodes(&after.voters).len();
         let staying = before.voters.iter().filter(|id| before.nodes[id].eligible).count();
         let wanted = after.wanted_voters;
         prop_assert!((staying.min(MIN_VOTERS).min(wanted)..=wanted).contains(&after.voters.len()));
@@ -260,7 +271,7 @@ proptest! {
         let available = after.nodes.iter().filter(|(id, _)| after.is_available(id));
         let zones: BTreeSet<&String> = available.map(|(_, node)| &node.zone).collect();
         for lost in zones.iter().filter(|_| zones.len() >= 3) {
-            let left = after.alive(&after.voters).iter().filter(|id| after.nodes[id].zone != **lost).count();
+            let left = after.filter_live_nodes(&after.voters).iter().filter(|id| after.nodes[id].zone != **lost).count();
             prop_assert!(left * 2 > after.voters.len(), "{after:?}");
         }
     }

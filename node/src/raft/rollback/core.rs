@@ -18,16 +18,17 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use super::verdict::{
-    Others, Round, Verdict, barred, check, cluster_works_without_me, knows_later_voters, leaves_no_majority,
-    rollback_evidence,
+    MemberHints, RecallRound, Verdict, decide_if_node_may_vote, find_disqualified_voters, find_rollback_evidence,
+    has_leader_and_quorum_without_this_node, has_too_few_eligible_voters, peer_knows_newer_voters,
 };
-use crate::raft::view::eligibility::CONTINUE;
+use crate::raft::view::eligibility::RESTART_FROM_OLD_DISKS_HINT;
 use crate::raft::view::{Disqualification, Eligibility};
-use crate::raft::wire::Mark;
+use crate::raft::wire::DurableState;
 use crate::raft::wire::PeerRecord;
 
-/// How long a duplicate must be silent before it counts as gone. A live duplicate contradicts this node's gossip within
-/// a few seconds. Gossip then reports the conflict while both nodes run, and for another minute.
+/// How long a duplicate must be silent before it counts as gone. A duplicate is another process with this node's id.
+/// While it runs, it contradicts this node's gossip every few seconds. Gossip then reports the conflict while both
+/// nodes run, and for another minute.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An event for the rollback guard.
@@ -36,19 +37,19 @@ pub(super) enum Input<'a> {
     /// This node has just bootstrapped its cluster, so no peer can have a record of it.
     Bootstrapped,
     /// The join procedure has learned whether there are other members.
-    Others(Others),
+    MemberHints(MemberHints),
     /// Peers have responded to a round of `Recall` requests.
-    Responses(&'a Round),
+    Responses(&'a RecallRound),
     /// This node has started to vote and campaign. `incarnation` is its current gossip incarnation.
-    Voting { incarnation: u64 },
+    StartedVoting { incarnation: u64 },
     /// Responses from peers that this node had not reached before it started to vote.
     LateResponses(&'a BTreeMap<Uuid, PeerRecord>),
     /// Two nodes are running with this node's id.
     Duplicate(String),
     /// Gossip sees only one node with this node's id again. `on_disk` is the incarnation, term and log index now on
     /// disk.
-    NoDuplicate { on_disk: Mark },
-    /// Gossip knows the incarnation `heard` of this node, but the disk only knows the older incarnation `on_disk`.
+    DuplicateGone { on_disk: DurableState },
+    /// Gossip reports incarnation `heard` for this node, but the disk only stores the older incarnation `on_disk`.
     NewerIncarnation { heard: u64, on_disk: u64 },
     /// The cluster `by` claims to have replaced this node's cluster `own`. `ago` is the time since then.
     Replaced { own: Uuid, by: Uuid, ago: Duration },
@@ -56,36 +57,36 @@ pub(super) enum Input<'a> {
     Removed,
 }
 
-/// The state of the guard.
+/// The state machine of the rollback guard.
 #[derive(Debug)]
-pub(super) struct Core {
+pub(super) struct GuardState {
     started: Instant,
     /// The incarnation, term and log index that were on disk when this node started to query its peers: at process
     /// start, or after a duplicate was gone.
-    on_disk: Mark,
-    others: Option<Others>,
+    on_disk: DurableState,
+    others: Option<MemberHints>,
     /// This node's incarnation when its peers confirmed that its disk was not rolled back, or 0 if gossip did not know
     /// the incarnation yet. `None` until that confirmation.
-    confirmed: Option<u64>,
+    confirmed_incarnation: Option<u64>,
     /// When another node with this node's id was last heard.
     duplicate_heard: Instant,
-    /// Whether another cluster's claim to have replaced this one has already been logged.
-    contested: bool,
+    /// Whether another cluster's claim to have replaced this node's cluster has already been logged.
+    has_logged_replacement_claim: bool,
     eligibility: Eligibility,
 }
 
-impl Core {
+impl GuardState {
     /// Creates the state machine. `on_disk` is the incarnation, term and log index on disk at process start, before
     /// Raft wrote anything.
-    pub(super) fn new(now: Instant, on_disk: Mark) -> Self {
+    pub(super) fn new(now: Instant, on_disk: DurableState) -> Self {
         let eligibility = Eligibility::default();
         Self {
             started: now,
             on_disk,
             others: None,
-            confirmed: None,
+            confirmed_incarnation: None,
             duplicate_heard: now,
-            contested: false,
+            has_logged_replacement_claim: false,
             eligibility,
         }
     }
@@ -95,24 +96,25 @@ impl Core {
     }
 
     /// Handles one event.
-    pub(super) fn handle(&mut self, now: Instant, input: Input<'_>) {
+    pub(super) fn handle_input(&mut self, now: Instant, input: Input<'_>) {
         match input {
             Input::Bootstrapped => self.allow_voting(true),
-            Input::Others(others) => self.others = Some(others),
-            Input::Responses(round) => self.handle_responses(now, round),
-            Input::Voting { incarnation } => {
+            Input::MemberHints(others) => self.others = Some(others),
+            Input::Responses(round) => self.handle_recall_responses(now, round),
+            Input::StartedVoting { incarnation } => {
                 // Record the incarnation if it is still missing. That is the case on a bootstrap node, which needs no
                 // confirmation by peers, and if gossip only started after the confirmation.
-                if self.confirmed.is_none_or(|confirmed| confirmed == 0) {
-                    self.confirmed = Some(incarnation);
+                if self.confirmed_incarnation.is_none_or(|confirmed| confirmed == 0) {
+                    self.confirmed_incarnation = Some(incarnation);
                 }
             }
             Input::LateResponses(responses) => {
-                // Ignore `acknowledged`. This process has not reported to these peers yet, but it may have acknowledged
-                // entries since it started, which is no evidence of a rollback.
+                // Ignore `acknowledged`, because this process may have acknowledged entries since it started, so a
+                // higher index is no evidence of a rollback. The reported state is still valid evidence, because this
+                // process has not reported to these peers yet.
                 for (id, record) in responses {
                     let record = PeerRecord { acknowledged: 0, ..record.clone() };
-                    if let Some(why) = rollback_evidence(self.on_disk, *id, &record) {
+                    if let Some(why) = find_rollback_evidence(self.on_disk, *id, &record) {
                         self.disqualify(Disqualification::RolledBack(why));
                         break;
                     }
@@ -122,67 +124,71 @@ impl Core {
                 self.duplicate_heard = now;
                 self.disqualify(Disqualification::Duplicate(why));
             }
-            Input::NoDuplicate { on_disk } => self.handle_no_duplicate(now, on_disk),
+            Input::DuplicateGone { on_disk } => self.handle_duplicate_gone(now, on_disk),
             Input::NewerIncarnation { heard, on_disk } => self.handle_newer_incarnation(now, heard, on_disk),
             Input::Replaced { own, by, ago } => self.handle_replacement_claim(now, own, by, ago),
             Input::Removed => self.eligibility.removed = true,
         }
     }
 
-    fn handle_responses(&mut self, now: Instant, round: &Round) {
-        self.eligibility.barred = barred(round);
+    fn handle_recall_responses(&mut self, now: Instant, round: &RecallRound) {
+        self.eligibility.disqualified_voters = find_disqualified_voters(round);
         self.eligibility.membership_index = round.membership_index;
         let latest_voters = round.latest_voters();
-        self.eligibility.later_voters = if latest_voters == round.voters { None } else { Some(latest_voters) };
-        self.eligibility.leaves_no_majority = leaves_no_majority(round);
+        self.eligibility.newer_voters = if latest_voters == round.voters { None } else { Some(latest_voters) };
+        self.eligibility.too_few_eligible_voters = has_too_few_eligible_voters(round);
         match self.eligibility.disqualification {
-            Some(Disqualification::RolledBack(_)) => self.eligibility.replaceable |= cluster_works_without_me(round),
+            Some(Disqualification::RolledBack(_)) => {
+                self.eligibility.may_quarantine_data |= has_leader_and_quorum_without_this_node(round)
+            }
             Some(Disqualification::Duplicate(_) | Disqualification::Replaced(_)) => {}
             // Don't campaign until this node has the latest membership that its peers know. A round without responses
-            // says nothing about that.
-            None if self.confirmed.is_some() => {
-                if self.eligibility.may_vote && !round.responses.is_empty() && !knows_later_voters(round) {
+            // cannot prove that the membership is the latest.
+            None if self.confirmed_incarnation.is_some() => {
+                if self.eligibility.may_vote && !round.responses.is_empty() && !peer_knows_newer_voters(round) {
                     self.allow_voting(true);
                 }
             }
-            None => self.apply_verdict(now, round),
+            None => self.check_for_rollback(now, round),
         }
     }
 
     /// Decides from the responses in `round` whether the disk was rolled back, and updates the eligibility. Called
     /// until the disk is confirmed to be current.
-    fn apply_verdict(&mut self, now: Instant, round: &Round) {
-        match check(round, self.on_disk, self.others.as_ref(), now.duration_since(self.started)) {
+    fn check_for_rollback(&mut self, now: Instant, round: &RecallRound) {
+        match decide_if_node_may_vote(round, self.on_disk, self.others.as_ref(), now.duration_since(self.started)) {
             Verdict::RolledBack(why) => self.disqualify(Disqualification::RolledBack(why)),
             Verdict::Wait(why) => {
-                if self.eligibility.waits_for != why {
+                if self.eligibility.wait_reason != why {
                     log::info!(reason = why; "not voting yet: {why}");
-                    self.eligibility.waits_for = why;
+                    self.eligibility.wait_reason = why;
                 }
             }
             Verdict::Vote(warning) => {
                 if let Some(warning) = warning {
                     log::warn!(reason:% = warning; "{warning}");
                 }
-                self.confirmed = Some(round.incarnation);
-                // A single voter that learns of a later membership may follow a leader from it, but must not campaign.
+                self.confirmed_incarnation = Some(round.incarnation);
+                // If the disk lists this node as the only voter, but a peer knows a later membership, this node may
+                // follow a leader but must not campaign.
                 let alone = round.voters.len() == 1 && round.voters.contains(&round.me);
-                self.allow_voting(!alone || !knows_later_voters(round));
+                self.allow_voting(!alone || !peer_knows_newer_voters(round));
             }
         }
     }
 
-    /// Restarts the check once a duplicate is gone, because peers may have records of what it did under this node's id.
-    fn handle_no_duplicate(&mut self, now: Instant, on_disk: Mark) {
-        if !self.eligibility.has_duplicate() || now.duration_since(self.duplicate_heard) < DUPLICATE_TIMEOUT {
+    /// Restarts the check once a duplicate is gone, because peers may have records of what the duplicate did under this
+    /// node's id.
+    fn handle_duplicate_gone(&mut self, now: Instant, on_disk: DurableState) {
+        if !self.eligibility.has_duplicate_id() || now.duration_since(self.duplicate_heard) < DUPLICATE_TIMEOUT {
             return;
         }
         // `u64::MAX` disables the comparison of incarnations. The two nodes kept raising their incarnations above each
         // other's, so a recorded incarnation could belong to either.
-        self.on_disk = Mark { incarnation: u64::MAX, ..on_disk };
-        self.confirmed = None;
+        self.on_disk = DurableState { incarnation: u64::MAX, ..on_disk };
+        self.confirmed_incarnation = None;
         self.eligibility.disqualification = None;
-        "a duplicate of this node was running until a moment ago".clone_into(&mut self.eligibility.waits_for);
+        "a duplicate of this node was running until a moment ago".clone_into(&mut self.eligibility.wait_reason);
         log::info!(
             "the duplicate of this node has stopped; this node will vote again once its peers have verified its disk"
         );
@@ -193,12 +199,12 @@ impl Core {
     /// an earlier run of this node, which means that the disk was rolled back.
     fn handle_newer_incarnation(&mut self, now: Instant, heard: u64, on_disk: u64) {
         let had_duplicate = self.on_disk.incarnation == u64::MAX;
-        let is_duplicate = match self.confirmed {
+        let is_duplicate = match self.confirmed_incarnation {
             Some(own) => own != 0 && heard > own,
             None => had_duplicate,
         };
         if is_duplicate {
-            self.handle(now, Input::Duplicate(format!("the other node has incarnation {heard}")));
+            self.handle_input(now, Input::Duplicate(format!("the other node has incarnation {heard}")));
         } else {
             self.disqualify(Disqualification::RolledBack(format!(
                 "the cluster has seen incarnation {heard} of this node, but its disk only knows {on_disk}"
@@ -211,10 +217,10 @@ impl Core {
     /// cluster was never lost and the recovery was a mistake, so it only logs an error.
     fn handle_replacement_claim(&mut self, now: Instant, own: Uuid, by: Uuid, ago: Duration) {
         let what = format!("cluster {by} has replaced this node's cluster {own} in a restore or a recovery");
-        if self.confirmed.is_none() || now.duration_since(self.started) < ago {
+        if self.confirmed_incarnation.is_none() || now.duration_since(self.started) < ago {
             self.disqualify(Disqualification::Replaced(what));
-        } else if !self.contested {
-            self.contested = true;
+        } else if !self.has_logged_replacement_claim {
+            self.has_logged_replacement_claim = true;
             log::error!(
                 event = "cluster_conflict", peer_cluster:% = by;
                 "{what}, while this node was running: both clusters are running independently. Stop one of them"
@@ -250,7 +256,7 @@ impl Core {
         };
         log::error!(event; "{new}");
         if matches!(new, RolledBack(_)) {
-            log::error!("if you restored the whole cluster from copies on purpose, {CONTINUE}");
+            log::error!("if you restored the whole cluster from copies on purpose, {RESTART_FROM_OLD_DISKS_HINT}");
         }
         self.eligibility.disqualification = Some(new);
     }
@@ -264,14 +270,14 @@ mod tests {
 
     const ME: Uuid = Uuid::from_u128(1);
     const OTHER: Uuid = Uuid::from_u128(2);
-    const HELD: Mark = Mark { incarnation: 10, term: 3, index: 50 };
+    const HELD: DurableState = DurableState { incarnation: 10, term: 3, index: 50 };
     const SECOND: Duration = Duration::from_secs(1);
 
     /// Another voter that votes by now and remembers this much of this node.
-    fn round(mark: Mark) -> Round {
+    fn round(mark: DurableState) -> RecallRound {
         let voters = vec![ME, OTHER];
         let record = PeerRecord { mark, votes: true, confirmed: true, voters, ..PeerRecord::default() };
-        Round {
+        RecallRound {
             me: ME,
             incarnation: 11,
             voters: BTreeSet::from([ME, OTHER]),
@@ -281,14 +287,14 @@ mod tests {
         }
     }
 
-    fn rights(core: &Core) -> (bool, bool) {
+    fn rights(core: &GuardState) -> (bool, bool) {
         (core.eligibility().may_vote, core.eligibility().may_campaign)
     }
 
-    fn voting(now: Instant) -> Core {
-        let mut core = Core::new(now, HELD);
+    fn voting(now: Instant) -> GuardState {
+        let mut core = GuardState::new(now, HELD);
         assert_eq!(rights(&core), (false, false));
-        core.handle(now, Input::Responses(&round(HELD)));
+        core.handle_input(now, Input::Responses(&round(HELD)));
         assert_eq!(rights(&core), (true, true));
         core
     }
@@ -296,34 +302,36 @@ mod tests {
     #[test]
     fn a_rolled_back_disk_never_votes_again() {
         let now = Instant::now();
-        let mut core = Core::new(now, HELD);
-        core.handle(now, Input::Responses(&round(Mark { index: 51, ..HELD })));
-        for input in [Input::Responses(&round(HELD)), Input::Bootstrapped, Input::NoDuplicate { on_disk: HELD }] {
-            core.handle(now + DUPLICATE_TIMEOUT * 2, input);
+        let mut core = GuardState::new(now, HELD);
+        core.handle_input(now, Input::Responses(&round(DurableState { index: 51, ..HELD })));
+        for input in [Input::Responses(&round(HELD)), Input::Bootstrapped, Input::DuplicateGone { on_disk: HELD }] {
+            core.handle_input(now + DUPLICATE_TIMEOUT * 2, input);
             assert_eq!(rights(&core), (false, false));
         }
         assert!(matches!(core.eligibility().disqualification, Some(Disqualification::RolledBack(_))));
-        assert!(!core.eligibility().replaceable, "no other node leads");
+        assert!(!core.eligibility().may_quarantine_data, "no other node leads");
         let mut led = round(HELD);
         led.responses.get_mut(&OTHER).unwrap().leads = true;
         led.responses.get_mut(&OTHER).unwrap().voters = vec![OTHER];
-        core.handle(now, Input::Responses(&led));
-        assert!(core.eligibility().replaceable);
+        core.handle_input(now, Input::Responses(&led));
+        assert!(core.eligibility().may_quarantine_data);
     }
 
     #[test]
     fn a_majority_of_old_disks_is_told_the_remedy() {
         let now = Instant::now();
-        let mut core = Core::new(now, HELD);
-        let mut rollback_evidence = round(Mark { index: 51, ..HELD });
+        let mut core = GuardState::new(now, HELD);
+        let mut rollback_evidence = round(DurableState { index: 51, ..HELD });
         rollback_evidence.voters.extend([3, 4, 5].map(Uuid::from_u128));
-        core.handle(now, Input::Responses(&rollback_evidence));
-        let told = |core: &Core| core.eligibility().why_barred().unwrap().contains("delete the file `witness`");
+        core.handle_input(now, Input::Responses(&rollback_evidence));
+        let told = |core: &GuardState| {
+            core.eligibility().disqualification_message().unwrap().contains("delete the file `witness`")
+        };
         assert!(!told(&core), "the others can elect a leader");
         for id in [3, 4].map(Uuid::from_u128) {
             rollback_evidence.responses.insert(id, PeerRecord::default());
         }
-        core.handle(now, Input::Responses(&rollback_evidence));
+        core.handle_input(now, Input::Responses(&rollback_evidence));
         assert!(told(&core), "two of five may vote");
     }
 
@@ -334,9 +342,9 @@ mod tests {
         let late = |mark, acknowledged| {
             BTreeMap::from([(Uuid::from_u128(3), PeerRecord { mark, acknowledged, ..PeerRecord::default() })])
         };
-        core.handle(now, Input::LateResponses(&late(HELD, 99)));
+        core.handle_input(now, Input::LateResponses(&late(HELD, 99)));
         assert_eq!(rights(&core), (true, true), "this incarnation has acknowledged that");
-        core.handle(now, Input::LateResponses(&late(Mark { term: 4, ..HELD }, 0)));
+        core.handle_input(now, Input::LateResponses(&late(DurableState { term: 4, ..HELD }, 0)));
         assert_eq!(rights(&core), (false, false));
     }
 
@@ -344,30 +352,30 @@ mod tests {
     fn a_duplicate_stops_the_vote_until_it_is_gone() {
         let now = Instant::now();
         let mut core = voting(now);
-        core.handle(now, Input::NewerIncarnation { heard: 12, on_disk: 11 });
-        assert!(core.eligibility().has_duplicate(), "a newer incarnation than the confirmed one is another process");
-        core.handle(now, Input::Responses(&round(HELD)));
-        core.handle(now + DUPLICATE_TIMEOUT - SECOND, Input::NoDuplicate { on_disk: HELD });
+        core.handle_input(now, Input::NewerIncarnation { heard: 12, on_disk: 11 });
+        assert!(core.eligibility().has_duplicate_id(), "a newer incarnation than the confirmed one is another process");
+        core.handle_input(now, Input::Responses(&round(HELD)));
+        core.handle_input(now + DUPLICATE_TIMEOUT - SECOND, Input::DuplicateGone { on_disk: HELD });
         assert_eq!(rights(&core), (false, false));
-        core.handle(now + DUPLICATE_TIMEOUT, Input::NoDuplicate { on_disk: HELD });
+        core.handle_input(now + DUPLICATE_TIMEOUT, Input::DuplicateGone { on_disk: HELD });
         assert_eq!((rights(&core), &core.eligibility().disqualification), ((false, false), &None));
-        core.handle(now + DUPLICATE_TIMEOUT, Input::NewerIncarnation { heard: 13, on_disk: 12 });
-        assert!(core.eligibility().has_duplicate(), "it is back before the disk was confirmed");
-        core.handle(now + DUPLICATE_TIMEOUT * 2, Input::NoDuplicate { on_disk: HELD });
-        core.handle(now + DUPLICATE_TIMEOUT, Input::Responses(&round(Mark { incarnation: 99, ..HELD })));
+        core.handle_input(now + DUPLICATE_TIMEOUT, Input::NewerIncarnation { heard: 13, on_disk: 12 });
+        assert!(core.eligibility().has_duplicate_id(), "it is back before the disk was confirmed");
+        core.handle_input(now + DUPLICATE_TIMEOUT * 2, Input::DuplicateGone { on_disk: HELD });
+        core.handle_input(now + DUPLICATE_TIMEOUT, Input::Responses(&round(DurableState { incarnation: 99, ..HELD })));
         assert_eq!(rights(&core), (true, true), "each of the two had a higher stamp in turn");
     }
 
     #[test]
     fn a_later_life_before_the_disk_was_confirmed_is_a_rollback() {
         let now = Instant::now();
-        let mut core = Core::new(now, HELD);
-        core.handle(now, Input::NewerIncarnation { heard: 12, on_disk: 10 });
+        let mut core = GuardState::new(now, HELD);
+        core.handle_input(now, Input::NewerIncarnation { heard: 12, on_disk: 10 });
         assert!(matches!(core.eligibility().disqualification, Some(Disqualification::RolledBack(_))));
         // Gossip did not know this life yet when the disk was confirmed.
-        let mut core = Core::new(now, HELD);
-        core.handle(now, Input::Responses(&Round { incarnation: 0, ..round(HELD) }));
-        core.handle(now, Input::NewerIncarnation { heard: 12, on_disk: 10 });
+        let mut core = GuardState::new(now, HELD);
+        core.handle_input(now, Input::Responses(&RecallRound { incarnation: 0, ..round(HELD) }));
+        core.handle_input(now, Input::NewerIncarnation { heard: 12, on_disk: 10 });
         assert!(matches!(core.eligibility().disqualification, Some(Disqualification::RolledBack(_))));
     }
 
@@ -376,26 +384,26 @@ mod tests {
         let now = Instant::now();
         let replaced = |ago| Input::Replaced { own: Uuid::nil(), by: OTHER, ago };
         let mut core = voting(now);
-        core.handle(now + SECOND * 60, replaced(SECOND * 30));
+        core.handle_input(now + SECOND * 60, replaced(SECOND * 30));
         assert_eq!(rights(&core), (true, true), "this cluster ran all the time");
-        core.handle(now + SECOND * 60, replaced(SECOND * 90));
+        core.handle_input(now + SECOND * 60, replaced(SECOND * 90));
         assert_eq!(rights(&core), (false, false));
-        let mut starting = Core::new(now, HELD);
-        starting.handle(now + SECOND * 60, replaced(SECOND * 30));
+        let mut starting = GuardState::new(now, HELD);
+        starting.handle_input(now + SECOND * 60, replaced(SECOND * 30));
         assert!(matches!(starting.eligibility().disqualification, Some(Disqualification::Replaced(_))));
     }
 
     #[test]
     fn a_lone_voter_does_not_stand_against_later_voters() {
         let now = Instant::now();
-        let mut later = Round { voters: BTreeSet::from([ME]), ..round(HELD) };
+        let mut later = RecallRound { voters: BTreeSet::from([ME]), ..round(HELD) };
         later.responses.get_mut(&OTHER).unwrap().membership_index = Some(7);
-        let mut core = Core::new(now, HELD);
-        core.handle(now, Input::Responses(&later));
+        let mut core = GuardState::new(now, HELD);
+        core.handle_input(now, Input::Responses(&later));
         assert_eq!(rights(&core), (true, false));
-        core.handle(now, Input::Responses(&Round { responses: BTreeMap::new(), ..later }));
+        core.handle_input(now, Input::Responses(&RecallRound { responses: BTreeMap::new(), ..later }));
         assert_eq!(rights(&core), (true, false), "no answer tells nothing");
-        core.handle(now, Input::Responses(&round(HELD)));
+        core.handle_input(now, Input::Responses(&round(HELD)));
         assert_eq!(rights(&core), (true, true));
     }
 }

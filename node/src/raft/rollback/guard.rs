@@ -1,4 +1,5 @@
-//! Drives the [core](super::core): queries peers, reports to them, and publishes the core's decisions.
+//! Drives the rollback guard's [state machine](super::core): queries peers, reports to them, and publishes whether this
+//! node may vote.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,70 +13,71 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, timeout};
 use uuid::Uuid;
 
-use super::core::{Core, Input};
-use super::verdict::{Others, Round, is_removed};
+use super::core::{GuardState, Input};
+use super::verdict::{MemberHints, RecallRound, majority_confirms_removal};
 use super::witness::Witness;
 use crate::members::member_list::MemberList;
 use crate::peers::{ConnectError, Peers};
-use crate::raft::election::transfer::Transfer;
-use crate::raft::types::{Vote, position};
+use crate::raft::election::transfer::LeadershipTransfer;
+use crate::raft::types::{Vote, to_log_position};
 use crate::raft::view::ClusterView;
 use crate::raft::view::Disqualification;
 use crate::raft::view::Eligibility;
-use crate::raft::wire::Mark;
-use crate::raft::wire::{CALL_STREAM, Call, Calls, DiskReport, PeerRecord, Response};
+use crate::raft::wire::DurableState;
+use crate::raft::wire::{CALL_STREAM, Call, DiskReport, PeerRecord, RaftRpcClient, Response};
 use crate::storage::Storage;
 
 /// How often a node queries its peers until it may vote.
-const ASK_INTERVAL: Duration = Duration::from_millis(100);
+const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for a peer's response. A live peer takes one round trip.
 const CALL_TIMEOUT: Duration = Duration::from_millis(500);
 /// The timeout for connecting to a node of another cluster. It is generous because a new connection takes up to four
 /// round trips, and the round-trip time to that node is not known.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// How often a voter reports its progress. If all nodes restart at once, a rollback by less than this may go unnoticed.
+/// How often a voter reports its durable state to the other replicas. If all nodes restart at once, a disk that was
+/// rolled back by less than this interval may go unnoticed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the witness file is written while only log indexes change. Each write costs an fsync on top of the log's.
 const WRITE_INTERVAL: Duration = Duration::from_secs(5);
 /// The most non-voters that are queried in one round. All voters are always queried.
-const MAX_ASKED: usize = 32;
+const MAX_QUERIED_NON_VOTERS: usize = 32;
 /// The most replicas that a voter reports to.
-const MAX_REPORTED: usize = 16;
-/// The most nodes of other clusters that are queried in one round. Any one of them can tell whether it replaced this
-/// cluster.
+const MAX_REPORT_TARGETS: usize = 16;
+/// The most nodes of other clusters that are queried in one round. Any node of another cluster can tell whether its
+/// cluster has replaced this node's cluster.
 const MAX_FOREIGN_NODES: usize = 3;
 
-/// The dependencies of the guard.
+/// The dependencies of the rollback guard.
 pub(in crate::raft) struct Context {
     pub(in crate::raft) view: Arc<ClusterView>,
     pub(in crate::raft) storage: Arc<Storage>,
     pub(in crate::raft) peers: Peers,
-    pub(in crate::raft) calls: Calls,
-    pub(in crate::raft) transfer: Transfer,
+    pub(in crate::raft) calls: RaftRpcClient,
+    pub(in crate::raft) transfer: LeadershipTransfer,
 }
 
-/// Decides whether this node may vote, and records the progress of the other nodes.
-pub struct Guard {
-    core: Mutex<Core>,
+/// Decides whether this node may vote, and records the durable state that the other nodes report.
+pub struct RollbackGuard {
+    core: Mutex<GuardState>,
     eligibility: watch::Sender<Eligibility>,
     witness: Witness,
     context: Context,
     /// Locked while this node verifies that it was removed. The leader repeats its removal notice, and one check at a
     /// time is enough.
-    checks_removal: tokio::sync::Mutex<()>,
+    removal_check_lock: tokio::sync::Mutex<()>,
 }
 
-impl std::fmt::Debug for Guard {
+impl std::fmt::Debug for RollbackGuard {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Guard").field("core", &self.core).finish_non_exhaustive()
+        f.debug_struct("RollbackGuard").field("core", &self.core).finish_non_exhaustive()
     }
 }
 
 /// Reads the term and the last log index from disk, and returns them together with `incarnation`.
-pub(in crate::raft) fn read_disk_progress(storage: &Storage, incarnation: u64) -> Mark {
+pub(in crate::raft) fn read_durable_state(storage: &Storage, incarnation: u64) -> DurableState {
     let last = storage.log().bounds().last.map_or(0, |last| last.index);
     let applied = storage.state().applied().map_or(0, |applied| applied.index);
-    Mark { incarnation, term: saved_vote_term(storage), index: last.max(applied) }
+    DurableState { incarnation, term: saved_vote_term(storage), index: last.max(applied) }
 }
 
 /// Returns the term of the vote on disk.
@@ -84,17 +86,17 @@ fn saved_vote_term(storage: &Storage) -> u64 {
     vote.map_or(0, |vote| vote.leader_id.term)
 }
 
-impl Guard {
+impl RollbackGuard {
     /// Creates the guard. `on_disk` is the incarnation, term and log index on disk before Raft started. The decisions
     /// are published through `eligibility`.
     pub(in crate::raft) fn new(
-        on_disk: Mark,
+        on_disk: DurableState,
         witness: Witness,
         eligibility: watch::Sender<Eligibility>,
         context: Context,
     ) -> Self {
-        let core = Mutex::new(Core::new(context.view.started, on_disk));
-        Self { core, eligibility, witness, context, checks_removal: tokio::sync::Mutex::default() }
+        let core = Mutex::new(GuardState::new(context.view.started, on_disk));
+        Self { core, eligibility, witness, context, removal_check_lock: tokio::sync::Mutex::default() }
     }
 
     /// Subscribes to whether this node may vote and campaign.
@@ -104,28 +106,28 @@ impl Guard {
 
     /// Handles what the join procedure has learned about other members. A single voter does not vote before this is
     /// called.
-    pub fn handle_others(&self, others: Others) {
-        self.handle(Input::Others(others));
+    pub fn handle_member_hints(&self, others: MemberHints) {
+        self.apply_input(Input::MemberHints(others));
     }
 
     /// Handles gossip's report that two nodes are running with this node's id.
-    pub fn handle_duplicate(&self, why: String) {
-        self.handle(Input::Duplicate(why));
+    pub fn handle_duplicate_id(&self, why: String) {
+        self.apply_input(Input::Duplicate(why));
     }
 
     /// Handles gossip's report of a newer incarnation of this node than its disk knows.
     pub fn handle_newer_incarnation(&self, heard: u64, on_disk: u64) {
-        self.handle(Input::NewerIncarnation { heard, on_disk });
+        self.apply_input(Input::NewerIncarnation { heard, on_disk });
     }
 
     /// Lets this node vote without asking peers, because it has just bootstrapped a new cluster.
     pub(in crate::raft) fn handle_bootstrap(&self) {
-        self.handle(Input::Bootstrapped);
+        self.apply_input(Input::Bootstrapped);
     }
 
-    fn handle(&self, input: Input<'_>) -> Eligibility {
+    fn apply_input(&self, input: Input<'_>) -> Eligibility {
         let mut core = self.core.lock();
-        core.handle(Instant::now(), input);
+        core.handle_input(Instant::now(), input);
         // Publish under the lock, so that an older decision cannot overwrite a newer one.
         self.eligibility.send_if_modified(|known| {
             let is_changed = known != core.eligibility();
@@ -135,17 +137,18 @@ impl Guard {
         core.eligibility().clone()
     }
 
-    /// Queries the peers until this node may campaign, and then reports its progress to them regularly. Runs until the
-    /// task is aborted.
+    /// Queries the peers until this node may campaign, and then reports its durable state to them regularly. Runs until
+    /// the task is aborted.
     pub(in crate::raft) async fn run(self: Arc<Self>) {
         let view = &self.context.view;
-        // Reuse these receivers. A fresh clone of an unread one always reports a change.
+        // Clone these receivers only once. The view never reads the originals, so each new clone would immediately
+        // report a change.
         let mut member_list = view.member_list.clone();
         let mut cluster_id = view.cluster_id.clone();
         let mut asked = BTreeSet::new();
         let mut foreign_nodes = ForeignNodes::default();
         let mut written = Instant::now();
-        let mut disk = self.context.storage.disk();
+        let mut disk = self.context.storage.subscribe_disk_state();
         loop {
             let was_full = disk.borrow_and_update().is_full();
 
@@ -156,19 +159,19 @@ impl Guard {
                 if self.eligibility.borrow().may_campaign {
                     self.run_report_round(&mut asked).await;
                 } else {
-                    self.run_recall_round(&mut asked).await;
+                    self.query_peers_before_voting(&mut asked).await;
                 }
             }
             if written.elapsed() >= WRITE_INTERVAL {
                 written = Instant::now();
-                self.witness.write().await;
+                self.witness.flush_to_disk().await;
             }
 
             // Wait for the next round. The wait is shorter while it is still undecided whether this node may campaign.
             let mut eligibility = self.eligibility.subscribe();
             let settled = {
                 let now = eligibility.borrow_and_update();
-                now.may_campaign || now.has_duplicate()
+                now.may_campaign || now.has_duplicate_id()
             };
             tokio::select! {
                 () = tokio::time::sleep(REPORT_INTERVAL), if settled => {}
@@ -182,112 +185,117 @@ impl Guard {
 
     /// Writes the witness file before the node stops.
     pub(in crate::raft) async fn save_witness_file(&self) {
-        self.witness.write().await;
+        self.witness.flush_to_disk().await;
     }
 
     fn check_if_duplicate_gone(&self) {
         let Context { view, storage, .. } = &self.context;
         let seen = || view.member_list.borrow().members.get(&view.me()).is_some_and(|own| own.duplicate);
-        if self.eligibility.borrow().has_duplicate() && !seen() {
-            self.handle(Input::NoDuplicate { on_disk: read_disk_progress(storage, 0) });
+        if self.eligibility.borrow().has_duplicate_id() && !seen() {
+            self.apply_input(Input::DuplicateGone { on_disk: read_durable_state(storage, 0) });
         }
     }
 
     /// Runs one round of `Recall` requests while this node may not campaign yet.
-    async fn run_recall_round(&self, asked: &mut BTreeSet<Uuid>) {
+    async fn query_peers_before_voting(&self, asked: &mut BTreeSet<Uuid>) {
         let round = self.query_members().await;
         asked.extend(round.responses.keys());
-        match self.handle(Input::Responses(&round)).disqualification {
+        match self.apply_input(Input::Responses(&round)).disqualification {
             Some(Disqualification::RolledBack(_)) => self.give_up_leadership().await,
             Some(Disqualification::Duplicate(_)) => {
                 self.give_up_leadership().await;
-                // Both duplicates keep reporting their progress, so that the survivor learns what it is missing.
-                self.report_progress_to_replicas(asked).await;
+                // Both duplicates keep reporting their durable state, so that the surviving node later learns from its
+                // peers whether its disk lacks what the other duplicate stored.
+                self.report_durable_state_to_replicas(asked).await;
             }
             Some(Disqualification::Replaced(_)) | None => {}
         }
     }
 
-    /// Reports this voter's progress to the replicas. A replica that is not in `asked` yet is queried first, so that
-    /// its record still describes this node's previous run.
+    /// Reports this voter's durable state to the replicas. A replica that is not in `asked` yet is queried first, so
+    /// that its record still describes this node's previous run.
     async fn run_report_round(&self, asked: &mut BTreeSet<Uuid>) {
         let view = &self.context.view;
-        self.handle(Input::Voting { incarnation: self.incarnation() });
+        self.apply_input(Input::StartedVoting { incarnation: self.incarnation() });
         self.count_full_disks();
         if view.voters().contains(&view.me()) {
             let late = self.report_targets().into_iter().filter(|id| !asked.contains(id)).collect();
             let responses = self.fetch_peer_records(late).await;
             asked.extend(responses.keys());
-            if self.handle(Input::LateResponses(&responses)).disqualification.is_none() {
-                self.report_progress_to_replicas(asked).await;
+            if self.apply_input(Input::LateResponses(&responses)).disqualification.is_none() {
+                self.report_durable_state_to_replicas(asked).await;
             }
         }
         if view.leader().is_none() {
             // Find out whether other voters are disqualified or know a later membership, so that `/readyz` can explain
             // why there is no leader.
             let round = self.query_members().await;
-            self.handle(Input::Responses(&round));
+            self.apply_input(Input::Responses(&round));
         }
     }
 
     fn count_full_disks(&self) {
         let Context { view, storage, .. } = &self.context;
-        view.full_disks.recount(view.me(), storage.disk().borrow().is_full(), &view.voters());
+        view.full_disks.recount_full_voters(
+            view.me(),
+            storage.subscribe_disk_state().borrow().is_full(),
+            &view.voters(),
+        );
     }
 
-    /// Reports this node's progress to the replicas that it has already queried.
-    async fn report_progress_to_replicas(&self, asked: &BTreeSet<Uuid>) {
+    /// Reports this node's durable state to the replicas that it has already queried.
+    async fn report_durable_state_to_replicas(&self, asked: &BTreeSet<Uuid>) {
         let Context { view, storage, calls, .. } = &self.context;
-        let Some(mark) = self.fsynced_progress().await else { return };
-        let report = &DiskReport { mark, full: storage.disk().borrow().is_full() };
+        let Some(mark) = self.fsync_and_get_durable_state().await else { return };
+        let report = &DiskReport { mark, full: storage.subscribe_disk_state().borrow().is_full() };
         join_all(self.report_targets().into_iter().filter(|id| asked.contains(id)).map(|id| async move {
             if let Ok(Response::Report { full }) =
-                calls.call(id, Call::Report(report.clone()), CALL_TIMEOUT.max(view.expected_delay())).await
+                calls.call(id, Call::Report(report.clone()), CALL_TIMEOUT.max(view.expected_response_delay())).await
             {
-                view.full_disks.note(id, full);
+                view.full_disks.record_report(id, full);
             }
         }))
         .await;
     }
 
     /// Handles the report of another replica. Returns whether this node's disk is full.
-    pub(in crate::raft) async fn handle_report(&self, from: Uuid, report: DiskReport) -> bool {
+    pub(in crate::raft) async fn handle_disk_report(&self, from: Uuid, report: DiskReport) -> bool {
         let Context { view, storage, .. } = &self.context;
         if view.is_replica(from) {
-            view.full_disks.note(from, report.full);
+            view.full_disks.record_report(from, report.full);
             self.count_full_disks();
-            self.witness.note(from, report.mark).await;
+            self.witness.record_report(from, report.mark).await;
         }
-        storage.disk().borrow().is_full()
+        storage.subscribe_disk_state().borrow().is_full()
     }
 
     /// Returns what this node has recorded about node `id`, together with this node's view of the membership.
-    pub(in crate::raft) fn record_of(&self, id: Uuid) -> PeerRecord {
+    pub(in crate::raft) fn build_peer_record(&self, id: Uuid) -> PeerRecord {
         let view = &self.context.view;
         let voters = view.voters();
         let eligibility = self.eligibility.borrow().clone();
         // Cap the acknowledged index at the commit index. A follower may legitimately truncate uncommitted entries, but
         // never committed ones.
-        let matched = view.matched().get(&id).copied().flatten().unwrap_or(0);
+        let matched = view.match_indexes().get(&id).copied().flatten().unwrap_or(0);
         PeerRecord {
-            mark: self.witness.get(id),
+            mark: self.witness.reported_state(id),
             acknowledged: matched.min(view.raft_metrics().committed_index),
             votes: voters.contains(&view.me()) && eligibility.disqualification.is_none(),
             confirmed: eligibility.may_vote,
-            leads: view.leads(),
+            leads: view.is_active_leader(),
             membership_index: view.membership_index(),
             voters: voters.into_iter().collect(),
-            removed: view.may_leave(id),
+            removed: view.is_removed_and_drained(id),
         }
     }
 
     /// Verifies another node's claim that this node was removed. Any node can reach the peer port, so only a majority
     /// of the voters is trusted.
-    pub(in crate::raft) async fn check_removal(&self, says: Uuid) {
-        let Ok(_alone) = self.checks_removal.try_lock() else { return };
+    pub(in crate::raft) async fn verify_removal_notice(&self, says: Uuid) {
+        let Ok(_alone) = self.removal_check_lock.try_lock() else { return };
         let view = &self.context.view;
-        if view.is_removed(view.me()) || is_removed(&self.query_members().await) {
-            self.handle(Input::Removed);
+        if view.is_removed(view.me()) || majority_confirms_removal(&self.query_members().await) {
+            self.apply_input(Input::Removed);
         } else {
             log::warn!(
                 peer = view.name(says), peer_id:% = says;
@@ -299,7 +307,7 @@ impl Guard {
     }
 
     /// Queries the other voters, and the live nodes that belong to this cluster.
-    async fn query_members(&self) -> Round {
+    async fn query_members(&self) -> RecallRound {
         let view = &self.context.view;
         let me = view.me();
         let voters = view.voters();
@@ -311,7 +319,8 @@ impl Guard {
                     && entry.metadata.cluster_id == view.cluster_id()
             })
         };
-        let others = member_list.members.keys().filter(|id| !voters.contains(id) && ours(id)).take(MAX_ASKED);
+        let others =
+            member_list.members.keys().filter(|id| !voters.contains(id) && ours(id)).take(MAX_QUERIED_NON_VOTERS);
         let responses =
             self.fetch_peer_records(voters.iter().chain(others).copied().filter(|id| *id != me).collect()).await;
         let member_list = view.member_list();
@@ -319,7 +328,7 @@ impl Guard {
             let foreign = entry.state == MemberState::Alive && entry.metadata.cluster_id != view.cluster_id();
             foreign.then(|| entry.peer.to_string())
         });
-        Round {
+        RecallRound {
             me,
             incarnation: self.incarnation(),
             voters: view.voters(),
@@ -339,10 +348,10 @@ impl Guard {
         join_all(ids.into_iter().map(ask)).await.into_iter().flatten().collect()
     }
 
-    /// Asks nodes of other clusters whether their cluster has replaced this one. After a
+    /// Asks nodes of other clusters whether their cluster has replaced this node's cluster. After a
     /// [recovery](crate::startup::recovery) from one disk, the abandoned nodes may return, and must not keep running
-    /// next to the new cluster. One response is trusted, because a false one only costs a vote until the next restart,
-    /// and no data.
+    /// next to the new cluster. A single response is trusted, because a false claim only stops this node from voting
+    /// until it restarts, and loses no data.
     async fn check_if_cluster_replaced(&self, foreign_nodes: &mut ForeignNodes) {
         let Context { view, peers, .. } = &self.context;
         let Some(own) = view.cluster_id() else { return };
@@ -353,13 +362,13 @@ impl Guard {
             });
             foreign.map(|(id, _)| *id).take(MAX_FOREIGN_NODES).collect()
         };
-        if !foreign_nodes.are_due(&ids) {
+        if !foreign_nodes.start_query_if_due(&ids) {
             return;
         }
         let ask = |id: Uuid| timeout(CONNECT_TIMEOUT, peers.connect(id, CALL_STREAM));
         for response in join_all(ids.into_iter().map(ask)).await {
             if let Ok(Err(ConnectError::Replaced { by, ago })) = response {
-                self.handle(Input::Replaced { own, by, ago: Duration::from_secs(ago) });
+                self.apply_input(Input::Replaced { own, by, ago: Duration::from_secs(ago) });
             }
         }
     }
@@ -369,10 +378,10 @@ impl Guard {
     async fn give_up_leadership(&self) {
         let Context { view, transfer, .. } = &self.context;
         let voters = view.voters();
-        let others = voters.iter().filter(|id| **id != view.me() && view.acked_recently(**id)).count();
-        if view.leads()
+        let others = voters.iter().filter(|id| **id != view.me() && view.has_acked_recently(**id)).count();
+        if view.is_active_leader()
             && others * 2 > voters.len()
-            && let Err(refusal) = transfer.to_best_successor().await
+            && let Err(refusal) = transfer.transfer_to_best_successor().await
         {
             log::warn!(
                 term = view.term(), error:% = refusal;
@@ -386,7 +395,10 @@ impl Guard {
         let view = &self.context.view;
         let member_list = view.member_list();
         let replicas = view.voters().into_iter().chain(view.learners());
-        replicas.filter(|id| *id != view.me() && member_list.members.contains_key(id)).take(MAX_REPORTED).collect()
+        replicas
+            .filter(|id| *id != view.me() && member_list.members.contains_key(id))
+            .take(MAX_REPORT_TARGETS)
+            .collect()
     }
 
     /// Returns this node's current incarnation, or 0 before gossip knows it.
@@ -395,19 +407,20 @@ impl Guard {
         view.member_list.borrow().members.get(&view.me()).map_or(0, |entry| entry.incarnation)
     }
 
-    /// Returns this node's progress once all of it is fsynced, or `None` if the disk does not respond in time.
-    async fn fsynced_progress(&self) -> Option<Mark> {
+    /// Returns this node's incarnation, term and log index once they are fsynced, or `None` if the disk does not
+    /// respond in time.
+    async fn fsync_and_get_durable_state(&self) -> Option<DurableState> {
         let Context { view, storage, .. } = &self.context;
         let incarnation = self.incarnation();
         let log = storage.log();
-        let applied = view.raft.metrics().borrow_watched().last_applied.map(position);
+        let applied = view.raft.metrics().borrow_watched().last_applied.map(to_log_position);
         let index = applied.min(log.bounds().last).map_or(0, |position| position.index);
-        let mark = Mark { incarnation, term: saved_vote_term(storage), index };
+        let mark = DurableState { incarnation, term: saved_vote_term(storage), index };
         let (done, synced) = oneshot::channel();
-        log.barrier(Box::new(move |result| {
+        log.notify_when_durable(Box::new(move |result| {
             let _: Result<_, _> = done.send(result.is_ok());
         }));
-        matches!(timeout(CALL_TIMEOUT.max(view.expected_delay()), synced).await, Ok(Ok(true))).then_some(mark)
+        matches!(timeout(CALL_TIMEOUT.max(view.expected_response_delay()), synced).await, Ok(Ok(true))).then_some(mark)
     }
 }
 
@@ -417,7 +430,7 @@ struct ForeignNodes(Option<(Instant, BTreeSet<Uuid>)>);
 
 impl ForeignNodes {
     /// Returns whether to query these nodes now: once per second, and immediately when the set changes.
-    fn are_due(&mut self, ids: &BTreeSet<Uuid>) -> bool {
+    fn start_query_if_due(&mut self, ids: &BTreeSet<Uuid>) -> bool {
         if ids.is_empty() {
             return false;
         }
@@ -432,13 +445,13 @@ impl ForeignNodes {
     }
 }
 
-/// Returns when the members or the cluster change, or when it is time to ask again.
+/// Waits until the member list or the cluster id changes, or until the next round of queries is due.
 async fn wait_for_change_or_retry(
     member_list: &mut watch::Receiver<Arc<MemberList>>,
     cluster_id: &mut watch::Receiver<Option<Uuid>>,
 ) {
     tokio::select! {
-        () = tokio::time::sleep(ASK_INTERVAL) => {}
+        () = tokio::time::sleep(QUERY_INTERVAL) => {}
         Ok(()) = member_list.changed() => {}
         Ok(()) = cluster_id.changed() => {}
     }
@@ -457,9 +470,9 @@ mod tests {
         wait_for_change_or_retry(&mut seen, &mut cluster).await;
         assert_eq!(begin.elapsed(), Duration::ZERO);
         wait_for_change_or_retry(&mut seen, &mut cluster).await;
-        assert!(begin.elapsed() >= ASK_INTERVAL, "the same news again");
+        assert!(begin.elapsed() >= QUERY_INTERVAL, "the same news again");
         drop((member_list, joined));
         wait_for_change_or_retry(&mut seen, &mut cluster).await;
-        assert!(begin.elapsed() >= ASK_INTERVAL * 2, "there will be no more news");
+        assert!(begin.elapsed() >= QUERY_INTERVAL * 2, "there will be no more news");
     }
 }

@@ -1,7 +1,9 @@
-//! The rollback guard: a node whose disk went back in time must not vote, acknowledge entries or lead.
+//! The rollback guard: a node whose disk was rolled back to an earlier state must not vote, acknowledge entries or
+//! lead.
 //!
 //! A restored backup or an old disk image has forgotten votes and acknowledged entries, which only the other nodes can
-//! detect. So each voter reports its progress, and the other nodes store the reports on their own disks.
+//! detect. So each voter reports its durable state (incarnation, term and log index), and the other nodes store the
+//! reports on their own disks.
 //!
 //! ```text
 //!   before it votes:  Recall ---> every member that it reaches  "what do you remember of me?"
@@ -22,9 +24,9 @@ mod guard;
 mod verdict;
 mod witness;
 
-pub use guard::Guard;
-pub(super) use guard::{Context, read_disk_progress};
-pub use verdict::{Others, Registries};
+pub use guard::RollbackGuard;
+pub(super) use guard::{Context, read_durable_state};
+pub use verdict::{MemberHints, RegistryListing};
 pub(super) use witness::Witness;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) use witness::{fuzz_decode, sample_file};

@@ -1,16 +1,17 @@
 //! Decides whether a starting node may vote, based on its own disk, the records that other members have of it, and
 //! which other members may exist.
 //!
-//! 1. If a member has recorded more progress for this node than its disk has, the disk was rolled back. The node never
-//!    votes again.
-//! 2. If a quorum of the voters (including this node) or one confirmed voter has responded, and none has recorded more
-//!    progress, the node votes. A single unconfirmed voter is not enough, because its own disk may be an old copy with
-//!    outdated records.
+//! 1. If a member has recorded a later incarnation, term or log index for this node than the node's disk contains, the
+//!    disk was rolled back. The node never votes again.
+//! 2. If a quorum of the voters (including this node) or one confirmed voter has responded, and no response shows such
+//!    a later state, the node votes. A single unconfirmed voter is not enough, because its own disk may be an old copy
+//!    with outdated records.
 //! 3. If this node is the only voter according to its disk:
 //!    - If there is no sign of other members, it votes immediately.
 //!    - If a member of its cluster responds and knows no later membership, it votes.
-//!    - If it remembers others and reaches none, it votes after [`LONE_WAIT`].
-//!    - If a registry lists a live member, or a member knows of other voters, it waits for these without a time limit.
+//!    - If it knows addresses of other members but reaches none of them, it votes after [`SINGLE_VOTER_WAIT`].
+//!    - If a registry lists a live member, or a member knows of other voters, it waits without a timeout until it
+//!      reaches those nodes.
 //! 4. Otherwise it waits.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,38 +19,39 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use crate::raft::wire::Mark;
+use crate::raft::wire::DurableState;
 use crate::raft::wire::PeerRecord;
 
-/// How long a single voter looks for the members that it remembers before it continues alone. This is much longer than
-/// a registration's lease, so the registry has responded by then, and longer than a restart of the other nodes.
-pub(crate) const LONE_WAIT: Duration = Duration::from_secs(20);
+/// How long a node that is the only voter tries to reach the members from its previous run before it votes without
+/// them. This is much longer than a registration's lease, so the registry has responded by then, and longer than a
+/// restart of the other nodes.
+pub(crate) const SINGLE_VOTER_WAIT: Duration = Duration::from_secs(20);
 
 /// What the join procedure knows about other members, apart from gossip.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Others {
+pub struct MemberHints {
     /// The peer addresses from the previous run and from `--join`.
-    pub remembered: Vec<String>,
+    pub known_addresses: Vec<String>,
     /// Whether the registries list other members of this node's cluster.
-    pub registries: Registries,
+    pub registries: RegistryListing,
 }
 
 /// What the registries report about other members of this node's cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Registries {
+pub enum RegistryListing {
     /// No registry is configured.
-    Unnamed,
+    NotConfigured,
     /// No registry has responded since this node started.
-    Silent,
+    NoResponse,
     /// The registries list no other live member.
-    Nobody,
+    NoOtherMembers,
     /// A registry lists another live member.
-    Listed,
+    HasOtherMembers,
 }
 
 /// What this node knows after one round of `Recall` requests to the other members.
 #[derive(Debug)]
-pub(super) struct Round {
+pub(super) struct RecallRound {
     pub(super) me: Uuid,
     /// This node's current incarnation, or 0 before gossip knows it.
     pub(super) incarnation: u64,
@@ -62,7 +64,7 @@ pub(super) struct Round {
     pub(super) foreign_nodes: BTreeSet<String>,
 }
 
-impl Round {
+impl RecallRound {
     /// Returns the voters of the latest known membership, from this node's log or from a response.
     pub(super) fn latest_voters(&self) -> BTreeSet<Uuid> {
         let later = self.responses.values().filter(|record| record.membership_index > self.membership_index);
@@ -84,9 +86,14 @@ pub(super) enum Verdict {
 
 /// Decides whether this node may vote, using the rules in the module documentation. `on_disk` is what the disk
 /// contained when this node started to query its peers, and `waited` is the time since then.
-pub(super) fn check(round: &Round, on_disk: Mark, others: Option<&Others>, waited: Duration) -> Verdict {
-    // Rule 1: one member that has recorded more progress than the disk contains is enough to detect a rollback.
-    if let Some(why) = round.responses.iter().find_map(|(id, record)| rollback_evidence(on_disk, *id, record)) {
+pub(super) fn decide_if_node_may_vote(
+    round: &RecallRound,
+    on_disk: DurableState,
+    others: Option<&MemberHints>,
+    waited: Duration,
+) -> Verdict {
+    // Rule 1: one member that has recorded a later state than the disk contains is enough to detect a rollback.
+    if let Some(why) = round.responses.iter().find_map(|(id, record)| find_rollback_evidence(on_disk, *id, record)) {
         return Verdict::RolledBack(why);
     }
 
@@ -104,58 +111,61 @@ pub(super) fn check(round: &Round, on_disk: Mark, others: Option<&Others>, waite
         let text = "this node has just started and has not heard from enough of the other voters of its cluster yet";
         return Verdict::Wait(text.to_owned());
     }
-    check_single_voter(round, others, waited)
+    decide_for_single_voter(round, others, waited)
 }
 
-/// Returns the evidence of a rollback if a member has recorded more progress for this node than its disk has.
-pub(super) fn rollback_evidence(on_disk: Mark, id: Uuid, record: &PeerRecord) -> Option<String> {
+/// Returns the evidence of a rollback if a member has recorded a later incarnation, term or log index for this node
+/// than the node's disk contains.
+pub(super) fn find_rollback_evidence(on_disk: DurableState, id: Uuid, record: &PeerRecord) -> Option<String> {
     let theirs = record.mark;
     let index = theirs.index.max(record.acknowledged);
     let what = if theirs.incarnation > on_disk.incarnation {
         format!(
-            "a later incarnation of this node ({}) than its disk knows ({})",
+            "incarnation {} of this node, but the disk only has incarnation {}",
             theirs.incarnation, on_disk.incarnation
         )
     } else if theirs.term > on_disk.term {
-        format!("a later vote of this node (term {}) than its disk holds ({})", theirs.term, on_disk.term)
+        format!("a vote of this node in term {}, but the disk only has term {}", theirs.term, on_disk.term)
     } else if index > on_disk.index {
-        format!("that this node had committed entry {index} on its disk, which ends at {}", on_disk.index)
+        format!("committed entry {index} on this node, but the log on disk ends at {}", on_disk.index)
     } else {
         return None;
     };
-    Some(format!("{id} remembers {what}"))
+    Some(format!("peer {id} has seen {what}"))
 }
 
-fn check_single_voter(round: &Round, others: Option<&Others>, waited: Duration) -> Verdict {
+fn decide_for_single_voter(round: &RecallRound, others: Option<&MemberHints>, waited: Duration) -> Verdict {
     let wait = |why: &str| Verdict::Wait(format!("this node is the only voter according to its disk, but {why}"));
     let Some(others) = others else {
-        return wait("it does not know yet whether there are others");
+        return wait("it has not checked for other members yet");
     };
-    if knows_later_voters(round) {
-        return wait("a member knows of other voters since; it waits for one of those");
+    if peer_knows_newer_voters(round) {
+        return wait("a peer reports a newer membership; waiting to hear from its voters");
     }
     if !round.responses.is_empty() {
         return Verdict::Vote(None);
     }
-    let remembers_members = others.remembered.iter().any(|address| !round.foreign_nodes.contains(address));
+    let remembers_members = others.known_addresses.iter().any(|address| !round.foreign_nodes.contains(address));
     match others.registries {
-        Registries::Listed => {
-            return wait("a registry lists another live member; it waits until that is reached or not listed any more");
+        RegistryListing::HasOtherMembers => {
+            return wait("a registry lists another live member; waiting until that member responds or is deregistered");
         }
-        Registries::Unnamed | Registries::Nobody if !remembers_members => return Verdict::Vote(None),
-        Registries::Unnamed | Registries::Silent | Registries::Nobody => {}
+        RegistryListing::NotConfigured | RegistryListing::NoOtherMembers if !remembers_members => {
+            return Verdict::Vote(None);
+        }
+        RegistryListing::NotConfigured | RegistryListing::NoResponse | RegistryListing::NoOtherMembers => {}
     }
-    if waited < LONE_WAIT {
-        return wait("there may be others, so it looks for them first; it continues alone if it reaches none");
+    if waited < SINGLE_VOTER_WAIT {
+        return wait("other members may exist; looking for them before continuing as the only voter");
     }
     Verdict::Vote(Some(format!(
         "this node is the only voter according to its disk, and it reached none of the other members within \
-         {LONE_WAIT:?}: it continues alone"
+         {SINGLE_VOTER_WAIT:?}; continuing as the only voter"
     )))
 }
 
 /// Whether a member knows a later membership than this node, with other voters.
-pub(super) fn knows_later_voters(round: &Round) -> bool {
+pub(super) fn peer_knows_newer_voters(round: &RecallRound) -> bool {
     let later = |record: &PeerRecord| {
         record.membership_index > round.membership_index && record.voters.iter().any(|id| *id != round.me)
     };
@@ -163,30 +173,31 @@ pub(super) fn knows_later_voters(round: &Round) -> bool {
 }
 
 /// Whether the cluster works without this node and its data: another node is the leader, and a quorum of its voters has
-/// responded, not counting this node. Otherwise the other nodes could not even replace it.
-pub(super) fn cluster_works_without_me(round: &Round) -> bool {
+/// responded, not counting this node. Without such a quorum, the other nodes could not commit the membership change
+/// that replaces this node.
+pub(super) fn has_leader_and_quorum_without_this_node(round: &RecallRound) -> bool {
     let there = |id: &Uuid| *id != round.me && round.responses.get(id).is_some_and(|record| record.votes);
     let enough = |leader: &PeerRecord| leader.voters.iter().filter(|id| there(id)).count() * 2 > leader.voters.len();
     round.responses.iter().any(|(id, record)| *id != round.me && record.leads && enough(record))
 }
 
 /// Returns the voters that report themselves as disqualified.
-pub(super) fn barred(round: &Round) -> BTreeSet<Uuid> {
+pub(super) fn find_disqualified_voters(round: &RecallRound) -> BTreeSet<Uuid> {
     let voters = round.latest_voters();
     let barred = round.responses.iter().filter(|(id, record)| !record.votes && voters.contains(id));
     barred.map(|(id, _)| *id).collect()
 }
 
 /// Whether too few voters are left to elect a leader without this node and the disqualified voters.
-pub(super) fn leaves_no_majority(round: &Round) -> bool {
+pub(super) fn has_too_few_eligible_voters(round: &RecallRound) -> bool {
     let voters = round.latest_voters();
-    let barred = barred(round);
+    let barred = find_disqualified_voters(round);
     let able = voters.iter().filter(|id| **id != round.me && !barred.contains(id)).count();
     !round.responses.is_empty() && able * 2 <= voters.len()
 }
 
 /// Whether a majority of the latest voters, this node not counted, says that this node was removed.
-pub(super) fn is_removed(round: &Round) -> bool {
+pub(super) fn majority_confirms_removal(round: &RecallRound) -> bool {
     let voters = round.latest_voters();
     let others = voters.iter().filter(|id| **id != round.me).count();
     let agrees = |(id, record): &(&Uuid, &PeerRecord)| record.removed && **id != round.me && voters.contains(id);
@@ -199,14 +210,14 @@ mod tests {
 
     const ME: Uuid = Uuid::from_u128(1);
     const OTHER: Uuid = Uuid::from_u128(2);
-    const HELD: Mark = Mark { incarnation: 10, term: 3, index: 50 };
+    const HELD: DurableState = DurableState { incarnation: 10, term: 3, index: 50 };
 
-    fn says(mark: Mark) -> PeerRecord {
+    fn says(mark: DurableState) -> PeerRecord {
         PeerRecord { mark, ..PeerRecord::default() }
     }
 
-    fn round(voters: &[Uuid], responses: &[(Uuid, PeerRecord)]) -> Round {
-        Round {
+    fn round(voters: &[Uuid], responses: &[(Uuid, PeerRecord)]) -> RecallRound {
+        RecallRound {
             me: ME,
             incarnation: 0,
             voters: voters.iter().copied().collect(),
@@ -219,14 +230,14 @@ mod tests {
     fn ask(
         voters: &[Uuid],
         responses: &[(Uuid, PeerRecord)],
-        others: Option<(Registries, bool)>,
+        others: Option<(RegistryListing, bool)>,
         waited: Duration,
     ) -> Verdict {
-        let others = others.map(|(registries, somebody)| Others {
-            remembered: if somebody { vec!["10.0.0.2:1".to_owned()] } else { Vec::new() },
+        let others = others.map(|(registries, somebody)| MemberHints {
+            known_addresses: if somebody { vec!["10.0.0.2:1".to_owned()] } else { Vec::new() },
             registries,
         });
-        check(&round(voters, responses), HELD, others.as_ref(), waited)
+        decide_if_node_may_vote(&round(voters, responses), HELD, others.as_ref(), waited)
     }
 
     fn waits(verdict: &Verdict) -> bool {
@@ -235,7 +246,11 @@ mod tests {
 
     #[test]
     fn a_member_that_remembers_more_reveals_a_rollback() {
-        for more in [Mark { incarnation: 11, ..HELD }, Mark { term: 4, ..HELD }, Mark { index: 51, ..HELD }] {
+        for more in [
+            DurableState { incarnation: 11, ..HELD },
+            DurableState { term: 4, ..HELD },
+            DurableState { index: 51, ..HELD },
+        ] {
             for voters in [&[ME][..], &[ME, OTHER], &[]] {
                 let verdict = ask(voters, &[(OTHER, says(more))], None, Duration::ZERO);
                 assert!(matches!(verdict, Verdict::RolledBack(_)), "{more:?}: {verdict:?}");
@@ -243,7 +258,7 @@ mod tests {
         }
         let leader = PeerRecord { acknowledged: 51, ..says(HELD) };
         assert!(matches!(ask(&[ME, OTHER], &[(OTHER, leader)], None, Duration::ZERO), Verdict::RolledBack(_)));
-        for no_more in [HELD, Mark::default(), Mark { incarnation: 9, term: 2, index: 49 }] {
+        for no_more in [HELD, DurableState::default(), DurableState { incarnation: 9, term: 2, index: 49 }] {
             let verdict = ask(&[ME, OTHER], &[(OTHER, says(no_more))], None, Duration::ZERO);
             assert_eq!(verdict, Verdict::Vote(None));
         }
@@ -253,8 +268,13 @@ mod tests {
     fn a_voter_needs_an_answer_from_another_voter() {
         let day = Duration::from_secs(86_400);
         let learner = Uuid::from_u128(9);
-        assert!(waits(&ask(&[ME, OTHER], &[], Some((Registries::Nobody, false)), day)));
-        assert!(waits(&ask(&[ME, OTHER], &[(learner, says(HELD))], Some((Registries::Nobody, false)), day)));
+        assert!(waits(&ask(&[ME, OTHER], &[], Some((RegistryListing::NoOtherMembers, false)), day)));
+        assert!(waits(&ask(
+            &[ME, OTHER],
+            &[(learner, says(HELD))],
+            Some((RegistryListing::NoOtherMembers, false)),
+            day
+        )));
         // The voters have changed since this node's log ends.
         let promoted = PeerRecord { votes: true, membership_index: Some(2), voters: vec![ME, learner], ..says(HELD) };
         assert_eq!(ask(&[ME, OTHER], &[(learner, promoted)], None, Duration::ZERO), Verdict::Vote(None));
@@ -270,30 +290,42 @@ mod tests {
         assert_eq!(ask(&five, &two, None, Duration::ZERO), Verdict::Vote(None));
         let votes = PeerRecord { confirmed: true, ..starting() };
         assert_eq!(ask(&five, &[(a, votes.clone())], None, Duration::ZERO), Verdict::Vote(None));
-        let against = [(a, votes), (b, says(Mark { term: 4, ..HELD }))];
+        let against = [(a, votes), (b, says(DurableState { term: 4, ..HELD }))];
         assert!(matches!(ask(&five, &against, None, Duration::ZERO), Verdict::RolledBack(_)));
     }
 
     #[test]
     fn a_lone_voter_waits_for_others_that_it_may_have() {
         let soon = Duration::ZERO;
-        let late = LONE_WAIT;
+        let late = SINGLE_VOTER_WAIT;
         let lone = |others, waited| ask(&[ME], &[], others, waited);
-        assert_eq!(lone(Some((Registries::Unnamed, false)), soon), Verdict::Vote(None), "a node that never had a peer");
-        assert_eq!(lone(Some((Registries::Nobody, false)), soon), Verdict::Vote(None));
+        assert_eq!(
+            lone(Some((RegistryListing::NotConfigured, false)), soon),
+            Verdict::Vote(None),
+            "a node that never had a peer"
+        );
+        assert_eq!(lone(Some((RegistryListing::NoOtherMembers, false)), soon), Verdict::Vote(None));
         assert!(waits(&lone(None, late)), "not before it knows which members it remembers");
-        for unknown in [(Registries::Unnamed, true), (Registries::Nobody, true), (Registries::Silent, false)] {
+        for unknown in [
+            (RegistryListing::NotConfigured, true),
+            (RegistryListing::NoOtherMembers, true),
+            (RegistryListing::NoResponse, false),
+        ] {
             assert!(waits(&lone(Some(unknown), soon)), "{unknown:?}");
             assert!(matches!(lone(Some(unknown), late), Verdict::Vote(Some(_))), "{unknown:?}");
         }
-        assert!(waits(&lone(Some((Registries::Listed, false)), late * 100)), "others are alive: no time limit");
+        assert!(
+            waits(&lone(Some((RegistryListing::HasOtherMembers, false)), late * 100)),
+            "others are alive: no time limit"
+        );
     }
 
     #[test]
     fn data_that_the_others_need_is_not_quarantined() {
         let [a, b, c] = [2, 3, 4].map(Uuid::from_u128);
         let voter = |leads, votes, voters: &[Uuid]| PeerRecord { leads, votes, voters: voters.to_vec(), ..says(HELD) };
-        let without = |responses: &[(Uuid, PeerRecord)]| cluster_works_without_me(&round(&[ME], responses));
+        let without =
+            |responses: &[(Uuid, PeerRecord)]| has_leader_and_quorum_without_this_node(&round(&[ME], responses));
         let two = [ME, a];
         assert!(!without(&[(a, voter(true, true, &two))]), "the other one of two leads with this node's vote");
         let three = [ME, a, b];
@@ -311,7 +343,7 @@ mod tests {
         let says = |votes| PeerRecord { votes, ..says(HELD) };
         let of = |responses: &[(Uuid, PeerRecord)]| {
             let round = round(&[ME, a, b], responses);
-            (barred(&round).len(), leaves_no_majority(&round))
+            (find_disqualified_voters(&round).len(), has_too_few_eligible_voters(&round))
         };
         assert_eq!(of(&[]), (0, false), "the others may be down");
         assert_eq!(of(&[(a, says(true))]), (0, false), "the other one may return");
@@ -324,7 +356,7 @@ mod tests {
         let [a, b, non_member] = [2, 3, 9].map(Uuid::from_u128);
         let voters = [ME, a, b];
         let says = |removed| PeerRecord { removed, membership_index: Some(1), voters: vec![ME, a, b], ..says(HELD) };
-        let removed = |responses: &[(Uuid, PeerRecord)]| is_removed(&round(&voters, responses));
+        let removed = |responses: &[(Uuid, PeerRecord)]| majority_confirms_removal(&round(&voters, responses));
         assert!(!removed(&[]), "no answer");
         assert!(!removed(&[(a, says(true))]), "one of two others");
         assert!(!removed(&[(a, says(true)), (b, says(false))]));
@@ -337,10 +369,10 @@ mod tests {
 
     #[test]
     fn a_lone_voter_waits_for_later_voters_only() {
-        let listed = Some((Registries::Listed, true));
+        let listed = Some((RegistryListing::HasOtherMembers, true));
         let knows = |index| PeerRecord { membership_index: Some(index), voters: vec![ME, OTHER], ..says(HELD) };
         let learner = Uuid::from_u128(9);
-        assert!(waits(&ask(&[ME], &[(learner, knows(2))], listed, LONE_WAIT * 100)));
+        assert!(waits(&ask(&[ME], &[(learner, knows(2))], listed, SINGLE_VOTER_WAIT * 100)));
         assert_eq!(ask(&[ME], &[(learner, knows(0))], listed, Duration::ZERO), Verdict::Vote(None));
     }
 }

@@ -1,4 +1,4 @@
-//! The progress that the other nodes have reported, and the `witness` file that stores it.
+//! The `witness` file, which stores the highest incarnation, term and log index that each other node has reported.
 //!
 //! | offset | bytes | |
 //! |---|---|---|
@@ -21,46 +21,48 @@ use muster_cluster::world::spawn_blocking;
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-use crate::raft::wire::Mark;
+use crate::raft::wire::DurableState;
 use crate::storage::OpenError;
 
 const FILE: &str = "witness";
 const MAGIC: &[u8; 8] = b"MUSTRWIT";
 const VERSION: u16 = 1;
-const HEAD: usize = 16;
-const ROW: usize = 40;
+const HEADER_BYTES: usize = 16;
+const ROW_BYTES: usize = 40;
 /// The most nodes that the file stores, far more than there are voters. Beyond that, the nodes with the oldest
 /// incarnations are dropped.
 const MAX_NODES: usize = 256;
 
-/// How a progress report has changed the stored record of its sender.
+/// How a report has changed the stored record of its sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Change {
+enum RecordChange {
     /// The report contained nothing new.
     None,
     /// The node's term or log index has increased.
-    Progress,
+    TermOrIndex,
     /// The node has a new incarnation.
     Incarnation,
 }
 
-/// Why this release cannot use a file.
+/// Why a `witness` file failed to decode.
 #[derive(Debug, PartialEq, Eq)]
-enum Unusable {
+enum DecodeError {
     /// A newer release wrote the file, with the given format version.
     Newer(u16),
     /// The file is corrupt, for the given reason.
     Corrupt(String),
 }
 
-/// This node's records of the other nodes. Progress is written periodically, and a new incarnation immediately.
+/// This node's records of the other nodes. A higher term or log index is written to disk periodically, and a new
+/// incarnation immediately.
 #[derive(Debug)]
 pub(in crate::raft) struct Witness {
     path: PathBuf,
-    marks: Mutex<Marks>,
+    states: Mutex<DurableStates>,
     /// Whether there are changes that are not on disk yet.
-    unwritten: AtomicBool,
-    /// Only one task writes at a time: two would use the same temporary file, and the older version might come last.
+    is_dirty: AtomicBool,
+    /// Serializes writes of the file. Concurrent writers would share one temporary file, and an older version could
+    /// overwrite a newer version.
     writing: tokio::sync::Mutex<()>,
 }
 
@@ -73,14 +75,14 @@ impl Witness {
     pub(in crate::raft) fn open(dir: &Path) -> Result<Self, OpenError> {
         let path = dir.join(FILE);
         let read = match fs::read(&path) {
-            Ok(bytes) => decode(&bytes),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Marks::new()),
+            Ok(bytes) => decode_witness_file(&bytes),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DurableStates::new()),
             Err(error) => return Err(OpenError::io("read", &path, error)),
         };
         let marks = match read {
             Ok(marks) => marks,
-            Err(Unusable::Newer(version)) => return Err(OpenError::newer(&path, version)),
-            Err(Unusable::Corrupt(why)) => {
+            Err(DecodeError::Newer(version)) => return Err(OpenError::newer_format(&path, version)),
+            Err(DecodeError::Corrupt(why)) => {
                 let quarantined = path.with_extension("damaged");
                 log::error!(
                     event = "corruption", path:% = path.display(), error:% = why;
@@ -89,50 +91,50 @@ impl Witness {
                     quarantined.display()
                 );
                 let _: Result<_, _> = fs::rename(&path, quarantined);
-                Marks::new()
+                DurableStates::new()
             }
         };
-        Ok(Self { path, marks: Mutex::new(marks), unwritten: AtomicBool::new(false), writing: Default::default() })
+        Ok(Self { path, states: Mutex::new(marks), is_dirty: AtomicBool::new(false), writing: Default::default() })
     }
 
-    pub(super) fn get(&self, id: Uuid) -> Mark {
-        self.marks.lock().get(&id).copied().unwrap_or_default()
+    pub(super) fn reported_state(&self, id: Uuid) -> DurableState {
+        self.states.lock().get(&id).copied().unwrap_or_default()
     }
 
-    /// Records a node's progress.
-    pub(super) async fn note(&self, id: Uuid, mark: Mark) {
-        let change = note(&mut self.marks.lock(), id, mark);
-        if change != Change::None {
-            self.unwritten.store(true, Ordering::Release);
+    /// Records the incarnation, term and log index that node `id` has reported.
+    pub(super) async fn record_report(&self, id: Uuid, mark: DurableState) {
+        let change = merge_report(&mut self.states.lock(), id, mark);
+        if change != RecordChange::None {
+            self.is_dirty.store(true, Ordering::Release);
         }
-        if change == Change::Incarnation {
-            self.write().await;
+        if change == RecordChange::Incarnation {
+            self.flush_to_disk().await;
         }
     }
 
     /// Writes any changes. They are durable when this returns, unless a warning was logged.
-    pub(super) async fn write(&self) {
+    pub(super) async fn flush_to_disk(&self) {
         let _alone = self.writing.lock().await;
-        if !self.unwritten.swap(false, Ordering::AcqRel) {
+        if !self.is_dirty.swap(false, Ordering::AcqRel) {
             return;
         }
         let path = self.path.clone();
-        let bytes = encode(&self.marks.lock());
-        let written = spawn_blocking(move || write(&path, &bytes)).await;
+        let bytes = encode_witness_file(&self.states.lock());
+        let written = spawn_blocking(move || replace_file_atomically(&path, &bytes)).await;
         if let Err(error) = written.unwrap_or_else(|panic| Err(io::Error::other(panic))) {
-            self.unwritten.store(true, Ordering::Release);
+            self.is_dirty.store(true, Ordering::Release);
             log::warn!(path:% = self.path.display(), error:%; "failed to write the witness file, will retry: {error}");
         }
     }
 }
 
 /// The highest incarnation, term and log index that each node has reported.
-type Marks = BTreeMap<Uuid, Mark>;
+type DurableStates = BTreeMap<Uuid, DurableState>;
 
-fn note(marks: &mut Marks, id: Uuid, mark: Mark) -> Change {
+fn merge_report(marks: &mut DurableStates, id: Uuid, mark: DurableState) -> RecordChange {
     let before = marks.get(&id).copied().unwrap_or_default();
     if before.max(mark) == before {
-        return Change::None;
+        return RecordChange::None;
     }
     marks.insert(id, before.max(mark));
     while marks.len() > MAX_NODES {
@@ -141,11 +143,11 @@ fn note(marks: &mut Marks, id: Uuid, mark: Mark) -> Change {
             marks.remove(&id);
         }
     }
-    if before.incarnation < mark.incarnation { Change::Incarnation } else { Change::Progress }
+    if before.incarnation < mark.incarnation { RecordChange::Incarnation } else { RecordChange::TermOrIndex }
 }
 
 /// Replaces the file atomically and durably.
-fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
+fn replace_file_atomically(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let temporary = path.with_extension("new");
     let mut file = File::create(&temporary)?;
     file.write_all(bytes)?;
@@ -156,8 +158,8 @@ fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())
 }
 
-fn encode(marks: &Marks) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(HEAD + ROW * marks.len());
+fn encode_witness_file(marks: &DurableStates) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(HEADER_BYTES + ROW_BYTES * marks.len());
     bytes.put_slice(MAGIC);
     bytes.put_u16_le(VERSION);
     bytes.put_u16_le(u16::try_from(marks.len()).unwrap_or(u16::MAX));
@@ -168,34 +170,34 @@ fn encode(marks: &Marks) -> Vec<u8> {
             bytes.put_u64_le(number);
         }
     }
-    let sum = checksum(&bytes);
-    bytes[12..HEAD].copy_from_slice(&sum.to_le_bytes());
+    let sum = compute_file_checksum(&bytes);
+    bytes[12..HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
     bytes
 }
 
-fn decode(bytes: &[u8]) -> Result<Marks, Unusable> {
-    let corrupt = |why: &str| Err(Unusable::Corrupt(why.to_owned()));
-    if bytes.len() < HEAD || &bytes[..8] != MAGIC {
-        return corrupt("its header is invalid");
+fn decode_witness_file(bytes: &[u8]) -> Result<DurableStates, DecodeError> {
+    let corrupt = |why: &str| Err(DecodeError::Corrupt(why.to_owned()));
+    if bytes.len() < HEADER_BYTES || &bytes[..8] != MAGIC {
+        return corrupt("invalid header");
     }
     // Check the version before the checksum, because a newer release may use a different layout for the remaining
     // bytes.
     let version = u16::from_le_bytes([bytes[8], bytes[9]]);
     if version > VERSION {
-        return Err(Unusable::Newer(version));
+        return Err(DecodeError::Newer(version));
     }
-    if bytes[12..HEAD] != checksum(bytes).to_le_bytes() {
-        return corrupt("its checksum is wrong");
+    if bytes[12..HEADER_BYTES] != compute_file_checksum(bytes).to_le_bytes() {
+        return corrupt("checksum mismatch");
     }
     let count = usize::from(u16::from_le_bytes([bytes[10], bytes[11]]));
-    let (rows, rest) = bytes[HEAD..].as_chunks::<ROW>();
+    let (rows, rest) = bytes[HEADER_BYTES..].as_chunks::<ROW_BYTES>();
     if rows.len() != count || !rest.is_empty() {
-        return corrupt("its length is wrong");
+        return corrupt("invalid length");
     }
-    let parse = |row: &[u8; ROW]| {
+    let parse = |row: &[u8; ROW_BYTES]| {
         let mut row = &row[..];
         let id = Uuid::from_u128(row.get_u128());
-        (id, Mark { incarnation: row.get_u64_le(), term: row.get_u64_le(), index: row.get_u64_le() })
+        (id, DurableState { incarnation: row.get_u64_le(), term: row.get_u64_le(), index: row.get_u64_le() })
     };
     Ok(rows.iter().map(parse).collect())
 }
@@ -203,29 +205,31 @@ fn decode(bytes: &[u8]) -> Result<Marks, Unusable> {
 /// Decodes arbitrary bytes for the fuzzer, both as they are and with a valid checksum.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(in crate::raft) fn fuzz_decode(bytes: &[u8]) {
-    let _: Result<_, _> = decode(bytes);
-    if bytes.len() < HEAD {
+    let _: Result<_, _> = decode_witness_file(bytes);
+    if bytes.len() < HEADER_BYTES {
         return;
     }
     let mut bytes = bytes.to_vec();
-    let sum = checksum(&bytes);
-    bytes[12..HEAD].copy_from_slice(&sum.to_le_bytes());
-    if let Ok(marks) = decode(&bytes) {
-        assert_eq!(decode(&encode(&marks)), Ok(marks));
+    let sum = compute_file_checksum(&bytes);
+    bytes[12..HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
+    if let Ok(marks) = decode_witness_file(&bytes) {
+        assert_eq!(decode_witness_file(&encode_witness_file(&marks)), Ok(marks));
     }
 }
 
 /// Returns a valid file with this many rows, as a seed for the fuzzer.
 #[cfg(any(test, feature = "fuzzing"))]
 pub(in crate::raft) fn sample_file(rows: u64) -> Vec<u8> {
-    encode(&(0..rows).map(|n| (Uuid::from_u128(n.into()), Mark { incarnation: n, term: n, index: n })).collect())
+    encode_witness_file(
+        &(0..rows).map(|n| (Uuid::from_u128(n.into()), DurableState { incarnation: n, term: n, index: n })).collect(),
+    )
 }
 
 /// Computes the checksum over everything except the checksum field.
-fn checksum(bytes: &[u8]) -> u32 {
+fn compute_file_checksum(bytes: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&bytes[..12]);
-    hasher.update(&bytes[HEAD..]);
+    hasher.update(&bytes[HEADER_BYTES..]);
     hasher.finalize()
 }
 
@@ -233,32 +237,46 @@ fn checksum(bytes: &[u8]) -> u32 {
 mod tests {
     use super::*;
 
-    fn some() -> Marks {
-        (1..4).map(|n| (Uuid::from_u128(n.into()), Mark { incarnation: n, term: n + 1, index: n << 40 })).collect()
+    fn some() -> DurableStates {
+        (1..4)
+            .map(|n| (Uuid::from_u128(n.into()), DurableState { incarnation: n, term: n + 1, index: n << 40 }))
+            .collect()
     }
 
     #[test]
     fn marks_survive_a_restart_and_never_go_back() {
         let dir = tempfile::tempdir().unwrap();
-        let mut marks = Marks::new();
+        let mut marks = DurableStates::new();
         let id = Uuid::from_u128(7);
-        assert_eq!(note(&mut marks, id, Mark { incarnation: 5, term: 2, index: 9 }), Change::Incarnation);
-        assert_eq!(note(&mut marks, id, Mark { incarnation: 5, term: 1, index: 20 }), Change::Progress);
-        assert_eq!(note(&mut marks, id, Mark { incarnation: 4, term: 2, index: 20 }), Change::None);
-        write(&dir.path().join(FILE), &encode(&marks)).unwrap();
-        assert_eq!(Witness::open(dir.path()).unwrap().get(id), Mark { incarnation: 5, term: 2, index: 20 });
+        assert_eq!(
+            merge_report(&mut marks, id, DurableState { incarnation: 5, term: 2, index: 9 }),
+            RecordChange::Incarnation
+        );
+        assert_eq!(
+            merge_report(&mut marks, id, DurableState { incarnation: 5, term: 1, index: 20 }),
+            RecordChange::TermOrIndex
+        );
+        assert_eq!(
+            merge_report(&mut marks, id, DurableState { incarnation: 4, term: 2, index: 20 }),
+            RecordChange::None
+        );
+        replace_file_atomically(&dir.path().join(FILE), &encode_witness_file(&marks)).unwrap();
+        assert_eq!(
+            Witness::open(dir.path()).unwrap().reported_state(id),
+            DurableState { incarnation: 5, term: 2, index: 20 }
+        );
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "nothing is left lying about");
     }
 
     #[test]
     fn every_flipped_byte_and_every_cut_is_noticed() {
-        let good = encode(&some());
-        assert_eq!(decode(&good).unwrap(), some());
+        let good = encode_witness_file(&some());
+        assert_eq!(decode_witness_file(&good).unwrap(), some());
         for at in 0..good.len() {
             let mut bad = good.clone();
             bad[at] ^= 0x10;
-            assert!(decode(&bad).is_err(), "byte {at}");
-            assert!(decode(&good[..at]).is_err(), "cut at {at}");
+            assert!(decode_witness_file(&bad).is_err(), "byte {at}");
+            assert!(decode_witness_file(&good[..at]).is_err(), "cut at {at}");
         }
     }
 
@@ -266,14 +284,14 @@ mod tests {
     fn a_damaged_file_is_set_aside_and_begun_anew() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join(FILE), b"nonsense").unwrap();
-        assert_eq!(Witness::open(dir.path()).unwrap().get(Uuid::from_u128(1)), Mark::default());
+        assert_eq!(Witness::open(dir.path()).unwrap().reported_state(Uuid::from_u128(1)), DurableState::default());
         assert!(dir.path().join("witness.damaged").exists());
     }
 
     #[test]
     fn a_file_of_a_newer_release_is_refused_and_left_alone() {
         let dir = tempfile::tempdir().unwrap();
-        let mut rollback_evidence = encode(&some());
+        let mut rollback_evidence = encode_witness_file(&some());
         rollback_evidence[8] += 1;
         rollback_evidence.extend([7; 9]);
         fs::write(dir.path().join(FILE), &rollback_evidence).unwrap();
@@ -285,9 +303,13 @@ mod tests {
 
     #[test]
     fn the_memory_is_bounded_and_the_oldest_go() {
-        let mut marks = Marks::new();
+        let mut marks = DurableStates::new();
         for n in 1..=300u64 {
-            note(&mut marks, Uuid::from_u128(n.into()), Mark { incarnation: n, ..Mark::default() });
+            merge_report(
+                &mut marks,
+                Uuid::from_u128(n.into()),
+                DurableState { incarnation: n, ..DurableState::default() },
+            );
         }
         assert_eq!(marks.len(), MAX_NODES);
         assert!(marks.contains_key(&Uuid::from_u128(300)) && !marks.contains_key(&Uuid::from_u128(1)));

@@ -21,24 +21,24 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::memory;
-use crate::raft::types::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote, log_id, position};
+use crate::raft::types::{Entry, LeaderId, LogId, Payload, TypeConfig, Vote, to_log_position, to_raft_log_id};
 use crate::raft::wire::{Commit, FollowerState};
 use crate::storage::Position;
 use crate::storage::log::recent::Recent;
 use crate::storage::log::{Callback, Log, LogError, Record};
 use crate::storage::state::State;
 
-/// The limit for entries in memory, by encoded size. Decoded entries take two or three times as much.
-const RECENT_BYTES: u64 = if cfg!(test) { 1 << 20 } else { 4 << 20 };
+/// The capacity of the cache of recent entries, in encoded bytes. Decoded entries take two or three times as much.
+const ENTRY_CACHE_BYTES: u64 = if cfg!(test) { 1 << 20 } else { 4 << 20 };
 
 /// The most bytes that are read, or passed to a follower, at a time.
 const CHUNK_BYTES: u64 = 1 << 20;
 
-/// The most bytes that may wait to be written. Beyond that, openraft's core blocks, which applies backpressure to the
-/// senders. Only a stalled disk reaches this limit, because openraft normally has far fewer bytes in flight.
-const WAITING_BYTES: usize = 64 << 20;
+/// The most bytes that may wait to be written. Beyond that, openraft's main loop blocks, which applies backpressure to
+/// the senders. Only a stalled disk reaches this limit, because openraft normally has far fewer bytes in flight.
+const MAX_UNWRITTEN_BYTES: usize = 64 << 20;
 
-/// The log as openraft sees it. Clones share it.
+/// openraft's log storage, backed by the write-ahead log. Clones share the same log and cache.
 #[derive(Debug, Clone)]
 pub(crate) struct LogStore {
     log: Arc<Log>,
@@ -50,14 +50,14 @@ pub(crate) struct LogStore {
 impl LogStore {
     /// Creates a store that only purges entries once `state` has persisted them.
     pub(crate) fn new(log: Arc<Log>, state: Arc<State>) -> Self {
-        Self { log, state: Some(state), recent: Arc::new(Mutex::new(Recent::new(RECENT_BYTES))) }
+        Self { log, state: Some(state), recent: Arc::new(Mutex::new(Recent::new(ENTRY_CACHE_BYTES))) }
     }
 
     /// Creates a store that purges entries without checking the state. openraft's tests purge entries that were never
     /// applied.
     #[cfg(test)]
-    pub(in crate::raft) fn unguarded(log: Arc<Log>) -> Self {
-        Self { log, state: None, recent: Arc::new(Mutex::new(Recent::new(RECENT_BYTES))) }
+    pub(in crate::raft) fn without_state_check(log: Arc<Log>) -> Self {
+        Self { log, state: None, recent: Arc::new(Mutex::new(Recent::new(ENTRY_CACHE_BYTES))) }
     }
 
     /// Returns the first entries of `from..to`, up to [`CHUNK_BYTES`], from the cache or else from disk.
@@ -74,57 +74,63 @@ impl LogStore {
                 left = left.saturating_sub(*size);
                 fits
             };
-            let some = from + recent.sizes(from).take_while(fits).count().max(1) as u64;
+            let some = from + recent.item_sizes_from(from).take_while(fits).count().max(1) as u64;
             if let Some(entries) = recent.range(from, some.min(to)) {
                 return Ok(entries);
             }
         }
         let log = self.log.clone();
-        let read = move || log.read(from, to, CHUNK_BYTES)?.into_iter().map(decode).collect::<Result<Vec<_>, _>>();
+        let read =
+            move || log.read(from, to, CHUNK_BYTES)?.into_iter().map(decode_log_entry).collect::<Result<Vec<_>, _>>();
         spawn_blocking(read).await.map_err(io::Error::other)?.map_err(io::Error::other)
     }
 
     /// Streams the entries of a range. If `leader` is given, the stream fails as soon as the leader changes.
-    fn stream(
+    fn stream_entries(
         &self,
         range: &impl RangeBounds<u64>,
         leader: Option<LeaderId>,
     ) -> BoxStream<'static, LeaderBoundedStreamResult<TypeConfig>> {
-        let (from, to) = index_bounds(range);
-        let chunks = Chunks { store: self.clone(), from, to, leader, chunk: Vec::new().into_iter() };
-        let next =
-            |mut chunks: Chunks| async move { chunks.next().await.map(|next| next.map(|entry| (entry, chunks))) };
+        let (from, to) = to_half_open_bounds(range);
+        let chunks = ChunkedReader { store: self.clone(), from, to, leader, chunk: Vec::new().into_iter() };
+        let next = |mut chunks: ChunkedReader| async move {
+            chunks.next_entry().await.map(|next| next.map(|entry| (entry, chunks)))
+        };
         Box::pin(stream::try_unfold(chunks, next))
     }
 
     /// Returns this node's state for a read index request. The saved vote is sufficient, because openraft saves a vote
     /// before it grants it or acknowledges a leader.
     pub(in crate::raft) fn follower_state(&self) -> Option<FollowerState> {
-        Some(FollowerState { term: self.vote().ok()??.leader_id.term, applied: self.state.as_ref()?.applied()?.index })
+        Some(FollowerState {
+            term: self.saved_vote().ok()??.leader_id.term,
+            applied: self.state.as_ref()?.applied()?.index,
+        })
     }
 
-    /// Returns the last entry that this node has applied, for a follower that waits for its forwarded writes.
-    pub(in crate::raft) fn commit(&self) -> Option<Commit> {
-        let entry = log_id(self.state.as_ref()?.applied()?);
-        let vote = self.vote().ok()??;
+    /// Returns this node's last applied entry and its vote. The leader includes them in its response to forwarded
+    /// writes, so that the follower can advance its commit index immediately.
+    pub(in crate::raft) fn last_applied_commit(&self) -> Option<Commit> {
+        let entry = to_raft_log_id(self.state.as_ref()?.applied()?);
+        let vote = self.saved_vote().ok()??;
         Some(Commit { entry, vote })
     }
 
-    fn vote(&self) -> io::Result<Option<Vote>> {
+    fn saved_vote(&self) -> io::Result<Option<Vote>> {
         let decode = |vote: Bytes| postcard::from_bytes(&vote).map_err(|error| decode_error("the vote", &error));
         self.log.vote().map(decode).transpose()
     }
 
     /// Fails unless `leader` is still the leader according to this node's saved vote.
-    fn check_leader(&self, leader: &LeaderId) -> Result<(), LeaderBoundedStreamError<TypeConfig>> {
-        match self.vote()? {
+    fn ensure_still_leader(&self, leader: &LeaderId) -> Result<(), LeaderBoundedStreamError<TypeConfig>> {
+        match self.saved_vote()? {
             Some(vote) if vote.leader_id == *leader && vote.committed => Ok(()),
             other => Err(LeaderChanged::new(*leader, other).into()),
         }
     }
 
     /// Persists the state up to `purged`. Returns false if the disk has no space for that.
-    async fn persist_state(&self, purged: LogId) -> io::Result<bool> {
+    async fn persist_state_up_to(&self, purged: LogId) -> io::Result<bool> {
         let Some(state) = self.state.clone() else { return Ok(true) };
         let reached = |persisted: Option<Position>| persisted.is_some_and(|persisted| persisted.index >= purged.index);
         if reached(state.persisted_position()) {
@@ -134,7 +140,7 @@ impl LogStore {
         let persisted = spawn_blocking(move || persisting.persist()).await.map_err(io::Error::other)?;
         match persisted {
             Ok(persisted) if reached(persisted) => Ok(true),
-            Ok(_) => Err(io::Error::other(format!("entry {} was to be purged, but is not applied", purged.index))),
+            Ok(_) => Err(io::Error::other(format!("cannot purge entry {}: it has not been applied", purged.index))),
             Err(_) if state.ran_out_of_space() => Ok(false),
             Err(error) => Err(io::Error::other(error)),
         }
@@ -142,7 +148,7 @@ impl LogStore {
 }
 
 /// Sends a request to the log and waits until it completes.
-async fn wait_for_log(ask: impl FnOnce(Callback)) -> io::Result<()> {
+async fn submit_and_wait(ask: impl FnOnce(Callback)) -> io::Result<()> {
     let (sender, wait_for_log) = oneshot::channel();
     // The receiver is gone if openraft is shutting down.
     ask(Box::new(move |result| drop(sender.send(result))));
@@ -152,19 +158,19 @@ async fn wait_for_log(ask: impl FnOnce(Callback)) -> io::Result<()> {
     }
 }
 
-fn decode(record: Record) -> Result<Entry, LogError> {
+fn decode_log_entry(record: Record) -> Result<Entry, LogError> {
     let index = record.position.index;
     let payload: Payload = postcard::from_bytes(&record.payload)
-        .map_err(|error| LogError::Corrupt(format!("entry {index} cannot be decoded: {error}")))?;
-    Ok(Entry::new(log_id(record.position), payload))
+        .map_err(|error| LogError::Corrupt(format!("failed to decode entry {index}: {error}")))?;
+    Ok(Entry::new(to_raft_log_id(record.position), payload))
 }
 
 fn decode_error(what: &str, error: &postcard::Error) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("{what} cannot be decoded: {error}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("failed to decode {what}: {error}"))
 }
 
 /// Converts a range to a half-open pair of indexes.
-fn index_bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
+fn to_half_open_bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let from = match range.start_bound() {
         Bound::Included(from) => *from,
         Bound::Excluded(before) => before.saturating_add(1),
@@ -183,7 +189,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, io::Error> {
-        let (mut from, to) = index_bounds(&range);
+        let (mut from, to) = to_half_open_bounds(&range);
         let mut entries: Vec<Entry> = Vec::new();
         loop {
             let chunk = self.read_chunk(from, to).await?;
@@ -201,7 +207,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        self.stream(&range, None).map_err(|error| match error {
+        self.stream_entries(&range, None).map_err(|error| match error {
             LeaderBoundedStreamError::IoError(error) => error,
             LeaderBoundedStreamError::LeaderChanged(changed) => io::Error::other(changed),
         })
@@ -215,16 +221,16 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        self.stream(&range, Some(leader))
+        self.stream_entries(&range, Some(leader))
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        self.vote()
+        self.saved_vote()
     }
 }
 
 /// A range of entries that is read in chunks.
-struct Chunks {
+struct ChunkedReader {
     store: LogStore,
     from: u64,
     to: u64,
@@ -233,20 +239,21 @@ struct Chunks {
     chunk: std::vec::IntoIter<Entry>,
 }
 
-impl Chunks {
+impl ChunkedReader {
     /// Returns the next entry, or `None` at the end of the range.
-    async fn next(&mut self) -> Result<Option<Entry>, LeaderBoundedStreamError<TypeConfig>> {
-        // Checked before every entry, because this leader's entries may be replaced as soon as another node leads.
+    async fn next_entry(&mut self) -> Result<Option<Entry>, LeaderBoundedStreamError<TypeConfig>> {
+        // Check the leader before every entry, because this leader's entries may be replaced as soon as another node
+        // leads.
         if let Some(leader) = &self.leader {
-            self.store.check_leader(leader)?;
+            self.store.ensure_still_leader(leader)?;
         }
         if let Some(entry) = self.chunk.next() {
             return Ok(Some(entry));
         }
         let chunk = self.store.read_chunk(self.from, self.to).await?;
-        // The next leader may have replaced these entries before they were read.
+        // Check the leader again, because a new leader may have replaced these entries while they were being read.
         if let Some(leader) = &self.leader {
-            self.store.check_leader(leader)?;
+            self.store.ensure_still_leader(leader)?;
         }
         if let Some(last) = chunk.last() {
             self.from = last.log_id.index + 1;
@@ -261,7 +268,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
         let bounds = self.log.bounds();
-        Ok(LogState { last_purged_log_id: bounds.purged.map(log_id), last_log_id: bounds.last.map(log_id) })
+        Ok(LogState {
+            last_purged_log_id: bounds.purged.map(to_raft_log_id),
+            last_log_id: bounds.last.map(to_raft_log_id),
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self::LogReader {
@@ -270,13 +280,13 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = postcard::to_stdvec(vote).map_err(|error| decode_error("the vote", &error))?;
-        wait_for_log(|done| self.log.save_vote(vote.into(), done)).await
+        submit_and_wait(|done| self.log.save_vote(vote.into(), done)).await
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
-        let committed = committed.map(position);
-        // A snapshot may commit entries that were never in this log. Don't save such an index, because the next start
-        // would look for those entries.
+        let committed = committed.map(to_log_position);
+        // A snapshot may commit entries that were never in this log. Don't save such an index, because after a restart
+        // openraft would try to read those entries from the log.
         if committed.map(|committed| committed.index) <= self.log.bounds().last.map(|last| last.index) {
             self.log.save_committed(committed);
         }
@@ -284,7 +294,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        Ok(self.log.committed().map(log_id))
+        Ok(self.log.committed().map(to_raft_log_id))
     }
 
     async fn append<I>(&mut self, entries: I, callback: IOFlushed<TypeConfig>) -> Result<(), io::Error>
@@ -292,14 +302,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        if self.log.waiting_bytes() > memory::fit(WAITING_BYTES) as u64 {
-            wait_for_log(|done| self.log.barrier(done)).await?;
+        if self.log.unwritten_bytes() > memory::scale_to_memory_limit(MAX_UNWRITTEN_BYTES) as u64 {
+            submit_and_wait(|done| self.log.notify_when_durable(done)).await?;
         }
         let mut records = Vec::new();
         let mut decoded = Vec::new();
         for entry in entries {
             let payload = postcard::to_stdvec(&entry.payload).map_err(|error| decode_error("an entry", &error))?;
-            records.push(Record { position: position(entry.log_id), payload: payload.into() });
+            records.push(Record { position: to_log_position(entry.log_id), payload: payload.into() });
             decoded.push(entry);
         }
         let sizes: Vec<u64> = records.iter().map(|record| record.payload.len() as u64).collect();
@@ -308,7 +318,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let applied = self.state.as_ref().and_then(|state| state.applied());
         let mut recent = self.recent.lock();
         if let Some(applied) = applied {
-            recent.purge(applied.index);
+            recent.purge_up_to(applied.index);
         }
         for (entry, size) in decoded.into_iter().zip(sizes) {
             recent.push(entry.log_id.index, entry, size);
@@ -319,24 +329,26 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let last = last_log_id.map(|last| last.index);
         self.recent.lock().truncate_after(last);
-        wait_for_log(|done| self.log.truncate_after(last, done)).await
+        submit_and_wait(|done| self.log.truncate_after(last, done)).await
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
-        if !self.persist_state(log_id).await? {
-            // Keep the entries for now. openraft finds them at the next start, and purges them again.
+        if !self.persist_state_up_to(log_id).await? {
+            // The disk is too full to persist the state, so the entries must be kept. openraft finds them after the
+            // next restart, and retries the purge.
             return Ok(());
         }
-        self.recent.lock().purge(log_id.index);
-        // openraft sends no heartbeats while it waits for a purge, so only wait if the purge empties the log: the next
-        // append must then follow the purged entries. openraft's tests, which have no state, also need to wait.
+        self.recent.lock().purge_up_to(log_id.index);
+        // openraft sends no heartbeats while it waits for a purge, so normally return without waiting. There are two
+        // exceptions: a purge that empties the log must finish before the next append, and openraft's storage tests
+        // (where `state` is `None`) expect a synchronous purge.
         let keeps_entries = self.log.bounds().last.is_some_and(|last| last.index > log_id.index);
         if keeps_entries && self.state.is_some() {
             // The result can be ignored, because after a failure the log rejects the next request.
-            self.log.purge(position(log_id), Box::new(drop));
+            self.log.purge(to_log_position(log_id), Box::new(drop));
             return Ok(());
         }
-        wait_for_log(|done| self.log.purge(position(log_id), done)).await
+        submit_and_wait(|done| self.log.purge(to_log_position(log_id), done)).await
     }
 }
 
@@ -397,7 +409,8 @@ mod tests {
         let mut store = LogStore::new(storage.log().clone(), storage.state().clone());
         let entries: Vec<_> = (0..3).map(|index| entry(1, index)).collect();
         append(&mut store, entries[..2].to_vec()).await;
-        let first = state::StateEntry { position: position(entries[0].log_id), change: state::StateChange::Nothing };
+        let first =
+            state::StateEntry { position: to_log_position(entries[0].log_id), change: state::StateChange::Nothing };
         storage.state().apply(&[first]).unwrap();
         append(&mut store, entries[2..].to_vec()).await;
         assert!(store.recent.lock().range(0, 3).is_none() && store.recent.lock().range(1, 3).is_some());
@@ -434,7 +447,7 @@ mod tests {
         assert_eq!(storage.state().persisted_position(), None);
         store.purge(test_log_id::<TypeConfig>(1, NodeId::default(), 0)).await.unwrap();
         assert_eq!(storage.state().persisted_position(), Some(Position { term: 1, index: 0 }));
-        wait_for_log(|done| storage.log().barrier(done)).await.unwrap();
+        submit_and_wait(|done| storage.log().notify_when_durable(done)).await.unwrap();
         assert_eq!(indices(&store.try_get_log_entries(..).await.unwrap()), [1]);
     }
 

@@ -13,18 +13,18 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, Raf
 use super::Snapshot;
 use crate::model::{ClusterOperation, Command, Write};
 use crate::raft::types::{
-    Applied, Entry, LogId, Payload, SnapshotMeta, StoredMembership, TypeConfig, log_id, position,
+    Applied, Entry, LogId, Payload, SnapshotMeta, StoredMembership, TypeConfig, to_log_position, to_raft_log_id,
 };
 use crate::storage::log::Log;
 use crate::storage::snapshot::{SnapshotView, StagedSnapshot};
 use crate::storage::state::{self, State, StateChange, StateError};
-use crate::storage::{DiskSpace, in_place};
+use crate::storage::{DiskSpace, run_blocking_in_place};
 
 /// The most bytes that are applied in one batch. The limit exists because no write of a batch gets its response until
 /// the whole batch is applied, and the whole batch is in memory.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// How often a full disk is checked.
+/// How often the free space is checked while the disk is full.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The most entries that are applied in one batch.
@@ -47,12 +47,12 @@ impl SnapshotData {
     pub(crate) fn into_view(self) -> io::Result<Box<SnapshotView>> {
         match self {
             Self::View(view) => Ok(view),
-            Self::Staged(_) => Err(io::Error::other("a received snapshot is installed, not sent")),
+            Self::Staged(_) => Err(io::Error::other("cannot send a snapshot that is staged for installation")),
         }
     }
 }
 
-/// The state as openraft sees it. Clones share it.
+/// openraft's state machine, backed by the `/kv` state on disk. Clones share the same state.
 #[derive(Debug, Clone)]
 pub(crate) struct StateMachine {
     state: Arc<State>,
@@ -62,15 +62,15 @@ pub(crate) struct StateMachine {
 /// Delays applying entries while the disk has no space for them.
 #[derive(Debug, Clone)]
 pub(crate) struct DiskGuard {
-    /// The log, which measures the disk that it shares with the state.
+    /// The write-ahead log, which measures the free space of the disk that the log and the state share.
     pub(crate) log: Arc<Log>,
     /// Whether to wait for disk space. False while Raft starts or shuts down, which must not block on a full disk.
     pub(crate) waits: Arc<AtomicBool>,
 }
 
 impl DiskGuard {
-    async fn wait_while(&self, must_wait: impl Fn(DiskSpace) -> bool) {
-        let disk = self.log.disk();
+    async fn wait_for_disk_space(&self, must_wait: impl Fn(DiskSpace) -> bool) {
+        let disk = self.log.subscribe_disk_state();
         while self.waits.load(Ordering::Relaxed) && must_wait(disk.borrow().space) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -85,7 +85,7 @@ impl StateMachine {
     }
 
     #[cfg(test)]
-    pub(in crate::raft) fn unguarded(state: Arc<State>) -> Self {
+    pub(in crate::raft) fn without_disk_guard(state: Arc<State>) -> Self {
         Self { state, disk: None }
     }
 
@@ -101,16 +101,16 @@ impl StateMachine {
                 event = "disk_full";
                 "the disk is full: nothing is applied until there is space, so reads on this node may be stale"
             );
-            disk.wait_while(|space| space != DiskSpace::Ok).await;
+            disk.wait_for_disk_space(|space| space != DiskSpace::Ok).await;
         }
         result
     }
 
-    async fn snapshot(&self) -> io::Result<Snapshot> {
+    async fn snapshot_current_state(&self) -> io::Result<Snapshot> {
         let state = self.state.clone();
-        let view = self.delay_error_while_full(run_blocking(move || state.view()).await).await?;
+        let view = self.delay_error_while_full(run_on_blocking_thread(move || state.snapshot_view()).await).await?;
         let meta = SnapshotMeta {
-            last_log_id: view.applied().map(log_id),
+            last_log_id: view.applied().map(to_raft_log_id),
             last_membership: decode_membership(view.membership().map(|bytes| &bytes[..]))?,
         };
         Ok(Snapshot { meta, snapshot: SnapshotData::View(Box::new(view)) })
@@ -126,7 +126,8 @@ impl StateMachine {
     ) -> io::Result<()> {
         let small = bytes <= INLINE_BYTES && !entries.iter().any(|entry| may_apply_slowly(&entry.change));
         let inline = if small { self.state.try_apply_nonblocking(entries) } else { None };
-        let outcomes = inline.unwrap_or_else(|| in_place(|| self.state.apply(entries))).map_err(io::Error::other)?;
+        let outcomes =
+            inline.unwrap_or_else(|| run_blocking_in_place(|| self.state.apply(entries))).map_err(io::Error::other)?;
         for (responder, outcomes) in responders.into_iter().zip(outcomes) {
             if let Some(responder) = responder {
                 responder.send(Applied { outcomes });
@@ -142,8 +143,8 @@ impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     /// Persists the state. openraft purges the log up to this point next, and that purge then doesn't have to wait.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let state = self.state.clone();
-        self.delay_error_while_full(run_blocking(move || state.persist()).await).await?;
-        self.snapshot().await
+        self.delay_error_while_full(run_on_blocking_thread(move || state.persist()).await).await?;
+        self.snapshot_current_state().await
     }
 }
 
@@ -152,8 +153,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let applied = self.state.applied().map(log_id);
-        let membership = self.state.membership().map_err(io::Error::other)?;
+        let applied = self.state.applied().map(to_raft_log_id);
+        let membership = self.state.read_membership().map_err(io::Error::other)?;
         Ok((applied, decode_membership(membership.as_deref())?))
     }
 
@@ -171,7 +172,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 let entry = to_state_entry(entry)?;
                 // Even a small entry may copy large stored values. Such an entry ends the batch, so that the free space
                 // is checked again before the next entry.
-                bytes += if copies_values(&entry.change) { BATCH_BYTES } else { entry.change.size() };
+                bytes += if copies_stored_values(&entry.change) { BATCH_BYTES } else { entry.change.size() };
                 batch.push(entry);
                 responders.push(responder);
             }
@@ -179,7 +180,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 return Ok(());
             }
             if let Some(disk) = &self.disk {
-                disk.wait_while(|space| space == DiskSpace::Critical).await;
+                disk.wait_for_disk_space(|space| space == DiskSpace::Critical).await;
             }
             let applied = self.apply_batch(&batch, bytes, responders);
             self.delay_error_while_full(applied).await?;
@@ -188,7 +189,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if let Some(disk) = &self.disk
                 && bytes >= BATCH_BYTES
             {
-                in_place(|| disk.log.measure_disk());
+                run_blocking_in_place(|| disk.log.measure_disk());
             }
         }
     }
@@ -199,12 +200,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn install_snapshot(&mut self, _: &SnapshotMeta, snapshot: SnapshotData) -> Result<(), io::Error> {
         let state = self.state.clone();
-        let installed = run_blocking(move || {
+        let installed = run_on_blocking_thread(move || {
             let staged = match snapshot {
                 SnapshotData::Staged(staged) => staged,
                 // openraft installs the node's own snapshot at startup and in its tests.
                 SnapshotData::View(view) => {
-                    let mut reader = view.reader()?;
+                    let mut reader = view.start_reading()?;
                     let mut writer = state.receive_snapshot()?;
                     while let Some(frame) = reader.next_frame()? {
                         writer.write_frame(&frame)?;
@@ -212,7 +213,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     writer.finish()?
                 }
             };
-            state.install(staged)
+            state.install_snapshot(staged)
         });
         self.delay_error_while_full(installed.await).await
     }
@@ -223,11 +224,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if self.state.applied().is_none() {
             return Ok(None);
         }
-        self.snapshot().await.map(Some)
+        self.snapshot_current_state().await.map(Some)
     }
 }
 
-/// Converts an entry for the state.
+/// Converts a Raft log entry to the storage layer's entry type.
 fn to_state_entry(entry: Entry) -> io::Result<state::StateEntry> {
     let change = match entry.payload {
         Payload::Blank => StateChange::Nothing,
@@ -237,7 +238,7 @@ fn to_state_entry(entry: Entry) -> io::Result<state::StateEntry> {
             StateChange::Membership(postcard::to_stdvec(&stored).map_err(io::Error::other)?.into())
         }
     };
-    Ok(state::StateEntry { position: position(entry.log_id), change })
+    Ok(state::StateEntry { position: to_log_position(entry.log_id), change })
 }
 
 fn decode_membership(bytes: Option<&[u8]>) -> io::Result<StoredMembership> {
@@ -247,20 +248,20 @@ fn decode_membership(bytes: Option<&[u8]>) -> io::Result<StoredMembership> {
 /// Whether a change may take much longer than its size suggests.
 fn may_apply_slowly(change: &StateChange) -> bool {
     let may_take_long = |write: &Write| match &write.command {
-        Command::Kv(operation) => operation.may_take_long(),
+        Command::Kv(operation) => operation.may_be_slow_to_apply(),
         Command::Cluster(operation) => matches!(operation, ClusterOperation::Expire { .. }),
     };
     matches!(change, StateChange::Writes { writes, .. } if writes.iter().any(may_take_long))
 }
 
 /// Whether a change contains a put that copies the key's stored value.
-fn copies_values(change: &StateChange) -> bool {
+fn copies_stored_values(change: &StateChange) -> bool {
     let StateChange::Writes { writes, .. } = change else { return false };
     writes.iter().any(|write| !write.command.stored_reads().copied.is_empty())
 }
 
-/// Runs a call that waits for the disk on a blocking thread.
-async fn run_blocking<T: Send + 'static>(
+/// Runs blocking disk I/O on the blocking thread pool.
+async fn run_on_blocking_thread<T: Send + 'static>(
     run: impl FnOnce() -> Result<T, StateError> + Send + 'static,
 ) -> io::Result<T> {
     spawn_blocking(run).await.map_err(io::Error::other)?.map_err(io::Error::other)
@@ -281,7 +282,8 @@ mod tests {
         let storage = Storage::open(dir.path(), &options).unwrap();
         let disk = DiskGuard { log: storage.log().clone(), waits: Arc::new(AtomicBool::new(true)) };
         let mut machine = StateMachine::new(storage.state().clone(), disk.clone());
-        let entry = Entry { log_id: log_id(crate::storage::Position { term: 1, index: 0 }), payload: Payload::Blank };
+        let entry =
+            Entry { log_id: to_raft_log_id(crate::storage::Position { term: 1, index: 0 }), payload: Payload::Blank };
         let entries = stream::iter([Ok((entry, None))]);
         let applying = machine.apply(entries);
         tokio::pin!(applying);
@@ -300,8 +302,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let options = StorageOptions { cache_bytes: 1 << 20, ..StorageOptions::default() };
         let storage = Storage::open(dir.path(), &options).unwrap();
-        let mut machine = StateMachine::unguarded(storage.state().clone());
-        let entry = Entry { log_id: log_id(crate::storage::Position { term: 1, index: 0 }), payload: Payload::Blank };
+        let mut machine = StateMachine::without_disk_guard(storage.state().clone());
+        let entry =
+            Entry { log_id: to_raft_log_id(crate::storage::Position { term: 1, index: 0 }), payload: Payload::Blank };
         machine.apply(stream::iter([Ok((entry, None))])).await.unwrap();
         assert!(machine.get_current_snapshot().await.unwrap().is_some());
         // openraft calls this twice a second while a follower is away that needs a snapshot, and applies nothing

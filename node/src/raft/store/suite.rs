@@ -23,11 +23,11 @@ const CACHE: u64 = 1 << 20;
 
 fn open_log(dir: &TempDir) -> LogStore {
     let options = LogOptions { segment_bytes: 16 << 10, reserve_bytes: 0 };
-    LogStore::unguarded(Arc::new(Log::open(&dir.path().join("log"), &options).unwrap()))
+    LogStore::without_state_check(Arc::new(Log::open(&dir.path().join("log"), &options).unwrap()))
 }
 
 fn open_state(dir: &TempDir) -> StateMachine {
-    StateMachine::unguarded(Arc::new(State::open(&dir.path().join("state"), CACHE).unwrap()))
+    StateMachine::without_disk_guard(Arc::new(State::open(&dir.path().join("state"), CACHE).unwrap()))
 }
 
 struct Plain;

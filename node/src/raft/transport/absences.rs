@@ -1,5 +1,5 @@
-//! Decides whether to retain the log for nodes that are down. Every node retains it, because any node may become the
-//! leader.
+//! Decides whether to retain the log for nodes that are down. Every node retains the log, because any node may become
+//! the leader.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use uuid::Uuid;
 const MAX_ABSENCE: Duration = Duration::from_secs(15 * 60);
 /// How long the log is still retained after a node returns. Within this time, the leader learns which entries the node
 /// lacks.
-const REJOIN: Duration = Duration::from_secs(30);
+const RETENTION_AFTER_RETURN: Duration = Duration::from_secs(30);
 
 /// The nodes that are down, or have just returned.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ struct Absence {
 impl Absences {
     /// Updates the absences. `members` says whether each member that gossip knows is alive. A node that gossip has
     /// forgotten still counts as down.
-    pub(super) fn note(&mut self, members: &BTreeMap<Uuid, bool>, purged: u64, now: Instant) {
+    pub(super) fn update_from_gossip(&mut self, members: &BTreeMap<Uuid, bool>, purged: u64, now: Instant) {
         for (id, is_alive) in members {
             if !is_alive {
                 self.0.entry(*id).or_insert(Absence { since: now, returned: None, purged }).returned = None;
@@ -37,13 +37,13 @@ impl Absences {
             }
         }
         self.0.retain(|id, absence| match absence.returned {
-            Some(returned) => now - returned < REJOIN,
+            Some(returned) => now - returned < RETENTION_AFTER_RETURN,
             None => members.contains_key(id) || now - absence.since < MAX_ABSENCE,
         });
     }
 
     /// Returns the nodes that may still catch up from the log.
-    pub(super) fn awaited(&self, purged: u64, now: Instant) -> impl Iterator<Item = Uuid> {
+    pub(super) fn nodes_needing_log(&self, purged: u64, now: Instant) -> impl Iterator<Item = Uuid> {
         let is_awaited = move |absence: &Absence| absence.purged == purged && now - absence.since < MAX_ABSENCE;
         self.0.iter().filter(move |(_, absence)| is_awaited(absence)).map(|(id, _)| *id)
     }
@@ -59,8 +59,12 @@ mod tests {
         let mut absences = Absences::default();
         steps.map(|(minute, is_alive, purged)| {
             let now = start + Duration::from_secs(60 * minute);
-            absences.note(&is_alive.map(|is_alive| (Uuid::nil(), is_alive)).into_iter().collect(), purged, now);
-            absences.awaited(purged, now).count()
+            absences.update_from_gossip(
+                &is_alive.map(|is_alive| (Uuid::nil(), is_alive)).into_iter().collect(),
+                purged,
+                now,
+            );
+            absences.nodes_needing_log(purged, now).count()
         })
     }
 

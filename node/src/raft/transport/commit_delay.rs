@@ -16,7 +16,7 @@ use crate::raft::types::TypeConfig;
 
 /// How long a commit index update is delayed. This is longer than a client takes between a response and its next
 /// request, and too short to matter for staleness.
-const HOLD: Duration = Duration::from_millis(1);
+const DELAY: Duration = Duration::from_millis(1);
 
 type Request = AppendEntriesRequest<TypeConfig>;
 
@@ -31,29 +31,29 @@ pub(super) struct CommitDelay {
 impl CommitDelay {
     /// Returns `request` if it has entries and must be sent now. Otherwise stores it to be sent later. In both cases a
     /// previously delayed request is discarded, because `request` carries a later commit index.
-    pub(super) fn pass(&mut self, request: Request, now: Instant) -> Option<Request> {
+    pub(super) fn delay_if_empty(&mut self, request: Request, now: Instant) -> Option<Request> {
         let earlier = self.request.take();
         if !request.entries.is_empty() {
             return Some(request);
         }
-        self.request = Some((request, earlier.map_or(now + HOLD, |(_, due)| due)));
+        self.request = Some((request, earlier.map_or(now + DELAY, |(_, due)| due)));
         None
     }
 
-    /// Waits until the delayed request must be sent on its own. Never returns if there is none. Cancel-safe.
-    pub(super) async fn expired(&mut self) {
-        let Some(due) = self.due() else { return std::future::pending().await };
+    /// Waits until the delayed request must be sent on its own. Never returns if no request is delayed. Cancel-safe.
+    pub(super) async fn wait_until_due(&mut self) {
+        let Some(due) = self.deadline() else { return std::future::pending().await };
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(due)));
         timer.as_mut().reset(due);
         timer.await;
     }
 
-    fn due(&self) -> Option<Instant> {
+    fn deadline(&self) -> Option<Instant> {
         self.request.as_ref().map(|(_, due)| *due)
     }
 
     /// Takes the delayed request, so that it can be sent now.
-    pub(super) fn take(&mut self) -> Option<Request> {
+    pub(super) fn take_delayed(&mut self) -> Option<Request> {
         self.request.take().map(|(request, _)| request)
     }
 }
@@ -61,11 +61,11 @@ impl CommitDelay {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::{Entry, NodeId, Payload, Vote, log_id};
+    use crate::raft::types::{Entry, NodeId, Payload, Vote, to_raft_log_id};
     use crate::storage::Position;
 
     fn request(entries: usize, committed: u64) -> Request {
-        let at = |index| log_id(Position { term: 1, index });
+        let at = |index| to_raft_log_id(Position { term: 1, index });
         let entries = (0..entries).map(|_| Entry { log_id: at(9), payload: Payload::Blank }).collect();
         AppendEntriesRequest {
             vote: Vote::new(1, NodeId::default()),
@@ -84,18 +84,21 @@ mod tests {
     fn a_commit_index_waits_and_travels_with_the_next_entries() {
         let mut held = CommitDelay::default();
         let start = Instant::now();
-        assert!(held.due().is_none() && held.take().is_none());
-        assert_eq!(seen(held.pass(request(1, 1), start)), Some((1, Some(1))));
-        assert_eq!(held.due(), None);
+        assert!(held.deadline().is_none() && held.take_delayed().is_none());
+        assert_eq!(seen(held.delay_if_empty(request(1, 1), start)), Some((1, Some(1))));
+        assert_eq!(held.deadline(), None);
 
-        assert_eq!(seen(held.pass(request(0, 2), start)), None);
-        assert_eq!(seen(held.pass(request(0, 3), start + HOLD / 2)), None);
-        assert_eq!(held.due(), Some(start + HOLD), "the deadline of the first one stays");
-        assert_eq!(seen(held.take()), Some((0, Some(3))), "the last commit index is sent");
-        assert_eq!(held.due(), None);
+        assert_eq!(seen(held.delay_if_empty(request(0, 2), start)), None);
+        assert_eq!(seen(held.delay_if_empty(request(0, 3), start + DELAY / 2)), None);
+        assert_eq!(held.deadline(), Some(start + DELAY), "the deadline of the first one stays");
+        assert_eq!(seen(held.take_delayed()), Some((0, Some(3))), "the last commit index is sent");
+        assert_eq!(held.deadline(), None);
 
-        assert_eq!(seen(held.pass(request(0, 4), start)), None);
-        assert_eq!(seen(held.pass(request(2, 4), start)), Some((2, Some(4))));
-        assert!(held.due().is_none() && held.take().is_none(), "the commit index was sent with the entries");
+        assert_eq!(seen(held.delay_if_empty(request(0, 4), start)), None);
+        assert_eq!(seen(held.delay_if_empty(request(2, 4), start)), Some((2, Some(4))));
+        assert!(
+            held.deadline().is_none() && held.take_delayed().is_none(),
+            "the commit index was sent with the entries"
+        );
     }
 }

@@ -14,7 +14,7 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::time::Instant;
 
 use super::absences::Absences;
-use super::snapshot_stream::Progress;
+use super::snapshot_stream::SnapshotTransfers;
 use crate::raft::health::HealthMonitor;
 use crate::raft::store::Raft;
 use crate::raft::view::ClusterView;
@@ -41,8 +41,8 @@ pub struct Compaction {
 }
 
 impl Compaction {
-    /// Creates the settings from the flags. Without `keep`, the node keeps 64 MiB, and more while another node needs
-    /// it.
+    /// Creates the settings from the flags. Without `keep`, the node keeps 64 MiB of log, and more while another node
+    /// needs older entries.
     pub fn new(every: u64, keep: Option<u64>) -> Self {
         Self { every, keep: keep.unwrap_or(64 << 20), waits_for_nodes: keep.is_none() }
     }
@@ -62,7 +62,7 @@ impl Compaction {
     /// cheaper.
     fn max_retained_bytes(self, snapshot: u64, disk: &DiskState) -> u64 {
         let worth_it = self.keep.saturating_add(self.every.max(snapshot));
-        worth_it.min(disk.spare_bytes())
+        worth_it.min(disk.bytes_until_full())
     }
 }
 
@@ -70,23 +70,23 @@ impl Compaction {
 /// purge entries that a follower still needed.
 pub(crate) type MinLogIndex = Arc<AtomicU64>;
 
-/// Compacts the log whenever it has grown enough. Runs until it is dropped or Raft stops.
-pub(crate) async fn run(
+/// Compacts the log whenever it has grown enough. Runs until the future is dropped or Raft stops.
+pub(crate) async fn run_log_compaction(
     view: Arc<ClusterView>,
     storage: Arc<Storage>,
     health: Arc<HealthMonitor>,
-    snapshots: Progress,
+    snapshots: SnapshotTransfers,
     min_log_index: MinLogIndex,
     compaction: Compaction,
 ) {
     let log = storage.log();
-    let mut disk = storage.disk();
+    let mut disk = storage.subscribe_disk_state();
     let mut full = disk.clone();
     let raft = &view.raft;
     let mut absences = Absences::default();
-    let mut written = log.written();
+    let mut written = log.bytes_written();
     loop {
-        let growth = log.written() - written;
+        let growth = log.bytes_written() - written;
         written += growth;
         let pause = if growth > BUSY_GROWTH { BUSY_INTERVAL } else { POLL_INTERVAL };
         // Wake up early if the disk becomes full, because the space is needed immediately.
@@ -96,11 +96,11 @@ pub(crate) async fn run(
             Ok(_) = full.wait_for(|disk| disk.space != DiskSpace::Ok), if !was_full => {}
         }
 
-        // A replica that has dropped its state needs a snapshot. openraft only sends one in place of purged entries, so
-        // purge at least one entry.
+        // A replica that has dropped its state needs a snapshot. openraft only sends a snapshot if the entries that a
+        // follower needs were purged, so purge at least one entry.
         if log.bounds().purged.is_none()
-            && view.leads()
-            && health.current().has_dropped_replica()
+            && view.is_active_leader()
+            && health.cached_health().has_replica_with_dropped_state()
             && take_snapshot(raft).await.is_some()
             && raft.trigger().purge_log(0).await.is_err()
         {
@@ -111,15 +111,16 @@ pub(crate) async fn run(
         let disk = *disk.borrow();
         let compaction = compaction.limited_by_disk(log.live_bytes(), &disk);
         let purged = log.bounds().purged.map_or(0, |purged| purged.index);
-        let upto = log.index_keeping(compaction.keep).unwrap_or(purged);
+        let upto = log.last_purgeable_index(compaction.keep).unwrap_or(purged);
 
-        // For each node that still needs the log, find the last entry that may be purged without affecting it (its
-        // *claim*). Do this on every pass, so that a follower that has caught up is forgotten, even if it dies later.
+        // For each node that still needs the log, collect in `claims` the last index that can be purged without forcing
+        // a snapshot on that node. Do this on every pass, even if no purge is due, so that the record of a snapshot
+        // transfer is dropped as soon as its follower has caught up.
         let mut claims = vec![purge_limit_for_snapshots(raft, &snapshots, purged..upto)];
         let mut snapshot_bytes = snapshots.lock().values().map(|sent| sent.bytes).max().unwrap_or(0);
         if compaction.waits_for_nodes {
-            claims.extend(purge_limits_for_nodes(&view, &mut absences, purged));
-            snapshot_bytes = snapshot_bytes.max(storage.state().bytes() + storage.state().history_bytes());
+            claims.extend(purge_limits_for_lagging_nodes(&view, &mut absences, purged));
+            snapshot_bytes = snapshot_bytes.max(storage.state().disk_usage_bytes() + storage.state().history_bytes());
         }
         if log.live_bytes() < compaction.trigger_bytes() {
             continue;
@@ -127,15 +128,16 @@ pub(crate) async fn run(
         let longest = compaction.max_retained_bytes(snapshot_bytes, &disk);
         let is_long = log.live_bytes() >= longest || disk.is_full();
         if is_long {
-            // The log is too long to retain entries for every node. Only give up on the nodes that are furthest behind,
-            // so that a node that is down doesn't force a second snapshot on its replacement.
-            let oldest = log.index_keeping(longest - longest / 4).unwrap_or(purged);
+            // The log is too long to retain entries for every node. Only stop retaining entries for the nodes that are
+            // furthest behind. A new node that is catching up from a snapshot then keeps its entries, even while the
+            // dead node that it replaces has made the log too long.
+            let oldest = log.last_purgeable_index(longest - longest / 4).unwrap_or(purged);
             claims.retain(|claim| *claim > oldest);
         }
         let upto = claims.into_iter().fold(upto, u64::min);
         // Each purge costs a flush, so skip a purge that frees little. A node that catches up slowly would otherwise
-        // cause one on every pass.
-        let frees_little = Some(upto) < log.index_keeping(log.live_bytes().saturating_sub(compaction.every / 2));
+        // cause a purge on every pass.
+        let frees_little = Some(upto) < log.last_purgeable_index(log.live_bytes().saturating_sub(compaction.every / 2));
         if upto <= purged || frees_little && !is_long {
             continue;
         }
@@ -163,18 +165,19 @@ pub(in crate::raft) async fn take_snapshot(raft: &Raft) -> Option<u64> {
 }
 
 /// Returns, for each node that is down or behind, the last entry that can be purged without forcing a snapshot on it.
-fn purge_limits_for_nodes(view: &ClusterView, absences: &mut Absences, purged: u64) -> Vec<u64> {
+fn purge_limits_for_lagging_nodes(view: &ClusterView, absences: &mut Absences, purged: u64) -> Vec<u64> {
     let members =
         view.member_list().members.iter().map(|(id, entry)| (*id, entry.state == MemberState::Alive)).collect();
-    absences.note(&members, purged, Instant::now());
-    let of_absent = absences.awaited(purged, Instant::now()).filter(|id| !view.is_removed(*id)).map(|_| purged);
-    let of_replicas = view.matched().into_values().flatten().filter(|matched| *matched >= purged);
+    absences.update_from_gossip(&members, purged, Instant::now());
+    let of_absent =
+        absences.nodes_needing_log(purged, Instant::now()).filter(|id| !view.is_removed(*id)).map(|_| purged);
+    let of_replicas = view.match_indexes().into_values().flatten().filter(|matched| *matched >= purged);
     of_absent.chain(of_replicas).collect()
 }
 
 /// Returns the last entry that can be purged without affecting the followers that are catching up from a snapshot.
-/// Without the entries after that snapshot, they would need another one.
-fn purge_limit_for_snapshots(raft: &Raft, snapshots: &Progress, log: Range<u64>) -> u64 {
+/// Without the entries after that snapshot, they would need a second snapshot.
+fn purge_limit_for_snapshots(raft: &Raft, snapshots: &SnapshotTransfers, log: Range<u64>) -> u64 {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     let Some(replication) = &metrics.replication else { return log.end };

@@ -24,48 +24,48 @@ use crate::storage::state::State;
 
 /// The delay before a partial success is sent, because the leader resends the entries immediately. It is well below the
 /// leader's response timeout.
-const PAUSE: Duration = Duration::from_secs(1);
+const PARTIAL_SUCCESS_DELAY: Duration = Duration::from_secs(1);
 const DISK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Passes the leader's append requests to openraft.
-pub(crate) struct Intake {
+pub(crate) struct AppendHandler {
     pub(crate) raft: Raft,
     pub(crate) log: Arc<Log>,
     pub(crate) state: Arc<State>,
 }
 
-impl Intake {
-    /// Whether each append request must wait until the previous ones are on disk. This is needed on a full disk,
+impl AppendHandler {
+    /// Whether each append request must wait until the previous requests are on disk. This is needed on a full disk,
     /// because the remaining space is only known once they are written.
     pub(crate) fn must_append_serially(&self) -> bool {
-        self.is_full() || self.log.appendable_bytes() == 0
+        self.is_disk_full() || self.log.appendable_bytes() == 0
     }
 
-    fn is_full(&self) -> bool {
-        self.log.disk().borrow().is_full()
+    fn is_disk_full(&self) -> bool {
+        self.log.subscribe_disk_state().borrow().is_full()
     }
 
     /// Appends the entries. If they don't all fit, only acknowledges the entries that the log already has.
-    pub(crate) async fn append(
+    pub(crate) async fn handle_append_entries(
         &self,
         mut request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendResponse, RaftError<TypeConfig>> {
         if self.state.is_dropped() {
-            return self.demand_snapshot(request).await;
+            return self.reject_entries_to_force_snapshot(request).await;
         }
         let sent = request.entries.len();
-        if self.is_full() && !self.entries_fit_on_disk(&request) {
+        if self.is_disk_full() && !self.entries_fit_on_disk(&request) {
             let last = self.log.bounds().last.map(|last| last.index);
             request.entries.retain(|entry| Some(entry.log_id.index) <= last);
         }
         let is_whole = request.entries.len() == sent;
         let reached = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         let result = self.raft.append_entries(request).await?;
-        self.wait_while_disk_hangs().await;
+        self.wait_while_disk_stalled().await;
         Ok(match result {
             Ok(_) if is_whole => AppendResponse::Success,
             Ok(_) => {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(PARTIAL_SUCCESS_DELAY).await;
                 AppendResponse::PartialSuccess(reached)
             }
             Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
@@ -75,15 +75,16 @@ impl Intake {
 
     /// Waits while the disk is stalled. openraft responds to heartbeats without touching the disk, but the leader takes
     /// each response as a sign that this node could store a write.
-    async fn wait_while_disk_hangs(&self) {
-        while self.log.disk().borrow().stalled().is_some() {
+    async fn wait_while_disk_stalled(&self) {
+        while self.log.subscribe_disk_state().borrow().stall_duration().is_some() {
             tokio::time::sleep(DISK_POLL_INTERVAL).await;
         }
     }
 
-    /// Accepts the leader, but claims to have no entries, because entries cannot restore a dropped state. The leader
-    /// then backtracks to the start of its log and sends a snapshot.
-    async fn demand_snapshot(
+    /// Handles an append request after this node has dropped its state, which only a snapshot can restore. Accepts the
+    /// leader's term, but responds as if the log were empty. The leader then backtracks to the start of its log and
+    /// sends a snapshot.
+    async fn reject_entries_to_force_snapshot(
         &self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendResponse, RaftError<TypeConfig>> {
@@ -95,7 +96,7 @@ impl Intake {
             // The leader has never purged its log, so it cannot send a snapshot yet. It purges once its health probe
             // shows that this node has dropped its state.
             Ok(_) if request.prev_log_id.is_none() => {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(PARTIAL_SUCCESS_DELAY).await;
                 AppendResponse::PartialSuccess(None)
             }
             Ok(_) | Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
@@ -115,7 +116,7 @@ mod tests {
 
     use super::*;
     use crate::raft::testing::{DEADLINE, start};
-    use crate::raft::types::{Entry, NodeId, Payload, Vote, log_id};
+    use crate::raft::types::{Entry, NodeId, Payload, Vote, to_raft_log_id};
     use crate::storage::{Position, Storage, StorageOptions};
 
     #[tokio::test(flavor = "multi_thread")]
@@ -126,12 +127,12 @@ mod tests {
         let storage = Arc::new(Storage::open(dir.path(), &storage).unwrap());
         let this = start(dir, storage.clone(), [], Duration::from_millis(500)).await;
         let intake =
-            Intake { raft: this.view.raft.clone(), log: storage.log().clone(), state: storage.state().clone() };
-        let entry = Entry { log_id: log_id(Position { term: 1, index: 0 }), payload: Payload::Blank };
+            AppendHandler { raft: this.view.raft.clone(), log: storage.log().clone(), state: storage.state().clone() };
+        let entry = Entry { log_id: to_raft_log_id(Position { term: 1, index: 0 }), payload: Payload::Blank };
         let says = async |leader: u64, entries| {
             let vote = Vote::new_committed(leader, NodeId::from(leader));
             let request = AppendEntriesRequest { vote, prev_log_id: None, leader_commit: None, entries };
-            timeout(DEADLINE, intake.append(request)).await.expect("an answer").unwrap()
+            timeout(DEADLINE, intake.handle_append_entries(request)).await.expect("an answer").unwrap()
         };
         assert_eq!(says(2, vec![entry]).await, AppendResponse::PartialSuccess(None));
         assert_eq!(says(3, Vec::new()).await, AppendResponse::Success);
@@ -145,16 +146,16 @@ mod tests {
         let storage = Arc::new(Storage::open(dir.path(), &options).unwrap());
         let this = start(dir, storage.clone(), [], Duration::from_millis(500)).await;
         let intake =
-            Intake { raft: this.view.raft.clone(), log: storage.log().clone(), state: storage.state().clone() };
+            AppendHandler { raft: this.view.raft.clone(), log: storage.log().clone(), state: storage.state().clone() };
         let at = |index| Position { term: 1, index };
         let append = async |term: u64, index: u64| {
             let request = AppendEntriesRequest {
                 vote: Vote::new_committed(term, NodeId::from(term)),
-                prev_log_id: index.checked_sub(1).map(|previous| log_id(at(previous))),
+                prev_log_id: index.checked_sub(1).map(|previous| to_raft_log_id(at(previous))),
                 leader_commit: None,
-                entries: vec![Entry { log_id: log_id(at(index)), payload: Payload::Blank }],
+                entries: vec![Entry { log_id: to_raft_log_id(at(index)), payload: Payload::Blank }],
             };
-            timeout(DEADLINE, intake.append(request)).await.expect("a response").unwrap()
+            timeout(DEADLINE, intake.handle_append_entries(request)).await.expect("a response").unwrap()
         };
         assert_eq!(append(2, 0).await, AppendResponse::Success);
         storage.state().drop_keys(at(9)).unwrap();

@@ -15,16 +15,16 @@ use openraft::raft::{
 use tokio::time::Instant;
 
 use super::compaction::MinLogIndex;
-use super::replication_stream::{Purpose, ReplicationStream};
-use super::snapshot_stream::{self, Progress};
+use super::replication_stream::{ReplicationStream, StreamPurpose};
+use super::snapshot_stream::{self, SnapshotTransfers};
 use crate::peers::rpc::RpcError;
 use crate::peers::{ConnectError, Peers};
-use crate::raft::election::tally::{Round, VoteRefusal, VoteRefusals};
+use crate::raft::election::tally::{VoteRefusal, VoteRefusals, VoteRound};
 use crate::raft::store::Snapshot;
 use crate::raft::store::state_machine::SnapshotData;
 use crate::raft::types::{Node, NodeId, TypeConfig, Vote};
 use crate::raft::view::round_trips::RoundTrips;
-use crate::raft::wire::{Call, Calls, Response};
+use crate::raft::wire::{Call, RaftRpcClient, Response};
 
 /// The bounds of the exponential backoff for an unreachable peer. A restarted voter is contacted within a heartbeat or
 /// two, and a dead voter costs little.
@@ -35,8 +35,8 @@ const MAX_BACKOFF: Duration = Duration::from_millis(500);
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(in crate::raft) peers: Peers,
-    pub(in crate::raft) calls: Calls,
-    pub(in crate::raft) snapshots: Progress,
+    pub(in crate::raft) calls: RaftRpcClient,
+    pub(in crate::raft) snapshots: SnapshotTransfers,
     pub(in crate::raft) min_log_index: MinLogIndex,
     pub(in crate::raft) refusals: VoteRefusals,
     pub(in crate::raft) election_timeout: Duration,
@@ -44,7 +44,7 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    fn connect(&self, target: NodeId, purpose: Purpose) -> Connection {
+    fn new_connection(&self, target: NodeId, purpose: StreamPurpose) -> Connection {
         let appends = ReplicationStream::new(self.peers.clone(), target, purpose);
         Connection { target, appends, network: self.clone() }
     }
@@ -54,16 +54,16 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: NodeId, _node: &Node) -> Connection {
-        self.connect(target, Purpose::Entries(self.min_log_index.clone()))
+        self.new_connection(target, StreamPurpose::Entries(self.min_log_index.clone()))
     }
 
     async fn new_heartbeat_client(&mut self, target: NodeId, _node: &Node) -> Connection {
-        self.connect(target, Purpose::Heartbeats)
+        self.new_connection(target, StreamPurpose::Heartbeats)
     }
 }
 
-/// A connection to one peer. openraft creates one for entries, one for heartbeats and one for snapshots, so that none
-/// waits for another.
+/// A connection to one peer. openraft creates separate connections for entries, heartbeats and snapshots, so that they
+/// don't block each other.
 pub(crate) struct Connection {
     target: NodeId,
     appends: ReplicationStream,
@@ -73,14 +73,14 @@ pub(crate) struct Connection {
 impl Connection {
     async fn call(&self, call: Call, timeout: Duration) -> Result<Response, RPCError<TypeConfig>> {
         self.network.calls.call(self.target.0, call, timeout).await.map_err(|error| match error {
-            RpcError::Unsent(error) => unreachable(error),
+            RpcError::Unsent(error) => to_unreachable_error(error),
             RpcError::Overloaded | RpcError::Lost(_) => RPCError::Network(NetworkError::new(&error)),
         })
     }
 
     async fn request_vote(
         &self,
-        round: Round,
+        round: VoteRound,
         call: Call,
         timeout: Duration,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
@@ -91,15 +91,17 @@ impl Connection {
             Err(error) => Err(error),
         };
         if !response.as_ref().is_ok_and(|response| response.vote_granted) {
-            // If the queue is full, the campaign ends by timeout instead.
-            let _: Result<_, _> = self.network.refusals.try_send(VoteRefusal { round, by: self.target.0, asked });
+            // Report the refusal, so that a lost election is detected early. If the queue is full, the election times
+            // out instead.
+            let _: Result<_, _> =
+                self.network.refusals.try_send(VoteRefusal { round, voter: self.target.0, requested_at: asked });
         }
         response
     }
 }
 
 /// Converts a connection error into the error that makes openraft back off from the peer.
-pub(in crate::raft) fn unreachable(error: ConnectError) -> RPCError<TypeConfig> {
+pub(in crate::raft) fn to_unreachable_error(error: ConnectError) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(&error))
 }
 
@@ -130,7 +132,7 @@ impl NetStreamAppend<TypeConfig> for Connection {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        Box::pin(self.appends.stream(input))
+        Box::pin(self.appends.send_append_requests(input))
     }
 }
 
@@ -140,7 +142,7 @@ impl NetVote<TypeConfig> for Connection {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        self.request_vote(Round::Vote, Call::Vote(request.into()), option.soft_ttl()).await
+        self.request_vote(VoteRound::Vote, Call::Vote(request.into()), option.soft_ttl()).await
     }
 
     async fn pre_vote(
@@ -149,8 +151,8 @@ impl NetVote<TypeConfig> for Connection {
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         // A pre-vote needs no fsync, and a late response would say nothing about the voter's current lease.
-        let timeout = self.network.round_trips.timeout(self.network.election_timeout);
-        self.request_vote(Round::PreVote, Call::PreVote(request.into()), timeout).await
+        let timeout = self.network.round_trips.adjust_timeout_for_distance(self.network.election_timeout);
+        self.request_vote(VoteRound::PreVote, Call::PreVote(request.into()), timeout).await
     }
 }
 
@@ -178,6 +180,6 @@ impl NetSnapshot<TypeConfig> for Connection {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let Network { peers, snapshots, .. } = &self.network;
-        snapshot_stream::send(peers, self.target, vote, snapshot, cancel, snapshots).await
+        snapshot_stream::send_snapshot(peers, self.target, vote, snapshot, cancel, snapshots).await
     }
 }

@@ -22,26 +22,26 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::commit_delay::CommitDelay;
 use super::compaction::MinLogIndex;
-use super::intake::Intake;
-use super::network::unreachable;
+use super::intake::AppendHandler;
+use super::network::to_unreachable_error;
 use crate::memory;
 use crate::peers::frame::{self, FrameReader};
 use crate::peers::{PeerReader, PeerStream, PeerWriter, Peers};
 use crate::raft::types::{LogId, NodeId, TypeConfig};
-use crate::raft::view::leadership::Contact;
+use crate::raft::view::leadership::LeaderContact;
 use crate::raft::wire::{APPEND_STREAM, AppendResponse};
 
 /// The most requests in flight: enough to keep a disk busy, and few enough that a conflict wastes little.
-const PIPELINE: usize = 64;
+const MAX_IN_FLIGHT_REQUESTS: usize = 64;
 /// The most bytes in flight, all of which a follower with a slow disk holds in memory. A single request may exceed
 /// this.
-const PIPELINE_BYTES: usize = 32 << 20;
+const MAX_IN_FLIGHT_BYTES: usize = 32 << 20;
 /// The leader reconnects if a peer does not respond for this long. This is far longer than a heartbeat, because a disk
 /// may stall briefly.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// If the follower cannot respond for this long, it closes the connection, because the leader has given up on it by
 /// then. The follower needs its own timeout, because it cannot see the connection close while it isn't reading.
-const ABANDONED_AFTER: Duration = Duration::from_secs(4);
+const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(4);
 /// The leader also reconnects if a write makes no progress for this long. TCP may need a while on a lossy link, but
 /// openraft cannot purge its log in the meantime.
 const STALL_TIMEOUT: Duration = Duration::from_secs(4);
@@ -50,14 +50,14 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 pub(crate) struct ReplicationStream {
     peers: Peers,
     target: NodeId,
-    purpose: Purpose,
+    purpose: StreamPurpose,
     connection: Option<Connection>,
     session: u32,
 }
 
-/// The purpose of a stream.
+/// Whether a stream carries log entries or heartbeats.
 #[derive(Debug)]
-pub(crate) enum Purpose {
+pub(crate) enum StreamPurpose {
     /// Replicates log entries. Sending fails if the follower's log ends before the given index, so that it gets a
     /// snapshot instead.
     Entries(MinLogIndex),
@@ -70,18 +70,18 @@ struct Connection<R = PeerReader, W = PeerWriter> {
     writer: W,
     buffer: BytesMut,
     /// Whether a frame is partly written. If the session is dropped in this state, the connection cannot be reused.
-    torn: bool,
+    has_partial_frame: bool,
 }
 
 impl<R: AsyncRead + Unpin, W> Connection<R, W> {
     fn new((reader, writer): (R, W)) -> Self {
         let reader = FrameReader::new(reader);
         let buffer = BytesMut::new();
-        Self { reader, writer, buffer, torn: false }
+        Self { reader, writer, buffer, has_partial_frame: false }
     }
 }
 
-struct Pending {
+struct InFlightAppend {
     number: u64,
     bytes: usize,
     before: Option<LogId>,
@@ -93,33 +93,33 @@ struct Session<'s, S, R = PeerReader, W = PeerWriter> {
     connection: &'s mut Option<Connection<R, W>>,
     /// The session's id, which forms the upper 32 bits of the frame number of each of its requests.
     number: u32,
-    purpose: &'s Purpose,
+    purpose: &'s StreamPurpose,
     /// A request that was already taken from `input`, but has not been sent yet.
     first: Option<AppendEntriesRequest<TypeConfig>>,
     input: Option<S>,
     commit_delay: CommitDelay,
-    pending: VecDeque<Pending>,
+    pending: VecDeque<InFlightAppend>,
     sent: u32,
 }
 
-type Appended = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
+type AppendOutcome = Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>;
 
 impl ReplicationStream {
-    pub(crate) fn new(peers: Peers, target: NodeId, purpose: Purpose) -> Self {
+    pub(crate) fn new(peers: Peers, target: NodeId, purpose: StreamPurpose) -> Self {
         Self { peers, target, purpose, connection: None, session: 0 }
     }
 
     /// Sends the requests from `input`, and yields the responses in order. The stream ends after the last response or
     /// the first error.
-    pub(crate) async fn stream<'s, S>(
+    pub(crate) async fn send_append_requests<'s, S>(
         &'s mut self,
         mut input: S,
-    ) -> Result<BoxStream<'s, Appended>, RPCError<TypeConfig>>
+    ) -> Result<BoxStream<'s, AppendOutcome>, RPCError<TypeConfig>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         let mut first = None;
-        if self.connection.as_ref().is_none_or(|connection| connection.torn) {
+        if self.connection.as_ref().is_none_or(|connection| connection.has_partial_frame) {
             self.connection = None;
             // openraft implements its backoff by withholding the first request. Wait for that request before dialing,
             // or we would dial a dead peer in a tight loop.
@@ -127,7 +127,7 @@ impl ReplicationStream {
             if first.is_none() {
                 return Ok(Box::pin(stream::empty()));
             }
-            let opened = self.peers.connect(self.target.0, APPEND_STREAM).await.map_err(unreachable)?;
+            let opened = self.peers.connect(self.target.0, APPEND_STREAM).await.map_err(to_unreachable_error)?;
             self.connection = Some(Connection::new(opened.into_split()));
         }
         self.session = self.session.wrapping_add(1);
@@ -153,23 +153,25 @@ where
     R: AsyncRead + Unpin,
     W: AsyncWrite + Unpin,
 {
-    fn new(connection: &'s mut Option<Connection<R, W>>, number: u32, purpose: &'s Purpose, input: S) -> Self {
+    fn new(connection: &'s mut Option<Connection<R, W>>, number: u32, purpose: &'s StreamPurpose, input: S) -> Self {
         let commit_delay = CommitDelay::default();
         let pending = VecDeque::new();
         Self { connection, number, purpose, first: None, input: Some(input), commit_delay, pending, sent: 0 }
     }
 
-    /// Sends requests until the next response arrives, and returns that response. Returns `None` after the last one.
+    /// Sends requests until the next response arrives, and returns that response. Returns `None` after the last
+    /// response.
     async fn next_response(&mut self) -> io::Result<Option<AppendResult<TypeConfig>>> {
         let lost = || io::Error::new(io::ErrorKind::NotConnected, "the stream was closed");
         if let Some(first) = self.first.take() {
-            self.send(&first).await?;
+            self.send_request(&first).await?;
         }
         loop {
             let connection = self.connection.as_mut().ok_or_else(lost)?;
             let deadline = self.pending.front().map(|first| first.deadline);
             let bytes: usize = self.pending.iter().map(|pending| pending.bytes).sum();
-            let has_capacity = self.pending.len() < PIPELINE && bytes < memory::fit(PIPELINE_BYTES);
+            let has_capacity = self.pending.len() < MAX_IN_FLIGHT_REQUESTS
+                && bytes < memory::scale_to_memory_limit(MAX_IN_FLIGHT_BYTES);
             if self.input.is_none() && deadline.is_none() {
                 return Ok(None);
             }
@@ -180,10 +182,10 @@ where
                 }
             };
             tokio::select! {
-                // Check for responses first. They are not read while a large request is being sent, so their deadline
-                // may have passed although they have arrived.
+                // Check for responses first. Responses are not read while a large request is being sent, so a response
+                // may be waiting in the socket even though its deadline has passed.
                 biased;
-                response = connection.reader.next::<AppendResponse>() => match response? {
+                response = connection.reader.next_frame::<AppendResponse>() => match response? {
                     Some((number, response)) => {
                         if let Some(result) = self.handle_response(number, response)? {
                             return Ok(Some(result));
@@ -192,15 +194,15 @@ where
                     None => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed the stream")),
                 },
                 request = next_request => match request {
-                    Some(request) => if let Some(request) = self.commit_delay.pass(request, Instant::now()) {
-                        self.send(&request).await?;
+                    Some(request) => if let Some(request) = self.commit_delay.delay_if_empty(request, Instant::now()) {
+                        self.send_request(&request).await?;
                     },
                     None => {
                         self.input = None;
-                        self.send_delayed().await?;
+                        self.send_delayed_request().await?;
                     }
                 },
-                () = self.commit_delay.expired() => self.send_delayed().await?,
+                () = self.commit_delay.wait_until_due() => self.send_delayed_request().await?,
                 () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
                     let why = format!("no response for {RESPONSE_TIMEOUT:?}");
                     return Err(io::Error::new(io::ErrorKind::TimedOut, why));
@@ -209,19 +211,19 @@ where
         }
     }
 
-    async fn send_delayed(&mut self) -> io::Result<()> {
-        match self.commit_delay.take() {
-            Some(request) => self.send(&request).await,
+    async fn send_delayed_request(&mut self) -> io::Result<()> {
+        match self.commit_delay.take_delayed() {
+            Some(request) => self.send_request(&request).await,
             None => Ok(()),
         }
     }
 
-    async fn send(&mut self, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
+    async fn send_request(&mut self, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
         let Some(connection) = self.connection.as_mut() else { return Ok(()) };
         let has = self.pending.front().map_or(request.prev_log_id, |first| first.before);
         // Fail if the follower needs entries that compaction wants to purge. openraft does not purge entries that are
         // in flight, so this error lets it purge them and send a snapshot instead.
-        if let Purpose::Entries(min_log_index) = self.purpose
+        if let StreamPurpose::Entries(min_log_index) = self.purpose
             && !request.entries.is_empty()
             && has.map_or(0, |has| has.index) < min_log_index.load(Ordering::Relaxed)
         {
@@ -229,16 +231,16 @@ where
         }
         let number = u64::from(self.number) << 32 | u64::from(self.sent);
         self.sent = self.sent.wrapping_add(1);
-        frame::clear(&mut connection.buffer);
-        frame::put(&mut connection.buffer, number, request)?;
-        connection.torn = true;
-        frame::write(&mut connection.writer, &connection.buffer, STALL_TIMEOUT).await?;
-        connection.torn = false;
+        frame::clear_frame_buffer(&mut connection.buffer);
+        frame::encode_frame(&mut connection.buffer, number, request)?;
+        connection.has_partial_frame = true;
+        frame::write_with_stall_timeout(&mut connection.writer, &connection.buffer, STALL_TIMEOUT).await?;
+        connection.has_partial_frame = false;
         let now = Instant::now();
         let bytes = connection.buffer.len();
         let before = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(before);
-        self.pending.push_back(Pending { number, bytes, before, last, deadline: now + RESPONSE_TIMEOUT });
+        self.pending.push_back(InFlightAppend { number, bytes, before, last, deadline: now + RESPONSE_TIMEOUT });
         Ok(())
     }
 
@@ -254,56 +256,61 @@ where
             // The later requests in the pipeline cannot match. End the session, so that openraft resumes from the last
             // entry that the follower has.
             self.input = None;
-            self.commit_delay.take();
+            self.commit_delay.take_delayed();
             self.pending.clear();
         }
-        match response.into_result(asked.before, asked.last) {
+        match response.into_append_result(asked.before, asked.last) {
             Some(result) => Ok(Some(result)),
-            None => Err(io::Error::new(io::ErrorKind::InvalidData, "the peer reports a conflict with an empty log")),
+            None => Err(io::Error::new(io::ErrorKind::InvalidData, "peer reported a conflict at the log start")),
         }
     }
 }
 
 /// Serves the follower's end of the stream until the peer closes it. Passes the requests to openraft in the order of
 /// arrival, and responds in the same order.
-pub(crate) async fn serve(intake: &Intake, stream: PeerStream, contact: &Contact) -> io::Result<()> {
+pub(crate) async fn serve_append_stream(
+    intake: &AppendHandler,
+    stream: PeerStream,
+    contact: &LeaderContact,
+) -> io::Result<()> {
     let (reader, mut writer) = stream.into_split();
     let mut reader = FrameReader::new(reader);
     let mut pending = VecDeque::new();
     let mut buffer = BytesMut::new();
     // While this node's disk hangs, the leader reconnects and sends the same entries again, although openraft's queue
     // still holds the first copy. Wait here until the queue is empty, or the copies would fill the memory.
-    timeout(ABANDONED_AFTER, intake.raft.with_raft_state(|_| ())).await?.map_err(io::Error::other)?;
+    timeout(FOLLOWER_TIMEOUT, intake.raft.with_raft_state(|_| ())).await?.map_err(io::Error::other)?;
     loop {
-        let has_capacity = pending.is_empty() || (pending.len() < PIPELINE && !intake.must_append_serially());
+        let has_capacity =
+            pending.is_empty() || (pending.len() < MAX_IN_FLIGHT_REQUESTS && !intake.must_append_serially());
         tokio::select! {
-            request = reader.next::<AppendEntriesRequest<TypeConfig>>(), if has_capacity => {
+            request = reader.next_frame::<AppendEntriesRequest<TypeConfig>>(), if has_capacity => {
                 let Some((number, request)) = request? else { return Ok(()) };
                 let commit = request.leader_commit.map_or(0, |commit| commit.index);
-                let mut append = Box::pin(maybe_done(intake.append(request).map(move |response| (response, commit))));
+                let mut append = Box::pin(maybe_done(intake.handle_append_entries(request).map(move |response| (response, commit))));
                 // The first poll enqueues the request in openraft. Polling here preserves the order.
                 let _ = append.as_mut().now_or_never();
                 pending.push_back((number, append));
             }
-            handle_response = timeout(ABANDONED_AFTER, pop_first_when_done(&mut pending)), if !pending.is_empty() => {
+            handle_response = timeout(FOLLOWER_TIMEOUT, pop_first_when_done(&mut pending)), if !pending.is_empty() => {
                 let (number, (response, commit)) = handle_response?;
                 let response = response.map_err(io::Error::other)?;
                 if !matches!(response, AppendResponse::HigherVote(_)) {
-                    contact.note_commit(commit);
-                    contact.record_heard();
+                    contact.record_commit_index(commit);
+                    contact.record_contact();
                 }
                 buffer.clear();
-                frame::put(&mut buffer, number, &response)?;
+                frame::encode_frame(&mut buffer, number, &response)?;
                 writer.write_all(&buffer).await?;
             }
         }
     }
 }
 
-type Waiting<F> = VecDeque<(u64, std::pin::Pin<Box<MaybeDone<F>>>)>;
+type PendingAppends<F> = VecDeque<(u64, std::pin::Pin<Box<MaybeDone<F>>>)>;
 
 /// Removes and returns the first pending request, once it is done. Cancel-safe.
-async fn pop_first_when_done<F: Future>(pending: &mut Waiting<F>) -> (u64, F::Output) {
+async fn pop_first_when_done<F: Future>(pending: &mut PendingAppends<F>) -> (u64, F::Output) {
     loop {
         if let Some((_, append)) = pending.front_mut() {
             append.as_mut().await;
@@ -326,11 +333,11 @@ mod tests {
 
     use super::*;
     use crate::model::Operation;
-    use crate::raft::types::{Batch, Entry, Payload, Vote, log_id};
+    use crate::raft::types::{Batch, Entry, Payload, Vote, to_raft_log_id};
     use crate::storage::Position;
 
     fn request(index: u64, bytes: usize) -> AppendEntriesRequest<TypeConfig> {
-        let at = |index| log_id(Position { term: 1, index });
+        let at = |index| to_raft_log_id(Position { term: 1, index });
         let write = Operation::DeletePrefix("k".repeat(bytes).into()).into();
         let payload = Payload::Normal(Batch::new(7, vec![write]));
         AppendEntriesRequest {
@@ -348,12 +355,12 @@ mod tests {
             let (near, far) = duplex(1024);
             let mut connection = Some(Connection::new(split(near)));
             let input = stream::iter([request(1, 10), request(2, 100_000)]).chain(stream::pending());
-            let mut session = Session::new(&mut connection, 0, &Purpose::Heartbeats, input);
+            let mut session = Session::new(&mut connection, 0, &StreamPurpose::Heartbeats, input);
             let began = Instant::now();
             let peer = async {
                 let (mut reader, mut writer) = split(far);
                 let mut response = BytesMut::new();
-                frame::put(&mut response, 0, &AppendResponse::Success).unwrap();
+                frame::encode_frame(&mut response, 0, &AppendResponse::Success).unwrap();
                 let mut part = [0; 1024];
                 for number in 0.. {
                     sleep(RESPONSE_TIMEOUT / 80).await;
@@ -373,10 +380,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn long_requests_under_way_are_bounded() {
-        let (near, far) = duplex(PIPELINE_BYTES * 2);
+        let (near, far) = duplex(MAX_IN_FLIGHT_BYTES * 2);
         let mut connection = Some(Connection::new(split(near)));
-        let input = stream::iter((1..).map(|index| request(index, PIPELINE_BYTES / 4)));
-        let mut session = Session::new(&mut connection, 0, &Purpose::Heartbeats, input);
+        let input = stream::iter((1..).map(|index| request(index, MAX_IN_FLIGHT_BYTES / 4)));
+        let mut session = Session::new(&mut connection, 0, &StreamPurpose::Heartbeats, input);
         timeout(RESPONSE_TIMEOUT / 2, session.next_response()).await.unwrap_err();
         assert_eq!(session.pending.len(), 4, "each is a little longer than a quarter");
         drop(far);

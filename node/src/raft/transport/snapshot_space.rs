@@ -15,7 +15,8 @@
 //! - A node drops its state only for a snapshot that ends after its log. So a majority without this node has committed
 //!   everything that this node has, and two followers of three can never both drop their state.
 //! - The vote, the end of the log, the identity, the ring and quarantined data are never touched.
-//! - Before cluster version 4.0 there are no offers, and only step 2 follows a transfer that ran out of room.
+//! - Before cluster version 4.0, the leader sends no offers. If a transfer runs out of space, the follower only takes
+//!   step 2.
 
 use std::sync::Arc;
 
@@ -29,7 +30,8 @@ use crate::raft::view::{ClusterView, SnapshotShortage};
 use crate::storage::snapshot::SnapshotSize;
 use crate::storage::{DiskSpace, Position, Storage};
 
-/// Each time a transfer runs out of space, the margin that is added to the next offer grows by at least this much.
+/// Each time a transfer runs out of space, the safety margin that is added to the announced size of the next snapshot
+/// grows by at least this many bytes.
 const MIN_MARGIN: u64 = 16 << 20;
 
 /// The response to the offer of a snapshot.
@@ -50,20 +52,20 @@ enum Step {
     Wait,
 }
 
-/// The inputs of [`next_step`].
+/// The available disk space and the options for freeing more. This is the input of [`choose_next_step`].
 #[derive(Debug, Clone, Copy, Default)]
-struct Room {
+struct SpaceEstimate {
     /// The disk space in bytes that is available for a snapshot now.
     available: u64,
     /// The disk space in bytes that would be available after dropping the state, or `None` if the state is already
     /// dropped.
     available_without_state: Option<u64>,
     can_drop_history: bool,
-    /// Bytes by which a snapshot is expected to exceed its offer.
+    /// How many bytes a snapshot is expected to exceed the size that the leader announced.
     margin: u64,
 }
 
-fn next_step(size: SnapshotSize, room: Room) -> Step {
+fn choose_next_step(size: SnapshotSize, room: SpaceEstimate) -> Step {
     let with_margin = size.state_bytes.saturating_add(room.margin);
     if with_margin.saturating_add(size.history_bytes) <= room.available {
         return Step::Accept;
@@ -86,12 +88,12 @@ pub(in crate::raft) struct SnapshotSpace {
     storage: Arc<Storage>,
     health: Arc<HealthMonitor>,
     /// The steps that were already tried. Locked while disk space is being freed.
-    attempts: Mutex<Attempts>,
+    attempts: Mutex<ReclaimAttempts>,
 }
 
-/// What this node has tried since its state last changed.
+/// What this node has done to free disk space since it last applied an entry or a snapshot.
 #[derive(Debug, Default)]
-struct Attempts {
+struct ReclaimAttempts {
     applied: Option<Position>,
     has_dropped_history: bool,
     margin: u64,
@@ -103,11 +105,11 @@ impl SnapshotSpace {
     }
 
     /// Decides whether to accept a snapshot that ends at `last`. After [`OfferResponse::NoRoom`], call
-    /// [`Self::make_room`].
+    /// [`Self::free_disk_space`].
     pub(in crate::raft) async fn handle_offer(&self, last: Option<Position>, size: SnapshotSize) -> OfferResponse {
         let Ok(mut attempts) = self.attempts.try_lock() else { return OfferResponse::NoRoom };
         let (room, free_bytes) = self.measure_free_space(&mut attempts).await;
-        let response = match next_step(size, room) {
+        let response = match choose_next_step(size, room) {
             Step::Accept => OfferResponse::Accept,
             Step::AcceptWithoutHistory => OfferResponse::AcceptWithoutHistory,
             Step::DropHistory => {
@@ -124,8 +126,8 @@ impl SnapshotSpace {
         response
     }
 
-    /// Takes the next step that frees space for an offered snapshot. That may take minutes.
-    pub(in crate::raft) async fn make_room(&self, last: Option<Position>, size: SnapshotSize) {
+    /// Takes the next step that frees space for an offered snapshot. The step may take minutes.
+    pub(in crate::raft) async fn free_disk_space(&self, last: Option<Position>, size: SnapshotSize) {
         let Ok(mut attempts) = self.attempts.try_lock() else { return };
         // Free nothing for a snapshot that is no newer than this node's state, such as a delayed offer from a former
         // leader.
@@ -133,7 +135,7 @@ impl SnapshotSpace {
             return;
         }
         let (room, _) = self.measure_free_space(&mut attempts).await;
-        match next_step(size, room) {
+        match choose_next_step(size, room) {
             Step::DropHistory => self.drop_history(&mut attempts).await,
             Step::DropState => self.drop_state(last).await,
             Step::Accept | Step::AcceptWithoutHistory | Step::Wait => {}
@@ -142,7 +144,7 @@ impl SnapshotSpace {
 
     /// Handles a transfer that ran out of disk space after `received` bytes. This can happen because the size in an
     /// offer is only an estimate, and the ring or another program may have used the space.
-    pub(in crate::raft) async fn handle_overflow(&self, last: Option<Position>, received: u64, was_offered: bool) {
+    pub(in crate::raft) async fn handle_out_of_space(&self, last: Option<Position>, received: u64, was_offered: bool) {
         let Ok(mut attempts) = self.attempts.try_lock() else { return };
         // The partial snapshot is deleted in the background, so the measurement may or may not include its space.
         let (room, free_bytes) = self.measure_free_space(&mut attempts).await;
@@ -156,23 +158,24 @@ impl SnapshotSpace {
     }
 
     /// Returns the disk space that is available for a snapshot, and the total free bytes of the disk.
-    async fn measure_free_space(&self, attempts: &mut Attempts) -> (Room, u64) {
+    async fn measure_free_space(&self, attempts: &mut ReclaimAttempts) -> (SpaceEstimate, u64) {
         let state = self.storage.state();
         if attempts.applied != state.applied() {
-            *attempts = Attempts { applied: state.applied(), ..Attempts::default() };
+            *attempts = ReclaimAttempts { applied: state.applied(), ..ReclaimAttempts::default() };
         }
         let storage = self.storage.clone();
         // If the operating system does not report the free space, assume that the snapshot fits. The transfer fails if
         // it doesn't.
-        let free = spawn_blocking(move || storage.free_bytes()).await.ok().flatten().unwrap_or(u64::MAX);
+        let free = spawn_blocking(move || storage.measure_free_bytes()).await.ok().flatten().unwrap_or(u64::MAX);
         let is_dropped = state.is_dropped();
-        let without_state = free.saturating_add(state.bytes() + state.history_bytes());
+        let without_state = free.saturating_add(state.disk_usage_bytes() + state.history_bytes());
         // Dropping the history begins with a flush, and a flush that finds no space stops the LSM tree.
         let can_flush = self.view.disk.borrow().space != DiskSpace::Critical;
         let has_history = state.applied().is_some() && !is_dropped && !attempts.has_dropped_history;
-        let room = Room {
-            available: free.saturating_sub(SnapshotSize::reserve(is_dropped)),
-            available_without_state: (!is_dropped).then(|| without_state.saturating_sub(SnapshotSize::reserve(true))),
+        let room = SpaceEstimate {
+            available: free.saturating_sub(SnapshotSize::required_free_bytes(is_dropped)),
+            available_without_state: (!is_dropped)
+                .then(|| without_state.saturating_sub(SnapshotSize::required_free_bytes(true))),
             can_drop_history: has_history && can_flush,
             margin: attempts.margin,
         };
@@ -180,7 +183,8 @@ impl SnapshotSpace {
     }
 
     fn record_shortage(&self, last: Option<Position>, snapshot_bytes: u64, free_bytes: u64) {
-        let needed_bytes = snapshot_bytes.saturating_add(SnapshotSize::reserve(self.storage.state().is_dropped()));
+        let needed_bytes =
+            snapshot_bytes.saturating_add(SnapshotSize::required_free_bytes(self.storage.state().is_dropped()));
         let shortage = SnapshotShortage { needed_bytes, free_bytes };
         if self.view.snapshot_shortage().is_none() {
             let (needed, free) = (needed_bytes >> 20, free_bytes >> 20);
@@ -193,7 +197,7 @@ impl SnapshotSpace {
         *self.view.snapshot_shortage.lock() = Some((last, shortage));
     }
 
-    async fn drop_history(&self, attempts: &mut Attempts) {
+    async fn drop_history(&self, attempts: &mut ReclaimAttempts) {
         attempts.has_dropped_history = true;
         let disk = *self.view.disk.borrow();
         log::warn!(
@@ -203,11 +207,11 @@ impl SnapshotSpace {
         if let Some(applied) = take_snapshot(&self.view.raft).await
             && let Err(error) = self.view.raft.trigger().purge_log(applied).await
         {
-            log::warn!(index = applied, error:%; "cannot purge the log: {error}");
+            log::warn!(index = applied, error:%; "failed to purge the log: {error}");
         }
         let state = self.storage.state().clone();
         if let Ok(Err(error)) = spawn_blocking(move || state.drop_history(disk)).await {
-            log::warn!(error:%; "cannot drop the history: {error}");
+            log::warn!(error:%; "failed to drop the history: {error}");
         }
     }
 
@@ -228,12 +232,12 @@ impl SnapshotSpace {
         );
         let state = self.storage.state().clone();
         if let Ok(Err(error)) = spawn_blocking(move || state.drop_keys(last)).await {
-            log::warn!(error:%; "cannot drop the outdated /kv data: {error}");
+            log::warn!(error:%; "failed to drop the outdated /kv data: {error}");
         }
     }
 
     async fn has_healthy_quorum_without_this_node(&self) -> bool {
-        self.health.probe_all().await.has_kv_quorum_without(self.view.me())
+        self.health.probe_all_members().await.has_kv_quorum_without(self.view.me())
     }
 }
 
@@ -258,8 +262,9 @@ mod tests {
             (150, None, true, 0, Step::Accept),
             (99, None, true, 0, Step::Wait),
         ] {
-            let room = Room { available, available_without_state, can_drop_history: !has_dropped_history, margin };
-            assert_eq!(next_step(size, room), expected, "{room:?}");
+            let room =
+                SpaceEstimate { available, available_without_state, can_drop_history: !has_dropped_history, margin };
+            assert_eq!(choose_next_step(size, room), expected, "{room:?}");
         }
     }
 }

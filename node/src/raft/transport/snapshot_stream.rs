@@ -19,20 +19,20 @@ use serde::{Deserialize, Serialize};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
 
-use super::network::unreachable;
+use super::network::to_unreachable_error;
 use super::snapshot_space::{OfferResponse, SnapshotSpace};
 use crate::model::ClusterVersion;
 use crate::peers::frame::{self, FrameReader};
 use crate::peers::{PeerStream, Peers};
 use crate::raft::store::state_machine::SnapshotData;
 use crate::raft::store::{Raft, Snapshot};
-use crate::raft::types::{NodeId, SnapshotMeta, TypeConfig, Vote, position};
+use crate::raft::types::{NodeId, SnapshotMeta, TypeConfig, Vote, to_log_position};
 use crate::raft::wire::SNAPSHOT_STREAM;
 use crate::storage::snapshot::{SnapshotSize, SnapshotView, StagedSnapshot};
 use crate::storage::state::{State, StateError};
 
-/// How many frames of 256 KiB are buffered between the disk and the socket on each side. This is enough to overlap the
-/// two.
+/// How many frames of 256 KiB are buffered between the disk and the socket on each side. This is enough for disk I/O
+/// and network I/O to overlap.
 const BUFFERED_FRAMES: usize = 4;
 /// The transfer fails if it makes no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -60,7 +60,7 @@ enum Message {
 }
 
 /// The snapshots that are being sent or were installed, by receiver.
-pub(crate) type Progress = Arc<Mutex<BTreeMap<NodeId, SnapshotProgress>>>;
+pub(crate) type SnapshotTransfers = Arc<Mutex<BTreeMap<NodeId, SnapshotProgress>>>;
 
 /// The progress of one snapshot transfer.
 #[derive(Debug, Clone, Copy)]
@@ -76,21 +76,21 @@ pub(crate) struct SnapshotProgress {
 }
 
 /// Sends a snapshot and waits until it is installed.
-pub(crate) async fn send(
+pub(crate) async fn send_snapshot(
     peers: &Peers,
     target: NodeId,
     vote: Vote,
     snapshot: Snapshot,
     cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
-    progress: &Progress,
+    progress: &SnapshotTransfers,
 ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
     let last = snapshot.meta.last_log_id.map_or(0, |last| last.index);
     let mut reporter = ProgressGuard { progress, target, installed: false };
-    let report = |percent, bytes| reporter.report(SnapshotProgress { percent: Some(percent), last, bytes });
+    let report = |percent, bytes| reporter.set_progress(SnapshotProgress { percent: Some(percent), last, bytes });
     let sending = async {
-        let stream = peers.connect(target.0, SNAPSHOT_STREAM).await.map_err(unreachable)?;
+        let stream = peers.connect(target.0, SNAPSHOT_STREAM).await.map_err(to_unreachable_error)?;
         report(0, 0);
-        pause_on_error(target, transfer(stream, vote, snapshot, report)).await
+        run_and_back_off_on_error(target, stream_snapshot_frames(stream, vote, snapshot, report)).await
     };
     let sent = tokio::select! {
         sent = sending => sent,
@@ -101,7 +101,7 @@ pub(crate) async fn send(
 }
 
 /// Runs a transfer, and pauses if it fails, because openraft retries immediately.
-async fn pause_on_error<T>(
+async fn run_and_back_off_on_error<T>(
     target: NodeId,
     transfer: impl Future<Output = io::Result<T>>,
 ) -> Result<T, StreamingError<TypeConfig>> {
@@ -120,13 +120,13 @@ async fn pause_on_error<T>(
 
 /// Publishes the progress of one transfer. On drop, it removes the entry unless the snapshot was installed.
 struct ProgressGuard<'a> {
-    progress: &'a Progress,
+    progress: &'a SnapshotTransfers,
     target: NodeId,
     installed: bool,
 }
 
 impl ProgressGuard<'_> {
-    fn report(&self, sent: SnapshotProgress) {
+    fn set_progress(&self, sent: SnapshotProgress) {
         self.progress.lock().insert(self.target, sent);
     }
 }
@@ -144,7 +144,7 @@ impl Drop for ProgressGuard<'_> {
 }
 
 /// Runs the sender's side of the protocol. `reporter` is called with the percentage sent and the snapshot's size.
-async fn transfer(
+async fn stream_snapshot_frames(
     stream: PeerStream,
     vote: Vote,
     snapshot: Snapshot,
@@ -160,22 +160,22 @@ async fn transfer(
     if view.version() >= ClusterVersion::V4_0 {
         let size;
         (size, view) = measure_snapshot(view).await?;
-        frame::put(&mut buffer, 0, &Message::Offer { vote, meta, size })?;
-        frame::write(&mut writer, &buffer, STALL_TIMEOUT).await?;
+        frame::encode_frame(&mut buffer, 0, &Message::Offer { vote, meta, size })?;
+        frame::write_with_stall_timeout(&mut writer, &buffer, STALL_TIMEOUT).await?;
         buffer.clear();
-        match reader.next_within(STALL_TIMEOUT).await? {
+        match reader.next_frame_with_timeout(STALL_TIMEOUT).await? {
             Some((_, OfferResponse::Accept)) => {}
             Some((_, OfferResponse::AcceptWithoutHistory)) => view.omit_history().map_err(io::Error::other)?,
-            Some((_, OfferResponse::NoRoom)) => return Err(io::Error::other("the receiver has no room for it yet")),
+            Some((_, OfferResponse::NoRoom)) => return Err(io::Error::other("the receiver lacks the disk space")),
             None => return Err(io::Error::from(io::ErrorKind::UnexpectedEof)),
         }
     } else {
-        frame::put(&mut buffer, 0, &Message::Begin { vote, meta })?;
+        frame::encode_frame(&mut buffer, 0, &Message::Begin { vote, meta })?;
     }
 
     // Read frames in a separate task, so that the disk and the socket work in parallel. Opening the reader also blocks,
     // because it waits while the LSM tree fsyncs a table.
-    let mut source = run_blocking(move || view.reader()).await.map_err(io::Error::other)?;
+    let mut source = run_on_blocking_thread(move || view.start_reading()).await.map_err(io::Error::other)?;
     let expected = source.expected_bytes();
     let (frames, mut ready) = mpsc::channel::<Result<(Bytes, u8), StateError>>(BUFFERED_FRAMES);
     let reading = tokio::spawn(async move {
@@ -184,7 +184,7 @@ async fn transfer(
             let Ok((frame, back)) = read.await else { return Err(io::Error::other("reading the state panicked")) };
             source = back;
             let Some(frame) = frame.transpose() else { return Ok(()) };
-            let frame = frame.map(|frame| (frame, source.percent()));
+            let frame = frame.map(|frame| (frame, source.percent_done()));
             let failed = frame.is_err();
             if frames.send(frame).await.is_err() || failed {
                 return Ok(());
@@ -199,29 +199,34 @@ async fn transfer(
         let (bytes, percent) = next.map_err(io::Error::other)?;
         number += 1;
         sent += bytes.len() as u64;
-        frame::put(&mut buffer, number, &Message::Frame(bytes))?;
-        frame::write(&mut writer, &buffer, STALL_TIMEOUT).await?;
+        frame::encode_frame(&mut buffer, number, &Message::Frame(bytes))?;
+        frame::write_with_stall_timeout(&mut writer, &buffer, STALL_TIMEOUT).await?;
         buffer.clear();
         reporter(percent, sent.max(expected));
     }
     reading.await.map_err(io::Error::other)??;
-    frame::put(&mut buffer, number + 1, &Message::End)?;
+    frame::encode_frame(&mut buffer, number + 1, &Message::End)?;
     writer.write_all(&buffer).await?;
     // There is no timeout here, because the receiver fsyncs gigabytes before it responds.
-    let response = reader.next::<SnapshotResponse<TypeConfig>>().await?;
+    let response = reader.next_frame::<SnapshotResponse<TypeConfig>>().await?;
     response.map(|(_, response)| response).ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))
 }
 
 async fn measure_snapshot(view: Box<SnapshotView>) -> io::Result<(SnapshotSize, Box<SnapshotView>)> {
-    run_blocking(move || Ok((view.size()?, view))).await.map_err(io::Error::other)
+    run_on_blocking_thread(move || Ok((view.estimate_size()?, view))).await.map_err(io::Error::other)
 }
 
 /// Receives a snapshot, installs it and responds. The current state is kept until the new state is complete.
-pub(crate) async fn serve(raft: &Raft, state: &Arc<State>, room: &SnapshotSpace, stream: PeerStream) -> io::Result<()> {
+pub(crate) async fn receive_and_install_snapshot(
+    raft: &Raft,
+    state: &Arc<State>,
+    room: &SnapshotSpace,
+    stream: PeerStream,
+) -> io::Result<()> {
     let (reader, mut writer) = stream.into_split();
     let mut reader = FrameReader::new(reader);
     // Use a long timeout, because the sender scans its whole state to compute the size in the offer.
-    let (vote, meta, size) = match reader.next_within(OFFER_TIMEOUT).await? {
+    let (vote, meta, size) = match reader.next_frame_with_timeout(OFFER_TIMEOUT).await? {
         Some((_, Message::Begin { vote, meta })) => (vote, meta, None),
         Some((_, Message::Offer { vote, meta, size })) => (vote, meta, Some(size)),
         Some((_, Message::Frame(_) | Message::End)) | None => {
@@ -231,16 +236,16 @@ pub(crate) async fn serve(raft: &Raft, state: &Arc<State>, room: &SnapshotSpace,
             ));
         }
     };
-    let last = meta.last_log_id.map(position);
+    let last = meta.last_log_id.map(to_log_position);
 
-    // Respond to an offer. If there is no space yet, free some before the sender offers again.
+    // Respond to an offer. If the snapshot doesn't fit, free disk space before the sender repeats the offer.
     if let Some(size) = size {
         let response = room.handle_offer(last, size).await;
         let mut buffer = BytesMut::new();
-        frame::put(&mut buffer, 0, &response)?;
-        frame::write(&mut writer, &buffer, STALL_TIMEOUT).await?;
+        frame::encode_frame(&mut buffer, 0, &response)?;
+        frame::write_with_stall_timeout(&mut writer, &buffer, STALL_TIMEOUT).await?;
         if response == OfferResponse::NoRoom {
-            room.make_room(last, size).await;
+            room.free_disk_space(last, size).await;
             return Ok(());
         }
     }
@@ -252,7 +257,7 @@ pub(crate) async fn serve(raft: &Raft, state: &Arc<State>, room: &SnapshotSpace,
     let (frames, staged) = spawn_snapshot_writer(state.clone());
     let mut received = 0;
     let sent = loop {
-        match reader.next_within(STALL_TIMEOUT).await? {
+        match reader.next_frame_with_timeout(STALL_TIMEOUT).await? {
             Some((_, Message::Frame(bytes))) => {
                 received += bytes.len() as u64;
                 if frames.send(bytes).await.is_err() {
@@ -266,8 +271,8 @@ pub(crate) async fn serve(raft: &Raft, state: &Arc<State>, room: &SnapshotSpace,
         }
     };
     if sent {
-        // An empty frame marks a complete snapshot, whereas a closed channel means an aborted one. Peers never send
-        // empty frames.
+        // An empty frame marks a complete snapshot, whereas a closed channel means that the transfer was aborted. Peers
+        // never send empty frames.
         let _: Result<_, _> = frames.send(Bytes::new()).await;
     }
     drop(frames);
@@ -277,7 +282,7 @@ pub(crate) async fn serve(raft: &Raft, state: &Arc<State>, room: &SnapshotSpace,
         Ok(Some(staged)) => check_matches_metadata(&meta, staged),
         Ok(None) => {
             drop((reader, writer));
-            room.handle_overflow(last, received, size.is_some()).await;
+            room.handle_out_of_space(last, received, size.is_some()).await;
             return Ok(());
         }
         Err(error) => Err(error),
@@ -293,35 +298,35 @@ pub(crate) async fn serve(raft: &Raft, state: &Arc<State>, room: &SnapshotSpace,
         "received a snapshot of {received} bytes up to index {index}"
     );
     let mut buffer = BytesMut::new();
-    frame::put(&mut buffer, 0, &response)?;
+    frame::encode_frame(&mut buffer, 0, &response)?;
     writer.write_all(&buffer).await
 }
 
 /// Checks that a snapshot matches its announced metadata, which openraft trusts.
 fn check_matches_metadata(meta: &SnapshotMeta, staged: StagedSnapshot) -> Result<StagedSnapshot, StateError> {
     let found = staged.applied();
-    let announced = meta.last_log_id.map(position);
+    let announced = meta.last_log_id.map(to_log_position);
     if found == announced {
         return Ok(staged);
     }
-    Err(StateError::InvalidSnapshot(format!("it ends at {found:?}, but was announced as ending at {announced:?}")))
+    Err(StateError::InvalidSnapshot(format!("last log entry is {found:?}, but the metadata says {announced:?}")))
 }
 
-type Staging = tokio::task::JoinHandle<Result<Option<StagedSnapshot>, StateError>>;
+type StagingTask = tokio::task::JoinHandle<Result<Option<StagedSnapshot>, StateError>>;
 
 /// Spawns a task that writes frames from the channel until it receives an empty frame. If the channel closes first, the
 /// task discards everything. Its result is `None` if the disk ran out of space.
-fn spawn_snapshot_writer(state: Arc<State>) -> (mpsc::Sender<Bytes>, Staging) {
+fn spawn_snapshot_writer(state: Arc<State>) -> (mpsc::Sender<Bytes>, StagingTask) {
     let (frames, mut arriving) = mpsc::channel::<Bytes>(BUFFERED_FRAMES);
     let staged = tokio::spawn(async move {
-        let mut writer = run_blocking(move || state.receive_snapshot()).await?;
+        let mut writer = run_on_blocking_thread(move || state.receive_snapshot()).await?;
         while let Some(frame) = arriving.recv().await {
             if frame.is_empty() {
-                return run_blocking(move || writer.finish().map(Some)).await;
+                return run_on_blocking_thread(move || writer.finish().map(Some)).await;
             }
-            let written = run_blocking(move || match writer.write_frame(&frame) {
+            let written = run_on_blocking_thread(move || match writer.write_frame(&frame) {
                 Ok(()) => Ok(Some(writer)),
-                Err(error) if writer.is_out_of_room() => {
+                Err(error) if writer.is_out_of_space() => {
                     log::warn!(event = "snapshot_no_space", error:%; "failed to receive a snapshot: {error}");
                     Ok(None)
                 }
@@ -331,7 +336,7 @@ fn spawn_snapshot_writer(state: Arc<State>) -> (mpsc::Sender<Bytes>, Staging) {
             writer = returned;
         }
         // Discarding the partial snapshot also blocks on the disk.
-        run_blocking(move || {
+        run_on_blocking_thread(move || {
             drop(writer);
             Ok(())
         })
@@ -341,8 +346,8 @@ fn spawn_snapshot_writer(state: Arc<State>) -> (mpsc::Sender<Bytes>, Staging) {
     (frames, staged)
 }
 
-/// Runs a task that waits for the disk on a blocking thread.
-async fn run_blocking<T: Send + 'static>(
+/// Runs blocking disk I/O on the blocking thread pool.
+async fn run_on_blocking_thread<T: Send + 'static>(
     run: impl FnOnce() -> Result<T, StateError> + Send + 'static,
 ) -> Result<T, StateError> {
     spawn_blocking(run).await.unwrap_or_else(|_| Err(StateError::TaskFailed("storing a snapshot panicked".to_owned())))
@@ -353,9 +358,9 @@ async fn run_blocking<T: Send + 'static>(
 pub(in crate::raft) fn fuzz_decode(bytes: &[u8]) {
     use futures_util::FutureExt;
     let mut reader = FrameReader::new(bytes);
-    while let Some(Ok(Some((_, message)))) = reader.next::<Message>().now_or_never() {
+    while let Some(Ok(Some((_, message)))) = reader.next_frame::<Message>().now_or_never() {
         if let Message::Frame(frame) = message {
-            crate::storage::fuzz::snapshot(&frame);
+            crate::storage::fuzz::fuzz_snapshot_frame(&frame);
         }
     }
 }
@@ -373,7 +378,7 @@ mod tests {
 
     use super::*;
     use crate::raft::testing::{DEADLINE, start};
-    use crate::raft::types::{Entry, Payload, StoredMembership, log_id};
+    use crate::raft::types::{Entry, Payload, StoredMembership, to_raft_log_id};
     use crate::storage::state::{StateChange, StateEntry};
     use crate::storage::{Position, Storage, StorageOptions};
 
@@ -385,14 +390,14 @@ mod tests {
         let state = storage.state();
         let at = |index| Position { term: 1, index };
         state.apply(&[StateEntry { position: at(0), change: StateChange::Nothing }]).unwrap();
-        let view = state.view().unwrap();
+        let view = state.snapshot_view().unwrap();
         for (announced, is_taken) in [(0, true), (1, false)] {
-            let mut reader = view.reader().unwrap();
+            let mut reader = view.start_reading().unwrap();
             let mut writer = state.receive_snapshot().unwrap();
             while let Some(frame) = reader.next_frame().unwrap() {
                 writer.write_frame(&frame).unwrap();
             }
-            let last_log_id = Some(log_id(at(announced)));
+            let last_log_id = Some(to_raft_log_id(at(announced)));
             let meta = SnapshotMeta { last_log_id, last_membership: StoredMembership::default() };
             assert_eq!(check_matches_metadata(&meta, writer.finish().unwrap()).is_ok(), is_taken);
         }
@@ -412,23 +417,25 @@ mod tests {
         let node = start(dir, storage.clone(), [], Duration::from_millis(500)).await;
         let raft = &node.view.raft;
         let vote = Vote::new_committed(1, NodeId::from(9));
-        let entries = (0..5).map(|index| Entry { log_id: log_id(at(index)), payload: Payload::Blank }).collect();
+        let entries =
+            (0..5).map(|index| Entry { log_id: to_raft_log_id(at(index)), payload: Payload::Blank }).collect();
         let append = AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: None };
         raft.append_entries(append).await.unwrap().unwrap();
 
-        let mut reader = leader.state().view().unwrap().reader().unwrap();
+        let mut reader = leader.state().snapshot_view().unwrap().start_reading().unwrap();
         let mut writer = storage.state().receive_snapshot().unwrap();
         while let Some(frame) = reader.next_frame().unwrap() {
             writer.write_frame(&frame).unwrap();
         }
-        let meta = SnapshotMeta { last_log_id: Some(log_id(at(1))), last_membership: StoredMembership::default() };
+        let meta =
+            SnapshotMeta { last_log_id: Some(to_raft_log_id(at(1))), last_membership: StoredMembership::default() };
         let snapshot = Snapshot { meta, snapshot: SnapshotData::Staged(writer.finish().unwrap()) };
         raft.install_full_snapshot(vote, snapshot).await.unwrap();
 
-        let last = Some(log_id(at(4)));
+        let last = Some(to_raft_log_id(at(4)));
         let heartbeat = AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
         raft.append_entries(heartbeat).await.unwrap().unwrap();
-        let mut progress = storage.state().progress();
+        let mut progress = storage.state().subscribe_progress();
         tokio::time::timeout(DEADLINE, progress.wait_for(|now| now.applied == Some(at(4)))).await.unwrap().unwrap();
         node.shutdown().await;
     }
@@ -436,10 +443,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn only_a_failed_snapshot_is_followed_by_a_pause() {
         let start = Instant::now();
-        assert_eq!(pause_on_error(NodeId::default(), async { Ok(1) }).await.unwrap(), 1);
+        assert_eq!(run_and_back_off_on_error(NodeId::default(), async { Ok(1) }).await.unwrap(), 1);
         assert_eq!(start.elapsed(), Duration::ZERO);
         let no_room = async { Err::<(), _>(io::Error::from(io::ErrorKind::BrokenPipe)) };
-        pause_on_error(NodeId::default(), no_room).await.unwrap_err();
+        run_and_back_off_on_error(NodeId::default(), no_room).await.unwrap_err();
         assert!(start.elapsed() >= RETRY_DELAY);
     }
 }

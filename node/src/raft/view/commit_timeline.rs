@@ -17,14 +17,14 @@ const MAX_SAMPLES: usize = 256;
 /// The leader's commit index over time, as this node has seen it.
 #[derive(Debug, Default)]
 pub(super) struct CommitTimeline {
-    /// The last time at which each commit index was seen, oldest first.
+    /// Pairs of the time at which a commit index was last seen and that commit index, oldest first.
     samples: Vec<(Instant, u64)>,
     began: Option<Instant>,
 }
 
 impl CommitTimeline {
     /// Records the leader's commit index.
-    pub(super) fn record(&mut self, now: Instant, commit: u64) {
+    pub(super) fn record_commit_index(&mut self, now: Instant, commit: u64) {
         self.began.get_or_insert(now);
         match self.samples.last_mut() {
             Some((seen, last)) if commit <= *last => *seen = now,
@@ -36,9 +36,9 @@ impl CommitTimeline {
         }
     }
 
-    /// Returns the time since a replica at `index` last had all committed writes. If that was before the timeline
-    /// began, returns the age of the timeline.
-    pub(super) fn staleness(&self, now: Instant, index: u64) -> Duration {
+    /// Returns the time since a replica at `index` last had all committed writes. If the replica fell behind before the
+    /// first sample, returns the age of the timeline.
+    pub(super) fn staleness_at_index(&self, now: Instant, index: u64) -> Duration {
         let covered = self.samples.partition_point(|(_, commit)| *commit <= index);
         let seen = self.samples[..covered].last().map(|(seen, _)| *seen);
         seen.or(self.began).map_or(Duration::ZERO, |seen| now - seen)
@@ -56,9 +56,9 @@ mod tests {
         let start = Instant::now();
         let mut timeline = CommitTimeline::default();
         for (second, commit) in [(0, 9), (1, 10), (3_600, 10), (3_601, 11)] {
-            timeline.record(start + SECOND * second, commit);
+            timeline.record_commit_index(start + SECOND * second, commit);
         }
-        let staleness = |index| timeline.staleness(start + SECOND * 3_601, index).as_secs();
+        let staleness = |index| timeline.staleness_at_index(start + SECOND * 3_601, index).as_secs();
         assert_eq!([11, 10, 9, 0].map(staleness), [0, 1, 3_601, 3_601]);
     }
 
@@ -66,9 +66,9 @@ mod tests {
     fn a_replica_that_starts_behind_an_idle_leader_lags() {
         let start = Instant::now();
         let mut timeline = CommitTimeline::default();
-        timeline.record(start, 10);
-        timeline.record(start + SECOND * 60, 10);
-        assert_eq!(timeline.staleness(start + SECOND * 60, 3), SECOND * 60);
+        timeline.record_commit_index(start, 10);
+        timeline.record_commit_index(start + SECOND * 60, 10);
+        assert_eq!(timeline.staleness_at_index(start + SECOND * 60, 3), SECOND * 60);
     }
 
     #[test]
@@ -76,11 +76,11 @@ mod tests {
         let start = Instant::now();
         let mut timeline = CommitTimeline::default();
         for second in 0..=10_000 {
-            timeline.record(start + SECOND * second, second.into());
+            timeline.record_commit_index(start + SECOND * second, second.into());
         }
         assert!(timeline.samples.len() <= MAX_SAMPLES);
         for behind in [0, 3, 100, 5_000] {
-            let staleness = timeline.staleness(start + SECOND * 10_000, 10_000 - behind).as_secs();
+            let staleness = timeline.staleness_at_index(start + SECOND * 10_000, 10_000 - behind).as_secs();
             assert!(staleness >= behind && (behind > 3 || staleness <= behind + 2), "{behind}: {staleness}");
         }
     }

@@ -1,4 +1,5 @@
-//! What a lack of disk space keeps this node or the leader from doing.
+//! Checks whether a full disk prevents this node or the leader from accepting writes, applying entries or receiving a
+//! snapshot.
 
 use uuid::Uuid;
 
@@ -8,38 +9,39 @@ use crate::storage::DiskSpace;
 /// Describes the disk space that this node lacks for a snapshot that it needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotShortage {
-    /// Bytes that must be free, including the reserve. It is a lower bound before cluster version 4.0.
+    /// How many bytes must be free, including the reserve. Before cluster version 4.0, the snapshot's size is not known
+    /// in advance, so this value is only a lower bound.
     pub needed_bytes: u64,
-    /// Bytes that were free at the last attempt.
+    /// How many bytes were free at the last attempt to receive the snapshot.
     pub free_bytes: u64,
 }
 
 impl ClusterView {
-    /// Whether the leader refuses new values, as far as this node knows. If a majority of the disks is full, such
-    /// writes would otherwise time out with an unknown outcome.
-    pub(crate) fn leader_refuses_values(&self, leader: Uuid) -> bool {
+    /// Whether the leader refuses writes that need disk space, as far as this node knows. The leader also refuses them
+    /// if a majority of the voters' disks is full, because the writes would time out with an unknown outcome.
+    pub(crate) fn is_leader_out_of_space(&self, leader: Uuid) -> bool {
         let is_full = if leader == self.me { self.disk.borrow().is_full() } else { self.full_disks.is_full(leader) };
         is_full || self.full_disks.majority_is_full()
     }
 
     /// Explains why a write was refused for lack of disk space.
-    pub fn why_disk_full(&self) -> String {
+    pub fn disk_full_message(&self) -> String {
         let disk = *self.disk.borrow();
         if !disk.is_full() {
-            return "the disks of the leader or of a majority are full, or lack the room for a write of this size \
-                    (`muster status` shows them)"
+            return "the disks of the leader or of a majority of the voters are full, or too full for a write of this \
+                    size (see `muster status`)"
                 .to_owned();
         }
         format!("the disk is full: {} MiB are free, {} MiB are needed", disk.free_bytes >> 20, disk.needed_bytes >> 20)
     }
 
     /// Whether this node has not joined a cluster yet, and its disk is too full to do so.
-    pub fn is_full_before_join(&self) -> bool {
+    pub fn is_too_full_to_join(&self) -> bool {
         self.voters().is_empty() && self.disk.borrow().is_full()
     }
 
     /// Whether this node's disk is so full that it applies no entries.
-    pub(crate) fn cannot_apply(&self) -> bool {
+    pub(crate) fn is_too_full_to_apply(&self) -> bool {
         self.disk.borrow().space == DiskSpace::Critical
     }
 

@@ -18,12 +18,12 @@ impl fmt::Display for Disqualification {
         match self {
             Self::Duplicate(why) => write!(
                 f,
-                "two nodes run under this node's identity ({why}): stop the one whose data directory is a copy; \
-                 neither votes while both run"
+                "two nodes are running with this node's id ({why}): stop the node whose data directory is a copy; \
+                 neither node votes while both are running"
             ),
             Self::RolledBack(why) => write!(
                 f,
-                // The doctor of release 3.8 looks for these first words.
+                // Keep the start of this message, because `muster doctor` of release 3.8 matches on it.
                 "the data dir is an old copy ({why}): this node does not vote. Once another node leads, it \
                  quarantines the data and rejoins as a new node"
             ),

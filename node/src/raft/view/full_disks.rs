@@ -1,5 +1,5 @@
-//! Tracks which voters have reported a full disk. While no quorum has free space, writes are refused, because they
-//! would only time out. `rollback/guard.rs` exchanges the reports.
+//! Tracks which voters have reported a full disk. While too few voters have free space to form a quorum, writes are
+//! refused instead of timing out. `rollback/guard.rs` exchanges the reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,9 +10,9 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 /// How long a report of a full disk is valid. Older reports are ignored, because the node may have died since.
-const FRESH: Duration = Duration::from_secs(5);
+const REPORT_TTL: Duration = Duration::from_secs(5);
 
-/// The last report of each replica: whether its disk is full, and when it said so.
+/// The last report of each replica: whether its disk is full, and when the report arrived.
 #[derive(Debug, Default)]
 pub(crate) struct FullDisks {
     reports: Mutex<BTreeMap<Uuid, (bool, Instant)>>,
@@ -20,13 +20,13 @@ pub(crate) struct FullDisks {
 }
 
 impl FullDisks {
-    pub(in crate::raft) fn note(&self, id: Uuid, full: bool) {
+    pub(in crate::raft) fn record_report(&self, id: Uuid, full: bool) {
         self.reports.lock().insert(id, (full, Instant::now()));
     }
 
     /// Whether a replica has recently reported a full disk.
     pub(in crate::raft) fn is_full(&self, id: Uuid) -> bool {
-        self.reports.lock().get(&id).is_some_and(|(full, at)| *full && at.elapsed() < FRESH)
+        self.reports.lock().get(&id).is_some_and(|(full, at)| *full && at.elapsed() < REPORT_TTL)
     }
 
     /// Whether so many voters have a full disk that no quorum can write.
@@ -34,9 +34,10 @@ impl FullDisks {
         self.majority_full.load(Ordering::Relaxed)
     }
 
-    /// Recounts the full disks among the voters, and drops old reports. `full` is the state of the disk of node `me`.
-    pub(in crate::raft) fn recount(&self, me: Uuid, full: bool, voters: &BTreeSet<Uuid>) {
-        self.reports.lock().retain(|_, (_, at)| at.elapsed() < FRESH);
+    /// Recounts the full disks among the voters, and drops old reports. `full` says whether the disk of this node,
+    /// `me`, is full.
+    pub(in crate::raft) fn recount_full_voters(&self, me: Uuid, full: bool, voters: &BTreeSet<Uuid>) {
+        self.reports.lock().retain(|_, (_, at)| at.elapsed() < REPORT_TTL);
         let full = voters.iter().filter(|id| if **id == me { full } else { self.is_full(**id) }).count();
         self.majority_full.store(full_disks_prevent_quorum(voters.len(), full), Ordering::Relaxed);
     }
@@ -65,11 +66,11 @@ mod tests {
         let disks = FullDisks::default();
         let ids: BTreeSet<Uuid> = (1..=3).map(Uuid::from_u128).collect();
         let [one, two, three] = [1, 2, 3].map(Uuid::from_u128);
-        disks.note(two, true);
-        disks.recount(one, true, &ids);
+        disks.record_report(two, true);
+        disks.recount_full_voters(one, true, &ids);
         assert!(disks.majority_is_full() && disks.is_full(two) && !disks.is_full(three));
-        disks.note(two, false);
-        disks.recount(one, true, &ids);
+        disks.record_report(two, false);
+        disks.recount_full_voters(one, true, &ids);
         assert!(!disks.majority_is_full());
     }
 }

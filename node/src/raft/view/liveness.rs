@@ -16,20 +16,22 @@ use crate::raft::types::NodeId;
 impl ClusterView {
     /// Returns the leader, if there is recent evidence that it still leads. A leader that has lost its quorum does not
     /// report itself. A follower only reports a leader that it has heard from recently, because openraft remembers the
-    /// last leader until there is a new one, even across a restart. To send a request to the leader, use `leadership`
-    /// instead.
+    /// last leader until a new leader is elected, even across a restart. To send a request to the leader, use
+    /// `subscribe_leadership` instead.
     pub fn leader(&self) -> Option<Uuid> {
         let leader = self.leadership.borrow().leader?;
         let is_current = if leader == self.me {
             self.has_quorum()
         } else {
-            self.contact.time_since_heard().is_some_and(|age| self.is_silence_tolerable(age, self.liveness_window))
+            self.contact
+                .time_since_last_contact()
+                .is_some_and(|age| self.is_silence_tolerable(age, self.liveness_window))
         };
         if is_current { Some(leader) } else { None }
     }
 
     /// Whether this node is the leader and has a quorum.
-    pub fn leads(&self) -> bool {
+    pub fn is_active_leader(&self) -> bool {
         self.leader() == Some(self.me)
     }
 
@@ -46,16 +48,16 @@ impl ClusterView {
 
     /// Whether a node appears to be alive. The leader relies on heartbeats, because gossip does not notice a stalled
     /// disk.
-    pub(in crate::raft) fn seen_alive(&self, id: Uuid) -> bool {
+    pub(in crate::raft) fn appears_alive(&self, id: Uuid) -> bool {
         let alive = |entry: &MemberEntry| entry.state == MemberState::Alive;
-        if id != self.me && self.leads() {
-            return self.acked_recently(id);
+        if id != self.me && self.is_active_leader() {
+            return self.has_acked_recently(id);
         }
         id == self.me || self.member_list.borrow().members.get(&id).is_some_and(alive)
     }
 
     /// Whether a replica has acknowledged a heartbeat recently. Only meaningful on the leader.
-    pub(crate) fn acked_recently(&self, id: Uuid) -> bool {
+    pub(crate) fn has_acked_recently(&self, id: Uuid) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let heartbeat = metrics.heartbeat.as_ref().and_then(|all| all.get(&NodeId(id)).copied().flatten());
@@ -63,7 +65,7 @@ impl ClusterView {
     }
 
     /// Whether every other replica has acknowledged a heartbeat after `since`. Only meaningful on the leader.
-    pub(in crate::raft) fn all_acked_since(&self, since: Instant) -> bool {
+    pub(in crate::raft) fn have_all_replicas_acked_since(&self, since: Instant) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let mut others = metrics.heartbeat.iter().flatten().filter(|(id, _)| id.0 != self.me);
@@ -72,16 +74,17 @@ impl ClusterView {
 
     /// Whether a peer's silence is shorter than `limit`, or can be explained by fsyncs and round trips.
     pub(in crate::raft) fn is_silence_tolerable(&self, silence: Duration, limit: Duration) -> bool {
-        silence < limit || silence < self.expected_delay()
+        silence < limit || silence < self.expected_response_delay()
     }
 
     /// Returns how long fsyncs and round trips may delay the response of a healthy peer.
-    pub(in crate::raft) fn expected_delay(&self) -> Duration {
-        self.sync_time() * SYNCS_OF_SILENCE + self.round_trips.longest() * ROUND_TRIPS_OF_SILENCE
+    pub(in crate::raft) fn expected_response_delay(&self) -> Duration {
+        self.fsync_latency() * SYNCS_OF_SILENCE + self.round_trips.longest() * ROUND_TRIPS_OF_SILENCE
     }
 
-    /// Returns how long an fsync takes on this node, as an estimate for its peers.
-    pub(in crate::raft) fn sync_time(&self) -> Duration {
+    /// Returns how long an fsync takes on this node. Callers also use this value as an estimate of the peers' fsync
+    /// latency.
+    pub(in crate::raft) fn fsync_latency(&self) -> Duration {
         self.disk.borrow().sync_time
     }
 }
@@ -95,10 +98,10 @@ mod tests {
     #[tokio::test(flavor = "multi_thread")]
     async fn a_leader_known_only_from_the_disk_is_not_named() {
         let node = follow(id(2), []).await;
-        let mut leadership = node.view.leadership();
+        let mut leadership = node.view.subscribe_leadership();
         timeout(DEADLINE, leadership.wait_for(|now| now.leader == Some(id(2)))).await.unwrap().unwrap();
         assert_eq!(node.view.leader(), None, "this node has not heard it");
-        node.view.contact.record_heard();
+        node.view.contact.record_contact();
         assert_eq!(node.view.leader(), Some(id(2)));
         node.shutdown().await;
     }

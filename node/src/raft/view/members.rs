@@ -34,32 +34,32 @@ impl ClusterView {
 
     /// Whether a node is a voter or a learner.
     pub(in crate::raft) fn is_replica(&self, id: Uuid) -> bool {
-        self.node(id).is_some()
+        self.raft_node(id).is_some()
     }
 
     /// Whether these nodes form a quorum of the voters.
     pub(in crate::raft) fn is_quorum(&self, nodes: &BTreeSet<Uuid>) -> bool {
-        let electorates = self.with_membership(|stored| electorates(stored.membership()));
+        let electorates = self.with_membership(|stored| voter_sets(stored.membership()));
         electorates.iter().all(|voters| voters.intersection(nodes).count() * 2 > voters.len())
     }
 
     /// Returns all sets of voters that may need a quorum. Until a change is committed, the next leader may only know
     /// the previous voters.
-    pub(in crate::raft) fn all_electorates(&self) -> Vec<BTreeSet<Uuid>> {
+    pub(in crate::raft) fn all_voter_sets(&self) -> Vec<BTreeSet<Uuid>> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        let mut all = electorates(metrics.committed_membership_config.membership());
-        all.extend(electorates(metrics.membership_config.membership()));
+        let mut all = voter_sets(metrics.committed_membership_config.membership());
+        all.extend(voter_sets(metrics.membership_config.membership()));
         all.dedup();
         all
     }
 
     /// Whether a membership change is in progress.
-    pub fn is_changing(&self) -> bool {
+    pub fn is_membership_changing(&self) -> bool {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let effective = &metrics.membership_config;
-        electorates(effective.membership()).len() > 1 || *effective != metrics.committed_membership_config
+        voter_sets(effective.membership()).len() > 1 || *effective != metrics.committed_membership_config
     }
 
     /// Returns the index of the entry that contains the current membership.
@@ -68,7 +68,7 @@ impl ClusterView {
     }
 
     /// Waits until the voters or the learners change.
-    pub(crate) async fn replicas_changed(&self) {
+    pub(crate) async fn wait_for_membership_change(&self) {
         let mut metrics = self.raft.server_metrics();
         let before = self.membership_index();
         while self.membership_index() == before {
@@ -81,7 +81,7 @@ impl ClusterView {
     /// Returns the voters that gossip does not know, because they died long ago or before all other nodes restarted.
     /// They still count toward the quorum size. The result is empty in the first seconds after a start, while gossip is
     /// still discovering the live members.
-    pub fn forgotten(&self) -> BTreeSet<Uuid> {
+    pub fn voters_unknown_to_gossip(&self) -> BTreeSet<Uuid> {
         if self.started.elapsed() < GOSSIP_WARM_UP {
             return BTreeSet::new();
         }
@@ -93,7 +93,7 @@ impl ClusterView {
 
     /// Whether a node was told to leave, or was removed.
     pub fn is_removed(&self, id: Uuid) -> bool {
-        self.is_configured(&settings::removed(id))
+        self.has_setting(&settings::removed_node_setting_name(id))
     }
 
     /// Whether a node was removed, or has announced that it is leaving.
@@ -103,9 +103,9 @@ impl ClusterView {
     }
 
     /// Whether a node was removed and has nothing left to hand off. A live member only leaves once other nodes have its
-    /// ring data. A node that was removed while it was down rejoins as a learner to do that, because it needs the
-    /// layout.
-    pub(in crate::raft) fn may_leave(&self, id: Uuid) -> bool {
+    /// ring data. A node that was removed while it was down rejoins as a learner, because it needs the ring layout to
+    /// hand off its data.
+    pub(in crate::raft) fn is_removed_and_drained(&self, id: Uuid) -> bool {
         self.is_removed(id) && !self.ring.borrow().may_have_data(id)
     }
 
@@ -116,7 +116,7 @@ impl ClusterView {
         {
             return entry.metadata.name.clone();
         }
-        if let Some(node) = self.node(id) {
+        if let Some(node) = self.raft_node(id) {
             return node.name;
         }
         match self.ring.borrow().member(id) {
@@ -127,18 +127,18 @@ impl ClusterView {
 
     /// Returns a member's name and short id. The id helps because a replacement often has the same name as its
     /// predecessor.
-    pub(crate) fn label(&self, id: Uuid) -> String {
+    pub(crate) fn name_with_short_id(&self, id: Uuid) -> String {
         format!("{} ({})", self.name(id), &id.to_string()[..8])
     }
 
     /// Returns the [names](Self::name) of members as a sorted, comma-separated list.
-    pub(crate) fn names(&self, ids: impl IntoIterator<Item = Uuid>) -> String {
+    pub(crate) fn format_names(&self, ids: impl IntoIterator<Item = Uuid>) -> String {
         let mut names: Vec<String> = ids.into_iter().map(|id| self.name(id)).collect();
         names.sort();
         names.join(", ")
     }
 
-    fn node(&self, id: Uuid) -> Option<Node> {
+    fn raft_node(&self, id: Uuid) -> Option<Node> {
         self.with_membership(|stored| stored.membership().get_node(&NodeId(id)).cloned())
     }
 
@@ -148,7 +148,7 @@ impl ClusterView {
 }
 
 /// Returns the sets of voters that each need a majority: one set, or the old and the new set in a joint configuration.
-pub(super) fn electorates(membership: &Membership) -> Vec<BTreeSet<Uuid>> {
+pub(super) fn voter_sets(membership: &Membership) -> Vec<BTreeSet<Uuid>> {
     let sets = membership.get_joint_config().iter().filter(|voters| !voters.is_empty());
     sets.map(|voters| voters.iter().map(|id| id.0).collect()).collect()
 }
@@ -171,7 +171,7 @@ mod tests {
         let others = [2, 3].map(id);
         let node = bootstrap(others, Duration::from_millis(300)).await;
         let _changing = node.let_vote(others).await;
-        let electorates = node.view.all_electorates();
+        let electorates = node.view.all_voter_sets();
         assert!(electorates.contains(&[id(1)].into()) && electorates.contains(&[1, 2, 3].map(id).into()));
         node.shutdown().await;
     }

@@ -1,4 +1,4 @@
-//! The role of this node and the progress of the log, as Raft reports them.
+//! This node's role, term and log indexes, as Raft reports them.
 
 use std::collections::BTreeMap;
 
@@ -68,8 +68,9 @@ impl ClusterView {
         }
     }
 
-    /// Returns the last log index of each replica. The result is empty unless this node is the leader.
-    pub fn matched(&self) -> BTreeMap<Uuid, Option<u64>> {
+    /// Returns each replica's match index: the last log entry that is known to be replicated to it. The result is empty
+    /// unless this node is the leader.
+    pub fn match_indexes(&self) -> BTreeMap<Uuid, Option<u64>> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let Some(replication) = &metrics.replication else { return BTreeMap::new() };

@@ -31,17 +31,17 @@ pub use self::disk_space::SnapshotShortage;
 pub use self::disqualification::Disqualification;
 pub use self::eligibility::Eligibility;
 use self::full_disks::FullDisks;
-use self::leadership::{Contact, Leadership};
+use self::leadership::{LeaderContact, Leadership};
 pub use self::metrics::{RaftMetrics, RaftRole};
 use self::round_trips::RoundTrips;
 use crate::clock::ClusterClock;
 use crate::members::member_list::MemberList;
 use crate::model::settings;
 use crate::raft::store::Raft;
-use crate::storage::state::Progress;
+use crate::storage::state::ApplyProgress;
 use crate::storage::{DiskState, Position};
 
-/// The replicated configuration, by name.
+/// The settings of the replicated configuration, as a map from name to value.
 pub(crate) type Configuration = Arc<BTreeMap<String, String>>;
 
 /// The cluster as this node sees it.
@@ -51,7 +51,7 @@ pub struct ClusterView {
     pub(in crate::raft) started: Instant,
     pub(in crate::raft) cluster_id: watch::Receiver<Option<Uuid>>,
     pub(in crate::raft) leadership: watch::Receiver<Leadership>,
-    pub(in crate::raft) contact: Contact,
+    pub(in crate::raft) contact: LeaderContact,
     pub(in crate::raft) member_list: watch::Receiver<Arc<MemberList>>,
     pub(in crate::raft) configuration: watch::Receiver<Configuration>,
     pub(in crate::raft) ring: watch::Receiver<Arc<Layout>>,
@@ -59,9 +59,9 @@ pub struct ClusterView {
     pub(in crate::raft) activity: watch::Receiver<Activity>,
     pub(in crate::raft) disk: watch::Receiver<DiskState>,
     pub(crate) clock: Arc<ClusterClock>,
-    pub(in crate::raft) progress: watch::Receiver<Progress>,
-    /// If a snapshot did not fit on the disk: the last log entry that it covers, and the disk space that was needed and
-    /// free.
+    pub(in crate::raft) progress: watch::Receiver<ApplyProgress>,
+    /// Set if an incoming snapshot did not fit on the disk. Contains the snapshot's last log entry, and how much disk
+    /// space was needed and free.
     pub(in crate::raft) snapshot_shortage: Mutex<Option<(Option<Position>, SnapshotShortage)>>,
     pub(in crate::raft) full_disks: FullDisks,
     pub(in crate::raft) round_trips: RoundTrips,
@@ -91,41 +91,41 @@ impl ClusterView {
     }
 
     /// Subscribes to the replicated configuration.
-    pub fn configuration(&self) -> watch::Receiver<Configuration> {
+    pub fn subscribe_configuration(&self) -> watch::Receiver<Configuration> {
         self.configuration.clone()
     }
 
     /// Returns whether a setting exists in this node's copy of the replicated configuration.
-    pub fn is_configured(&self, name: &str) -> bool {
+    pub fn has_setting(&self, name: &str) -> bool {
         self.configuration.borrow().contains_key(name)
     }
 
     /// Returns the clusters that this cluster has replaced in a recovery or a restore, according to the applied state.
-    pub fn replaced(&self) -> Vec<Uuid> {
+    pub fn replaced_clusters(&self) -> Vec<Uuid> {
         settings::replaced_clusters(&self.configuration.borrow())
     }
 
     /// Returns when this cluster replaced `other`, in seconds since the Unix epoch, or `None` if it did not.
-    pub(crate) fn replaced_at(&self, other: Uuid) -> Option<u64> {
+    pub(crate) fn time_of_replacing_cluster(&self, other: Uuid) -> Option<u64> {
         let configuration = self.configuration.borrow().clone();
-        if let Some(time) = settings::replaced_at(&configuration, other) {
+        if let Some(time) = settings::cluster_replacement_time(&configuration, other) {
             return Some(time);
         }
         // If the same backup is restored twice, neither cluster has a record of the other. So of two restored clusters,
         // the one that was restored later counts as having replaced the other.
         let own = settings::restored_from(&configuration)?;
-        let theirs = self.member_list().restore_of(other)?;
+        let theirs = self.member_list().restore_id_of_cluster(other)?;
         ((theirs.time, other) < (own.time, self.cluster_id()?)).then_some(own.time)
     }
 
-    /// Subscribes to the leader that Raft knows, which may be down.
-    pub(crate) fn leadership(&self) -> watch::Receiver<Leadership> {
+    /// Subscribes to changes of the leader and the term. The reported leader may be down.
+    pub(crate) fn subscribe_leadership(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
     }
 
     /// Waits until a node other than `id` is the leader, and returns it. Returns `None` if Raft has stopped.
     pub(in crate::raft) async fn wait_for_other_leader(&self, id: Uuid) -> Option<Uuid> {
-        let mut leadership = self.leadership();
+        let mut leadership = self.subscribe_leadership();
         let other = leadership.wait_for(|now| now.leader.is_some_and(|leader| leader != id)).await;
         other.ok().and_then(|now| now.leader)
     }

@@ -6,35 +6,35 @@ use muster_cluster::election::Activity;
 use uuid::Uuid;
 
 use super::ClusterView;
-use super::members::electorates;
+use super::members::voter_sets;
 
 impl ClusterView {
-    /// Explains why a request did not reach a leader: there is none, or it did not respond.
-    pub fn why_leader_unavailable(&self) -> String {
-        let why = self.why_no_leader();
+    /// Explains why a request did not reach a leader: either no leader is known, or the leader did not respond.
+    pub fn leader_unavailable_reason(&self) -> String {
+        let why = self.no_leader_reason();
         match self.leader() {
             _ if self.raft_metrics().stopped.is_some() => why,
-            Some(leader) => format!("{} leads and was not reached in time", self.name(leader)),
+            Some(leader) => format!("timed out waiting for the leader {}", self.name(leader)),
             None if *self.activity.borrow() == Activity::OthersFollow => why,
             None => format!("there is no leader: {why}"),
         }
     }
 
     /// Explains why there is no leader.
-    pub fn why_no_leader(&self) -> String {
-        // Start with the causes that lie in this node itself.
+    pub fn no_leader_reason(&self) -> String {
+        // Check for local causes first.
         if let Some(why) = self.raft_metrics().stopped {
             return format!("Raft has stopped on this node: {why}");
         }
-        if self.is_full_before_join() {
-            return self.why_disk_full();
+        if self.is_too_full_to_join() {
+            return self.disk_full_message();
         }
         if self.cluster_id().is_none() {
             return "this node has no cluster yet: it is waiting for one to be bootstrapped, or for a leader to admit it"
                 .to_owned();
         }
         let eligibility = self.eligibility.borrow().clone();
-        if let Some(why) = eligibility.why_barred() {
+        if let Some(why) = eligibility.disqualification_message() {
             return why;
         }
 
@@ -42,40 +42,40 @@ impl ClusterView {
         let mut count = String::new();
         // Next, check whether enough voters are up and may vote. Prefer the voters that peers have reported, because
         // the membership may have changed while this node was down.
-        let electorates = match eligibility.later_voters.clone() {
+        let electorates = match eligibility.newer_voters.clone() {
             Some(later) if eligibility.membership_index == self.membership_index() => vec![later],
-            Some(_) | None => self.with_membership(|stored| electorates(stored.membership())),
+            Some(_) | None => self.with_membership(|stored| voter_sets(stored.membership())),
         };
-        // During a membership change, the new set of voters is checked last, so its count ends up in the message. That
-        // is the number that operators expect.
+        // During a membership change, the new set of voters is checked last, so its count ends up in the message.
+        // Operators expect to see the new number of voters.
         for voters in &electorates {
-            let (live, dead): (Vec<Uuid>, Vec<Uuid>) = voters.iter().partition(|id| self.seen_alive(**id));
+            let (live, dead): (Vec<Uuid>, Vec<Uuid>) = voters.iter().partition(|id| self.appears_alive(**id));
             let needed = voters.len() / 2 + 1;
             count = format!("{} of {} voters are alive, {needed} are needed", live.len(), voters.len());
             if live.len() < needed {
-                let names = self.names(dead);
+                let names = self.format_names(dead);
                 let changing = if electorates.len() == 1 { "" } else { " while the voters are changing" };
                 return format!("{count}{changing}; not seen: {names}");
             }
             let (unfit, able): (Vec<Uuid>, Vec<Uuid>) = live.into_iter().partition(|id| barred.contains(id));
             if able.len() < needed {
-                let names = self.names(unfit);
+                let names = self.format_names(unfit);
                 return format!(
-                    "{count}, but only {} may vote: the disks may be old copies at {names} (see `/readyz` there)",
+                    "{count}, but only {} may vote: the disks of {names} may be old copies (check their `/readyz`)",
                     able.len()
                 );
             }
         }
         if !eligibility.may_vote {
-            return eligibility.why_no_vote();
+            return eligibility.not_voting_reason();
         }
 
         // A quorum seems to be available, so report the state of the election.
         let doing = match *self.activity.borrow() {
-            Activity::Idle => "this node does not vote and has not heard of a leader",
+            Activity::Idle => "this node is not a voter and does not know a leader",
             Activity::Leading => "this node was the leader, but has lost contact with a quorum of the voters",
-            Activity::Following => "the leader does not answer; an election follows",
-            Activity::Listening => "waiting for a leader to be heard before an election begins",
+            Activity::Following => "the leader is not responding; an election will start soon",
+            Activity::Listening => "waiting to hear from a leader before starting an election",
             Activity::NoMajority => "this node cannot reach a majority of the voters on the peer port",
             Activity::OthersFollow => "other voters still follow the last leader, which this node cannot reach",
             Activity::Unanswered => "no other voter responds to this node's election messages",
@@ -83,17 +83,17 @@ impl ClusterView {
                 "an election is in progress"
             }
         };
-        if count.is_empty() { doing.to_owned() } else { format!("{doing} (by gossip, {count})") }
+        if count.is_empty() { doing.to_owned() } else { format!("{doing} (according to gossip, {count})") }
     }
 
-    /// Returns the voters that are known to be disqualified from voting. This node only asks them while there is no
-    /// leader.
+    /// Returns the voters that are known to be disqualified from voting. This node only queries the other voters for
+    /// their eligibility while there is no leader.
     fn disqualified_voters(&self) -> BTreeSet<Uuid> {
         if self.leader().is_some() {
             return BTreeSet::new();
         }
         let eligibility = self.eligibility.borrow();
-        let mut barred = eligibility.barred.clone();
+        let mut barred = eligibility.disqualified_voters.clone();
         if eligibility.disqualification.is_some() {
             barred.insert(self.me);
         }

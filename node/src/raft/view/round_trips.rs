@@ -10,7 +10,7 @@ use uuid::Uuid;
 /// How many ping times are stored per voter. The lowest is used, because a busy CPU or a new connection can delay
 /// individual pings.
 const SAMPLES: usize = 3;
-/// The upper limit for a sample. No route on earth takes longer.
+/// Samples are capped at this value, because no real network path has a longer round-trip time.
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(600);
 
 /// The latest round-trip times to each voter. Clones share the data.
@@ -18,7 +18,7 @@ const MAX_ROUND_TRIP: Duration = Duration::from_millis(600);
 pub(in crate::raft) struct RoundTrips(Arc<Mutex<BTreeMap<Uuid, [Duration; SAMPLES]>>>);
 
 impl RoundTrips {
-    pub(in crate::raft) fn note(&self, voter: Uuid, took: Duration) {
+    pub(in crate::raft) fn record_sample(&self, voter: Uuid, took: Duration) {
         let mut all = self.0.lock();
         let samples = all.entry(voter).or_default();
         samples.rotate_right(1);
@@ -26,7 +26,7 @@ impl RoundTrips {
     }
 
     /// Drops the samples of nodes that are no longer voters.
-    pub(in crate::raft) fn retain(&self, voters: &BTreeSet<Uuid>) {
+    pub(in crate::raft) fn retain_voters(&self, voters: &BTreeSet<Uuid>) {
         self.0.lock().retain(|id, _| voters.contains(id));
     }
 
@@ -36,7 +36,7 @@ impl RoundTrips {
     }
 
     /// Returns the timeout for a call that doesn't touch the disk: `usual`, or longer if the voters are far apart.
-    pub(in crate::raft) fn timeout(&self, usual: Duration) -> Duration {
+    pub(in crate::raft) fn adjust_timeout_for_distance(&self, usual: Duration) -> Duration {
         usual.max(self.longest() * 2)
     }
 }
@@ -49,7 +49,7 @@ mod tests {
     fn only_a_lasting_delay_counts_as_distance() {
         let trips = RoundTrips::default();
         let longest = [900, 1, 300, 310, 320, 2].map(|ms| {
-            trips.note(Uuid::nil(), Duration::from_millis(ms));
+            trips.record_sample(Uuid::nil(), Duration::from_millis(ms));
             trips.longest().as_millis()
         });
         assert_eq!(longest, [0, 0, 1, 1, 300, 2]);

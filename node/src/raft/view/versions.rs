@@ -11,12 +11,12 @@ use crate::model::ClusterVersion;
 
 impl ClusterView {
     /// Returns the cluster version according to the applied state.
-    pub(crate) fn version(&self) -> ClusterVersion {
-        ClusterVersion::of(&self.configuration.borrow())
+    pub(crate) fn cluster_version(&self) -> ClusterVersion {
+        ClusterVersion::from_configuration(&self.configuration.borrow())
     }
 
     /// Returns the version to which the leader automatically raises the cluster once all nodes support it.
-    pub(crate) fn target_version(&self) -> ClusterVersion {
+    pub(crate) fn target_cluster_version(&self) -> ClusterVersion {
         let member_list = self.member_list();
         // Assume that a node without gossip metadata runs with `--hold-version`. Right after a start, gossip doesn't
         // even list this node.
@@ -28,33 +28,41 @@ impl ClusterView {
     /// Returns whether the cluster has reached `version`. If all nodes support that version, waits until `deadline` for
     /// the leader to raise it.
     pub(crate) async fn wait_for_version(&self, version: ClusterVersion, deadline: Instant) -> bool {
-        if self.version() < version && version <= self.target_version() && self.all_support(version) {
-            let mut configuration = self.configuration();
-            let raised = configuration.wait_for(|now| ClusterVersion::of(now) >= version);
+        if self.cluster_version() < version
+            && version <= self.target_cluster_version()
+            && self.all_nodes_support_version(version)
+        {
+            let mut configuration = self.subscribe_configuration();
+            let raised = configuration.wait_for(|now| ClusterVersion::from_configuration(now) >= version);
             let _: Result<_, _> = timeout_at(deadline, raised).await;
         }
-        self.version() >= version
+        self.cluster_version() >= version
     }
 
     /// Whether all replicas and all joining nodes support a cluster version.
-    pub(crate) fn all_support(&self, version: ClusterVersion) -> bool {
+    pub(crate) fn all_nodes_support_version(&self, version: ClusterVersion) -> bool {
         let member_list = self.member_list();
         let knows = |id: &Uuid| member_list.members.get(id).is_some_and(|entry| entry.metadata.version >= version);
         self.current_and_joining_nodes().iter().all(|id| *id == self.me || knows(id))
     }
 
-    /// Explains why a node's release is too old for this cluster, if it is. Such a node may be unable to read the log,
-    /// so it has to be told directly.
-    pub(crate) fn why_too_old(&self, id: Uuid, metadata: &NodeMetadata) -> Option<String> {
-        // All voters support the cluster version, even if their gossip metadata still shows the old version.
-        let is_behind = metadata.version < self.version() && !self.voters().contains(&id);
-        if let Some(warning) = metadata.outdated_warning() {
+    /// Explains why a node's release is too old for this cluster, if it is. Such a node may be unable to decode the
+    /// log, so it cannot learn the cluster version from the log and has to be told directly.
+    pub(crate) fn outdated_release_message(&self, id: Uuid, metadata: &NodeMetadata) -> Option<String> {
+        // Voters are exempt: the cluster version is only raised once all voters support it, so a lower version in a
+        // voter's gossip metadata is stale.
+        let is_behind = metadata.version < self.cluster_version() && !self.voters().contains(&id);
+        if let Some(warning) = metadata.unsupported_release_warning() {
             return Some(warning);
         }
         if !is_behind {
             return None;
         }
-        Some(format!("the cluster version {} needs a newer release; upgrade {}", self.version().0, metadata.name))
+        Some(format!(
+            "the cluster version {} needs a newer release; upgrade {}",
+            self.cluster_version().0,
+            metadata.name
+        ))
     }
 
     fn current_and_joining_nodes(&self) -> BTreeSet<Uuid> {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A replica within this lag may vote or lead. It allows for two slow fsyncs, and for all writes in flight.
+/// A replica within this lag may vote or lead. The limit allows for two slow fsyncs, and for all writes in flight.
 const CAUGHT_UP: Lag = Lag { time: Duration::from_secs(2), bytes: 64 << 20 };
 /// A replica beyond this lag is unhealthy. If a quorum depended on it, writes would run into their default timeout.
 const FAR_BEHIND: Lag = Lag { time: Duration::from_secs(5), bytes: 256 << 20 };
@@ -25,7 +25,7 @@ impl Lag {
     }
 
     /// Whether the replica is too far behind to count toward a quorum.
-    pub(crate) fn is_far(self) -> bool {
+    pub(crate) fn is_far_behind(self) -> bool {
         !self.is_within(FAR_BEHIND)
     }
 

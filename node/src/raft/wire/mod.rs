@@ -1,8 +1,8 @@
 //! The requests and responses between nodes, apart from log entries and snapshots.
 //!
 //! postcard encodes a variant by its position, so add new variants at the end. An older node cannot decode a variant
-//! that it does not know, so a new variant needs a new [cluster version](crate::model::ClusterVersion), which either
-//! the cluster or the receiver must have reached.
+//! that it does not know, so a new variant needs a new [cluster version](crate::model::ClusterVersion). Only send the
+//! variant once the cluster, or at least the receiver, supports that version.
 
 pub(super) mod lag;
 pub(super) mod node_report;
@@ -49,19 +49,20 @@ pub(crate) enum Call {
     Recall,
     /// Reports the incarnation, term and log index that the caller has fsynced.
     Report(DiskReport),
-    /// Asks the leader to renew a lease, or for its remaining time. Only sent once the cluster records the history.
+    /// Asks the leader to renew a lease, or for its remaining time. Only sent once the cluster has started to record
+    /// the key history.
     Lease(LeaseCall),
-    /// A membership request for the leader, with its author.
+    /// A membership request for the leader, with the user on whose behalf it is made.
     AuthoredAdmin(AdminCall, Author),
     /// The health probe of release 3.8.
     Presence,
-    /// A health probe. It may ask whether the peer has applied the entry at this index. Only for peers of release 4.0
-    /// and later.
+    /// A health probe. If a log index is given, the peer also reports whether it has applied that index. Only for peers
+    /// of release 4.0 and later.
     Probe(Option<u64>),
 }
 
 /// Sends [`Call`]s to other nodes.
-pub(crate) type Calls = RpcClient<Call>;
+pub(crate) type RaftRpcClient = RpcClient<Call>;
 
 impl Request for Call {
     type Response = Response;
@@ -116,18 +117,19 @@ impl From<openraft::raft::VoteRequest<TypeConfig>> for VoteRequest {
 pub(crate) enum AppendResponse {
     /// All entries of the request are on the disk.
     Success,
-    /// Only the entries up to this one are on the disk.
+    /// Only the entries up to the given log id are on the disk.
     PartialSuccess(Option<LogId>),
-    /// The log lacks the entry that precedes those of the request.
+    /// The follower's log does not contain the request's `prev_log_id`.
     Conflict,
     /// The follower knows a later term.
     HigherVote(Vote),
 }
 
 impl AppendResponse {
-    /// Converts the response to a request whose entries follow `before` and end with `last`. Returns `None` for a
-    /// conflict before the first entry of the log, which no correct peer reports.
-    pub(in crate::raft) fn into_result(
+    /// Converts this response to openraft's result type. `before` is the request's `prev_log_id`, and `last` is the id
+    /// of its last entry. Returns `None` for a conflict before the first entry of the log, which no correct peer
+    /// reports.
+    pub(in crate::raft) fn into_append_result(
         self,
         before: Option<LogId>,
         last: Option<LogId>,
@@ -141,7 +143,8 @@ impl AppendResponse {
     }
 }
 
-/// The state of a follower that requests a read index, captured after the reads that wait for the index have started.
+/// The term and applied index that a follower sends with a read index request. The follower captures them after the
+/// waiting reads have started, so the term can help confirm the leadership for those reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FollowerState {
     /// The term of the follower's saved vote. The follower has not voted or acknowledged entries in a later term.
@@ -156,7 +159,8 @@ pub(crate) struct FollowerState {
 pub(crate) struct Commit {
     /// The entry.
     pub(crate) entry: LogId,
-    /// The sender's vote, taken after it has applied the entry. Every leader from this term on has the entry.
+    /// The sender's vote, read after the sender applied `entry`. So every leader of this term or a later term has
+    /// `entry`.
     pub(crate) vote: Vote,
 }
 
@@ -177,9 +181,9 @@ pub struct LeaseTime {
     pub remaining: Duration,
 }
 
-/// A node's durable progress: the high-water marks of what it has fsynced. On an intact disk, no field ever decreases.
+/// The highest incarnation, term and log index that a node has fsynced. On an intact disk, no field ever decreases.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Mark {
+pub(crate) struct DurableState {
     /// The node's gossip incarnation, or 0 if it has none.
     pub(crate) incarnation: u64,
     /// The term of the node's vote.
@@ -188,7 +192,7 @@ pub(crate) struct Mark {
     pub(crate) index: u64,
 }
 
-impl Mark {
+impl DurableState {
     /// Returns the maximum of each field.
     pub(crate) fn max(self, other: Self) -> Self {
         Self {
@@ -199,11 +203,11 @@ impl Mark {
     }
 }
 
-/// A voter's report of its own disk.
+/// A voter's periodic report of what it has fsynced, and of whether its disk is full.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DiskReport {
     /// The incarnation, term and log index that the voter has fsynced.
-    pub(crate) mark: Mark,
+    pub(crate) mark: DurableState,
     /// The disk is full.
     pub(crate) full: bool,
 }
@@ -211,8 +215,8 @@ pub(crate) struct DiskReport {
 /// The response to [`Call::Recall`]: what a member has recorded about the caller, and the member's view of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PeerRecord {
-    /// The highest progress that the caller has reported.
-    pub(crate) mark: Mark,
+    /// The highest incarnation, term and log index that the caller has reported to the member.
+    pub(crate) mark: DurableState,
     /// The last committed entry that the caller has acknowledged, or 0 if the member is not the leader. The
     /// acknowledgement may come from the caller's current incarnation.
     pub(crate) acknowledged: u64,
@@ -222,9 +226,9 @@ pub(crate) struct PeerRecord {
     pub(crate) confirmed: bool,
     /// Whether the member is the leader and has a quorum.
     pub(crate) leads: bool,
-    /// The index of the entry that contains the membership, as the member knows it.
+    /// The log index of the latest membership entry that the member knows.
     pub(crate) membership_index: Option<u64>,
-    /// The voters of that membership.
+    /// The voters of the membership at `membership_index`.
     pub(crate) voters: Vec<Uuid>,
     /// Whether the caller was removed from the cluster.
     pub(crate) removed: bool,
@@ -296,18 +300,18 @@ pub(crate) enum AdminCall {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum AdminRefusal {
     /// No leader accepted the request. Nothing was done.
-    #[error("no leader took the request")]
+    #[error("no leader accepted the request")]
     NotLeader(Option<Uuid>),
     /// There is no such member. Nothing was done.
     #[error("{0}")]
     NotFound(String),
-    /// The request would cost the quorum, or it conflicts with the current state. Nothing was done.
+    /// The request would leave the cluster without a quorum, or it conflicts with the current state. Nothing was done.
     #[error("{0}")]
     Conflict(String),
     /// The request was started, but did not finish in time.
     #[error("{0}")]
     Timeout(String),
-    /// The author may not make the request.
+    /// The requesting user lacks the permission.
     #[error(transparent)]
     Denied(AccessError),
 }
@@ -319,7 +323,9 @@ mod tests {
     use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
 
     use super::*;
-    use crate::raft::types::{Entry, Membership, Node, NodeId, Payload, SnapshotMeta, StoredMembership, log_id};
+    use crate::raft::types::{
+        Entry, Membership, Node, NodeId, Payload, SnapshotMeta, StoredMembership, to_raft_log_id,
+    };
     use crate::storage::Position;
 
     fn line(name: &str, value: &impl Serialize) -> String {
@@ -332,11 +338,11 @@ mod tests {
     fn raft_messages_and_records_are_encoded_as_in_release_3_8() {
         let id = NodeId::from(7);
         let vote = Vote::new_committed(3, id);
-        let last = Some(log_id(Position { term: 3, index: 300 }));
+        let last = Some(to_raft_log_id(Position { term: 3, index: 300 }));
         let nodes = BTreeMap::from([(id, Node { name: "n7".to_owned() }), (NodeId::from(8), Node::default())]);
         let membership = Membership::new(vec![[id].into()], nodes).unwrap();
         let stored = StoredMembership::new(last, membership.clone());
-        let entry = |index, payload| Entry { log_id: log_id(Position { term: 3, index }), payload };
+        let entry = |index, payload| Entry { log_id: to_raft_log_id(Position { term: 3, index }), payload };
         let entries = vec![entry(301, Payload::Blank), entry(302, Payload::Membership(membership))];
         let append = AppendEntriesRequest::<TypeConfig> { vote, prev_log_id: last, entries, leader_commit: last };
         let candidate = VoteRequest { vote: Vote::new(4, id), last_log_id: last, leadership_transfer: true };

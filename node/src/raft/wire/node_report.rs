@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::lag::Lag;
-use crate::clock::Skew;
+use crate::clock::ClockSkew;
 
 /// The state of one node. The default is a healthy node that does not serve clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeReport {
-    /// The node passes the checks of `/readyz`, apart from those for lag, corruption and its clock.
+    /// The node passes the checks of `/readyz`, apart from the checks for lag, corruption and clock skew.
     pub(crate) can_serve: bool,
     /// Whether the node was removed from the cluster, or is about to leave.
     pub(crate) is_departing: bool,
@@ -27,9 +27,9 @@ pub(crate) struct NodeReport {
     pub(crate) lag: Lag,
     /// The likely reason why the node is far behind the leader, or an empty string if it is not known.
     pub(crate) lag_cause: String,
-    /// A corrupt file of `/kv`, with what is wrong with it.
+    /// The path of a corrupt `/kv` file and a description of the corruption, if there is any.
     pub(crate) kv_corruption: Option<String>,
-    /// A corrupt file of the ring, with what is wrong with it.
+    /// The path of a corrupt ring file and a description of the corruption, if there is any.
     pub(crate) ring_corruption: Option<String>,
     /// How many milliseconds the node's clock is ahead of the majority of the voters, or `None` if that is not known.
     pub(crate) clock_offset_ms: Option<i64>,
@@ -52,7 +52,7 @@ pub(crate) struct ProbeResponse {
     pub(in crate::raft) suspects: BTreeSet<Uuid>,
 }
 
-/// The response to a probe of release 3.8.
+/// The response to a health probe in the format of release 3.8.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Presence {
     pub(in crate::raft) is_full: bool,
@@ -60,7 +60,7 @@ pub(crate) struct Presence {
 }
 
 impl NodeReport {
-    /// Lists what is wrong with the node, causes before their consequences.
+    /// Lists the node's faults. A fault that can cause others, such as a full disk, comes first.
     pub(crate) fn faults(&self) -> Vec<Fault> {
         let mut faults = Vec::new();
         let mut add = |kind, message| faults.push(Fault { kind, message });
@@ -70,10 +70,10 @@ impl NodeReport {
         if let Some(file) = self.kv_corruption.as_ref().or(self.ring_corruption.as_ref()) {
             add(FaultKind::Corruption, format!("has corrupt data in {file}"));
         }
-        if self.lag.is_far() {
+        if self.lag.is_far_behind() {
             add(FaultKind::Lag, self.describe_lag());
         }
-        if let Some(skew) = self.skew() {
+        if let Some(skew) = self.clock_skew() {
             add(FaultKind::Clock, format!("has a clock that is {skew} the majority's"));
         }
         faults
@@ -81,35 +81,35 @@ impl NodeReport {
 
     /// Whether the node has no fault.
     pub(crate) fn is_healthy(&self) -> bool {
-        !self.is_full && self.severity() == Severity::default()
+        !self.is_full && self.fault_severity() == FaultSeverity::default()
     }
 
     /// Whether a quorum of `/kv` may rely on the node.
-    pub(crate) fn counts_for_kv(&self) -> bool {
-        self.counts() && !self.is_catching_up && self.kv_corruption.is_none()
+    pub(crate) fn counts_toward_kv_quorum(&self) -> bool {
+        self.can_count_toward_quorum() && !self.is_catching_up && self.kv_corruption.is_none()
     }
 
     /// Whether a quorum of the ring may rely on the node.
-    pub(in crate::raft) fn counts_for_ring(&self) -> bool {
-        self.counts() && self.ring_corruption.is_none()
+    pub(in crate::raft) fn counts_toward_ring_quorum(&self) -> bool {
+        self.can_count_toward_quorum() && self.ring_corruption.is_none()
     }
 
-    /// Ranks the faults that take a node out of the load balancer. A full disk is not among them: all replicas fill up
-    /// together, and they must still get the deletes that free the space.
-    pub(in crate::raft) fn severity(&self) -> Severity {
-        Severity {
-            lags: self.lag.is_far(),
+    /// Ranks the faults that take a node out of the load balancer. A full disk is not such a fault: all replicas fill
+    /// up together, and they must still get the deletes that free the space.
+    pub(in crate::raft) fn fault_severity(&self) -> FaultSeverity {
+        FaultSeverity {
+            lags: self.lag.is_far_behind(),
             is_corrupt: self.kv_corruption.is_some() || self.ring_corruption.is_some(),
-            has_wrong_clock: self.skew().is_some(),
+            has_wrong_clock: self.clock_skew().is_some(),
         }
     }
 
-    fn counts(&self) -> bool {
-        !self.is_full && !self.lag.is_far() && self.skew().is_none()
+    fn can_count_toward_quorum(&self) -> bool {
+        !self.is_full && !self.lag.is_far_behind() && self.clock_skew().is_none()
     }
 
-    fn skew(&self) -> Option<Skew> {
-        Skew::if_far(self.clock_offset_ms?)
+    fn clock_skew(&self) -> Option<ClockSkew> {
+        ClockSkew::if_beyond_tolerance(self.clock_offset_ms?)
     }
 
     fn describe_lag(&self) -> String {
@@ -125,10 +125,10 @@ impl NodeReport {
     }
 }
 
-/// How badly a node serves clients. Earlier fields weigh more: lag affects every request, corruption affects some
-/// keys, and a wrong clock affects only writes with a TTL.
+/// How much a node's faults affect its clients. The fields are ordered from most to least severe: lag affects every
+/// request, corruption affects some keys, and a wrong clock affects only writes with a TTL.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::raft) struct Severity {
+pub(in crate::raft) struct FaultSeverity {
     lags: bool,
     is_corrupt: bool,
     has_wrong_clock: bool,

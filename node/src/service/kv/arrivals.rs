@@ -11,30 +11,30 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::AbortHandle;
 
-use crate::storage::state::Progress;
+use crate::storage::state::ApplyProgress;
 
 /// The senders that wake the waiting reads, keyed by the awaited revision and a sequence number.
-type Waiting = BTreeMap<(u64, u64), oneshot::Sender<()>>;
+type WaitersByRevision = BTreeMap<(u64, u64), oneshot::Sender<()>>;
 
 /// Lets reads wait until this node has applied a given revision.
 #[derive(Debug)]
-pub(crate) struct Arrivals {
-    list: Arc<List>,
+pub(crate) struct RevisionWaiters {
+    list: Arc<WaitList>,
     task: AbortHandle,
 }
 
 #[derive(Debug, Default)]
-struct List {
-    waiting: Mutex<Waiting>,
+struct WaitList {
+    waiting: Mutex<WaitersByRevision>,
     next: AtomicU64,
     added: Notify,
 }
 
-impl Arrivals {
-    /// Spawns the task that watches `progress` and wakes the waiting reads. The task stops when the result is dropped.
-    /// Must be called within a tokio runtime.
-    pub(crate) fn follow(progress: watch::Receiver<Progress>) -> Self {
-        let list = Arc::<List>::default();
+impl RevisionWaiters {
+    /// Spawns the task that watches the applied revision in `progress` and wakes the waiting reads. The task stops when
+    /// the returned value is dropped. Must be called within a tokio runtime.
+    pub(crate) fn start(progress: watch::Receiver<ApplyProgress>) -> Self {
+        let list = Arc::<WaitList>::default();
         let task = tokio::spawn(wake_ready_reads(list.clone(), progress)).abort_handle();
         Self { list, task }
     }
@@ -44,7 +44,7 @@ impl Arrivals {
         let (reached, waits) = oneshot::channel();
         let key = (revision, self.list.next.fetch_add(1, Ordering::Relaxed));
         self.list.waiting.lock().insert(key, reached);
-        let _guard = WaitGuard { of: &self.list, key };
+        let _guard = WaitGuard { list: &self.list, key };
         self.list.added.notify_one();
         if waits.await.is_err() {
             std::future::pending::<()>().await;
@@ -52,31 +52,31 @@ impl Arrivals {
     }
 }
 
-impl Drop for Arrivals {
+impl Drop for RevisionWaiters {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-/// Removes a read from the list when it is dropped.
+/// A guard that removes a read from the wait list when the read finishes or is cancelled.
 struct WaitGuard<'a> {
-    of: &'a List,
+    list: &'a WaitList,
     key: (u64, u64),
 }
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        self.of.waiting.lock().remove(&self.key);
+        self.list.waiting.lock().remove(&self.key);
     }
 }
 
-async fn wake_ready_reads(list: Arc<List>, mut progress: watch::Receiver<Progress>) {
+async fn wake_ready_reads(list: Arc<WaitList>, mut progress: watch::Receiver<ApplyProgress>) {
     loop {
         let revision = progress.borrow_and_update().revision;
         let is_empty = {
             let mut waiting = list.waiting.lock();
             while let Some(first) = waiting.first_entry().filter(|first| first.key().0 <= revision) {
-                // The read may have just been cancelled.
+                // Ignore a send error, which means that the read has just been cancelled.
                 let _: Result<_, _> = first.remove().send(());
             }
             waiting.is_empty()
@@ -99,8 +99,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_read_is_woken_when_its_revision_is_applied() {
-        let (progress, seen) = watch::channel(Progress::default());
-        let arrivals = Arc::new(Arrivals::follow(seen));
+        let (progress, seen) = watch::channel(ApplyProgress::default());
+        let arrivals = Arc::new(RevisionWaiters::start(seen));
         let wait = |revision| {
             let arrivals = arrivals.clone();
             tokio::spawn(async move { arrivals.wait_until_applied(revision).await })
@@ -128,8 +128,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_abandoned_read_leaves_the_list() {
-        let (_progress, seen) = watch::channel(Progress::default());
-        let arrivals = Arrivals::follow(seen);
+        let (_progress, seen) = watch::channel(ApplyProgress::default());
+        let arrivals = RevisionWaiters::start(seen);
         assert!(timeout(Duration::from_secs(1), arrivals.wait_until_applied(1)).await.is_err());
         assert!(arrivals.list.waiting.lock().is_empty());
     }

@@ -23,20 +23,20 @@ use crate::clock::ClusterClock;
 use crate::model::auth::users::Users;
 use crate::model::{ClusterOperation, ClusterVersion, ReadError, WriteError};
 use crate::raft::{ClusterView, Leases, Proposer, ReadIndex, Refusal, Replication};
-use crate::service::kv::arrivals::Arrivals;
+use crate::service::kv::arrivals::RevisionWaiters;
 use crate::service::watch::Watches;
 use crate::storage::Storage;
 use crate::storage::disk_reads::DiskReads;
-use crate::storage::state::{History, Progress, State};
+use crate::storage::state::{ApplyProgress, History, State};
 use crate::trace::{self, Phase};
 
 /// The delay before retrying a request that the leader refused or never received.
-const RETRY: Duration = Duration::from_millis(20);
-/// The delay grows by [`RETRY`] for every 256 waiting requests, up to [`MAX_RETRY`]. Otherwise, thousands of requests
-/// retrying every 20 ms would slow down the election that they are waiting for.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+/// The retry delay grows by [`RETRY_DELAY`] for every 256 waiting requests, up to [`MAX_RETRY_DELAY`]. Otherwise,
+/// thousands of requests retrying every 20 ms would slow down the election that they are waiting for.
 const WAITERS_PER_STEP: u32 = 256;
-const MAX_RETRY: Duration = Duration::from_secs(1);
-/// The shutdown grace period for cleanup tasks, which is the same as for requests.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long lock cleanup tasks may keep running after shutdown begins. Client requests get the same grace period.
 const CLEANUP_GRACE: Duration = Duration::from_secs(2);
 
 /// How often the leader checks whether it may raise the cluster version.
@@ -45,7 +45,7 @@ const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The error message for requests that are refused during shutdown.
-pub(crate) const STOPPING: &str = "this node is stopping; use another one";
+pub(crate) const STOPPING: &str = "this node is stopping; use another node";
 
 /// This node's interface to the Raft-replicated keyspace (`/kv`).
 #[derive(Debug)]
@@ -57,7 +57,7 @@ pub struct Keyspace {
     watches: Arc<Watches>,
     state: Arc<State>,
     disk: Arc<DiskReads>,
-    progress: watch::Receiver<Progress>,
+    progress: watch::Receiver<ApplyProgress>,
     /// Whether this node had data when it started.
     had_data: bool,
     /// Set when shutdown begins, which ends all waiting requests.
@@ -66,10 +66,10 @@ pub struct Keyspace {
     /// the client port.
     cleanups: TaskTracker,
     runtime: Handle,
-    /// This node's retry session. It deduplicates the writes of clients that sent neither a session nor an idempotency
-    /// key.
+    /// The session in which this node numbers the writes that arrive without a session or an idempotency key, so that
+    /// it can retry those writes without applying them twice.
     session: Arc<Session>,
-    arrivals: Arrivals,
+    revision_waiters: RevisionWaiters,
     /// The number of requests that are waiting to retry.
     retrying: AtomicU32,
     _tasks: [AbortOnDropHandle<()>; 3],
@@ -80,12 +80,16 @@ impl Keyspace {
     pub fn new(replication: &Replication, storage: &Storage) -> Self {
         let state = storage.state().clone();
         let watches = Arc::new(Watches::new(state.clone()));
-        let retention =
-            retention::run(replication.view.clone(), replication.proposer.clone(), state.clone(), storage.disk());
+        let retention = retention::enforce_history_limits(
+            replication.view.clone(),
+            replication.proposer.clone(),
+            state.clone(),
+            storage.subscribe_disk_state(),
+        );
         let upgrade = raise_cluster_version_when_ready(replication.view.clone(), replication.proposer.clone());
-        let tasks = [tokio::spawn(watches.clone().dispatch()), tokio::spawn(retention), tokio::spawn(upgrade)];
-        let progress = state.progress();
-        let arrivals = Arrivals::follow(progress.clone());
+        let tasks = [tokio::spawn(watches.clone().run_dispatcher()), tokio::spawn(retention), tokio::spawn(upgrade)];
+        let progress = state.subscribe_progress();
+        let arrivals = RevisionWaiters::start(progress.clone());
         let had_data = progress.borrow().applied.is_some();
         Self {
             view: replication.view.clone(),
@@ -102,7 +106,7 @@ impl Keyspace {
             cleanups: TaskTracker::new(),
             runtime: Handle::current(),
             session: Session::new(world::uuid().as_u128()),
-            arrivals,
+            revision_waiters: arrivals,
             retrying: AtomicU32::new(0),
         }
     }
@@ -113,7 +117,7 @@ impl Keyspace {
     }
 
     /// Returns the range of revisions that this node's history covers, or `None` if the history has not started yet.
-    pub fn history(&self) -> Option<History> {
+    pub fn history_range(&self) -> Option<History> {
         self.progress.borrow().history
     }
 
@@ -128,64 +132,65 @@ impl Keyspace {
     }
 
     /// Subscribes to changes of the users and roles.
-    pub fn users(&self) -> watch::Receiver<Arc<Users>> {
-        self.state.users()
+    pub fn subscribe_users(&self) -> watch::Receiver<Arc<Users>> {
+        self.state.subscribe_users()
     }
 
     /// Returns the number of open watches.
-    pub fn watches(&self) -> usize {
+    pub fn watch_count(&self) -> usize {
         self.watches.count()
     }
 
     /// Returns the number of open watches on [arbitrary ranges](crate::model::Keys::is_arbitrary_range).
-    pub fn arbitrary_range_watches(&self) -> usize {
-        self.watches.arbitrary_ranges()
+    pub fn arbitrary_range_watch_count(&self) -> usize {
+        self.watches.arbitrary_range_watch_count()
     }
 
-    /// Fails until this node has received the data for the first time, because every key would appear to be missing.
-    /// After that, the node serves local reads no matter how long it was down, unless it has dropped its state to make
-    /// room for a snapshot.
-    pub fn has_data(&self) -> Result<(), ReadError> {
+    /// Returns an error if this node has never caught up with the cluster, because every key would appear to be
+    /// missing. Also fails while the node has dropped its state to make room for a snapshot. Otherwise the node may
+    /// serve local reads, no matter how long it was down.
+    pub fn check_has_data(&self) -> Result<(), ReadError> {
         self.state.check_not_dropped()?;
-        if self.had_data || self.reads.has_caught_up() || self.view.leads() {
+        if self.had_data || self.reads.has_caught_up() || self.view.is_active_leader() {
             return Ok(());
         }
-        Err(ReadError::NotReady("this node has not received the data yet; use another one".to_owned()))
+        Err(ReadError::NotReady("this node has not received the cluster's data yet; use another node".to_owned()))
     }
 
     /// Returns false if this node may have missed changes to the users, because it was down or partitioned, or its disk
     /// is completely full.
     ///
-    /// Full disks can prevent a node from catching up. If authentication is disabled, this returns true in that case,
-    /// so that clients can still delete keys or find out why their writes fail.
-    pub fn is_in_touch(&self) -> bool {
+    /// Full disks can prevent a node from catching up. While that is so and authentication is disabled, this method
+    /// returns true, so that clients can still delete keys or find out why their writes fail.
+    pub fn has_current_users(&self) -> bool {
         if self.state.is_dropped() {
             return false;
         }
-        let is_stuck = self.view.cannot_apply();
-        if !is_stuck && self.reads.is_in_touch(&self.view) {
+        let is_stuck = self.view.is_too_full_to_apply();
+        if !is_stuck && self.reads.is_in_sync_with_leader(&self.view) {
             return true;
         }
-        let is_full = is_stuck || self.view.leader().is_some_and(|leader| self.view.leader_refuses_values(leader));
-        is_full && !self.users().borrow().enabled
+        let is_full = is_stuck || self.view.leader().is_some_and(|leader| self.view.is_leader_out_of_space(leader));
+        is_full && !self.subscribe_users().borrow().enabled
     }
 
-    /// Catches up with the leader, unless [`Self::is_in_touch`] shows that this node's list of users is already
+    /// Catches up with the leader, unless [`Self::has_current_users`] shows that this node's list of users is already
     /// current.
-    pub async fn await_leader_contact(&self, timeout: Duration) -> Result<(), WriteError> {
-        if self.is_in_touch() {
+    pub async fn wait_for_current_users(&self, timeout: Duration) -> Result<(), WriteError> {
+        if self.has_current_users() {
             return Ok(());
         }
-        Box::pin(self.linearize(Instant::now() + timeout)).await.map_err(|error| match error {
-            ReadError::NoLeader(_) => WriteError::NoLeader(self.view.why_leader_unavailable()),
+        Box::pin(self.ensure_linearizable(Instant::now() + timeout)).await.map_err(|error| match error {
+            ReadError::NoLeader(_) => WriteError::NoLeader(self.view.leader_unavailable_reason()),
             ReadError::TooStale(why) | ReadError::NotReady(why) => WriteError::NotReady(why),
             error => error.into(),
         })
     }
 
-    /// Waits until the history has been started, which the first leader of a new or restored cluster does.
-    pub async fn wait_for_history(&self, deadline: Instant) -> Result<(), ReadError> {
-        if self.history().is_some() {
+    /// Waits until the cluster records a revision history. The first leader of a new or restored cluster starts the
+    /// history.
+    pub async fn wait_until_history_started(&self, deadline: Instant) -> Result<(), ReadError> {
+        if self.history_range().is_some() {
             return Ok(());
         }
         let mut progress = self.progress.clone();
@@ -195,32 +200,33 @@ impl Keyspace {
         tokio::select! {
             true = begun => return Ok(()),
             () = sleep_until(deadline) => {}
-            stopping = self.stopped() => return Err(stopping),
+            stopping = self.wait_for_shutdown() => return Err(stopping),
         }
-        Err(ReadError::NotReady(format!("the history has not begun yet: {}", self.view.why_leader_unavailable())))
+        Err(ReadError::NotReady(format!("revision history not started yet: {}", self.view.leader_unavailable_reason())))
     }
 
     /// Signals shutdown: fails all waiting requests, and any later request that would have to wait.
-    pub fn stop_waiting(&self) {
+    pub fn begin_shutdown(&self) {
         self.stopping.send_replace(true);
     }
 
-    /// Returns whether [`Self::stop_waiting`] was called.
+    /// Returns whether [`Self::begin_shutdown`] was called.
     pub(super) fn is_stopping(&self) -> bool {
         *self.stopping.borrow()
     }
 
-    /// Waits until the calls cancelled by [`Self::stop_waiting`] have removed their keys from lock queues.
-    pub async fn finish_cleanups(&self) {
+    /// Waits until the calls cancelled by [`Self::begin_shutdown`] have removed their keys from lock queues.
+    pub async fn wait_for_lock_cleanups(&self) {
         self.cleanups.close();
         self.cleanups.wait().await;
     }
 
-    /// Spawns a cleanup task that outlives its call. The task is cancelled shortly after shutdown begins.
+    /// Spawns a cleanup task that keeps running after the lock request has ended. The task is cancelled shortly after
+    /// shutdown begins.
     pub(super) fn spawn_cleanup(self: &Arc<Self>, cleanup: impl Future<Output = ()> + Send + 'static) {
         let keyspace = self.clone();
         let too_late = async move {
-            keyspace.stopped().await;
+            keyspace.wait_for_shutdown().await;
             sleep(CLEANUP_GRACE).await;
         };
         let task = async {
@@ -233,7 +239,7 @@ impl Keyspace {
     }
 
     /// Waits until shutdown begins, and returns the error to give to waiting requests.
-    pub async fn stopped(&self) -> ReadError {
+    pub async fn wait_for_shutdown(&self) -> ReadError {
         let mut stopping = self.stopping.subscribe();
         if stopping.wait_for(|stopping| *stopping).await.is_err() {
             std::future::pending::<()>().await;
@@ -247,19 +253,21 @@ impl Keyspace {
         deadline: Instant,
         ask: impl Fn() -> F,
     ) -> Result<T, ReadError> {
-        let _phase = trace::enter(Phase::Confirmation);
-        let mut leadership = self.view.leadership();
+        let _phase = trace::enter_phase(Phase::ReadIndex);
+        let mut leadership = self.view.subscribe_leadership();
         loop {
             if Instant::now() >= deadline {
-                return Err(ReadError::NoLeader(self.view.why_leader_unavailable()));
+                return Err(ReadError::NoLeader(self.view.leader_unavailable_reason()));
             }
             let leader = leadership.borrow_and_update().leader;
             let response = tokio::select! {
                 response = timeout_at(deadline, ask()) => response,
-                stopping = self.stopped() => return Err(stopping),
+                stopping = self.wait_for_shutdown() => return Err(stopping),
             };
             match response {
-                Err(_) => return Err(ReadError::NoLeader("no majority confirmed the leader in time".to_owned())),
+                Err(_) => {
+                    return Err(ReadError::NoLeader("timed out waiting for a quorum to confirm the leader".to_owned()));
+                }
                 Ok(Ok(response)) => return Ok(response),
                 Ok(Err(Refusal::Overloaded)) => return Err(ReadError::Overloaded),
                 Ok(Err(_)) => {}
@@ -277,44 +285,44 @@ impl Keyspace {
         leader: Option<Uuid>,
         deadline: Instant,
     ) -> bool {
-        let _phase = trace::enter(Phase::Leaderless);
+        let _phase = trace::enter_phase(Phase::WaitingForLeader);
         tokio::select! {
             // The channel closes when Raft has stopped, for example after a disk failure. Retrying would then spin.
             changed = leadership.changed() => changed.is_ok(),
             () = self.sleep_retry_delay(leader, deadline) => true,
-            _ = self.stopped() => false,
+            _ = self.wait_for_shutdown() => false,
         }
     }
 
-    /// Sleeps for the retry delay. Without a leader it sleeps until the deadline, because only a leadership change can
-    /// help, and the caller waits for that too.
+    /// Sleeps for the retry delay. If no leader is known, sleeps until the deadline instead, because a retry is
+    /// pointless until the leadership changes. The caller watches for that change separately.
     async fn sleep_retry_delay(&self, leader: Option<Uuid>, deadline: Instant) {
         if leader.is_none() {
             return sleep_until(deadline).await;
         }
         let others = self.retrying.fetch_add(1, Ordering::Relaxed);
         let _done = RetryGuard(&self.retrying);
-        let pause = (RETRY * (1 + others / WAITERS_PER_STEP)).min(MAX_RETRY);
+        let pause = (RETRY_DELAY * (1 + others / WAITERS_PER_STEP)).min(MAX_RETRY_DELAY);
         sleep_until((Instant::now() + pause).min(deadline)).await;
     }
 }
 
-/// Raises the cluster version when this node is the leader and all nodes support the newest version, as far as
-/// `--hold-version` allows.
+/// Raises the cluster version once this node is the leader and all nodes support the newest version. `--hold-version`
+/// limits how far the version is raised.
 async fn raise_cluster_version_when_ready(view: Arc<ClusterView>, proposer: Proposer) {
-    let mut leadership = view.leadership();
+    let mut leadership = view.subscribe_leadership();
     while leadership.wait_for(|now| now.leader == Some(view.me())).await.is_ok() {
-        if view.version() >= ClusterVersion::NEWEST {
+        if view.cluster_version() >= ClusterVersion::NEWEST {
             return;
         }
         // An upgraded node announces its new version and `--hold-version` together. Read the versions first, so that
-        // `target_version` sees the flag of every node that counts as upgraded.
-        let all_know_newest = view.all_support(ClusterVersion::NEWEST);
-        let target = view.target_version();
-        if all_know_newest && view.version() < target {
+        // `target_cluster_version` sees the flag of every node that counts as upgraded.
+        let all_know_newest = view.all_nodes_support_version(ClusterVersion::NEWEST);
+        let target = view.target_cluster_version();
+        if all_know_newest && view.cluster_version() < target {
             let raise = ClusterOperation::RaiseVersion(target);
-            // Also record the current time. Otherwise the first write after an idle period would have no earlier
-            // timestamp, and could not be reverted by time.
+            // Also record the current time. Otherwise no timestamp would precede the first write after an idle period,
+            // and a revert to a point in time could not undo that write.
             let time = ClusterOperation::NoteTime(view.clock.now().as_secs());
             // The next iteration retries if this fails.
             let _: Result<_, _> =

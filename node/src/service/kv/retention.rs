@@ -18,22 +18,23 @@ use crate::storage::{DiskSpace, DiskState};
 
 const TICK: Duration = Duration::from_secs(1);
 /// The number of ticks between a compaction and the deletion of its history files. The delay lets watches catch up.
-const GRACE: usize = 2;
-/// Age-based compaction advances in steps of `history_keep / STEPS`, so that it needs few Raft log entries.
-const STEPS: u32 = 100;
+const DELETION_DELAY_TICKS: usize = 2;
+/// Age-based compaction advances in steps of `history_keep / COMPACTION_STEPS`, so that it needs few Raft log entries.
+const COMPACTION_STEPS: u32 = 100;
 
 /// The factor by which the history may exceed its size limit while retention is paused for a revert. A revert writes
-/// about as much as the changes that it undoes. The factor is bounded because any user with write access can start one.
-const PAUSED_SIZE: u64 = 4;
+/// about as much as the changes that it undoes. The factor is bounded because any user with write access can start a
+/// revert.
+const PAUSED_SIZE_FACTOR: u64 = 4;
 
-/// Samples of when this node reached each revision. They are lost on restart, which only delays compaction.
+/// Samples of when this node reached each revision. The samples are lost on restart, which only delays compaction.
 #[derive(Debug, Default)]
-struct Ages(VecDeque<(Instant, u64)>);
+struct RevisionSamples(VecDeque<(Instant, u64)>);
 
-impl Ages {
+impl RevisionSamples {
     /// Records the current revision, and returns a revision that was current at least `keep` ago.
-    fn compaction_floor(&mut self, now: Instant, revision: u64, keep: Duration) -> Option<u64> {
-        if self.0.back().is_none_or(|(at, last)| *last != revision && now - *at >= keep / STEPS) {
+    fn sample_and_find_expired_revision(&mut self, now: Instant, revision: u64, keep: Duration) -> Option<u64> {
+        if self.0.back().is_none_or(|(at, last)| *last != revision && now - *at >= keep / COMPACTION_STEPS) {
             self.0.push_back((now, revision));
         }
         let is_old = |(at, _): &(Instant, u64)| now - *at >= keep;
@@ -45,35 +46,40 @@ impl Ages {
 }
 
 /// Returns the effective size limit of the history, given the configured limit `wanted` and the current size `bytes`.
-/// The history may use at most half of the space available to it, which is its current size plus the spare disk space.
+/// The history may use at most half of the sum of its current size and the spare disk space.
 fn history_size_limit(wanted: u64, bytes: u64, disk: &DiskState) -> u64 {
     let half = bytes.saturating_add(disk.free_bytes).saturating_sub(disk.needed_bytes) / 2;
     wanted.min(half.max(settings::MIN_HISTORY))
 }
 
 /// Enforces the history's age and size limits once per tick, until the future is dropped.
-pub(super) async fn run(
+pub(super) async fn enforce_history_limits(
     view: Arc<ClusterView>,
     proposer: Proposer,
     state: Arc<State>,
     disk: watch::Receiver<DiskState>,
 ) {
-    let mut ages = Ages::default();
+    let mut ages = RevisionSamples::default();
     let mut earlier = VecDeque::new();
-    let progress = state.progress();
+    let progress = state.subscribe_progress();
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         let now = *progress.borrow();
         let disk = *disk.borrow();
-        let configuration = view.configuration().borrow().clone();
+        let configuration = view.subscribe_configuration().borrow().clone();
         let is_paused = settings::is_retention_paused(&configuration, now.log_time_ms);
-        let size = settings::history_size(&configuration).saturating_mul(if is_paused { PAUSED_SIZE } else { 1 });
-        state.limit_history(history_size_limit(size, state.history_bytes(), &disk));
-        let by_age = ages.compaction_floor(Instant::now(), now.revision, settings::history_keep(&configuration));
+        let size =
+            settings::history_size_limit(&configuration).saturating_mul(if is_paused { PAUSED_SIZE_FACTOR } else { 1 });
+        state.set_history_size_limit(history_size_limit(size, state.history_bytes(), &disk));
+        let by_age = ages.sample_and_find_expired_revision(
+            Instant::now(),
+            now.revision,
+            settings::history_retention_period(&configuration),
+        );
         let write: Option<Write> = match now.history {
-            _ if !view.leads() => None,
+            _ if !view.is_active_leader() => None,
             None => Some(ClusterOperation::BeginHistory.into()),
             Some(_) if is_paused => None,
             Some(history) => {
@@ -85,11 +91,11 @@ pub(super) async fn run(
             let _: Result<_, _> = proposer.propose_as_leader(vec![write], Instant::now() + TICK).await;
         }
         earlier.push_back(*progress.borrow());
-        let due = if earlier.len() > GRACE { earlier.pop_front() } else { None };
+        let due = if earlier.len() > DELETION_DELAY_TICKS { earlier.pop_front() } else { None };
         // Deleting history first flushes the state to a new table, which needs free space.
-        if let Some(due) = due.filter(|due| state.has_old_history(due) && disk.space != DiskSpace::Critical) {
+        if let Some(due) = due.filter(|due| state.has_history_to_delete(due) && disk.space != DiskSpace::Critical) {
             let state = state.clone();
-            if let Ok(Err(error)) = world::spawn_blocking(move || state.delete_history(&due)).await {
+            if let Ok(Err(error)) = world::spawn_blocking(move || state.delete_old_history(&due)).await {
                 log::warn!(error:%; "failed to delete old history: {error}");
             }
         }
@@ -104,15 +110,16 @@ mod tests {
     fn every_revision_of_the_last_hour_stays_readable() {
         let start = Instant::now();
         let hour = Duration::from_secs(3_600);
-        let mut ages = Ages::default();
+        let mut ages = RevisionSamples::default();
         for second in 0..10_000 {
             // One write a second, for 5,000 s.
-            let floor = ages.compaction_floor(start + Duration::from_secs(second), second.min(5_000), hour);
+            let floor =
+                ages.sample_and_find_expired_revision(start + Duration::from_secs(second), second.min(5_000), hour);
             let an_hour_ago = second.checked_sub(3_600).map(|then| then.min(5_000));
             assert!(floor <= an_hour_ago && floor.map(|floor| floor + 36) >= an_hour_ago, "{floor:?} at {second}");
             assert!(ages.0.len() <= 102);
         }
-        assert_eq!(ages.compaction_floor(start + 9 * hour, 5_000, hour), Some(5_000));
+        assert_eq!(ages.sample_and_find_expired_revision(start + 9 * hour, 5_000, hour), Some(5_000));
     }
 
     #[test]

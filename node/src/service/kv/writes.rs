@@ -11,17 +11,17 @@ use super::{Keyspace, STOPPING};
 use crate::model::auth::users::UserChange;
 use crate::model::{
     Author, ClusterOperation, ClusterVersion, Command, Envelope, Operation, Origin, Outcome, ReadError, Rejection,
-    RetryMark, Step, StepResult, Txn, TxnOutcome, TxnResult, Write, WriteError, Written,
+    RetryId, Step, StepResult, Txn, TxnOutcome, TxnResult, Write, WriteError, Written,
 };
 use crate::raft::Refusal;
-use crate::storage::disk_reads::in_time;
+use crate::storage::disk_reads::read_with_deadline;
 use crate::storage::state::Reader;
 use crate::trace::{self, Phase};
 
 impl Keyspace {
     /// Executes a put, delete or revoke, waiting up to `timeout` for a leader and its response.
     pub async fn write(&self, operation: Operation, origin: Origin, timeout: Duration) -> Result<Written, WriteError> {
-        match self.change(operation, origin, Instant::now() + timeout).await? {
+        match self.submit_write(operation, origin, Instant::now() + timeout).await? {
             Outcome::Put { revision, created } => Ok(Written { revision, existed: u64::from(!created) }),
             Outcome::Deleted { revision, existed } => Ok(Written { revision, existed: u64::from(existed) }),
             Outcome::PrefixDeleted { revision, deleted } => Ok(Written { revision, existed: deleted }),
@@ -30,55 +30,64 @@ impl Keyspace {
         }
     }
 
-    /// Runs a [checked](Txn::check) transaction, waiting like [`Self::write`]. Its reads are always linearizable.
-    pub async fn txn(&self, txn: Arc<Txn>, origin: Origin, timeout: Duration) -> Result<TxnResult, WriteError> {
+    /// Runs a [checked](Txn::check) transaction, waiting up to `timeout` for the result. Its reads are always
+    /// linearizable.
+    pub async fn run_txn(&self, txn: Arc<Txn>, origin: Origin, timeout: Duration) -> Result<TxnResult, WriteError> {
         let deadline = Instant::now() + timeout;
-        if txn.only_reads() {
-            self.linearize(deadline).await?;
-            return Ok(in_time(deadline, self.disk.scan(move |reader| reader.run(&txn))).await?);
+        if txn.is_read_only() {
+            self.ensure_linearizable(deadline).await?;
+            return Ok(
+                read_with_deadline(deadline, self.disk.scan(move |reader| reader.run_read_only_txn(&txn))).await?
+            );
         }
-        let _hold = self.hold_history(txn.oldest_read());
-        let outcome = self.apply_txn(txn.clone(), origin, deadline).await?;
-        if !txn.steps(&outcome.path).iter().any(|step| matches!(step, Step::Read(_))) {
+        let _hold = self.pin_history(txn.oldest_read_revision());
+        let outcome = self.propose_txn(txn.clone(), origin, deadline).await?;
+        if !txn.executed_steps(&outcome.path).iter().any(|step| matches!(step, Step::Read(_))) {
             let results = outcome.existed.into_iter().map(StepResult::Existed).collect();
             return Ok(TxnResult { revision: outcome.revision, path: outcome.path, results });
         }
-        self.read_results(outcome.revision, deadline, move |reader| reader.results(&txn, outcome.clone())).await
+        self.read_txn_results(outcome.revision, deadline, move |reader| reader.read_txn_results(&txn, outcome.clone()))
+            .await
     }
 
-    /// The first half of [`Self::txn`] for a transaction that writes: proposes it and waits until it is applied.
-    pub async fn apply_txn(&self, txn: Arc<Txn>, origin: Origin, deadline: Instant) -> Result<TxnOutcome, WriteError> {
-        match self.change(Operation::Txn(txn), origin, deadline).await? {
+    /// Proposes a transaction that writes, and waits until it is applied. This is the first half of [`Self::run_txn`].
+    pub async fn propose_txn(
+        &self,
+        txn: Arc<Txn>,
+        origin: Origin,
+        deadline: Instant,
+    ) -> Result<TxnOutcome, WriteError> {
+        match self.submit_write(Operation::Txn(txn), origin, deadline).await? {
             Outcome::Txn { revision, path, existed } => Ok(TxnOutcome { revision, path, existed }),
             _ => Err(WriteError::IdempotencyMismatch),
         }
     }
 
-    /// The second half of [`Self::txn`]: reads the results of the transaction that was applied at `revision`.
-    pub async fn read_results<T: Send + 'static>(
+    /// Reads the results of the transaction that was applied at `revision`. This is the second half of
+    /// [`Self::run_txn`].
+    pub async fn read_txn_results<T: Send + 'static>(
         &self,
         revision: u64,
         deadline: Instant,
         read: impl Fn(&Reader) -> Result<T, ReadError> + Send + Sync + 'static,
     ) -> Result<T, WriteError> {
-        let results = in_time(deadline, self.disk.scan(read)).await;
+        let results = read_with_deadline(deadline, self.disk.scan(read)).await;
         results.map_err(|error| WriteError::NoResults(revision, error))
     }
 
-    /// Drops the history before a revision, waiting like [`Self::write`].
+    /// Drops the history before a revision, waiting up to `timeout` for the result.
     pub async fn compact(&self, revision: u64, author: &Author, timeout: Duration) -> Result<(), WriteError> {
-        self.change(Operation::Compact(revision), author.into(), Instant::now() + timeout).await.map(drop)
+        self.submit_write(Operation::Compact(revision), author.into(), Instant::now() + timeout).await.map(drop)
     }
 
-    /// Pauses age-based compaction for `time`, and lets the history grow to four times its size limit meanwhile. Waits
-    /// like [`Self::write`].
+    /// Pauses age-based compaction for `time`, and lets the history grow to four times its size limit meanwhile.
     pub async fn pause_retention(&self, time: Duration, timeout: Duration) -> Result<(), WriteError> {
         let pause = ClusterOperation::PauseRetention(time.as_millis() as u64);
         self.submit_cluster_operation(pause, &Author::Node, Instant::now() + timeout).await
     }
 
-    /// Sets a value of the replicated configuration, waiting like [`Self::write`].
-    pub async fn configure(
+    /// Sets a value of the replicated configuration, waiting up to `timeout` for the result.
+    pub async fn set_cluster_setting(
         &self,
         name: &str,
         value: &str,
@@ -89,7 +98,7 @@ impl Keyspace {
         self.submit_cluster_operation(configure, author, Instant::now() + timeout).await
     }
 
-    /// Raises the cluster version to the newest one, which all nodes must support. Waits like [`Self::write`].
+    /// Raises the cluster version to the newest version, which all nodes must support.
     pub(crate) async fn finalize_upgrade(&self, author: &Author, timeout: Duration) -> Result<(), WriteError> {
         self.submit_cluster_operation(
             ClusterOperation::RaiseVersion(ClusterVersion::NEWEST),
@@ -99,7 +108,7 @@ impl Keyspace {
         .await
     }
 
-    /// Applies changes to users and roles atomically, waiting like [`Self::write`].
+    /// Applies changes to users and roles atomically, waiting up to `timeout` for the result.
     pub async fn change_users(
         &self,
         changes: Vec<UserChange>,
@@ -110,15 +119,16 @@ impl Keyspace {
         self.submit_cluster_operation(ClusterOperation::ChangeUsers(changes), author, deadline).await
     }
 
-    /// Raises the revision to at least `revision`, which drops the history. Waits like [`Self::write`].
-    pub async fn skip_to(&self, revision: u64, author: &Author, timeout: Duration) -> Result<u64, WriteError> {
+    /// Raises the revision to at least `revision`, which drops the history. Returns the resulting revision.
+    pub async fn skip_to_revision(&self, revision: u64, author: &Author, timeout: Duration) -> Result<u64, WriteError> {
         let deadline = Instant::now() + timeout;
         self.submit_cluster_operation(ClusterOperation::SkipTo(revision), author, deadline).await?;
         Ok(revision.max(self.revision()))
     }
 
-    /// Changes the ring's layout, waiting like [`Self::write`]. Has no effect if a concurrent change is applied first.
-    pub(crate) async fn change_layout(
+    /// Changes the ring's layout, waiting up to `timeout` for the result. Has no effect if a concurrent change is
+    /// applied first.
+    pub(crate) async fn change_ring_layout(
         &self,
         change: LayoutChange,
         author: &Author,
@@ -141,15 +151,16 @@ impl Keyspace {
     }
 
     /// Submits a client's write and waits until it is applied. Converts rejections and failed conditions into errors.
-    pub(crate) async fn change(
+    pub(crate) async fn submit_write(
         &self,
         operation: Operation,
         origin: Origin,
         deadline: Instant,
     ) -> Result<Outcome, WriteError> {
-        // The leader would apply the write, but this node could not acknowledge it.
-        if self.view.cannot_apply() {
-            return Err(WriteError::DiskFull(self.view.why_disk_full()));
+        // Refuse the write if this node's disk is too full to apply the log. The leader would commit the write, but
+        // this node could not apply it and so could not acknowledge it.
+        if self.view.is_too_full_to_apply() {
+            return Err(WriteError::DiskFull(self.view.disk_full_message()));
         }
         match self.propose_with_retries(Command::Kv(operation), origin, deadline).await? {
             Outcome::ConditionFailed { current } => Err(WriteError::ConditionFailed { current }),
@@ -170,31 +181,32 @@ impl Keyspace {
         mut origin: Origin,
         deadline: Instant,
     ) -> Result<Outcome, WriteError> {
-        let _phase = trace::enter(Phase::Commit);
-        let mut leadership = self.view.leadership();
+        let _phase = trace::enter_phase(Phase::Commit);
+        let mut leadership = self.view.subscribe_leadership();
         // Set once an attempt may have been applied. From then on, a failure must be reported as an unknown outcome.
         let mut uncertain = false;
-        // The ticket reserves a sequence number in this node's session. Keep it until the write ends, because replicas
-        // may reject the number once the ticket is dropped.
+        // The ticket reserves a sequence number in this node's session. Keep the ticket until the write ends, because
+        // replicas may reject the number once the ticket is dropped.
         let ticket = origin.mark.is_none().then(|| self.session.begin());
         if let Some(ticket) = &ticket {
-            origin.mark = Some(RetryMark::NodeSession(ticket.id()));
+            origin.mark = Some(RetryId::NodeSession(ticket.id()));
         }
         loop {
-            // Check the deadline before proposing: after that, a timeout would leave the outcome unknown.
+            // Check the deadline before proposing, because a timeout after the proposal would leave the outcome
+            // unknown.
             if Instant::now() >= deadline {
                 if uncertain {
                     return Err(WriteError::Unknown);
                 }
-                return Err(WriteError::NoLeader(self.view.why_leader_unavailable()));
+                return Err(WriteError::NoLeader(self.view.leader_unavailable_reason()));
             }
 
             // Propose the write to the current leader.
             let leader = leadership.borrow_and_update().leader;
             let write = Write { command: command.clone(), envelope: Envelope::Authored(origin.clone()) };
             let refusal = match self.proposer.propose(vec![write], deadline).await {
-                // These rejections are not recorded for deduplication, so they do not prove that an earlier attempt was
-                // not applied.
+                // An earlier attempt may have been applied despite these rejections, because they bypass deduplication.
+                // Report an unknown outcome.
                 Ok(outcomes)
                     if uncertain
                         && matches!(
@@ -208,7 +220,8 @@ impl Keyspace {
                 Err(refusal) => refusal,
             };
 
-            // Fail fast on backpressure, unless an earlier attempt is in doubt. Retry after all other refusals.
+            // Fail fast on backpressure, unless an earlier attempt may have been applied. Retry after all other
+            // refusals.
             match refusal {
                 // Without a leader, a full queue only means that writes are waiting for an election, so retry in that
                 // case.
@@ -216,7 +229,7 @@ impl Keyspace {
                     return Err(WriteError::Overloaded);
                 }
                 Refusal::DiskFull if !uncertain => {
-                    return Err(WriteError::DiskFull(self.view.why_disk_full()));
+                    return Err(WriteError::DiskFull(self.view.disk_full_message()));
                 }
                 Refusal::Unknown => uncertain = true,
                 Refusal::NotLeader(_) | Refusal::NoMajority | Refusal::Overloaded | Refusal::DiskFull => {}

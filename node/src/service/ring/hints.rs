@@ -1,5 +1,5 @@
 //! Hinted handoff: remembers the keys for which another owner missed a write, for example because it was down. This
-//! node sends their records once the owner is back.
+//! node sends the records of those keys once the owner is back.
 //!
 //! Anti-entropy (`repairer`) finds the same keys, but later, and only by reading whole ranges. Hints are therefore just
 //! an optimization, and are kept in bounded memory. A hint holds no value, so it cannot resurrect old data.
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 /// The maximum number of hints per owner. Anti-entropy repairs any further keys.
 const MAX_KEYS: usize = 100_000;
 /// The number of records sent concurrently. A peer's queue holds only about 1,000 requests, including client requests.
-const AT_ONCE: usize = 128;
+const BATCH_SIZE: usize = 128;
 
 /// The keys with missed writes, by owner.
 #[derive(Debug, Default)]
@@ -34,15 +34,15 @@ impl Hints {
         self.0.lock().values().map(|keys| keys.len() as u64).sum()
     }
 
-    /// Removes and returns as many keys as can be sent to the owner at once.
+    /// Removes and returns up to [`BATCH_SIZE`] of the keys for which `owner` missed a write.
     pub(super) fn take_batch(&self, owner: NodeNumber) -> Vec<Bytes> {
         let mut hints = self.0.lock();
         let Some(keys) = hints.get_mut(&owner) else { return Vec::new() };
-        std::iter::from_fn(|| keys.pop_first()).take(AT_ONCE).map(Bytes::from).collect()
+        std::iter::from_fn(|| keys.pop_first()).take(BATCH_SIZE).map(Bytes::from).collect()
     }
 
     /// Drops the hints for members that have left. Returns the owners for which hints remain.
-    pub(super) fn prune(&self, layout: &Layout) -> Vec<NodeNumber> {
+    pub(super) fn prune_and_list_owners(&self, layout: &Layout) -> Vec<NodeNumber> {
         let mut hints = self.0.lock();
         let is_member = |owner: &NodeNumber| layout.members.get(owner).is_some_and(|member| member.left.is_none());
         hints.retain(|owner, keys| !keys.is_empty() && is_member(owner));

@@ -8,10 +8,10 @@
 //!
 //! | component | role | state |
 //! |---|---|---|
-//! | `requests::coordinator` | reads and writes keys for clients | the requests that are `running` |
-//! | `background::repairer` | sends other owners the records that they have missed | `hints`, the last complete comparison |
+//! | `requests::coordinator` | reads and writes keys for clients | the requests in progress (`running`) |
+//! | `background::repairer` | sends other owners the records that they missed | `hints`, the last complete round |
 //! | `background::mover` | copies and hands off slots when the layout changes | the progress of the moves |
-//! | `background::planner` | proposes layouts, which the log keyspace commits | the members that are silent |
+//! | `background::planner` | proposes layouts, which the log keyspace commits | the unresponsive members |
 //!
 //! They all use `shared`: the peers, the `layouts`, this node's `replica` of the records, and the `throttle`.
 //!
@@ -29,17 +29,17 @@ mod wire;
 
 use std::time::Duration;
 
-pub(crate) use requests::list::Keys;
+pub(crate) use requests::list::KeyPage;
 pub(crate) use requests::scan::RingScan;
 pub(crate) use service::{Ring, RunningRing};
 #[cfg(simulated)]
 pub use simulated::BrokenRule;
 #[cfg(simulated)]
 pub use simulated::SimulatedRing;
-pub(crate) use wire::{Found, RING_STREAM, RingChange, RingError, RingRequest};
+pub(crate) use wire::{KeyState, RING_STREAM, RingChange, RingError, RingRequest};
 
 /// The replication factor: the number of owners per key, unless the cluster has fewer nodes.
-pub(crate) const COPIES: usize = 3;
+pub(crate) const REPLICATION_FACTOR: usize = 3;
 
 /// The timeout for one call to another node. Calls to different owners run concurrently.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use muster_api::ring::Repair;
-use muster_common::metrics::Page;
-use muster_ring_core::record::{milliseconds, timestamp};
+use muster_common::metrics::MetricsPage;
+use muster_ring_core::record::{timestamp_from_millis, timestamp_to_millis};
 use muster_ring_core::{Layout, NodeNumber, Record};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -19,21 +19,21 @@ use super::background::planner::Planner;
 use super::background::repairer::Repairer;
 use super::metrics::RingMetrics;
 use super::requests::coordinator::Coordinator;
-use super::requests::list::{self, Keys};
+use super::requests::list::{self, KeyPage};
 use super::requests::scan::{self, RingScan};
 use super::shared::RingShared;
-use super::shared::layouts::Layouts;
+use super::shared::layouts::LayoutTracker;
 use super::shared::replica::Replica;
 use super::shared::throttle::Throttle;
-use super::wire::{Found, RING_STREAM, RingCall, RingError, RingRequest, RingResponse};
-use crate::members::context::Context;
+use super::wire::{KeyState, RING_STREAM, RingCall, RingError, RingRequest, RingResponse};
+use crate::members::context::NodeContext;
 use crate::members::member_list::MemberList;
 use crate::peers::rpc::RpcClient;
 use crate::peers::{PeerStream, rpc};
 use crate::raft::Replication;
 use crate::service::kv::Keyspace;
 use crate::storage::Storage;
-use crate::storage::ring::Failure;
+use crate::storage::ring::RingStoreFailure;
 use crate::trace::{self, Phase};
 
 /// The timeout for fetching another node's repair status, which it serves from memory.
@@ -68,14 +68,14 @@ impl Ring {
         replication: &Replication,
         keyspace: Arc<Keyspace>,
         storage: Arc<Storage>,
-        context: &Context,
+        context: &NodeContext,
         members: watch::Receiver<Arc<MemberList>>,
     ) -> RunningRing {
         let flags = &context.flags;
         let view = replication.view.clone();
         let me = view.me();
         let (used, current) = watch::channel(Arc::default());
-        let layouts = Arc::new(Layouts::new(current));
+        let layouts = Arc::new(LayoutTracker::new(current));
         let shared = Arc::new(RingShared {
             me,
             view,
@@ -98,33 +98,33 @@ impl Ring {
         ));
         let coordinator = Coordinator::new(shared.clone(), planner.clone(), repairer.hints(), metrics.clone());
         let tasks = [
-            tokio::spawn(layouts.follow(storage, used)),
+            tokio::spawn(layouts.publish_committed_layouts(storage, used)),
             tokio::spawn(mover.clone().run()),
             tokio::spawn(planner.clone().run()),
             tokio::spawn(repairer.clone().run()),
-            tokio::spawn(repairer.clone().deliver_hints()),
+            tokio::spawn(repairer.clone().run_hinted_handoff()),
         ];
         let ring = Arc::new(Self { shared, coordinator, repairer, mover, planner, metrics });
         RunningRing { ring, _tasks: tasks.map(AbortOnDropHandle::new) }
     }
 
-    /// Reads or writes a key, see [`Coordinator::request`].
-    pub(crate) async fn request(&self, request: RingRequest) -> Result<Found, RingError> {
-        let _phase = trace::enter(Phase::Owners);
+    /// Reads or writes a key, see [`Coordinator::execute_request`].
+    pub(crate) async fn execute_request(&self, request: RingRequest) -> Result<KeyState, RingError> {
+        let _phase = trace::enter_phase(Phase::RingOwners);
         self.wait_for_clock_check(request.timeout).await;
-        self.coordinator.request(request).await
+        self.coordinator.execute_request(request).await
     }
 
     /// Returns the cluster's time, as a timestamp.
-    pub(crate) fn now(&self) -> u64 {
-        self.shared.now()
+    pub(crate) fn now_timestamp(&self) -> u64 {
+        self.shared.now_timestamp()
     }
 
     /// Returns the expiry timestamp for a value that is written now with a TTL of `ttl_ms`.
     ///
     /// # Errors
     /// Fails if this machine's clock is far from the majority's clock. Another node may accept the write.
-    pub(crate) async fn expiry(&self, ttl_ms: u64, timeout: Duration) -> Result<u64, RingError> {
+    pub(crate) async fn compute_expiry_timestamp(&self, ttl_ms: u64, timeout: Duration) -> Result<u64, RingError> {
         self.wait_for_clock_check(timeout).await;
         if let Some(skew) = self.shared.view.clock.skew() {
             let name = self.shared.view.name(self.shared.me);
@@ -133,37 +133,44 @@ impl Ring {
                  and correct that clock"
             )));
         }
-        if self.shared.view.clock.is_disputed() {
+        if self.shared.view.clock.clocks_disagree() {
             let why = "the clocks of the voters disagree, so this node refuses writes with a TTL; see `muster doctor`";
             return Err(RingError::NotReady(why.to_owned()));
         }
-        Ok(self.now().saturating_add(timestamp(ttl_ms)))
+        Ok(self.now_timestamp().saturating_add(timestamp_from_millis(ttl_ms)))
     }
 
-    /// Right after a start, waits for up to a quarter of a request's timeout until this node has checked its clock.
+    /// Waits until this node has compared its clock with the other nodes' clocks, for at most a quarter of `timeout`.
+    /// This only waits right after startup.
     async fn wait_for_clock_check(&self, timeout: Duration) {
         if self.shared.is_clock_unchecked() {
             Box::pin(self.shared.view.clock.wait_for_first_measurement(timeout / 4)).await;
         }
     }
 
-    /// Lists keys, see [`list::list`].
-    pub(crate) async fn list(&self, prefix: Bytes, after: Option<Bytes>, limit: usize) -> Result<Keys, RingError> {
-        let _phase = trace::enter(Phase::Owners);
+    /// Lists keys, see [`list::list_keys`].
+    pub(crate) async fn list_keys(
+        &self,
+        prefix: Bytes,
+        after: Option<Bytes>,
+        limit: usize,
+    ) -> Result<KeyPage, RingError> {
+        let _phase = trace::enter_phase(Phase::RingOwners);
         self.planner.fetch_layout_if_unknown().await?;
-        Ok(list::list(&self.shared, &self.coordinator, prefix, after, limit).await)
+        Ok(list::list_keys(&self.shared, &self.coordinator, prefix, after, limit).await)
     }
 
     /// Starts a scan of all records. Unless `allow_stale` is set, fails immediately if a slot is known to lack a
     /// quorum.
-    pub(crate) async fn scan(&self, allow_stale: bool) -> Result<RingScan, RingError> {
-        // Checking whether the ring exists needs a leader, so a stale scan skips the check while there is none.
+    pub(crate) async fn start_scan(&self, allow_stale: bool) -> Result<RingScan, RingError> {
+        // Checking whether the ring exists needs a leader, so a stale scan skips the check if the cluster has no
+        // leader.
         if !allow_stale || self.shared.view.leader().is_some() {
             self.planner.fetch_layout_if_unknown().await?;
         }
         let layout = self.layout();
-        let is_alive = |node| self.live_id(&layout, node).is_some();
-        match layout.slots.iter().filter(|slot| slot.spare(is_alive).is_none()).count() {
+        let is_alive = |node| self.node_id_if_alive(&layout, node).is_some();
+        match layout.slots.iter().filter(|slot| slot.tolerated_failures(is_alive).is_none()).count() {
             lost @ 1.. if !allow_stale => {
                 Err(RingError::TooFew(format!("{lost} of {} slots have too few live owners", layout.slots.len())))
             }
@@ -171,37 +178,43 @@ impl Ring {
         }
     }
 
-    /// Serves a connection of a peer, until it ends.
-    pub(crate) async fn serve(&self, from: Uuid, stream: PeerStream) -> std::io::Result<()> {
+    /// Handles a peer's calls until the connection closes.
+    pub(crate) async fn serve_connection(&self, from: Uuid, stream: PeerStream) -> std::io::Result<()> {
         self.shared.calls.ping_open_connections(from);
-        rpc::serve(stream.into_split(), |call| self.handle_call(call)).await
+        rpc::serve_requests(stream.into_split(), |call| self.handle_call(call)).await
     }
 
-    /// Handles a call from any node, including this one.
+    /// Handles a call from another node or from this node itself.
     async fn handle_call(&self, call: RingCall) -> RingResponse {
         let response = match call {
             RingCall::Ping => Ok(RingResponse::Pong),
             RingCall::Read { epoch, key, attempt, votes, digest } => {
-                self.shared.replica.read_copy(epoch, &key, attempt, votes, digest).await
+                self.shared.replica.handle_read_request(epoch, &key, attempt, votes, digest).await
             }
-            RingCall::RepairStatus => Ok(self.repairer.status()),
+            RingCall::RepairStatus => Ok(self.repairer.repair_status()),
             RingCall::Store { horizon, epoch, key, record, offered } => {
-                self.shared.replica.store_copy(horizon, epoch, &key, &record, offered).await
+                self.shared.replica.handle_store_request(horizon, epoch, &key, &record, offered).await
             }
-            RingCall::Page { epoch, slot, after, digest } => self.mover.handle_page(epoch, slot, after, digest).await,
-            RingCall::Scan { epoch, hashes, after } => scan::handle_scan(&self.shared, epoch, hashes, after).await,
-            RingCall::Compare { version, node, digest } => self.repairer.handle_compare(version, node, digest).await,
-            RingCall::Versions { range, digest } => self.repairer.handle_versions(range, digest).await,
-            RingCall::Keys(query) => list::handle_keys(&self.shared, query).await,
-            RingCall::Report { settled } => self.planner.report(settled).await.map(RingResponse::Report),
-            // A wrong clock could push all later timestamps of this node into the future, so leave the write to the
-            // next owner.
+            RingCall::Page { epoch, slot, after, digest } => {
+                self.mover.handle_page_request(epoch, slot, after, digest).await
+            }
+            RingCall::Scan { epoch, hashes, after } => {
+                scan::handle_scan_request(&self.shared, epoch, hashes, after).await
+            }
+            RingCall::Compare { version, node, digest } => {
+                self.repairer.handle_compare_request(version, node, digest).await
+            }
+            RingCall::Versions { range, digest } => self.repairer.handle_versions_request(range, digest).await,
+            RingCall::Keys(query) => list::handle_keys_request(&self.shared, query).await,
+            RingCall::Report { settled } => self.planner.build_progress_report(settled).await.map(RingResponse::Report),
+            // A wrong clock could push all later timestamps of this node into the future, so refuse the write until the
+            // clock is checked. The sender then tries the next owner.
             RingCall::Forward(request, _) if request.change.is_some() && self.shared.is_clock_unchecked() => {
                 let name = self.shared.view.name(self.shared.me);
                 Ok(RingResponse::Done(Err(RingError::NotReady(format!("node {name} has not yet checked its clock")))))
             }
             RingCall::Forward(request, this_try) => {
-                Ok(RingResponse::Done(Box::pin(self.coordinator.coordinate(request, this_try)).await))
+                Ok(RingResponse::Done(Box::pin(self.coordinator.execute_as_owner(request, this_try)).await))
             }
         };
         response.unwrap_or_else(|error| RingResponse::Failed(error.to_string()))
@@ -218,8 +231,8 @@ impl Ring {
     }
 
     /// Waits until this node can no longer store records.
-    pub(crate) async fn failed(&self) -> &Failure {
-        self.shared.replica.failed().await
+    pub(crate) async fn wait_for_storage_failure(&self) -> &RingStoreFailure {
+        self.shared.replica.wait_for_storage_failure().await
     }
 
     /// Returns the layout as this node knows it.
@@ -227,41 +240,46 @@ impl Ring {
         self.shared.layout()
     }
 
-    /// Returns whether gossip sees a node alive.
-    pub(crate) fn is_alive(&self, id: Uuid) -> bool {
-        self.shared.is_alive(id)
+    /// Returns whether gossip considers the node alive.
+    pub(crate) fn is_node_alive(&self, id: Uuid) -> bool {
+        self.shared.is_node_alive(id)
     }
 
-    /// Returns the id of a member, if gossip sees it alive.
-    pub(crate) fn live_id(&self, layout: &Layout, node: NodeNumber) -> Option<Uuid> {
-        self.shared.live_id(layout, node)
+    /// Returns the id of a member, if gossip considers the member alive.
+    pub(crate) fn node_id_if_alive(&self, layout: &Layout, node: NodeNumber) -> Option<Uuid> {
+        self.shared.node_id_if_alive(layout, node)
     }
 
     /// Fetches a key's record from every node that should hold it. The record is `None` if the node does not respond.
-    pub(crate) async fn copies(&self, layout: &Layout, key: &[u8]) -> Vec<(NodeNumber, Option<Record>)> {
-        let Some(slot) = layout.slot(layout.hash(key)) else { return Vec::new() };
+    pub(crate) async fn fetch_record_from_owners(
+        &self,
+        layout: &Layout,
+        key: &[u8],
+    ) -> Vec<(NodeNumber, Option<Record>)> {
+        let Some(slot) = layout.slot_for_hash(layout.hash_key(key)) else { return Vec::new() };
         let ask = async |node: NodeNumber| {
-            let id = self.live_id(layout, node)?;
+            let id = self.node_id_if_alive(layout, node)?;
             let key = Bytes::copy_from_slice(key);
             let call = RingCall::Read { epoch: slot.epoch, key, attempt: None, votes: false, digest: None };
             let RingResponse::Copy(mut copy, _) = self.call_node(id, call, CALL_TIMEOUT).await? else { return None };
-            copy.forget_deletes(layout.horizon);
+            copy.remove_old_tombstones(layout.horizon);
             Some(copy)
         };
-        join_all(slot.holders().into_iter().map(async |node| (node, ask(node).await))).await
+        join_all(slot.data_holders().into_iter().map(async |node| (node, ask(node).await))).await
     }
 
     /// Returns how long the layout has been unchanged on this node.
-    pub(crate) fn unchanged_for(&self) -> Duration {
-        self.shared.layouts.unchanged_for()
+    pub(crate) fn time_since_layout_change(&self) -> Duration {
+        self.shared.layouts.time_since_last_change()
     }
 
     /// Returns the age of the oldest tombstone on this node.
-    pub(crate) async fn oldest_delete(&self) -> Result<Option<Duration>, RingError> {
+    pub(crate) async fn oldest_tombstone_age(&self) -> Result<Option<Duration>, RingError> {
         let Some(store) = self.shared.replica.store_if_open() else { return Ok(None) };
-        let oldest = store.oldest_tombstone().await.map_err(|error| RingError::NotReady(error.to_string()))?;
+        let oldest =
+            store.oldest_tombstone_timestamp().await.map_err(|error| RingError::NotReady(error.to_string()))?;
         Ok(oldest.map(|timestamp| {
-            self.shared.view.clock.now().saturating_sub(Duration::from_millis(milliseconds(timestamp)))
+            self.shared.view.clock.now().saturating_sub(Duration::from_millis(timestamp_to_millis(timestamp)))
         }))
     }
 
@@ -273,7 +291,7 @@ impl Ring {
     }
 
     /// Adds the counters to `/metrics`.
-    pub(crate) fn collect(&self, into: &mut Page) {
-        self.metrics.collect(self.shared.replica.records(), into);
+    pub(crate) fn collect_metrics(&self, into: &mut MetricsPage) {
+        self.metrics.collect_metrics(self.shared.replica.record_count(), into);
     }
 }

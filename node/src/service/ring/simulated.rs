@@ -7,12 +7,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_cluster::world;
 use muster_ring_core::quorum::Consistency;
-use muster_ring_core::{HashRange, Layout, Record, Seen, VersionVector};
+use muster_ring_core::{CausalContext, HashRange, Layout, Record, VersionVector};
 use tokio::sync::watch;
 
 use super::service::Ring;
 use super::wire::{RingChange, RingError, RingRequest};
-use crate::storage::ring::{Versions, range_digest};
+use crate::storage::ring::{KeyDigests, xor_key_digests};
 
 thread_local! {
     static BROKEN: Cell<Option<BrokenRule>> = const { Cell::new(None) };
@@ -21,7 +21,7 @@ thread_local! {
 /// A defect that a test must notice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BrokenRule {
-    /// A read does not write the record that it returns back to the owners that lack it.
+    /// A read skips read repair: it does not write its result back to the owners that lack the record.
     NoWriteBack,
     /// A new owner copies a slot from one owner instead of a majority.
     FillsFromOne,
@@ -33,20 +33,20 @@ pub enum BrokenRule {
 
 impl BrokenRule {
     /// Runs a scenario in which every node on this thread has the defect.
-    pub fn during<T>(self, scene: impl FnOnce() -> T) -> T {
+    pub fn run_with_defect<T>(self, scene: impl FnOnce() -> T) -> T {
         BROKEN.set(Some(self));
         let result = scene();
         BROKEN.set(None);
         result
     }
 
-    pub(super) fn applies(self) -> bool {
+    pub(super) fn is_active(self) -> bool {
         BROKEN.get() == Some(self)
     }
 
     /// Returns `wrong` if the nodes have this defect, and `right` otherwise.
-    pub(super) fn replace<T>(self, right: T, wrong: T) -> T {
-        if self.applies() { wrong } else { right }
+    pub(super) fn select_value<T>(self, right: T, wrong: T) -> T {
+        if self.is_active() { wrong } else { right }
     }
 }
 
@@ -69,30 +69,30 @@ impl SimulatedRing {
         let change = write.map(|(seen, value)| RingChange {
             id: world::random(),
             sent_before: None,
-            seen: seen.map_or(Seen::All, Seen::Through),
+            seen: seen.map_or(CausalContext::All, CausalContext::Through),
             value,
             metadata: Default::default(),
         });
         let key = Bytes::copy_from_slice(key.as_bytes());
-        let found = self.0.request(RingRequest { key, change, consistency, timeout }).await;
+        let found = self.0.execute_request(RingRequest { key, change, consistency, timeout }).await;
         found.map(|found| found.record).map_err(|error| {
-            // A write to a disk that fails may have reached it.
+            // After a disk error, the write may still have been stored.
             let may_apply = matches!(error, RingError::Unknown(_) | RingError::Storage(_));
             (error.to_string(), may_apply)
         })
     }
 
-    /// All records on this node's disk.
+    /// Returns all records on this node's disk.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails on a disk error.
     pub async fn records(&self) -> Result<Vec<(String, Record)>, String> {
         if !self.0.shared.replica.has_store() {
             return Ok(Vec::new());
         }
-        let store = self.0.shared.replica.store().await.map_err(|error| error.to_string())?;
+        let store = self.0.shared.replica.get_or_open_store().await.map_err(|error| error.to_string())?;
         store.wait_for_merges().await.map_err(|error| error.to_string())?;
-        let (records, _) = store.page((0, None), None, usize::MAX).await.map_err(|error| error.to_string())?;
+        let (records, _) = store.read_page((0, None), None, usize::MAX).await.map_err(|error| error.to_string())?;
         let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
         Ok(records.into_iter().map(|(key, record)| (text(key.key()), record)).collect())
     }
@@ -100,19 +100,20 @@ impl SimulatedRing {
     /// Removes the record of a key from this node's disk, without a tombstone.
     ///
     /// # Errors
-    /// When the disk fails.
-    pub async fn lose(&self, key: &str) -> Result<(), String> {
-        let store = self.0.shared.replica.store().await.map_err(|error| error.to_string())?;
-        let key = self.0.shared.layouts.ring_key(key.as_bytes());
+    /// Fails on a disk error.
+    pub async fn erase_local_record(&self, key: &str) -> Result<(), String> {
+        let store = self.0.shared.replica.get_or_open_store().await.map_err(|error| error.to_string())?;
+        let key = self.0.shared.layouts.to_ring_key(key.as_bytes());
         let layout = self.layout();
-        let range = HashRange::of(layout.hash(key.key()), layout.range(0).count);
-        store.digest(range).await.map_err(|error| error.to_string())?;
-        let lose =
-            |mut all: Versions| store.remove(range, range_digest(&all), all.remove_entry(&key).into_iter().collect());
-        store.versions(range).await.and_then(lose).map_err(|error| error.to_string())
+        let range = HashRange::containing(layout.hash_key(key.key()), layout.anti_entropy_range(0).count);
+        store.range_digest(range).await.map_err(|error| error.to_string())?;
+        let lose = |mut all: KeyDigests| {
+            store.remove_handed_off(range, xor_key_digests(&all), all.remove_entry(&key).into_iter().collect())
+        };
+        store.read_key_digests(range).await.and_then(lose).map_err(|error| error.to_string())
     }
 
-    /// Follows the layout that this node uses.
+    /// Subscribes to changes of the layout that this node uses.
     pub fn layouts(&self) -> watch::Receiver<Arc<Layout>> {
         self.0.shared.layouts.subscribe()
     }

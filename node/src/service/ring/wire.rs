@@ -5,11 +5,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use muster_ring_core::plan::Report;
 use muster_ring_core::quorum::Consistency;
-use muster_ring_core::{Attempt, Metadata, NodeNumber, Recall, Record, Seen};
+use muster_ring_core::{Attempt, CausalContext, DedupStatus, Metadata, NodeNumber, Record};
 use serde::{Deserialize, Serialize};
 
 use crate::peers::rpc::{Request, RpcClient};
-use crate::storage::ring::Hashes;
+use crate::storage::ring::HashBounds;
 
 /// The stream type of ring connections.
 pub(crate) const RING_STREAM: u8 = 19;
@@ -32,10 +32,12 @@ pub(crate) enum RingCall {
         /// The digest of the caller's copy. An owner with the same digest responds with [`RingResponse::Same`].
         digest: Option<u64>,
     },
-    /// Asks an owner to merge this copy into its own. `horizon` is the sender's horizon at the time it read the record.
+    /// Asks an owner to merge this copy into its own. `horizon` is the sender's tombstone horizon at the time it read
+    /// the record.
     ///
-    /// `offered` is set if the copy contains a new write. The owner then stores it only if it supersedes all of the
-    /// owner's versions, and the owner has not seen the write before. Otherwise it responds as for [`Self::Read`].
+    /// `offered` is set if the copy contains a new write. The owner then stores the copy only if the copy supersedes
+    /// all of the owner's versions and the write is not a duplicate. Otherwise the owner responds as for
+    /// [`Self::Read`].
     Store { horizon: u64, epoch: u64, key: Bytes, record: Record, offered: Option<Attempt> },
     /// Asks an owner for a slot's records after a key. The owner sends none if its digest of the slot equals `digest`.
     Page { epoch: u64, slot: usize, after: Option<Bytes>, digest: u64 },
@@ -45,15 +47,15 @@ pub(crate) enum RingCall {
     Versions { range: usize, digest: u64 },
     /// Asks an owner for the next keys with a value.
     Keys(KeysQuery),
-    /// Asks for a node's progress with its moves and, if `settled` is set, with anti-entropy.
+    /// Asks for a node's progress report on slot moves. If `settled` is set, the report also covers anti-entropy.
     Report { settled: bool },
     /// Forwards a client's request to an owner.
-    Forward(RingRequest, Try),
+    Forward(RingRequest, AttemptInfo),
     /// Asks for the status of the node's repair, which `muster ring` shows.
     RepairStatus,
-    /// Asks an owner for the records with these hashes, after a key. Unlike the number of a slot, hashes keep their
-    /// meaning when the slots are split.
-    Scan { epoch: u64, hashes: Hashes, after: Option<Bytes> },
+    /// Asks an owner for the records with these hashes, after a key. The request uses hashes because slot numbers
+    /// change when the slots are split.
+    Scan { epoch: u64, hashes: HashBounds, after: Option<Bytes> },
 }
 
 /// The part of a key listing that one owner serves.
@@ -83,16 +85,16 @@ pub(crate) struct RingRequest {
     pub(crate) timeout: Duration,
 }
 
-/// Accompanies each attempt to execute a client's request on an owner.
+/// The attempt number and layout version that are sent with each attempt to execute a client's request on an owner.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct Try {
+pub(crate) struct AttemptInfo {
     /// The [`Attempt::number`].
     pub(super) attempt: u32,
     /// The newest layout version known to the node that received the client's request.
     pub(super) version: u64,
 }
 
-/// A change of a key.
+/// A write to a ring key: a put or a delete.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RingChange {
     /// A random id that identifies the write. Retries reuse it, so that owners can detect duplicates.
@@ -100,7 +102,7 @@ pub(crate) struct RingChange {
     /// How long ago the write was first sent, or `None` if this is the first attempt.
     pub(crate) sent_before: Option<Duration>,
     /// The versions that the client has read and now replaces.
-    pub(crate) seen: Seen,
+    pub(crate) seen: CausalContext,
     /// The new value, or `None` to delete the key.
     pub(crate) value: Option<Bytes>,
     /// The content type and the expiry of the value.
@@ -111,13 +113,13 @@ pub(crate) struct RingChange {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RingResponse {
     Pong,
-    Copy(Record, Recall),
+    Copy(Record, DedupStatus),
     Stored,
     /// The slot is in a later epoch. Nothing was changed.
     Later,
     /// The call failed without changing anything.
     Failed(String),
-    /// The disk failed while it stored the copy.
+    /// The owner's disk failed during the write, so the record may or may not be stored.
     MaybeStored,
     Page {
         records: Vec<(Bytes, Record)>,
@@ -127,14 +129,15 @@ pub(crate) enum RingResponse {
     Digests(Option<Vec<u64>>),
     /// The keys in the requested range with their record digests, or `None` if the range's digest matches the caller's.
     Versions(Option<Vec<(Bytes, u64)>>),
-    /// `moved` lists the slots that have changed since the caller's layout. Some of their keys may be missing.
+    /// A page of keys. `moved` lists the slots that have changed since the caller's layout version, for which `keys`
+    /// may be incomplete.
     Keys {
         keys: Vec<Bytes>,
         more: bool,
         moved: Vec<usize>,
     },
     Report(Report),
-    Done(Result<Found, RingError>),
+    Done(Result<KeyState, RingError>),
     RepairStatus {
         keys: Option<u64>,
         repaired: u64,
@@ -147,7 +150,7 @@ pub(crate) enum RingResponse {
 
 /// The state of a key after a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Found {
+pub(crate) struct KeyState {
     /// The key's record, with all of its concurrent versions.
     pub(crate) record: Record,
     /// How many owners are known to store `record`.
@@ -165,8 +168,8 @@ pub(crate) enum RingError {
     /// Too few owners acknowledged a write, but some may have stored it.
     #[error("{0}; the write may take effect later")]
     Unknown(String),
-    /// The key has too many concurrent values. The `context` field exists because release 3.8 expects it. It is always
-    /// empty, so that a client cannot overwrite values that it has not read.
+    /// The key has too many concurrent values. The `context` field exists only for compatibility with release 3.8. The
+    /// field is always empty, so that a client cannot overwrite values that it has not read.
     #[error(
         "the key has {} concurrent values or {} MiB of them; read them with `siblings=all`, and \
          write with the context from that response",

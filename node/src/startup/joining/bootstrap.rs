@@ -12,16 +12,16 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use uuid::Uuid;
 
-use super::Joining;
-use super::election::{Electorate, Next};
-use crate::members::discovery::{Claims, Decision, Discovery};
+use super::ClusterJoiner;
+use super::election::{BootstrapElection, ElectionStep};
+use crate::members::discovery::{BootstrapClaimStore, Decision, Discovery};
 use crate::members::member_list::{BootstrapVote, MemberList};
-use crate::members::restored::Restored;
+use crate::members::restored::RestoredData;
 use crate::model::{Author, settings};
 use crate::startup::StartError;
-use crate::storage::in_place;
+use crate::storage::run_blocking_in_place;
 
-/// The timeout for writing one of the bootstrap node's flags to the new cluster's configuration.
+/// The timeout for writing one initial setting to the new cluster's configuration.
 const CONFIGURE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node waits for gossip to find a member of an existing cluster before it relies on the registries. Gossip
 /// needs a few round trips.
@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before retrying a write to a full disk.
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-impl Joining {
+impl ClusterJoiner {
     /// Bootstraps or joins the cluster. Returns `Ok` only if this node must restart to bootstrap from its restored
     /// data.
     pub(super) async fn bootstrap_or_join(&self) -> Result<(), StartError> {
@@ -43,77 +43,82 @@ impl Joining {
                     event = "bootstrap", cluster:% = id;
                     "bootstrapping cluster {id} with the restored data; restarting to open it"
                 );
-                return in_place(|| Restored { cluster_id: Some(id), ..restored.clone() }.write(&dir)).map_err(failed);
+                return run_blocking_in_place(|| {
+                    RestoredData { cluster_id: Some(id), ..restored.clone() }.write_marker_file(&dir)
+                })
+                .map_err(failed);
             }
-            (Some(id), None) => self.bootstrap(id).await?,
+            (Some(id), None) => self.bootstrap_cluster(id).await?,
             (None, Some(_)) => {
                 info!("another node has bootstrapped the cluster from the same backup; deleting this node's copy");
-                in_place(|| Restored::discard(&dir)).map_err(failed)?;
+                run_blocking_in_place(|| RestoredData::discard(&dir)).map_err(failed)?;
             }
             (None, None) => {}
         }
-        self.waits_for.send_replace(None);
+        self.join_wait_reason.send_replace(None);
         std::future::pending().await
     }
 
-    /// Like [`Self::cluster_to_bootstrap`], but a restored node suspends its part in the bootstrap while another
-    /// cluster or backup conflicts with its data.
+    /// Like [`Self::decide_cluster_to_bootstrap`], but a node with restored data stops taking part in the bootstrap
+    /// while another cluster or backup conflicts with its data.
     async fn decide_bootstrap_unless_conflict(&self) -> Result<Option<Uuid>, StartError> {
-        let mut joined = self.storage.follow_cluster_id();
+        let mut joined = self.storage.subscribe_cluster_id();
         loop {
             let conflict = tokio::select! {
                 biased;
-                conflict = self.wait_for_conflict() => conflict,
-                cluster = self.cluster_to_bootstrap() => {
+                conflict = self.wait_for_restore_conflict() => conflict,
+                cluster = self.decide_cluster_to_bootstrap() => {
                     let Some(id) = cluster? else { return Ok(None) };
                     // Check for a conflict again, because a bootstrap that resumes after a crash has skipped the
                     // earlier checks.
-                    let Some(conflict) = self.find_conflict().await else { return Ok(Some(id)) };
+                    let Some(conflict) = self.find_restore_conflict().await else { return Ok(Some(id)) };
                     conflict
                 }
             };
             warn!(event = "cluster_conflict"; "{conflict}");
-            self.waits_for.send_replace(Some(conflict.to_string()));
-            self.gossip.own.send_modify(|own| own.bootstrap_vote = None);
+            self.join_wait_reason.send_replace(Some(conflict.to_string()));
+            self.gossip.own_metadata.send_modify(|own| own.bootstrap_vote = None);
             tokio::select! {
                 _ = joined.wait_for(Option::is_some) => return Ok(None),
-                () = self.wait_until_conflict_changes(conflict) => self.waits_for.send_replace(None),
+                () = self.wait_until_conflict_changes(conflict) => self.join_wait_reason.send_replace(None),
             };
         }
     }
 
     /// Returns the id of the cluster that this node must bootstrap, or `None` once it has joined a cluster.
-    async fn cluster_to_bootstrap(&self) -> Result<Option<Uuid>, StartError> {
-        let claimed = self.unconfirmed().await;
+    async fn decide_cluster_to_bootstrap(&self) -> Result<Option<Uuid>, StartError> {
+        let claimed = self.load_claim().await;
         if let Some(id) = self.storage.cluster_id() {
             // Resume a bootstrap that was interrupted halfway.
             return Ok(if claimed == Some(id) { claimed } else { None });
         }
-        let was_member = self.context.with_identity(|identity| identity.joins()).await;
+        let was_member = self.context.with_identity(|identity| identity.must_rejoin_cluster()).await;
         let Some(discovery) = &self.context.discovery else {
-            return self.cluster_to_bootstrap_without_registry(claimed, was_member).await;
+            return self.decide_bootstrap_without_registry(claimed, was_member).await;
         };
         let has_peers = was_member || !self.context.flags.join.is_empty();
         // A leader may admit this node before the registries have chosen a bootstrap node.
-        let mut joined = self.storage.follow_cluster_id();
+        let mut joined = self.storage.subscribe_cluster_id();
         tokio::select! {
             _ = joined.wait_for(Option::is_some) => Ok(None),
-            chosen = self.wait_until_chosen(discovery, has_peers) => chosen.map(Some),
+            chosen = self.wait_until_chosen_to_bootstrap(discovery, has_peers) => chosen.map(Some),
         }
     }
 
     /// Waits until the registries choose this node to bootstrap, and returns the id of the new cluster.
-    async fn wait_until_chosen(&self, discovery: &Discovery, has_peers: bool) -> Result<Uuid, StartError> {
+    async fn wait_until_chosen_to_bootstrap(&self, discovery: &Discovery, has_peers: bool) -> Result<Uuid, StartError> {
         let mut member_list = self.gossip.members.clone();
 
         // The cluster may be older than the registries, so give gossip a moment to find its members.
-        if has_peers && timeout(PEER_TIMEOUT, member_list.wait_for(|list| has_live_member(list, None))).await.is_ok() {
+        if has_peers
+            && timeout(PEER_TIMEOUT, member_list.wait_for(|list| has_live_cluster_member(list, None))).await.is_ok()
+        {
             info!("waiting for a peer's cluster to admit this node, although the registries may not know that cluster");
-            wait_until_no_live_member(&mut member_list, None).await;
+            wait_until_no_live_cluster_member(&mut member_list, None).await;
         }
 
         loop {
-            let cluster_id = match discovery.decide(self).await? {
+            let cluster_id = match discovery.decide_bootstrap_or_join(self).await? {
                 Decision::Bootstrap { cluster_id } => return Ok(cluster_id),
                 Decision::Join { cluster_id } => cluster_id,
             };
@@ -121,11 +126,11 @@ impl Joining {
 
             // That cluster may never admit this node: its bootstrap node can lose its disk before any other node has
             // joined. An operator then deletes the bootstrap record, and this node starts over.
-            discovery.wait_until_gone(cluster_id).await;
+            discovery.wait_until_cluster_is_gone(cluster_id).await;
 
             // Keep waiting while gossip sees live members. The registries may have lost their data and be unreachable
             // for those members.
-            wait_until_no_live_member(&mut member_list, Some(cluster_id)).await;
+            wait_until_no_live_cluster_member(&mut member_list, Some(cluster_id)).await;
             info!(
                 peer_cluster:% = cluster_id;
                 "the registries no longer know cluster {cluster_id}; looking for a cluster to bootstrap or join"
@@ -133,40 +138,40 @@ impl Joining {
         }
     }
 
-    /// Like [`Self::cluster_to_bootstrap`], for a node without a registry.
-    async fn cluster_to_bootstrap_without_registry(
+    /// Like [`Self::decide_cluster_to_bootstrap`], for a node without a registry.
+    async fn decide_bootstrap_without_registry(
         &self,
         claimed: Option<Uuid>,
         was_member: bool,
     ) -> Result<Option<Uuid>, StartError> {
         let names_peers = !self.context.flags.join.is_empty();
-        let supports = self.context.with_identity(|identity| identity.supports()).await;
+        let supports = self.context.with_identity(|identity| identity.bootstrap_vote()).await;
         // True if this node won the election before it restarted.
         let was_chosen = claimed.is_some() && supports == Some(self.gossip.cluster.id());
         let may_bootstrap = async {
-            // A former member never bootstraps. It can only be admitted again.
+            // A former member never bootstraps. It waits until its cluster admits it again.
             if was_member {
-                let seeds = self.context.seeds().await.join(", ");
-                self.report_wait_reason(format!("waiting for a peer of {seeds} that has a cluster"));
+                let seeds = self.context.seed_addresses().await.join(", ");
+                self.report_wait_reason(format!("waiting for a cluster member at one of {seeds}"));
                 std::future::pending::<()>().await;
             }
             if names_peers && !was_chosen {
-                self.wait_until_elected().await?;
+                self.wait_until_elected_to_bootstrap().await?;
             } else if claimed.is_none() {
-                while !self.may_claim().await {
+                while !self.may_claim_bootstrap().await {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
             }
             Ok::<(), StartError>(())
         };
-        let mut joined = self.storage.follow_cluster_id();
+        let mut joined = self.storage.subscribe_cluster_id();
         tokio::select! {
             _ = joined.wait_for(Option::is_some) => return Ok(None),
             may = may_bootstrap => may?,
         }
         let id = match claimed {
             Some(claimed) => claimed,
-            None => self.write_claim().await?,
+            None => self.create_claim().await?,
         };
         let why = if names_peers { "as agreed with the other nodes" } else { "because no other node was specified" };
         info!(event = "bootstrap", cluster:% = id; "bootstrapping cluster {id}, {why}");
@@ -174,42 +179,45 @@ impl Joining {
     }
 
     /// Takes part in the election of the bootstrap node, and returns once this node has won it.
-    async fn wait_until_elected(&self) -> Result<(), StartError> {
+    async fn wait_until_elected_to_bootstrap(&self) -> Result<(), StartError> {
         let me = self.gossip.cluster.id();
         let flags = &self.context.flags;
-        let mut supports = self.context.with_identity(|identity| identity.supports()).await;
+        let mut supports = self.context.with_identity(|identity| identity.bootstrap_vote()).await;
         let mut members = self.gossip.members.clone();
         let mut named = vec![None; flags.join.len()];
         loop {
             // Find out which node is at each address in `--join`.
             let member_list = members.borrow_and_update().clone();
-            self.identify_join_nodes(&mut named, &member_list).await;
+            self.identify_nodes_at_join_addresses(&mut named, &member_list).await;
             if flags.bootstrap_expect.is_none() && named.iter().all(|id| *id == Some(me)) {
                 return Err(StartError::JoinsItself(flags.join.clone()));
             }
 
             // Publish this node's vote.
-            let electorate = self.build_electorate(&member_list, &named, supports);
+            let electorate = self.collect_bootstrap_votes(&member_list, &named, supports);
             self.gossip
-                .own
+                .own_metadata
                 .send_if_modified(|own| own.bootstrap_vote.replace(electorate.vote) != Some(electorate.vote));
 
             // Join an existing cluster if there is one. Otherwise take the next step in the election.
-            if has_live_member(&member_list, None) {
+            if has_live_cluster_member(&member_list, None) {
                 self.report_wait_reason("waiting for a peer's cluster to admit this node".to_owned());
             } else {
-                match electorate.next() {
-                    Next::Bootstrap if self.may_claim().await => return Ok(()),
-                    Next::Support(bootstrap_node) if self.check_no_obstacle(self.find_obstacle().await) => {
+                match electorate.next_step() {
+                    ElectionStep::Bootstrap if self.may_claim_bootstrap().await => return Ok(()),
+                    ElectionStep::Support(bootstrap_node)
+                        if self.may_proceed_else_report_obstacle(self.find_reason_not_to_bootstrap().await) =>
+                    {
                         // Persist the vote before the next iteration publishes it.
-                        self.context.with_identity(move |identity| identity.set_supports(bootstrap_node)).await?;
+                        self.context.with_identity(move |identity| identity.set_bootstrap_vote(bootstrap_node)).await?;
                         supports = Some(bootstrap_node);
                         continue;
                     }
-                    Next::Bootstrap | Next::Support(_) => {}
-                    Next::Wait => {
+                    ElectionStep::Bootstrap | ElectionStep::Support(_) => {}
+                    ElectionStep::Wait => {
                         self.report_wait_reason(
-                            self.find_restored_peer().unwrap_or_else(|| electorate.wait_reason(&flags.join)),
+                            self.describe_wait_for_restored_peer()
+                                .unwrap_or_else(|| electorate.wait_reason(&flags.join)),
                         );
                     }
                 }
@@ -219,7 +227,12 @@ impl Joining {
     }
 
     /// Collects the votes that gossip currently knows, together with this node's vote.
-    fn build_electorate(&self, member_list: &MemberList, named: &[Option<Uuid>], supports: Option<Uuid>) -> Electorate {
+    fn collect_bootstrap_votes(
+        &self,
+        member_list: &MemberList,
+        named: &[Option<Uuid>],
+        supports: Option<Uuid>,
+    ) -> BootstrapElection {
         let me = self.gossip.cluster.id();
         let bootstrap_expect = self.context.flags.bootstrap_expect;
 
@@ -243,18 +256,26 @@ impl Joining {
                 restored.insert(*id);
             }
         }
-        Electorate { me, vote, others, restored, named: named.to_vec(), needs_all: bootstrap_expect.is_none() }
+        BootstrapElection {
+            me,
+            vote,
+            other_votes: others,
+            restored,
+            join_node_ids: named.to_vec(),
+            needs_all_join_nodes: bootstrap_expect.is_none(),
+        }
     }
 
     /// Updates the ids of the nodes at the addresses in `--join`. A node's id changes when it loses its disk.
-    async fn identify_join_nodes(&self, named: &mut [Option<Uuid>], member_list: &MemberList) {
+    async fn identify_nodes_at_join_addresses(&self, named: &mut [Option<Uuid>], member_list: &MemberList) {
         let me = self.gossip.cluster.id();
         let lives = |id: Uuid| id == me || member_list.members.get(&id).is_some_and(|member| member.state.is_live());
-        let found = join_all(self.context.flags.join.iter().map(|address| self.contact_nodes_at(address))).await;
+        let found = join_all(self.context.flags.join.iter().map(|address| self.probe_nodes_at(address))).await;
         let alone = found.iter().filter(|contacts| contacts.len() == 1);
         let named_alone: BTreeSet<Uuid> = alone.map(|contacts| contacts[0].id).collect();
         for (id, contacts) in named.iter_mut().zip(&found) {
-            // The name of a headless Kubernetes Service resolves to many nodes, and every node must pick the same one.
+            // The name of a headless Kubernetes Service resolves to many nodes, and every node must pick the same node
+            // among them.
             let best = contacts.iter().map(|contact| contact.id).min_by_key(|id| (!named_alone.contains(id), *id));
             *id = best.or(id.filter(|id| lives(*id)));
         }
@@ -262,7 +283,7 @@ impl Joining {
 
     /// Returns `true` if `obstacle`, a reason not to bootstrap, is `None`. Otherwise reports it as the reason for
     /// waiting, and returns `false`.
-    fn check_no_obstacle(&self, obstacle: Option<String>) -> bool {
+    fn may_proceed_else_report_obstacle(&self, obstacle: Option<String>) -> bool {
         let Some(why) = obstacle else { return true };
         self.report_wait_reason(why);
         false
@@ -270,26 +291,26 @@ impl Joining {
 
     /// Reports in the log and in `/readyz` why this node is waiting.
     fn report_wait_reason(&self, what: String) {
-        if self.waits_for.borrow().as_ref() != Some(&what) {
+        if self.join_wait_reason.borrow().as_ref() != Some(&what) {
             info!(reason = what; "{what}");
-            self.waits_for.send_replace(Some(what));
+            self.join_wait_reason.send_replace(Some(what));
         }
     }
 
     /// Bootstraps the cluster `id` with this node as its only member. The id must already be saved on disk and in the
     /// registries.
-    async fn bootstrap(&self, id: Uuid) -> Result<(), StartError> {
+    async fn bootstrap_cluster(&self, id: Uuid) -> Result<(), StartError> {
         if self.storage.cluster_id().is_some_and(|other| other != id) {
             info!("another cluster admitted this node in the meantime");
-            return self.save_claim(None).await;
+            return self.save_bootstrap_claim(None).await;
         }
-        self.waits_for.send_replace(Some("the cluster is being bootstrapped".to_owned()));
+        self.join_wait_reason.send_replace(Some("the cluster is being bootstrapped".to_owned()));
         self.storage.set_cluster_id(id)?;
-        self.replication.bootstrap().await?;
+        self.replication.bootstrap_cluster().await?;
         self.write_initial_configuration().await;
-        self.waits_for.send_replace(None);
-        // Clear the claim last, so that a crash makes the node repeat the steps above.
-        self.save_claim(None).await
+        self.join_wait_reason.send_replace(None);
+        // Clear the saved bootstrap claim last, so that a crash makes the node repeat the steps above.
+        self.save_bootstrap_claim(None).await
     }
 
     /// Initializes the new cluster's configuration from this node's flags.
@@ -301,10 +322,12 @@ impl Joining {
         ];
         for (name, value) in values {
             // The setting was written before a crash and may have been changed since, so don't overwrite it.
-            if self.replication.view.is_configured(name) {
+            if self.replication.view.has_setting(name) {
                 continue;
             }
-            while let Err(error) = self.keyspace.configure(name, &value, &Author::Node, CONFIGURE_TIMEOUT).await {
+            while let Err(error) =
+                self.keyspace.set_cluster_setting(name, &value, &Author::Node, CONFIGURE_TIMEOUT).await
+            {
                 warn!(error:%; "failed to write the new cluster's configuration, retrying: {error}");
                 // A full disk rejects the write immediately, so avoid a busy loop.
                 tokio::time::sleep(DISK_FULL_RETRY_DELAY).await;
@@ -314,7 +337,7 @@ impl Joining {
 }
 
 /// Whether a live member belongs to `cluster`, or to any cluster if it is `None`.
-fn has_live_member(member_list: &MemberList, cluster: Option<Uuid>) -> bool {
+fn has_live_cluster_member(member_list: &MemberList, cluster: Option<Uuid>) -> bool {
     member_list.members.values().any(|member| match member.metadata.cluster_id {
         Some(id) => member.state.is_live() && (cluster.is_none() || cluster == Some(id)),
         None => false,
@@ -322,49 +345,51 @@ fn has_live_member(member_list: &MemberList, cluster: Option<Uuid>) -> bool {
 }
 
 /// Waits until no live member belongs to `cluster`, or to any cluster if it is `None`.
-async fn wait_until_no_live_member(member_list: &mut watch::Receiver<Arc<MemberList>>, cluster: Option<Uuid>) {
+async fn wait_until_no_live_cluster_member(member_list: &mut watch::Receiver<Arc<MemberList>>, cluster: Option<Uuid>) {
     // An error means that gossip has ended.
-    let _: Result<_, _> = member_list.wait_for(|member_list| !has_live_member(member_list, cluster)).await;
+    let _: Result<_, _> = member_list.wait_for(|member_list| !has_live_cluster_member(member_list, cluster)).await;
 }
 
-impl Claims for Joining {
+impl BootstrapClaimStore for ClusterJoiner {
     type Error = StartError;
 
-    async fn unconfirmed(&self) -> Option<Uuid> {
+    async fn load_claim(&self) -> Option<Uuid> {
         self.context.with_identity(|identity| identity.bootstrap_claim()).await
     }
 
-    async fn may_claim(&self) -> bool {
+    async fn may_claim_bootstrap(&self) -> bool {
         // Former members must not bootstrap an empty cluster just because a registry has lost its record.
         if let Some(discovery) = &self.context.discovery
-            && !discovery.state().borrow().forgotten
-            && self.context.with_identity(|identity| identity.joins()).await
+            && !discovery.subscribe_state().borrow().is_record_deleted
+            && self.context.with_identity(|identity| identity.must_rejoin_cluster()).await
         {
             self.report_wait_reason(format!(
                 "waiting for the cluster that this node belonged to, although the registry does not know it. Start its \
                  nodes. Only if their data is permanently lost, run `muster registry {} --forget`",
-                discovery.state().borrow().command_flags
+                discovery.subscribe_state().borrow().command_flags
             ));
             return false;
         }
-        self.check_no_obstacle(self.find_obstacle().await.or_else(|| self.find_restored_peer()))
+        self.may_proceed_else_report_obstacle(
+            self.find_reason_not_to_bootstrap().await.or_else(|| self.describe_wait_for_restored_peer()),
+        )
     }
 
-    async fn write_claim(&self) -> Result<Uuid, StartError> {
+    async fn create_claim(&self) -> Result<Uuid, StartError> {
         let id = world::uuid();
-        self.save_claim(Some(id)).await?;
+        self.save_bootstrap_claim(Some(id)).await?;
         Ok(id)
     }
 
-    async fn drop_claim(&self) -> Result<(), StartError> {
-        self.save_claim(None).await
+    async fn delete_claim(&self) -> Result<(), StartError> {
+        self.save_bootstrap_claim(None).await
     }
 }
 
-impl Joining {
-    /// Saves or clears the bootstrap claim. Retries while the disk is full, because a node that exited would only be
-    /// restarted.
-    async fn save_claim(&self, bootstrap_claim: Option<Uuid>) -> Result<(), StartError> {
+impl ClusterJoiner {
+    /// Saves or clears the bootstrap claim. Retries while the disk is full, because exiting would only cause a restart
+    /// loop.
+    async fn save_bootstrap_claim(&self, bootstrap_claim: Option<Uuid>) -> Result<(), StartError> {
         let mut warned = false;
         loop {
             match self.context.with_identity(move |identity| identity.set_bootstrap_claim(bootstrap_claim)).await {
@@ -412,17 +437,17 @@ mod tests {
         let one = Uuid::from_u128(7);
         let other = Uuid::from_u128(8);
         let (says, mut seen) = watch::channel(member_list(one, MemberState::Alive));
-        let waited = timeout(Duration::from_secs(60), wait_until_no_live_member(&mut seen, Some(one))).await;
+        let waited = timeout(Duration::from_secs(60), wait_until_no_live_cluster_member(&mut seen, Some(one))).await;
         assert!(waited.is_err(), "one member is alive");
         let changes = async {
             sleep(Duration::from_secs(60)).await;
             says.send_replace(member_list(one, MemberState::Failed));
         };
         let since = tokio::time::Instant::now();
-        tokio::join!(wait_until_no_live_member(&mut seen, Some(one)), changes);
+        tokio::join!(wait_until_no_live_cluster_member(&mut seen, Some(one)), changes);
         assert_eq!(since.elapsed().as_secs(), 60);
         says.send_replace(member_list(other, MemberState::Alive));
-        wait_until_no_live_member(&mut seen, Some(one)).await;
-        assert!(has_live_member(&seen.borrow(), None) && !has_live_member(&seen.borrow(), Some(one)));
+        wait_until_no_live_cluster_member(&mut seen, Some(one)).await;
+        assert!(has_live_cluster_member(&seen.borrow(), None) && !has_live_cluster_member(&seen.borrow(), Some(one)));
     }
 }

@@ -24,88 +24,98 @@ use crate::members::member_list::BootstrapVote;
 
 /// This node's view of the nodes that have no cluster yet.
 #[derive(Debug)]
-pub(super) struct Electorate {
+pub(super) struct BootstrapElection {
     pub(super) me: Uuid,
     pub(super) vote: BootstrapVote,
     /// The votes of the other live nodes that have no cluster.
-    pub(super) others: BTreeMap<Uuid, BootstrapVote>,
+    pub(super) other_votes: BTreeMap<Uuid, BootstrapVote>,
     /// The nodes that were restored from a backup.
     pub(super) restored: BTreeSet<Uuid>,
     /// The node that responds at each address in `--join`.
-    pub(super) named: Vec<Option<Uuid>>,
+    pub(super) join_node_ids: Vec<Option<Uuid>>,
     /// True without `--bootstrap-expect`: the bootstrap then needs this node and every node in `--join`.
-    pub(super) needs_all: bool,
+    pub(super) needs_all_join_nodes: bool,
 }
 
 /// The next step of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum ElectionStep {
     /// Wait for gossip to change.
     Wait,
-    /// Support the given node.
+    /// Vote for the given node as the bootstrap node.
     Support(Uuid),
     /// Bootstrap the cluster.
     Bootstrap,
 }
 
-impl Electorate {
+impl BootstrapElection {
     /// Returns this node's next step in the election, given the votes that it knows.
-    pub(super) fn next(&self) -> Next {
+    pub(super) fn next_step(&self) -> ElectionStep {
         let nodes = self.eligible_nodes();
-        let Some(first) = nodes.keys().copied().min_by_key(|id| self.rank(*id)) else { return Next::Wait };
+        let Some(first) = nodes.keys().copied().min_by_key(|id| self.candidate_rank(*id)) else {
+            return ElectionStep::Wait;
+        };
         match self.vote.supports {
             // Cast the first vote only once enough nodes are up.
-            None if self.is_enough_to_bootstrap(&nodes.keys().copied().collect()) => Next::Support(first),
+            None if self.is_enough_to_bootstrap(&nodes.keys().copied().collect()) => ElectionStep::Support(first),
             // An empty node always moves its vote to a restored node, even if it has enough votes to win itself.
             Some(own) if own == self.me && self.restored.contains(&first) && !self.restored.contains(&own) => {
-                Next::Support(first)
+                ElectionStep::Support(first)
             }
-            Some(own) if own == self.me && self.is_enough_to_bootstrap(&self.supporters(&nodes)) => Next::Bootstrap,
-            // Move the vote to a better candidate, but only once the previous candidate can no longer win with it.
-            Some(former) if self.rank(first) < self.rank(former) && self.has_withdrawn(former) => Next::Support(first),
-            None | Some(_) => Next::Wait,
+            Some(own) if own == self.me && self.is_enough_to_bootstrap(&self.nodes_voting_for_me(&nodes)) => {
+                ElectionStep::Bootstrap
+            }
+            // Move the vote to a better candidate, but only once the previous candidate can no longer win with that
+            // vote.
+            Some(former)
+                if self.candidate_rank(first) < self.candidate_rank(former) && self.has_candidate_withdrawn(former) =>
+            {
+                ElectionStep::Support(first)
+            }
+            None | Some(_) => ElectionStep::Wait,
         }
     }
 
     /// Returns a node's rank. The node with the lowest rank is the preferred candidate.
-    fn rank(&self, id: Uuid) -> (bool, Uuid) {
+    fn candidate_rank(&self, id: Uuid) -> (bool, Uuid) {
         (!self.restored.contains(&id), id)
     }
 
     /// Returns the nodes that could bootstrap the cluster together, including this node.
     fn eligible_nodes(&self) -> BTreeMap<Uuid, BootstrapVote> {
-        let mut nodes = self.others.clone();
+        let mut nodes = self.other_votes.clone();
         nodes.retain(|id, vote| {
-            vote.expects == self.vote.expects && (!self.needs_all || self.named.contains(&Some(*id)))
+            vote.expects == self.vote.expects && (!self.needs_all_join_nodes || self.join_node_ids.contains(&Some(*id)))
         });
         nodes.insert(self.me, self.vote);
         nodes
     }
 
     /// Returns the nodes that support this node.
-    fn supporters(&self, nodes: &BTreeMap<Uuid, BootstrapVote>) -> BTreeSet<Uuid> {
+    fn nodes_voting_for_me(&self, nodes: &BTreeMap<Uuid, BootstrapVote>) -> BTreeSet<Uuid> {
         nodes.iter().filter(|(_, vote)| vote.supports == Some(self.me)).map(|(id, _)| *id).collect()
     }
 
     /// Whether `nodes` are enough to bootstrap: they must reach the expected count, and include a majority of the nodes
-    /// in `--join` (all of them with `needs_all`).
+    /// in `--join` (all of them without `--bootstrap-expect`).
     fn is_enough_to_bootstrap(&self, nodes: &BTreeSet<Uuid>) -> bool {
-        let named = self.named.iter().flatten().filter(|id| nodes.contains(id)).count();
-        let needed = if self.needs_all { self.named.len() } else { self.named.len() / 2 + 1 };
+        let named = self.join_node_ids.iter().flatten().filter(|id| nodes.contains(id)).count();
+        let needed =
+            if self.needs_all_join_nodes { self.join_node_ids.len() } else { self.join_node_ids.len() / 2 + 1 };
         nodes.len() >= self.vote.expects as usize && named >= needed
     }
 
     /// Whether the candidate `former` can no longer win, so that this node may move its vote. That is the case if
     /// `former` is this node, or now votes for a node other than itself.
-    fn has_withdrawn(&self, former: Uuid) -> bool {
-        let supports = self.others.get(&former).and_then(|vote| vote.supports);
+    fn has_candidate_withdrawn(&self, former: Uuid) -> bool {
+        let supports = self.other_votes.get(&former).and_then(|vote| vote.supports);
         former == self.me || supports.is_some_and(|other| other != former)
     }
 
     /// Returns a human-readable reason why this node is waiting.
     pub(super) fn wait_reason(&self, addresses: &[String]) -> String {
         if let Some(chosen) =
-            self.vote.supports.filter(|chosen| *chosen != self.me && !self.others.contains_key(chosen))
+            self.vote.supports.filter(|chosen| *chosen != self.me && !self.other_votes.contains_key(chosen))
         {
             return format!(
                 "waiting for node {chosen}, which was chosen to bootstrap the cluster but is down; if its data is \
@@ -117,7 +127,7 @@ impl Electorate {
             format!("waiting to bootstrap the cluster: {} of {} expected nodes are up", nodes.len(), self.vote.expects);
         let silent: Vec<&str> = addresses
             .iter()
-            .zip(&self.named)
+            .zip(&self.join_node_ids)
             .filter(|(_, id)| id.is_none())
             .map(|(address, _)| address.as_str())
             .collect();
@@ -128,7 +138,7 @@ impl Electorate {
                 silent.join(", ")
             );
         }
-        if let Some((id, vote)) = self.others.iter().find(|(_, vote)| vote.expects != self.vote.expects) {
+        if let Some((id, vote)) = self.other_votes.iter().find(|(_, vote)| vote.expects != self.vote.expects) {
             text +=
                 &format!("; node {id} expects {}: give all nodes the same --join and --bootstrap-expect", vote.expects);
         }
@@ -175,20 +185,20 @@ mod tests {
             if self.bootstrap_nodes.contains(&id(node)) {
                 return;
             }
-            let electorate = Electorate {
+            let electorate = BootstrapElection {
                 me: id(node),
                 vote: BootstrapVote { expects: self.expects, supports: self.supports[node] },
-                others: self.seen[node].clone(),
-                named: (self.seen.len() - self.named..self.seen.len())
+                other_votes: self.seen[node].clone(),
+                join_node_ids: (self.seen.len() - self.named..self.seen.len())
                     .map(|n| (n == node || self.seen[node].contains_key(&id(n))).then_some(id(n)))
                     .collect(),
-                needs_all: self.needs_all,
+                needs_all_join_nodes: self.needs_all,
                 restored: BTreeSet::new(),
             };
-            match electorate.next() {
-                Next::Wait => {}
-                Next::Support(other) => self.supports[node] = Some(other),
-                Next::Bootstrap => _ = self.bootstrap_nodes.insert(id(node)),
+            match electorate.next_step() {
+                ElectionStep::Wait => {}
+                ElectionStep::Support(other) => self.supports[node] = Some(other),
+                ElectionStep::Bootstrap => _ = self.bootstrap_nodes.insert(id(node)),
             }
         }
     }
@@ -239,37 +249,37 @@ mod tests {
     #[test]
     fn foreign_nodes_and_other_expectations_do_not_count() {
         let vote = BootstrapVote { expects: 3, supports: None };
-        let mut electorate = Electorate {
+        let mut electorate = BootstrapElection {
             me: id(1),
             vote,
-            others: BTreeMap::from([(id(2), vote), (id(0), vote)]),
-            named: vec![Some(id(1)), Some(id(2)), None],
-            needs_all: true,
+            other_votes: BTreeMap::from([(id(2), vote), (id(0), vote)]),
+            join_node_ids: vec![Some(id(1)), Some(id(2)), None],
+            needs_all_join_nodes: true,
             restored: BTreeSet::new(),
         };
-        assert_eq!(electorate.next(), Next::Wait, "the third named node is missing");
+        assert_eq!(electorate.next_step(), ElectionStep::Wait, "the third named node is missing");
         let addresses = ["n1:8051", "n2:8051", "n3:8050"].map(str::to_owned);
         assert!(electorate.wait_reason(&addresses).contains("no node responds at n3:8050 (--join takes peer ports"));
-        electorate.named[2] = Some(id(3));
-        electorate.others.insert(id(3), BootstrapVote { expects: 5, supports: None });
-        assert_eq!(electorate.next(), Next::Wait);
+        electorate.join_node_ids[2] = Some(id(3));
+        electorate.other_votes.insert(id(3), BootstrapVote { expects: 5, supports: None });
+        assert_eq!(electorate.next_step(), ElectionStep::Wait);
         assert!(electorate.wait_reason(&[]).contains("expects 5"));
-        electorate.others.insert(id(3), vote);
-        assert_eq!(electorate.next(), Next::Support(id(1)), "node 0 is not named");
+        electorate.other_votes.insert(id(3), vote);
+        assert_eq!(electorate.next_step(), ElectionStep::Support(id(1)), "node 0 is not named");
     }
 
     #[test]
     fn a_dead_bootstrap_node_is_waited_for() {
         let vote = BootstrapVote { expects: 2, supports: Some(id(0)) };
-        let electorate = Electorate {
+        let electorate = BootstrapElection {
             me: id(1),
             vote,
-            others: BTreeMap::from([(id(2), vote)]),
-            named: vec![Some(id(1)), Some(id(2))],
-            needs_all: false,
+            other_votes: BTreeMap::from([(id(2), vote)]),
+            join_node_ids: vec![Some(id(1)), Some(id(2))],
+            needs_all_join_nodes: false,
             restored: BTreeSet::new(),
         };
-        assert_eq!(electorate.next(), Next::Wait);
+        assert_eq!(electorate.next_step(), ElectionStep::Wait);
         assert!(electorate.wait_reason(&[]).contains("was chosen to bootstrap the cluster"));
     }
 
@@ -281,11 +291,19 @@ mod tests {
             others.remove(&me);
             let named = vec![Some(id(1)), Some(id(2)), Some(id(3))];
             let restored = restored.iter().copied().collect();
-            Electorate { me, vote: vote(own), others, restored, named, needs_all: false }.next()
+            BootstrapElection {
+                me,
+                vote: vote(own),
+                other_votes: others,
+                restored,
+                join_node_ids: named,
+                needs_all_join_nodes: false,
+            }
+            .next_step()
         };
-        assert_eq!(next(id(1), None, &[id(3)]), Next::Support(id(3)));
-        assert_eq!(next(id(3), None, &[id(2), id(3)]), Next::Support(id(2)));
-        assert_eq!(next(id(1), Some(id(1)), &[]), Next::Bootstrap);
-        assert_eq!(next(id(1), Some(id(1)), &[id(3)]), Next::Support(id(3)));
+        assert_eq!(next(id(1), None, &[id(3)]), ElectionStep::Support(id(3)));
+        assert_eq!(next(id(3), None, &[id(2), id(3)]), ElectionStep::Support(id(2)));
+        assert_eq!(next(id(1), Some(id(1)), &[]), ElectionStep::Bootstrap);
+        assert_eq!(next(id(1), Some(id(1)), &[id(3)]), ElectionStep::Support(id(3)));
     }
 }

@@ -4,14 +4,14 @@ use log::{Level, log, warn};
 use muster_cluster::swim::{self, Event};
 use tokio::sync::broadcast;
 
-use super::Joining;
+use super::ClusterJoiner;
 use crate::members::member_list::NodeMetadata;
 
-impl Joining {
-    pub(super) async fn handle_events(&self, mut events: broadcast::Receiver<Event>) {
+impl ClusterJoiner {
+    pub(super) async fn handle_gossip_events(&self, mut events: broadcast::Receiver<Event>) {
         loop {
             match events.recv().await {
-                Ok(event) => self.handle_event(event),
+                Ok(event) => self.handle_gossip_event(event),
                 Err(broadcast::error::RecvError::Lagged(missed)) => warn!(
                     count = missed;
                     "missed {missed} gossip events"
@@ -21,22 +21,22 @@ impl Joining {
         }
     }
 
-    fn handle_event(&self, event: Event) {
+    fn handle_gossip_event(&self, event: Event) {
         let me = self.replication.view.me();
         if let Event::Joined(member) | Event::Updated(member) = &event
             && let Some(metadata) = NodeMetadata::decode(&member.metadata)
             && let Some(warning) = metadata
-                .other_cluster_warning(self.replication.view.cluster_id(), &self.replication.view.replaced())
-                .or_else(|| metadata.outdated_warning())
+                .other_cluster_warning(self.replication.view.cluster_id(), &self.replication.view.replaced_clusters())
+                .or_else(|| metadata.unsupported_release_warning())
         {
             warn!(peer = metadata.name, peer_id:% = member.id; "{warning}");
         }
         match event {
-            Event::RolledBack { heard, held } => {
+            Event::RolledBack { seen_by_cluster: heard, on_disk: held } => {
                 self.replication.guard.handle_newer_incarnation(heard.to_bits(), held.to_bits())
             }
             Event::Duplicate { id, boots: [one, other] } if id == me => {
-                self.replication.guard.handle_duplicate(format!("boot numbers {one} and {other}"));
+                self.replication.guard.handle_duplicate_id(format!("boot numbers {one} and {other}"));
             }
             Event::Duplicate { id, .. } => warn!(
                 event = "duplicate_id", peer_id:% = id;

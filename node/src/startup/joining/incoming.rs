@@ -30,7 +30,7 @@ pub(super) struct PeerServices {
 }
 
 /// Serves each connection in its own task, until gossip stops.
-pub(super) async fn accept(services: PeerServices, mut incoming: mpsc::Receiver<IncomingStream>) {
+pub(super) async fn accept_peer_connections(services: PeerServices, mut incoming: mpsc::Receiver<IncomingStream>) {
     let mut limits = ConnectionLimits::default();
     while let Some(IncomingStream { kind, from, stream, .. }) = incoming.recv().await {
         let address = stream.address().ip();
@@ -40,47 +40,48 @@ pub(super) async fn accept(services: PeerServices, mut incoming: mpsc::Receiver<
                 debug!(peer_id:% = from, error:%; "a stream of kind {kind} from {from} ended: {error}");
             }
         });
-        limits.add(from, kind, address, serving.abort_handle());
+        limits.register_connection(from, kind, address, serving.abort_handle());
     }
 }
 
 async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut stream: PeerStream) -> io::Result<()> {
     let PeerServices { storage, replication, ring, inspector, mut members, is_restored } = services;
-    let Some(hello) = greeting::hello(&mut stream).await? else { return Ok(()) };
-    let why_refused =
-        |member_list: &MemberList| replication.view.why_too_old(from, &member_list.members.get(&from)?.metadata);
+    let Some(hello) = greeting::read_hello(&mut stream).await? else { return Ok(()) };
+    let why_refused = |member_list: &MemberList| {
+        replication.view.outdated_release_message(from, &member_list.members.get(&from)?.metadata)
+    };
     let refusal = why_refused(&members.borrow());
     if let Some(why) = refusal {
-        return greeting::respond(&mut stream, &Welcome::NotReady(why)).await;
+        return greeting::send_welcome(&mut stream, &Welcome::NotReady(why)).await;
     }
-    // Don't join a cluster that is still being upgraded to release 3.8. This node could not talk to its older members,
-    // and they could not read this node's writes.
+    // Don't join a cluster that is still being upgraded to release 3.8. This node could not talk to the members that
+    // run older releases, and those members could not read this node's writes.
     if let (None, Some(theirs)) = (storage.cluster_id(), hello.cluster_id) {
-        let warning = members.borrow().outdated_member_warning(theirs);
+        let warning = members.borrow().unsupported_member_warning(theirs);
         if let Some(why) = warning {
-            return greeting::respond(&mut stream, &Welcome::NotReady(why)).await;
+            return greeting::send_welcome(&mut stream, &Welcome::NotReady(why)).await;
         }
     }
     // The leader of a cluster admits a new node by connecting to it.
     let joined = match (storage.cluster_id(), hello.cluster_id) {
-        (None, Some(theirs)) if is_restored && !members.borrow().may_join(replication.view.me(), theirs) => {
-            let why = "it was restored from a backup, and joins only the cluster of the same restore";
-            return greeting::respond(&mut stream, &Welcome::NotReady(why.to_owned())).await;
+        (None, Some(theirs)) if is_restored && !members.borrow().may_join_cluster(replication.view.me(), theirs) => {
+            let why = "the node was restored from a backup, and only joins a cluster from the same restore";
+            return greeting::send_welcome(&mut stream, &Welcome::NotReady(why.to_owned())).await;
         }
         (None, Some(theirs)) => storage.set_cluster_id(theirs),
         _ => Ok(()),
     };
     let welcome = match joined {
         // Treat inspection streams like RPC streams, which a node accepts even while it is not allowed to vote.
-        Ok(()) => replication.welcome(if kind == INSPECT_STREAM { CALL_STREAM } else { kind }, &hello),
+        Ok(()) => replication.handle_hello(if kind == INSPECT_STREAM { CALL_STREAM } else { kind }, &hello),
         Err(error) => Welcome::NotReady(error.to_string()),
     };
-    greeting::respond(&mut stream, &welcome).await?;
+    greeting::send_welcome(&mut stream, &welcome).await?;
     let serving = async {
         match welcome {
-            Welcome::Granted if kind == RING_STREAM => ring.serve(from, stream).await,
-            Welcome::Granted if kind == INSPECT_STREAM => inspector.serve(stream).await,
-            Welcome::Granted => replication.serve(from, kind, stream).await,
+            Welcome::Granted if kind == RING_STREAM => ring.serve_connection(from, stream).await,
+            Welcome::Granted if kind == INSPECT_STREAM => inspector.serve_connection(stream).await,
+            Welcome::Granted => replication.serve_peer_connection(from, kind, stream).await,
             _ => Ok(()),
         }
     };

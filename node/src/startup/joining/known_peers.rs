@@ -15,22 +15,23 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use super::Joining;
+use super::ClusterJoiner;
 use crate::members::discovery::DiscoveryState;
 use crate::members::route;
-use crate::raft::{Others, Registries};
+use crate::raft::{MemberHints, RegistryListing};
 
-/// The number of peer addresses saved for a restart without a registry. At least one of these peers must be up then.
+/// The number of peer addresses saved for a restart without a registry. At least one of these peers must be up when the
+/// node restarts.
 const MAX_SAVED_PEERS: usize = 32;
 /// The timeout for a DNS lookup. The resolver itself waits half a minute for an unresponsive server.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The delay before retrying to save the peers. A disk can stay full for a long time.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-impl Joining {
+impl ClusterJoiner {
     pub(super) async fn forward_seeds_to_gossip(&self) {
         let Some(discovery) = &self.context.discovery else { return };
-        let mut state = discovery.state();
+        let mut state = discovery.subscribe_state();
         loop {
             let seeds: Vec<String> = state.borrow_and_update().seeds.iter().map(|seed| seed.peer.clone()).collect();
             if let Err(error) = self.gossip.cluster.add_seeds(seeds) {
@@ -43,22 +44,22 @@ impl Joining {
     }
 
     /// Saves the addresses of live members, for a restart without a registry.
-    pub(super) async fn remember_peers(&self) {
+    pub(super) async fn persist_peer_addresses(&self) {
         let remembered = self.context.saved_peer_addresses().await;
-        let keep = |peers| self.context.with_identity(move |identity| identity.set_peers(peers));
-        save_latest_peers(self.gossip.cluster.members(), live_peer_addresses, remembered, keep).await;
+        let keep = |peers| self.context.with_identity(move |identity| identity.set_peer_addresses(peers));
+        save_peers_on_change(self.gossip.cluster.watch_members(), live_peer_addresses, remembered, keep).await;
     }
 
     /// Tells the registries which clusters this node's cluster has replaced through a restore or a recovery.
     pub(super) async fn announce_replaced_clusters(&self) {
         let Some(discovery) = &self.context.discovery else { return };
-        let mut configuration = self.replication.view.configuration();
+        let mut configuration = self.replication.view.subscribe_configuration();
         let mut told = Vec::new();
         loop {
             configuration.borrow_and_update();
-            let replaced = self.replication.view.replaced();
+            let replaced = self.replication.view.replaced_clusters();
             if replaced != told {
-                discovery.update(|registration| registration.replaces.clone_from(&replaced));
+                discovery.update_registration(|registration| registration.replaces.clone_from(&replaced));
                 told = replaced;
             }
             if configuration.changed().await.is_err() {
@@ -71,7 +72,7 @@ impl Joining {
     async fn resolve_join_addresses(&self) -> Vec<String> {
         // This node appears in the gossip view only a moment after startup.
         let me = self.gossip.cluster.id();
-        let mut views = self.gossip.cluster.members();
+        let mut views = self.gossip.cluster.watch_members();
         let view = views.wait_for(|view| view.member(me).is_some()).await.map(|view| view.clone());
         let own = view.ok().and_then(|view| Some(view.member(me)?.address));
         let is_own = |address: &SocketAddr| {
@@ -87,13 +88,14 @@ impl Joining {
     }
 
     /// Tells the rollback guard which other nodes may exist.
-    pub(super) async fn inform_rollback_guard(&self) {
+    pub(super) async fn report_peers_to_rollback_guard(&self) {
         let mut remembered = self.context.saved_peer_addresses().await;
         remembered.extend(self.resolve_join_addresses().await);
-        let tell =
-            |registries| self.replication.guard.handle_others(Others { remembered: remembered.clone(), registries });
-        let Some(discovery) = &self.context.discovery else { return tell(Registries::Unnamed) };
-        let mut state = discovery.state();
+        let tell = |registries| {
+            self.replication.guard.handle_member_hints(MemberHints { known_addresses: remembered.clone(), registries })
+        };
+        let Some(discovery) = &self.context.discovery else { return tell(RegistryListing::NotConfigured) };
+        let mut state = discovery.subscribe_state();
         loop {
             tell(registry_listing_status(&state.borrow_and_update(), self.replication.view.cluster_id()));
             if state.changed().await.is_err() {
@@ -110,7 +112,7 @@ fn live_peer_addresses(view: &Arc<View>) -> Vec<String> {
 }
 
 /// Saves the peers whenever the view changes, and retries after a failure.
-async fn save_latest_peers<V, E: Display, F: Future<Output = Result<(), E>>>(
+async fn save_peers_on_change<V, E: Display, F: Future<Output = Result<(), E>>>(
     mut views: watch::Receiver<V>,
     peers: impl Fn(&V) -> Vec<String>,
     mut kept: Vec<String>,
@@ -146,12 +148,12 @@ async fn save_latest_peers<V, E: Display, F: Future<Output = Result<(), E>>>(
 
 /// Checks whether the registries list another member of this cluster. Stale responses from an unreachable registry
 /// don't count.
-fn registry_listing_status(state: &DiscoveryState, own: Option<Uuid>) -> Registries {
+fn registry_listing_status(state: &DiscoveryState, own: Option<Uuid>) -> RegistryListing {
     let ours = |seed: &Seed| seed.cluster_id.is_some() && seed.cluster_id == own;
-    match state.responding {
-        0 => Registries::Silent,
-        _ if state.seeds.iter().any(ours) => Registries::Listed,
-        _ => Registries::Nobody,
+    match state.responding_registries {
+        0 => RegistryListing::NoResponse,
+        _ if state.seeds.iter().any(ours) => RegistryListing::HasOtherMembers,
+        _ => RegistryListing::NoOtherMembers,
     }
 }
 
@@ -178,7 +180,7 @@ mod tests {
             }
         };
         tokio::select! {
-            () = save_latest_peers(views, Clone::clone, vec!["a".to_owned()], keep) => {}
+            () = save_peers_on_change(views, Clone::clone, vec!["a".to_owned()], keep) => {}
             () = story => {}
         }
         let expected = [("b", true), ("b", true), ("b", false), ("c", false)];

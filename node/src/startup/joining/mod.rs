@@ -22,7 +22,7 @@ use std::sync::Arc;
 use muster_cluster::runtime::IncomingStream;
 use tokio::sync::{mpsc, watch};
 
-use crate::members::context::Context;
+use crate::members::context::NodeContext;
 use crate::members::gossip::Gossip;
 use crate::model::settings;
 use crate::raft::Replication;
@@ -34,20 +34,20 @@ use crate::storage::Storage;
 
 /// Bootstraps or joins the cluster, and publishes this node's state to gossip and the registries.
 #[derive(Debug)]
-pub struct Joining {
-    pub(crate) context: Context,
+pub struct ClusterJoiner {
+    pub(crate) context: NodeContext,
     pub(crate) gossip: Gossip,
     pub(crate) storage: Arc<Storage>,
     pub(crate) replication: Arc<Replication>,
     pub(crate) keyspace: Arc<Keyspace>,
     pub(crate) ring: Arc<Ring>,
     /// A human-readable reason why there is no usable cluster yet.
-    pub(crate) waits_for: watch::Sender<Option<String>>,
+    pub(crate) join_wait_reason: watch::Sender<Option<String>>,
 }
 
-impl Joining {
+impl ClusterJoiner {
     /// Spawns the task that serves incoming peer connections.
-    pub(crate) fn accept(&self, inspector: Arc<Inspector>, incoming: mpsc::Receiver<IncomingStream>) {
+    pub(crate) fn spawn_peer_acceptor(&self, inspector: Arc<Inspector>, incoming: mpsc::Receiver<IncomingStream>) {
         let services = incoming::PeerServices {
             storage: self.storage.clone(),
             replication: self.replication.clone(),
@@ -56,7 +56,7 @@ impl Joining {
             members: self.gossip.members.clone(),
             is_restored: self.context.restored.is_some(),
         };
-        tokio::spawn(incoming::accept(services, incoming));
+        tokio::spawn(incoming::accept_peer_connections(services, incoming));
     }
 
     /// Bootstraps or joins a cluster unless the data directory already belongs to one. Returns `Ok` only if the node
@@ -68,45 +68,45 @@ impl Joining {
         let cluster = &self.gossip.cluster;
         let informing = async {
             tokio::join!(
-                self.handle_events(cluster.events()),
+                self.handle_gossip_events(cluster.subscribe_events()),
                 self.forward_seeds_to_gossip(),
-                self.remember_peers(),
-                self.inform_rollback_guard(),
+                self.persist_peer_addresses(),
+                self.report_peers_to_rollback_guard(),
                 self.announce_replaced_clusters(),
                 self.announce_cluster_id(),
-                self.announce_restore(),
-                self.gossip.publish(),
-                self.gossip.follow_address(&self.context),
+                self.announce_restore_id(),
+                self.gossip.publish_metadata_changes(),
+                self.gossip.announce_address_changes(&self.context),
             )
         };
         tokio::select! {
             result = self.bootstrap_or_join() => result,
-            // Gossip only stops on its own because of a bug. The other nodes now consider this node failed, so it must
-            // not keep running.
+            // Gossip only stops on its own because of a bug. The other nodes now consider this node failed, so this
+            // node must not keep running.
             () = cluster.stopped() => Err(StartError::GossipEnded),
             _ = informing => std::future::pending().await,
         }
     }
 
-    /// Announces the restore that the cluster was bootstrapped from, so that nodes restored from the same backup join
-    /// it.
-    async fn announce_restore(&self) {
-        let mut configuration = self.replication.view.configuration();
+    /// Announces through gossip which restore the cluster was bootstrapped from, so that nodes restored from the same
+    /// backup join this cluster.
+    async fn announce_restore_id(&self) {
+        let mut configuration = self.replication.view.subscribe_configuration();
         let restored = configuration.wait_for(|now| settings::restored_from(now).is_some());
         let Ok(restore) = restored.await.map(|now| settings::restored_from(&now)) else { return };
-        self.gossip.own.send_modify(|own| own.restore = restore);
+        self.gossip.own_metadata.send_modify(|own| own.restore = restore);
     }
 
     /// Waits until this node belongs to a cluster, then announces the cluster id to gossip and the registries.
     async fn announce_cluster_id(&self) {
-        let mut cluster_id = self.storage.follow_cluster_id();
+        let mut cluster_id = self.storage.subscribe_cluster_id();
         let Ok(id) = cluster_id.wait_for(Option::is_some).await.map(|id| *id) else { return };
-        self.gossip.own.send_if_modified(|own| {
+        self.gossip.own_metadata.send_if_modified(|own| {
             own.bootstrap_vote = None;
             std::mem::replace(&mut own.cluster_id, id) != id
         });
         if let Some(discovery) = &self.context.discovery {
-            discovery.update(|registration| registration.cluster_id = id);
+            discovery.update_registration(|registration| registration.cluster_id = id);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The reasons why a node without a cluster must not bootstrap one, even if it is chosen to.
+//! The reasons why a node without a cluster must not bootstrap a cluster, even if it was chosen as the bootstrap node.
 //!
 //! | this node | it finds | it waits until |
 //! |---|---|---|
@@ -7,7 +7,7 @@
 //! | restored | its predecessor, or the cluster of an earlier restore | it is restarted, because that cluster may be down only for a moment |
 //! | restored | a cluster or a node with other data | that cluster or node is gone |
 //!
-//! Gossip may not have met every seed yet, so the node asks each of them directly.
+//! Gossip may not have reached every seed yet, so the node queries each seed directly.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -18,9 +18,9 @@ use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-use super::Joining;
+use super::ClusterJoiner;
 use crate::members::member_list::MemberList;
-use crate::members::restored::Restored;
+use crate::members::restored::RestoredData;
 use crate::peers::ReportedCluster;
 
 /// How long a name may take to resolve.
@@ -29,7 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A node that has just responded to a direct request.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Contact {
+pub(super) struct ProbedNode {
     address: SocketAddr,
     pub(super) id: Uuid,
     cluster: ReportedCluster,
@@ -37,7 +37,7 @@ pub(super) struct Contact {
 
 /// Why a restored node must not use its data.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Conflict {
+pub(super) enum RestoreConflict {
     #[error(
         "this node was restored from a backup, but has found cluster {cluster} still running at {address}. To replace \
          that cluster, stop all its nodes and then restart this node. To join it instead, start this node with an \
@@ -56,10 +56,11 @@ pub(super) enum Conflict {
     OtherBackup(String),
 }
 
-impl Joining {
-    /// Explains why this node must not bootstrap a cluster now, or support a node that would.
-    pub(super) async fn find_obstacle(&self) -> Option<String> {
-        let contacts = self.contact_seeds().await;
+impl ClusterJoiner {
+    /// Explains why this node must not bootstrap a cluster now, or vote for another node to do so. Returns `None` if
+    /// nothing prevents a bootstrap.
+    pub(super) async fn find_reason_not_to_bootstrap(&self) -> Option<String> {
+        let contacts = self.probe_seeds().await;
         let member_list = self.gossip.members.borrow().clone();
         if let Some(conflict) = self
             .context
@@ -69,7 +70,7 @@ impl Joining {
         {
             return Some(conflict.to_string());
         }
-        for Contact { address, id, cluster } in contacts {
+        for ProbedNode { address, id, cluster } in contacts {
             if !member_list.members.contains_key(&id) {
                 let _: Result<_, _> = self.gossip.cluster.add_seeds(vec![address.to_string()]);
             }
@@ -91,7 +92,7 @@ impl Joining {
 
     /// If this node is empty and a live peer has restored data, returns the message that says this node is waiting for
     /// that peer to bootstrap.
-    pub(super) fn find_restored_peer(&self) -> Option<String> {
+    pub(super) fn describe_wait_for_restored_peer(&self) -> Option<String> {
         if self.context.restored.is_some() {
             return None;
         }
@@ -105,13 +106,14 @@ impl Joining {
         ))
     }
 
-    /// Waits until this restored node finds a conflict. Never returns on any other node.
-    pub(super) async fn wait_for_conflict(&self) -> Conflict {
+    /// Waits until this node finds a cluster or a node that conflicts with its restored data. Never returns if this
+    /// node has no restored data.
+    pub(super) async fn wait_for_restore_conflict(&self) -> RestoreConflict {
         if self.context.restored.is_none() {
             return std::future::pending().await;
         }
         loop {
-            if let Some(conflict) = self.find_conflict().await {
+            if let Some(conflict) = self.find_restore_conflict().await {
                 return conflict;
             }
             sleep(POLL_INTERVAL).await;
@@ -119,53 +121,58 @@ impl Joining {
     }
 
     /// Waits until a conflict has ended or changed.
-    pub(super) async fn wait_until_conflict_changes(&self, conflict: Conflict) {
-        if let Conflict::Predecessor { .. } = conflict {
+    pub(super) async fn wait_until_conflict_changes(&self, conflict: RestoreConflict) {
+        if let RestoreConflict::Predecessor { .. } = conflict {
             return std::future::pending().await;
         }
-        while self.find_conflict().await.as_ref() == Some(&conflict) {
+        while self.find_restore_conflict().await.as_ref() == Some(&conflict) {
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    pub(super) async fn find_conflict(&self) -> Option<Conflict> {
+    pub(super) async fn find_restore_conflict(&self) -> Option<RestoreConflict> {
         let own = self.context.restored.as_ref()?;
-        let contacts = self.contact_seeds().await;
+        let contacts = self.probe_seeds().await;
         detect_restore_conflict(self.gossip.cluster.id(), own, &self.gossip.members.borrow(), &contacts)
     }
 
     /// Contacts every seed, and every member of a cluster that gossip considers alive.
-    async fn contact_seeds(&self) -> Vec<Contact> {
-        let mut names = BTreeSet::from_iter(self.context.seeds().await);
+    async fn probe_seeds(&self) -> Vec<ProbedNode> {
+        let mut names = BTreeSet::from_iter(self.context.seed_addresses().await);
         for member in self.gossip.members.borrow().members.values() {
             if member.state.is_live() && member.metadata.cluster_id.is_some() {
                 names.insert(member.peer.to_string());
             }
         }
-        join_all(names.iter().map(|name| self.contact_nodes_at(name))).await.concat()
+        join_all(names.iter().map(|name| self.probe_nodes_at(name))).await.concat()
     }
 
     /// Returns the nodes that respond at any of the addresses that `name` resolves to.
-    pub(super) async fn contact_nodes_at(&self, name: &str) -> Vec<Contact> {
+    pub(super) async fn probe_nodes_at(&self, name: &str) -> Vec<ProbedNode> {
         let Ok(Ok(addresses)) = timeout(LOOKUP_TIMEOUT, lookup_host(name)).await else { return Vec::new() };
         let contacts = addresses.map(async |address| {
-            let (id, cluster) = self.replication.peers.identify(address).await?;
-            Some(Contact { address, id, cluster })
+            let (id, cluster) = self.replication.peers.query_node_identity(address).await?;
+            Some(ProbedNode { address, id, cluster })
         });
         join_all(contacts).await.into_iter().flatten().collect()
     }
 }
 
-fn detect_restore_conflict(me: Uuid, own: &Restored, list: &MemberList, contacts: &[Contact]) -> Option<Conflict> {
+fn detect_restore_conflict(
+    me: Uuid,
+    own: &RestoredData,
+    list: &MemberList,
+    contacts: &[ProbedNode],
+) -> Option<RestoreConflict> {
     let own_entry = list.members.get(&me);
-    // Look for the cluster that this node replaces. That conflict lasts until a restart, so trust only direct
-    // responses: gossip still reports a dead node as alive for a few seconds.
+    // Look for the cluster that this node replaces. Finding that cluster blocks this node until it restarts, so trust
+    // only direct responses. Gossip still reports a dead node as alive for a few seconds.
     for contact in contacts {
         let ReportedCluster::Member(cluster) = contact.cluster else { continue };
-        let has_same_data = list.restore_of(cluster).is_some_and(|theirs| theirs.has_same_data(own.id));
-        let is_of_earlier_restore = has_same_data && own_entry.is_some() && !list.may_join(me, cluster);
+        let has_same_data = list.restore_id_of_cluster(cluster).is_some_and(|theirs| theirs.has_same_data(own.id));
+        let is_of_earlier_restore = has_same_data && own_entry.is_some() && !list.may_join_cluster(me, cluster);
         if own.predecessors.contains(&cluster) || is_of_earlier_restore {
-            return Some(Conflict::Predecessor { cluster, address: contact.address });
+            return Some(RestoreConflict::Predecessor { cluster, address: contact.address });
         }
     }
 
@@ -174,8 +181,12 @@ fn detect_restore_conflict(me: Uuid, own: &Restored, list: &MemberList, contacts
     let others = list.members.values().filter(|member| member.state.is_live() && member.peer != own_address);
     let others: Vec<_> = others.map(|member| &member.metadata).collect();
     if let Some((member, cluster)) = others.iter().find_map(|member| Some((member, member.cluster_id?))) {
-        return if list.may_join(me, cluster) { None } else { Some(Conflict::OtherCluster(member.name.clone())) };
+        return if list.may_join_cluster(me, cluster) {
+            None
+        } else {
+            Some(RestoreConflict::OtherCluster(member.name.clone()))
+        };
     }
     let other = others.iter().find(|member| member.restore.is_some_and(|theirs| !theirs.has_same_data(own.id)))?;
-    Some(Conflict::OtherBackup(other.name.clone()))
+    Some(RestoreConflict::OtherBackup(other.name.clone()))
 }

@@ -4,15 +4,15 @@ use std::path::Path;
 
 use super::plan;
 
-/// The file `recovering` of a data directory.
+/// Fuzzes the parser of the recovery plan, the file `recovering` in a data directory.
 pub(crate) fn plan(dir: &Path, bytes: &[u8]) {
-    plan::take_any(dir, bytes);
+    plan::fuzz_plan_file(dir, bytes);
 }
 
 pub(crate) fn plan_samples() -> Vec<Vec<u8>> {
-    let written = plan::a_file();
+    let written = plan::sample_plan_file();
     let text = String::from_utf8(written.clone()).unwrap();
-    // Without a checksum, as releases before 2.4 wrote it, and of a later release.
+    // Add a plan without a checksum, as releases before 2.4 wrote it, and a plan in a future format.
     let unsummed: String = text.lines().filter(|line| !line.contains("\"sum\"")).collect::<Vec<_>>().join("\n");
     let unsummed = unsummed.replace(",\n}", "\n}");
     let later = unsummed.replace("\"version\": 1", "\"version\": 2, \"more\": [null, 1.5]");

@@ -62,14 +62,14 @@ pub enum RecoveryError {
         "the node in {0} has dropped its outdated /kv data to make room for a snapshot; recover from another node's \
          data directory, or restore a backup"
     )]
-    Dropped(PathBuf),
-    /// The node never received an entry.
+    StateDropped(PathBuf),
+    /// The node never received a Raft log entry.
     #[error(
         "the node in {0} holds no cluster data; recover from the data directory of a node that does, or start this \
          node to let it join"
     )]
     Empty(PathBuf),
-    /// The data belongs to another cluster than the given one.
+    /// The data belongs to a different cluster than `--confirm` names.
     #[error("--confirm names cluster {given}, but the data in {dir} belongs to cluster {found}; nothing was changed")]
     OtherCluster {
         /// The data directory.
@@ -89,9 +89,9 @@ pub enum RecoveryError {
          --even-if-reached",
         .0.join(", ")
     )]
-    Reached(Vec<String>),
+    MembersReachable(Vec<String>),
     /// An I/O error.
-    #[error("{path}: {cause}; {}, then run the same command again: it continues where it stopped", IoCause::of(.cause))]
+    #[error("{path}: {cause}; {}, then run the same command again: it continues where it stopped", IoCause::classify(.cause))]
     Io {
         /// The file or directory.
         path: PathBuf,
@@ -106,38 +106,45 @@ struct Survivor {
     node: Uuid,
     cluster_id: Uuid,
     name: String,
-    found: DiskContents,
+    contents: DiskContents,
     /// The last known addresses of other members that still accept connections.
-    reached: Vec<String>,
+    reachable_members: Vec<String>,
     /// The time since the last write to the log.
-    written: Option<Duration>,
+    time_since_last_write: Option<Duration>,
 }
 
 /// Describes the disk's contents, and performs the recovery if `--confirm` was given. Returns the text to show to the
 /// operator.
 ///
 /// # Errors
-/// When a recovery is impossible or refused.
-pub fn run(dir: &Path, recover: &Recover) -> Result<String, RecoveryError> {
+/// Fails if a recovery is impossible or unsafe, see [`RecoveryError`].
+pub fn run_recover_command(dir: &Path, recover: &Recover) -> Result<String, RecoveryError> {
     match dir.join("format").try_exists() {
         Ok(true) => {}
         Ok(false) => return Err(RecoveryError::NoData(dir.to_owned())),
         Err(cause) => return Err(RecoveryError::Io { path: dir.to_owned(), cause }),
     }
-    if quarantine::is_unfinished(dir) {
+    if quarantine::is_quarantine_unfinished(dir) {
         return Err(RecoveryError::BeingQuarantined(dir.to_owned()));
     }
-    if is_unfinished(dir) {
+    if is_recovery_unfinished(dir) {
         let plan = resume_recovery(dir)?;
-        return Ok(format!("A recovery was interrupted here, and is complete now. {}", report::describe_result(&plan)));
+        return Ok(format!(
+            "A recovery was interrupted here, and is complete now. {}",
+            report::describe_recovery_result(&plan)
+        ));
     }
     let written = time_since_last_write(&dir.join("log"));
     let storage = open_storage(dir)?;
     let survivor = inspect_survivor(dir, &storage, written)?;
     let Some(given) = recover.confirm else {
-        return Ok(format!("{}\n{}", report::describe_disk(dir, &survivor), report::recovery_advice(dir, &survivor)));
+        return Ok(format!(
+            "{}\n{}",
+            report::describe_disk(dir, &survivor),
+            report::format_recovery_advice(dir, &survivor)
+        ));
     };
-    if survivor.found.replaced.contains(&given) {
+    if survivor.contents.replaced_clusters.contains(&given) {
         return Ok(format!(
             "This recovery was already done: the data in {} belongs to cluster {}, which replaces {given}. Nothing was \
              changed; start the node.\n",
@@ -145,14 +152,14 @@ pub fn run(dir: &Path, recover: &Recover) -> Result<String, RecoveryError> {
             survivor.cluster_id
         ));
     }
-    let plan = make_plan(dir, &survivor, given, recover.even_if_reached)?;
+    let plan = make_recovery_plan(dir, &survivor, given, recover.even_if_reached)?;
     plan.write(dir).map_err(|cause| RecoveryError::Io { path: dir.to_owned(), cause })?;
-    execute_plan(dir, &storage, &plan)?;
-    Ok(format!("{}\n{}", report::describe_disk(dir, &survivor), report::describe_result(&plan)))
+    execute_recovery_plan(dir, &storage, &plan)?;
+    Ok(format!("{}\n{}", report::describe_disk(dir, &survivor), report::describe_recovery_result(&plan)))
 }
 
 /// Whether a crash has interrupted a recovery.
-pub fn is_unfinished(dir: &Path) -> bool {
+pub fn is_recovery_unfinished(dir: &Path) -> bool {
     Plan::exists(dir)
 }
 
@@ -160,15 +167,15 @@ pub fn is_unfinished(dir: &Path) -> bool {
 fn resume_recovery(dir: &Path) -> Result<Plan, RecoveryError> {
     let storage = open_storage(dir)?;
     let plan = Plan::read(dir).map_err(|cause| RecoveryError::Io { path: dir.join("recovering"), cause })?;
-    execute_plan(dir, &storage, &plan)?;
+    execute_recovery_plan(dir, &storage, &plan)?;
     Ok(plan)
 }
 
 /// Completes an interrupted recovery before a node starts.
 ///
 /// # Errors
-/// When that fails. The next start tries again.
-pub fn finish_before_start(dir: &Path) -> Result<(), RecoveryError> {
+/// Fails on a disk error or an invalid plan. The next start tries again.
+pub fn finish_interrupted_recovery(dir: &Path) -> Result<(), RecoveryError> {
     let plan = resume_recovery(dir)?;
     log::warn!(cluster:% = plan.to; "completed an interrupted recovery: cluster {} replaces {}", plan.to, plan.from);
     Ok(())
@@ -187,9 +194,9 @@ fn inspect_survivor(dir: &Path, storage: &Storage, written: Option<Duration>) ->
     let failed = |cause| RecoveryError::Io { path: dir.to_owned(), cause };
     let identity = Identity::open(dir, true)?;
     if storage.state().is_dropped() {
-        return Err(RecoveryError::Dropped(dir.to_owned()));
+        return Err(RecoveryError::StateDropped(dir.to_owned()));
     }
-    let found = offline::inspect(storage).map_err(failed)?;
+    let found = offline::read_disk_contents(storage).map_err(failed)?;
     let has_joined = found.last.is_some() && !found.voters.is_empty();
     let cluster_id = match storage.cluster_id() {
         Some(id) if has_joined => id,
@@ -198,23 +205,28 @@ fn inspect_survivor(dir: &Path, storage: &Storage, written: Option<Duration>) ->
     Ok(Survivor {
         node: identity.id(),
         cluster_id,
-        name: identity.cluster().unwrap_or_default().to_owned(),
-        found,
-        reached: reachable_addresses(identity.peers()).map_err(failed)?,
-        written,
+        name: identity.cluster_name().unwrap_or_default().to_owned(),
+        contents: found,
+        reachable_members: find_reachable_addresses(identity.peer_addresses()).map_err(failed)?,
+        time_since_last_write: written,
     })
 }
 
-fn make_plan(dir: &Path, survivor: &Survivor, given: Uuid, even_if_reached: bool) -> Result<Plan, RecoveryError> {
-    let Survivor { found, cluster_id, node, reached, .. } = survivor;
+fn make_recovery_plan(
+    dir: &Path,
+    survivor: &Survivor,
+    given: Uuid,
+    even_if_reached: bool,
+) -> Result<Plan, RecoveryError> {
+    let Survivor { contents: found, cluster_id, node, reachable_members: reached, .. } = survivor;
     if given != *cluster_id {
         return Err(RecoveryError::OtherCluster { dir: dir.to_owned(), given, found: *cluster_id });
     }
-    if survivor.is_alone() {
+    if survivor.is_only_voter() {
         return Err(RecoveryError::NotNeeded);
     }
     if !reached.is_empty() && !even_if_reached {
-        return Err(RecoveryError::Reached(reached.clone()));
+        return Err(RecoveryError::MembersReachable(reached.clone()));
     }
     let last = found.last.unwrap_or_default();
     let name = found.voters.get(node).or_else(|| found.learners.get(node)).cloned().unwrap_or_default();
@@ -224,7 +236,7 @@ fn make_plan(dir: &Path, survivor: &Survivor, given: Uuid, even_if_reached: bool
         to: world::uuid(),
         node: world::uuid(),
         name,
-        // Use a term above every term on this disk, so that no node has voted in it.
+        // Use a term above every term on this disk, so that no node has voted in the new term.
         term: found.term.max(last.term).saturating_add(1),
         index: last.index + 1,
         revision: found.revision,
@@ -234,16 +246,16 @@ fn make_plan(dir: &Path, survivor: &Survivor, given: Uuid, even_if_reached: bool
 
 impl Survivor {
     /// Whether the node is the only voter of its cluster.
-    fn is_alone(&self) -> bool {
-        self.found.voters.keys().eq([&self.node])
+    fn is_only_voter(&self) -> bool {
+        self.contents.voters.keys().eq([&self.node])
     }
 }
 
 /// Executes the plan. Every step is idempotent, so this can be repeated after a crash. The cluster id is changed last.
-fn execute_plan(dir: &Path, storage: &Storage, plan: &Plan) -> Result<(), RecoveryError> {
+fn execute_recovery_plan(dir: &Path, storage: &Storage, plan: &Plan) -> Result<(), RecoveryError> {
     let failed = |path: PathBuf| move |cause| RecoveryError::Io { path, cause };
     if storage.cluster_id() != Some(plan.to) {
-        offline::continue_alone(storage, &plan.continuation()).map_err(failed(dir.join("log")))?;
+        offline::force_single_voter(storage, &plan.to_log_continuation()).map_err(failed(dir.join("log")))?;
         Identity::open(dir, true)?.reset_for_recovery(plan.node)?;
         // Delete what the rollback guard remembers about the old cluster's nodes.
         match fs::remove_file(dir.join("witness")) {
@@ -259,10 +271,10 @@ fn execute_plan(dir: &Path, storage: &Storage, plan: &Plan) -> Result<(), Recove
 ///
 /// # Errors
 /// Fails on a local error, such as too many open files, which says nothing about whether the other members are up.
-fn reachable_addresses(addresses: &[String]) -> io::Result<Vec<String>> {
+fn find_reachable_addresses(addresses: &[String]) -> io::Result<Vec<String>> {
     let accepts = |address: &str| match address.parse().map(|at| TcpStream::connect_timeout(&at, CONNECT_TIMEOUT)) {
         Ok(Ok(_)) => Ok(true),
-        Ok(Err(cause)) if IoCause::of(&cause).is_temporary() => Err(cause),
+        Ok(Err(cause)) if IoCause::classify(&cause).is_temporary() => Err(cause),
         Ok(Err(_)) | Err(_) => Ok(false),
     };
     std::thread::scope(|scope| {

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::model::settings;
-use crate::raft::offline::{Continuation, SKIPPED_REVISIONS};
+use crate::raft::offline::{RecoveryEntries, SKIPPED_REVISIONS};
 use crate::storage::{Position, json_file};
 
 const FILE: &str = "recovering";
@@ -45,10 +45,10 @@ impl Plan {
         struct FormatVersion {
             version: u32,
         }
-        let (object, _) = json_file::parse(&fs::read(dir.join(FILE))?)?;
+        let (object, _) = json_file::parse_and_verify(&fs::read(dir.join(FILE))?)?;
         let FormatVersion { version } = FormatVersion::deserialize(&object)?;
         if version > VERSION {
-            let why = format!("it has format {version}, but this release reads up to {VERSION}; use the newer release");
+            let why = format!("unsupported format {version} (this release reads up to {VERSION}); use a newer release");
             return Err(io::Error::new(io::ErrorKind::InvalidData, why));
         }
         Ok(serde_json::from_value(object)?)
@@ -56,7 +56,7 @@ impl Plan {
 
     /// Writes the plan durably.
     pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
-        json_file::replace(&dir.join(FILE), self)
+        json_file::write_atomically(&dir.join(FILE), self)
     }
 
     /// Removes the plan after the recovery has completed.
@@ -72,21 +72,21 @@ impl Plan {
     }
 
     /// Describes the log entries that make this node the only voter of the new cluster.
-    pub(super) fn continuation(&self) -> Continuation {
+    pub(super) fn to_log_continuation(&self) -> RecoveryEntries {
         let plan = format!("{} {} {}", self.began, self.revision, self.index);
-        Continuation {
+        RecoveryEntries {
             node: self.node,
             name: self.name.clone(),
             at: Position { term: self.term, index: self.index },
             skipped: SKIPPED_REVISIONS,
-            settings: vec![(settings::replaced(self.from), plan)],
+            settings: vec![(settings::replaced_cluster_setting_name(self.from), plan)],
         }
     }
 }
 
 /// Fuzz target: parses arbitrary bytes as a plan, both unchanged and with a valid checksum.
 #[cfg(any(test, feature = "fuzzing"))]
-pub(super) fn take_any(dir: &Path, bytes: &[u8]) {
+pub(super) fn fuzz_plan_file(dir: &Path, bytes: &[u8]) {
     let read = |bytes: &[u8]| {
         fs::write(dir.join(FILE), bytes).unwrap();
         assert!(Plan::exists(dir));
@@ -97,11 +97,11 @@ pub(super) fn take_any(dir: &Path, bytes: &[u8]) {
         Some(plan)
     };
     let as_it_is = read(bytes);
-    // The checksum would reject almost every mutated plan.
+    // Try again with a recomputed checksum, because the checksum would reject almost every mutated plan.
     if let Ok(mut object) = serde_json::from_slice::<serde_json::Map<String, serde_json::Value>>(bytes)
         && object.remove("sum").is_some()
     {
-        json_file::replace(&dir.join(FILE), &object).unwrap();
+        json_file::write_atomically(&dir.join(FILE), &object).unwrap();
         let summed = fs::read(dir.join(FILE)).unwrap();
         let summed = read(&summed);
         assert!(as_it_is.is_none() || summed == as_it_is, "{as_it_is:?} and {summed:?}");
@@ -110,7 +110,7 @@ pub(super) fn take_any(dir: &Path, bytes: &[u8]) {
 
 /// Returns a valid plan file as a seed for fuzzing.
 #[cfg(any(test, feature = "fuzzing"))]
-pub(super) fn a_file() -> Vec<u8> {
+pub(super) fn sample_plan_file() -> Vec<u8> {
     let dir = tempfile::tempdir().unwrap();
     let [from, to, node] = [1, 2, 3].map(Uuid::from_u128);
     let name = "näme \"1\"".to_owned();

@@ -13,9 +13,9 @@ use super::plan::Plan;
 use crate::raft::offline::SKIPPED_REVISIONS;
 use crate::storage::Position;
 
-/// Formats a summary of the surviving node's data, which the operator can compare with that of other disks.
+/// Formats a summary of the surviving node's data, which the operator can compare with the summaries of other disks.
 pub(super) fn describe_disk(dir: &Path, survivor: &Survivor) -> String {
-    let Survivor { found, cluster_id, name, node, written, .. } = survivor;
+    let Survivor { contents: found, cluster_id, name, node, time_since_last_write: written, .. } = survivor;
     let mut text = format!("The data in {}, of a node that is stopped:\n\n", dir.display());
     let mut line = |label: &str, value: String| {
         let _: Result<_, _> = writeln!(text, "  {label:<9} {value}");
@@ -26,11 +26,11 @@ pub(super) fn describe_disk(dir: &Path, survivor: &Survivor) -> String {
     line("learners", format_nodes(&found.learners, *node));
     let known = format!(
         "known to be committed up to {}, applied up to {}",
-        format_index(found.committed),
-        format_index(found.applied)
+        format_log_index(found.committed),
+        format_log_index(found.applied)
     );
-    line("log", format!("ends with {}; {known}", format_position(found.last)));
-    let waiting = match found.waiting {
+    line("log", format!("ends with {}; {known}", format_log_position(found.last)));
+    let waiting = match found.unapplied_writes {
         0 => "and no further write is in the log".to_owned(),
         1 => "and 1 further write is in the log".to_owned(),
         more => format!("and {more} further writes are in the log"),
@@ -43,9 +43,9 @@ pub(super) fn describe_disk(dir: &Path, survivor: &Survivor) -> String {
 }
 
 /// Formats the consequences of a recovery, and the command that performs it.
-pub(super) fn recovery_advice(dir: &Path, survivor: &Survivor) -> String {
-    let Survivor { found, cluster_id, node, reached, .. } = survivor;
-    if survivor.is_alone() {
+pub(super) fn format_recovery_advice(dir: &Path, survivor: &Survivor) -> String {
+    let Survivor { contents: found, cluster_id, node, reachable_members: reached, .. } = survivor;
+    if survivor.is_only_voter() {
         return "This node is the only voter of its cluster, so it needs no recovery. Nothing was changed; start the \
                 node.\n"
             .to_owned();
@@ -77,7 +77,7 @@ pub(super) fn recovery_advice(dir: &Path, survivor: &Survivor) -> String {
     point(&format!(
         "If several disks are left, run this command for each, and choose the one whose log ends last: the highest \
          term counts, then the highest entry. This log ends with {}.",
-        format_position(found.last)
+        format_log_position(found.last)
     ));
     point(
         "Writes that the other nodes acknowledged but that are not in this log are PERMANENTLY LOST. This disk \
@@ -97,7 +97,7 @@ pub(super) fn recovery_advice(dir: &Path, survivor: &Survivor) -> String {
 }
 
 /// Formats the message that tells the operator that the recovery is complete, and what to do next.
-pub(super) fn describe_result(plan: &Plan) -> String {
+pub(super) fn describe_recovery_result(plan: &Plan) -> String {
     format!(
         "Done. Node {} is the only voter of cluster {}, which replaces {}. It has everything that was in this log. New \
          revisions are {SKIPPED_REVISIONS} higher.\nStart the node as before, and the other machines with empty data \
@@ -130,10 +130,10 @@ fn format_nodes(nodes: &BTreeMap<Uuid, String>, me: Uuid) -> String {
     nodes.iter().map(one).collect::<Vec<_>>().join(", ")
 }
 
-fn format_position(position: Option<Position>) -> String {
+fn format_log_position(position: Option<Position>) -> String {
     position.map_or_else(|| "nothing".to_owned(), |at| format!("entry {} of term {}", at.index, at.term))
 }
 
-fn format_index(position: Option<Position>) -> String {
+fn format_log_index(position: Option<Position>) -> String {
     position.map_or_else(|| "nothing".to_owned(), |at| format!("entry {}", at.index))
 }

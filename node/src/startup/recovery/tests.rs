@@ -37,7 +37,7 @@ fn filled() -> (tempfile::TempDir, Uuid) {
     let dir = tempfile::tempdir().unwrap();
     let storage = open_storage(dir.path()).unwrap();
     let mut identity = Identity::open(dir.path(), false).unwrap();
-    identity.set_cluster("muster").unwrap();
+    identity.set_cluster_name("muster").unwrap();
     let me = identity.id();
     storage.set_cluster_id(OLD).unwrap();
     let mut records = Vec::new();
@@ -77,15 +77,15 @@ fn log_of(dir: &Path) -> Vec<(Position, Payload)> {
 
 /// The disk of the only voter of another cluster, that lacks nothing which was there.
 fn check(dir: &Path, me: Uuid) {
-    assert!(!is_unfinished(dir) && !dir.join("witness").exists());
+    assert!(!is_recovery_unfinished(dir) && !dir.join("witness").exists());
     let identity = Identity::open(dir, true).unwrap();
     assert_ne!(identity.id(), me);
     {
         let storage = open_storage(dir).unwrap();
         assert!(storage.cluster_id().is_some_and(|id| id != OLD));
-        let found = offline::inspect(&storage).unwrap();
+        let found = offline::read_disk_contents(&storage).unwrap();
         assert_eq!(found.voters.keys().copied().collect::<Vec<_>>(), [identity.id()]);
-        assert_eq!((found.replaced, found.term, found.waiting), (BTreeSet::from([OLD]), 4, 4));
+        assert_eq!((found.replaced_clusters, found.term, found.unapplied_writes), (BTreeSet::from([OLD]), 4, 4));
     }
     let log = log_of(dir);
     for (at, (position, entry)) in log.iter().take(13).enumerate() {
@@ -102,7 +102,7 @@ fn check(dir: &Path, me: Uuid) {
 fn a_look_shows_what_survived_and_changes_nothing() {
     let (dir, me) = filled();
     let before = log_of(dir.path());
-    let text = run(dir.path(), &recover(None)).unwrap();
+    let text = run_recover_command(dir.path(), &recover(None)).unwrap();
     for part in [
         format!("{OLD} (named muster)"),
         format!("n {me} (this node)"),
@@ -123,15 +123,15 @@ fn a_look_shows_what_survived_and_changes_nothing() {
 #[test]
 fn the_survivor_becomes_the_only_voter_of_another_cluster_and_keeps_all_that_it_has() {
     let (dir, me) = filled();
-    let told = run(dir.path(), &recover(Some(OLD))).unwrap();
+    let told = run_recover_command(dir.path(), &recover(Some(OLD))).unwrap();
     assert!(told.contains("Done.") && told.contains("empty data directories"), "{told}");
     check(dir.path(), me);
     // Once more: nothing to do, whether it is asked for the old cluster or for the new one.
-    let again = run(dir.path(), &recover(Some(OLD))).unwrap();
+    let again = run_recover_command(dir.path(), &recover(Some(OLD))).unwrap();
     assert!(again.contains("already done"), "{again}");
     let now = open_storage(dir.path()).unwrap().cluster_id();
-    assert!(matches!(run(dir.path(), &recover(now)), Err(RecoveryError::NotNeeded)));
-    assert!(run(dir.path(), &recover(None)).unwrap().contains("needs no recovery"));
+    assert!(matches!(run_recover_command(dir.path(), &recover(now)), Err(RecoveryError::NotNeeded)));
+    assert!(run_recover_command(dir.path(), &recover(None)).unwrap().contains("needs no recovery"));
     check(dir.path(), me);
 }
 
@@ -142,9 +142,9 @@ fn wherever_a_crash_stops_it_the_next_start_does_the_rest() {
         let plan = {
             let storage = open_storage(dir.path()).unwrap();
             let survivor = inspect_survivor(dir.path(), &storage, None).unwrap();
-            let plan = make_plan(dir.path(), &survivor, OLD, false).unwrap();
+            let plan = make_recovery_plan(dir.path(), &survivor, OLD, false).unwrap();
             plan.write(dir.path()).unwrap();
-            let how = plan.continuation();
+            let how = plan.to_log_continuation();
             match steps {
                 0 => {}
                 1 => {
@@ -156,7 +156,7 @@ fn wherever_a_crash_stops_it_the_next_start_does_the_rest() {
                     let half = postcard::to_stdvec(&payload(0, plan.node)).unwrap().into();
                     done(|done| storage.log().append(vec![Record { position: how.at, payload: half }], done).unwrap());
                 }
-                _ => offline::continue_alone(&storage, &how).unwrap(),
+                _ => offline::force_single_voter(&storage, &how).unwrap(),
             }
             if steps >= 4 {
                 Identity::open(dir.path(), true).unwrap().reset_for_recovery(plan.node).unwrap();
@@ -167,8 +167,8 @@ fn wherever_a_crash_stops_it_the_next_start_does_the_rest() {
             }
             plan
         };
-        assert!(is_unfinished(dir.path()));
-        finish_before_start(dir.path()).unwrap();
+        assert!(is_recovery_unfinished(dir.path()));
+        finish_interrupted_recovery(dir.path()).unwrap();
         check(dir.path(), me);
         assert_eq!(Identity::open(dir.path(), true).unwrap().id(), plan.node);
         assert_eq!(open_storage(dir.path()).unwrap().cluster_id(), Some(plan.to));
@@ -181,9 +181,9 @@ fn the_command_finishes_what_was_interrupted_as_well() {
     {
         let storage = open_storage(dir.path()).unwrap();
         let survivor = inspect_survivor(dir.path(), &storage, None).unwrap();
-        make_plan(dir.path(), &survivor, OLD, false).unwrap().write(dir.path()).unwrap();
+        make_recovery_plan(dir.path(), &survivor, OLD, false).unwrap().write(dir.path()).unwrap();
     }
-    let told = run(dir.path(), &recover(None)).unwrap();
+    let told = run_recover_command(dir.path(), &recover(None)).unwrap();
     assert!(told.contains("interrupted") && told.contains("Done."), "{told}");
     check(dir.path(), me);
 }
@@ -191,32 +191,34 @@ fn the_command_finishes_what_was_interrupted_as_well() {
 #[test]
 fn what_is_no_survivor_or_may_not_be_alone_is_refused_and_left_as_it_is() {
     let empty = tempfile::tempdir().unwrap();
-    assert!(matches!(run(empty.path(), &recover(None)), Err(RecoveryError::NoData(_))));
+    assert!(matches!(run_recover_command(empty.path(), &recover(None)), Err(RecoveryError::NoData(_))));
     assert_eq!(fs::read_dir(empty.path()).unwrap().count(), 0);
 
     let fresh = tempfile::tempdir().unwrap();
     drop(open_storage(fresh.path()).unwrap());
     Identity::open(fresh.path(), false).unwrap();
-    assert!(matches!(run(fresh.path(), &recover(None)), Err(RecoveryError::Empty(_))));
+    assert!(matches!(run_recover_command(fresh.path(), &recover(None)), Err(RecoveryError::Empty(_))));
 
     let (dir, me) = filled();
     let before = log_of(dir.path());
     let running = open_storage(dir.path()).unwrap();
-    let locked = run(dir.path(), &recover(Some(OLD))).unwrap_err().to_string();
+    let locked = run_recover_command(dir.path(), &recover(Some(OLD))).unwrap_err().to_string();
     assert!(locked.contains("another process uses this data dir"), "{locked}");
     drop(running);
-    let other = run(dir.path(), &recover(Some(Uuid::from_u128(9)))).unwrap_err().to_string();
+    let other = run_recover_command(dir.path(), &recover(Some(Uuid::from_u128(9)))).unwrap_err().to_string();
     assert!(other.contains("nothing was changed"), "{other}");
 
     let member = TcpListener::bind("127.0.0.1:0").unwrap();
     let at = member.local_addr().unwrap().to_string();
-    Identity::open(dir.path(), true).unwrap().set_peers(vec![at.clone()]).unwrap();
-    assert!(run(dir.path(), &recover(None)).unwrap().contains(&format!("A PROCESS IS LISTENING at {at}")));
-    let reached = run(dir.path(), &recover(Some(OLD))).unwrap_err().to_string();
+    Identity::open(dir.path(), true).unwrap().set_peer_addresses(vec![at.clone()]).unwrap();
+    assert!(
+        run_recover_command(dir.path(), &recover(None)).unwrap().contains(&format!("A PROCESS IS LISTENING at {at}"))
+    );
+    let reached = run_recover_command(dir.path(), &recover(Some(OLD))).unwrap_err().to_string();
     assert!(reached.contains(&at) && reached.contains("nothing was changed"), "{reached}");
     assert_eq!(log_of(dir.path()), before);
     assert_eq!(Identity::open(dir.path(), true).unwrap().id(), me);
-    run(dir.path(), &Recover { confirm: Some(OLD), even_if_reached: true }).unwrap();
+    run_recover_command(dir.path(), &Recover { confirm: Some(OLD), even_if_reached: true }).unwrap();
     check(dir.path(), me);
 }
 
@@ -224,7 +226,7 @@ fn what_is_no_survivor_or_may_not_be_alone_is_refused_and_left_as_it_is() {
 fn a_note_of_a_newer_release_is_refused() {
     let (dir, _) = filled();
     fs::write(dir.path().join("recovering"), r#"{"version":2,"and":"more"}"#).unwrap();
-    let refused = finish_before_start(dir.path()).unwrap_err().to_string();
+    let refused = finish_interrupted_recovery(dir.path()).unwrap_err().to_string();
     assert!(refused.contains("newer release"), "{refused}");
-    assert!(is_unfinished(dir.path()));
+    assert!(is_recovery_unfinished(dir.path()));
 }

@@ -5,10 +5,11 @@
 //! branch    u32 offset, u32 length of the key, u64 page
 //! leaf      u32 flags, u32 offset, u32 length of the key, u32 length of the value
 //! meta      pages 0 and 1: u32 magic, u32 version, u32 page size, u32 flags, bucket, u64, u64, u64 transaction,
-//! checksum bucket    u64 root page, u64 sequence. With the root 0, its only page follows
+//!           checksum
+//! bucket    u64 root page, u64 sequence. If the root page is 0, the bucket's only page follows inline
 //! ```
 //!
-//! Numbers are little-endian. An offset counts from its element.
+//! Numbers are little-endian. Each offset is relative to the start of its element.
 
 use std::collections::HashSet;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -36,7 +37,7 @@ impl<F: Read + Seek> Bolt<F> {
         }
         let page_size = parse_le_uint(&first, UNIT + 8, 4)?;
         let metas = [read_at(&mut file, page_size, 5 * UNIT as u64)?, first];
-        let is_valid = |meta: &&Bytes| parse_le_uint(meta, 72, 8).is_ok_and(|sum| sum == fnv(&meta[UNIT..72]));
+        let is_valid = |meta: &&Bytes| parse_le_uint(meta, 72, 8).is_ok_and(|sum| sum == fnv1a_hash(&meta[UNIT..72]));
         let newest = metas
             .iter()
             .filter(is_valid)
@@ -126,10 +127,10 @@ fn parse_le_uint(bytes: &[u8], start: usize, length: usize) -> io::Result<u64> {
 }
 
 /// The 64-bit hash FNV-1a.
-pub(super) fn fnv(bytes: &[u8]) -> u64 {
+pub(super) fn fnv1a_hash(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3))
 }
 
 fn corrupt_page_error() -> io::Error {
-    io::Error::other("a page in it is corrupt")
+    io::Error::other("corrupt page in the etcd snapshot")
 }

@@ -17,7 +17,7 @@ use muster_etcd_wire::messages::{KeyValue, StoredLease, StoredRole, StoredUser};
 use muster_etcd_wire::{Message, grpc};
 
 use super::bolt::Bolt;
-use crate::api::etcd::{parse_permission, versioned};
+use crate::api::etcd::{from_etcd_key_value, parse_permission};
 use crate::model::LeaseId;
 use crate::model::auth::users::{Secrets, User, Users};
 use crate::model::backup::Item;
@@ -57,9 +57,10 @@ pub(super) fn for_each_item(
         let kv: KeyValue = decode_protobuf(value)?;
         let key = kv.key.clone();
         let is_delete = revision_key.len() > 17;
-        // An old version may refer to an expired lease. Skip its value, since a later change replaces it anyway.
-        let found =
-            Some(versioned(kv)).filter(|found| !is_delete && found.lease.is_none_or(|lease| leases.contains(&lease)));
+        // An old version of a key may refer to an expired lease. Skip that version's value, because a later change
+        // replaces or deletes the key anyway.
+        let found = Some(from_etcd_key_value(kv))
+            .filter(|found| !is_delete && found.lease.is_none_or(|lease| leases.contains(&lease)));
         match (key.len() > MAX_STORED_KEY, is_delete) {
             (false, _) => return visit(Item::Key(key, found)),
             (true, false) => too_long.insert(key),
@@ -69,7 +70,7 @@ pub(super) fn for_each_item(
     })?;
     if let Some(key) = too_long.iter().next() {
         let prefix = key[..60].escape_ascii();
-        return Err(io::Error::other(format!("its key {prefix}... is longer than {MAX_STORED_KEY} bytes")));
+        return Err(io::Error::other(format!("key {prefix}... is longer than {MAX_STORED_KEY} bytes")));
     }
     Ok(())
 }
@@ -88,7 +89,7 @@ fn read_users_and_roles(file: &mut Bolt<impl Read + Seek>) -> io::Result<Users> 
     })?;
     file.for_each_in_bucket("authRoles", |_, value| {
         let StoredRole { name, permissions } = decode_protobuf(value)?;
-        // An invalid permission allows nothing in etcd either.
+        // Skip invalid permissions, which grant no access in etcd either.
         users.roles.insert(name, permissions.iter().filter_map(|given| parse_permission(given).ok()).collect());
         Ok(())
     })?;
@@ -96,5 +97,6 @@ fn read_users_and_roles(file: &mut Bolt<impl Read + Seek>) -> io::Result<Users> 
 }
 
 fn decode_protobuf<M: Message>(value: Bytes) -> io::Result<M> {
-    grpc::decode(value).map_err(|status| io::Error::other(format!("a value in it cannot be read ({})", status.message)))
+    grpc::decode_message(value)
+        .map_err(|status| io::Error::other(format!("invalid value in snapshot: {}", status.message)))
 }

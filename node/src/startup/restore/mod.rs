@@ -4,8 +4,9 @@
 //! verify the checksum ──> create DIR/restoring ──> load the data ──> make this node the only voter ──> fill the marker
 //! ```
 //!
-//! The data then [waits for the bootstrap](crate::members::restored). While the marker is empty, a node refuses to
-//! start and another restore starts from scratch. This makes it safe to verify a stream while loading it.
+//! The data then [waits for the bootstrap](crate::members::restored). While the marker file `DIR/restoring` is empty, a
+//! node refuses to start and another restore starts from scratch. This makes it safe to verify a stream while loading
+//! it.
 
 mod bolt;
 mod etcd;
@@ -27,16 +28,17 @@ use muster_common::progress::Progress;
 use self::bolt::Bolt;
 use crate::flags::{Flags, Restore};
 use crate::members::identity::Identity;
-use crate::members::restored::{self, MARKER, Restored};
+use crate::members::restored::{self, MARKER, RestoredData};
 use crate::model::auth::users;
 use crate::model::backup::{Item, RestoreId};
 use crate::model::settings;
-use crate::raft::offline::{self, Continuation, SKIPPED_REVISIONS};
+use crate::raft::offline::{self, RecoveryEntries, SKIPPED_REVISIONS};
 use crate::service::backup::{self, BackupHeader};
 use crate::storage::state::StateError;
 use crate::storage::{self, Position, Storage, StorageOptions};
 
-/// Explains how to migrate an etcd data directory. Only etcd can replay its write-ahead log, so it must run once more.
+/// Explains how to migrate an etcd data directory. Only etcd can replay its write-ahead log, so etcd must run once
+/// more.
 pub(crate) const ETCD_ADVICE: &str = "Start etcd on its data directory, because the last writes may be only in its \
     log. Then run `etcdctl snapshot save FILE` and `muster restore FILE --data-dir EMPTY_DIR`. If etcd has lost \
     quorum, see \"From a data directory\" in docs/operations/from-etcd.md";
@@ -46,7 +48,7 @@ const EPOCH: u64 = 1_767_225_600;
 /// An upper bound on the average number of revisions that a cluster assigns per second.
 const REVISIONS_PER_SECOND: u64 = 100_000;
 /// The Raft log position at which the items loaded from the backup count as applied.
-const LOADED: Position = Position { term: 1, index: 1 };
+const LOADED_POSITION: Position = Position { term: 1, index: 1 };
 
 /// Why nothing was restored.
 #[derive(Debug, thiserror::Error)]
@@ -71,7 +73,7 @@ pub enum RestoreError {
         source: io::Error,
     },
     /// The restore failed partway. No node starts on the data directory until a restore has succeeded.
-    #[error("{file} was not restored: {source}")]
+    #[error("failed to restore {file}: {source}")]
     Load {
         /// The file, or `standard input`.
         file: PathBuf,
@@ -86,7 +88,7 @@ enum Source {
 }
 
 /// A summary of a backup file, available once the file has been read and verified.
-struct Content {
+struct BackupSummary {
     /// A human-readable description.
     description: String,
     checksum: u64,
@@ -102,17 +104,18 @@ pub(crate) fn is_etcd_data_dir(dir: &Path) -> bool {
 /// Restores a file into the data directory of `flags`. Returns the text for the operator.
 ///
 /// # Errors
-/// When the file is corrupt, the data directory is not empty, or the disk fails.
-pub fn run(how: &Restore, flags: &Flags) -> Result<String, RestoreError> {
+/// Fails if the file is corrupt, the data directory is not empty, or the disk fails.
+pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, RestoreError> {
     let dir = &flags.data_dir;
     let file = if how.file == Path::new("-") { Path::new("standard input") } else { &how.file };
-    let (head, source) = open_source(&how.file).map_err(|source| RestoreError::File { file: file.into(), source })?;
+    let (head, source) =
+        open_restore_source(&how.file).map_err(|source| RestoreError::File { file: file.into(), source })?;
     let lock = match lock_and_clear_data_dir(dir) {
         Ok(Some(lock)) => lock,
         Ok(None) => return Err(RestoreError::NotEmpty(dir.clone())),
         Err(source) => return Err(RestoreError::DataDir { dir: dir.clone(), source }),
     };
-    let revision = first_revision(&head, world::wall_clock().as_secs());
+    let revision = first_revision_after_restore(&head, world::wall_clock().as_secs());
     let content = load_into_staging_dir(&head, source, revision, how, flags)
         .map_err(|source| RestoreError::Load { file: file.into(), source })?;
     drop(lock);
@@ -125,9 +128,10 @@ pub fn run(how: &Restore, flags: &Flags) -> Result<String, RestoreError> {
     Ok(format!("Restored {}: {content}.\nThe store continues at revision {revision}.\n{next}\n", file.display()))
 }
 
-/// Returns the first revision of the restored store. It grows with wall-clock time faster than writes can raise it, so
-/// it is above every revision that clients may have seen, even after earlier restores.
-fn first_revision(head: &BackupHeader, now: u64) -> u64 {
+/// Returns the first revision of the restored store. The revision is derived from wall-clock time, at a rate that no
+/// cluster's writes can reach. It is therefore above every revision that clients may have seen, even after earlier
+/// restores.
+fn first_revision_after_restore(head: &BackupHeader, now: u64) -> u64 {
     let skipped = match head.made {
         // Add a minute to allow for clock skew.
         made @ 1.. if made <= now => (now - made + 60) * REVISIONS_PER_SECOND,
@@ -136,28 +140,29 @@ fn first_revision(head: &BackupHeader, now: u64) -> u64 {
     (head.revision + skipped).max(now.saturating_sub(EPOCH) * REVISIONS_PER_SECOND)
 }
 
-fn open_source(path: &Path) -> io::Result<(BackupHeader, Source)> {
+fn open_restore_source(path: &Path) -> io::Result<(BackupHeader, Source)> {
     if is_etcd_data_dir(path) {
         return Err(io::Error::other(format!("it is an etcd data directory. {ETCD_ADVICE}")));
     }
-    let (head, source) = if path == "-" { open_backup(io::stdin(), None)? } else { open_file(File::open(path)?)? };
+    let (head, source) =
+        if path == "-" { open_backup_stream(io::stdin(), None)? } else { verify_and_open_file(File::open(path)?)? };
     if head.revision >= 1 << 62 {
-        return Err(io::Error::other("its revision is too high"));
+        return Err(io::Error::other("the backup's revision is too high"));
     }
     Ok((head, source))
 }
 
-fn open_file(mut file: File) -> io::Result<(BackupHeader, Source)> {
+fn verify_and_open_file(mut file: File) -> io::Result<(BackupHeader, Source)> {
     if !file.metadata()?.is_file() {
-        return open_backup(file, None);
+        return open_backup_stream(file, None);
     }
     let size = Some(file.metadata()?.len());
     let is_backup = read_format(&mut file)?.is_some();
     file.rewind()?;
-    let verified = Verifier::new(Progress::of_bytes("verifying", size, &file)).finish();
+    let verified = Verifier::new(Progress::wrap_stream("verifying", size, &file)).finish();
     file.rewind()?;
     if is_backup {
-        return verified.and_then(|_| open_backup(file, size));
+        return verified.and_then(|_| open_backup_stream(file, size));
     }
     let neither = || io::Error::other("it is neither a Muster backup nor an etcd snapshot");
     let mut file = Bolt::open(file)?.ok_or_else(neither)?;
@@ -167,18 +172,18 @@ fn open_file(mut file: File) -> io::Result<(BackupHeader, Source)> {
     Ok((etcd::read_header(&mut file)?, Source::Etcd(file, verified)))
 }
 
-fn open_backup(stream: impl Read + 'static, size: Option<u64>) -> io::Result<(BackupHeader, Source)> {
-    let stream: Box<dyn Read> = Box::new(Progress::of_bytes("restoring", size, stream));
+fn open_backup_stream(stream: impl Read + 'static, size: Option<u64>) -> io::Result<(BackupHeader, Source)> {
+    let stream: Box<dyn Read> = Box::new(Progress::wrap_stream("restoring", size, stream));
     let mut file = Box::new(BufReader::new(Verifier::new(stream)));
     let other = || io::Error::other("it is not a Muster backup, and an etcd snapshot must be a regular file");
     let has_ring = read_format(&mut file)?.ok_or_else(other)? == FORMAT;
-    Ok((backup::read(&mut file)?, Source::Backup { file, has_ring }))
+    Ok((backup::decode_next_frame(&mut file)?, Source::Backup { file, has_ring }))
 }
 
 /// Locks the data directory, and clears it except for an empty `restoring` marker file. Returns `None` if the directory
 /// holds anything but an earlier restore whose node has not yet bootstrapped or joined a cluster.
 fn lock_and_clear_data_dir(dir: &Path) -> io::Result<Option<File>> {
-    storage::log::create_dir(dir)?;
+    storage::log::create_dir_durably(dir)?;
     let mut contents = Vec::new();
     for entry in fs::read_dir(dir)? {
         let path = entry?.path();
@@ -187,14 +192,14 @@ fn lock_and_clear_data_dir(dir: &Path) -> io::Result<Option<File>> {
             contents.push(path);
         }
     }
-    let is_waiting = dir.join(MARKER).exists() && matches!(storage::cluster_id_in(dir), Ok(None));
-    if !contents.is_empty() && !is_waiting && !Restored::is_unfinished(dir) {
+    let is_waiting = dir.join(MARKER).exists() && matches!(storage::read_cluster_id(dir), Ok(None));
+    if !contents.is_empty() && !is_waiting && !RestoredData::is_restore_unfinished(dir) {
         return Ok(None);
     }
-    let lock = storage::lock(dir).map_err(io::Error::other)?;
+    let lock = storage::lock_dir(dir).map_err(io::Error::other)?;
     File::create(dir.join(MARKER))?.sync_all()?;
     File::open(dir)?.sync_all()?;
-    contents.iter().try_for_each(|path| restored::remove(path))?;
+    contents.iter().try_for_each(|path| restored::remove_path_if_exists(path))?;
     Ok(Some(lock))
 }
 
@@ -209,15 +214,15 @@ fn load_into_staging_dir(
     let dir = &flags.data_dir;
     let now = world::wall_clock();
     let options = StorageOptions { cache_bytes: flags.cache_size.0, ..StorageOptions::default() };
-    let storage = Storage::open(&Restored::staging_dir(dir), &options)?;
+    let storage = Storage::open(&RestoredData::staging_dir(dir), &options)?;
     let mut identity = Identity::open(dir, false)?;
     let node = identity.id();
 
     // Load both keyspaces, and verify the checksum.
-    storage.state().load(LOADED, head.revision, now.as_millis() as u64, |add| {
+    storage.state().load_backup(LOADED_POSITION, head.revision, now.as_millis() as u64, |add| {
         let loaded = source.for_each_item(&mut |item| match item {
             Item::Setting(name, _) if !settings::is_kept_by_restore(&name) => Ok(()),
-            item => add(validate_item(item, head)?).map_err(io::Error::other),
+            item => add(validate_backup_item(item, head)?).map_err(io::Error::other),
         });
         loaded.map_err(StateError::io)
     })?;
@@ -225,53 +230,60 @@ fn load_into_staging_dir(
     if !how.without_ring
         && let Source::Backup { file, has_ring: true } = &mut source
     {
-        let mut records = std::iter::from_fn(|| backup::read(file).transpose()).peekable();
+        let mut records = std::iter::from_fn(|| backup::decode_next_frame(file).transpose()).peekable();
         has_ring = records.peek().is_some();
         if has_ring {
-            // Use the earlier of the two times, because a timestamp in the future would outlast a clock correction.
-            ring::load(&storage, node, &flags.name, head.made.min(now.as_secs()), records)?;
+            // Timestamp the records with the backup's time, but no later than now, because a future timestamp would
+            // remain in the data after the clock is corrected.
+            ring::restore_ring_records(&storage, node, &flags.name, head.made.min(now.as_secs()), records)?;
         }
     }
-    let Content { description, checksum, is_secured } = source.finish(head, how.without_ring)?;
+    let BackupSummary { description, checksum, is_secured } = source.verify_and_summarize(head, how.without_ring)?;
     let id = RestoreId { checksum, has_ring, time: now.as_secs() };
 
-    // Make this node the only voter of a cluster that replaces the backup's.
-    let loaded = storage.state().applied().unwrap_or(LOADED);
+    // Make this node the only voter of a cluster that replaces the cluster that made the backup.
+    let loaded = storage.state().applied().unwrap_or(LOADED_POSITION);
     let at = Position { term: loaded.term + 1, index: loaded.index + 1 };
     let mut notes = vec![(settings::RESTORED_FROM.to_owned(), serde_json::to_string(&id)?)];
     if !how.isolated
         && let Some(predecessor) = head.cluster
     {
-        notes.push((settings::replaced(predecessor), format!("{} {} {}", now.as_secs(), head.revision, at.index)));
+        notes.push((
+            settings::replaced_cluster_setting_name(predecessor),
+            format!("{} {} {}", now.as_secs(), head.revision, at.index),
+        ));
     }
     let skipped = revision - head.revision;
-    offline::continue_alone(&storage, &Continuation { node, name: flags.name.clone(), at, skipped, settings: notes })?;
+    offline::force_single_voter(
+        &storage,
+        &RecoveryEntries { node, name: flags.name.clone(), at, skipped, settings: notes },
+    )?;
 
     // An isolated copy needs no bootstrap, so it gets its cluster id now.
     let mut predecessors = Vec::from_iter(head.cluster);
-    predecessors.extend(settings::replaced_clusters(&storage.state().configuration().borrow()));
+    predecessors.extend(settings::replaced_clusters(&storage.state().subscribe_configuration().borrow()));
     if how.isolated {
         identity.set_isolated()?;
     }
     if is_secured {
-        muster_listener::mark_secured(dir)?;
+        muster_listener::mark_data_dir_secured(dir)?;
     }
-    Restored { id, predecessors, cluster_id: how.isolated.then(world::uuid) }.write(dir)?;
+    RestoredData { id, predecessors, cluster_id: how.isolated.then(world::uuid) }.write_marker_file(dir)?;
     Ok(description)
 }
 
 /// Returns `item`, or an error if it violates a limit that every write to a running cluster must satisfy.
-fn validate_item(item: Item, head: &BackupHeader) -> io::Result<Item> {
-    let is_unusable = |user: &users::User| user.secrets.hash.as_deref().is_some_and(users::is_too_costly);
+fn validate_backup_item(item: Item, head: &BackupHeader) -> io::Result<Item> {
+    let is_unusable = |user: &users::User| user.secrets.hash.as_deref().is_some_and(users::exceeds_max_bcrypt_cost);
     let why = match &item {
         Item::Key(key, _) if !(1..=MAX_STORED_KEY).contains(&key.len()) => {
-            format!("it has a key of {} bytes; Muster allows 1 to {MAX_STORED_KEY}", key.len())
+            format!("invalid key length of {} bytes; Muster allows 1 to {MAX_STORED_KEY}", key.len())
         }
         Item::Key(_, Some(found)) if found.modify_revision.max(found.create_revision) > head.revision => {
-            format!("it has a key that is newer than its revision {}", head.revision)
+            format!("found a key that is newer than the backup's revision {}", head.revision)
         }
         Item::Users(all) if all.users.values().any(is_unusable) => {
-            format!("it has a password with a bcrypt cost above {}; set that password again", users::MAX_COST)
+            format!("found a password with a bcrypt cost above {}; set that password again", users::MAX_COST)
         }
         _ => return Ok(item),
     };
@@ -284,7 +296,7 @@ impl Source {
         match self {
             Self::Etcd(file, _) => etcd::for_each_item(file, visit),
             Self::Backup { file, .. } => loop {
-                match backup::read(file)? {
+                match backup::decode_next_frame(file)? {
                     Item::End => return Ok(()),
                     item => visit(item)?,
                 }
@@ -293,7 +305,7 @@ impl Source {
     }
 
     /// Verifies the checksum of the file that was loaded, and returns a summary of its content.
-    fn finish(self, head: &BackupHeader, without_ring: bool) -> io::Result<Content> {
+    fn verify_and_summarize(self, head: &BackupHeader, without_ring: bool) -> io::Result<BackupSummary> {
         let (description, is_secured, verified) = match self {
             Self::Etcd(_, verified) => (format!("revision {} of etcd", head.revision), false, verified),
             Self::Backup { file, has_ring: false } => {
@@ -309,7 +321,7 @@ impl Source {
                 (summary.to_string(), summary.secured, verified)
             }
         };
-        Ok(Content { description, checksum: verified.short_checksum, is_secured })
+        Ok(BackupSummary { description, checksum: verified.short_checksum, is_secured })
     }
 }
 
@@ -322,14 +334,17 @@ mod tests {
 
     #[test]
     fn future_keys_and_costly_hashes_are_refused() {
-        let is_taken = |item| validate_item(item, &BackupHeader { cluster: None, revision: 7, made: 0 }).is_ok();
+        let is_taken = |item| validate_backup_item(item, &BackupHeader { cluster: None, revision: 7, made: 0 }).is_ok();
         let key = |mod_revision| {
-            Item::Key("a".into(), Some(crate::api::etcd::versioned(KeyValue { mod_revision, ..KeyValue::default() })))
+            Item::Key(
+                "a".into(),
+                Some(crate::api::etcd::from_etcd_key_value(KeyValue { mod_revision, ..KeyValue::default() })),
+            )
         };
         assert!(is_taken(key(7)) && !is_taken(key(8)));
         let user = |cost| {
             let secrets = Secrets::new(Some(bcrypt::hash("", 4).unwrap().replace("$04$", cost)));
-            Item::Users(Users::default().changed(&[UserChange::AddUser("ann".to_owned(), secrets)]).unwrap())
+            Item::Users(Users::default().apply_changes(&[UserChange::AddUser("ann".to_owned(), secrets)]).unwrap())
         };
         assert!(is_taken(user("$14$")) && !is_taken(user("$31$")));
     }

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use muster_api::backup::{RingRecord, RingSibling};
 use muster_cluster::world;
 use muster_ring_core::plan::{self, PlannerInput};
-use muster_ring_core::record::timestamp;
-use muster_ring_core::{Actor, Layout, Metadata, Record, Seen, Write};
+use muster_ring_core::record::timestamp_from_millis;
+use muster_ring_core::{Actor, CausalContext, Layout, Metadata, Record, Write};
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::LOADED;
+use super::LOADED_POSITION;
 use crate::model::ClusterOperation;
-use crate::service::ring::COPIES;
+use crate::service::ring::REPLICATION_FACTOR;
 use crate::storage::ring::{RingKey, RingMember};
 use crate::storage::state::{StateChange, StateEntry};
 use crate::storage::{Position, Storage};
@@ -26,7 +26,7 @@ const MIN_RECORD_BYTES: usize = 1 << 10;
 
 /// Adds the ring to a storage that already holds the `/kv` items. The values are timestamped `made`, in seconds since
 /// 1970.
-pub(super) fn load(
+pub(super) fn restore_ring_records(
     storage: &Storage,
     node: Uuid,
     name: &str,
@@ -37,13 +37,13 @@ pub(super) fn load(
         // The cluster has no id yet. Its first leader adopts the ring, as it does after a recovery.
         cluster: Uuid::nil(),
         leader: node,
-        copies: COPIES,
+        copies: REPLICATION_FACTOR,
         wanted: [(node, String::new())].into(),
         names: [(node, name.to_owned())].into(),
         ..PlannerInput::default()
     };
     let layout = create_layout(storage, &planner_input)?;
-    let number = layout.number(node).ok_or("the new ring lacks this node")?;
+    let number = layout.node_number(node).ok_or("this node is missing from the new ring layout")?;
     let member = RingMember { ring: layout.ring, number, succeeds: None, promised: 0 };
     tokio::runtime::Runtime::new()?.block_on(async {
         let store = storage.open_ring(member, Instant::now(), Arc::default()).await?;
@@ -51,9 +51,9 @@ pub(super) fn load(
         let mut bytes = 0;
         for record in records {
             let RingRecord { key, siblings } = record?;
-            let record = record_from_siblings(siblings, timestamp(made.saturating_mul(1_000)));
+            let record = record_from_siblings(siblings, timestamp_from_millis(made.saturating_mul(1_000)));
             bytes += MIN_RECORD_BYTES.max(record.size());
-            merges.push(store.merge(RingKey::new(layout.hash(&key), &key), &record)?);
+            merges.push(store.merge(RingKey::new(layout.hash_key(&key), &key), &record)?);
             if bytes >= BATCH_BYTES {
                 futures_util::future::try_join_all(merges.drain(..)).await?;
                 bytes = 0;
@@ -67,29 +67,29 @@ pub(super) fn load(
 
 fn create_layout(storage: &Storage, planner_input: &PlannerInput) -> Result<Arc<Layout>, Box<dyn Error + Send + Sync>> {
     let empty = Layout { ring: world::uuid(), ..Layout::default() };
-    let change = plan::next_change(&empty, planner_input).ok_or("the new ring has no layout")?;
+    let change = plan::plan_next_layout_change(&empty, planner_input).ok_or("failed to create the ring layout")?;
     let writes = [ClusterOperation::ChangeLayout { change }.into()].into();
-    let position = Position { index: LOADED.index + 1, ..LOADED };
+    let position = Position { index: LOADED_POSITION.index + 1, ..LOADED_POSITION };
     storage.state().apply(&[StateEntry { position, change: StateChange::Writes { log_time_ms: 0, writes } }])?;
     storage.state().persist()?;
-    Ok(storage.state().layout().borrow().clone())
+    Ok(storage.state().subscribe_layout().borrow().clone())
 }
 
 /// Builds a record from the concurrent values in a backup. Each value gets a version-vector actor id that no node uses.
-/// The values are combined by merging, because a merge, unlike a write, does not limit their number.
+/// The values are combined by merging, because a merge, unlike a write, does not limit the number of siblings.
 fn record_from_siblings(siblings: Vec<RingSibling>, now: u64) -> Record {
     let mut all = Record::default();
     for (index, RingSibling { value, content_type, expires_ms }) in (0..).zip(siblings) {
         let mut one = Record::default();
         // A write to an empty record cannot exceed the sibling limit.
-        let _: Result<_, _> = one.write(Write {
+        let _: Result<_, _> = one.apply_write(Write {
             id: world::uuid().as_u64_pair().1,
             is_repeated: false,
             actor: Actor::new(u32::MAX, index),
             now,
-            seen: Seen::Through(Default::default()),
+            seen: CausalContext::Through(Default::default()),
             value,
-            metadata: Metadata { content_type, expires: expires_ms.map(timestamp) },
+            metadata: Metadata { content_type, expires: expires_ms.map(timestamp_from_millis) },
         });
         all.merge(&one);
     }

@@ -1,13 +1,13 @@
-//! The log's `control` file. It stores the Raft vote and the *marks*: the committed, purged and fsynced positions of
-//! the log, which recovery uses to detect lost records.
+//! The log's `control` file. It stores the Raft vote and the *watermarks*: the committed, purged and fsynced positions
+//! of the log, which recovery uses to detect lost records.
 //!
-//! It has four slots of 4,096 bytes: two for the vote, two for the marks. The content of a slot fits into one sector of
-//! 512 bytes.
+//! It has four slots of 4,096 bytes: two for the vote, two for the watermarks. The content of each slot fits into one
+//! sector of 512 bytes.
 //!
 //! ```text
 //!  0  8    "MUSTRCTL"
 //!  8  u16  format version
-//! 10  u16  slot: 0 and 1 vote, 2 and 3 marks
+//! 10  u16  slot: 0 and 1 vote, 2 and 3 watermarks
 //! 12  u32  checksum (CRC-32) of the slot's bytes in use without these four
 //! 16  u64  sequence number: the higher of two is the newer
 //! 24  u32  length of the content
@@ -17,9 +17,10 @@
 //! **The vote** is written and fsynced to one slot, then to the other, and only then acknowledged. Either slot alone
 //! therefore holds the last acknowledged vote. If both slots are valid, the newer one wins.
 //!
-//! **The marks** alternate between their two slots. They are written only after the records that they refer to have
-//! been fsynced, so they never claim more than is on disk. Usually the marks themselves are not fsynced. A purge fsyncs
-//! both slots, as for the vote. So does a new ring layout, so that a restart applies the entry that contains it.
+//! **The watermarks** alternate between their two slots. They are written only after the records that they refer to
+//! have been fsynced, so they never claim more than is on disk. Usually the watermarks themselves are not fsynced. A
+//! purge fsyncs both slots, as for the vote. Both slots are also fsynced when a new ring layout is committed, so that
+//! the node applies that layout's entry after a restart.
 //!
 //! **On startup**, both slots are rewritten and fsynced before they are used, because what was read from them may exist
 //! only in the page cache.
@@ -30,9 +31,9 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::super::{OpenError, Position};
-use super::file::{LogFile, NoSpace, is_no_space, sync_dir};
-use super::record::{u32_at, u64_at};
-use super::segment::checksum;
+use super::file::{LogFile, NoSpaceHandler, is_out_of_space_error, sync_dir};
+use super::record::{read_u32_le, read_u64_le};
+use super::segment::header_checksum;
 
 const MAGIC: &[u8; 8] = b"MUSTRCTL";
 const VERSION: u16 = 1;
@@ -40,12 +41,12 @@ const SLOT: u64 = 4096;
 pub(super) const HEADER: usize = 28;
 
 /// The maximum content size of a slot. It keeps header and content within one sector, which a disk writes atomically.
-pub(super) const CONTENT: usize = 512 - HEADER;
+pub(super) const MAX_CONTENT_BYTES: usize = 512 - HEADER;
 
-/// The positions that let recovery detect missing records.
+/// The committed, purged and fsynced positions of the log. Recovery uses them to detect missing records.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Marks {
-    /// The last entry known as committed.
+pub(super) struct LogWatermarks {
+    /// The last entry that is known to be committed.
     pub(super) committed: Option<Position>,
     /// The last entry purged.
     pub(super) purged: Option<Position>,
@@ -57,15 +58,15 @@ pub(super) struct Marks {
 
 /// The open `control` file.
 #[derive(Debug)]
-pub(super) struct Control {
+pub(super) struct ControlFile {
     pub(super) file: LogFile,
     vote_sequence: u64,
-    marks_sequence: u64,
-    /// The newest vote slot and marks slot that were read at startup. [`Self::rewrite_slots`] consumes them.
+    watermarks_sequence: u64,
+    /// The newest vote slot and watermarks slot that were read at startup. [`Self::rewrite_slots`] consumes them.
     found: Vec<NewestSlot>,
 }
 
-/// The newer valid slot of a pair.
+/// The valid slot with the higher sequence number, out of the two slots that store the same item.
 #[derive(Debug)]
 struct NewestSlot {
     slot: u64,
@@ -73,30 +74,30 @@ struct NewestSlot {
     content: Vec<u8>,
 }
 
-/// The content of the file.
+/// The decoded content of the `control` file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Contents {
+pub(super) struct ControlContents {
     pub(super) vote: Option<Vec<u8>>,
-    pub(super) marks: Marks,
+    pub(super) watermarks: LogWatermarks,
 }
 
-impl Control {
+impl ControlFile {
     /// Creates the `control` file with the given log positions and no vote.
-    pub(super) fn create(path: &Path, marks: Marks) -> Result<Self, OpenError> {
-        Self::create_atomically(path, marks).map_err(|error| OpenError::io("create", path, error))
+    pub(super) fn create(path: &Path, watermarks: LogWatermarks) -> Result<Self, OpenError> {
+        Self::create_atomically(path, watermarks).map_err(|error| OpenError::io("create", path, error))
     }
 
     /// Writes a temporary file and renames it, so that a crash leaves either no file or a complete one.
-    fn create_atomically(path: &Path, marks: Marks) -> io::Result<Self> {
+    fn create_atomically(path: &Path, watermarks: LogWatermarks) -> io::Result<Self> {
         let temporary = path.with_extension("new");
         if temporary.exists() {
             std::fs::remove_file(&temporary)?;
         }
         let file = LogFile::create(&temporary)?;
-        file.zero(0, 4 * SLOT)?;
-        let mut control = Self { file, vote_sequence: 0, marks_sequence: 0, found: Vec::new() };
+        file.write_zeros(0, 4 * SLOT)?;
+        let mut control = Self { file, vote_sequence: 0, watermarks_sequence: 0, found: Vec::new() };
         control.write_vote(&[], &Err)?;
-        control.write_marks_synced(marks, &Err)?;
+        control.write_watermarks_synced(watermarks, &Err)?;
         std::fs::rename(&temporary, path)?;
         sync_dir(path.parent().unwrap_or(Path::new(".")))?;
         control.file.path = path.to_owned();
@@ -104,26 +105,26 @@ impl Control {
     }
 
     /// Opens the `control` file, and reads the vote and the log positions.
-    pub(super) fn open(path: &Path) -> Result<(Self, Contents), OpenError> {
+    pub(super) fn open(path: &Path) -> Result<(Self, ControlContents), OpenError> {
         let file = LogFile::open(path).map_err(|error| OpenError::io("open", path, error))?;
         let bytes = file.read_at(0, 4 * SLOT as usize).map_err(|error| OpenError::io("read", path, error))?;
         let vote = newest_valid_slot(path, &bytes, [0, 1], "the vote")?;
-        let marks = newest_valid_slot(path, &bytes, [2, 3], "the marks")?;
-        let contents = Contents {
+        let watermarks = newest_valid_slot(path, &bytes, [2, 3], "the watermarks")?;
+        let contents = ControlContents {
             vote: Some(vote.content.clone()).filter(|vote| !vote.is_empty()),
-            marks: postcard::from_bytes(&marks.content)
-                .map_err(|_| both_slots_corrupt_error(path, "the marks", 2 * SLOT))?,
+            watermarks: postcard::from_bytes(&watermarks.content)
+                .map_err(|_| both_slots_corrupt_error(path, "the watermarks", 2 * SLOT))?,
         };
         let vote_sequence = vote.sequence;
-        let marks_sequence = marks.sequence;
-        Ok((Self { file, vote_sequence, marks_sequence, found: vec![vote, marks] }, contents))
+        let watermarks_sequence = watermarks.sequence;
+        Ok((Self { file, vote_sequence, watermarks_sequence, found: vec![vote, watermarks] }, contents))
     }
 
-    /// Rewrites the vote and the marks to both of their slots. A killed process may have left them in only one slot,
-    /// and only in the page cache. Must run before anything relies on them.
+    /// Rewrites the vote and the watermarks to both of their slots. A killed process may have left the latest version
+    /// in only one slot, and only in the page cache. Call this before the node acts on the vote or the watermarks.
     pub(super) fn rewrite_slots(&mut self) -> Result<(), OpenError> {
         let found = std::mem::take(&mut self.found);
-        // Write the other slot first, so that one slot is valid at all times.
+        // Write the older slot of each pair first, so that a crash always leaves one valid slot.
         let written = [1, 0].into_iter().try_for_each(|other| {
             found
                 .iter()
@@ -133,7 +134,7 @@ impl Control {
         match written {
             // Only copy-on-write file systems can run out of space on an overwrite. The node starts anyway and reports
             // a full disk.
-            Err(error) if is_no_space(&error) => {
+            Err(error) if is_out_of_space_error(&error) => {
                 log::warn!(
                     path:% = self.file.path.display(), error:%;
                     "{}: no space to rewrite both copies of the control record: {error}",
@@ -147,7 +148,7 @@ impl Control {
 
     /// Writes and fsyncs a vote to one slot, then to the other. An empty slice means no vote. Fails if the vote does
     /// not fit into a sector.
-    pub(super) fn write_vote(&mut self, vote: &[u8], no_space: NoSpace<'_>) -> io::Result<()> {
+    pub(super) fn write_vote(&mut self, vote: &[u8], no_space: NoSpaceHandler<'_>) -> io::Result<()> {
         self.vote_sequence += 1;
         for slot in [0, 1] {
             self.write_slot(slot, self.vote_sequence, vote, no_space)?;
@@ -157,35 +158,43 @@ impl Control {
     }
 
     /// Writes the log positions to both of their slots, with an fsync after each write.
-    pub(super) fn write_marks_synced(&mut self, marks: Marks, no_space: NoSpace<'_>) -> io::Result<()> {
+    pub(super) fn write_watermarks_synced(
+        &mut self,
+        watermarks: LogWatermarks,
+        no_space: NoSpaceHandler<'_>,
+    ) -> io::Result<()> {
         for _ in 0..2 {
-            self.write_marks(marks, no_space)?;
+            self.write_watermarks(watermarks, no_space)?;
             self.file.sync()?;
         }
         Ok(())
     }
 
     /// Writes the log positions to the older of their two slots, without an fsync.
-    pub(super) fn write_marks(&mut self, marks: Marks, no_space: NoSpace<'_>) -> io::Result<()> {
-        let sequence = self.marks_sequence + 1;
-        let content = postcard::to_stdvec(&marks).map_err(io::Error::other)?;
+    pub(super) fn write_watermarks(
+        &mut self,
+        watermarks: LogWatermarks,
+        no_space: NoSpaceHandler<'_>,
+    ) -> io::Result<()> {
+        let sequence = self.watermarks_sequence + 1;
+        let content = postcard::to_stdvec(&watermarks).map_err(io::Error::other)?;
         self.write_slot(2 + sequence % 2, sequence, &content, no_space)?;
         // Advance the sequence only after a successful write. A failed write may have torn its slot, so the retry must
-        // use the same slot and leave the intact one alone.
-        self.marks_sequence = sequence;
+        // use the same slot and not overwrite the remaining intact slot.
+        self.watermarks_sequence = sequence;
         Ok(())
     }
 
-    fn write_slot(&self, slot: u64, sequence: u64, content: &[u8], no_space: NoSpace<'_>) -> io::Result<()> {
-        if content.len() > CONTENT {
-            return Err(io::Error::other(format!("{} bytes do not fit in a slot", content.len())));
+    fn write_slot(&self, slot: u64, sequence: u64, content: &[u8], no_space: NoSpaceHandler<'_>) -> io::Result<()> {
+        if content.len() > MAX_CONTENT_BYTES {
+            return Err(io::Error::other(format!("{} bytes do not fit in a control file slot", content.len())));
         }
-        self.file.overwrite(&encode(slot, sequence, content), slot * SLOT, no_space)
+        self.file.overwrite(&encode_slot(slot, sequence, content), slot * SLOT, no_space)
     }
 }
 
-/// Encodes a slot.
-pub(super) fn encode(slot: u64, sequence: u64, content: &[u8]) -> Vec<u8> {
+/// Encodes a slot of the `control` file: the header with its checksum, followed by `content`.
+pub(super) fn encode_slot(slot: u64, sequence: u64, content: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER + content.len());
     bytes.extend_from_slice(MAGIC);
     bytes.extend_from_slice(&VERSION.to_le_bytes());
@@ -194,7 +203,7 @@ pub(super) fn encode(slot: u64, sequence: u64, content: &[u8]) -> Vec<u8> {
     bytes.extend_from_slice(&sequence.to_le_bytes());
     bytes.extend_from_slice(&(content.len() as u32).to_le_bytes());
     bytes.extend_from_slice(content);
-    let checksum = checksum(&bytes);
+    let checksum = header_checksum(&bytes);
     bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
     bytes
 }
@@ -202,14 +211,14 @@ pub(super) fn encode(slot: u64, sequence: u64, content: &[u8]) -> Vec<u8> {
 fn newest_valid_slot(path: &Path, bytes: &[u8], slots: [u64; 2], what: &str) -> Result<NewestSlot, OpenError> {
     let mut best: Option<NewestSlot> = None;
     for slot in slots {
-        match parse(bytes.get((slot * SLOT) as usize..).unwrap_or_default(), slot) {
-            Slot::Good(sequence, content) => {
+        match parse_slot(bytes.get((slot * SLOT) as usize..).unwrap_or_default(), slot) {
+            Slot::Valid(sequence, content) => {
                 if best.as_ref().is_none_or(|best| best.sequence < sequence) {
                     best = Some(NewestSlot { slot, sequence, content });
                 }
             }
-            Slot::Newer(version) => return Err(OpenError::newer(path, version)),
-            Slot::Bad => {
+            Slot::Newer(version) => return Err(OpenError::newer_format(path, version)),
+            Slot::Corrupt => {
                 log::warn!(
                     event = "corruption", path:% = path.display();
                     "{}: the copy of {what} at byte {} is corrupt; using the other copy",
@@ -227,23 +236,23 @@ fn both_slots_corrupt_error(path: &Path, what: &str, offset: u64) -> OpenError {
 }
 
 pub(super) enum Slot {
-    Good(u64, Vec<u8>),
+    Valid(u64, Vec<u8>),
     Newer(u16),
-    Bad,
+    Corrupt,
 }
 
-pub(super) fn parse(bytes: &[u8], slot: u64) -> Slot {
-    let Some(header) = bytes.get(..HEADER) else { return Slot::Bad };
-    let length = u32_at(header, 24) as usize;
-    let Some(used) = bytes.get(..HEADER + length.min(CONTENT)) else { return Slot::Bad };
+pub(super) fn parse_slot(bytes: &[u8], slot: u64) -> Slot {
+    let Some(header) = bytes.get(..HEADER) else { return Slot::Corrupt };
+    let length = read_u32_le(header, 24) as usize;
+    let Some(used) = bytes.get(..HEADER + length.min(MAX_CONTENT_BYTES)) else { return Slot::Corrupt };
     if &used[..8] != MAGIC
-        || checksum(used) != u32_at(used, 12)
+        || header_checksum(used) != read_u32_le(used, 12)
         || u16::from_le_bytes([used[10], used[11]]) != slot as u16
     {
-        return Slot::Bad;
+        return Slot::Corrupt;
     }
     match u16::from_le_bytes([used[8], used[9]]) {
-        VERSION => Slot::Good(u64_at(used, 16), used[HEADER..].to_vec()),
+        VERSION => Slot::Valid(read_u64_le(used, 16), used[HEADER..].to_vec()),
         other => Slot::Newer(other),
     }
 }
@@ -254,26 +263,26 @@ mod tests {
 
     use super::*;
 
-    fn marks(index: u64) -> Marks {
-        Marks { committed: Some(Position { term: 1, index }), ..Marks::default() }
+    fn watermarks(index: u64) -> LogWatermarks {
+        LogWatermarks { committed: Some(Position { term: 1, index }), ..LogWatermarks::default() }
     }
 
-    fn fresh() -> (tempfile::TempDir, std::path::PathBuf, Control) {
+    fn fresh() -> (tempfile::TempDir, std::path::PathBuf, ControlFile) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("control");
-        let control = Control::create(&path, marks(0)).unwrap();
+        let control = ControlFile::create(&path, watermarks(0)).unwrap();
         (dir, path, control)
     }
 
     #[test]
     fn the_last_vote_and_marks_are_read_again() {
         let (_dir, path, mut control) = fresh();
-        assert_eq!(Control::open(&path).unwrap().1, Contents { vote: None, marks: marks(0) });
+        assert_eq!(ControlFile::open(&path).unwrap().1, ControlContents { vote: None, watermarks: watermarks(0) });
         for round in 1..5 {
             control.write_vote(&[round], &Err).unwrap();
-            control.write_marks(marks(u64::from(round)), &Err).unwrap();
-            let contents = Contents { vote: Some(vec![round]), marks: marks(u64::from(round)) };
-            assert_eq!(Control::open(&path).unwrap().1, contents);
+            control.write_watermarks(watermarks(u64::from(round)), &Err).unwrap();
+            let contents = ControlContents { vote: Some(vec![round]), watermarks: watermarks(u64::from(round)) };
+            assert_eq!(ControlFile::open(&path).unwrap().1, contents);
         }
     }
 
@@ -281,15 +290,15 @@ mod tests {
     fn one_damaged_copy_loses_nothing_and_two_are_refused() {
         let (_dir, path, mut control) = fresh();
         control.write_vote(b"vote", &Err).unwrap();
-        control.write_marks_synced(marks(7), &Err).unwrap();
+        control.write_watermarks_synced(watermarks(7), &Err).unwrap();
         let whole = std::fs::read(&path).unwrap();
-        let expected = Contents { vote: Some(b"vote".to_vec()), marks: marks(7) };
+        let expected = ControlContents { vote: Some(b"vote".to_vec()), watermarks: watermarks(7) };
         for slot in 0..4 {
             for bit in 0..48 * 8 {
                 let mut bytes = whole.clone();
                 bytes[slot * SLOT as usize + bit / 8] ^= 1 << (bit % 8);
                 std::fs::write(&path, bytes).unwrap();
-                assert_eq!(Control::open(&path).unwrap().1, expected, "slot {slot}, bit {bit}");
+                assert_eq!(ControlFile::open(&path).unwrap().1, expected, "slot {slot}, bit {bit}");
             }
         }
         for slot in [0, 2] {
@@ -297,7 +306,7 @@ mod tests {
             bytes[slot * SLOT as usize] ^= 1;
             bytes[(slot + 1) * SLOT as usize] ^= 1;
             std::fs::write(&path, bytes).unwrap();
-            let refusal = Control::open(&path).unwrap_err().to_string();
+            let refusal = ControlFile::open(&path).unwrap_err().to_string();
             assert!(refusal.contains("control") && refusal.contains("both copies"), "{refusal}");
         }
     }
@@ -305,9 +314,9 @@ mod tests {
     /// Returns the content of each slot, or `None` if it is corrupt.
     fn slots(path: &Path) -> [Option<(u64, Vec<u8>)>; 4] {
         let bytes = std::fs::read(path).unwrap();
-        [0, 1, 2, 3].map(|slot| match parse(&bytes[(slot * SLOT) as usize..], slot) {
-            Slot::Good(sequence, content) => Some((sequence, content)),
-            Slot::Newer(_) | Slot::Bad => None,
+        [0, 1, 2, 3].map(|slot| match parse_slot(&bytes[(slot * SLOT) as usize..], slot) {
+            Slot::Valid(sequence, content) => Some((sequence, content)),
+            Slot::Newer(_) | Slot::Corrupt => None,
         })
     }
 
@@ -315,23 +324,23 @@ mod tests {
     fn a_start_repairs_both_copies() {
         let (_dir, path, mut control) = fresh();
         control.write_vote(b"vote", &Err).unwrap();
-        control.write_marks_synced(marks(7), &Err).unwrap();
+        control.write_watermarks_synced(watermarks(7), &Err).unwrap();
         let whole = std::fs::read(&path).unwrap();
         for slot in 0..4 {
             let mut bytes = whole.clone();
             bytes[slot * SLOT as usize + 20] ^= 1;
             std::fs::write(&path, bytes).unwrap();
             assert_eq!(slots(&path)[slot], None);
-            let (mut control, found) = Control::open(&path).unwrap();
+            let (mut control, found) = ControlFile::open(&path).unwrap();
             control.rewrite_slots().unwrap();
-            let [vote, other_vote, marks, other_marks] = slots(&path);
+            let [vote, other_vote, watermarks, other_watermarks] = slots(&path);
             assert!(vote.is_some() && vote == other_vote, "slot {slot}");
-            assert!(marks.is_some() && marks == other_marks, "slot {slot}");
+            assert!(watermarks.is_some() && watermarks == other_watermarks, "slot {slot}");
             // The next writes are newer than both.
             control.write_vote(b"next", &Err).unwrap();
-            control.write_marks(self::marks(8), &Err).unwrap();
-            let next = Contents { vote: Some(b"next".to_vec()), marks: self::marks(8) };
-            assert_eq!((found.vote, Control::open(&path).unwrap().1), (Some(b"vote".to_vec()), next));
+            control.write_watermarks(self::watermarks(8), &Err).unwrap();
+            let next = ControlContents { vote: Some(b"next".to_vec()), watermarks: self::watermarks(8) };
+            assert_eq!((found.vote, ControlFile::open(&path).unwrap().1), (Some(b"vote".to_vec()), next));
         }
     }
 
@@ -341,17 +350,17 @@ mod tests {
         control.write_vote(b"old", &Err).unwrap();
         control.write_slot(0, 3, b"new", &Err).unwrap();
         drop(control);
-        Control::open(&path).unwrap().0.rewrite_slots().unwrap();
+        ControlFile::open(&path).unwrap().0.rewrite_slots().unwrap();
         assert_eq!(slots(&path)[..2], [Some((3, b"new".to_vec())), Some((3, b"new".to_vec()))]);
     }
 
     #[test]
     fn a_full_disk_prevents_no_start_but_a_failing_one_does() {
         let (_dir, path, _) = fresh();
-        let (mut full, _) = Control::open(&path).unwrap();
+        let (mut full, _) = ControlFile::open(&path).unwrap();
         full.file.faults.overwrites.store(1, Ordering::SeqCst);
         full.rewrite_slots().unwrap();
-        let (mut failing, _) = Control::open(&path).unwrap();
+        let (mut failing, _) = ControlFile::open(&path).unwrap();
         failing.file.faults.sync.store(true, Ordering::SeqCst);
         assert!(matches!(failing.rewrite_slots(), Err(OpenError::Io(line)) if line.contains("control")));
     }

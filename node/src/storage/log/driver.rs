@@ -8,18 +8,18 @@ use std::time::Duration;
 
 use parking_lot::MutexGuard;
 
-use super::spares::Spares;
+use super::spares::SpareSegments;
 use super::writer::Writer;
 use super::{LogShared, State};
 
 /// How long the writer delays saving a new committed position, in the hope of saving it along with the next appends.
-const MARK_DELAY: Duration = Duration::from_millis(100);
+const SAVE_COMMITTED_DELAY: Duration = Duration::from_millis(100);
 
 /// Wakes the writer.
 pub(super) type WriterSignal = parking_lot::Condvar;
 
 /// Starts the writer thread, and the thread that preallocates segments.
-pub(super) fn start(shared: &Arc<LogShared>, writer: Writer) -> io::Result<Vec<JoinHandle<()>>> {
+pub(super) fn start_writer(shared: &Arc<LogShared>, writer: Writer) -> io::Result<Vec<JoinHandle<()>>> {
     let shared = shared.clone();
     let spares = move || shared.spares.run();
     Ok(vec![spawn_named_thread("log-writer", move || run_writer(writer))?, spawn_named_thread("log-spares", spares)?])
@@ -36,20 +36,20 @@ fn run_writer(mut writer: Writer) {
 }
 
 /// Waits until a job is queued or the log is closed. If only the committed position has changed, returns after at most
-/// [`MARK_DELAY`].
+/// [`SAVE_COMMITTED_DELAY`].
 fn wait_for_work(shared: &LogShared) -> MutexGuard<'_, State> {
     let idle = |state: &mut State| state.queue.is_empty() && !state.closed;
     let mut state = shared.state.lock();
-    if shared.work.wait_while_for(&mut state, idle, MARK_DELAY).timed_out() {
-        state.wakes_soon = false;
+    if shared.work.wait_while_for(&mut state, idle, SAVE_COMMITTED_DELAY).timed_out() {
+        state.writer_wakes_soon = false;
         shared.work.wait_while(&mut state, |state| idle(state) && !state.committed_changed);
     }
-    state.wakes_soon = true;
+    state.writer_wakes_soon = true;
     state
 }
 
 /// Returns whether segments can be created, which is always true here because a dedicated thread creates them.
-pub(super) fn can_create_segments(_: &Spares) -> bool {
+pub(super) fn can_create_segments(_: &SpareSegments) -> bool {
     true
 }
 
@@ -61,9 +61,9 @@ pub(in crate::storage) fn free_bytes(dir: &Path) -> Option<u64> {
 
 /// A file's unsynced writes. Only the simulation tracks them.
 #[derive(Debug, Default)]
-pub(super) struct Unsynced;
+pub(super) struct UnsyncedWrites;
 
-impl Unsynced {
+impl UnsyncedWrites {
     /// Does nothing. The simulation uses this hook to record each write before it happens.
     pub(super) fn before_write(
         &self,

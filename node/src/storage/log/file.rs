@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 
 use muster_listener::IoCause;
 
-use super::driver::Unsynced;
+use super::driver::UnsyncedWrites;
 
 /// The buffer for zeroing segments. It is only 16 KiB, because Linux caches a larger write as one large page (folio),
 /// and every later fsync would scan that whole page.
@@ -24,7 +24,7 @@ const ZEROS: &[u8] = &[0; 16 << 10];
 /// behind a large write.
 const ZEROS_PER_SYNC: usize = 1 << 20;
 
-/// Injected faults.
+/// The disk faults that a test can inject.
 #[cfg(test)]
 #[derive(Debug, Default)]
 pub(super) struct Faults {
@@ -46,20 +46,20 @@ impl Faults {
 
 /// Called when a write runs out of space. Returning `Ok` retries the write, and an error aborts it. Pass `&Err` to
 /// never retry.
-pub(super) type NoSpace<'a> = &'a dyn Fn(io::Error) -> io::Result<()>;
+pub(super) type NoSpaceHandler<'a> = &'a dyn Fn(io::Error) -> io::Result<()>;
 
-pub(super) fn is_no_space(error: &io::Error) -> bool {
-    IoCause::of(error) == IoCause::Space
+pub(super) fn is_out_of_space_error(error: &io::Error) -> bool {
+    IoCause::classify(error) == IoCause::Space
 }
 
-/// An open file with its name, for messages.
+/// An open file of the log, together with its path for use in error messages.
 #[derive(Debug)]
 pub(super) struct LogFile {
     pub(super) path: PathBuf,
     file: File,
     #[cfg(test)]
     pub(super) faults: Arc<Faults>,
-    unsynced: Unsynced,
+    unsynced: UnsyncedWrites,
 }
 
 impl LogFile {
@@ -87,7 +87,7 @@ impl LogFile {
 
     /// Overwrites existing bytes. Only copy-on-write file systems can run out of space here, and retrying is safe
     /// because the write has not been fsynced yet.
-    pub(super) fn overwrite(&self, bytes: &[u8], offset: u64, no_space: NoSpace<'_>) -> io::Result<()> {
+    pub(super) fn overwrite(&self, bytes: &[u8], offset: u64, no_space: NoSpaceHandler<'_>) -> io::Result<()> {
         loop {
             #[cfg(test)]
             if self.faults.take_no_space_fault() {
@@ -95,7 +95,7 @@ impl LogFile {
                 continue;
             }
             match self.write_at(bytes, offset) {
-                Err(error) if is_no_space(&error) => no_space(error)?,
+                Err(error) if is_out_of_space_error(&error) => no_space(error)?,
                 written => return written,
             }
         }
@@ -131,8 +131,8 @@ impl LogFile {
         self.unsynced.sync(|| self.file.sync_data())
     }
 
-    /// Writes zeros from `from` to `to`, and syncs them with the file's length.
-    pub(super) fn zero(&self, from: u64, to: u64) -> io::Result<()> {
+    /// Writes zeros from `from` to `to`, and fsyncs both the data and the file's length.
+    pub(super) fn write_zeros(&self, from: u64, to: u64) -> io::Result<()> {
         #[cfg(test)]
         if self.faults.space.load(Ordering::SeqCst) {
             return Err(ErrorKind::StorageFull.into());
@@ -157,12 +157,12 @@ impl Drop for LogFile {
 
 /// Creates a directory and its parents, and fsyncs their directory entries. Otherwise a power failure could lose the
 /// directory along with all fsynced files in it.
-pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
+pub(crate) fn create_dir_durably(dir: &Path) -> io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
     let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    create_dir(parent)?;
+    create_dir_durably(parent)?;
     match std::fs::create_dir(dir) {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
         Ok(()) | Err(_) => sync_dir(parent),

@@ -7,7 +7,7 @@ use super::super::Position;
 use super::file::LogFile;
 use super::record::{ALIGN, SegmentTag};
 
-/// A segment in use.
+/// A segment file that is part of the log, as opposed to a spare.
 #[derive(Debug)]
 pub(super) struct Segment {
     pub(super) file: Arc<LogFile>,
@@ -29,7 +29,7 @@ pub(super) struct Extent {
     pub(super) tag: SegmentTag,
     /// Offsets of the entries, in order.
     pub(super) offsets: Vec<u64>,
-    /// End of the last entry, or a later offset.
+    /// A file offset at or after the end of the last entry.
     pub(super) end: u64,
     /// Index of the first entry.
     pub(super) first: u64,
@@ -51,26 +51,26 @@ impl Index {
         Self { purged, last: purged, ..Self::default() }
     }
 
-    pub(super) fn purged(&self) -> Option<Position> {
+    pub(super) fn last_purged(&self) -> Option<Position> {
         self.purged
     }
 
-    /// Returns the last entry, or the last purged one.
-    pub(super) fn last(&self) -> Option<Position> {
+    /// Returns the position of the last entry or, if the log is empty, of the last purged entry.
+    pub(super) fn last_position(&self) -> Option<Position> {
         self.last
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.first().is_none()
+        self.first_index().is_none()
     }
 
     /// Index of the first entry.
-    pub(super) fn first(&self) -> Option<u64> {
+    pub(super) fn first_index(&self) -> Option<u64> {
         self.segments.iter().find(|segment| !segment.offsets.is_empty()).map(|segment| segment.first)
     }
 
     /// Returns the newest segment.
-    pub(super) fn current(&self) -> Option<&Segment> {
+    pub(super) fn newest_segment(&self) -> Option<&Segment> {
         self.segments.back()
     }
 
@@ -90,14 +90,14 @@ impl Index {
     }
 
     /// Sets the end of the records in the newest segment.
-    pub(super) fn set_end(&mut self, end: u64) {
+    pub(super) fn set_newest_segment_end(&mut self, end: u64) {
         if let Some(segment) = self.segments.back_mut() {
             segment.end = end;
         }
     }
 
     /// Returns whether `index` may be appended. It must be the next index, or any later index if the log is empty.
-    pub(super) fn may_follow(last: Option<Position>, is_empty: bool, index: u64) -> bool {
+    pub(super) fn is_valid_next_index(last: Option<Position>, is_empty: bool, index: u64) -> bool {
         match last {
             Some(last) if is_empty => index > last.index,
             Some(last) => index == last.index + 1,
@@ -105,7 +105,7 @@ impl Index {
         }
     }
 
-    /// Adds the next entry, at this offset of the newest segment.
+    /// Adds the next entry, which is stored at `offset` in the newest segment.
     pub(super) fn push(&mut self, position: Position, offset: u64) {
         let Some(segment) = self.segments.back_mut() else { return };
         if segment.offsets.is_empty() {
@@ -135,7 +135,7 @@ impl Index {
         }
         let last = self.segments.iter().rev().find(|segment| !segment.offsets.is_empty());
         self.last = match last.map(|segment| segment.first + segment.offsets.len() as u64 - 1) {
-            Some(index) => self.term(index).map(|term| Position { term, index }),
+            Some(index) => self.term_of_entry(index).map(|term| Position { term, index }),
             None => self.purged,
         };
     }
@@ -165,14 +165,14 @@ impl Index {
     }
 
     /// Returns the term of an entry.
-    pub(super) fn term(&self, index: u64) -> Option<u64> {
+    pub(super) fn term_of_entry(&self, index: u64) -> Option<u64> {
         let behind = self.terms.partition_point(|(from, _)| *from <= index);
         behind.checked_sub(1).map(|at| self.terms[at].1)
     }
 
     /// Returns where the entries with indices in `from..to` are on disk. Stops at a total of `limit` bytes, but
     /// includes at least one entry if any exists.
-    pub(super) fn locate(&self, from: u64, to: u64, limit: u64) -> Vec<Extent> {
+    pub(super) fn locate_entries(&self, from: u64, to: u64, limit: u64) -> Vec<Extent> {
         let mut extents = Vec::new();
         let mut left = limit;
         for segment in &self.segments {
@@ -210,7 +210,7 @@ impl Index {
     }
 
     /// Returns the size in bytes of all records after the entry at `index`, including records of truncated entries.
-    pub(super) fn bytes_after(&self, index: u64) -> u64 {
+    pub(super) fn bytes_after_index(&self, index: u64) -> u64 {
         let mut bytes = 0;
         for segment in &self.segments {
             let skipped = index.saturating_add(1).saturating_sub(segment.first);
@@ -222,7 +222,7 @@ impl Index {
     }
 
     /// Returns the used bytes of all segments, including records of truncated entries.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(super) fn used_bytes(&self) -> u64 {
         self.segments.iter().map(|segment| segment.end).sum()
     }
 

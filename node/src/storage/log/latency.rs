@@ -3,28 +3,28 @@
 use std::time::Duration;
 
 /// The number of latency samples to keep. With 1,024 samples, ten lie above the 99th percentile.
-const KEPT: usize = 1024;
+const MAX_SAMPLES: usize = 1024;
 
 /// The most recent fsync durations, in microseconds.
 #[derive(Debug, Default)]
-pub(super) struct Latency {
+pub(super) struct FsyncLatency {
     last: Vec<u32>,
     next: usize,
 }
 
-impl Latency {
+impl FsyncLatency {
     pub(super) fn record(&mut self, took: Duration) {
         let micros = u32::try_from(took.as_micros()).unwrap_or(u32::MAX);
-        if self.last.len() < KEPT {
+        if self.last.len() < MAX_SAMPLES {
             self.last.push(micros);
         } else {
             self.last[self.next] = micros;
         }
-        self.next = (self.next + 1) % KEPT;
+        self.next = (self.next + 1) % MAX_SAMPLES;
     }
 
-    /// Median and 99th percentile; zero before the first sync.
-    pub(super) fn percentiles(&self) -> (Duration, Duration) {
+    /// Returns the median and the 99th percentile of the fsync latency. Both are zero before the first fsync.
+    pub(super) fn p50_and_p99(&self) -> (Duration, Duration) {
         let mut sorted = self.last.clone();
         sorted.sort_unstable();
         let at = |percent: usize| {
@@ -41,14 +41,14 @@ mod tests {
 
     #[test]
     fn percentiles_are_of_the_last_syncs_only() {
-        let mut latency = Latency::default();
-        assert_eq!(latency.percentiles(), (Duration::ZERO, Duration::ZERO));
-        for _ in 0..KEPT {
+        let mut latency = FsyncLatency::default();
+        assert_eq!(latency.p50_and_p99(), (Duration::ZERO, Duration::ZERO));
+        for _ in 0..MAX_SAMPLES {
             latency.record(Duration::from_secs(9));
         }
-        for micros in 1..=KEPT as u64 {
+        for micros in 1..=MAX_SAMPLES as u64 {
             latency.record(Duration::from_micros(micros));
         }
-        assert_eq!(latency.percentiles(), (Duration::from_micros(513), Duration::from_micros(1014)));
+        assert_eq!(latency.p50_and_p99(), (Duration::from_micros(513), Duration::from_micros(1014)));
     }
 }

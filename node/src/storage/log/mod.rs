@@ -14,7 +14,7 @@
 //!
 //! - Indices have no gaps. An entry on disk is never overwritten, only truncated or purged.
 //! - Callbacks run after their records have been fsynced, in the order of the calls.
-//! - The marks in `control` never promise more than is on disk.
+//! - The watermarks in the `control` file never point beyond the records that are on disk.
 //! - A failed fsync is never retried, because the kernel may have dropped the data. The log is then *poisoned*, and
 //!   refuses all writes until the next start.
 //! - A full disk is not an error. Jobs wait for space, and [`Log::appendable_bytes`] tells how much can be appended
@@ -33,9 +33,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-use super::corruption::{CorruptionMarks, Subject, Verdict};
+use super::corruption::{CorruptData, CorruptionMarks, RecheckResult};
 use super::disk::{DiskMonitor, DiskSpace, DiskState, DiskUser};
-use super::{OpenError, Position, exists};
+use super::{OpenError, Position, path_exists};
 
 mod control;
 // The driver provides the log's threads and file hooks. The simulation substitutes its own driver.
@@ -49,7 +49,7 @@ mod index;
 mod latency;
 pub mod recent;
 mod record;
-pub(super) use record::{u32_at, u64_at};
+pub(super) use record::{read_u32_le, read_u64_le};
 mod recovery;
 mod segment;
 mod spares;
@@ -60,13 +60,13 @@ pub(super) mod fuzz;
 #[cfg(test)]
 mod tests;
 
-use control::{Control, Marks};
+use control::{ControlFile, LogWatermarks};
 use driver::WriterSignal;
 pub(super) use driver::free_bytes;
-pub(crate) use file::{create_dir, sync_dir};
+pub(crate) use file::{create_dir_durably, sync_dir};
 use index::Index;
-use latency::Latency;
-use spares::Spares;
+use latency::FsyncLatency;
+use spares::SpareSegments;
 use writer::{Job, ReadFailure, Writer};
 
 /// Called on the writer thread once a job is on disk or has failed. The callback must not block.
@@ -86,7 +86,7 @@ pub struct Record {
 pub struct Bounds {
     /// The last entry that was purged.
     pub purged: Option<Position>,
-    /// The last entry, or the last purged one if there is none.
+    /// The last entry or, if the log is empty, the last purged entry.
     pub last: Option<Position>,
 }
 
@@ -109,7 +109,7 @@ pub enum LogError {
     /// A record on disk cannot be read.
     #[error("{0}")]
     Corrupt(String),
-    /// The entries would leave a gap, or one is too long. Nothing was written.
+    /// The entries would leave a gap in the log, or an entry is too large. Nothing was written.
     #[error("{0}")]
     Refused(String),
     /// The log was closed; nothing was written.
@@ -117,7 +117,7 @@ pub enum LogError {
     Closed,
 }
 
-/// The log. Every method may be called from any thread. Only [`Self::read`] touches the disk.
+/// A write-ahead log. Every method may be called from any thread. Only [`Self::read`] touches the disk.
 #[derive(Debug)]
 pub struct Log {
     shared: Arc<LogShared>,
@@ -129,7 +129,7 @@ pub struct Log {
 struct LogShared {
     state: Mutex<State>,
     work: WriterSignal,
-    spares: Spares,
+    spares: SpareSegments,
 }
 
 #[derive(Debug)]
@@ -142,9 +142,10 @@ struct State {
     vote: Option<Bytes>,
     committed: Option<Position>,
     committed_changed: bool,
-    /// Whether the writer is busy or about to wake up anyway. If so, a new committed position needs no wakeup.
-    wakes_soon: bool,
-    latency: Latency,
+    /// Whether the writer is busy or about to wake up anyway. If so, [`Log::save_committed`] does not need to wake the
+    /// writer.
+    writer_wakes_soon: bool,
+    latency: FsyncLatency,
     failure: Option<String>,
     closed: bool,
 }
@@ -152,36 +153,42 @@ struct State {
 impl Log {
     /// Opens the log in `dir`, or creates one.
     pub fn open(dir: &Path, options: &LogOptions) -> Result<Self, OpenError> {
-        Self::open_on(dir, options.segment_bytes, Arc::new(DiskMonitor::new(options.reserve_bytes)), DiskUser::Kv)
+        Self::open_with_monitor(
+            dir,
+            options.segment_bytes,
+            Arc::new(DiskMonitor::new(options.reserve_bytes)),
+            DiskUser::Kv,
+        )
     }
 
     /// Like [`Self::open`], but reports disk usage to the existing monitor `disk`.
-    pub(super) fn open_on(
+    pub(super) fn open_with_monitor(
         dir: &Path,
         segment_bytes: u64,
         disk: Arc<DiskMonitor>,
         user: DiskUser,
     ) -> Result<Self, OpenError> {
-        create_dir(dir).map_err(|error| OpenError::io("create", dir, error))?;
+        create_dir_durably(dir).map_err(|error| OpenError::io("create", dir, error))?;
         let path = dir.join("control");
-        let (mut control, contents) = if exists(&path)? {
-            Control::open(&path)?
+        let (mut control, contents) = if path_exists(&path)? {
+            ControlFile::open(&path)?
         } else {
-            let marks = Marks { first_reuse_count: 1, ..Marks::default() };
-            let found = recovery::recover(dir, &marks, segment_bytes)?;
-            if found.index.current().is_some() {
-                return Err(OpenError::corrupt(&path, 0, "the file is missing, but there are segments of a log"));
+            let watermarks = LogWatermarks { first_reuse_count: 1, ..LogWatermarks::default() };
+            let found = recovery::recover_log(dir, &watermarks, segment_bytes)?;
+            if found.index.newest_segment().is_some() {
+                return Err(OpenError::corrupt(&path, 0, "the file is missing, but log segments exist"));
             }
-            (Control::create(&path, marks)?, control::Contents { vote: None, marks })
+            (ControlFile::create(&path, watermarks)?, control::ControlContents { vote: None, watermarks })
         };
-        let marks = contents.marks;
-        let recovered = recovery::recover(dir, &marks, segment_bytes)?;
-        // This is the first write to existing files. All checks come before it, so a corrupt log is never modified.
+        let watermarks = contents.watermarks;
+        let recovered = recovery::recover_log(dir, &watermarks, segment_bytes)?;
+        // This is the first write to existing files. All checks have passed by now, so a corrupt log is never modified.
         control.rewrite_slots()?;
         for path in &recovered.wrong_size_spares {
             std::fs::remove_file(path).map_err(|error| OpenError::io("remove", path, error))?;
         }
-        let spares = Spares::new(dir.to_owned(), segment_bytes, disk, user, recovered.spares, recovered.highest_file);
+        let spares =
+            SpareSegments::new(dir.to_owned(), segment_bytes, disk, user, recovered.spares, recovered.highest_file);
         #[cfg(test)]
         {
             control.file.faults = spares.faults.clone();
@@ -192,17 +199,17 @@ impl Log {
             unwritten_bytes: 0,
             queue: Vec::new(),
             vote: contents.vote.map(Bytes::from),
-            committed: marks.committed,
+            committed: watermarks.committed,
             committed_changed: false,
-            wakes_soon: false,
-            latency: Latency::default(),
+            writer_wakes_soon: false,
+            latency: FsyncLatency::default(),
             failure: None,
             closed: false,
         };
         let shared = Arc::new(LogShared { state: Mutex::new(state), work: WriterSignal::default(), spares });
-        let writer = Writer::new(shared.clone(), control, marks, recovered.checksum);
+        let writer = Writer::new(shared.clone(), control, watermarks, recovered.checksum);
         let threads =
-            driver::start(&shared, writer).map_err(|error| OpenError::io("start a thread for", dir, error))?;
+            driver::start_writer(&shared, writer).map_err(|error| OpenError::io("start a thread for", dir, error))?;
         Ok(Self { shared, corruption: CorruptionMarks::in_memory(dir), threads })
     }
 
@@ -210,12 +217,12 @@ impl Log {
     pub fn append(&self, records: Vec<Record>, done: Callback) -> Result<(), LogError> {
         let mut state = self.shared.state.lock();
         state.check_accepts_writes()?;
-        let mut last = state.last();
+        let mut last = state.last_position();
         let mut is_empty = state.index.is_empty() && state.unwritten.is_empty();
         for record in &records {
             let index = record.position.index;
-            if !Index::may_follow(last, is_empty, index) {
-                return Err(LogError::Refused(format!("entry {index} does not follow {last:?}")));
+            if !Index::is_valid_next_index(last, is_empty, index) {
+                return Err(LogError::Refused(format!("entry {index} does not follow the last log entry, {last:?}")));
             }
             if record.payload.len() as u64 > MAX_PAYLOAD {
                 return Err(LogError::Refused(format!(
@@ -237,23 +244,23 @@ impl Log {
     /// Removes every entry after the index `last`, or all entries if `last` is `None`. Readers still see the entries
     /// until `done` is called.
     pub fn truncate_after(&self, last: Option<u64>, done: Callback) {
-        self.enqueue(Job::Truncate(last, done));
+        self.enqueue_job(Job::Truncate(last, done));
     }
 
     /// Removes every entry up to and including `last`, and recycles the segments that become empty. The state must be
     /// durable up to `last`. If the log ends before `last`, the next entry follows `last`.
     pub fn purge(&self, last: Position, done: Callback) {
-        self.enqueue(Job::Purge(last, done));
+        self.enqueue_job(Job::Purge(last, done));
     }
 
-    /// Replaces the vote.
+    /// Saves a new Raft vote, and calls `done` once the vote is durable.
     pub fn save_vote(&self, vote: Bytes, done: Callback) {
-        self.enqueue(Job::Vote(vote, done));
+        self.enqueue_job(Job::Vote(vote, done));
     }
 
     /// Calls `done` when all earlier jobs are on disk.
-    pub fn barrier(&self, done: Callback) {
-        self.enqueue(Job::Append(Vec::new(), done));
+    pub fn notify_when_durable(&self, done: Callback) {
+        self.enqueue_job(Job::Append(Vec::new(), done));
     }
 
     /// Records `committed` as the last committed entry. The position is written to disk shortly afterwards, but a power
@@ -262,7 +269,7 @@ impl Log {
         let mut state = self.shared.state.lock();
         state.committed = committed;
         state.committed_changed = true;
-        let wakes_soon = state.wakes_soon;
+        let wakes_soon = state.writer_wakes_soon;
         drop(state);
         if !wakes_soon {
             self.shared.work.notify_one();
@@ -271,7 +278,7 @@ impl Log {
 
     /// Calls `done` once the position last passed to [`Self::save_committed`] is durable.
     pub fn sync_committed(&self, done: Callback) {
-        self.enqueue(Job::Marks(done));
+        self.enqueue_job(Job::SyncWatermarks(done));
     }
 
     /// Returns the last saved vote.
@@ -287,7 +294,7 @@ impl Log {
     /// Returns where the log begins and ends.
     pub fn bounds(&self) -> Bounds {
         let state = self.shared.state.lock();
-        Bounds { purged: state.index.purged(), last: state.last() }
+        Bounds { purged: state.index.last_purged(), last: state.last_position() }
     }
 
     /// Reads the entries with indices in `from..to`, skipping any that the log lacks. Stops at `limit` bytes of
@@ -295,18 +302,22 @@ impl Log {
     pub fn read(&self, from: u64, to: u64, limit: u64) -> Result<Vec<Record>, LogError> {
         loop {
             let state = self.shared.state.lock();
-            let purged = state.index.purged();
-            let extents = state.index.locate(from, to, limit);
+            let purged = state.index.last_purged();
+            let extents = state.index.locate_entries(from, to, limit);
             let in_range = |record: &&Record| (from..to).contains(&record.position.index);
             let waiting: Vec<Record> = state.unwritten.iter().filter(in_range).cloned().collect();
             drop(state);
             match read_written_and_unwritten(&extents, waiting, limit) {
                 // A purge ran during the read and may have recycled the segment, so retry.
-                Err(_) if self.shared.state.lock().index.purged() != purged => {}
+                Err(_) if self.shared.state.lock().index.last_purged() != purged => {}
                 Err(ReadFailure::Io(message)) => return Err(LogError::Corrupt(message)),
                 Err(ReadFailure::Corrupt { path, reuse_count, offset }) => {
                     let reason = format!("the record at byte {offset} is truncated or does not match its checksum");
-                    let error = self.corruption.report(Subject::LogRecord { reuse_count, offset }, &path, &reason);
+                    let error = self.corruption.record_corruption(
+                        CorruptData::LogRecord { reuse_count, offset },
+                        &path,
+                        &reason,
+                    );
                     return Err(LogError::Corrupt(error.to_string()));
                 }
                 Ok(records) => return Ok(records),
@@ -314,40 +325,40 @@ impl Log {
         }
     }
 
-    pub(super) fn marks(&self) -> &CorruptionMarks {
+    pub(super) fn corruption_marks(&self) -> &CorruptionMarks {
         &self.corruption
     }
 
-    /// Rereads the records that were found corrupt, and clears the corruption marks of those that are now intact or
-    /// whose segment was recycled. A purged record stays marked while its segment is in use, because recovery would
+    /// Rereads the records that were found corrupt, and clears the corruption marks of the records that are now intact
+    /// or whose segment was recycled. A purged record stays marked while its segment is in use, because recovery would
     /// reject that segment. Blocks.
-    pub(super) fn recheck_marks(&self) {
-        self.corruption.recheck(|subject| {
-            let Subject::LogRecord { reuse_count, offset } = subject else { return Verdict::Clear };
+    pub(super) fn recheck_corrupt_files(&self) {
+        self.corruption.recheck_all(|subject| {
+            let CorruptData::LogRecord { reuse_count, offset } = subject else { return RecheckResult::Clear };
             let state = self.shared.state.lock();
             let Some(segment) = state.index.segments().find(|segment| segment.tag.reuse_count == reuse_count) else {
-                return Verdict::Clear;
+                return RecheckResult::Clear;
             };
             let (file, tag, length) = (segment.file.clone(), segment.tag, segment.end.saturating_sub(offset));
             drop(state);
             match file.read_at(offset, length as usize) {
-                Ok(bytes) if record::parse(&bytes, tag).is_some() => Verdict::Clear,
-                Ok(_) | Err(_) => Verdict::Keep,
+                Ok(bytes) if record::parse_record(&bytes, tag).is_some() => RecheckResult::Clear,
+                Ok(_) | Err(_) => RecheckResult::Keep,
             }
         });
     }
 
     /// Returns how many bytes can be appended without making votes, truncations and purges wait behind them for disk
-    /// space. On a full disk, that is half of the preallocated space, capped at half a segment. Otherwise it is half a
-    /// segment, because the disk could fill up at any moment.
+    /// space. On a full disk, the limit is half of the preallocated space, capped at half a segment. Otherwise the
+    /// limit is half a segment, because the disk could fill up at any moment.
     pub fn appendable_bytes(&self) -> u64 {
         let spares = &self.shared.spares;
         let is_full = spares.disk.state().space != DiskSpace::Ok;
         let state = self.shared.state.lock();
         let ready = if is_full {
-            let left = state.index.current().map_or(0, |segment| segment.size - segment.end);
+            let left = state.index.newest_segment().map_or(0, |segment| segment.size - segment.end);
             // Some space stays free for truncations, and for the entries that this node appends as a new leader.
-            (left + spares.count() * spares.size).min(spares.size).saturating_sub(spares.size / 16)
+            (left + spares.ready_count() * spares.size).min(spares.size).saturating_sub(spares.size / 16)
         } else {
             spares.size
         };
@@ -355,22 +366,22 @@ impl Log {
     }
 
     /// Stops waiting for disk space, so that the node can shut down. Waiting jobs fail with [`LogError::Closed`].
-    pub fn stop_waiting(&self) {
-        self.shared.spares.close();
+    pub fn stop_waiting_for_space(&self) {
+        self.shared.spares.stop_waiting_for_space();
     }
 
     /// Subscribes to the state of the log's disk.
-    pub fn disk(&self) -> watch::Receiver<DiskState> {
-        self.monitor().subscribe()
+    pub fn subscribe_disk_state(&self) -> watch::Receiver<DiskState> {
+        self.disk_monitor().subscribe()
     }
 
-    /// Measures the free space now instead of within half a second.
+    /// Measures the free space now, instead of waiting for the next periodic measurement.
     pub fn measure_disk(&self) -> DiskState {
-        self.shared.spares.measure();
-        self.monitor().state()
+        self.shared.spares.publish_free_space();
+        self.disk_monitor().state()
     }
 
-    pub(super) fn monitor(&self) -> &Arc<DiskMonitor> {
+    pub(super) fn disk_monitor(&self) -> &Arc<DiskMonitor> {
         &self.shared.spares.disk
     }
 
@@ -380,42 +391,43 @@ impl Log {
     }
 
     /// Bytes of entries that are not written yet.
-    pub fn waiting_bytes(&self) -> u64 {
+    pub fn unwritten_bytes(&self) -> u64 {
         self.shared.state.lock().unwritten_bytes
     }
 
     /// Returns the bytes of records in the segments in use, which is the most that a purge can free.
     pub fn live_bytes(&self) -> u64 {
-        self.shared.state.lock().index.bytes()
+        self.shared.state.lock().index.used_bytes()
     }
 
     /// Returns the size in bytes of the records after the entry at `index`, excluding records that were purged.
-    pub fn bytes_after(&self, index: u64) -> u64 {
-        self.shared.state.lock().index.bytes_after(index)
+    pub fn bytes_after_index(&self, index: u64) -> u64 {
+        self.shared.state.lock().index.bytes_after_index(index)
     }
 
-    /// Returns the highest index that can be purged while at least `keep` bytes stay. Counts whole segments.
-    pub fn index_keeping(&self, keep: u64) -> Option<u64> {
+    /// Returns the highest index up to which the log can be purged while retaining at least `keep` bytes. The size is
+    /// counted in whole segments.
+    pub fn last_purgeable_index(&self, keep: u64) -> Option<u64> {
         self.shared.state.lock().index.last_purgeable_index(keep)
     }
 
     /// Returns the total size of the log's files.
-    pub fn bytes(&self) -> u64 {
+    pub fn disk_usage_bytes(&self) -> u64 {
         let used: u64 = self.shared.state.lock().index.segments().map(|segment| segment.size).sum();
-        used + self.shared.spares.count() * self.shared.spares.size
+        used + self.shared.spares.ready_count() * self.shared.spares.size
     }
 
     /// Returns the bytes that the log has written since it was opened.
-    pub fn written(&self) -> u64 {
+    pub fn bytes_written(&self) -> u64 {
         self.shared.spares.written.load(Ordering::Relaxed)
     }
 
     /// Returns the median and the 99th percentile of the recent fsync latency.
-    pub fn sync_times(&self) -> (Duration, Duration) {
-        self.shared.state.lock().latency.percentiles()
+    pub fn fsync_percentiles(&self) -> (Duration, Duration) {
+        self.shared.state.lock().latency.p50_and_p99()
     }
 
-    fn enqueue(&self, job: Job) {
+    fn enqueue_job(&self, job: Job) {
         let mut state = self.shared.state.lock();
         if let Err(error) = state.check_accepts_writes() {
             drop(state);
@@ -439,9 +451,9 @@ impl State {
         }
     }
 
-    /// Returns the last entry, written or not.
-    fn last(&self) -> Option<Position> {
-        self.unwritten.back().map(|record| record.position).or(self.index.last())
+    /// Returns the position of the last entry, even if that entry has not been written to disk yet.
+    fn last_position(&self) -> Option<Position> {
+        self.unwritten.back().map(|record| record.position).or(self.index.last_position())
     }
 }
 
@@ -449,7 +461,7 @@ impl Drop for Log {
     /// Finishes the waiting jobs, unless the disk is full, and ends the threads.
     fn drop(&mut self) {
         self.shared.state.lock().closed = true;
-        self.shared.spares.close();
+        self.shared.spares.stop_waiting_for_space();
         self.shared.work.notify_one();
         // Join the writer (the first thread) before stopping the preallocation thread, because the writer may still
         // need a new segment.
@@ -457,12 +469,13 @@ impl Drop for Log {
             if thread.join().is_err() {
                 log::error!("a write-ahead log thread panicked");
             }
-            self.shared.spares.stop();
+            self.shared.spares.stop_preallocation();
         }
     }
 }
 
-/// Reads the written entries followed by the unwritten ones, up to the limit or the first gap.
+/// Reads the written entries from disk and appends the entries that are still waiting to be written. Stops at `limit`
+/// bytes or at the first gap in the indices.
 fn read_written_and_unwritten(
     extents: &[index::Extent],
     waiting: Vec<Record>,

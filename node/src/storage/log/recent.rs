@@ -40,7 +40,7 @@ impl<T: Clone> Recent<T> {
     }
 
     /// Returns the sizes of the items from `from` on.
-    pub fn sizes(&self, from: u64) -> impl Iterator<Item = u64> {
+    pub fn item_sizes_from(&self, from: u64) -> impl Iterator<Item = u64> {
         let start = from.checked_sub(self.first).map_or(self.items.len(), |start| start as usize);
         self.items.range(start.min(self.items.len())..).map(|(_, bytes)| *bytes)
     }
@@ -56,7 +56,7 @@ impl<T: Clone> Recent<T> {
     }
 
     /// Drops the items up to and including `last`.
-    pub fn purge(&mut self, last: u64) {
+    pub fn purge_up_to(&mut self, last: u64) {
         while !self.items.is_empty() && self.first <= last {
             self.pop_front();
         }
@@ -99,7 +99,7 @@ mod tests {
         assert_eq!(recent.range(14, 20), None);
         assert_eq!(recent.range(15, 21), None);
         assert_eq!(recent.range(17, 17), Some(vec![]));
-        assert_eq!(recent.sizes(18).count(), 2);
+        assert_eq!(recent.item_sizes_from(18).count(), 2);
         assert_eq!(recent.bytes(), 10);
     }
 
@@ -108,7 +108,7 @@ mod tests {
         let mut recent = filled();
         recent.truncate_after(Some(17));
         assert_eq!((recent.range(15, 18), recent.range(15, 19)), (Some(vec![15, 16, 17]), None));
-        recent.purge(16);
+        recent.purge_up_to(16);
         assert_eq!((recent.range(16, 18), recent.range(17, 18)), (None, Some(vec![17])));
         recent.push(40, 40, 1);
         assert_eq!((recent.range(17, 18), recent.range(40, 41)), (None, Some(vec![40])));

@@ -13,8 +13,9 @@
 //! 48       payload, then zeros up to a multiple of 8
 //! ```
 //!
-//! A recycled file still contains old payloads, and clients control those, so a payload could contain a forged record.
-//! It cannot contain the right salt, which is chosen at random when the file is reused and is never revealed.
+//! A recycled file still contains old payloads, and clients control their content, so a payload could contain a forged
+//! record. A forged record cannot contain the right salt, which is chosen at random when the file is reused and is
+//! never revealed.
 
 /// The size of a record's header in bytes.
 pub(super) const HEADER: usize = 48;
@@ -52,7 +53,7 @@ pub(super) struct RecordHeader {
     pub(super) tag: SegmentTag,
     pub(super) index: u64,
     pub(super) term: u64,
-    /// Checksum of the record before.
+    /// The checksum of the previous record.
     pub(super) previous: u32,
     /// The offset up to which the segment had been fsynced when this record was written.
     pub(super) synced: u32,
@@ -60,26 +61,26 @@ pub(super) struct RecordHeader {
 
 /// A record with a valid checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Parsed<'a> {
+pub(super) struct ParsedRecord<'a> {
     pub(super) head: RecordHeader,
     pub(super) checksum: u32,
     pub(super) payload: &'a [u8],
 }
 
-impl Parsed<'_> {
-    /// Bytes on disk, padding included.
-    pub(super) fn size(&self) -> usize {
-        size(self.payload.len())
+impl ParsedRecord<'_> {
+    /// Returns the record's size on disk in bytes, including padding.
+    pub(super) fn size_on_disk(&self) -> usize {
+        record_size_on_disk(self.payload.len())
     }
 }
 
-/// Bytes on disk of a record with a payload of this length.
-pub(super) fn size(payload: usize) -> usize {
+/// Returns the size on disk of a record whose payload has `payload` bytes, including header and padding.
+pub(super) fn record_size_on_disk(payload: usize) -> usize {
     (HEADER + payload).next_multiple_of(ALIGN)
 }
 
 /// Appends a record to `out` and returns its checksum. The payload is shorter than 4 GiB.
-pub(super) fn encode(head: &RecordHeader, payload: &[u8], out: &mut Vec<u8>) -> u32 {
+pub(super) fn encode_record(head: &RecordHeader, payload: &[u8], out: &mut Vec<u8>) -> u32 {
     let start = out.len();
     out.extend_from_slice(&[0; 4]);
     out.extend_from_slice(&(payload.len() as u32).to_le_bytes());
@@ -96,16 +97,16 @@ pub(super) fn encode(head: &RecordHeader, payload: &[u8], out: &mut Vec<u8>) -> 
     out.extend_from_slice(payload);
     let checksum = crc32fast::hash(&out[start + 4..]);
     out[start..start + 4].copy_from_slice(&checksum.to_le_bytes());
-    out.resize(start + size(payload.len()), 0);
+    out.resize(start + record_size_on_disk(payload.len()), 0);
     checksum
 }
 
-/// Returns the header at the start of `bytes` and the payload length, if a record with this tag fits there. This is
-/// cheap, because it skips the checksum.
+/// Returns the header at the start of `bytes` and the payload length, if the header has this tag and the payload fits
+/// into `bytes`. This is cheap, because it skips the checksum.
 pub(super) fn parse_header_unverified(bytes: &[u8], tag: SegmentTag) -> Option<(RecordHeader, usize)> {
     let header = bytes.get(..HEADER)?;
-    let last_word = u64_at(header, 40);
-    if u64_at(header, 8) != tag.reuse_count || last_word >> 8 != tag.salt {
+    let last_word = read_u64_le(header, 40);
+    if read_u64_le(header, 8) != tag.reuse_count || last_word >> 8 != tag.salt {
         return None;
     }
     let kind = match last_word as u8 {
@@ -113,24 +114,24 @@ pub(super) fn parse_header_unverified(bytes: &[u8], tag: SegmentTag) -> Option<(
         2 => Kind::Truncate,
         _ => return None,
     };
-    let length = u32_at(header, 4) as usize;
+    let length = read_u32_le(header, 4) as usize;
     bytes.get(HEADER..HEADER.checked_add(length)?)?;
     let head = RecordHeader {
         kind,
         tag,
-        index: u64_at(header, 16),
-        term: u64_at(header, 24),
-        previous: u32_at(header, 32),
-        synced: u32_at(header, 36),
+        index: read_u64_le(header, 16),
+        term: read_u64_le(header, 24),
+        previous: read_u32_le(header, 32),
+        synced: read_u32_le(header, 36),
     };
     Some((head, length))
 }
 
 /// Parses the record at the start of `bytes`, if it is intact and has this tag.
-pub(super) fn parse(bytes: &[u8], tag: SegmentTag) -> Option<Parsed<'_>> {
+pub(super) fn parse_record(bytes: &[u8], tag: SegmentTag) -> Option<ParsedRecord<'_>> {
     let (head, length) = parse_header_unverified(bytes, tag)?;
-    let checksum = u32_at(bytes, 0);
-    (crc32fast::hash(&bytes[4..HEADER + length]) == checksum).then_some(Parsed {
+    let checksum = read_u32_le(bytes, 0);
+    (crc32fast::hash(&bytes[4..HEADER + length]) == checksum).then_some(ParsedRecord {
         head,
         checksum,
         payload: &bytes[HEADER..HEADER + length],
@@ -139,18 +140,18 @@ pub(super) fn parse(bytes: &[u8], tag: SegmentTag) -> Option<Parsed<'_>> {
 
 /// Returns whether the bytes start like a record with this reuse count.
 pub(super) fn starts_like_record(bytes: &[u8], reuse_count: u64) -> bool {
-    bytes.get(..HEADER).is_some_and(|header| u64_at(header, 8) == reuse_count)
+    bytes.get(..HEADER).is_some_and(|header| read_u64_le(header, 8) == reuse_count)
 }
 
-/// Reads a little-endian number. The caller has checked the length.
-pub(in crate::storage) fn u32_at(bytes: &[u8], at: usize) -> u32 {
+/// Reads a little-endian number at the offset `at`. The caller must have checked that `bytes` is long enough.
+pub(in crate::storage) fn read_u32_le(bytes: &[u8], at: usize) -> u32 {
     let mut number = [0; 4];
     number.copy_from_slice(&bytes[at..at + 4]);
     u32::from_le_bytes(number)
 }
 
-/// Reads a little-endian number. The caller has checked the length.
-pub(in crate::storage) fn u64_at(bytes: &[u8], at: usize) -> u64 {
+/// Reads a little-endian number at the offset `at`. The caller must have checked that `bytes` is long enough.
+pub(in crate::storage) fn read_u64_le(bytes: &[u8], at: usize) -> u64 {
     let mut number = [0; 8];
     number.copy_from_slice(&bytes[at..at + 8]);
     u64::from_le_bytes(number)
@@ -170,12 +171,12 @@ mod tests {
             let payload = vec![0xa5; length];
             let head = RecordHeader { tag: SegmentTag { salt, ..BRAND }, ..HEAD };
             let mut bytes = Vec::new();
-            let checksum = encode(&head, &payload, &mut bytes);
-            assert_eq!(bytes.len(), size(length));
-            let parsed = parse(&bytes, head.tag).unwrap();
+            let checksum = encode_record(&head, &payload, &mut bytes);
+            assert_eq!(bytes.len(), record_size_on_disk(length));
+            let parsed = parse_record(&bytes, head.tag).unwrap();
             assert_eq!((parsed.head, parsed.checksum, parsed.payload), (head, checksum, &payload[..]));
-            assert_eq!(parse(&bytes, SegmentTag { reuse_count: 8, ..head.tag }), None, "another reuse count");
-            assert_eq!(parse(&bytes, SegmentTag { salt: salt ^ 1, ..head.tag }), None, "another salt");
+            assert_eq!(parse_record(&bytes, SegmentTag { reuse_count: 8, ..head.tag }), None, "another reuse count");
+            assert_eq!(parse_record(&bytes, SegmentTag { salt: salt ^ 1, ..head.tag }), None, "another salt");
         }
     }
 
@@ -183,21 +184,21 @@ mod tests {
     fn a_flipped_or_missing_byte_is_found() {
         let payload = b"payload of some length";
         let mut bytes = Vec::new();
-        encode(&HEAD, payload, &mut bytes);
+        encode_record(&HEAD, payload, &mut bytes);
         for length in 0..HEADER + payload.len() {
-            assert_eq!(parse(&bytes[..length], BRAND), None);
+            assert_eq!(parse_record(&bytes[..length], BRAND), None);
         }
         for bit in 0..(HEADER + payload.len()) * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(parse(&flipped, BRAND), None, "bit {bit}");
+            assert_eq!(parse_record(&flipped, BRAND), None, "bit {bit}");
         }
     }
 
     #[test]
     fn the_format_of_version_1_has_not_changed() {
         let mut bytes = Vec::new();
-        encode(&RecordHeader { tag: SegmentTag { salt: 0, ..BRAND }, ..HEAD }, b"ab", &mut bytes);
+        encode_record(&RecordHeader { tag: SegmentTag { salt: 0, ..BRAND }, ..HEAD }, b"ab", &mut bytes);
         let mut by_hand = [&2_u32.to_le_bytes()[..], &[7, 0, 0, 0, 0, 0, 0, 0], &[3, 0, 0, 0, 0, 0, 0, 0]].concat();
         by_hand.extend([2, 0, 0, 0, 0, 0, 0, 0, 99, 0, 0, 0, 0, 16, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, b'a', b'b']);
         let sum = crc32fast::hash(&by_hand);

@@ -15,25 +15,25 @@
 //!
 //! The magic, the version and the checksum keep their offsets in all future versions.
 
-use super::record::{SALT_BITS, SegmentTag, u32_at, u64_at};
+use super::record::{SALT_BITS, SegmentTag, read_u32_le, read_u64_le};
 
 /// Bytes of the header.
 pub(super) const HEADER: usize = 64;
 
 /// The file offset of the first record. The header has its own disk block, so writing records never rewrites the
 /// header.
-pub(super) const START: u64 = 4096;
+pub(super) const FIRST_RECORD_OFFSET: u64 = 4096;
 
 /// The format that this release writes.
 const VERSION: u16 = 2;
 
 /// The format version without a salt, written by releases up to 2.3. Later releases keep appending to such a segment
-/// until it is full, so the log of a quiet cluster can have one indefinitely.
+/// until it is full, so the log of a quiet cluster can keep an unsalted segment indefinitely.
 const UNSALTED: u16 = 1;
 
 const MAGIC: &[u8; 8] = b"MUSTRLOG";
 
-/// A parsed header.
+/// A parsed segment header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Header {
     pub(super) tag: SegmentTag,
@@ -67,41 +67,41 @@ impl Header {
         bytes[32..40].copy_from_slice(&self.previous_end.to_le_bytes());
         bytes[40..44].copy_from_slice(&self.previous_checksum.to_le_bytes());
         bytes[44..52].copy_from_slice(&self.tag.salt.to_le_bytes());
-        let checksum = checksum(&bytes);
+        let checksum = header_checksum(&bytes);
         bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
         (bytes, checksum)
     }
 
-    /// Parses the start of a file.
+    /// Parses the first bytes of a segment file.
     pub(super) fn parse(bytes: &[u8]) -> SegmentStart {
         if bytes.iter().take(HEADER).all(|&byte| byte == 0) {
             return SegmentStart::Blank;
         }
         let Some(bytes) = bytes.get(..HEADER) else { return SegmentStart::Corrupt };
-        let expected = u32_at(bytes, 12);
-        if &bytes[..8] != MAGIC || checksum(bytes) != expected {
+        let expected = read_u32_le(bytes, 12);
+        if &bytes[..8] != MAGIC || header_checksum(bytes) != expected {
             return SegmentStart::Corrupt;
         }
         let salt = match u16::from_le_bytes([bytes[8], bytes[9]]) {
             UNSALTED => 0,
-            VERSION => match u64_at(bytes, 44) {
+            VERSION => match read_u64_le(bytes, 44) {
                 salt if salt != 0 && salt >> SALT_BITS == 0 => salt,
                 _ => return SegmentStart::Corrupt,
             },
             newer => return SegmentStart::Newer(newer),
         };
         let header = Self {
-            tag: SegmentTag { reuse_count: u64_at(bytes, 16), salt },
-            size: u64_at(bytes, 24),
-            previous_end: u64_at(bytes, 32),
-            previous_checksum: u32_at(bytes, 40),
+            tag: SegmentTag { reuse_count: read_u64_le(bytes, 16), salt },
+            size: read_u64_le(bytes, 24),
+            previous_end: read_u64_le(bytes, 32),
+            previous_checksum: read_u32_le(bytes, 40),
         };
         SegmentStart::Header(header, expected)
     }
 }
 
-/// Returns the checksum of a header that stores it at byte 12.
-pub(super) fn checksum(bytes: &[u8]) -> u32 {
+/// Computes the checksum of a header, skipping bytes 12 to 15, where the checksum itself is stored.
+pub(super) fn header_checksum(bytes: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&bytes[..12]);
     hasher.update(&bytes[16..]);
@@ -137,7 +137,7 @@ mod tests {
     fn a_newer_header_is_not_damage() {
         let (mut bytes, _) = HEADER_OF_NOTHING.encode();
         bytes[8] = 9;
-        let checksum = checksum(&bytes);
+        let checksum = header_checksum(&bytes);
         bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
         assert_eq!(Header::parse(&bytes), SegmentStart::Newer(9));
     }

@@ -11,7 +11,7 @@ use muster_cluster::world;
 use muster_cluster::world::disk::{self, Journal};
 
 use super::LogShared;
-use super::spares::Spares;
+use super::spares::SpareSegments;
 use super::writer::{Job, Writer};
 
 /// The maximum duration of a write and its fsync, in milliseconds. The disk is slow, to widen race windows.
@@ -21,8 +21,9 @@ const SLOWEST_SYNC: u64 = 8;
 #[derive(Default)]
 pub(super) struct WriterSignal {
     task: tokio::sync::Notify,
-    /// Holds the writer when there is no runtime, as in an offline command. It then runs on the thread that wakes it.
-    at_once: Mutex<Option<Writer>>,
+    /// Holds the writer when there is no runtime, as in an offline command. The writer then runs directly on the thread
+    /// that calls [`Self::notify_one`].
+    inline_writer: Mutex<Option<Writer>>,
 }
 
 impl std::fmt::Debug for WriterSignal {
@@ -32,37 +33,37 @@ impl std::fmt::Debug for WriterSignal {
 }
 
 impl WriterSignal {
-    fn at_once(&self) -> MutexGuard<'_, Option<Writer>> {
-        self.at_once.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_inline_writer(&self) -> MutexGuard<'_, Option<Writer>> {
+        self.inline_writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Wakes the writer.
     pub(super) fn notify_one(&self) {
-        let mut at_once = self.at_once();
-        let Some(writer) = at_once.as_mut() else { return self.task.notify_one() };
+        let mut inline_writer = self.lock_inline_writer();
+        let Some(writer) = inline_writer.as_mut() else { return self.task.notify_one() };
         let shared = writer.shared.clone();
         let state = shared.state.lock();
         let closed = state.closed;
         writer.run_batch(state);
         // The writer owns this signal, so release the lock before dropping the writer.
-        let ended = if closed { at_once.take() } else { None };
-        drop(at_once);
+        let ended = if closed { inline_writer.take() } else { None };
+        drop(inline_writer);
         drop(ended);
     }
 }
 
 /// Starts the writer. There is no thread to join.
-pub(super) fn start(shared: &Arc<LogShared>, writer: Writer) -> io::Result<Vec<JoinHandle<()>>> {
+pub(super) fn start_writer(shared: &Arc<LogShared>, writer: Writer) -> io::Result<Vec<JoinHandle<()>>> {
     if tokio::runtime::Handle::try_current().is_ok() {
-        tokio::spawn(run(writer));
+        tokio::spawn(run_writer(writer));
     } else {
-        shared.work.at_once().replace(writer);
+        shared.work.lock_inline_writer().replace(writer);
     }
     Ok(Vec::new())
 }
 
 /// Writes until the log is closed or fails.
-async fn run(mut writer: Writer) {
+async fn run_writer(mut writer: Writer) {
     let shared = writer.shared.clone();
     loop {
         shared.work.task.notified().await;
@@ -76,7 +77,7 @@ async fn run(mut writer: Writer) {
     }
 }
 
-/// Waits once for each sync that the waiting jobs need, if the disk is slow.
+/// If the simulated disk is slow, sleeps for its fsync latency once for each fsync that the queued jobs need.
 async fn wait_for_slow_disk(shared: &LogShared) {
     let delay = disk::sync_delay();
     let mut syncs = 0;
@@ -88,7 +89,7 @@ async fn wait_for_slow_disk(shared: &LogShared) {
     shared.spares.disk.update(|measured| measured.sync_time = delay);
 }
 
-/// Returns the syncs that these jobs need: one for all records, and two for each change of the control file.
+/// Returns the number of fsyncs that these jobs need: one for all records, and two for each change of the control file.
 fn count_syncs(jobs: &[Job]) -> u32 {
     let is_record = |job: &Job| matches!(job, Job::Append(..) | Job::Truncate(..));
     let controls = jobs.iter().filter(|job| !is_record(job)).count() as u32;
@@ -107,7 +108,7 @@ impl Drop for Writer {
 }
 
 /// Creates a spare segment if none is ready. Returns false if the simulated power has failed.
-pub(super) fn can_create_segments(spares: &Spares) -> bool {
+pub(super) fn can_create_segments(spares: &SpareSegments) -> bool {
     if !disk::is_lost() {
         spares.preallocate_if_empty();
         while spares.delete_one_surplus_segment() {}
@@ -122,9 +123,9 @@ pub(in crate::storage) fn free_bytes(_: &Path) -> Option<u64> {
 
 /// Unsynced writes of a file.
 #[derive(Debug, Default)]
-pub(super) struct Unsynced(Mutex<Journal>);
+pub(super) struct UnsyncedWrites(Mutex<Journal>);
 
-impl Unsynced {
+impl UnsyncedWrites {
     fn journal(&self) -> MutexGuard<'_, Journal> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -17,14 +17,14 @@ use crate::storage::disk::{DiskMonitor, DiskSpace, DiskUser};
 
 /// The number of recycled segments to keep: one more than a typical purge frees, so that a steady load needs no new
 /// segments. The rest are deleted to return their space.
-const KEPT: usize = 5;
+const MAX_SPARE_SEGMENTS: usize = 5;
 
 /// Time between two measurements of the free space, and between two attempts to create a segment.
 const INTERVAL: Duration = Duration::from_millis(500);
 
 /// The spare segments of one log.
 #[derive(Debug)]
-pub(super) struct Spares {
+pub(super) struct SpareSegments {
     dir: PathBuf,
     pub(super) size: u64,
     pub(super) disk: Arc<DiskMonitor>,
@@ -44,14 +44,14 @@ struct Pool {
     surplus: Vec<Arc<LogFile>>,
     /// The number of the newest file.
     highest_file: u64,
-    /// The last attempt to create a segment failed.
+    /// Whether the last attempt to create a segment failed.
     blocked: bool,
-    /// The writer no longer waits for free space.
+    /// Set when the log is closing. The writer then fails instead of waiting for free space.
     closing: bool,
     stopped: bool,
 }
 
-impl Spares {
+impl SpareSegments {
     pub(super) fn new(
         dir: PathBuf,
         size: u64,
@@ -60,7 +60,7 @@ impl Spares {
         mut ready: Vec<Arc<LogFile>>,
         highest_file: u64,
     ) -> Self {
-        let surplus = ready.split_off(ready.len().min(KEPT));
+        let surplus = ready.split_off(ready.len().min(MAX_SPARE_SEGMENTS));
         let pool = Pool { ready, surplus, highest_file, ..Pool::default() };
         let this = Self {
             dir,
@@ -73,12 +73,12 @@ impl Spares {
             #[cfg(test)]
             faults: Arc::default(),
         };
-        this.measure();
+        this.publish_free_space();
         this
     }
 
     /// Takes a segment, waiting while the disk is full. Returns `None` if the log is closed before there is space.
-    pub(super) fn take(&self) -> Option<Arc<LogFile>> {
+    pub(super) fn wait_for_segment(&self) -> Option<Arc<LogFile>> {
         if !driver::can_create_segments(self) {
             return None;
         }
@@ -95,7 +95,8 @@ impl Spares {
         }
     }
 
-    /// Creates a segment for a record that is longer than a usual segment. Waits like [`Self::take`].
+    /// Creates a segment for a record that is longer than a usual segment. Waits while the disk is full, and returns
+    /// `None` if the log is closed before there is space.
     pub(super) fn create_oversized_segment(&self, size: u64) -> Option<Arc<LogFile>> {
         if !driver::can_create_segments(self) {
             return None;
@@ -106,10 +107,10 @@ impl Spares {
                 Err(error) => {
                     log::error!(
                         path:% = self.dir.display(), bytes = size, error:%;
-                        "{}: cannot create a segment of {size} bytes: {error}",
+                        "{}: failed to create a log segment of {size} bytes: {error}",
                         self.dir.display()
                     );
-                    self.note_failed_write();
+                    self.report_disk_full();
                 }
             }
             let mut pool = self.pool.lock();
@@ -122,7 +123,7 @@ impl Spares {
 
     /// Returns a fully purged segment to the pool, or queues it for deletion if the pool is full or its size is
     /// unusual.
-    pub(super) fn recycle(&self, file: Arc<LogFile>, size: u64) {
+    pub(super) fn recycle_segment(&self, file: Arc<LogFile>, size: u64) {
         let mut pool = self.pool.lock();
         let is_kept = size == self.size && pool.ready.len() < self.max_spare_count();
         if is_kept {
@@ -134,9 +135,9 @@ impl Spares {
         self.changed.notify_all();
     }
 
-    /// Deletes one surplus segment, if there is any. The writer leaves this to the background thread, because a
-    /// deletion takes about 10 ms, and a vote could have to wait for hundreds of them. The lock is released during the
-    /// deletion, so that a hung disk does not block [`Self::count`].
+    /// Deletes one surplus segment, and returns false if there was none. The writer leaves this to the background
+    /// thread, because a deletion takes about 10 ms, and a vote could have to wait for hundreds of deletions. The lock
+    /// is released during the deletion, so that a hung disk does not block [`Self::ready_count`].
     pub(super) fn delete_one_surplus_segment(&self) -> bool {
         let (file, is_last) = {
             let mut pool = self.pool.lock();
@@ -153,12 +154,12 @@ impl Spares {
     }
 
     /// Number of segments that are ready.
-    pub(super) fn count(&self) -> u64 {
+    pub(super) fn ready_count(&self) -> u64 {
         self.pool.lock().ready.len() as u64
     }
 
     /// Makes the writer fail instead of waiting for disk space.
-    pub(super) fn close(&self) {
+    pub(super) fn stop_waiting_for_space(&self) {
         self.pool.lock().closing = true;
         self.changed.notify_all();
     }
@@ -168,12 +169,12 @@ impl Spares {
     }
 
     /// Ends [`Self::run`].
-    pub(super) fn stop(&self) {
+    pub(super) fn stop_preallocation(&self) {
         self.pool.lock().stopped = true;
         self.changed.notify_all();
     }
 
-    /// Preallocates segments and measures the free space until [`Self::stop`] is called.
+    /// Preallocates segments and measures the free space until [`Self::stop_preallocation`] is called.
     #[cfg_attr(simulated, expect(dead_code, reason = "there are no threads"))]
     pub(super) fn run(&self) {
         loop {
@@ -193,9 +194,10 @@ impl Spares {
     /// Creates a segment if none is ready, and measures the free space.
     pub(super) fn preallocate_if_empty(&self) {
         let is_needed = self.pool.lock().ready.is_empty();
-        // Create a segment only if the disk reserve stays free. The state engine needs that space, because it must be
-        // reopened if a memtable flush runs out of space.
-        let has_space = free_bytes(&self.dir).is_none_or(|free| free >= self.disk.reserve().saturating_add(self.size));
+        // Create a segment only if the disk reserve stays free. The state engine needs the reserve, because the engine
+        // must be reopened if a memtable flush runs out of space.
+        let has_space =
+            free_bytes(&self.dir).is_none_or(|free| free >= self.disk.reserve_bytes().saturating_add(self.size));
         let created = if !is_needed {
             Ok(None)
         } else if has_space {
@@ -210,7 +212,7 @@ impl Spares {
             Err(error) if !was_blocked => {
                 log::error!(
                     path:% = self.dir.display(), error:%;
-                    "{}: cannot create the next segment of the log: {error}",
+                    "{}: failed to create the next log segment: {error}",
                     self.dir.display()
                 );
             }
@@ -220,12 +222,12 @@ impl Spares {
         let surplus = pool.ready.split_off(kept);
         pool.surplus.extend(surplus);
         drop(pool);
-        self.measure();
+        self.publish_free_space();
         self.changed.notify_all();
     }
 
     /// Publishes the free space and the space that the log needs.
-    pub(super) fn measure(&self) {
+    pub(super) fn publish_free_space(&self) {
         let free = free_bytes(&self.dir);
         let pool = self.pool.lock();
         let segment = if pool.ready.is_empty() { self.size } else { 0 };
@@ -233,19 +235,19 @@ impl Spares {
         drop(pool);
         self.disk.update(|measured| {
             measured.free = free;
-            measured.needs(self.user).segment = segment;
-            measured.needs(self.user).write_failed = write_failed;
+            measured.space_needed_mut(self.user).segment = segment;
+            measured.space_needed_mut(self.user).write_failed = write_failed;
         });
     }
 
     /// Marks the disk as full until the next measurement.
-    pub(super) fn note_failed_write(&self) {
-        self.disk.update(|measured| measured.needs(self.user).write_failed = true);
+    pub(super) fn report_disk_full(&self) {
+        self.disk.update(|measured| measured.space_needed_mut(self.user).write_failed = true);
     }
 
-    /// Returns how many spare segments to keep. A full disk keeps only one.
+    /// Returns how many spare segments to keep. On a full disk, only one is kept.
     fn max_spare_count(&self) -> usize {
-        if self.disk.state().space == DiskSpace::Ok { KEPT } else { 1 }
+        if self.disk.state().space == DiskSpace::Ok { MAX_SPARE_SEGMENTS } else { 1 }
     }
 
     fn create_segment_file(&self, size: u64) -> std::io::Result<LogFile> {
@@ -262,14 +264,14 @@ impl Spares {
             file.faults = self.faults.clone();
         }
         self.written.fetch_add(size, Ordering::Relaxed);
-        file.zero(0, size).and_then(|()| sync_dir(&self.dir)).inspect_err(|_| delete_segment_file(&file))?;
+        file.write_zeros(0, size).and_then(|()| sync_dir(&self.dir)).inspect_err(|_| delete_segment_file(&file))?;
         Ok(file)
     }
 }
 
 fn delete_segment_file(file: &LogFile) {
     if let Err(error) = std::fs::remove_file(&file.path) {
-        log::warn!(path:% = file.path.display(), error:%; "{}: cannot delete: {error}", file.path.display());
+        log::warn!(path:% = file.path.display(), error:%; "failed to delete {}: {error}", file.path.display());
     }
 }
 
@@ -282,10 +284,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let ready = Arc::new(LogFile::create(&dir.path().join("0000000001.seg")).unwrap());
         // No disk has space for another one of that size.
-        let spares = Spares::new(dir.path().to_owned(), 1 << 60, Arc::default(), DiskUser::Kv, vec![ready], 1);
+        let spares = SpareSegments::new(dir.path().to_owned(), 1 << 60, Arc::default(), DiskUser::Kv, vec![ready], 1);
         spares.preallocate_if_empty();
         assert_eq!(spares.disk.state().space, DiskSpace::Ok, "one is ready");
-        spares.take().unwrap();
+        spares.wait_for_segment().unwrap();
         spares.preallocate_if_empty();
         assert_eq!(spares.disk.state().space, DiskSpace::Low);
     }
@@ -293,13 +295,13 @@ mod tests {
     #[test]
     fn surplus_segments_are_deleted_in_the_background() {
         let dir = tempfile::tempdir().unwrap();
-        let spares = Spares::new(dir.path().to_owned(), 1 << 20, Arc::default(), DiskUser::Kv, Vec::new(), 0);
+        let spares = SpareSegments::new(dir.path().to_owned(), 1 << 20, Arc::default(), DiskUser::Kv, Vec::new(), 0);
         let paths: Vec<_> = (1..=9).map(|number| dir.path().join(format!("{number:010}.seg"))).collect();
         for path in &paths {
-            spares.recycle(Arc::new(LogFile::create(path).unwrap()), 1 << 20);
+            spares.recycle_segment(Arc::new(LogFile::create(path).unwrap()), 1 << 20);
         }
         assert!(paths.iter().all(|path| path.exists()), "the writer waits for no disk here");
         while spares.delete_one_surplus_segment() {}
-        assert_eq!(paths.iter().filter(|path| path.exists()).count(), KEPT);
+        assert_eq!(paths.iter().filter(|path| path.exists()).count(), MAX_SPARE_SEGMENTS);
     }
 }

@@ -13,31 +13,31 @@ use muster_listener::IoCause;
 use parking_lot::MutexGuard;
 
 use super::super::Position;
-use super::control::{Control, Marks};
-use super::file::{LogFile, is_no_space};
+use super::control::{ControlFile, LogWatermarks};
+use super::file::{LogFile, is_out_of_space_error};
 use super::index::Extent;
 use super::record::{self, Kind, RecordHeader, SALT_BITS, SegmentTag};
-use super::segment::{Header, START};
+use super::segment::{FIRST_RECORD_OFFSET, Header};
 use super::{Callback, LogError, LogShared, Record, State};
 
 /// The size at which a group of records is written without waiting for more. The limit bounds the buffer, and larger
 /// groups are no faster.
-const GROUP: usize = 4 << 20;
+const MAX_GROUP_BYTES: usize = 4 << 20;
 
 /// The size of a disk block. Used to count written bytes, because a disk always writes whole blocks.
 const BLOCK: u64 = 4096;
 
 /// The delay before retrying an overwrite that ran out of space.
-const RETRY: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// A job and its callback.
+/// An operation that is queued for the log writer, together with its completion callback.
 pub(super) enum Job {
     Append(Vec<Record>, Callback),
     Truncate(Option<u64>, Callback),
     Purge(Position, Callback),
     Vote(Bytes, Callback),
     /// Fsyncs the log positions in the control file, including the committed position.
-    Marks(Callback),
+    SyncWatermarks(Callback),
 }
 
 impl Job {
@@ -47,7 +47,7 @@ impl Job {
             | Self::Truncate(_, done)
             | Self::Purge(_, done)
             | Self::Vote(_, done)
-            | Self::Marks(done) => done(result),
+            | Self::SyncWatermarks(done) => done(result),
         }
     }
 }
@@ -59,47 +59,47 @@ impl std::fmt::Debug for Job {
             Self::Truncate(..) => "Truncate",
             Self::Purge(..) => "Purge",
             Self::Vote(..) => "Vote",
-            Self::Marks(..) => "Marks",
+            Self::SyncWatermarks(..) => "SyncWatermarks",
         })
     }
 }
 
-/// The segment that is written to.
-struct Current {
+/// The segment that the writer is appending to.
+struct CurrentSegment {
     file: Arc<LogFile>,
     tag: SegmentTag,
     size: u64,
-    /// Where the next record goes.
+    /// The file offset of the next record.
     end: u64,
-    /// End of the synced records.
+    /// The file offset up to which the records have been fsynced.
     synced: u64,
 }
 
 /// State that only the writer uses.
 pub(super) struct Writer {
     pub(super) shared: Arc<LogShared>,
-    control: Control,
-    marks: Marks,
-    current: Option<Current>,
+    control: ControlFile,
+    watermarks: LogWatermarks,
+    current: Option<CurrentSegment>,
     /// Checksum of the last record.
-    chain: u32,
+    last_checksum: u32,
     /// Encoded records, to be written at `current.end - group.len()`.
     group: Vec<u8>,
-    /// Entries of the group and their offsets.
-    placed: Vec<(Position, u64)>,
+    /// The positions and file offsets of the entries in `group`.
+    group_entries: Vec<(Position, u64)>,
 }
 
-/// Why the writer ends.
-enum Stop {
-    /// The log is poisoned.
+/// Why the writer thread exits.
+enum StopReason {
+    /// A write or an fsync failed, which poisons the log.
     Failed(String),
     /// The log was closed while the disk was full.
     Closed,
 }
 
-impl From<io::Error> for Stop {
+impl From<io::Error> for StopReason {
     fn from(error: io::Error) -> Self {
-        // Only `wait_for_space` wraps a `LogError` in an I/O error, and it does so when the log is closing.
+        // Only `sleep_before_space_retry` wraps a `LogError` in an I/O error, and it does so when the log is closing.
         if error.get_ref().is_some_and(|error| error.is::<LogError>()) {
             return Self::Closed;
         }
@@ -108,25 +108,33 @@ impl From<io::Error> for Stop {
 }
 
 /// Sleeps after an overwrite has run out of space. Fails if the log is closing.
-fn wait_for_space(shared: &LogShared) -> io::Result<()> {
-    shared.spares.note_failed_write();
+fn sleep_before_space_retry(shared: &LogShared) -> io::Result<()> {
+    shared.spares.report_disk_full();
     if shared.spares.is_closing() {
         return Err(io::Error::other(LogError::Closed));
     }
-    std::thread::sleep(RETRY);
+    std::thread::sleep(RETRY_DELAY);
     Ok(())
 }
 
 impl Writer {
-    pub(super) fn new(shared: Arc<LogShared>, control: Control, marks: Marks, chain: u32) -> Self {
-        let current = shared.state.lock().index.current().map(|segment| Current {
+    pub(super) fn new(shared: Arc<LogShared>, control: ControlFile, watermarks: LogWatermarks, chain: u32) -> Self {
+        let current = shared.state.lock().index.newest_segment().map(|segment| CurrentSegment {
             file: segment.file.clone(),
             tag: segment.tag,
             size: segment.size,
             end: segment.end,
             synced: segment.end,
         });
-        Self { shared, control, marks, current, chain, group: Vec::new(), placed: Vec::new() }
+        Self {
+            shared,
+            control,
+            watermarks,
+            current,
+            last_checksum: chain,
+            group: Vec::new(),
+            group_entries: Vec::new(),
+        }
     }
 
     /// Runs all queued jobs. Returns false if the writer must exit.
@@ -142,7 +150,7 @@ impl Writer {
         drop(state);
         // Move the jobs that fsync the committed position to the end, because that position may refer to any entry in
         // this batch.
-        jobs.sort_by_key(|job| matches!(job, Job::Marks(_)));
+        jobs.sort_by_key(|job| matches!(job, Job::SyncWatermarks(_)));
         let mut jobs = jobs.into_iter();
         let mut waiting = Vec::new();
         let done = self.run_jobs(&mut jobs, committed, &mut waiting);
@@ -160,7 +168,7 @@ impl Writer {
         jobs: &mut impl Iterator<Item = Job>,
         committed: Option<Position>,
         waiting: &mut Vec<Job>,
-    ) -> Result<(), Stop> {
+    ) -> Result<(), StopReason> {
         for job in jobs {
             // Add the job to `waiting` first, so that its callback runs even if the job fails.
             waiting.push(job);
@@ -176,144 +184,149 @@ impl Writer {
                     let last = *last;
                     let position = Position { term: u64::from(last.is_some()), index: last.unwrap_or(0) };
                     self.add_record_to_group(Kind::Truncate, position, &[])?;
-                    self.write_group()?;
+                    self.write_and_sync_group()?;
                     self.shared.state.lock().index.truncate_after(last);
-                    complete_all(waiting);
+                    complete_jobs(waiting);
                 }
                 Some(Job::Purge(last, _)) => {
                     let last = *last;
-                    self.write_group()?;
+                    self.write_and_sync_group()?;
                     self.purge(last)?;
-                    complete_all(waiting);
+                    complete_jobs(waiting);
                 }
                 Some(Job::Vote(vote, _)) => {
                     let vote = vote.clone();
-                    self.write_group()?;
-                    self.control.write_vote(&vote, &|_| wait_for_space(&self.shared))?;
+                    self.write_and_sync_group()?;
+                    self.control.write_vote(&vote, &|_| sleep_before_space_retry(&self.shared))?;
                     self.shared.state.lock().vote = Some(vote);
-                    complete_all(waiting);
+                    complete_jobs(waiting);
                 }
-                Some(Job::Marks(_)) => {
-                    self.write_group()?;
-                    self.marks.committed = committed;
-                    self.control.write_marks_synced(self.marks, &|_| wait_for_space(&self.shared))?;
-                    complete_all(waiting);
+                Some(Job::SyncWatermarks(_)) => {
+                    self.write_and_sync_group()?;
+                    self.watermarks.committed = committed;
+                    self.control
+                        .write_watermarks_synced(self.watermarks, &|_| sleep_before_space_retry(&self.shared))?;
+                    complete_jobs(waiting);
                 }
             }
         }
-        self.write_group()?;
-        complete_all(waiting);
-        self.marks.committed = committed;
-        // Save the committed position after the callbacks, because no job waits for it, and it is safe to lose in a
-        // crash.
-        match self.control.write_marks(self.marks, &Err) {
-            Err(error) if is_no_space(&error) => Ok(()),
+        self.write_and_sync_group()?;
+        complete_jobs(waiting);
+        self.watermarks.committed = committed;
+        // Save the committed position after the callbacks, because no job waits for this write, and losing it in a
+        // crash is safe.
+        match self.control.write_watermarks(self.watermarks, &Err) {
+            Err(error) if is_out_of_space_error(&error) => Ok(()),
             written => Ok(written?),
         }
     }
 
-    /// Adds a record to the group. Starts a new segment if it does not fit into the current one.
-    fn add_record_to_group(&mut self, kind: Kind, position: Position, payload: &[u8]) -> Result<(), Stop> {
-        let size = record::size(payload.len()) as u64;
+    /// Adds a record to the group of records that will be written together. Starts a new segment if the record does not
+    /// fit into the current segment.
+    fn add_record_to_group(&mut self, kind: Kind, position: Position, payload: &[u8]) -> Result<(), StopReason> {
+        let size = record::record_size_on_disk(payload.len()) as u64;
         if self.current.as_ref().is_none_or(|current| current.end + size > current.size) {
-            self.write_group()?;
+            self.write_and_sync_group()?;
             self.start_next_segment(size)?;
         }
-        let Some(current) = &mut self.current else { return Err(Stop::Closed) };
+        let Some(current) = &mut self.current else { return Err(StopReason::Closed) };
         let head = RecordHeader {
             kind,
             tag: current.tag,
             index: position.index,
             term: position.term,
-            previous: self.chain,
+            previous: self.last_checksum,
             synced: current.synced as u32,
         };
-        self.chain = record::encode(&head, payload, &mut self.group);
+        self.last_checksum = record::encode_record(&head, payload, &mut self.group);
         if kind == Kind::Entry {
-            self.placed.push((position, current.end));
+            self.group_entries.push((position, current.end));
         }
         current.end += size;
-        if self.group.len() >= GROUP { self.write_group() } else { Ok(()) }
+        if self.group.len() >= MAX_GROUP_BYTES { self.write_and_sync_group() } else { Ok(()) }
     }
 
-    /// Writes and syncs the group, then adds it to the index.
-    fn write_group(&mut self) -> Result<(), Stop> {
+    /// Writes and fsyncs the buffered group of records, and then adds its entries to the index.
+    fn write_and_sync_group(&mut self) -> Result<(), StopReason> {
         let Some(current) = &mut self.current else { return Ok(()) };
         if self.group.is_empty() {
             return Ok(());
         }
         let started = Instant::now();
         let offset = current.end - self.group.len() as u64;
-        current.file.overwrite(&self.group, offset, &|_| wait_for_space(&self.shared))?;
+        current.file.overwrite(&self.group, offset, &|_| sleep_before_space_retry(&self.shared))?;
         current.file.sync()?;
         let blocks = current.end.next_multiple_of(BLOCK) - offset / BLOCK * BLOCK;
         self.shared.spares.written.fetch_add(blocks, Ordering::Relaxed);
         let took = started.elapsed();
         current.synced = current.end;
-        self.marks.flushed = (current.tag.reuse_count, current.end);
+        self.watermarks.flushed = (current.tag.reuse_count, current.end);
         let mut state = self.shared.state.lock();
         state.latency.record(took);
-        for (position, offset) in self.placed.drain(..) {
+        for (position, offset) in self.group_entries.drain(..) {
             state.index.push(position, offset);
             if let Some(written) = state.unwritten.pop_front() {
                 state.unwritten_bytes -= written.payload.len() as u64;
             }
         }
-        state.index.set_end(current.end);
+        state.index.set_newest_segment_end(current.end);
         drop(state);
         self.group.clear();
         // Release the memory of an unusually large group.
-        self.group.shrink_to(GROUP / 4);
+        self.group.shrink_to(MAX_GROUP_BYTES / 4);
         Ok(())
     }
 
     /// Starts a segment that fits a record of `size` bytes.
-    fn start_next_segment(&mut self, size: u64) -> Result<(), Stop> {
+    fn start_next_segment(&mut self, size: u64) -> Result<(), StopReason> {
         let spares = &self.shared.spares;
-        let large = START + size > spares.size;
-        let file_size = if large { (START + size).next_multiple_of(START) } else { spares.size };
-        let taken = if large { spares.create_oversized_segment(file_size) } else { spares.take() };
-        let Some(file) = taken else { return Err(Stop::Closed) };
+        let large = FIRST_RECORD_OFFSET + size > spares.size;
+        let file_size =
+            if large { (FIRST_RECORD_OFFSET + size).next_multiple_of(FIRST_RECORD_OFFSET) } else { spares.size };
+        let taken = if large { spares.create_oversized_segment(file_size) } else { spares.wait_for_segment() };
+        let Some(file) = taken else { return Err(StopReason::Closed) };
         let (reuse_count, previous_end) = match &self.current {
             Some(current) => (current.tag.reuse_count + 1, current.end),
-            None => (self.marks.first_reuse_count, 0),
+            None => (self.watermarks.first_reuse_count, 0),
         };
         // The salt must be at least 1, because 0 means that a segment has no salt.
         let salt = (world::random() >> (u64::BITS - SALT_BITS)).max(1);
         let tag = SegmentTag { reuse_count, salt };
-        let header = Header { tag, size: file_size, previous_end, previous_checksum: self.chain };
+        let header = Header { tag, size: file_size, previous_end, previous_checksum: self.last_checksum };
         let (bytes, checksum) = header.encode();
-        file.overwrite(&bytes, 0, &|_| wait_for_space(&self.shared))?;
+        file.overwrite(&bytes, 0, &|_| sleep_before_space_retry(&self.shared))?;
         file.sync()?;
-        self.chain = checksum;
-        self.shared.state.lock().index.add_segment(file.clone(), tag, file_size, START);
-        self.current = Some(Current { file, tag, size: file_size, end: START, synced: START });
+        self.last_checksum = checksum;
+        self.shared.state.lock().index.add_segment(file.clone(), tag, file_size, FIRST_RECORD_OFFSET);
+        self.current =
+            Some(CurrentSegment { file, tag, size: file_size, end: FIRST_RECORD_OFFSET, synced: FIRST_RECORD_OFFSET });
         Ok(())
     }
 
     /// Purges the log up to `last`. The control file is fsynced before any segment is recycled, because recovery would
     /// otherwise report that segment as missing.
-    fn purge(&mut self, last: Position) -> Result<(), Stop> {
+    fn purge(&mut self, last: Position) -> Result<(), StopReason> {
         let mut state = self.shared.state.lock();
-        if state.index.purged().is_some_and(|purged| purged.index >= last.index) {
+        if state.index.last_purged().is_some_and(|purged| purged.index >= last.index) {
             return Ok(());
         }
         let free = state.index.purge(last);
-        self.marks.purged = Some(last);
-        self.marks.first_reuse_count = state.index.first_reuse_count().unwrap_or(self.marks.first_reuse_count);
+        self.watermarks.purged = Some(last);
+        self.watermarks.first_reuse_count =
+            state.index.first_reuse_count().unwrap_or(self.watermarks.first_reuse_count);
         drop(state);
-        self.control.write_marks_synced(self.marks, &|_| wait_for_space(&self.shared))?;
+        self.control.write_watermarks_synced(self.watermarks, &|_| sleep_before_space_retry(&self.shared))?;
         for segment in free {
-            self.shared.spares.recycle(segment.file, segment.size);
+            self.shared.spares.recycle_segment(segment.file, segment.size);
         }
         Ok(())
     }
 
     /// Fails all jobs, and closes the log.
-    fn fail_jobs_and_close(&self, stop: Stop, waiting: Vec<Job>, rest: impl Iterator<Item = Job>) {
+    fn fail_jobs_and_close(&self, stop: StopReason, waiting: Vec<Job>, rest: impl Iterator<Item = Job>) {
         let mut state = self.shared.state.lock();
         let error = match stop {
-            Stop::Failed(reason) => {
+            StopReason::Failed(reason) => {
                 let reason = match &self.current {
                     Some(current) => format!("{}: {reason}", current.file.path.display()),
                     None => reason,
@@ -325,7 +338,7 @@ impl Writer {
                 state.failure = Some(reason.clone());
                 LogError::Poisoned(reason)
             }
-            Stop::Closed => LogError::Closed,
+            StopReason::Closed => LogError::Closed,
         };
         state.closed = true;
         let queued = std::mem::take(&mut state.queue);
@@ -336,7 +349,7 @@ impl Writer {
     }
 }
 
-fn complete_all(waiting: &mut Vec<Job>) {
+fn complete_jobs(waiting: &mut Vec<Job>) {
     for job in waiting.drain(..) {
         job.complete(Ok(()));
     }
@@ -350,18 +363,18 @@ pub(super) enum ReadFailure {
     Corrupt { path: PathBuf, reuse_count: u64, offset: u64 },
 }
 
-/// Reads the entries of an extent, and checks them.
+/// Reads the entries of an extent from disk, and verifies their checksums and indices.
 pub(super) fn read_extent(extent: &Extent) -> Result<Vec<Record>, ReadFailure> {
     let path = extent.file.path.display();
     let Some(start) = extent.offsets.first().copied() else { return Ok(Vec::new()) };
     let bytes = extent.file.read_at(start, (extent.end - start) as usize).map_err(|error| {
-        ReadFailure::Io(format!("{path}: cannot read at byte {start}: {error}; {}", IoCause::of(&error)))
+        ReadFailure::Io(format!("failed to read {path} at byte {start}: {error}; {}", IoCause::classify(&error)))
     })?;
     let bytes = Bytes::from(bytes);
     let mut records = Vec::with_capacity(extent.offsets.len());
     for (index, &offset) in (extent.first..).zip(&extent.offsets) {
         let at = (offset - start) as usize;
-        let parsed = bytes.get(at..).and_then(|rest| record::parse(rest, extent.tag));
+        let parsed = bytes.get(at..).and_then(|rest| record::parse_record(rest, extent.tag));
         let Some(parsed) = parsed.filter(|parsed| parsed.head.index == index) else {
             let path = extent.file.path.clone();
             return Err(ReadFailure::Corrupt { path, reuse_count: extent.tag.reuse_count, offset });

@@ -1,4 +1,4 @@
-//! The file `ring/member.json`.
+//! The file `ring/member.json`, which identifies the ring member that the stored records belong to.
 
 use std::io;
 use std::path::Path;
@@ -26,15 +26,16 @@ pub struct RingMember {
 }
 
 impl RingMember {
-    /// Replaces the file. It is on disk when this returns.
+    /// Replaces `member.json` in `dir`. The new file is durable when this returns.
     pub(super) fn write(&self, dir: &Path) -> io::Result<()> {
-        json_file::replace(&dir.join(MEMBER), self)
+        json_file::write_atomically(&dir.join(MEMBER), self)
     }
 
-    /// Reads the file. `None`: there are no records.
+    /// Reads `member.json` in `dir`. Returns `None` if the file does not exist, which means that the node has no ring
+    /// records.
     ///
     /// # Errors
-    /// When it cannot be read.
+    /// When the file cannot be read or is corrupt.
     pub fn read(dir: &Path) -> Result<Option<Self>, StateError> {
         let path = dir.join(MEMBER);
         let text = match std::fs::read(&path) {
@@ -42,7 +43,7 @@ impl RingMember {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(StateError::Io(format!("{}: {error}", path.display()))),
         };
-        let member = json_file::parse(&text).and_then(|(object, _)| serde_json::from_value(object));
+        let member = json_file::parse_and_verify(&text).and_then(|(object, _)| serde_json::from_value(object));
         member.map(Some).map_err(|error| StateError::Io(format!("{}: {error}", path.display())))
     }
 }

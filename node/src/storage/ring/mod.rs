@@ -6,7 +6,7 @@
 //!
 //! - Records are only ever merged, so the order of two merges does not matter.
 //! - Readers see only durable data, so a crash loses nothing that was acknowledged or read.
-//! - Rows are sorted by key hash, so the keys of a slot are adjacent. Secondary indexes (*lists*) hold the live keys in
+//! - Rows are sorted by key hash, so the keys of a slot are adjacent. Secondary indexes hold the live keys in
 //!   lexicographic order, and the tombstones and expiring values in timestamp order.
 
 mod journal;
@@ -32,29 +32,29 @@ use bytes::Bytes;
 use muster_cluster::world::spawn_blocking;
 use muster_ring_core::layout::MIN_RANGES;
 use muster_ring_core::recent::MAX_WRITES;
-use muster_ring_core::{Attempt, HashRange, NodeNumber, Recall, Recent, Record};
+use muster_ring_core::{Attempt, DedupStatus, HashRange, NodeNumber, RecentWrites, Record};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::sync::{OwnedMutexGuard, SetOnce, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use self::journal::{Batch, Merged};
+use self::journal::{Batch, EncodedMerge};
 pub use self::member::RingMember;
-use self::ranges::RangeSum;
-pub use self::ranges::{Versions, range_digest};
+use self::ranges::RangeSummary;
+pub use self::ranges::{KeyDigests, xor_key_digests};
 pub use self::rows::RingKey;
-use self::rows::{KEY, index_rows, live_key_row_name};
+use self::rows::{KEY, build_index_rows, live_key_row_name};
 use self::scanner::Scanner;
 pub(super) use self::space::RingSpace;
 use super::disk::{DiskMonitor, DiskUser};
 use super::log::Log;
-use super::state::{Backlog, Cache, Engine, Generation, StateError};
-use super::{OpenError, StorageOptions, in_place};
+use super::state::{Cache, Engine, Generation, MaintenanceBacklog, StateError};
+use super::{OpenError, StorageOptions, run_blocking_in_place};
 use crate::memory;
 use crate::model::ClusterVersion;
 use crate::model::ReadError;
-use crate::storage::disk_reads::{DiskReads, OnDisk};
+use crate::storage::disk_reads::{DiskReadable, DiskReads};
 
 /// Backpressure: merges are refused while more than this many bytes are waiting to be written.
 const MAX_WAITING: usize = 64 << 20;
@@ -64,8 +64,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// This node's ring records. Share the store in an [`Arc`].
 pub struct RingStore {
     shared: Arc<StoreShared>,
-    /// This node's member number in the ring. It is a copy of the number in `member`, whose lock is held during disk
-    /// writes.
+    /// This node's member number in the ring. The number is copied from `member`, so that readers need not take that
+    /// lock, which is held during disk writes.
     pub number: NodeNumber,
     member: Mutex<RingMember>,
     /// Wakes the task that writes the batches. The task ends when this is dropped.
@@ -80,18 +80,18 @@ struct StoreShared {
     log: Log,
     generation: Generation,
     cache: Cache,
-    /// The epoch of the clock that [`Recent`] uses.
-    recalls_since: Instant,
-    waiting: Mutex<Waiting>,
-    /// Held while the rows of records change in the engine.
+    /// The instant from which times are measured for [`RecentWrites`], the table of recent writes that detects retries.
+    recent_writes_epoch: Instant,
+    waiting: Mutex<MergeQueue>,
+    /// Held while records are written to or removed from the engine.
     committing: Mutex<()>,
     /// Tombstones with a timestamp before this value are removed whenever their record changes.
-    horizon: AtomicU64,
+    tombstone_horizon: AtomicU64,
     is_purging: AtomicBool,
     /// Whether records were removed since the last flush. Removals are not logged, so a crash would undo them.
     has_removed: AtomicBool,
     /// Set by the first failed write. The store accepts no writes afterwards.
-    failure: Arc<SetOnce<Failure>>,
+    failure: Arc<SetOnce<RingStoreFailure>>,
     /// Keeps another store from opening the same directory. Declared last, so that it is released after the files are
     /// closed.
     _in_use: OwnedMutexGuard<()>,
@@ -99,18 +99,18 @@ struct StoreShared {
 
 /// The reason why the store no longer accepts writes.
 #[derive(Debug)]
-pub struct Failure {
+pub struct RingStoreFailure {
     /// The first error.
     pub error: StateError,
-    /// Whether the reason is a full disk.
+    /// Whether the error was caused by a full disk.
     pub is_full: bool,
 }
 
 /// A half-open range of hashes. An end of `None` means unbounded.
-pub(crate) type Hashes = (u64, Option<u64>);
+pub(crate) type HashBounds = (u64, Option<u64>);
 
 /// The record merges that have not reached the engine yet, and the bookkeeping that must change under the same lock.
-struct Waiting {
+struct MergeQueue {
     /// The index of the next entry in the log.
     next: u64,
     batch: Batch,
@@ -119,27 +119,27 @@ struct Waiting {
     /// For each key with pending merges, the log index of the latest merge and the resulting record.
     records: HashMap<RingKey, (u64, Record)>,
     /// The digest and record count of each [`HashRange`], for anti-entropy.
-    digests: Vec<RangeSum>,
+    digests: Vec<RangeSummary>,
     /// How many times `digests` has been reset. A scan uses this to detect that its result is outdated.
-    discards: u64,
-    recent: Recent,
-    backlog: Backlog,
+    digest_resets: u64,
+    recent: RecentWrites,
+    backlog: MaintenanceBacklog,
 }
 
-impl Waiting {
-    fn replace(&mut self, key: &RingKey, before: u64, after: u64) {
-        let range = HashRange::of(key.hash(), self.digests.len());
+impl MergeQueue {
+    fn update_range_digest(&mut self, key: &RingKey, before: u64, after: u64) {
+        let range = HashRange::containing(key.hash(), self.digests.len());
         if let Some(sum) = self.digests.get_mut(range.number) {
-            sum.replace(before, after);
+            sum.update_record_digest(before, after);
         }
     }
 }
 
 /// A future that resolves when a record is durable and readable. Dropping it does not cancel the write.
 #[derive(Debug)]
-pub struct Merging(Option<oneshot::Receiver<Result<(), StateError>>>);
+pub struct MergeFuture(Option<oneshot::Receiver<Result<(), StateError>>>);
 
-impl Future for Merging {
+impl Future for MergeFuture {
     type Output = Result<(), StateError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
@@ -148,22 +148,22 @@ impl Future for Merging {
     }
 }
 
-/// The result of [`RingStore::offer`].
+/// The result of [`RingStore::merge_if_newer`].
 #[derive(Debug)]
-pub enum Offer {
+pub enum OfferResult {
     /// The offered record was accepted. The future resolves once it is durable.
-    Taken(Merging),
-    /// The offered record lacks versions that this node has, or its write may have been seen before. Holds this node's
-    /// record, and what the node knows about the write.
-    Refused(Record, Recall),
+    Accepted(MergeFuture),
+    /// The offered record lacks versions that this node has, or this node may have seen the same write before. Contains
+    /// this node's record, and whether the node has seen the write.
+    Refused(Record, DedupStatus),
 }
 
 impl RingStore {
     /// Opens or creates the store in `dir` for a member. `in_use` stays locked until the store is closed, and a failed
     /// write sets `failure`. Must be called within a tokio runtime. Blocks.
     ///
-    /// No previous store has seen a write after `closed_since`, so this store may vote on retries of writes that were
-    /// first sent after that time.
+    /// `closed_since` is a time after which no earlier store on this node received a write. This store therefore knows
+    /// every write that it was sent since then, and may vote on the retries of such writes.
     ///
     /// # Errors
     /// When the files cannot be used.
@@ -174,52 +174,52 @@ impl RingStore {
         options: &StorageOptions,
         disk: Arc<DiskMonitor>,
         in_use: OwnedMutexGuard<()>,
-        failure: Arc<SetOnce<Failure>>,
+        failure: Arc<SetOnce<RingStoreFailure>>,
     ) -> Result<Self, OpenError> {
-        super::log::create_dir(dir).map_err(|error| OpenError::io("create", dir, error))?;
+        super::log::create_dir_durably(dir).map_err(|error| OpenError::io("create", dir, error))?;
         // Write the member file only if it has changed, so that the store can still be opened for reading on a full
         // disk.
         if RingMember::read(dir) != Ok(Some(member)) {
             member.write(dir).map_err(|error| OpenError::io("write", dir, error))?;
         }
-        let log = Log::open_on(&dir.join("log"), options.segment_bytes, disk, DiskUser::Ring)?;
+        let log = Log::open_with_monitor(&dir.join("log"), options.segment_bytes, disk, DiskUser::Ring)?;
         let generation = Generation::open_current(&dir.join("state"), options.cache_bytes)?;
         let engine = generation.engine().map_err(|error| OpenError::Io(error.to_string()))?;
-        engine.values().enable_formats_for_version(ClusterVersion::OLDEST);
+        engine.value_log().enable_formats_for_version(ClusterVersion::OLDEST);
         let is_new = log.bounds().last.is_none();
         let shared = StoreShared {
             dir: dir.to_owned(),
             log,
             generation,
             cache: Cache::new(Engine::row_cache_bytes(options.cache_bytes)),
-            recalls_since: closed_since,
-            waiting: Mutex::new(Waiting {
+            recent_writes_epoch: closed_since,
+            waiting: Mutex::new(MergeQueue {
                 next: 0,
                 batch: Batch::default(),
                 writing_bytes: 0,
                 records: HashMap::new(),
-                digests: vec![RangeSum { is_complete: is_new, ..RangeSum::default() }; MIN_RANGES],
-                discards: 0,
-                backlog: Backlog::default(),
-                recent: Recent::with_limit(Duration::ZERO, memory::fit(MAX_WRITES)),
+                digests: vec![RangeSummary { is_complete: is_new, ..RangeSummary::default() }; MIN_RANGES],
+                digest_resets: 0,
+                backlog: MaintenanceBacklog::default(),
+                recent: RecentWrites::with_limit(Duration::ZERO, memory::scale_to_memory_limit(MAX_WRITES)),
             }),
             committing: Mutex::default(),
-            horizon: AtomicU64::new(0),
+            tombstone_horizon: AtomicU64::new(0),
             is_purging: AtomicBool::new(false),
             has_removed: AtomicBool::new(false),
             failure,
             _in_use: in_use,
         };
-        shared.replay().map_err(|error| OpenError::Corrupt(error.to_string()))?;
+        shared.replay_log().map_err(|error| OpenError::Corrupt(error.to_string()))?;
         let scanner = Scanner::start().map_err(|error| OpenError::io("start a thread for", dir, error))?;
         let shared = Arc::new(shared);
         let (wake, woken) = mpsc::channel(1);
-        let writing = tokio::spawn(journal::run(shared.clone(), woken));
+        let writing = tokio::spawn(journal::run_batch_writer(shared.clone(), woken));
         let reads = DiskReads::new(shared.clone());
         Ok(Self { reads, shared, number: member.number, member: Mutex::new(member), wake, writing, scanner })
     }
 
-    /// Closes the files, once everything that was merged is applied.
+    /// Waits until all pending merges have been written to the engine, and then closes the files.
     pub async fn close(self) {
         drop(self.wake);
         let _: Result<_, _> = self.writing.await;
@@ -246,26 +246,29 @@ impl RingStore {
         Ok(())
     }
 
-    /// Loads a key's record into the caches on a blocking thread. Call this before reading or merging the key, or those
-    /// methods will wait for the disk on the caller's thread while holding a lock that all requests need. Returns the
-    /// number of bytes read, which is 0 if the record was already in memory.
+    /// Loads a key's record into the caches on a blocking thread. Call this before reading or merging the key, or the
+    /// read or merge will wait for the disk on the caller's thread while holding a lock that all requests need. Returns
+    /// the number of bytes read, which is 0 if the record was already in memory.
     ///
     /// # Errors
     /// When the disk fails or hangs.
-    pub async fn load(&self, key: &RingKey) -> Result<usize, StateError> {
-        if self.shared.cache.get(&key.0).is_ok() || !self.shared.generation.engine()?.needs_disk(&key.0) {
+    pub async fn load_into_cache(&self, key: &RingKey) -> Result<usize, StateError> {
+        if self.shared.cache.get(&key.0).is_ok() || !self.shared.generation.engine()?.needs_disk_read(&key.0) {
             return Ok(0);
         }
         // The box keeps the future of each request small.
         Box::pin(self.reads.get(&key.0, Instant::now() + READ_TIMEOUT)).await.map_err(to_io_error)
     }
 
-    /// Reads the tables on a thread.
+    /// Runs `read` on a blocking thread, and fails after [`READ_TIMEOUT`].
     async fn read_on_blocking_thread<T: Send + 'static>(
         &self,
         read: impl FnOnce(&StoreShared) -> Result<T, StateError> + Send + 'static,
     ) -> Result<T, StateError> {
-        self.reads.run(Instant::now() + READ_TIMEOUT, |shared| Ok(read(shared)?)).await.map_err(to_io_error)
+        self.reads
+            .run_with_deadline(Instant::now() + READ_TIMEOUT, |shared| Ok(read(shared)?))
+            .await
+            .map_err(to_io_error)
     }
 
     /// Returns the durable record of a key. An unknown key has the default record.
@@ -280,44 +283,57 @@ impl RingStore {
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn latest(&self, key: &RingKey) -> Result<Record, StateError> {
-        self.shared.latest(&self.shared.waiting.lock(), key)
+    pub fn get_including_pending(&self, key: &RingKey) -> Result<Record, StateError> {
+        self.shared.get_including_pending(&self.shared.waiting.lock(), key)
     }
 
     /// Returns the latest record of `key`, and whether this node has seen the write `attempt` before. If `votes` is
-    /// set, also records this node's [vote](Recent::vote) on the write.
+    /// set, also records this node's [vote](RecentWrites::vote_for_attempt) on the write.
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn recall(&self, key: &RingKey, attempt: Attempt, votes: bool) -> Result<(Record, Recall), StateError> {
+    pub fn get_with_retry_status(
+        &self,
+        key: &RingKey,
+        attempt: Attempt,
+        votes: bool,
+    ) -> Result<(Record, DedupStatus), StateError> {
         let mut waiting = self.shared.waiting.lock();
-        let now = self.shared.recalls_since.elapsed();
-        let record = self.shared.latest(&waiting, key)?;
-        Ok((record, if votes { waiting.recent.vote(attempt, now) } else { waiting.recent.recall(attempt, now) }))
+        let now = self.shared.recent_writes_epoch.elapsed();
+        let record = self.shared.get_including_pending(&waiting, key)?;
+        Ok((
+            record,
+            if votes {
+                waiting.recent.vote_for_attempt(attempt, now)
+            } else {
+                waiting.recent.dedup_status(attempt, now)
+            },
+        ))
     }
 
-    /// Merges a record into a key's stored record. The result is visible to [`Self::latest`] when this returns.
+    /// Merges a record into a key's stored record. The result is visible to [`Self::get_including_pending`] when this
+    /// returns.
     ///
     /// # Errors
-    /// When the disk fails, is full, or is too slow. Nothing has changed then.
-    pub fn merge(&self, key: RingKey, record: &Record) -> Result<Merging, StateError> {
+    /// When the disk fails, is full, or is too slow. The record is then unchanged.
+    pub fn merge(&self, key: RingKey, record: &Record) -> Result<MergeFuture, StateError> {
         let mut waiting = self.shared.waiting.lock();
-        let own = self.shared.latest(&waiting, &key)?;
-        self.shared.check_space(&waiting, &own, record)?;
+        let own = self.shared.get_including_pending(&waiting, &key)?;
+        self.shared.check_disk_space(&waiting, &own, record)?;
         self.merge_into_batch(&mut waiting, key, own, record)
     }
 
-    /// Like [`Self::merge`], but may use part of the reserve on a full disk. Use it for merges without which a client
-    /// request would fail.
+    /// Like [`Self::merge`], but may use part of the reserve on a full disk. Use this only for merges that a client
+    /// request depends on.
     ///
     /// # Errors
     /// The errors of [`Self::merge`].
-    pub fn merge_using_reserve(&self, key: RingKey, record: &Record) -> Result<Merging, StateError> {
+    pub fn merge_using_reserve(&self, key: RingKey, record: &Record) -> Result<MergeFuture, StateError> {
         if !self.shared.fits_in_disk_reserve(record) {
             return self.merge(key, record);
         }
         let mut waiting = self.shared.waiting.lock();
-        let own = self.shared.latest(&waiting, &key)?;
+        let own = self.shared.get_including_pending(&waiting, &key)?;
         self.merge_into_batch(&mut waiting, key, own, record)
     }
 
@@ -326,27 +342,27 @@ impl RingStore {
     ///
     /// # Errors
     /// The errors of [`Self::merge`].
-    pub fn offer(&self, key: RingKey, record: &Record, attempt: Attempt) -> Result<Offer, StateError> {
+    pub fn merge_if_newer(&self, key: RingKey, record: &Record, attempt: Attempt) -> Result<OfferResult, StateError> {
         let mut waiting = self.shared.waiting.lock();
-        let own = self.shared.latest(&waiting, &key)?;
-        let recall = waiting.recent.recall(attempt, self.shared.recalls_since.elapsed());
-        if recall != Recall::New || !record.vector().covers_all(own.vector()) {
-            return Ok(Offer::Refused(own, recall));
+        let own = self.shared.get_including_pending(&waiting, &key)?;
+        let recall = waiting.recent.dedup_status(attempt, self.shared.recent_writes_epoch.elapsed());
+        if recall != DedupStatus::New || !record.version_vector().covers_all(own.version_vector()) {
+            return Ok(OfferResult::Refused(own, recall));
         }
-        self.shared.check_space(&waiting, &own, record)?;
-        self.merge_into_batch(&mut waiting, key, own, record).map(Offer::Taken)
+        self.shared.check_disk_space(&waiting, &own, record)?;
+        self.merge_into_batch(&mut waiting, key, own, record).map(OfferResult::Accepted)
     }
 
     /// Merges `record` into `own`, the key's latest record, and adds the result to the pending batch.
     fn merge_into_batch(
         &self,
-        waiting: &mut Waiting,
+        waiting: &mut MergeQueue,
         key: RingKey,
         own: Record,
         record: &Record,
-    ) -> Result<Merging, StateError> {
+    ) -> Result<MergeFuture, StateError> {
         let merging = self.update_record_in_batch(waiting, key, own, |own| own.merge(record))?;
-        waiting.recent.note(record, self.shared.recalls_since.elapsed());
+        waiting.recent.record_stored_writes(record, self.shared.recent_writes_epoch.elapsed());
         Ok(merging)
     }
 
@@ -354,53 +370,53 @@ impl RingStore {
     /// pending batch.
     fn update_record_in_batch(
         &self,
-        waiting: &mut Waiting,
+        waiting: &mut MergeQueue,
         key: RingKey,
         mut own: Record,
         change: impl FnOnce(&mut Record),
-    ) -> Result<Merging, StateError> {
+    ) -> Result<MergeFuture, StateError> {
         if let Some(failure) = self.shared.failure.get() {
             return Err(failure.error.clone());
         }
-        if waiting.batch.bytes > memory::fit(MAX_WAITING) {
+        if waiting.batch.bytes > memory::scale_to_memory_limit(MAX_WAITING) {
             return Err(StateError::Overloaded { queued_bytes: waiting.batch.bytes });
         }
-        let before = key.digest(&own);
+        let before = key.record_digest(&own);
         let size = own.size();
         let expiry = own.next_expiry();
-        let lists = index_rows(&key, &own);
+        let lists = build_index_rows(&key, &own);
         change(&mut own);
-        own.forget_deletes(self.shared.horizon.load(Ordering::Relaxed));
-        let after = key.digest(&own);
+        own.remove_old_tombstones(self.shared.tombstone_horizon.load(Ordering::Relaxed));
+        let after = key.record_digest(&own);
         let has_changed = after != before || own.next_expiry() != expiry;
         let is_waiting = has_changed || waiting.records.contains_key(&key);
         if has_changed {
             let index = waiting.next;
-            waiting.batch.push(Merged::encode(index, key.clone(), &own, lists)?);
+            waiting.batch.push(EncodedMerge::encode(index, key.clone(), &own, lists)?);
             waiting.next += 1;
             waiting.backlog.written += own.size();
             // Count the replaced record toward the maintenance work that frees it: a flush for a record in the value
             // log, and a table merge for any other.
-            if self.shared.generation.engine()?.values().should_store(size) {
+            if self.shared.generation.engine()?.value_log().should_store_row_of_len(size) {
                 waiting.backlog.written += size;
             } else {
                 waiting.backlog.replaced += size as u64;
             }
-            waiting.replace(&key, before, after);
+            waiting.update_range_digest(&key, before, after);
             waiting.records.insert(key, (index, own));
         }
-        Ok(if is_waiting { self.current_batch_completion(waiting) } else { Merging(None) })
+        Ok(if is_waiting { self.subscribe_to_current_batch(waiting) } else { MergeFuture(None) })
     }
 
     /// Returns a future that resolves when the current batch has been applied.
-    fn current_batch_completion(&self, waiting: &mut Waiting) -> Merging {
+    fn subscribe_to_current_batch(&self, waiting: &mut MergeQueue) -> MergeFuture {
         if waiting.batch.waiters.is_empty() {
             // If the channel is full, a wakeup is already pending.
             let _: Result<_, _> = self.wake.try_send(());
         }
         let (done, merging) = oneshot::channel();
         waiting.batch.waiters.push(done);
-        Merging(Some(merging))
+        MergeFuture(Some(merging))
     }
 
     /// Returns whether there are no records.
@@ -409,40 +425,44 @@ impl RingStore {
     /// When the disk fails.
     pub fn is_empty(&self) -> Result<bool, StateError> {
         let is_waiting = !self.shared.waiting.lock().records.is_empty();
-        Ok(!is_waiting && self.shared.generation.engine()?.snapshot().prefix(&[KEY]).next().transpose()?.is_none())
+        Ok(!is_waiting && self.shared.generation.engine()?.snapshot().scan_prefix(&[KEY]).next().transpose()?.is_none())
     }
 
-    /// Waits until everything that was merged before is readable.
+    /// Waits until all merges that began before this call are durable and readable.
     ///
     /// # Errors
     /// When the disk fails.
     pub async fn wait_for_merges(&self) -> Result<(), StateError> {
         let merging = {
             let mut waiting = self.shared.waiting.lock();
-            if waiting.records.is_empty() { Merging(None) } else { self.current_batch_completion(&mut waiting) }
+            if waiting.records.is_empty() { MergeFuture(None) } else { self.subscribe_to_current_batch(&mut waiting) }
         };
         merging.await
     }
 
-    /// Removes records that were handed off, except those with pending merges. Does nothing unless [`Self::digest`] has
-    /// read their range and the range still has this digest. A crash can resurrect the records until
-    /// [`Self::persist_removals`] returns.
+    /// Removes records that were handed off to their new owners, except records with pending merges. Does nothing
+    /// unless [`Self::range_digest`] has scanned `range` and the range's digest still equals `digest`. A crash can
+    /// resurrect the records until [`Self::persist_removals`] returns.
     ///
     /// # Errors
     /// When the disk fails.
-    pub fn remove(&self, range: HashRange, digest: u64, mut records: Versions) -> Result<(), StateError> {
+    pub fn remove_handed_off(&self, range: HashRange, digest: u64, mut records: KeyDigests) -> Result<(), StateError> {
         let engine = self.shared.generation.engine()?;
-        let _alone = self.shared.committing.try_lock().unwrap_or_else(|| in_place(|| self.shared.committing.lock()));
+        let _alone = self
+            .shared
+            .committing
+            .try_lock()
+            .unwrap_or_else(|| run_blocking_in_place(|| self.shared.committing.lock()));
         let mut waiting = self.shared.waiting.lock();
-        if waiting.sum(range).known_digest() != Some(digest) {
+        if waiting.range_summary(range).known_digest() != Some(digest) {
             return Ok(());
         }
         records.retain(|key, _| !waiting.records.contains_key(key));
         let rows = records.keys().flat_map(|key| [(live_key_row_name(key.key()), None), (key.0.to_vec(), None)]);
         engine.commit_without_log_entry(&rows.collect())?;
         for (key, digest) in records {
-            waiting.replace(&key, digest, 0);
-            self.shared.cache.change(&key.0, None);
+            waiting.update_range_digest(&key, digest, 0);
+            self.shared.cache.set_or_remove(&key.0, None);
         }
         self.shared.has_removed.store(true, Ordering::Relaxed);
         Ok(())
@@ -463,41 +483,45 @@ impl RingStore {
     }
 }
 
-impl OnDisk for StoreShared {
+impl DiskReadable for StoreShared {
     type Found = usize;
 
     fn read_key(&self, key: &[u8]) -> Result<usize, ReadError> {
-        Ok(self.row(key)?.map_or(0, |row| row.len()))
+        Ok(self.read_row(key)?.map_or(0, |row| row.len()))
     }
 }
 
 impl StoreShared {
     /// Returns the stored row of a key. An absent key is cached as an empty row, so that looking it up again needs no
     /// disk read.
-    fn row(&self, key: &[u8]) -> Result<Option<Bytes>, StateError> {
+    fn read_row(&self, key: &[u8]) -> Result<Option<Bytes>, StateError> {
         let read = || self.generation.engine()?.get(key).map(|row| Some(row.unwrap_or_default()));
         Ok(self.cache.get_or_read(key, read)?.filter(|row| !row.is_empty()))
     }
 
     fn get(&self, key: &RingKey) -> Result<Record, StateError> {
-        let row = self.row(&key.0)?;
-        row.map_or_else(|| Ok(Record::default()), |row| Ok(self.parse::<Record<&[u8]>>(&row)?.share(&row)))
+        let row = self.read_row(&key.0)?;
+        row.map_or_else(
+            || Ok(Record::default()),
+            |row| Ok(self.decode_row::<Record<&[u8]>>(&row)?.into_slices_of(&row)),
+        )
     }
 
-    fn latest(&self, waiting: &Waiting, key: &RingKey) -> Result<Record, StateError> {
+    fn get_including_pending(&self, waiting: &MergeQueue, key: &RingKey) -> Result<Record, StateError> {
         waiting.records.get(key).map_or_else(|| self.get(key), |(_, record)| Ok(record.clone()))
     }
 
-    /// Returns a large record's digest as the summary for its stub, so that anti-entropy does not read large values.
-    fn stub_summary(&self, name: &[u8], row: &Bytes) -> Result<Bytes, StateError> {
-        let record = self.parse::<Record<&[u8]>>(row)?.share(row);
-        Ok(RingKey(Bytes::copy_from_slice(name)).digest(&record).to_le_bytes().to_vec().into())
+    /// Returns the digest of a large record, to be stored in the stub that points to the record in the value log.
+    /// Anti-entropy can then compare records without reading large values.
+    fn digest_for_stub(&self, name: &[u8], row: &Bytes) -> Result<Bytes, StateError> {
+        let record = self.decode_row::<Record<&[u8]>>(row)?.into_slices_of(row);
+        Ok(RingKey(Bytes::copy_from_slice(name)).record_digest(&record).to_le_bytes().to_vec().into())
     }
 
-    fn parse<'a, R: Deserialize<'a>>(&self, value: &'a [u8]) -> Result<R, StateError> {
+    fn decode_row<'a, R: Deserialize<'a>>(&self, value: &'a [u8]) -> Result<R, StateError> {
         let unreadable = |_| StateError::InvalidData {
             path: self.generation.dir.clone(),
-            reason: "a record cannot be read".to_owned(),
+            reason: "failed to decode a ring record".to_owned(),
         };
         postcard::from_bytes(value).map_err(unreadable)
     }

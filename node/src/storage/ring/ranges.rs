@@ -1,4 +1,4 @@
-//! Bulk reads: pages for moves, keys for listings, and digests for anti-entropy.
+//! Bulk reads: pages of records for slot moves, keys for listings, and digests for anti-entropy.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -6,21 +6,21 @@ use std::ops::Bound;
 use bytes::Bytes;
 use muster_ring_core::{HashRange, Record};
 
-use super::rows::{LISTED, Listing, live_key_row_name, row_range_for_hashes};
-use super::{Hashes, RingKey, RingStore, StoreShared, Waiting};
+use super::rows::{LIVE_KEY, LiveKeyEntry, live_key_row_name, row_range_for_hashes};
+use super::{HashBounds, MergeQueue, RingKey, RingStore, StoreShared};
 use crate::storage::state::{Snapshot, StateError, Stub};
 
 /// The keys of a range, each with the digest of its record.
-pub type Versions = BTreeMap<RingKey, u64>;
+pub type KeyDigests = BTreeMap<RingKey, u64>;
 
-/// Returns the digest of a range with these records.
-pub fn range_digest(versions: &Versions) -> u64 {
+/// Combines the digests of individual records into the digest of their range.
+pub fn xor_key_digests(versions: &KeyDigests) -> u64 {
     versions.values().fold(0, |all, digest| all ^ digest)
 }
 
-/// The XOR of the digests of the records in a range, and their number.
+/// The digest of a hash range, which is the XOR of its records' digests, and the number of records in the range.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct RangeSum {
+pub(super) struct RangeSummary {
     pub(super) digest: u64,
     pub(super) records: i64,
     /// Whether `digest` and `records` cover the whole range. Until the range has been scanned, they reflect only the
@@ -28,10 +28,10 @@ pub(super) struct RangeSum {
     pub(super) is_complete: bool,
 }
 
-impl RangeSum {
-    /// Updates the sum for a record whose digest changed from `before` to `after`. A digest of 0 means that there is no
-    /// record.
-    pub(super) fn replace(&mut self, before: u64, after: u64) {
+impl RangeSummary {
+    /// Updates the summary for a record whose digest changed from `before` to `after`. A digest of 0 means that there
+    /// is no record.
+    pub(super) fn update_record_digest(&mut self, before: u64, after: u64) {
         self.digest ^= before ^ after;
         self.records += i64::from(after != 0) - i64::from(before != 0);
     }
@@ -40,48 +40,49 @@ impl RangeSum {
         self.is_complete.then_some(self.digest)
     }
 
-    /// Completes the sum with `versions`, the result of a scan that began when the sum was `earlier`. Changes made
-    /// since the scan began are preserved.
-    fn complete_from_scan(&mut self, earlier: Self, versions: &Versions) {
+    /// Completes the summary with `versions`, the result of a scan of the whole range. `earlier` is the summary as it
+    /// was when the scan began. Changes made since the scan began are preserved.
+    fn complete_from_scan(&mut self, earlier: Self, versions: &KeyDigests) {
         if !self.is_complete {
             self.is_complete = true;
             self.digest ^= earlier.digest;
             self.records -= earlier.records;
             for digest in versions.values() {
-                self.replace(0, *digest);
+                self.update_record_digest(0, *digest);
             }
         }
     }
 }
 
-impl Waiting {
-    /// Returns the sum of a range. All sums are discarded if the number of ranges has changed.
-    pub(super) fn sum(&mut self, range: HashRange) -> RangeSum {
+impl MergeQueue {
+    /// Returns the digest and record count of a range. The summaries of all ranges are discarded if the number of
+    /// ranges has changed.
+    pub(super) fn range_summary(&mut self, range: HashRange) -> RangeSummary {
         if self.digests.len() != range.count {
-            self.digests = vec![RangeSum::default(); range.count];
-            self.discards += 1;
+            self.digests = vec![RangeSummary::default(); range.count];
+            self.digest_resets += 1;
         }
         self.digests.get(range.number).copied().unwrap_or_default()
     }
 }
 
 /// A point-in-time view of the records in a hash range.
-struct FrozenRange {
+struct RangeSnapshot {
     range: HashRange,
     snapshot: Snapshot,
-    /// Merges that the snapshot may lack.
-    pending: Versions,
+    /// The digests of the records with pending merges, which the snapshot may not include yet.
+    pending: KeyDigests,
 }
 
 impl RingStore {
     /// Reads records in hash order, from the start of the range or after a key. The page ends with the first record
-    /// that takes it beyond `limit` bytes. Also returns whether there are more.
+    /// that takes its size beyond `limit` bytes. Also returns whether more records follow.
     ///
     /// # Errors
     /// When the disk fails.
-    pub async fn page(
+    pub async fn read_page(
         &self,
-        hashes: Hashes,
+        hashes: HashBounds,
         after: Option<&RingKey>,
         limit: usize,
     ) -> Result<(Vec<(RingKey, Record)>, bool), StateError> {
@@ -97,21 +98,21 @@ impl RingStore {
                 if bytes > limit {
                     return Ok((records, true));
                 }
-                let value = snapshot.values.resolve(Bytes::from_owner(value))?;
+                let value = snapshot.values.resolve_stub(Bytes::from_owner(value))?;
                 bytes += key.len() + value.len();
-                records.push((RingKey(Bytes::copy_from_slice(&key)), shared.parse(&value)?));
+                records.push((RingKey(Bytes::copy_from_slice(&key)), shared.decode_row(&value)?));
             }
             Ok((records, false))
         };
         self.scanner.run(scan).await
     }
 
-    /// Lists up to `limit` keys after `after`, in order, that start with `prefix`, have a value at the timestamp `now`,
-    /// and have a hash that `owns` accepts. Also returns whether there are more.
+    /// Lists up to `limit` keys that start with `prefix` and sort after `after`, in order. Skips keys whose value has
+    /// expired at the timestamp `now`, and keys whose hash `owns` rejects. Also returns whether more keys follow.
     ///
     /// # Errors
     /// When the disk fails.
-    pub async fn keys(
+    pub async fn list_keys(
         &self,
         prefix: &[u8],
         after: Option<&[u8]>,
@@ -126,14 +127,15 @@ impl RingStore {
         };
         let scan = move |shared: &StoreShared| {
             let mut keys = Vec::new();
-            let rows = (start.as_ref().map(Vec::as_slice), Bound::Excluded(&[LISTED + 1][..]));
+            let rows = (start.as_ref().map(Vec::as_slice), Bound::Excluded(&[LIVE_KEY + 1][..]));
             for row in shared.generation.engine()?.snapshot().range(rows) {
                 let (row, listing) = row?;
                 if !row.starts_with(&first) {
                     break;
                 }
-                let is_wanted = |Listing { hash, expires }| owns(hash) && expires.is_none_or(|expires| expires >= now);
-                if Listing::decode(&listing).is_some_and(is_wanted) {
+                let is_wanted =
+                    |LiveKeyEntry { hash, expires }| owns(hash) && expires.is_none_or(|expires| expires >= now);
+                if LiveKeyEntry::decode(&listing).is_some_and(is_wanted) {
                     if keys.len() == limit {
                         return Ok((keys, true));
                     }
@@ -149,40 +151,41 @@ impl RingStore {
     ///
     /// # Errors
     /// When the disk fails.
-    pub async fn digest(&self, range: HashRange) -> Result<u64, StateError> {
+    pub async fn range_digest(&self, range: HashRange) -> Result<u64, StateError> {
         let (earlier, discards, frozen) = {
             let mut waiting = self.shared.waiting.lock();
-            let earlier = waiting.sum(range);
+            let earlier = waiting.range_summary(range);
             if let Some(digest) = earlier.known_digest() {
                 return Ok(digest);
             }
-            (earlier, waiting.discards, self.shared.freeze_range(&waiting, range)?)
+            (earlier, waiting.digest_resets, self.shared.snapshot_range(&waiting, range)?)
         };
         let shared = self.shared.clone();
-        let versions = self.scanner.run(move || shared.versions(frozen)).await?;
+        let versions = self.scanner.run(move || shared.scan_key_digests(frozen)).await?;
         let mut waiting = self.shared.waiting.lock();
-        if waiting.discards == discards
+        if waiting.digest_resets == discards
             && let Some(sum) = waiting.digests.get_mut(range.number)
         {
             sum.complete_from_scan(earlier, &versions);
         }
-        Ok(range_digest(&versions))
+        Ok(xor_key_digests(&versions))
     }
 
-    /// Returns the digest of each range. After a start, this reads all their records, which can take seconds.
+    /// Returns the digest of each range. The first call after a restart reads all records in the ranges, which can take
+    /// seconds.
     ///
     /// # Errors
     /// When the disk fails.
-    pub async fn digests(&self, ranges: Vec<HashRange>) -> Result<Vec<u64>, StateError> {
+    pub async fn range_digests(&self, ranges: Vec<HashRange>) -> Result<Vec<u64>, StateError> {
         let mut digests = Vec::with_capacity(ranges.len());
         for range in ranges {
-            digests.push(self.digest(range).await?);
+            digests.push(self.range_digest(range).await?);
         }
         Ok(digests)
     }
 
     /// Returns the number of records, or `None` until the digests of all ranges are known.
-    pub fn records(&self) -> Option<u64> {
+    pub fn record_count(&self) -> Option<u64> {
         self.shared.waiting.lock().digests.iter().map(|sum| sum.is_complete.then_some(sum.records as u64)).sum()
     }
 
@@ -190,29 +193,33 @@ impl RingStore {
     ///
     /// # Errors
     /// When the disk fails.
-    pub async fn versions(&self, range: HashRange) -> Result<Versions, StateError> {
+    pub async fn read_key_digests(&self, range: HashRange) -> Result<KeyDigests, StateError> {
         let shared = self.shared.clone();
-        let frozen = self.shared.freeze_range(&self.shared.waiting.lock(), range)?;
-        self.scanner.run(move || shared.versions(frozen)).await
+        let frozen = self.shared.snapshot_range(&self.shared.waiting.lock(), range)?;
+        self.scanner.run(move || shared.scan_key_digests(frozen)).await
     }
 }
 
 impl StoreShared {
-    fn freeze_range(&self, waiting: &Waiting, range: HashRange) -> Result<FrozenRange, StateError> {
-        let in_range = waiting.records.iter().filter(|(key, _)| HashRange::of(key.hash(), range.count) == range);
-        let pending = in_range.map(|(key, (_, record))| (key.clone(), key.digest(record))).collect();
-        Ok(FrozenRange { range, snapshot: self.generation.engine()?.snapshot(), pending })
+    fn snapshot_range(&self, waiting: &MergeQueue, range: HashRange) -> Result<RangeSnapshot, StateError> {
+        let in_range =
+            waiting.records.iter().filter(|(key, _)| HashRange::containing(key.hash(), range.count) == range);
+        let pending = in_range.map(|(key, (_, record))| (key.clone(), key.record_digest(record))).collect();
+        Ok(RangeSnapshot { range, snapshot: self.generation.engine()?.snapshot(), pending })
     }
 
-    fn versions(&self, FrozenRange { range, snapshot, pending }: FrozenRange) -> Result<Versions, StateError> {
+    fn scan_key_digests(
+        &self,
+        RangeSnapshot { range, snapshot, pending }: RangeSnapshot,
+    ) -> Result<KeyDigests, StateError> {
         let (first, end) = row_range_for_hashes(range.bounds());
         let mut versions = BTreeMap::new();
         for row in snapshot.range(&first[..]..&end[..]) {
             let (key, value) = row?;
             let key = RingKey(Bytes::copy_from_slice(&key));
             let digest = match Stub::parse(&value) {
-                Some(stub) => u64::from_le_bytes(self.parse(stub.summary)?),
-                None => key.digest(&self.parse(&value)?),
+                Some(stub) => u64::from_le_bytes(self.decode_row(stub.summary)?),
+                None => key.record_digest(&self.decode_row(&value)?),
             };
             versions.insert(key, digest);
         }
@@ -227,12 +234,12 @@ mod tests {
 
     #[test]
     fn a_sum_keeps_the_changes_during_its_scan() {
-        let mut sum = RangeSum::default();
-        sum.replace(8, 0);
+        let mut sum = RangeSummary::default();
+        sum.update_record_digest(8, 0);
         let earlier = sum;
-        let scanned = Versions::from([(RingKey::new(0, b"a"), 1), (RingKey::new(0, b"b"), 2)]);
-        sum.replace(2, 4);
-        sum.replace(0, 16);
+        let scanned = KeyDigests::from([(RingKey::new(0, b"a"), 1), (RingKey::new(0, b"b"), 2)]);
+        sum.update_record_digest(2, 4);
+        sum.update_record_digest(0, 16);
         for _ in 0..2 {
             sum.complete_from_scan(earlier, &scanned);
             assert_eq!((sum.known_digest(), sum.records), (Some(1 ^ 4 ^ 16), 3));

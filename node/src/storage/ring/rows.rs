@@ -4,18 +4,18 @@ use bytes::Bytes;
 use muster_ring_core::Record;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::Hashes;
+use super::HashBounds;
 
 /// The prefix of a record's row. The hash and the key follow.
 pub(super) const KEY: u8 = b'd';
-/// The prefix of a live key's index row. The key follows, and the row's value is a [`Listing`].
-pub(super) const LISTED: u8 = b'k';
+/// The prefix of a live key's index row. The key follows, and the row's value is a [`LiveKeyEntry`].
+pub(super) const LIVE_KEY: u8 = b'k';
 /// The prefix of a tombstone's index row. The timestamp and the record's row key follow.
 pub(super) const TOMBSTONE: u8 = b't';
 /// The prefix of an expiring value's index row. The timestamp and the record's row key follow.
 pub(super) const EXPIRING: u8 = b'x';
 
-/// A key with its hash, as it is stored.
+/// The name of a record's row in the engine, which consists of a prefix byte, the key's hash and the key.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RingKey(pub(super) Bytes);
 
@@ -31,15 +31,15 @@ impl RingKey {
     }
 
     /// Returns a digest of this key and the versions of its record. The digest of an unknown key is 0.
-    pub fn digest(&self, record: &Record) -> u64 {
+    pub fn record_digest(&self, record: &Record) -> u64 {
         let dots = record.versions().iter().map(|version| (version.dot.actor, version.dot.timestamp));
-        record.vector().iter().chain(dots).fold(0, |digest, (actor, timestamp)| {
+        record.version_vector().iter().chain(dots).fold(0, |digest, (actor, timestamp)| {
             xxh3_64_with_seed([self.hash(), actor.0, timestamp].map(u64::to_le_bytes).as_flattened(), digest)
         })
     }
 
     /// Returns the key without its hash, sharing the underlying buffer.
-    pub fn name(&self) -> Bytes {
+    pub fn key_bytes(&self) -> Bytes {
         self.0.slice_ref(self.key())
     }
 
@@ -50,14 +50,14 @@ impl RingKey {
 }
 
 /// Returns the half-open range of row names that holds the records whose key hashes are in the given range.
-pub(super) fn row_range_for_hashes((first, end): Hashes) -> (Vec<u8>, Vec<u8>) {
+pub(super) fn row_range_for_hashes((first, end): HashBounds) -> (Vec<u8>, Vec<u8>) {
     let row = |hash| RingKey::new(hash, b"").0.to_vec();
     (row(first), end.map_or_else(|| vec![KEY + 1], row))
 }
 
 /// Returns the name of the index row that lists `key` as live.
 pub(super) fn live_key_row_name(key: &[u8]) -> Vec<u8> {
-    [&[LISTED], key].concat()
+    [&[LIVE_KEY], key].concat()
 }
 
 /// Returns the name of a row in a timestamp index. `list` selects the index: [`TOMBSTONE`] or [`EXPIRING`].
@@ -65,19 +65,19 @@ pub(super) fn timestamp_index_row_name(list: u8, timestamp: u64, key: &[u8]) -> 
     [&[list], &timestamp.to_be_bytes()[..], key].concat()
 }
 
-/// The value of a [`LISTED`] row.
+/// The value of a [`LIVE_KEY`] row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Listing {
+pub(super) struct LiveKeyEntry {
     pub(super) hash: u64,
     /// When the latest value of the key expires.
     pub(super) expires: Option<u64>,
 }
 
-impl Listing {
+impl LiveKeyEntry {
     /// Returns the index entry for `key`, or `None` if `record` has no live value.
-    pub(super) fn of(key: &RingKey, record: &Record) -> Option<Self> {
+    pub(super) fn from_record(key: &RingKey, record: &Record) -> Option<Self> {
         let latest = record.versions().first()?;
-        if !record.is_present() {
+        if !record.has_live_value() {
             return None;
         }
         Some(Self { hash: key.hash(), expires: latest.metadata.expires })
@@ -94,11 +94,11 @@ impl Listing {
 }
 
 /// Returns all index rows of a record, with their values.
-pub(super) fn index_rows(key: &RingKey, record: &Record) -> Vec<(Vec<u8>, Bytes)> {
+pub(super) fn build_index_rows(key: &RingKey, record: &Record) -> Vec<(Vec<u8>, Bytes)> {
     let in_list =
         |list, timestamp: Option<u64>| Some((timestamp_index_row_name(list, timestamp?, &key.0), Bytes::new()));
     let rows = [
-        Listing::of(key, record).map(|listing| (live_key_row_name(key.key()), listing.encode())),
+        LiveKeyEntry::from_record(key, record).map(|listing| (live_key_row_name(key.key()), listing.encode())),
         in_list(TOMBSTONE, if *record == Record::default() { None } else { record.deleted_at() }),
         in_list(EXPIRING, record.next_expiry()),
     ];

@@ -14,7 +14,8 @@ use crate::storage::state::StateError;
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Runs scans one after the other. Each caller queues one scan at a time. A simulation has no thread.
+/// Runs scans one after the other. Each caller queues one scan at a time. In the simulation, there is no scanner
+/// thread.
 pub(super) struct Scanner(Option<(Sender<Job>, JoinHandle<()>)>);
 
 impl Scanner {
@@ -50,7 +51,7 @@ impl Scanner {
         }
         result_rx
             .await
-            .unwrap_or_else(|_| Err(StateError::TaskFailed("a read of the ring's records has panicked".to_owned())))
+            .unwrap_or_else(|_| Err(StateError::TaskFailed("a scan of the ring's records panicked".to_owned())))
     }
 }
 

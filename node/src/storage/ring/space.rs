@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use muster_ring_core::Record;
 use parking_lot::Mutex;
 
-use super::{RingStore, StoreShared, Waiting};
+use super::{MergeQueue, RingStore, StoreShared};
 use crate::storage::disk::DiskUser;
 use crate::storage::state::{Engine, StateError};
 use crate::storage::{DiskSpace, DiskState};
@@ -29,15 +29,15 @@ impl RingSpace {
 
     /// Reports the space that the next table merge needs to the disk monitor, and returns the total size of the ring's
     /// files.
-    pub(in crate::storage) fn measure(&self) -> u64 {
-        let Some(store) = self.store() else { return 0 };
+    pub(in crate::storage) fn measure_disk_usage(&self) -> u64 {
+        let Some(store) = self.current_store() else { return 0 };
         store.publish_merge_space_needed();
-        store.log.bytes() + store.generation.engine().map_or(0, Engine::bytes)
+        store.log.disk_usage_bytes() + store.generation.engine().map_or(0, Engine::disk_usage_bytes)
     }
 
     /// Frees memory and disk space if nothing was written since the last call, or if the disk is full. Blocks.
     pub(in crate::storage) fn reclaim_space_if_idle(&self, disk: DiskState) -> Result<(), StateError> {
-        let Some(store) = self.store().filter(|store| store.failure.get().is_none()) else { return Ok(()) };
+        let Some(store) = self.current_store().filter(|store| store.failure.get().is_none()) else { return Ok(()) };
         let end = store.waiting.lock().next;
         let is_idle = std::mem::replace(&mut *self.last_log_end.lock(), end) == end;
         if disk.is_full() {
@@ -56,71 +56,78 @@ impl RingSpace {
         Ok(())
     }
 
-    /// Frees the space of dead values. Blocks.
+    /// Frees the space of values in the value log that are no longer referenced. Blocks.
     pub(in crate::storage) fn collect_value_garbage(&self, disk: DiskState) -> Result<(), StateError> {
-        let Some(store) = self.store().filter(|store| store.failure.get().is_none()) else { return Ok(()) };
+        let Some(store) = self.current_store().filter(|store| store.failure.get().is_none()) else { return Ok(()) };
         store.generation.engine()?.collect_value_garbage(disk)
     }
 
-    /// Lists the ring's corrupt files. Only the engine can have any, because the ring's log is read only at startup.
+    /// Lists the ring's corrupt files. Only files of the engine can be found corrupt, because the ring's log is read
+    /// only at startup.
     pub(in crate::storage) fn corrupt_files(&self) -> Vec<(PathBuf, String)> {
-        let Some(store) = self.store() else { return Vec::new() };
-        store.generation.engine().map(|engine| engine.marks().files()).unwrap_or_default()
+        let Some(store) = self.current_store() else { return Vec::new() };
+        store.generation.engine().map(|engine| engine.corruption_marks().corrupt_files()).unwrap_or_default()
     }
 
-    pub(in crate::storage) fn recheck_marks(&self) {
-        if let Some(store) = self.store()
+    pub(in crate::storage) fn recheck_corrupt_files(&self) {
+        if let Some(store) = self.current_store()
             && let Ok(engine) = store.generation.engine()
         {
-            engine.recheck_marks();
+            engine.recheck_corrupt_files();
         }
     }
 
     /// Cancels the engine's merges, so that the store can be closed promptly.
-    pub(in crate::storage) fn end_merges(&self) {
-        if let Some(store) = self.store()
+    pub(in crate::storage) fn stop_table_merges(&self) {
+        if let Some(store) = self.current_store()
             && let Ok(engine) = store.generation.engine()
         {
-            engine.end_merges();
+            engine.stop_table_merges();
         }
     }
 
-    fn store(&self) -> Option<Arc<StoreShared>> {
+    fn current_store(&self) -> Option<Arc<StoreShared>> {
         self.store.lock().upgrade()
     }
 }
 
 impl StoreShared {
-    /// Refuses new values on a full disk, and all new versions once the engine's reserve is at risk.
+    /// Fails if the disk is full and `record` adds a new value. If the disk is critically full, also fails for deletes,
+    /// to protect the space that is reserved for the engine.
     ///
     /// Even a small write rewrites the whole record with all its siblings. That record and all pending records must fit
     /// twice: once in the log and once in the engine.
-    pub(super) fn check_space(&self, waiting: &Waiting, own: &Record, record: &Record) -> Result<(), StateError> {
-        let mut new = record.versions().iter().filter(|version| !own.vector().covers(version.dot));
-        let disk = self.log.monitor().state();
+    pub(super) fn check_disk_space(
+        &self,
+        waiting: &MergeQueue,
+        own: &Record,
+        record: &Record,
+    ) -> Result<(), StateError> {
+        let mut new = record.versions().iter().filter(|version| !own.version_vector().covers(version.dot));
+        let disk = self.log.disk_monitor().state();
         let bytes = 2 * (waiting.writing_bytes + waiting.batch.bytes + own.size().max(record.size()));
         let is_refused = match disk.space {
-            DiskSpace::Ok if disk.has_room_for(bytes as u64) => false,
+            DiskSpace::Ok if disk.has_space_for(bytes as u64) => false,
             DiskSpace::Ok | DiskSpace::Low => new.any(|version| version.value.is_some()),
             DiskSpace::Critical => new.next().is_some(),
         };
         if is_refused { Err(StateError::DiskFull) } else { Ok(()) }
     }
 
-    /// Returns whether three quarters of the disk reserve would stay free after writing `record`. That leaves a margin
-    /// above the half that deletes need.
+    /// Returns whether three quarters of the disk reserve would stay free after writing `record`. Deletes need half of
+    /// the reserve, so this leaves a safety margin.
     pub(super) fn fits_in_disk_reserve(&self, record: &Record) -> bool {
         let pending_bytes = {
             let waiting = self.waiting.lock();
             waiting.writing_bytes + waiting.batch.bytes
         };
-        let disk = self.log.monitor();
-        disk.state().free_bytes >= disk.reserve() / 4 * 3 + (pending_bytes + record.size()) as u64
+        let disk = self.log.disk_monitor();
+        disk.state().free_bytes >= disk.reserve_bytes() / 4 * 3 + (pending_bytes + record.size()) as u64
     }
 
     pub(super) fn publish_merge_space_needed(&self) {
-        let merge = self.generation.engine().map_or(0, Engine::merge_bytes);
-        self.log.monitor().update(|measured| measured.needs(DiskUser::Ring).merge = merge);
+        let merge = self.generation.engine().map_or(0, Engine::space_needed_for_merge);
+        self.log.disk_monitor().update(|measured| measured.space_needed_mut(DiskUser::Ring).merge = merge);
     }
 
     /// Flushes the engine, and purges the log up to the flushed position. Blocks.

@@ -22,26 +22,27 @@ impl RingStore {
     ///
     /// # Errors
     /// When the disk fails.
-    pub async fn forget_deletes(&self, horizon: u64) -> Result<(), StateError> {
-        self.shared.horizon.store(horizon, Ordering::Relaxed);
-        self.shared.waiting.lock().recent.expire(self.shared.recalls_since.elapsed());
-        self.sweep_index(TOMBSTONE, horizon, Record::forget_deletes).await
+    pub async fn purge_tombstones(&self, horizon: u64) -> Result<(), StateError> {
+        self.shared.tombstone_horizon.store(horizon, Ordering::Relaxed);
+        self.shared.waiting.lock().recent.expire_old_writes(self.shared.recent_writes_epoch.elapsed());
+        self.sweep_index(TOMBSTONE, horizon, Record::remove_old_tombstones).await
     }
 
-    /// Drops the values that have expired before `now`, see [`Record::expire`].
+    /// Drops the values that have expired before `now`, see [`Record::expire_values`].
     ///
     /// # Errors
     /// When the disk fails.
-    pub async fn expire(&self, now: u64) -> Result<(), StateError> {
-        self.sweep_index(EXPIRING, now, Record::expire).await
+    pub async fn expire_values(&self, now: u64) -> Result<(), StateError> {
+        self.sweep_index(EXPIRING, now, Record::expire_values).await
     }
 
-    /// Returns the timestamp of the oldest tombstone. Its key may have been written since.
+    /// Returns the timestamp of the oldest entry in the tombstone index. The deleted key may have been written again
+    /// since.
     ///
     /// # Errors
     /// When the disk fails.
-    pub async fn oldest_tombstone(&self) -> Result<Option<u64>, StateError> {
-        self.first_timestamp(TOMBSTONE).await
+    pub async fn oldest_tombstone_timestamp(&self) -> Result<Option<u64>, StateError> {
+        self.oldest_timestamp_in_index(TOMBSTONE).await
     }
 
     /// Returns a lower bound for the next expiry, or `None` if no value expires.
@@ -49,17 +50,17 @@ impl RingStore {
     /// # Errors
     /// When the disk fails.
     pub async fn next_expiry(&self) -> Result<Option<u64>, StateError> {
-        self.first_timestamp(EXPIRING).await
+        self.oldest_timestamp_in_index(EXPIRING).await
     }
 
-    async fn first_timestamp(&self, list: u8) -> Result<Option<u64>, StateError> {
+    async fn oldest_timestamp_in_index(&self, list: u8) -> Result<Option<u64>, StateError> {
         let first = self.read_on_blocking_thread(move |shared| {
-            shared.generation.engine()?.snapshot().prefix(&[list]).next().transpose()
+            shared.generation.engine()?.snapshot().scan_prefix(&[list]).next().transpose()
         });
         Ok(first.await?.and_then(|(row, _)| row.get(1..)?.first_chunk().map(|bytes| u64::from_be_bytes(*bytes))))
     }
 
-    /// Applies `change` to each record that the timestamp index `list` lists before `end`, and removes those index
+    /// Applies `change` to each record that has a timestamp before `end` in the index `list`, and removes those index
     /// rows.
     async fn sweep_index(&self, list: u8, end: u64, change: fn(&mut Record, u64)) -> Result<(), StateError> {
         let mut first = vec![list];
@@ -74,9 +75,9 @@ impl RingStore {
             let keys = due.iter().map(|row| RingKey(Bytes::copy_from_slice(row.get(9..).unwrap_or_default())));
             let keys: Vec<RingKey> = keys.collect();
             let change_key = async |key: &RingKey| {
-                self.load(key).await?;
+                self.load_into_cache(key).await?;
                 let mut waiting = self.shared.waiting.lock();
-                let own = self.shared.latest(&waiting, key)?;
+                let own = self.shared.get_including_pending(&waiting, key)?;
                 self.update_record_in_batch(&mut waiting, key.clone(), own, |own| change(own, end))
             };
             try_join_all(keys.iter().map(change_key)).await?;

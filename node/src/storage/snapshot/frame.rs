@@ -14,12 +14,13 @@
 //! end      u64 number of rows
 //! ```
 
-use crate::storage::log::{u32_at, u64_at};
-use crate::storage::state::Start;
+use crate::storage::log::{read_u32_le, read_u64_le};
+use crate::storage::state::EventLogPosition;
 
 /// The current version of the snapshot format.
 pub(super) const VERSION: u16 = 5;
-/// The version that release 3.8 sends if its value log is empty. The frames are the same.
+/// The oldest accepted version of the snapshot format, which release 3.8 sends if its value log is empty. It encodes
+/// frames in the same way as [`VERSION`].
 pub(super) const OLDEST_VERSION: u16 = 4;
 
 const MAGIC: &[u8; 8] = b"MUSTRSNP";
@@ -33,7 +34,7 @@ pub(super) enum Frame<'a> {
     /// Raw engine rows.
     Rows(&'a [u8]),
     /// Records of the event log.
-    Events(Start, &'a [u8]),
+    Events(EventLogPosition, &'a [u8]),
     /// Values of the value log. The frame may be empty.
     Values(&'a [u8]),
     /// The last frame, with the number of rows.
@@ -43,21 +44,21 @@ pub(super) enum Frame<'a> {
 /// Why received bytes could not be parsed as the next snapshot frame.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum FrameError {
-    #[error("a frame is cut short or its checksum is wrong")]
+    #[error("a snapshot frame is truncated or does not match its checksum")]
     Corrupt,
-    #[error("frame {found} came where {expected} was expected")]
+    #[error("received snapshot frame {found}, expected frame {expected}")]
     OutOfOrder { expected: u64, found: u64 },
-    #[error("a frame is malformed")]
+    #[error("malformed snapshot frame")]
     Malformed,
 }
 
 /// Starts a frame of rows.
-pub(super) fn begin(number: u64, capacity: usize) -> Vec<u8> {
+pub(super) fn begin_rows_frame(number: u64, capacity: usize) -> Vec<u8> {
     begin_frame(number, 1, capacity)
 }
 
 /// Starts a frame of values.
-pub(super) fn begin_values(number: u64) -> Vec<u8> {
+pub(super) fn begin_values_frame(number: u64) -> Vec<u8> {
     begin_frame(number, 4, 0)
 }
 
@@ -69,8 +70,8 @@ pub(super) fn add_row(frame: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     frame.extend_from_slice(value);
 }
 
-/// Fills in the length and the checksum.
-pub(super) fn seal(mut frame: Vec<u8>) -> Vec<u8> {
+/// Completes a frame by filling in its length and checksum.
+pub(super) fn finish_frame(mut frame: Vec<u8>) -> Vec<u8> {
     let length = (frame.len() - 8) as u32;
     let checksum = crc32fast::hash(&frame[8..]);
     frame[..4].copy_from_slice(&length.to_le_bytes());
@@ -79,27 +80,27 @@ pub(super) fn seal(mut frame: Vec<u8>) -> Vec<u8> {
 }
 
 /// Returns the first frame.
-pub(super) fn head(version: u16) -> Vec<u8> {
+pub(super) fn encode_head_frame(version: u16) -> Vec<u8> {
     let mut frame = begin_frame(0, 0, 10);
     frame.extend_from_slice(MAGIC);
     frame.extend_from_slice(&version.to_le_bytes());
-    seal(frame)
+    finish_frame(frame)
 }
 
 /// Builds a frame of history records that begin at `at`.
-pub(super) fn events(number: u64, at: Start, records: &[u8]) -> Vec<u8> {
+pub(super) fn encode_events_frame(number: u64, at: EventLogPosition, records: &[u8]) -> Vec<u8> {
     let mut frame = begin_frame(number, 3, 16 + records.len());
-    for part in [&at.address.to_le_bytes(), &at.after.to_le_bytes(), records] {
+    for part in [&at.address.to_le_bytes(), &at.after_revision.to_le_bytes(), records] {
         frame.extend_from_slice(part);
     }
-    seal(frame)
+    finish_frame(frame)
 }
 
 /// Returns the last frame.
-pub(super) fn end(number: u64, rows: u64) -> Vec<u8> {
+pub(super) fn encode_end_frame(number: u64, rows: u64) -> Vec<u8> {
     let mut frame = begin_frame(number, 2, 8);
     frame.extend_from_slice(&rows.to_le_bytes());
-    seal(frame)
+    finish_frame(frame)
 }
 
 fn begin_frame(number: u64, kind: u8, capacity: usize) -> Vec<u8> {
@@ -110,15 +111,15 @@ fn begin_frame(number: u64, kind: u8, capacity: usize) -> Vec<u8> {
     frame
 }
 
-/// Parses a frame, which must have this number.
-pub(super) fn parse(bytes: &[u8], number: u64) -> Result<Frame<'_>, FrameError> {
+/// Verifies and parses a frame, whose sequence number must be `number`.
+pub(super) fn parse_frame(bytes: &[u8], number: u64) -> Result<Frame<'_>, FrameError> {
     if bytes.len() < PREFIX
-        || u32_at(bytes, 0) as usize != bytes.len() - 8
-        || crc32fast::hash(&bytes[8..]) != u32_at(bytes, 4)
+        || read_u32_le(bytes, 0) as usize != bytes.len() - 8
+        || crc32fast::hash(&bytes[8..]) != read_u32_le(bytes, 4)
     {
         return Err(FrameError::Corrupt);
     }
-    let found = u64_at(bytes, 8);
+    let found = read_u64_le(bytes, 8);
     if found != number {
         return Err(FrameError::OutOfOrder { expected: number, found });
     }
@@ -128,25 +129,26 @@ pub(super) fn parse(bytes: &[u8], number: u64) -> Result<Frame<'_>, FrameError> 
             Ok(Frame::Head(u16::from_le_bytes([content[8], content[9]])))
         }
         1 => Ok(Frame::Rows(content)),
-        2 if content.len() == 8 => Ok(Frame::End(u64_at(content, 0))),
-        3 if content.len() > 16 => {
-            Ok(Frame::Events(Start { address: u64_at(content, 0), after: u64_at(content, 8) }, &content[16..]))
-        }
+        2 if content.len() == 8 => Ok(Frame::End(read_u64_le(content, 0))),
+        3 if content.len() > 16 => Ok(Frame::Events(
+            EventLogPosition { address: read_u64_le(content, 0), after_revision: read_u64_le(content, 8) },
+            &content[16..],
+        )),
         4 => Ok(Frame::Values(content)),
         _ => Err(FrameError::Malformed),
     }
 }
 
 /// Iterates over the rows of a frame, and yields an error if one is truncated.
-pub(super) fn rows(mut content: &[u8]) -> impl Iterator<Item = Result<(&[u8], &[u8]), FrameError>> {
+pub(super) fn parse_rows(mut content: &[u8]) -> impl Iterator<Item = Result<(&[u8], &[u8]), FrameError>> {
     std::iter::from_fn(move || {
         if content.is_empty() {
             return None;
         }
         let mut next = || {
             let lengths = content.get(..8)?;
-            let key = u32_at(lengths, 0) as usize;
-            let value = u32_at(lengths, 4) as usize;
+            let key = read_u32_le(lengths, 0) as usize;
+            let value = read_u32_le(lengths, 4) as usize;
             let row = content[8..].get(..key.checked_add(value)?)?;
             content = &content[8 + row.len()..];
             Some(row.split_at(key))
@@ -165,31 +167,31 @@ mod tests {
 
     #[test]
     fn what_is_framed_is_read() {
-        let mut frame = begin(3, 0);
+        let mut frame = begin_rows_frame(3, 0);
         add_row(&mut frame, b"key", b"value");
         add_row(&mut frame, b"other", b"");
-        let frame = seal(frame);
-        let Ok(Frame::Rows(content)) = parse(&frame, 3) else { panic!() };
-        let found: Vec<_> = rows(content).map(Result::unwrap).collect();
+        let frame = finish_frame(frame);
+        let Ok(Frame::Rows(content)) = parse_frame(&frame, 3) else { panic!() };
+        let found: Vec<_> = parse_rows(content).map(Result::unwrap).collect();
         assert_eq!(found, [(&b"key"[..], &b"value"[..]), (b"other", b"")]);
-        assert_eq!(parse(&frame, 4), Err(FrameError::OutOfOrder { expected: 4, found: 3 }));
-        assert_eq!(parse(&head(VERSION), 0), Ok(Frame::Head(VERSION)));
-        assert_eq!(parse(&end(9, 77), 9), Ok(Frame::End(77)));
-        assert!(rows(&content[..content.len() - 1]).any(|row| row.is_err()));
+        assert_eq!(parse_frame(&frame, 4), Err(FrameError::OutOfOrder { expected: 4, found: 3 }));
+        assert_eq!(parse_frame(&encode_head_frame(VERSION), 0), Ok(Frame::Head(VERSION)));
+        assert_eq!(parse_frame(&encode_end_frame(9, 77), 9), Ok(Frame::End(77)));
+        assert!(parse_rows(&content[..content.len() - 1]).any(|row| row.is_err()));
     }
 
     #[test]
     fn no_flipped_bit_and_no_cut_passes() {
-        let mut frame = begin(0, 0);
+        let mut frame = begin_rows_frame(0, 0);
         add_row(&mut frame, b"key", b"value");
-        let frame = seal(frame);
+        let frame = finish_frame(frame);
         for bit in 0..frame.len() * 8 {
             let mut flipped = frame.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            assert_eq!(parse(&flipped, 0), Err(FrameError::Corrupt), "bit {bit}");
+            assert_eq!(parse_frame(&flipped, 0), Err(FrameError::Corrupt), "bit {bit}");
         }
         for length in 0..frame.len() {
-            assert_eq!(parse(&frame[..length], 0), Err(FrameError::Corrupt));
+            assert_eq!(parse_frame(&frame[..length], 0), Err(FrameError::Corrupt));
         }
     }
 }

@@ -20,10 +20,10 @@ use serde::{Deserialize, Serialize};
 
 use super::log::free_bytes;
 use super::state::{
-    APPLIED, Applied, Contents, EventLog, Generation, LiveValues, RowIter, Search, SequentialReader, Snapshot, Start,
-    StateError, ValueReceiver, applied, full_row_len, records,
+    APPLIED, AppliedState, EventLog, EventLogPosition, EventLogView, Generation, LiveValues, RowIter, SearchStep,
+    SequentialReader, Snapshot, StateError, ValueReceiver, full_row_len, parse_records, read_applied_state,
 };
-use super::{Position, RESERVE};
+use super::{DISK_RESERVE_BYTES, Position};
 use crate::model::ClusterVersion;
 
 mod frame;
@@ -38,7 +38,7 @@ use frame::Frame;
 /// The target frame size, which balances the number of system calls against memory use.
 const FRAME: usize = 256 << 10;
 
-/// The maximum frame size: an event with two maximum-size values, plus the events before it.
+/// The maximum frame size: enough for an event with two maximum-size values, plus the earlier events in the same frame.
 pub const MAX_FRAME: usize = 36 << 20;
 
 /// The receiver fsyncs the history whenever this many bytes are unsynced, to keep the final fsync short.
@@ -49,13 +49,14 @@ const FRAMES_WAITING: usize = 2;
 
 /// A consistent view of the state, to be sent. It does not change with later writes.
 ///
-/// While the view exists, it pins the engine's current memtables and tables, and all later ones.
+/// While the view exists, it keeps the engine from freeing its current memtables and tables, and any that are created
+/// later.
 pub struct SnapshotView {
     pub(super) generation: Arc<Generation>,
     pub(super) snapshot: Snapshot,
     /// The oldest revision whose events are sent, and a view of the event log. `None` if the state has no history.
-    pub(super) history: Option<(u64, Contents)>,
-    pub(super) applied: Applied,
+    pub(super) history: Option<(u64, EventLogView)>,
+    pub(super) applied: AppliedState,
     pub(super) membership: Option<Bytes>,
     pub(super) version: ClusterVersion,
 }
@@ -71,9 +72,10 @@ pub struct SnapshotSize {
 
 impl SnapshotSize {
     /// Returns how many bytes of disk space a node must leave free while it receives a snapshot. A node that has
-    /// dropped its state writes no tables, so it only has to avoid [`DiskSpace::Critical`](super::DiskSpace::Critical).
-    pub fn reserve(is_state_dropped: bool) -> u64 {
-        if is_state_dropped { RESERVE / 2 } else { RESERVE }
+    /// dropped its state to make room for the snapshot writes no tables, so it only has to avoid
+    /// [`DiskSpace::Critical`](super::DiskSpace::Critical).
+    pub fn required_free_bytes(is_state_dropped: bool) -> u64 {
+        if is_state_dropped { DISK_RESERVE_BYTES / 2 } else { DISK_RESERVE_BYTES }
     }
 }
 
@@ -83,9 +85,9 @@ pub struct SnapshotReader {
     _generation: Arc<Generation>,
     rows: RowIter,
     /// A row that did not fit into the last frame.
-    left: Option<(Slice, Slice)>,
+    leftover_row: Option<(Slice, Slice)>,
     /// A view of the event log, and the position of the first event that has not been sent yet.
-    history: Option<(Contents, Start)>,
+    history: Option<(EventLogView, EventLogPosition)>,
     /// The values that were not sent yet.
     values: Option<(LiveValues, SequentialReader)>,
     frames: u64,
@@ -111,7 +113,7 @@ pub struct SnapshotWriter {
     events_end: Option<u64>,
     /// Bytes that the writer leaves free on disk.
     reserve_bytes: u64,
-    is_out_of_room: bool,
+    is_out_of_space: bool,
     frames: u64,
     last_key: Vec<u8>,
     count: u64,
@@ -149,15 +151,15 @@ impl SnapshotView {
 
     /// Estimates the snapshot's size, excluding garbage on this node's disk. Reads all rows, but no large values.
     /// Blocks.
-    pub fn size(&self) -> Result<SnapshotSize, StateError> {
+    pub fn estimate_size(&self) -> Result<SnapshotSize, StateError> {
         let mut state_bytes = 0;
         for row in self.snapshot.range(..) {
             let (name, stored) = row?;
             state_bytes += (name.len() + full_row_len(&stored)) as u64;
         }
         let Some((oldest, events)) = &self.history else { return Ok(SnapshotSize { state_bytes, history_bytes: 0 }) };
-        let last_segment = events.bytes_from(u64::MAX);
-        let history_bytes = events.bytes_from(*oldest) - last_segment;
+        let last_segment = events.bytes_from_revision(u64::MAX);
+        let history_bytes = events.bytes_from_revision(*oldest) - last_segment;
         Ok(SnapshotSize { state_bytes: state_bytes + last_segment, history_bytes })
     }
 
@@ -175,26 +177,26 @@ impl SnapshotView {
     }
 
     /// Starts reading the snapshot from the beginning.
-    pub fn reader(&self) -> Result<SnapshotReader, StateError> {
+    pub fn start_reading(&self) -> Result<SnapshotReader, StateError> {
         self.generation.check_not_dropped().map_err(StateError::Read)?;
-        let start = |(oldest, events): &(u64, Contents)| Some((events.clone(), events.find(*oldest)?));
+        let start = |(oldest, events): &(u64, EventLogView)| Some((events.clone(), events.find_revision(*oldest)?));
         let history =
             self.history.as_ref().map(|history| start(history).ok_or(StateError::CorruptHistory)).transpose()?;
-        let history_bytes = history.as_ref().map_or(0, |(events, start)| events.end() - start.address);
+        let history_bytes = history.as_ref().map_or(0, |(events, start)| events.end_address() - start.address);
         let (events, first) = history.clone().unwrap_or_default();
         let values = (
             LiveValues::new(self.snapshot.clone(), events, first.address)?,
             self.snapshot.values.clone().into_sequential_reader(),
         );
         Ok(SnapshotReader {
-            values: (self.snapshot.values_end()? > 0).then_some(values),
+            values: (self.snapshot.value_log_end()? > 0).then_some(values),
             history,
             rows: self.snapshot.range(..),
-            left: None,
+            leftover_row: None,
             frames: 0,
             count: 0,
             bytes: 0,
-            expected_bytes: (self.generation.engine()?.bytes() + history_bytes).max(1),
+            expected_bytes: (self.generation.engine()?.disk_usage_bytes() + history_bytes).max(1),
             _generation: self.generation.clone(),
             stage: Stage::Head,
         })
@@ -207,13 +209,13 @@ impl SnapshotReader {
         let frame = match self.stage {
             Stage::Head => {
                 self.stage = Stage::Rows;
-                frame::head(frame::VERSION)
+                frame::encode_head_frame(frame::VERSION)
             }
-            Stage::Rows => match self.data_frame()? {
+            Stage::Rows => match self.next_data_frame()? {
                 Some(frame) => frame,
                 None => {
                     self.stage = Stage::Done;
-                    frame::end(self.frames, self.count)
+                    frame::encode_end_frame(self.frames, self.count)
                 }
             },
             Stage::Done => return Ok(None),
@@ -224,7 +226,7 @@ impl SnapshotReader {
 
     /// Estimates the percentage of the snapshot that has been read. It is inexact, because the expected total counts
     /// compressed tables and omits rows in memory.
-    pub fn percent(&self) -> u8 {
+    pub fn percent_done(&self) -> u8 {
         match self.stage {
             Stage::Done => 100,
             Stage::Head | Stage::Rows => (self.bytes.saturating_mul(100) / self.expected_bytes).min(99) as u8,
@@ -237,63 +239,65 @@ impl SnapshotReader {
     }
 
     /// Returns the next data frame. Values are sent first, then events, then rows.
-    fn data_frame(&mut self) -> Result<Option<Vec<u8>>, StateError> {
-        if let Some(frame) = self.values_frame()? {
+    fn next_data_frame(&mut self) -> Result<Option<Vec<u8>>, StateError> {
+        if let Some(frame) = self.next_values_frame()? {
             return Ok(Some(frame));
         }
-        match self.events_frame()? {
+        match self.next_events_frame()? {
             Some(frame) => Ok(Some(frame)),
-            None => self.rows_frame(),
+            None => self.next_rows_frame(),
         }
     }
 
-    fn values_frame(&mut self) -> Result<Option<Vec<u8>>, StateError> {
+    fn next_values_frame(&mut self) -> Result<Option<Vec<u8>>, StateError> {
         let Some((live, reader)) = &mut self.values else { return Ok(None) };
-        let mut frame = frame::begin_values(self.frames);
+        let mut frame = frame::begin_values_frame(self.frames);
         while frame.len() < FRAME {
-            match live.step()? {
-                Search::Found(pointer) => {
+            match live.advance_search()? {
+                SearchStep::Found(pointer) => {
                     frame::add_row(&mut frame, &pointer.address.to_le_bytes(), &reader.read(pointer)?);
                     self.bytes += u64::from(pointer.length);
                 }
                 // Send the frame even if it is empty, so that the receiver knows that the sender is alive during a long
                 // search for live values.
-                Search::Continues => break,
-                Search::Done => {
+                SearchStep::Continues => break,
+                SearchStep::Done => {
                     self.values = None;
                     break;
                 }
             }
         }
-        Ok(Some(frame::seal(frame)))
+        Ok(Some(frame::finish_frame(frame)))
     }
 
-    fn events_frame(&mut self) -> Result<Option<Vec<u8>>, StateError> {
-        let Some((events, next)) = self.history.as_mut().filter(|(events, next)| next.address < events.end()) else {
+    fn next_events_frame(&mut self) -> Result<Option<Vec<u8>>, StateError> {
+        let Some((events, next)) = self.history.as_mut().filter(|(events, next)| next.address < events.end_address())
+        else {
             return Ok(None);
         };
         let start = *next;
         let bytes = events.read(next.address, FRAME)?.ok_or(StateError::CorruptHistory)?;
-        let last = records(&bytes, start.address).last().flatten().ok_or(StateError::CorruptHistory)?;
-        *next = Start { address: start.address + bytes.len() as u64, after: last.at.revision };
+        let last = parse_records(&bytes, start.address).last().flatten().ok_or(StateError::CorruptHistory)?;
+        *next = EventLogPosition { address: start.address + bytes.len() as u64, after_revision: last.at.revision };
         self.bytes += bytes.len() as u64;
-        Ok(Some(frame::events(self.frames, start, &bytes)))
+        Ok(Some(frame::encode_events_frame(self.frames, start, &bytes)))
     }
 
-    fn rows_frame(&mut self) -> Result<Option<Vec<u8>>, StateError> {
+    fn next_rows_frame(&mut self) -> Result<Option<Vec<u8>>, StateError> {
         let mut frame: Option<Vec<u8>> = None;
         loop {
-            let row = match self.left.take() {
+            let row = match self.leftover_row.take() {
                 Some(row) => Some(row),
                 None => self.rows.next().transpose()?,
             };
-            let Some((key, value)) = row else { return Ok(frame.map(frame::seal)) };
+            let Some((key, value)) = row else { return Ok(frame.map(frame::finish_frame)) };
             let size = key.len() + value.len() + 8;
             if frame.as_ref().is_some_and(|frame| frame.len() + size > FRAME) {
-                self.left = Some((key, value));
-                return Ok(frame.map(frame::seal));
+                self.leftover_row = Some((key, value));
+                return Ok(frame.map(frame::finish_frame));
             }
-            let frame = frame.get_or_insert_with(|| frame::begin(self.frames, FRAME.min(2 * size).max(4096)));
+            let frame =
+                frame.get_or_insert_with(|| frame::begin_rows_frame(self.frames, FRAME.min(2 * size).max(4096)));
             frame::add_row(frame, &key, &value);
             self.count += 1;
             self.bytes += size as u64;
@@ -303,19 +307,19 @@ impl SnapshotReader {
 
 impl SnapshotWriter {
     pub(super) fn new(generation: Generation, reserve_bytes: u64) -> Result<Self, StateError> {
-        let events = generation.engine()?.events().clone();
-        let values = generation.engine()?.values().receive();
+        let events = generation.engine()?.event_log().clone();
+        let values = generation.engine()?.value_log().start_receiving_snapshot();
         let (sender, frames) = sync_channel(FRAMES_WAITING);
         let dir = generation.dir.clone();
         let thread = std::thread::Builder::new().name("snapshot-in".to_owned());
-        let thread = thread.spawn(move || ingest(generation, &frames)).ok();
+        let thread = thread.spawn(move || ingest_row_frames(generation, &frames)).ok();
         Ok(Self {
             dir,
             events,
             values,
             events_end: None,
             reserve_bytes,
-            is_out_of_room: false,
+            is_out_of_space: false,
             frames: 0,
             last_key: Vec::new(),
             count: 0,
@@ -330,7 +334,7 @@ impl SnapshotWriter {
     /// Verifies and stores the next frame. Blocks on disk I/O. After an error, the whole snapshot has to be sent again.
     pub fn write_frame(&mut self, frame: &[u8]) -> Result<(), StateError> {
         if self.failed {
-            return Err(invalid_snapshot_error("it failed before"));
+            return Err(invalid_snapshot_error("failed to store an earlier frame"));
         }
         let result = self.verify_and_store_frame(frame);
         self.failed = result.is_err();
@@ -338,27 +342,27 @@ impl SnapshotWriter {
     }
 
     /// Returns whether a frame was refused because the disk had no room for it.
-    pub fn is_out_of_room(&self) -> bool {
-        self.is_out_of_room
+    pub fn is_out_of_space(&self) -> bool {
+        self.is_out_of_space
     }
 
     /// Completes the snapshot after its last frame. The snapshot is durable when this returns.
     pub fn finish(mut self) -> Result<StagedSnapshot, StateError> {
         if self.failed || !self.ended || !self.has_applied {
-            return Err(invalid_snapshot_error("it is not complete"));
+            return Err(invalid_snapshot_error("the snapshot is incomplete"));
         }
         drop(self.sender.take());
         let generation = self.join_ingest_thread()?;
-        let applied = applied(&generation)?;
+        let applied = read_applied_state(&generation)?;
         self.events.sync().map_err(|error| invalid_snapshot_error(&error.to_string()))?;
         self.events
             .open(applied.history.unwrap_or_default())
             .map_err(|error| invalid_snapshot_error(&error.to_string()))?;
         let engine = generation.engine()?;
         self.values
-            .finish(engine.snapshot().values_end()?)
+            .finish(engine.snapshot().value_log_end()?)
             .map_err(|error| invalid_snapshot_error(&error.to_string()))?;
-        engine.open_values().map_err(|error| invalid_snapshot_error(&error.to_string()))?;
+        engine.open_value_log().map_err(|error| invalid_snapshot_error(&error.to_string()))?;
         Ok(StagedSnapshot { generation, applied: applied.position })
     }
 
@@ -372,22 +376,22 @@ impl SnapshotWriter {
         if let Some(free) = free_bytes(&self.dir)
             && free < self.reserve_bytes.saturating_add(bytes.len() as u64)
         {
-            self.is_out_of_room = true;
-            return Err(invalid_snapshot_error(&format!("there is no room for it: {free} bytes are free on the disk")));
+            self.is_out_of_space = true;
+            return Err(invalid_snapshot_error(&format!("not enough disk space: only {free} bytes are free")));
         }
         let number = self.frames;
         self.frames += 1;
-        match frame::parse(bytes, number).map_err(|error| invalid_snapshot_error(&error.to_string()))? {
-            _ if self.ended => Err(invalid_snapshot_error("a frame came after its end")),
+        match frame::parse_frame(bytes, number).map_err(|error| invalid_snapshot_error(&error.to_string()))? {
+            _ if self.ended => Err(invalid_snapshot_error("received a frame after the end frame")),
             Frame::Head(frame::OLDEST_VERSION..=frame::VERSION) if number == 0 => Ok(()),
             Frame::Head(version) if number == 0 => Err(invalid_snapshot_error(&format!(
-                "this release cannot read its format {version}; upgrade the node with the older release"
+                "unsupported snapshot format {version}; upgrade the node that runs the older release"
             ))),
             Frame::Rows(content) if number > 0 => {
-                for row in frame::rows(content) {
+                for row in frame::parse_rows(content) {
                     let (key, _) = row.map_err(|error| invalid_snapshot_error(&error.to_string()))?;
                     if key <= self.last_key.as_slice() {
-                        return Err(invalid_snapshot_error("its rows are not in order"));
+                        return Err(invalid_snapshot_error("received rows out of order"));
                     }
                     self.has_applied |= key == APPLIED;
                     self.count += 1;
@@ -400,24 +404,24 @@ impl SnapshotWriter {
                 if let Some(Ok(())) = sent {
                     Ok(())
                 } else {
-                    self.join_ingest_thread().and(Err(invalid_snapshot_error("it failed")))
+                    self.join_ingest_thread().and(Err(invalid_snapshot_error("failed to store the received rows")))
                 }
             }
             Frame::Events(start, content) if number > 0 && self.events_end.is_none_or(|end| end == start.address) => {
                 self.events_end = start.address.checked_add(content.len() as u64);
-                if self.events_end.is_none() || records(content, start.address).any(|record| record.is_none()) {
-                    return Err(invalid_snapshot_error("an event in it is corrupt"));
+                if self.events_end.is_none() || parse_records(content, start.address).any(|record| record.is_none()) {
+                    return Err(invalid_snapshot_error("received a corrupt history event"));
                 }
                 let appended = self.events.append(start, Bytes::copy_from_slice(content));
                 appended
-                    .and_then(|()| self.events.sync_beyond(UNSYNCED))
+                    .and_then(|()| self.events.sync_if_unsynced_exceeds(UNSYNCED))
                     .map_err(|error| invalid_snapshot_error(&error.to_string()))
             }
-            Frame::Values(content) if number > 0 => frame::rows(content).try_for_each(|value| {
+            Frame::Values(content) if number > 0 => frame::parse_rows(content).try_for_each(|value| {
                 let (address, value) = value.map_err(|error| invalid_snapshot_error(&error.to_string()))?;
-                let address = address.try_into().map_err(|_| invalid_snapshot_error("a value in it has no address"))?;
+                let address = address.try_into().map_err(|_| invalid_snapshot_error("invalid value log address"))?;
                 self.values
-                    .add(u64::from_le_bytes(address), value)
+                    .add_value(u64::from_le_bytes(address), value)
                     .map_err(|error| invalid_snapshot_error(&error.to_string()))
             }),
             Frame::End(rows) if number > 0 && rows == self.count => {
@@ -425,10 +429,10 @@ impl SnapshotWriter {
                 Ok(())
             }
             Frame::End(rows) if number > 0 => {
-                Err(invalid_snapshot_error(&format!("it has {} rows instead of {rows}", self.count)))
+                Err(invalid_snapshot_error(&format!("received {} rows, expected {rows}", self.count)))
             }
             Frame::Head(_) | Frame::Rows(_) | Frame::Events(..) | Frame::Values(_) | Frame::End(_) => {
-                Err(invalid_snapshot_error("a frame came out of place"))
+                Err(invalid_snapshot_error("unexpected frame for this point in the snapshot"))
             }
         }
     }
@@ -437,16 +441,16 @@ impl SnapshotWriter {
         self.sender = None;
         match self.thread.take().map(JoinHandle::join) {
             Some(Ok(result)) => result,
-            Some(Err(_)) | None => Err(invalid_snapshot_error("the thread that stores it panicked")),
+            Some(Err(_)) | None => Err(invalid_snapshot_error("the thread that stores the snapshot panicked")),
         }
     }
 }
 
 /// Writes rows straight into tables, in the order of their arrival.
-fn ingest(generation: Generation, frames: &Receiver<Vec<u8>>) -> Result<Generation, StateError> {
-    generation.engine()?.ingest(|write| {
+fn ingest_row_frames(generation: Generation, frames: &Receiver<Vec<u8>>) -> Result<Generation, StateError> {
+    generation.engine()?.ingest_sorted_rows(|write| {
         for content in frames {
-            for row in frame::rows(&content) {
+            for row in frame::parse_rows(&content) {
                 let (key, value) = row.map_err(|error| invalid_snapshot_error(&error.to_string()))?;
                 write(key, value)?;
             }

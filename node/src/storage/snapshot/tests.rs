@@ -28,7 +28,7 @@ fn fill(state: &State, index: u64, count: usize) {
 }
 
 fn frames(state: &State) -> Vec<Bytes> {
-    let mut reader = state.view().unwrap().reader().unwrap();
+    let mut reader = state.snapshot_view().unwrap().start_reading().unwrap();
     std::iter::from_fn(|| reader.next_frame().unwrap()).collect()
 }
 
@@ -41,7 +41,7 @@ fn receive(state: &State, frames: &[Bytes]) -> Result<StagedSnapshot, StateError
 }
 
 fn contents(state: &State) -> (Vec<(Bytes, Bytes)>, u64) {
-    let page = state.reader().unwrap().page(&Keys::ALL.into()).unwrap();
+    let page = state.reader().unwrap().read_page(&Keys::ALL.into()).unwrap();
     assert!(!page.more);
     (page.items.into_iter().map(|(key, found)| (key, found.value)).collect(), page.revision)
 }
@@ -76,9 +76,9 @@ fn a_received_snapshot_replaces_the_state() {
     let staged = receive(&receiver, &sent).unwrap();
     assert_eq!(staged.applied(), Some(Position { term: 1, index: 7 }));
     assert_eq!(contents(&receiver).0.len(), 10, "nothing shows before it is installed");
-    receiver.install(staged).unwrap();
+    receiver.install_snapshot(staged).unwrap();
     assert_eq!(contents(&receiver), contents(&sender));
-    assert_eq!(*receiver.progress().borrow(), *sender.progress().borrow());
+    assert_eq!(*receiver.subscribe_progress().borrow(), *sender.subscribe_progress().borrow());
     eventually("the old engine is removed", || engines(to.path()) == ["2"]);
     fill(&receiver, 8, 20);
     drop(receiver);
@@ -95,7 +95,7 @@ fn a_view_does_not_change_while_it_is_sent() {
     let receiver = open(&to);
     fill(&sender, 0, 3000);
     let before = contents(&sender);
-    let mut reader = sender.view().unwrap().reader().unwrap();
+    let mut reader = sender.snapshot_view().unwrap().start_reading().unwrap();
     let mut writer = receiver.receive_snapshot().unwrap();
     let mut index = 1;
     while let Some(frame) = reader.next_frame().unwrap() {
@@ -103,8 +103,8 @@ fn a_view_does_not_change_while_it_is_sent() {
         fill(&sender, index, 3000);
         index += 1;
     }
-    assert_eq!(reader.percent(), 100);
-    receiver.install(writer.finish().unwrap()).unwrap();
+    assert_eq!(reader.percent_done(), 100);
+    receiver.install_snapshot(writer.finish().unwrap()).unwrap();
     assert_eq!(contents(&receiver), before);
     assert_ne!(contents(&sender), before);
 }
@@ -117,9 +117,9 @@ fn readers_of_the_old_state_finish_on_it() {
     let receiver = open(&to);
     fill(&sender, 5, 10);
     fill(&receiver, 1, 2000);
-    let mut old = receiver.view().unwrap().reader().unwrap();
+    let mut old = receiver.snapshot_view().unwrap().start_reading().unwrap();
     old.next_frame().unwrap();
-    receiver.install(receive(&receiver, &frames(&sender)).unwrap()).unwrap();
+    receiver.install_snapshot(receive(&receiver, &frames(&sender)).unwrap()).unwrap();
     let mut rest = 0;
     while old.next_frame().unwrap().is_some() {
         rest += 1;
@@ -150,14 +150,14 @@ fn damaged_or_missing_frames_are_refused() {
     doubled.push(good[last].clone());
     let missing = [&good[..1], &good[2..]].concat();
     let headless = good[1..].to_vec();
-    let empty = vec![good[0].clone(), frame::end(1, 0).into()];
+    let empty = vec![good[0].clone(), frame::encode_end_frame(1, 0).into()];
     for bad in [flipped, swapped, doubled, missing, headless, good[..last].to_vec(), empty, Vec::new()] {
         let refusal = receive(&receiver, &bad).unwrap_err().to_string();
-        assert!(refusal.contains("refused, and the state is unchanged"), "{refusal}");
+        assert!(refusal.contains("rejected the snapshot and kept the current state"), "{refusal}");
         assert_eq!(contents(&receiver), before);
     }
     eventually("what came is discarded", || engines(to.path()) == ["1"]);
-    receiver.install(receive(&receiver, &good).unwrap()).unwrap();
+    receiver.install_snapshot(receive(&receiver, &good).unwrap()).unwrap();
     assert_eq!(contents(&receiver), contents(&sender));
 }
 
@@ -193,7 +193,7 @@ fn a_snapshot_leaves_space_for_the_state_in_use() {
     // No disk has that much.
     writer.reserve_bytes = u64::MAX;
     let refusal = writer.write_frame(&frames(&sender)[0]).unwrap_err().to_string();
-    assert!(refusal.contains("no room"), "{refusal}");
+    assert!(refusal.contains("not enough disk space"), "{refusal}");
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn an_install_without_space_marks_the_engine_in_use() {
     let before = contents(&receiver);
     // Writes there find a full disk.
     std::os::unix::fs::symlink("/dev/full", to.path().join("current.new")).unwrap();
-    receiver.install(staged).unwrap_err();
+    receiver.install_snapshot(staged).unwrap_err();
     assert!(receiver.ran_out_of_space());
     assert_eq!(contents(&receiver), before);
 }

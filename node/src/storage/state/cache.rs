@@ -1,14 +1,14 @@
 //! A bounded cache of recently read or written rows.
 //!
-//! The engine's own cache holds table blocks, and after many overwrites most of those belong to deleted tables. This
-//! cache holds only live rows. It saves both readers and the applier a search through the tables.
+//! The engine's own cache holds table blocks, and after many overwrites most of the cached blocks belong to deleted
+//! tables. This cache holds only live rows. It saves both readers and the applier a search through the tables.
 //!
 //! Each keyspace has its own cache. "The applier" below means the keyspace's writer, which in the ring is the journal
-//! task or `RingStore::remove`.
+//! task or `RingStore::remove_handed_off`.
 //!
-//! Only the applier changes keys, and it updates the cache before it reports them as applied. After a miss, a reader
-//! inserts the row from the engine only if the shard has not changed in the meantime, so a stale row never replaces a
-//! newer one.
+//! Only the applier changes keys, and it updates the cache before it reports the changes as applied. After a miss, a
+//! reader inserts the row from the engine only if the shard has not changed in the meantime, so a stale row never
+//! replaces a newer row.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;
@@ -35,7 +35,7 @@ pub(in crate::storage) struct Cache {
 
 /// Issued on a cache miss. Lets the reader insert the row later, provided that the shard has not changed.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::storage) struct Ticket {
+pub(in crate::storage) struct CacheMissTicket {
     shard: usize,
     version: u64,
 }
@@ -46,7 +46,7 @@ struct Shard {
     /// Second-chance queue, oldest first. It may contain removed keys.
     queue: VecDeque<Slice>,
     bytes: u64,
-    /// Incremented on every change by the applier, which invalidates the shard's outstanding [`Ticket`]s.
+    /// Incremented on every change by the applier, which invalidates the shard's outstanding [`CacheMissTicket`]s.
     version: u64,
 }
 
@@ -77,21 +77,21 @@ impl Cache {
     }
 
     /// Returns the row of a key, or on a miss a ticket for inserting it.
-    pub(in crate::storage) fn get(&self, key: impl AsRef<[u8]>) -> Result<Bytes, Ticket> {
+    pub(in crate::storage) fn get(&self, key: impl AsRef<[u8]>) -> Result<Bytes, CacheMissTicket> {
         let key = key.as_ref();
-        let at = self.shard_of(key);
+        let at = self.shard_index(key);
         let mut shard = self.shards[at].lock();
         match shard.rows.get_mut(key) {
             Some(slot) => {
                 slot.read = true;
                 Ok(slot.row.clone())
             }
-            None => Err(Ticket { shard: at, version: shard.version }),
+            None => Err(CacheMissTicket { shard: at, version: shard.version }),
         }
     }
 
     /// Caches a row that was read from the engine after a miss, unless the shard has changed since `ticket` was issued.
-    fn insert_if_shard_unchanged(&self, ticket: Ticket, key: impl AsRef<[u8]>, row: Bytes) {
+    fn insert_if_shard_unchanged(&self, ticket: CacheMissTicket, key: impl AsRef<[u8]>, row: Bytes) {
         let mut shard = self.shards[ticket.shard].lock();
         if shard.version == ticket.version {
             shard.put(key.as_ref(), row, self.shard_limit);
@@ -99,9 +99,9 @@ impl Cache {
     }
 
     /// Records that a key was set in the engine, or removed if `row` is `None`.
-    pub(in crate::storage) fn change(&self, key: impl AsRef<[u8]>, row: Option<Bytes>) {
+    pub(in crate::storage) fn set_or_remove(&self, key: impl AsRef<[u8]>, row: Option<Bytes>) {
         let key = key.as_ref();
-        let mut shard = self.shards[self.shard_of(key)].lock();
+        let mut shard = self.shards[self.shard_index(key)].lock();
         shard.version += 1;
         match row {
             Some(row) => shard.put(key, row, self.shard_limit),
@@ -118,14 +118,14 @@ impl Cache {
         }
     }
 
-    fn shard_of(&self, key: &[u8]) -> usize {
+    fn shard_index(&self, key: &[u8]) -> usize {
         self.hasher.hash_one(key) as usize % SHARDS
     }
 }
 
 impl Shard {
     fn put(&mut self, key: &[u8], row: Bytes, limit: u64) {
-        let cost = entry_bytes(key, &row);
+        let cost = cache_entry_bytes(key, &row);
         // Do not cache a very large row, because it would evict many others.
         if cost > limit / 4 {
             return self.remove(key);
@@ -133,7 +133,7 @@ impl Shard {
         self.bytes += cost;
         if let Some(slot) = self.rows.get_mut(key) {
             let old = std::mem::replace(&mut slot.row, row);
-            self.bytes -= entry_bytes(key, &old);
+            self.bytes -= cache_entry_bytes(key, &old);
         } else {
             let key = Slice::from(key);
             self.queue.push_back(key.clone());
@@ -146,7 +146,7 @@ impl Shard {
 
     fn remove(&mut self, key: &[u8]) {
         if let Some(slot) = self.rows.remove(key) {
-            self.bytes -= entry_bytes(key, &slot.row);
+            self.bytes -= cache_entry_bytes(key, &slot.row);
         }
     }
 
@@ -164,7 +164,7 @@ impl Shard {
     }
 }
 
-fn entry_bytes(key: &[u8], row: &Bytes) -> u64 {
+fn cache_entry_bytes(key: &[u8], row: &Bytes) -> u64 {
     key.len() as u64 + row.len() as u64 + OVERHEAD
 }
 
@@ -179,22 +179,22 @@ mod tests {
     #[test]
     fn it_stays_within_its_limit_and_spares_what_is_read() {
         let cache = Cache::new(64 * 10_000);
-        cache.change("read", Some(row(100)));
+        cache.set_or_remove("read", Some(row(100)));
         for at in 0..20_000 {
             assert!(cache.get("read").is_ok(), "after {at}");
-            cache.change(format!("{at}"), Some(row(100)));
+            cache.set_or_remove(format!("{at}"), Some(row(100)));
             if at % 3 == 0 {
-                cache.change(format!("{at}"), None);
+                cache.set_or_remove(format!("{at}"), None);
             }
         }
         for shard in &cache.shards {
             let shard = shard.lock();
-            let sum: u64 = shard.rows.iter().map(|(key, slot)| entry_bytes(key, &slot.row)).sum();
+            let sum: u64 = shard.rows.iter().map(|(key, slot)| cache_entry_bytes(key, &slot.row)).sum();
             assert_eq!(shard.bytes, sum);
             assert!((5_000..=10_000).contains(&sum), "{sum}");
             assert!(shard.queue.len() <= 2 * shard.rows.len() + 16);
         }
-        cache.change("read", Some(row(5_000)));
+        cache.set_or_remove("read", Some(row(5_000)));
         assert!(cache.get("read").is_err(), "too large for a shard");
     }
 
@@ -202,11 +202,11 @@ mod tests {
     fn an_old_row_never_replaces_a_newer_one() {
         let cache = Cache::new(1 << 20);
         let late = cache.get("k").unwrap_err();
-        cache.change("k", Some(row(2)));
+        cache.set_or_remove("k", Some(row(2)));
         cache.insert_if_shard_unchanged(late, "k", row(1));
         assert_eq!(cache.get("k").unwrap(), row(2));
         let late = cache.get("gone").unwrap_err();
-        cache.change("gone", None);
+        cache.set_or_remove("gone", None);
         cache.insert_if_shard_unchanged(late, "gone", row(1));
         assert!(cache.get("gone").is_err());
         let late = cache.get("other").unwrap_err();

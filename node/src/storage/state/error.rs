@@ -19,7 +19,7 @@ pub enum StateError {
         reason: String,
     },
     /// A row was read from disk, but cannot be decoded.
-    #[error("{}: the row `{}` cannot be read; {ASK_DOCTOR}", dir.display(), row.escape_ascii())]
+    #[error("{}: failed to decode the row `{}`; {ASK_DOCTOR}", dir.display(), row.escape_ascii())]
     CorruptRow {
         /// The directory of the engine.
         dir: PathBuf,
@@ -38,7 +38,7 @@ pub enum StateError {
         reason: String,
     },
     /// The value of a key could not be read from the value log.
-    #[error("cannot read the value of the key {}: {cause}", key.escape_ascii())]
+    #[error("failed to read the value of the key {}: {cause}", key.escape_ascii())]
     Value {
         /// The key.
         key: Vec<u8>,
@@ -66,11 +66,11 @@ pub enum StateError {
     #[error("{0}")]
     TaskFailed(String),
     /// The engine has been closed.
-    #[error("the state is closed")]
+    #[error("the storage engine is closed")]
     Closed,
     /// An earlier batch failed halfway, so the in-memory state of the engine in this directory cannot be trusted.
     #[error(
-        "{}: entries could not be applied (see the earlier log messages); restart the node to apply them again",
+        "{}: failed to apply log entries (see the earlier log messages); restart the node to apply them again",
         .0.display()
     )]
     Poisoned(PathBuf),
@@ -82,23 +82,23 @@ pub enum StateError {
     Read(ReadError),
 
     /// A received snapshot is invalid. The state is unchanged.
-    #[error("the snapshot is refused, and the state is unchanged: {0}")]
+    #[error("rejected the snapshot and kept the current state: {0}")]
     InvalidSnapshot(String),
     /// The sender of a snapshot stopped early. The state is unchanged.
-    #[error("the sender stopped before the end")]
+    #[error("the sender stopped before the snapshot was complete")]
     IncompleteSnapshot,
 
     /// The ring's store has been closed.
-    #[error("the ring's data is closed")]
+    #[error("the ring store is closed")]
     RingClosed,
     /// This node is not in the ring's layout yet. Retry later.
     #[error("the node is not a member of the ring yet")]
     NotInRing,
     /// This node has not caught up with the layout that a request refers to. Retry later.
-    #[error("it does not know the current layout of the ring")]
+    #[error("the node has not received the current ring layout yet")]
     StaleLayout,
     /// A record of the ring was in transit for so long that storing it could undo a delete. Nothing was written.
-    #[error("the record may have been deleted since it was sent")]
+    #[error("rejected a delayed ring record, because its key may have been deleted since it was sent")]
     StaleRecord,
     /// Backpressure: too many of the ring's writes are waiting for the disk. Nothing was written; retry later.
     #[error("{} MiB of ring writes are waiting for the disk", queued_bytes >> 20)]
@@ -107,10 +107,10 @@ pub enum StateError {
         queued_bytes: usize,
     },
     /// The disk has no room for a write to the ring. Nothing was written.
-    #[error("its disk is full")]
+    #[error("the node's disk is full")]
     DiskFull,
     /// A read of the ring's store timed out.
-    #[error("its disk is not responding")]
+    #[error("the node's disk is not responding")]
     DiskTimeout,
 }
 

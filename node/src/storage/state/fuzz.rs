@@ -8,75 +8,76 @@ use xxhash_rust::xxh3::xxh3_128;
 
 use super::generation::Generation;
 use super::generation::precheck::{check_engine_files, check_table_list};
-use super::history::record::{Record, records};
-use super::rows::{self, Applied, Part, RowHeader};
+use super::history::record::{Record, parse_records};
+use super::rows::{self, AppliedState, PartialEntry, RowHeader};
 use super::{State, StateChange, StateEntry};
-use crate::fuzz::same_again;
+use crate::fuzz::assert_encoding_round_trips;
 use crate::model::Outcome;
 use crate::model::{Operation, Put};
 use crate::storage::{OpenError, Position};
 
 /// Parses the input as the name or the value of a row of every family.
-pub(crate) fn row(bytes: &[u8]) {
+pub(crate) fn fuzz_state_row(bytes: &[u8]) {
     let _ = (
         rows::Deletion::parse(bytes),
-        rows::parse_lease_row(bytes),
-        rows::parse_expiry_row(bytes),
-        rows::parse_session_row(bytes),
+        rows::parse_lease_row_name(bytes),
+        rows::parse_expiry_row_name(bytes),
+        rows::parse_session_row_name(bytes),
     );
-    if let Some(applied) = rows::parse_applied(bytes) {
-        let again = postcard::to_stdvec(&applied).expect("it is written");
-        assert_eq!(rows::parse_applied(&again), Some(applied));
+    if let Some(applied) = rows::parse_applied_state(bytes) {
+        let again = postcard::to_stdvec(&applied).expect("encoding cannot fail");
+        assert_eq!(rows::parse_applied_state(&again), Some(applied));
     }
-    if let Some(found) = rows::parse_row(&Bytes::copy_from_slice(bytes)) {
-        let (head, _) = rows::parse_header(bytes).expect("a row has a head");
+    if let Some(found) = rows::parse_key_row(&Bytes::copy_from_slice(bytes)) {
+        let (head, _) = rows::parse_key_row_header(bytes).expect("a valid row has a header");
         assert_eq!(
-            rows::parse_row(&rows::encode_value(head, found.content_type.as_deref(), &found.value)),
+            rows::parse_key_row(&rows::encode_key_row(head, found.content_type.as_deref(), &found.value)),
             Some(found)
         );
     }
-    // With the right length and checksum, so that the rest is parsed.
+    // Build a history record with a valid length and checksum from the input, so that parsing gets past those checks.
     let (key, rest) = bytes.split_at(bytes.len() / 8);
     let (row, previous) = rest.split_at(rest.len() / 2);
     let mut record = Vec::new();
     Record { at: Default::default(), is_delete: key.len() % 2 == 0, key, row, previous }.encode(0, &mut record);
     let marks = crate::storage::corruption::CorruptionMarks::in_memory("none".as_ref());
-    let values = super::values::ValueLog::new("none".as_ref(), marks.into()).current();
+    let values = super::values::ValueLog::new("none".as_ref(), marks.into()).view();
     for record in [Bytes::from(record), Bytes::copy_from_slice(bytes)] {
-        records(&record, 0).flatten().for_each(|parsed| drop(parsed.event(&record, &values)));
+        parse_records(&record, 0).flatten().for_each(|parsed| drop(parsed.decode_event(&record, &values)));
     }
-    same_again::<rows::Lease>(bytes);
-    same_again::<Vec<Outcome>>(bytes);
+    assert_encoding_round_trips::<rows::Lease>(bytes);
+    assert_encoding_round_trips::<Vec<Outcome>>(bytes);
 }
 
 pub(crate) fn row_samples() -> Vec<Vec<u8>> {
     let plain = RowHeader { create: 3, modify: 500, version: 1, lease: None, address: None };
-    let part = Part { index: 8, writes: 1, deleted: 300, path: vec![true], ..Part::default() };
+    let part = PartialEntry { index: 8, writes: 1, deleted: 300, path: vec![true], ..PartialEntry::default() };
     let position = Some(Position { term: 2, index: 9 });
     let applied =
-        Applied { position, revision: 7, log_time_ms: 1_000, part: Some(part), history: Some(Default::default()) };
+        AppliedState { position, revision: 7, log_time_ms: 1_000, part: Some(part), history: Some(Default::default()) };
     let outcomes = vec![Outcome::Put { revision: 7, created: true }, Outcome::IdempotencyMismatch];
     vec![
-        rows::encode_value(plain, None, b"value").to_vec(),
-        rows::encode_value(RowHeader { address: Some(9), ..plain }, Some(b"text/plain"), b"value").to_vec(),
+        rows::encode_key_row(plain, None, b"value").to_vec(),
+        rows::encode_key_row(RowHeader { address: Some(9), ..plain }, Some(b"text/plain"), b"value").to_vec(),
         postcard::to_stdvec(&applied).unwrap(),
         postcard::to_stdvec(&outcomes).unwrap(),
-        rows::expiry_row(77, "key"),
-        rows::session_row(5, 6),
+        rows::expiry_row_name(77, "key"),
+        rows::session_row_name(5, 6),
     ]
 }
 
-/// Uses the input as the file `current`, next to an engine that cannot be opened. No content may cause a deletion.
-pub(crate) fn current(dir: &Path, bytes: &[u8]) {
+/// Uses the input as the file `current`, next to an engine that cannot be opened. Checks that no input causes a file to
+/// be deleted.
+pub(crate) fn fuzz_current_file(dir: &Path, bytes: &[u8]) {
     let engine = dir.join("17");
     if !engine.exists() {
         fs::create_dir(&engine).unwrap();
         fs::write(engine.join("current"), "of no engine").unwrap();
     }
     fs::write(dir.join("current"), bytes).unwrap();
-    let refused = Generation::open_current(dir, 0).expect_err("there is none that can be opened").to_string();
+    let refused = Generation::open_current(dir, 0).expect_err("no generation can be opened").to_string();
     assert!(refused.contains(&dir.display().to_string()), "{refused}");
-    assert_eq!(fs::read_dir(dir).unwrap().count(), 2, "nothing is made and nothing removed: {refused}");
+    assert_eq!(fs::read_dir(dir).unwrap().count(), 2, "no file may be created or removed: {refused}");
     assert_eq!(fs::read(engine.join("current")).unwrap(), b"of no engine");
 }
 
@@ -84,8 +85,9 @@ pub(crate) fn current_samples() -> Vec<Vec<u8>> {
     ["1\n", "17\n", "17", "18446744073709551615\n", " 3 ", ""].map(|text| text.as_bytes().to_vec()).to_vec()
 }
 
-/// Uses the input as the engine's `current` followed by the table list that it names, and also as a table.
-pub(crate) fn engine(engine: &Path, bytes: &[u8]) {
+/// Fuzzes the checks that run before an engine is opened. The first 25 bytes of the input become the engine's `current`
+/// file, the rest becomes the table list, and the whole input becomes a table.
+pub(crate) fn fuzz_engine_files(engine: &Path, bytes: &[u8]) {
     let write = |path: &Path, bytes: &[u8]| {
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, bytes).unwrap();
@@ -100,7 +102,7 @@ pub(crate) fn engine(engine: &Path, bytes: &[u8]) {
     let path = engine.join(format!("v{}", u64::from_le_bytes(*version)));
     write(&path, list);
     let unsummed = check_table_list(engine).inspect_err(named);
-    // Either `current` has no checksum of a known kind, or it is right.
+    // The check must pass exactly if `current` has no checksum of a known type, or has the correct checksum.
     assert!(
         unsummed.is_ok() == (current.len() < 25 || current[24] != 0 || current[8..24] == xxh3_128(list).to_le_bytes())
     );
@@ -110,7 +112,7 @@ pub(crate) fn engine(engine: &Path, bytes: &[u8]) {
     }
 }
 
-/// Returns seed inputs: a table, `current` followed by its table list, and one without the other.
+/// Returns seed inputs: a table, `current` followed by its table list, and each of those two files alone.
 pub(crate) fn engine_samples() -> Vec<Vec<u8>> {
     let dir = tempfile::tempdir().unwrap();
     let state = State::open(dir.path(), 1 << 20).unwrap();

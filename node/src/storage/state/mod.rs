@@ -50,17 +50,17 @@ use apply::{Applier, ApplierState, Sessions};
 pub(super) use cache::Cache;
 pub(super) use engine::{Engine, RowIter, Snapshot};
 pub use error::StateError;
-pub(super) use generation::{Backlog, Generation};
-pub(super) use history::event_log::{Contents, EventLog, Start};
-pub(super) use history::record::records;
-pub use history::{Bookmark, Hold, Piece};
+pub(super) use generation::{Generation, MaintenanceBacklog};
+pub(super) use history::event_log::{EventLog, EventLogPosition, EventLogView};
+pub(super) use history::record::parse_records;
+pub use history::{EventBatch, HistoryGuard, HistoryPosition};
 use read::ClusterRows;
-pub(super) use read::applied;
-pub use reader::{KeyRow, Moment, Reader, ScanBudget, Version};
+pub(super) use read::read_applied_state;
+pub use reader::{KeyRow, Reader, RevisionView, ScanBudget, Version};
 pub use rows::History;
 use rows::MEMBERSHIP;
-pub(super) use rows::{APPLIED, Applied};
-pub(super) use values::{LiveValues, Search, SequentialReader, Stub, ValueReceiver, full_row_len};
+pub(super) use rows::{APPLIED, AppliedState};
+pub(super) use values::{LiveValues, SearchStep, SequentialReader, Stub, ValueReceiver, full_row_len};
 
 /// The state machine's data on disk. Share it in an [`Arc`].
 #[derive(Debug)]
@@ -74,12 +74,12 @@ pub struct State {
     applier: Mutex<ApplierState>,
     /// Held while a generation is created for a snapshot, so that each generation gets a unique number.
     staging: Mutex<()>,
-    /// The applied position at the last call of [`Self::maintain_when_idle`], used to detect that the state is idle.
+    /// The applied position at the last call of [`Self::reclaim_space_if_idle`], used to detect that the state is idle.
     last_seen_position: Mutex<Option<Position>>,
-    /// Set while the cache may contain only part of a write. Readers must then use a snapshot instead.
+    /// Set while the cache may contain only part of a write. Readers must then read from an engine snapshot instead.
     avoid_cache: AtomicBool,
     lessor: Mutex<Lessor>,
-    progress: watch::Sender<Progress>,
+    progress: watch::Sender<ApplyProgress>,
     configuration: watch::Sender<Arc<BTreeMap<String, String>>>,
     layout: watch::Sender<Arc<Layout>>,
     users: watch::Sender<Arc<Users>>,
@@ -87,7 +87,7 @@ pub struct State {
     session_count: AtomicUsize,
     /// The size limit of the history in bytes.
     history_limit: AtomicU64,
-    holds: history::Holds,
+    history_guards: history::HistoryGuardCounts,
     /// Bytes written to the event log, plus bytes written by the engines of earlier generations.
     other_bytes_written: AtomicU64,
     applied_bytes: AtomicU64,
@@ -95,16 +95,16 @@ pub struct State {
 
 /// How far this node has applied the log.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Progress {
+pub struct ApplyProgress {
     /// The last applied entry.
     pub applied: Option<Position>,
     /// The revision of the last write.
     pub revision: u64,
     /// The highest log time of any applied entry, in milliseconds, or 0 if no entry had a log time.
     pub log_time_ms: u64,
-    /// The extent of the history; `None` before it has begun.
+    /// The range of revisions that the history covers, or `None` if the history is not enabled yet.
     pub history: Option<History>,
-    /// The keys were dropped to make room for a snapshot, which has not been installed yet.
+    /// Whether the keys were dropped to make room for a snapshot that has not been installed yet.
     pub is_dropped: bool,
 }
 
@@ -151,15 +151,15 @@ impl State {
         #[cfg(simulated)]
         muster_cluster::world::disk::synced(dir).map_err(|error| OpenError::io("sync", dir, error))?;
         let corrupt = |error: StateError| OpenError::Corrupt(error.to_string());
-        let applied = applied(&generation).map_err(corrupt)?;
+        let applied = read_applied_state(&generation).map_err(corrupt)?;
         let engine = generation.engine().map_err(corrupt)?;
         engine.set_initial_position(applied.position);
-        engine.events().open(applied.history.unwrap_or_default())?;
-        let lessor = read::lessor(&generation).map_err(corrupt)?;
+        engine.event_log().open(applied.history.unwrap_or_default())?;
+        let lessor = read::load_lessor(&generation).map_err(corrupt)?;
         let sessions = Sessions::load(&generation).map_err(corrupt)?;
-        let ClusterRows { configuration, layout, users } = ClusterRows::latest(&generation).map_err(corrupt)?;
-        engine.values().enable_formats_for_version(ClusterVersion::of(&configuration));
-        let progress = progress_of(&applied, generation.is_dropped);
+        let ClusterRows { configuration, layout, users } = ClusterRows::read_latest(&generation).map_err(corrupt)?;
+        engine.value_log().enable_formats_for_version(ClusterVersion::from_configuration(&configuration));
+        let progress = to_apply_progress(&applied, generation.is_dropped);
         Ok(Self {
             dir: dir.to_owned(),
             format: None,
@@ -167,7 +167,7 @@ impl State {
             cache: Cache::new(Engine::row_cache_bytes(cache_bytes)),
             last_seen_position: Mutex::new(None),
             current: RwLock::new(Arc::new(generation)),
-            avoid_cache: AtomicBool::new(applied.is_mid_write()),
+            avoid_cache: AtomicBool::new(applied.is_write_partially_applied()),
             lessor: Mutex::new(lessor),
             staging: Mutex::new(()),
             session_count: AtomicUsize::new(sessions.count()),
@@ -177,7 +177,7 @@ impl State {
             layout: watch::Sender::new(Arc::new(layout)),
             users: watch::Sender::new(Arc::new(users)),
             history_limit: AtomicU64::new(u64::MAX),
-            holds: Arc::default(),
+            history_guards: Arc::default(),
             other_bytes_written: AtomicU64::new(0),
             applied_bytes: AtomicU64::new(0),
         })
@@ -187,7 +187,7 @@ impl State {
     pub fn get(&self, key: &[u8]) -> Result<(Option<Versioned>, u64), ReadError> {
         // Look up the generation only after the cache miss, so that rows of a replaced generation never enter the
         // cache.
-        let read = || read::row(&self.generation(), &rows::row(rows::KEY, key));
+        let read = || read::read_row(&self.current_generation(), &rows::row_name(rows::KEY, key));
         if let Some((found, revision)) = self.get_through_cache(key, read)? {
             return Ok((Some(found), revision));
         }
@@ -198,7 +198,7 @@ impl State {
     }
 
     /// Like [`Self::get`], but never touches the disk. Returns `None` on a cache miss.
-    pub fn cached(&self, key: &[u8]) -> Result<Option<(Versioned, u64)>, StateError> {
+    pub fn get_cached(&self, key: &[u8]) -> Result<Option<(Versioned, u64)>, StateError> {
         self.get_through_cache(key, || Ok(None))
     }
 
@@ -215,7 +215,7 @@ impl State {
             && let Some(row) = self.cache.get_or_read(key, read)?
             && self.may_use_cache()
         {
-            let found = rows::parse_row(&row).ok_or_else(|| self.generation().unreadable(key))?;
+            let found = rows::parse_key_row(&row).ok_or_else(|| self.current_generation().corrupt_row_error(key))?;
             let revision = revision.max(found.modify_revision);
             return Ok(Some((found, revision)));
         }
@@ -228,19 +228,19 @@ impl State {
 
     /// Returns a consistent snapshot for reads, without copying any data. Blocks.
     pub fn reader(&self) -> Result<Reader, ReadError> {
-        let oldest = self.progress.borrow().history.unwrap_or_default().oldest_revision();
+        let oldest = self.progress.borrow().history.unwrap_or_default().oldest_readable_revision();
         let hold = self.hold_history(oldest);
-        Reader::new(self.generation(), hold)
+        Reader::new(self.current_generation(), hold)
     }
 
-    /// Locks the lessor, which tracks lease deadlines. A lease is added to the lessor before [`Self::progress`] reports
-    /// the entry that granted it.
-    pub fn lessor(&self) -> MutexGuard<'_, Lessor> {
+    /// Locks the lessor, which tracks lease deadlines. A lease is added to the lessor before
+    /// [`Self::subscribe_progress`] reports the entry that granted it.
+    pub fn lock_lessor(&self) -> MutexGuard<'_, Lessor> {
         self.lessor.lock()
     }
 
     /// Subscribes to the applied position, which advances only after the entries are visible to readers.
-    pub fn progress(&self) -> watch::Receiver<Progress> {
+    pub fn subscribe_progress(&self) -> watch::Receiver<ApplyProgress> {
         self.progress.subscribe()
     }
 
@@ -250,90 +250,90 @@ impl State {
     }
 
     /// Subscribes to the replicated configuration.
-    pub fn configuration(&self) -> watch::Receiver<Arc<BTreeMap<String, String>>> {
+    pub fn subscribe_configuration(&self) -> watch::Receiver<Arc<BTreeMap<String, String>>> {
         self.configuration.subscribe()
     }
 
     /// Returns the cluster version.
-    fn version(&self) -> ClusterVersion {
-        ClusterVersion::of(&self.configuration.borrow())
+    fn cluster_version(&self) -> ClusterVersion {
+        ClusterVersion::from_configuration(&self.configuration.borrow())
     }
 
     /// Subscribes to the layout of the ring. A new layout cannot be published while a receiver borrows the current one.
-    pub fn layout(&self) -> watch::Receiver<Arc<Layout>> {
+    pub fn subscribe_layout(&self) -> watch::Receiver<Arc<Layout>> {
         self.layout.subscribe()
     }
 
     /// Subscribes to the users and roles. A change is published before any later write becomes visible to readers.
-    pub fn users(&self) -> watch::Receiver<Arc<Users>> {
+    pub fn subscribe_users(&self) -> watch::Receiver<Arc<Users>> {
         self.users.subscribe()
     }
 
     /// Returns the number of sessions.
-    pub fn sessions(&self) -> usize {
+    pub fn session_count(&self) -> usize {
         self.session_count.load(Ordering::Relaxed)
     }
 
     /// Returns the membership that was applied last.
-    pub fn membership(&self) -> Result<Option<Bytes>, StateError> {
-        read::row(&self.generation(), MEMBERSHIP)
+    pub fn read_membership(&self) -> Result<Option<Bytes>, StateError> {
+        read::read_row(&self.current_generation(), MEMBERSHIP)
     }
 
     /// Applies entries in order, and returns the outcomes of each entry's writes. Blocks briefly, or longer if the
     /// engine is behind with its flushes.
     pub fn apply(&self, entries: &[StateEntry]) -> Result<Vec<Vec<Outcome>>, StateError> {
-        let mut applier = self.applier()?;
-        let generation = self.generation();
+        let mut applier = self.lock_applier()?;
+        let generation = self.current_generation();
         applier.poisoned = true;
-        let before = applier.applied.history_end();
+        let before = applier.applied.history_end_address();
         let mut batch = Applier::new(self, &generation, &mut applier);
         let outcomes = entries.iter().map(|entry| batch.apply(entry)).collect::<Result<Vec<_>, _>>()?;
         let configured = batch.commit()?;
         applier.poisoned = false;
         if configured {
-            self.publish_cluster_rows(ClusterRows::latest(&generation)?);
+            self.publish_cluster_rows(ClusterRows::read_latest(&generation)?);
         }
         let bytes: usize = entries.iter().map(|entry| entry.change.size()).sum();
         self.applied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        self.other_bytes_written.fetch_add(applier.applied.history_end() - before, Ordering::Relaxed);
-        self.progress.send_replace(progress_of(&applier.applied, generation.is_dropped));
+        self.other_bytes_written.fetch_add(applier.applied.history_end_address() - before, Ordering::Relaxed);
+        self.progress.send_replace(to_apply_progress(&applier.applied, generation.is_dropped));
         Ok(outcomes)
     }
 
     /// Fills an empty state with the items of a backup, as if the entry at `position` had written them. Afterwards the
     /// store is at `revision`, and all leases start at `log_time_ms`. Blocks.
-    pub fn load(
+    pub fn load_backup(
         &self,
         position: Position,
         revision: u64,
         log_time_ms: u64,
         items: impl FnOnce(&mut dyn FnMut(Item) -> Result<(), StateError>) -> Result<(), StateError>,
     ) -> Result<(), StateError> {
-        let mut applier = self.applier()?;
-        let generation = self.generation();
-        applier.applied = Applied { revision, log_time_ms, ..Applied::at(position) };
+        let mut applier = self.lock_applier()?;
+        let generation = self.current_generation();
+        applier.applied = AppliedState { revision, log_time_ms, ..AppliedState::from_position(position) };
         let mut batch = Applier::new(self, &generation, &mut applier);
-        // Start at the previous cluster version. The first leader raises it, unless `--hold-version` prevents
+        // Start at the previous cluster version. The first leader raises the version, unless `--hold-version` prevents
         // the upgrade.
-        batch.raise_version(ClusterVersion::PREVIOUS)?;
-        items(&mut |item| batch.load(item))?;
+        batch.raise_cluster_version(ClusterVersion::PREVIOUS)?;
+        items(&mut |item| batch.load_backup_item(item))?;
         batch.commit()?;
-        self.progress.send_replace(progress_of(&applier.applied, generation.is_dropped));
+        self.progress.send_replace(to_apply_progress(&applier.applied, generation.is_dropped));
         generation.engine()?.flush().map(drop)
     }
 
-    /// Applies entries if that is certain not to block, which takes a few microseconds per write. Otherwise applies
-    /// nothing and returns `None`.
+    /// Applies entries only if doing so cannot block, and then takes a few microseconds per write. If applying might
+    /// block, applies nothing and returns `None`.
     pub fn try_apply_nonblocking(&self, entries: &[StateEntry]) -> Option<Result<Vec<Vec<Outcome>>, StateError>> {
-        let generation = self.generation();
+        let generation = self.current_generation();
         let engine = generation.engine().ok()?;
         let has_large_write = entries.iter().any(|entry| match &entry.change {
-            StateChange::Writes { writes, .. } => {
-                writes.iter().any(|write| engine.values().should_store(write.command.size() + rows::MAX_HEADER))
-            }
+            StateChange::Writes { writes, .. } => writes
+                .iter()
+                .any(|write| engine.value_log().should_store_row_of_len(write.command.size() + rows::MAX_HEADER)),
             StateChange::Nothing | StateChange::Membership(_) => false,
         });
-        if !engine.will_not_block() || has_large_write || self.applier.is_locked() {
+        if !engine.can_commit_without_blocking() || has_large_write || self.applier.is_locked() {
             return None;
         }
         Some(self.apply(entries))
@@ -343,41 +343,41 @@ impl State {
     pub fn persist(&self) -> Result<Option<Position>, StateError> {
         let generation = {
             // Fail if the applier is poisoned, so that a partially applied entry is not purged from the log.
-            let _applier = self.applier()?;
-            self.generation()
+            let _applier = self.lock_applier()?;
+            self.current_generation()
         };
         generation.engine()?.flush()
     }
 
     /// Returns the last position that is known to be durable.
     pub fn persisted_position(&self) -> Option<Position> {
-        self.generation().engine().ok()?.flushed()
+        self.current_generation().engine().ok()?.flushed_position()
     }
 
     /// Returns a consistent view of the whole state for sending to other nodes, without copying any data. Blocks while
     /// a batch is being applied.
-    pub fn view(&self) -> Result<SnapshotView, StateError> {
+    pub fn snapshot_view(&self) -> Result<SnapshotView, StateError> {
         // Hold the applier's lock, so that the view matches the applied position.
-        let applier = self.applier()?;
-        let generation = self.generation();
+        let applier = self.lock_applier()?;
+        let generation = self.current_generation();
         let snapshot = generation.engine()?.snapshot();
         let membership = snapshot.get(MEMBERSHIP)?;
-        let events = generation.engine()?.events().contents();
-        let history = applier.applied.history.map(|history| (history.oldest_event(), events));
+        let events = generation.engine()?.event_log().view();
+        let history = applier.applied.history.map(|history| (history.oldest_watchable_revision(), events));
         let applied = applier.applied.clone();
-        Ok(SnapshotView { generation, snapshot, history, applied, membership, version: self.version() })
+        Ok(SnapshotView { generation, snapshot, history, applied, membership, version: self.cluster_version() })
     }
 
     /// Starts receiving a snapshot into a new generation. Dropping the writer discards the generation. Blocks briefly.
     pub fn receive_snapshot(&self) -> Result<SnapshotWriter, StateError> {
-        SnapshotWriter::new(self.stage()?, SnapshotSize::reserve(self.is_dropped()))
+        SnapshotWriter::new(self.create_staging_generation()?, SnapshotSize::required_free_bytes(self.is_dropped()))
     }
 
-    /// Creates an empty generation next to the current one.
-    fn stage(&self) -> Result<Generation, StateError> {
+    /// Creates an empty generation next to the current generation.
+    fn create_staging_generation(&self) -> Result<Generation, StateError> {
         let _staging = self.staging.lock();
         // Pick a number above the current generation and every generation that is still on disk.
-        let mut highest = self.generation().number;
+        let mut highest = self.current_generation().number;
         if let Ok(entries) = std::fs::read_dir(&self.dir) {
             for entry in entries.flatten() {
                 if let Some(Ok(number)) = entry.file_name().to_str().map(str::parse::<u64>) {
@@ -385,47 +385,48 @@ impl State {
                 }
             }
         }
-        Ok(Generation::stage(&self.dir, highest + 1, self.cache_bytes)?)
+        Ok(Generation::create_staged(&self.dir, highest + 1, self.cache_bytes)?)
     }
 
     /// Replaces the state with a received snapshot. Reads in progress finish on the old generation. Blocks.
-    pub fn install(&self, staged: StagedSnapshot) -> Result<(), StateError> {
-        self.replace_generation(&mut *self.applier()?, staged.generation)
+    pub fn install_snapshot(&self, staged: StagedSnapshot) -> Result<(), StateError> {
+        self.replace_generation(&mut *self.lock_applier()?, staged.generation)
     }
 
     fn replace_generation(&self, applier: &mut ApplierState, generation: Generation) -> Result<(), StateError> {
         // Load everything that is kept in memory first, so that an unreadable generation is never made current.
-        let applied = applied(&generation)?;
-        let progress = progress_of(&applied, generation.is_dropped);
+        let applied = read_applied_state(&generation)?;
+        let progress = to_apply_progress(&applied, generation.is_dropped);
         let sessions = Sessions::load(&generation)?;
-        let cluster = ClusterRows::latest(&generation)?;
-        let lessor = read::lessor(&generation)?;
-        let version = ClusterVersion::of(&cluster.configuration);
-        self.raise_format(version)?;
-        generation.engine()?.values().enable_formats_for_version(version);
-        // Switch over on disk. Errors are reported through the current engine, so that it notices a full disk.
-        let current = self.generation();
+        let cluster = ClusterRows::read_latest(&generation)?;
+        let lessor = read::load_lessor(&generation)?;
+        let version = ClusterVersion::from_configuration(&cluster.configuration);
+        self.upgrade_data_format(version)?;
+        generation.engine()?.value_log().enable_formats_for_version(version);
+        // Make the new generation current on disk. Errors are passed through the old engine, so that it records whether
+        // the disk is full.
+        let current = self.current_generation();
         generation.make_current(&self.dir).map_err(|error| match current.engine() {
-            Ok(engine) => engine.error(error),
+            Ok(engine) => engine.convert_error(error),
             Err(closed) => closed,
         })?;
         generation.engine()?.set_initial_position(applied.position);
         // Publish the users first, so that no request reads the new keys with the old permissions.
         self.users.send_replace(Arc::new(cluster.users.clone()));
-        // Switch over in memory. Readers bypass the cache until it has been cleared.
+        // Make the new generation current in memory. Readers bypass the cache until it has been cleared.
         self.avoid_cache.store(true, Ordering::SeqCst);
         let old = {
             let mut current = self.current.write();
-            self.other_bytes_written.fetch_add(current.engine().map_or(0, Engine::written), Ordering::Relaxed);
+            self.other_bytes_written.fetch_add(current.engine().map_or(0, Engine::bytes_written), Ordering::Relaxed);
             std::mem::replace(&mut *current, Arc::new(generation))
         };
-        // Clearing also invalidates the tickets of cache misses in progress, so readers of the old generation cannot
-        // refill the cache.
+        // Clearing the cache also keeps reads that are in progress on the old generation from inserting their rows
+        // afterwards.
         self.cache.clear();
-        self.avoid_cache.store(applied.is_mid_write(), Ordering::SeqCst);
-        *self.lessor() = lessor;
+        self.avoid_cache.store(applied.is_write_partially_applied(), Ordering::SeqCst);
+        *self.lock_lessor() = lessor;
         // The old generation is deleted once its last reader has finished.
-        old.engine()?.end_merges();
+        old.engine()?.stop_table_merges();
         old.delete_on_drop();
         drop(old);
         #[cfg(simulated)]
@@ -439,13 +440,13 @@ impl State {
     }
 
     /// Raises the format of the data directory, so that releases that do not support `version` refuse to open it. Call
-    /// this before the state reaches that version.
-    fn raise_format(&self, version: ClusterVersion) -> Result<(), StateError> {
+    /// this before the state is changed to that cluster version.
+    fn upgrade_data_format(&self, version: ClusterVersion) -> Result<(), StateError> {
         if version > ClusterVersion::NEWEST {
             return Err(StateError::UnsupportedVersion(version));
         }
         let Some(format) = &self.format else { return Ok(()) };
-        format.raise(version).map_err(StateError::Open)
+        format.upgrade_to_version(version).map_err(StateError::Open)
     }
 
     fn publish_cluster_rows(&self, ClusterRows { configuration, layout, users }: ClusterRows) {
@@ -458,64 +459,66 @@ impl State {
 
     /// Frees memory and disk space if nothing was applied since the last call: flushes the memtable if it is large
     /// enough, and merges tables that contain enough garbage. Call it every few seconds.
-    pub fn maintain_when_idle(&self, disk: DiskState) -> Result<(), StateError> {
-        let generation = self.generation();
+    pub fn reclaim_space_if_idle(&self, disk: DiskState) -> Result<(), StateError> {
+        let generation = self.current_generation();
         if disk.space != DiskSpace::Ok {
             generation.sync_directories()?;
         }
         let backlog = {
-            let applier = self.applier()?;
+            let applier = self.lock_applier()?;
             let applied = applier.applied.position;
             if std::mem::replace(&mut *self.last_seen_position.lock(), applied) != applied {
                 return Ok(());
             }
-            Backlog { written: applier.unflushed_bytes, replaced: applier.replaced }
+            MaintenanceBacklog { written: applier.unflushed_bytes, replaced: applier.replaced }
         };
         // Do not hold the applier's lock here, because flushes and merges wait for fsync.
         let done = generation.flush_and_collect_garbage(backlog, disk)?;
-        let mut applier = self.applier()?;
+        let mut applier = self.lock_applier()?;
         applier.unflushed_bytes = applier.unflushed_bytes.saturating_sub(done.written);
         applier.replaced = applier.replaced.saturating_sub(done.replaced);
         Ok(())
     }
 
-    /// Frees the space of dead values. Call it every few seconds.
+    /// Frees the space of values in the value log that are no longer referenced. Call it every few seconds.
     pub fn collect_value_garbage(&self, disk: DiskState) -> Result<(), StateError> {
-        self.generation().engine()?.collect_value_garbage(disk)
+        self.current_generation().engine()?.collect_value_garbage(disk)
     }
 
     /// Aborts any running merge and prevents new ones, so that the state can be closed quickly.
-    pub fn end_merges(&self) {
-        if let Ok(engine) = self.generation().engine() {
-            engine.end_merges();
+    pub fn stop_table_merges(&self) {
+        if let Ok(engine) = self.current_generation().engine() {
+            engine.stop_table_merges();
         }
     }
 
-    /// Returns whether a write failed because the disk was full. The engine is then read-only. When it is reopened, the
-    /// log replays the missing entries.
+    /// Returns whether a write failed because the disk was full. The engine is then read-only. When the engine is
+    /// reopened, the log replays the missing entries.
     pub fn ran_out_of_space(&self) -> bool {
-        self.generation().engine().is_ok_and(Engine::ran_out_of_space)
+        self.current_generation().engine().is_ok_and(Engine::ran_out_of_space)
     }
 
     pub(super) fn corrupt_files(&self) -> Vec<(PathBuf, String)> {
-        self.generation().engine().map(|engine| engine.marks().files()).unwrap_or_default()
+        self.current_generation().engine().map(|engine| engine.corruption_marks().corrupt_files()).unwrap_or_default()
     }
 
-    pub(super) fn recheck_marks(&self) {
-        if let Ok(engine) = self.generation().engine() {
-            engine.recheck_marks();
+    pub(super) fn recheck_corrupt_files(&self) {
+        if let Ok(engine) = self.current_generation().engine() {
+            engine.recheck_corrupt_files();
         }
     }
 
     /// Returns the size of the tables and the value log in bytes, excluding values that only the history needs.
-    pub fn bytes(&self) -> u64 {
-        self.generation().engine().map_or(0, |engine| engine.bytes().saturating_sub(engine.events().pinned_bytes()))
+    pub fn disk_usage_bytes(&self) -> u64 {
+        self.current_generation()
+            .engine()
+            .map_or(0, |engine| engine.disk_usage_bytes().saturating_sub(engine.event_log().pinned_bytes()))
     }
 
     /// Returns the number of bytes written to disk since the state was opened.
-    pub fn written(&self) -> u64 {
+    pub fn bytes_written(&self) -> u64 {
         let current = self.current.read();
-        self.other_bytes_written.load(Ordering::Relaxed) + current.engine().map_or(0, Engine::written)
+        self.other_bytes_written.load(Ordering::Relaxed) + current.engine().map_or(0, Engine::bytes_written)
     }
 
     /// Returns the total size of the keys and values applied since the state was opened.
@@ -525,18 +528,18 @@ impl State {
 
     /// Returns the free space that the next merge needs, since the old tables are deleted only afterwards. Returns 0
     /// while a merge is running or if the engine has run out of space.
-    pub fn merge_bytes(&self) -> u64 {
-        self.generation().engine().map_or(0, Engine::merge_bytes)
+    pub fn space_needed_for_merge(&self) -> u64 {
+        self.current_generation().engine().map_or(0, Engine::space_needed_for_merge)
     }
 
-    fn generation(&self) -> Arc<Generation> {
+    fn current_generation(&self) -> Arc<Generation> {
         // The lock is held only for the clone, and is write-locked only to replace the generation.
         self.current.read().clone()
     }
 
     /// Locks the applier. Fails if an earlier batch was only partially applied, because the in-memory position is then
     /// wrong and must not be persisted or sent.
-    fn applier(&self) -> Result<MutexGuard<'_, ApplierState>, StateError> {
+    fn lock_applier(&self) -> Result<MutexGuard<'_, ApplierState>, StateError> {
         let applier = self.applier.lock();
         if applier.poisoned {
             return Err(StateError::Poisoned(self.dir.clone()));
@@ -553,14 +556,14 @@ impl Drop for State {
         {
             log::warn!(
                 error:%;
-                "cannot flush the state on close; the missing entries will be replayed from the log: {error}"
+                "failed to flush the state on close; the missing entries will be replayed from the log: {error}"
             );
         }
     }
 }
 
-fn progress_of(applied: &Applied, is_dropped: bool) -> Progress {
-    Progress {
+fn to_apply_progress(applied: &AppliedState, is_dropped: bool) -> ApplyProgress {
+    ApplyProgress {
         applied: applied.position,
         revision: applied.revision,
         log_time_ms: applied.log_time_ms,

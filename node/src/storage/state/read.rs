@@ -7,29 +7,32 @@ use muster_ring_core::Layout;
 use serde::de::DeserializeOwned;
 
 use super::generation::Generation;
-use super::rows::{self, APPLIED, Applied, CONFIGURATION, LAYOUT, LEASE, Lease, USERS};
+use super::rows::{self, APPLIED, AppliedState, CONFIGURATION, LAYOUT, LEASE, Lease, USERS};
 use super::{Snapshot, StateError};
 use crate::model::LeaseId;
 use crate::model::auth::users::Users;
 use crate::model::lessor::Lessor;
 
 /// Reads one row without decoding it.
-pub(super) fn row(generation: &Generation, row: &[u8]) -> Result<Option<Bytes>, StateError> {
+pub(super) fn read_row(generation: &Generation, row: &[u8]) -> Result<Option<Bytes>, StateError> {
     generation.engine()?.get(row)
 }
 
 /// Reads how far the log has been applied.
-pub(in crate::storage) fn applied(generation: &Generation) -> Result<Applied, StateError> {
-    parse_applied(generation, row(generation, APPLIED)?)
+pub(in crate::storage) fn read_applied_state(generation: &Generation) -> Result<AppliedState, StateError> {
+    parse_applied_or_default(generation, read_row(generation, APPLIED)?)
 }
 
 /// Parses the row that says how far the log was applied. An empty state has no such row.
-pub(super) fn parse_applied(generation: &Generation, row: Option<Bytes>) -> Result<Applied, StateError> {
-    let Some(row) = row else { return Ok(Applied::default()) };
-    rows::parse_applied(&row).ok_or_else(|| generation.unreadable(APPLIED))
+pub(super) fn parse_applied_or_default(
+    generation: &Generation,
+    row: Option<Bytes>,
+) -> Result<AppliedState, StateError> {
+    let Some(row) = row else { return Ok(AppliedState::default()) };
+    rows::parse_applied_state(&row).ok_or_else(|| generation.corrupt_row_error(APPLIED))
 }
 
-/// The replicated data other than keys and leases.
+/// The replicated cluster-wide data: the configuration, the ring layout and the users.
 pub(super) struct ClusterRows {
     pub(super) configuration: BTreeMap<String, String>,
     pub(super) layout: Layout,
@@ -39,10 +42,11 @@ pub(super) struct ClusterRows {
 impl ClusterRows {
     pub(super) fn read(generation: &Generation, snapshot: &Snapshot) -> Result<Self, StateError> {
         let mut configuration = BTreeMap::new();
-        for row in snapshot.prefix(&[CONFIGURATION]) {
+        for row in snapshot.scan_prefix(&[CONFIGURATION]) {
             let (name, value) = row?;
-            let text =
-                |bytes: &[u8]| str::from_utf8(bytes).map(str::to_owned).map_err(|_| generation.unreadable(&name));
+            let text = |bytes: &[u8]| {
+                str::from_utf8(bytes).map(str::to_owned).map_err(|_| generation.corrupt_row_error(&name))
+            };
             configuration.insert(text(name.get(1..).unwrap_or_default())?, text(&value)?);
         }
         Ok(Self {
@@ -52,7 +56,7 @@ impl ClusterRows {
         })
     }
 
-    pub(super) fn latest(generation: &Generation) -> Result<Self, StateError> {
+    pub(super) fn read_latest(generation: &Generation) -> Result<Self, StateError> {
         Self::read(generation, &generation.engine()?.snapshot())
     }
 }
@@ -63,26 +67,28 @@ fn decode_row_or_default<T: DeserializeOwned + Default>(
     row: &[u8],
 ) -> Result<T, StateError> {
     let Some(value) = snapshot.get(row)? else { return Ok(T::default()) };
-    postcard::from_bytes(&value).map_err(|_| generation.unreadable(row))
+    postcard::from_bytes(&value).map_err(|_| generation.corrupt_row_error(row))
 }
 
 /// Iterates over all leases.
-pub(super) fn leases(
+pub(super) fn read_leases(
     generation: &Generation,
     snapshot: &Snapshot,
 ) -> impl Iterator<Item = Result<(LeaseId, Lease), StateError>> {
-    snapshot.prefix(&[LEASE]).map(|row| {
+    snapshot.scan_prefix(&[LEASE]).map(|row| {
         let (name, value) = row?;
-        rows::parse_lease_row(&name).zip(postcard::from_bytes(&value).ok()).ok_or_else(|| generation.unreadable(&name))
+        rows::parse_lease_row_name(&name)
+            .zip(postcard::from_bytes(&value).ok())
+            .ok_or_else(|| generation.corrupt_row_error(&name))
     })
 }
 
 /// Builds a lessor with a timer for every lease.
-pub(super) fn lessor(generation: &Generation) -> Result<Lessor, StateError> {
+pub(super) fn load_lessor(generation: &Generation) -> Result<Lessor, StateError> {
     let mut lessor = Lessor::default();
-    for lease in leases(generation, &generation.engine()?.snapshot()) {
+    for lease in read_leases(generation, &generation.engine()?.snapshot()) {
         let (id, lease) = lease?;
-        lessor.set(id, Some(lease.timer()));
+        lessor.set_timer(id, Some(lease.start_timer()));
     }
     Ok(lessor)
 }

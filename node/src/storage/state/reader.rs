@@ -25,9 +25,9 @@ use super::generation::Generation;
 use super::history::record::Record;
 use super::history::times;
 use super::read::ClusterRows;
-use super::rows::{self, APPLIED, Applied, DELETED, Deletion, History, KEY, Lease, Leased, RowHeader};
+use super::rows::{self, APPLIED, AppliedState, DELETED, Deletion, History, KEY, Lease, LeaseKeys, RowHeader};
 use super::values::{full_row_len, len_in_value_log};
-use super::{Hold, StateError, read};
+use super::{HistoryGuard, StateError, read};
 use crate::model::backup::Item;
 use crate::model::{
     Compare, Keys, LeaseId, Page, PageQuery, ReadError, Rejection, Step, StepResult, Txn, TxnOutcome, TxnResult,
@@ -50,13 +50,13 @@ const MID_WRITE: &str = "this node is applying a very large delete; retry a litt
 pub struct Reader {
     generation: Arc<Generation>,
     snapshot: Snapshot,
-    applied: Applied,
+    applied: AppliedState,
     budget: ScanBudget,
-    _hold: Hold,
+    _hold: HistoryGuard,
 }
 
-/// Limits the bytes that scans may read, after which they fail with [`ReadError::Interrupted`]. Clones share the
-/// budget.
+/// Limits how many bytes scans may read. Once the budget is used up, they fail with [`ReadError::Interrupted`]. Clones
+/// share the budget.
 #[derive(Debug, Clone)]
 pub struct ScanBudget {
     total: i64,
@@ -69,13 +69,13 @@ impl ScanBudget {
         Self { total: bytes, left: Arc::new(bytes.into()) }
     }
 
-    /// Interrupts the scans at their next key.
+    /// Empties the budget, which interrupts all scans that use it at their next key.
     pub fn cancel(&self) {
         self.left.store(0, Relaxed);
     }
 
-    /// Deducts `bytes` from the budget. The last read may overdraw it, so that a single key always fits.
-    fn spend(&self, bytes: usize) -> Result<(), ReadError> {
+    /// Deducts `bytes` from the budget. The last read may exceed the budget, so that even a very large key can be read.
+    fn consume_bytes(&self, bytes: usize) -> Result<(), ReadError> {
         if self.left.fetch_sub(bytes as i64, Relaxed) > 0 { Ok(()) } else { Err(ReadError::Interrupted) }
     }
 
@@ -113,16 +113,16 @@ impl KeyRow<'_> {
 
     /// Reads the key's metadata and value. Blocks.
     pub fn read(&self) -> Result<Versioned, ReadError> {
-        self.reader.budget.spend(len_in_value_log(self.stored))?;
-        let row = self.reader.snapshot.values.resolve(Bytes::copy_from_slice(self.stored));
+        self.reader.budget.consume_bytes(len_in_value_log(self.stored))?;
+        let row = self.reader.snapshot.values.resolve_stub(Bytes::copy_from_slice(self.stored));
         let row = row.map_err(|error| StateError::Value { key: self.key.to_vec(), cause: Box::new(error) })?;
-        Ok(rows::parse_row(&row).ok_or_else(|| self.reader.generation.unreadable(self.key))?)
+        Ok(rows::parse_key_row(&row).ok_or_else(|| self.reader.generation.corrupt_row_error(self.key))?)
     }
 }
 
 /// A view of the keys at a revision, or between two steps of a transaction.
 #[derive(Debug, Clone, Copy)]
-pub struct Moment<'a> {
+pub struct RevisionView<'a> {
     reader: &'a Reader,
     oldest: u64,
     /// The revision at which to read the keys that the `earlier` steps of the transaction wrote. All other keys are
@@ -135,12 +135,14 @@ pub struct Moment<'a> {
 pub type Version = (u64, Option<Versioned>);
 
 impl Reader {
-    pub(super) fn new(generation: Arc<Generation>, hold: Hold) -> Result<Self, ReadError> {
+    pub(super) fn new(generation: Arc<Generation>, hold: HistoryGuard) -> Result<Self, ReadError> {
         generation.check_not_dropped()?;
         let snapshot = generation.engine()?.snapshot();
-        let applied = read::parse_applied(&generation, snapshot.get(APPLIED)?)?;
-        // A partially applied write can be hidden only by reading the previous revision from the history.
-        if applied.is_mid_write() && applied.history.is_none_or(|history| history.oldest_revision() > applied.revision)
+        let applied = read::parse_applied_or_default(&generation, snapshot.get(APPLIED)?)?;
+        // Readers must not see a partially applied write. They can avoid it only by reading the previous revision from
+        // the history, so fail if the history lacks that revision.
+        if applied.is_write_partially_applied()
+            && applied.history.is_none_or(|history| history.oldest_readable_revision() > applied.revision)
         {
             return Err(ReadError::NotReady(MID_WRITE.to_owned()));
         }
@@ -164,24 +166,28 @@ impl Reader {
     /// Returns `revision` if it is readable, or the latest revision if `revision` is `None`. Fails for a compacted or
     /// future revision.
     fn resolve_revision(&self, revision: Option<u64>) -> Result<u64, Rejection> {
-        rows::check_revision(revision.unwrap_or(self.revision()), self.history().oldest_revision(), self.revision())
+        rows::check_revision_in_range(
+            revision.unwrap_or(self.revision()),
+            self.history().oldest_readable_revision(),
+            self.revision(),
+        )
     }
 
     /// Reads a key at `revision`, or at the latest revision if that is `None`.
     pub fn get(&self, key: &[u8], revision: Option<u64>) -> Result<Option<Versioned>, ReadError> {
-        let latest = self.snapshot.get(&rows::row(KEY, key))?;
+        let latest = self.snapshot.get(&rows::row_name(KEY, key))?;
         self.visit_key_at_revision(key, latest.as_deref(), self.resolve_revision(revision)?, |row| row.read())
     }
 
-    /// Returns the length of a key's latest value, or 0. Reads no large value.
+    /// Returns the length of a key's latest value, or 0 if the key does not exist. Does not read the value log.
     pub fn value_len(&self, key: &[u8]) -> Result<usize, StateError> {
-        Ok(self.snapshot.get(&rows::row(KEY, key))?.and_then(|row| rows::value_len(&row)).unwrap_or(0))
+        Ok(self.snapshot.get(&rows::row_name(KEY, key))?.and_then(|row| rows::value_len(&row)).unwrap_or(0))
     }
 
     /// Returns the total size of the latest rows of `keys`. Stops counting at `limit`, and reads no large values.
-    pub fn stored_bytes(&self, keys: &Keys, limit: usize) -> Result<usize, StateError> {
+    pub fn stored_size_of_keys(&self, keys: &Keys, limit: usize) -> Result<usize, StateError> {
         let mut bytes = 0;
-        for row in self.snapshot.within(&rows::range(&[KEY], keys, None)) {
+        for row in self.snapshot.scan_range(&rows::row_name_range(&[KEY], keys, None)) {
             if bytes >= limit {
                 break;
             }
@@ -191,90 +197,106 @@ impl Reader {
         Ok(bytes)
     }
 
-    /// Returns when a revision was written, in seconds since 1970, or `None` if the history does not record that.
-    pub fn time_of(&self, revision: u64) -> Result<Option<u64>, StateError> {
-        if revision < self.history().floor { Ok(None) } else { times::time_of(&self.snapshot, revision) }
+    /// Returns when a revision was written, in seconds since 1970, or `None` if the history has no time for that
+    /// revision.
+    pub fn time_of_revision(&self, revision: u64) -> Result<Option<u64>, StateError> {
+        if revision < self.history().floor { Ok(None) } else { times::time_of_revision(&self.snapshot, revision) }
     }
 
     /// Returns the last revision that was written before `second`, given in seconds since 1970.
-    pub fn revision_at(&self, second: u64) -> Result<u64, ReadError> {
-        times::revision_at(&self.snapshot, second, self.history().oldest_revision(), self.revision())
+    pub fn revision_at_time(&self, second: u64) -> Result<u64, ReadError> {
+        times::revision_at_time(&self.snapshot, second, self.history().oldest_readable_revision(), self.revision())
     }
 
     /// Reads a page of keys.
-    pub fn page(&self, query: &PageQuery) -> Result<Page, ReadError> {
-        self.moment(query.revision)?.page(query)
+    pub fn read_page(&self, query: &PageQuery) -> Result<Page, ReadError> {
+        self.view_at_revision(query.revision)?.read_page(query)
     }
 
     /// Returns a view of the keys at `revision`, or at the latest revision if that is `None`.
-    pub fn moment(&self, revision: Option<u64>) -> Result<Moment<'_>, ReadError> {
+    pub fn view_at_revision(&self, revision: Option<u64>) -> Result<RevisionView<'_>, ReadError> {
         let revision = self.resolve_revision(revision)?;
-        Ok(Moment { reader: self, oldest: revision, newest: revision, earlier: &[] })
+        Ok(RevisionView { reader: self, oldest: revision, newest: revision, earlier: &[] })
     }
 
     /// Returns a view of the keys at `revision`, even if that revision has been compacted. The caller must have taken a
-    /// [`Hold`] before the compaction.
-    pub fn held(&self, revision: u64) -> Result<Moment<'_>, ReadError> {
-        let first_event = self.generation.engine()?.events().retired().max(self.history().complete_from);
+    /// [`HistoryGuard`] before the compaction.
+    pub fn view_at_guarded_revision(&self, revision: u64) -> Result<RevisionView<'_>, ReadError> {
+        let first_event =
+            self.generation.engine()?.event_log().deleted_before_revision().max(self.history().complete_from);
         if revision.saturating_add(1) < first_event {
-            return Err(Rejection::Compacted { oldest: self.history().oldest_revision() }.into());
+            return Err(Rejection::Compacted { oldest: self.history().oldest_readable_revision() }.into());
         }
-        Ok(Moment { reader: self, oldest: revision, newest: revision, earlier: &[] })
+        Ok(RevisionView { reader: self, oldest: revision, newest: revision, earlier: &[] })
     }
 
-    /// Visits the items of a backup.
-    pub fn export(&self, mut visit: impl FnMut(Item) -> ControlFlow<()>) -> Result<(), ReadError> {
-        if self.applied.is_mid_write() {
+    /// Calls `visit` with each item of a backup: the settings, the users, the leases and the keys.
+    pub fn export_backup_items(&self, mut visit: impl FnMut(Item) -> ControlFlow<()>) -> Result<(), ReadError> {
+        if self.applied.is_write_partially_applied() {
             return Err(ReadError::NotReady(MID_WRITE.to_owned()));
         }
         let ClusterRows { configuration, users, .. } = ClusterRows::read(&self.generation, &self.snapshot)?;
         let settings = configuration.into_iter().map(|(name, value)| Item::Setting(name, value));
-        let leases = read::leases(&self.generation, &self.snapshot)
+        let leases = read::read_leases(&self.generation, &self.snapshot)
             .map(|lease| lease.map(|(id, Lease { ttl_ms, is_key_ttl, .. })| Item::Lease { id, ttl_ms, is_key_ttl }));
         for item in settings.chain((users.changes > 0).then_some(Item::Users(users))).map(Ok).chain(leases) {
             if visit(item?).is_break() {
                 return Ok(());
             }
         }
-        self.moment(None)?
+        self.view_at_revision(None)?
             .scan(&Keys::ALL, None, |row| Ok(visit(Item::Key(Bytes::copy_from_slice(row.key), Some(row.read()?)))))
     }
 
     /// Returns the versions of a key up to `revision`, newest first, and whether the history has older versions. Stops
     /// after `limit` versions or about [`MAX_PAGE_BYTES`] of values. The oldest returned version may predate the
     /// history.
-    pub fn versions(&self, key: &[u8], revision: Option<u64>, limit: usize) -> Result<(Vec<Version>, bool), ReadError> {
+    pub fn read_key_versions(
+        &self,
+        key: &[u8],
+        revision: Option<u64>,
+        limit: usize,
+    ) -> Result<(Vec<Version>, bool), ReadError> {
         let latest = self.resolve_revision(revision)?;
         let history = self.history();
         let mut versions = Vec::new();
         let mut bytes = 0;
         let mut more = false;
-        self.walk_versions_backwards(key, self.snapshot.get(&rows::row(KEY, key))?.as_deref(), |revision, found| {
-            if revision <= latest && (found.is_some() || revision >= history.oldest_event()) {
-                more = versions.len() == limit || bytes > MAX_PAGE_BYTES;
-                bytes += found.map_or(0, |row| row.value_len());
-                if !more {
-                    versions.push((revision, found.map(|row| row.read()).transpose()?));
+        self.walk_versions_backwards(
+            key,
+            self.snapshot.get(&rows::row_name(KEY, key))?.as_deref(),
+            |revision, found| {
+                if revision <= latest && (found.is_some() || revision >= history.oldest_watchable_revision()) {
+                    more = versions.len() == limit || bytes > MAX_PAGE_BYTES;
+                    bytes += found.map_or(0, |row| row.value_len());
+                    if !more {
+                        versions.push((revision, found.map(|row| row.read()).transpose()?));
+                    }
                 }
-            }
-            Ok(if more || revision <= history.oldest_revision() { Break(()) } else { Continue(()) })
-        })?;
+                Ok(if more || revision <= history.oldest_readable_revision() { Break(()) } else { Continue(()) })
+            },
+        )?;
         Ok((versions, more))
     }
 
     /// Returns up to `limit` keys of a lease in order, or `None` if the lease does not exist.
-    pub fn leased(&self, id: LeaseId, after: Option<&[u8]>, limit: usize) -> Result<Option<Vec<Bytes>>, ReadError> {
-        let name = rows::lease_row(id);
-        let prefix = rows::leased_prefix(id);
+    pub fn list_lease_keys(
+        &self,
+        id: LeaseId,
+        after: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<Option<Vec<Bytes>>, ReadError> {
+        let name = rows::lease_row_name(id);
+        let prefix = rows::lease_keys_prefix(id);
         let Some(row) = self.snapshot.get(&name)? else { return Ok(None) };
-        let lease: Lease = postcard::from_bytes(&row).map_err(|_| self.generation.unreadable(&name))?;
+        let lease: Lease = postcard::from_bytes(&row).map_err(|_| self.generation.corrupt_row_error(&name))?;
         Ok(Some(match lease.keys {
-            Leased::One(key) if Some(&key[..]) > after => vec![key],
-            Leased::One(_) | Leased::None => Vec::new(),
-            Leased::InRows => {
+            LeaseKeys::One(key) if Some(&key[..]) > after => vec![key],
+            LeaseKeys::One(_) | LeaseKeys::None => Vec::new(),
+            LeaseKeys::InRows => {
                 let mut keys = Vec::new();
                 let mut bytes = 0;
-                for row in self.snapshot.within(&rows::range(&prefix, &Keys::ALL, after)).take(limit) {
+                for row in self.snapshot.scan_range(&rows::row_name_range(&prefix, &Keys::ALL, after)).take(limit) {
                     let key = Bytes::copy_from_slice(&row?.0[prefix.len()..]);
                     bytes += size_of::<Bytes>() + key.len();
                     if bytes > MAX_LEASED_BYTES {
@@ -292,14 +314,14 @@ impl Reader {
     }
 
     /// Runs a transaction that only reads.
-    pub fn run(&self, txn: &Txn) -> Result<TxnResult, ReadError> {
-        self.results(txn, self.decide(txn)?)
+    pub fn run_read_only_txn(&self, txn: &Txn) -> Result<TxnResult, ReadError> {
+        self.read_txn_results(txn, self.choose_txn_branches(txn)?)
     }
 
     /// Chooses the branches of a transaction that only reads, and checks the revisions of its reads.
-    pub fn decide(&self, txn: &Txn) -> Result<TxnOutcome, ReadError> {
-        let path = txn.choose(&mut |compare| self.evaluate_compare(compare))?;
-        let steps = txn.steps(&path);
+    pub fn choose_txn_branches(&self, txn: &Txn) -> Result<TxnOutcome, ReadError> {
+        let path = txn.choose_branches(&mut |compare| self.evaluate_compare(compare))?;
+        let steps = txn.executed_steps(&path);
         for step in &steps {
             if let Step::Read(query) = step {
                 self.resolve_revision(query.revision)?;
@@ -310,8 +332,8 @@ impl Reader {
     }
 
     /// Returns the results of a transaction's steps.
-    pub fn results(&self, txn: &Txn, outcome: TxnOutcome) -> Result<TxnResult, ReadError> {
-        let steps = txn.steps(&outcome.path);
+    pub fn read_txn_results(&self, txn: &Txn, outcome: TxnOutcome) -> Result<TxnResult, ReadError> {
+        let steps = txn.executed_steps(&outcome.path);
         let mut bytes = 0;
         let mut results = Vec::with_capacity(steps.len());
         for (at, (step, existed)) in steps.iter().zip(&outcome.existed).enumerate() {
@@ -319,10 +341,13 @@ impl Reader {
                 results.push(StepResult::Existed(*existed));
                 continue;
             };
-            let page = self.before_step(&outcome, &steps, at)?.page(query)?;
+            let page = self.view_before_txn_step(&outcome, &steps, at)?.read_page(query)?;
             bytes += page.size();
             if bytes > MAX_RESULTS {
-                return Err(ReadError::TooLarge(format!("its reads return more than {} MiB", MAX_RESULTS >> 20)));
+                return Err(ReadError::TooLarge(format!(
+                    "the transaction reads more than {} MiB; split it",
+                    MAX_RESULTS >> 20
+                )));
             }
             results.push(StepResult::Read(page));
         }
@@ -330,33 +355,35 @@ impl Reader {
     }
 
     /// Returns a view of the keys as they were just before step number `at` of a transaction. The caller must have
-    /// taken a [`Hold`] before the transaction ran.
-    pub fn before_step<'a>(
+    /// taken a [`HistoryGuard`] before the transaction ran.
+    pub fn view_before_txn_step<'a>(
         &'a self,
         outcome: &TxnOutcome,
         steps: &'a [&'a Step],
         at: usize,
-    ) -> Result<Moment<'a>, ReadError> {
+    ) -> Result<RevisionView<'a>, ReadError> {
         self.budget.check_txn_limit()?;
         let (oldest, newest, earlier) = match steps[at] {
             Step::Read(PageQuery { revision: Some(revision), .. }) => (*revision, *revision, &[][..]),
             // A transaction changes each key at most once, so a key that an earlier step wrote already has its final
             // state.
-            _ => (outcome.revision.saturating_sub(outcome.changes(steps).into()), outcome.revision, &steps[..at]),
+            _ => {
+                (outcome.revision.saturating_sub(outcome.changed_any_key(steps).into()), outcome.revision, &steps[..at])
+            }
         };
-        Ok(Moment { newest, earlier, ..self.held(oldest)? })
+        Ok(RevisionView { newest, earlier, ..self.view_at_guarded_revision(oldest)? })
     }
 
     fn evaluate_compare(&self, compare: &Compare) -> Result<bool, ReadError> {
         self.budget.check_txn_limit()?;
         let mut all = None;
-        self.moment(None)?.scan(&compare.keys, None, |row| {
+        self.view_at_revision(None)?.scan(&compare.keys, None, |row| {
             let found = if compare.needs_value() { row.read()? } else { row.without_value() };
-            let holds = compare.holds(Some(&found));
+            let holds = compare.is_satisfied_by(Some(&found));
             all = Some(holds);
             Ok(if holds { Continue(()) } else { Break(()) })
         })?;
-        Ok(all.unwrap_or_else(|| compare.holds(None)))
+        Ok(all.unwrap_or_else(|| compare.is_satisfied_by(None)))
     }
 
     /// Visits a key as it was at `revision`, if it existed then. `latest` is the key's current row.
@@ -376,37 +403,37 @@ impl Reader {
         Ok(found.flatten())
     }
 
-    /// Visits the [versions](Version) of a key from its latest row backwards, until the visitor has a result.
+    /// Visits the [versions](Version) of a key from its latest row backwards, until `visit` returns `Break`.
     fn walk_versions_backwards<T>(
         &self,
         key: &[u8],
         latest: Option<&[u8]>,
         mut visit: impl FnMut(u64, Option<KeyRow<'_>>) -> Result<ControlFlow<T>, ReadError>,
     ) -> Result<Option<T>, ReadError> {
-        let unreadable = || self.generation.unreadable(key);
+        let unreadable = || self.generation.corrupt_row_error(key);
         let mut older: Bytes;
         let mut row = latest;
-        // The deletion that precedes `row`. The engine stores the last deletion, and each delete event stores the one
-        // before it.
+        // The deletion of the key that precedes `row`. The engine stores the key's last deletion, and each delete event
+        // stores the previous deletion.
         let mut deletion = None;
         loop {
             // Follow the puts backwards, down to the put that created the key.
             while let Some(stored) = row {
-                self.budget.spend(key.len() + stored.len())?;
-                let (head, _) = rows::parse_header(stored).ok_or_else(unreadable)?;
+                self.budget.consume_bytes(key.len() + stored.len())?;
+                let (head, _) = rows::parse_key_row_header(stored).ok_or_else(unreadable)?;
                 if let Break(result) = visit(head.modify, Some(KeyRow { key, head, stored, reader: self }))? {
                     return Ok(Some(result));
                 }
                 if head.create == head.modify {
                     break;
                 }
-                (_, older) = self.rows_of_event(head.address.ok_or_else(unreadable)?)?;
+                (_, older) = self.read_event_rows(head.address.ok_or_else(unreadable)?)?;
                 row = Some(&older);
             }
-            // Before that put, the key had either been deleted or never existed.
+            // Before the put that created it, the key had either been deleted or never existed.
             let encoded = match deletion.take() {
                 Some(row) => Some(row),
-                None => self.snapshot.get(&rows::row(DELETED, key))?,
+                None => self.snapshot.get(&rows::row_name(DELETED, key))?,
             };
             let last = encoded.map(|row| Deletion::parse(&row).ok_or_else(unreadable)).transpose()?;
             let Some(last) = last.filter(|last| last.revision > 0) else { return Ok(None) };
@@ -414,7 +441,7 @@ impl Reader {
                 return Ok(Some(result));
             }
             // Continue with the row that this delete removed.
-            let (earlier_deletion, deleted_row) = self.rows_of_event(last.address)?;
+            let (earlier_deletion, deleted_row) = self.read_event_rows(last.address)?;
             deletion = Some(earlier_deletion);
             older = deleted_row;
             row = Some(&older);
@@ -422,22 +449,23 @@ impl Reader {
     }
 
     /// Reads the row and the previous row of the event at `address`.
-    fn rows_of_event(&self, address: u64) -> Result<(Bytes, Bytes), ReadError> {
-        let events = self.generation.engine()?.events();
-        let bytes =
-            events.read(address, EVENT_READ_BYTES)?.ok_or_else(|| Rejection::Compacted { oldest: events.retired() })?;
-        let record = Record::parse(&bytes, address).ok_or_else(|| events.corrupt(address))?;
+    fn read_event_rows(&self, address: u64) -> Result<(Bytes, Bytes), ReadError> {
+        let events = self.generation.engine()?.event_log();
+        let bytes = events
+            .read(address, EVENT_READ_BYTES)?
+            .ok_or_else(|| Rejection::Compacted { oldest: events.deleted_before_revision() })?;
+        let record = Record::parse(&bytes, address).ok_or_else(|| events.corrupt_event_error(address))?;
         Ok((bytes.slice_ref(record.row), bytes.slice_ref(record.previous)))
     }
 }
 
-impl Moment<'_> {
+impl RevisionView<'_> {
     /// Returns the revision, or `None` for a view in the middle of a transaction.
     pub fn revision(&self) -> Option<u64> {
         (self.oldest == self.newest).then_some(self.oldest)
     }
 
-    fn page(&self, query: &PageQuery) -> Result<Page, ReadError> {
+    fn read_page(&self, query: &PageQuery) -> Result<Page, ReadError> {
         let mut page = Page { revision: self.newest, ..Page::default() };
         let mut bytes = 0;
         self.scan(&query.keys, query.start_after.as_deref(), |row| {
@@ -453,14 +481,14 @@ impl Moment<'_> {
         Ok(page)
     }
 
-    /// Returns the number of keys after `after`.
-    pub fn count(&self, keys: &Keys, after: Option<&[u8]>) -> Result<u64, ReadError> {
+    /// Counts the keys in `keys` that sort after `after`.
+    pub fn count_keys(&self, keys: &Keys, after: Option<&[u8]>) -> Result<u64, ReadError> {
         let reader = self.reader;
         let mut count = 0;
-        if self.oldest == reader.revision() && !reader.applied.is_mid_write() {
-            for row in reader.snapshot.within(&rows::range(&[KEY], keys, after)) {
+        if self.oldest == reader.revision() && !reader.applied.is_write_partially_applied() {
+            for row in reader.snapshot.scan_range(&rows::row_name_range(&[KEY], keys, after)) {
                 let (name, row) = row?;
-                reader.budget.spend(name.len() + row.len())?;
+                reader.budget.consume_bytes(name.len() + row.len())?;
                 count += 1;
             }
         } else {
@@ -472,7 +500,7 @@ impl Moment<'_> {
         Ok(count)
     }
 
-    /// Visits the keys after `after` in order.
+    /// Calls `visit` in order for each key in `keys` that sorts after `after`.
     pub fn scan(
         &self,
         keys: &Keys,
@@ -480,20 +508,20 @@ impl Moment<'_> {
         mut visit: impl FnMut(KeyRow<'_>) -> Result<ControlFlow<()>, ReadError>,
     ) -> Result<(), ReadError> {
         let Self { reader, oldest, newest, earlier } = *self;
-        let revision = |key: &[u8]| if earlier.iter().any(|step| step.writes(key)) { newest } else { oldest };
+        let revision = |key: &[u8]| if earlier.iter().any(|step| step.writes_key(key)) { newest } else { oldest };
         let mut visit = |key: &[u8], row: Option<&[u8]>| {
             Ok(reader.visit_key_at_revision(key, row, revision(key), &mut visit)? == Some(Break(())))
         };
         if let Keys::One(key) = keys
             && after.is_none()
         {
-            return visit(key, reader.snapshot.get(&rows::row(KEY, key))?.as_deref()).map(drop);
+            return visit(key, reader.snapshot.get(&rows::row_name(KEY, key))?.as_deref()).map(drop);
         }
         // Merge two sorted streams: the keys that exist now, and the deleted keys, which may have existed at the
         // revision being read. The second stream is needed only if a key was deleted after that revision.
-        let mut existing = reader.snapshot.within(&rows::range(&[KEY], keys, after));
+        let mut existing = reader.snapshot.scan_range(&rows::row_name_range(&[KEY], keys, after));
         let deleted = (reader.history().last_delete > oldest)
-            .then(|| reader.snapshot.within(&rows::range(&[DELETED], keys, after)));
+            .then(|| reader.snapshot.scan_range(&rows::row_name_range(&[DELETED], keys, after)));
         let mut deleted = deleted.into_iter().flatten();
         let mut next = existing.next().transpose()?;
         let mut next_deleted = deleted.next().transpose()?;
@@ -512,7 +540,7 @@ impl Moment<'_> {
                 // The next key in order is deleted now. It can have existed at `oldest` only if it was deleted after
                 // that revision.
                 (_, Some((name, row))) => {
-                    reader.budget.spend(name.len() + row.len())?;
+                    reader.budget.consume_bytes(name.len() + row.len())?;
                     let is_old = Deletion::parse(row).is_some_and(|deletion| deletion.revision <= oldest);
                     let is_done = !is_old && visit(&name[1..], None)?;
                     next_deleted = deleted.next().transpose()?;

@@ -7,13 +7,14 @@
 //! ```
 //!
 //! - A dropped state refuses all reads of keys and events, and cannot be sent as a snapshot.
-//! - It keeps its position in the log, so the node votes exactly as it did before.
-//! - It replaces the old state atomically, as a snapshot does, and can itself be replaced only by a snapshot.
+//! - A dropped state keeps its position in the log, so the node votes exactly as it did before.
+//! - A dropped state replaces the old state atomically, as a snapshot does, and can itself be replaced only by a
+//!   snapshot.
 
 use bytes::Bytes;
 
 use super::engine::Rows;
-use super::rows::{self, APPLIED, Applied, CONFIGURATION, DROPPED, History, LAYOUT, MEMBERSHIP, USERS};
+use super::rows::{self, APPLIED, AppliedState, CONFIGURATION, DROPPED, History, LAYOUT, MEMBERSHIP, USERS};
 use super::{State, StateError};
 use crate::model::{ClusterVersion, ReadError};
 use crate::storage::{DiskSpace, DiskState, Position};
@@ -34,13 +35,13 @@ impl State {
     }
 
     pub(in crate::storage) fn sync_directories(&self) -> Result<(), StateError> {
-        self.generation().sync_directories()
+        self.current_generation().sync_directories()
     }
 
     /// Deletes this node's history, except for its last segment, and collects the garbage of the value log. Blocks.
     pub fn drop_history(&self, disk: DiskState) -> Result<(), StateError> {
-        let applier = self.applier()?;
-        let generation = self.generation();
+        let applier = self.lock_applier()?;
+        let generation = self.current_generation();
         let next_revision = applier.applied.revision + 1;
         self.truncate_history(applier, Some(next_revision), None)?;
         // Report the disk as full, so that the collector frees as much as it can.
@@ -50,19 +51,19 @@ impl State {
     /// Drops the keys, the leases and the history, unless the state has already reached the position of the `snapshot`
     /// that needs the space. The cluster must be at [`ClusterVersion::V4_0`]. Blocks.
     pub fn drop_keys(&self, snapshot: Position) -> Result<(), StateError> {
-        let mut applier = self.applier()?;
-        let old = self.generation();
+        let mut applier = self.lock_applier()?;
+        let old = self.current_generation();
         if old.is_dropped || applier.applied.position >= Some(snapshot) {
             return Ok(());
         }
         // Release 3.8 would mistake a dropped state for an empty store. Raise the format here, because this node may
         // have missed the entry that raised the cluster version.
-        self.raise_format(ClusterVersion::V4_0)?;
+        self.upgrade_data_format(ClusterVersion::V4_0)?;
 
         // Copy the rows that the node needs in order to remain a member of the cluster.
         let mut kept = Rows::new();
         let rows = old.engine()?.snapshot();
-        for row in rows.prefix(&[CONFIGURATION]) {
+        for row in rows.scan_prefix(&[CONFIGURATION]) {
             let (name, value) = row?;
             kept.insert(name.to_vec(), Some(Bytes::copy_from_slice(&value)));
         }
@@ -71,14 +72,14 @@ impl State {
         }
         let complete_from = applier.applied.revision + 1;
         let history = applier.applied.history.map(|history| History { complete_from, end: 0, ..history });
-        let applied = Applied { history, part: None, ..applier.applied.clone() };
-        kept.insert(APPLIED.to_vec(), Some(rows::encode_applied(&applied)?));
+        let applied = AppliedState { history, part: None, ..applier.applied.clone() };
+        kept.insert(APPLIED.to_vec(), Some(rows::encode_applied_state(&applied)?));
         kept.insert(DROPPED.to_vec(), Some(Bytes::new()));
         // Release our references, because the old files are deleted only after their last reader is gone.
         drop((rows, old));
 
         // Write the copied rows to a new generation, and switch to it.
-        let mut generation = self.stage()?;
+        let mut generation = self.create_staging_generation()?;
         generation.is_dropped = true;
         let engine = generation.engine()?;
         engine.commit(&kept, applied.position)?;

@@ -4,10 +4,10 @@
 //! ```text
 //! c <name>                     a value of the replicated configuration
 //! i <idempotency key>          digest, outcome and log time of its write (postcard)
-//! k <key>                      the latest version of a key, see `encode_value`; or its stub
+//! k <key>                      the latest version of a key, see `encode_key_row`; or its stub
 //! l <u64 lease>                a lease (postcard)
 //! m applied                    the applied position (postcard)
-//! m convert                    the progress of `values/conversion.rs`
+//! m convert                    ignored; releases 3.7 and 3.8 recorded their conversion to the value log here
 //! m layout                     the layout of the ring (postcard)
 //! m membership                 the membership, as encoded by the Raft layer
 //! m users                      all users and roles (postcard)
@@ -48,7 +48,7 @@ pub(super) const DELETED: u8 = b'x';
 
 /// The row with the applied position. Every snapshot has it.
 pub(in crate::storage) const APPLIED: &[u8] = b"mapplied";
-/// The row of the cluster version, which is a value of the configuration.
+/// The row of the cluster version, which is stored as a setting in the replicated configuration.
 pub(super) const CLUSTER_VERSION: &[u8] = b"cversion";
 /// The row of the ring's layout.
 pub(super) const LAYOUT: &[u8] = b"mlayout";
@@ -69,31 +69,31 @@ const NO_ADDRESS: u64 = u64::MAX;
 
 /// The applied position, and the counters that advance with it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(in crate::storage) struct Applied {
+pub(in crate::storage) struct AppliedState {
     pub(in crate::storage) position: Option<Position>,
     pub(super) revision: u64,
     /// The highest log time of any applied entry.
     pub(super) log_time_ms: u64,
-    /// The progress within the next entry, if that entry is partially applied.
-    pub(super) part: Option<Part>,
-    /// The extent of the history, or `None` until a `BeginHistory` entry has been applied. That is the case
-    /// in a new or restored cluster, and while a node replays log entries of release 3.0 or older.
+    /// How much of the next entry has been applied, if that entry is too large for one batch and is partially applied.
+    pub(super) part: Option<PartialEntry>,
+    /// The extent of the history, or `None` until a `BeginHistory` entry has been applied. The history is absent in a
+    /// new or restored cluster, and while a node replays log entries of release 3.0 or older.
     pub(in crate::storage) history: Option<History>,
 }
 
-impl Applied {
-    /// Creates an `Applied` that has only a position.
-    pub(in crate::storage) fn at(position: Position) -> Self {
+impl AppliedState {
+    /// Creates a value with the given log position and defaults for all other fields.
+    pub(in crate::storage) fn from_position(position: Position) -> Self {
         Self { position: Some(position), ..Self::default() }
     }
 
     /// Returns the address after the last event, or 0 before the history has begun.
-    pub(super) fn history_end(&self) -> u64 {
+    pub(super) fn history_end_address(&self) -> u64 {
         self.history.map_or(0, |history| history.end)
     }
 
     /// Skips ahead to `revision`, and restarts the history from there.
-    pub(super) fn skip_to(&mut self, revision: u64) {
+    pub(super) fn skip_to_revision(&mut self, revision: u64) {
         self.revision = revision;
         if let Some(history) = &mut self.history {
             history.floor = revision;
@@ -102,7 +102,7 @@ impl Applied {
     }
 
     /// Returns whether a write is partially applied, so that some rows are newer than [`Self::revision`].
-    pub(super) fn is_mid_write(&self) -> bool {
+    pub(super) fn is_write_partially_applied(&self) -> bool {
         self.part.as_ref().is_some_and(|part| part.events > 0)
     }
 }
@@ -113,7 +113,8 @@ impl Applied {
 pub struct History {
     /// The revision of the last compaction. No replica serves reads at an earlier revision.
     pub floor: u64,
-    /// The first revision from which this node has every event. The node raises it to stay within the size limit.
+    /// The first revision from which this node has every event. The node raises this revision to keep its history
+    /// within the size limit.
     pub complete_from: u64,
     /// The address after the last event.
     pub(in crate::storage) end: u64,
@@ -123,18 +124,18 @@ pub struct History {
 
 impl History {
     /// Returns the oldest revision from which a watch may start.
-    pub fn oldest_event(&self) -> u64 {
+    pub fn oldest_watchable_revision(&self) -> u64 {
         self.floor.max(self.complete_from)
     }
 
     /// Returns the oldest revision that may be read.
-    pub fn oldest_revision(&self) -> u64 {
+    pub fn oldest_readable_revision(&self) -> u64 {
         self.floor.max(self.complete_from.saturating_sub(1))
     }
 }
 
 /// Checks that a store with the revisions from `oldest` to `latest` may be read at `revision`.
-pub(super) fn check_revision(revision: u64, oldest: u64, latest: u64) -> Result<u64, Rejection> {
+pub(super) fn check_revision_in_range(revision: u64, oldest: u64, latest: u64) -> Result<u64, Rejection> {
     if revision > latest {
         Err(Rejection::Future { latest })
     } else if revision < oldest {
@@ -144,9 +145,10 @@ pub(super) fn check_revision(revision: u64, oldest: u64, latest: u64) -> Result<
     }
 }
 
-/// The progress within an entry that is too large for one batch. After a crash, the applier resumes from here.
+/// How much has been applied of a log entry that is too large for one batch. After a crash, the applier resumes from
+/// here.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Part {
+pub(super) struct PartialEntry {
     /// The log index of the entry.
     pub(super) index: u64,
     /// The number of completed writes. The remaining fields describe the write in progress.
@@ -162,24 +164,29 @@ pub(super) struct Part {
 }
 
 /// Encodes the row with the applied position.
-pub(super) fn encode_applied(applied: &Applied) -> Result<Bytes, StateError> {
+pub(super) fn encode_applied_state(applied: &AppliedState) -> Result<Bytes, StateError> {
     postcard::to_stdvec(applied).map(Bytes::from).map_err(StateError::Encode)
 }
 
 /// Parses the row with the applied position.
-pub(super) fn parse_applied(row: &[u8]) -> Option<Applied> {
-    /// The format up to release 3.0, in which only a prefix delete could be partially applied. The tables still have it
-    /// if release 3.8 took over such a data directory, and crashed before its first flush.
+pub(super) fn parse_applied_state(row: &[u8]) -> Option<AppliedState> {
+    /// The format up to release 3.0, in which only a prefix delete could be partially applied. The tables still contain
+    /// this format if release 3.8 took over such a data directory, and crashed before its first flush.
     type Old = (Option<Position>, u64, u64, Option<(u64, u64, u64)>);
     postcard::from_bytes(row).ok().or_else(|| {
         let (position, revision, log_time_ms, part): Old = postcard::from_bytes(row).ok()?;
-        let part =
-            part.map(|(index, writes, deleted)| Part { index, writes, deleted, events: deleted, ..Part::default() });
-        Some(Applied { position, revision, log_time_ms, part, history: None })
+        let part = part.map(|(index, writes, deleted)| PartialEntry {
+            index,
+            writes,
+            deleted,
+            events: deleted,
+            ..PartialEntry::default()
+        });
+        Some(AppliedState { position, revision, log_time_ms, part, history: None })
     })
 }
 
-/// A lease.
+/// A lease as it is stored in its row.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Lease {
     pub(super) ttl_ms: u64,
@@ -189,22 +196,22 @@ pub(super) struct Lease {
     pub(super) log_time_ms: u64,
     /// Whether a put with a TTL created the lease. Such a lease ends when its key is replaced or deleted.
     pub(super) is_key_ttl: bool,
-    pub(super) keys: Leased,
+    pub(super) keys: LeaseKeys,
 }
 
 impl Lease {
     /// Returns a timer for the lease that starts now.
-    pub(super) fn timer(&self) -> Timer {
+    pub(super) fn start_timer(&self) -> Timer {
         Timer::new(Duration::from_millis(self.ttl_ms), self.is_key_ttl, self.log_time_ms, Instant::now())
     }
 }
 
 /// The keys attached to a lease. Most leases have a single key, which is stored inline to avoid a scan.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Leased {
+pub(super) enum LeaseKeys {
     None,
     One(Bytes),
-    /// The keys are in the rows that begin with [`leased_prefix`].
+    /// The keys are in the rows that begin with [`lease_keys_prefix`].
     InRows,
 }
 
@@ -226,46 +233,46 @@ impl Deletion {
     }
 }
 
-/// Builds a row name from a family and a name within that family.
-pub(super) fn row(family: u8, name: impl AsRef<[u8]>) -> Vec<u8> {
+/// Builds a row name from the prefix byte of a row family, such as [`KEY`], and a name within that family.
+pub(super) fn row_name(family: u8, name: impl AsRef<[u8]>) -> Vec<u8> {
     [&[family], name.as_ref()].concat()
 }
 
 /// Returns the name of a lease's row.
-pub(super) fn lease_row(id: LeaseId) -> Vec<u8> {
-    row(LEASE, id.0.get().to_be_bytes())
+pub(super) fn lease_row_name(id: LeaseId) -> Vec<u8> {
+    row_name(LEASE, id.0.get().to_be_bytes())
 }
 
-/// Parses a name built by [`lease_row`].
-pub(super) fn parse_lease_row(row: &[u8]) -> Option<LeaseId> {
+/// Parses a name built by [`lease_row_name`].
+pub(super) fn parse_lease_row_name(row: &[u8]) -> Option<LeaseId> {
     NonZeroU64::new(u64::from_be_bytes(row.get(1..)?.try_into().ok()?)).map(LeaseId)
 }
 
 /// Returns the prefix of the rows that list a lease's keys.
-pub(super) fn leased_prefix(id: LeaseId) -> Vec<u8> {
-    row(LEASED, id.0.get().to_be_bytes())
+pub(super) fn lease_keys_prefix(id: LeaseId) -> Vec<u8> {
+    row_name(LEASED, id.0.get().to_be_bytes())
 }
 
 /// Returns the range of row names that consist of `prefix` followed by one of `keys`, starting after the key `after`.
-/// `prefix` begins with a family.
-pub(super) fn range(prefix: &[u8], keys: &Keys, after: Option<&[u8]>) -> Range<Vec<u8>> {
-    let start = [prefix, keys.start()].concat().max(after.map(|key| row_after(prefix, key)).unwrap_or_default());
+/// `prefix` must begin with the prefix byte of a row family.
+pub(super) fn row_name_range(prefix: &[u8], keys: &Keys, after: Option<&[u8]>) -> Range<Vec<u8>> {
+    let start = [prefix, keys.start()].concat().max(after.map(|key| next_row_name(prefix, key)).unwrap_or_default());
     let end = match keys {
-        Keys::One(key) => row_after(prefix, key),
-        Keys::Prefix(common) => row_after_all(prefix, common),
+        Keys::One(key) => next_row_name(prefix, key),
+        Keys::Prefix(common) => prefix_end_row_name(prefix, common),
         Keys::Range { end: Some(end), .. } => [prefix, end].concat(),
-        Keys::Range { end: None, .. } => row_after_all(prefix, &[]),
+        Keys::Range { end: None, .. } => prefix_end_row_name(prefix, &[]),
     };
     start.clone().min(end.clone())..end
 }
 
 /// Returns the lowest row name that is greater than `prefix` followed by `key`.
-fn row_after(prefix: &[u8], key: &[u8]) -> Vec<u8> {
+fn next_row_name(prefix: &[u8], key: &[u8]) -> Vec<u8> {
     [prefix, key, &[0]].concat()
 }
 
 /// Returns the lowest row name that is greater than all names that begin with `prefix` followed by `key`.
-fn row_after_all(prefix: &[u8], key: &[u8]) -> Vec<u8> {
+fn prefix_end_row_name(prefix: &[u8], key: &[u8]) -> Vec<u8> {
     let mut row = [prefix, key].concat();
     while row.pop_if(|last| *last == u8::MAX).is_some() {}
     if let Some(last) = row.last_mut() {
@@ -278,7 +285,7 @@ fn row_after_all(prefix: &[u8], key: &[u8]) -> Vec<u8> {
 /// [`RETRY_WINDOW_MS`] later.
 ///
 /// [`RETRY_WINDOW_MS`]: crate::model::retry::idempotency::RETRY_WINDOW_MS
-pub(super) fn expiry_row(log_time_ms: u64, key: &str) -> Vec<u8> {
+pub(super) fn expiry_row_name(log_time_ms: u64, key: &str) -> Vec<u8> {
     let mut row = Vec::with_capacity(9 + key.len());
     row.push(EXPIRY);
     row.extend_from_slice(&log_time_ms.to_be_bytes());
@@ -286,14 +293,14 @@ pub(super) fn expiry_row(log_time_ms: u64, key: &str) -> Vec<u8> {
     row
 }
 
-/// Parses a name built by [`expiry_row`] into the log time and the idempotency key.
-pub(super) fn parse_expiry_row(row: &[u8]) -> Option<(u64, &str)> {
+/// Parses a name built by [`expiry_row_name`] into the log time and the idempotency key.
+pub(super) fn parse_expiry_row_name(row: &[u8]) -> Option<(u64, &str)> {
     let (log_time, key) = row.get(1..)?.split_first_chunk::<8>()?;
     Some((u64::from_be_bytes(*log_time), std::str::from_utf8(key).ok()?))
 }
 
 /// Returns the name of a session's row number `at`.
-pub(super) fn session_row(session: u128, at: u64) -> Vec<u8> {
+pub(super) fn session_row_name(session: u128, at: u64) -> Vec<u8> {
     let mut row = Vec::with_capacity(25);
     row.push(SESSION);
     row.extend_from_slice(&session.to_be_bytes());
@@ -301,8 +308,8 @@ pub(super) fn session_row(session: u128, at: u64) -> Vec<u8> {
     row
 }
 
-/// Parses a name built by [`session_row`] into the session and the row number.
-pub(super) fn parse_session_row(row: &[u8]) -> Option<(u128, u64)> {
+/// Parses a name built by [`session_row_name`] into the session and the row number.
+pub(super) fn parse_session_row_name(row: &[u8]) -> Option<(u128, u64)> {
     let (session, rest) = row.get(1..)?.split_first_chunk::<16>()?;
     Some((u128::from_be_bytes(*session), u64::from_be_bytes(rest.try_into().ok()?)))
 }
@@ -333,15 +340,15 @@ impl RowHeader {
     }
 }
 
-/// Encodes a key's row. A row at version 1 without a lease or an address uses a short format.
-/// Releases up to 3.0 wrote only such rows, and each stays until its key is written again.
+/// Encodes a key's row. A row at version 1 without a lease or an address uses a short format. Releases up to 3.0 wrote
+/// only such rows, and each of them remains until its key is written again.
 ///
 /// ```text
 /// u64 create revision, u64 modify revision
 /// u64 version, u64 lease (0: none), u64 address      only if the highest bit of the create revision is set
 /// u16 length of the content type (65535: none), the type, the value
 /// ```
-pub(super) fn encode_value(head: RowHeader, content_type: Option<&[u8]>, value: &[u8]) -> Bytes {
+pub(super) fn encode_key_row(head: RowHeader, content_type: Option<&[u8]>, value: &[u8]) -> Bytes {
     // HTTP headers are far shorter than 65535 bytes.
     let content_type = content_type.filter(|text| text.len() < usize::from(NO_TYPE));
     let text = content_type.unwrap_or_default();
@@ -358,7 +365,7 @@ pub(super) fn encode_value(head: RowHeader, content_type: Option<&[u8]>, value: 
 }
 
 /// Parses the header of a key's row or stub, and also returns the remaining bytes.
-pub(super) fn parse_header(stored: &[u8]) -> Option<(RowHeader, &[u8])> {
+pub(super) fn parse_key_row_header(stored: &[u8]) -> Option<(RowHeader, &[u8])> {
     let mut row = Stub::parse(stored).map_or(stored, |stub| stub.summary);
     let first = take_u64_le(&mut row)?;
     let modify = take_u64_le(&mut row)?;
@@ -372,18 +379,18 @@ pub(super) fn parse_header(stored: &[u8]) -> Option<(RowHeader, &[u8])> {
 }
 
 /// Parses a key's complete row without copying the value. Returns `None` for a stub.
-pub(super) fn parse_row(row: &Bytes) -> Option<Versioned> {
+pub(super) fn parse_key_row(row: &Bytes) -> Option<Versioned> {
     if Stub::parse(row).is_some() {
         return None;
     }
-    let (head, rest) = parse_header(row)?;
-    let (content_type, value) = split_content(rest)?;
+    let (head, rest) = parse_key_row_header(row)?;
+    let (content_type, value) = split_content_type_and_value(rest)?;
     let content_type = content_type.map(|text| row.slice_ref(text));
     Some(Versioned { value: row.slice_ref(value), content_type, ..head.without_value() })
 }
 
-/// Returns the summary that the stub of a key's row stores: everything except the value.
-pub(super) fn summary(row: &Bytes) -> Option<Bytes> {
+/// Returns a key's row without its value. When the row moves to the value log, its stub keeps this part as a summary.
+pub(super) fn row_without_value(row: &Bytes) -> Option<Bytes> {
     Some(row.slice(..row.len().checked_sub(value_len(row)?)?))
 }
 
@@ -391,12 +398,12 @@ pub(super) fn summary(row: &Bytes) -> Option<Bytes> {
 pub(super) fn value_len(stored: &[u8]) -> Option<usize> {
     match Stub::parse(stored) {
         Some(stub) => full_row_len(stored).checked_sub(stub.summary.len()),
-        None => split_content(parse_header(stored)?.1).map(|(_, value)| value.len()),
+        None => split_content_type_and_value(parse_key_row_header(stored)?.1).map(|(_, value)| value.len()),
     }
 }
 
-/// Splits the rest of a row into the content type and the value.
-fn split_content(content: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
+/// Splits the part of a row that follows the header into the content type and the value.
+fn split_content_type_and_value(content: &[u8]) -> Option<(Option<&[u8]>, &[u8])> {
     let (length, rest) = content.split_first_chunk()?;
     match u16::from_le_bytes(*length) {
         NO_TYPE => Some((None, rest)),
@@ -421,23 +428,26 @@ mod tests {
         let extended = RowHeader { version: 3, lease: NonZeroU64::new(4).map(LeaseId), address: Some(0), ..PLAIN };
         for head in [PLAIN, extended] {
             for content_type in [None, Some(&b""[..]), Some(b"text/plain")] {
-                let row = encode_value(head, content_type, b"\0value");
-                let found = parse_row(&row).unwrap();
+                let row = encode_key_row(head, content_type, b"\0value");
+                let found = parse_key_row(&row).unwrap();
                 assert_eq!((found.content_type.as_deref(), &found.value[..]), (content_type, &b"\0value"[..]));
-                assert_eq!((parse_header(&row).unwrap().0, found.version), (head, head.version));
-                assert_eq!(parse_row(&row.slice(..17)), None);
+                assert_eq!((parse_key_row_header(&row).unwrap().0, found.version), (head, head.version));
+                assert_eq!(parse_key_row(&row.slice(..17)), None);
             }
         }
-        assert_eq!(parse_expiry_row(&expiry_row(7, "a/b")), Some((7, "a/b")));
-        assert!(expiry_row(255, "z") < expiry_row(256, "a"));
+        assert_eq!(parse_expiry_row_name(&expiry_row_name(7, "a/b")), Some((7, "a/b")));
+        assert!(expiry_row_name(255, "z") < expiry_row_name(256, "a"));
     }
 
     #[test]
     fn rows_of_release_3_0_are_read_and_written() {
-        assert_eq!(encode_value(PLAIN, None, b"v"), b"\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\xff\xffv"[..]);
-        let applied = parse_applied(b"\x01\x02\x09\x07\x05\x01\x0a\x01\x28\x02a/").unwrap();
+        assert_eq!(encode_key_row(PLAIN, None, b"v"), b"\x01\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\xff\xffv"[..]);
+        let applied = parse_applied_state(b"\x01\x02\x09\x07\x05\x01\x0a\x01\x28\x02a/").unwrap();
         assert_eq!((applied.position, applied.revision), (Some(Position { term: 2, index: 9 }), 7));
-        assert_eq!(applied.part, Some(Part { index: 10, writes: 1, deleted: 40, events: 40, ..Part::default() }));
+        assert_eq!(
+            applied.part,
+            Some(PartialEntry { index: 10, writes: 1, deleted: 40, events: 40, ..PartialEntry::default() })
+        );
     }
 
     #[test]
@@ -449,7 +459,7 @@ mod tests {
             for keys in [Keys::One(start.clone()), Keys::Prefix(start), between] {
                 for (key, after) in some.iter().flat_map(|key| optional().map(move |after| (key, after))) {
                     let expected = keys.contains(key) && Some(key) > after.as_ref();
-                    assert_eq!(range(&[KEY], &keys, after.as_deref()).contains(&row(KEY, key)), expected);
+                    assert_eq!(row_name_range(&[KEY], &keys, after.as_deref()).contains(&row_name(KEY, key)), expected);
                     assert!(!keys.contains(key) || key.starts_with(&keys.common_prefix()));
                 }
             }

@@ -85,9 +85,9 @@ fn spread(members: usize, loss: f64, seed: u64) -> Vec<f64> {
     // Starts after the first period, but includes suspicions that the losses cause.
     sim.run(Duration::from_secs(1));
     sim.network.loss = loss;
-    sim.watch.since = sim.time();
+    sim.observer.since = sim.time();
     let begun = sim.time();
-    sim.ask(0, Input::Broadcast(Bytes::from_static(b"news"))).expect("it is short");
-    sim.run_until(Duration::from_secs(10), Duration::from_millis(100), |sim| sim.watch.learned.len() == members - 1);
-    after(&sim.watch.learned, begun, Duration::from_secs(1))
+    sim.submit_request(0, Input::Broadcast(Bytes::from_static(b"news"))).expect("it is short");
+    sim.run_until(Duration::from_secs(10), Duration::from_millis(100), |sim| sim.observer.learned.len() == members - 1);
+    after(&sim.observer.learned, begun, Duration::from_secs(1))
 }

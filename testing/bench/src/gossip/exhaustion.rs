@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use muster_cluster::sim::{Latency, Slices};
+use muster_cluster::sim::{Latency, TimeSlices};
 
 use super::lifeguard::{COMPLETE, Count, ENOUGH, Trouble, check, share, suffer, variants};
 use crate::options::Options;
@@ -34,11 +34,11 @@ const SECONDS: u64 = 300;
 struct Model {
     title: &'static str,
     description: &'static str,
-    slices: Slices,
+    slices: TimeSlices,
 }
 
 fn models() -> [Model; 2] {
-    let slices = Slices {
+    let slices = TimeSlices {
         run: Latency::Fixed(SLICE),
         wait: Latency::LogNormal { median: OTHERS * SLICE, sigma: SIGMA },
         mute: true,
@@ -54,7 +54,7 @@ fn models() -> [Model; 2] {
         Model {
             title: "Packets and timers wait",
             description: "as in a program with one thread, for example Muster's driver",
-            slices: Slices { mute: false, ..slices },
+            slices: TimeSlices { mute: false, ..slices },
         },
     ]
 }
@@ -86,7 +86,7 @@ pub(crate) fn measure(options: &Options) -> Section {
         compare(options, &mut section, model, slow, runs);
     }
     let plain = &variants()[0].1;
-    let idle = Slices { work: Duration::ZERO, ..models()[1].slices };
+    let idle = TimeSlices { work: Duration::ZERO, ..models()[1].slices };
     let slow = slow[slow.len() - 1];
     let mut count = Count::default();
     for run in 0..runs {
@@ -100,7 +100,7 @@ pub(crate) fn measure(options: &Options) -> Section {
     section
 }
 
-fn trouble(options: &Options, slow: usize, slices: Slices) -> Trouble {
+fn trouble(options: &Options, slow: usize, slices: TimeSlices) -> Trouble {
     Trouble { members: 100, slow, slices, length: options.duration(SECONDS) }
 }
 

@@ -121,12 +121,12 @@ impl World {
         let id = Id { host: host as u32, life: 0 };
         let rng = Xoshiro256PlusPlus::seed_from_u64(self.rng.random());
         self.nodes.push(Some(Foca::new(id, self.config.clone(), rng, PostcardCodec)));
-        self.queue.put(begins_at, Due::Begin { host });
+        self.queue.schedule(begins_at, Due::Begin { host });
     }
 
     fn run(&mut self, duration: Duration) {
         let end = self.time + nanos(duration);
-        while let Some((at, due)) = self.queue.pop_until(end) {
+        while let Some((at, due)) = self.queue.pop_due(end) {
             self.time = at;
             let mut out = Out::default();
             let host = match due {
@@ -146,7 +146,7 @@ impl World {
                     host
                 }
                 Due::Packet { from, to, bytes } => {
-                    if !self.network.carries_datagram(from, to) {
+                    if !self.network.can_deliver_datagram(from, to) {
                         continue;
                     }
                     if let Some(node) = &mut self.nodes[to] {
@@ -169,12 +169,12 @@ impl World {
     fn perform(&mut self, host: usize, out: Out) {
         for (to, bytes) in out.packets {
             self.sent += 1;
-            for delay in self.network.fate(&mut self.rng).into_iter().flatten() {
-                self.queue.put(self.time + nanos(delay), Due::Packet { from: host, to, bytes: bytes.clone() });
+            for delay in self.network.sample_delivery_delays(&mut self.rng).into_iter().flatten() {
+                self.queue.schedule(self.time + nanos(delay), Due::Packet { from: host, to, bytes: bytes.clone() });
             }
         }
         for (after, timer) in out.timers {
-            self.queue.put(self.time + nanos(after), Due::Timer { host, timer });
+            self.queue.schedule(self.time + nanos(after), Due::Timer { host, timer });
         }
         for id in out.up {
             self.up.entry((host, id)).or_insert(self.time);
@@ -229,7 +229,7 @@ pub(crate) fn joined(shipped: bool, members: usize, periods: u32, loss: f64, see
         for host in 1..world.nodes.len() {
             if world.nodes[host].as_ref().is_some_and(|node| node.num_members() == 0) {
                 let now = world.time;
-                world.queue.put(now, Due::Begin { host });
+                world.queue.schedule(now, Due::Begin { host });
             }
         }
         world.run(period);

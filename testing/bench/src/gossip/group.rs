@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use muster_cluster::sim::{Observation, Sim, Watch};
+use muster_cluster::sim::{Observation, Sim, SimObserver};
 use muster_cluster::swim::{Event, Parameters};
 use uuid::Uuid;
 
@@ -30,8 +30,8 @@ pub(crate) struct Observer {
     pub(crate) bytes: u64,
 }
 
-impl Watch for Observer {
-    fn note(&mut self, at: Duration, observation: &Observation<'_>) {
+impl SimObserver for Observer {
+    fn observe(&mut self, at: Duration, observation: &Observation<'_>) {
         if at < self.since {
             return;
         }
@@ -43,7 +43,7 @@ impl Watch for Observer {
                     self.first_probe.get_or_insert(at);
                 }
             }
-            Observation::Heard { host, event } => match event {
+            Observation::EventEmitted { host, event } => match event {
                 Event::Joined(member) if Some(member.id) == self.target => {
                     self.joined.entry(*host).or_insert(at);
                 }
@@ -72,7 +72,7 @@ pub(crate) type Group = Sim<Observer>;
 pub(crate) fn group(parameters: Parameters, members: usize, seed: u64) -> Group {
     let mut sim = Sim::new(parameters, seed, Observer::default());
     for _ in 0..members {
-        sim.add_next();
+        sim.add_next_host();
     }
     sim.start_as_cluster();
     sim
@@ -82,7 +82,7 @@ pub(crate) fn group(parameters: Parameters, members: usize, seed: u64) -> Group 
 pub(crate) fn observe(sim: &mut Group, host: usize) {
     let id = sim.host(host).id;
     let address = sim.host(host).address;
-    sim.watch = Observer { target: Some(id), address: Some(address), since: sim.time(), ..Observer::default() };
+    sim.observer = Observer { target: Some(id), address: Some(address), since: sim.time(), ..Observer::default() };
 }
 
 /// The times since `from` in `unit`s.

@@ -105,15 +105,16 @@ pub(crate) fn measure(options: &Options) -> Section {
 fn joined(parameters: Parameters, seed: u64) -> Sizes {
     let mut sim = Sim::new(parameters, seed, Observer::default());
     sim.network.loss = LOSS;
-    let seeds = vec![Sim::<()>::address(1)];
+    let seeds = vec![Sim::<()>::address_for_number(1)];
     let mut sizes = Sizes::new();
     for period in 0..PERIODS {
         if sim.len() < MEMBERS {
-            let host = sim.add_next();
+            let host = sim.add_next_host();
             sim.start(host, seeds.clone());
         }
         sim.run(parameters.probe_interval);
-        let seen: Vec<usize> = sim.hosts().filter_map(|host| host.swim.as_ref()).map(|swim| swim.live()).collect();
+        let seen: Vec<usize> =
+            sim.hosts().filter_map(|host| host.swim.as_ref()).map(|swim| swim.live_member_count()).collect();
         sizes.note(period, &seen);
     }
     sizes

@@ -5,7 +5,7 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use muster_cluster::sim::{Latency, Slices};
+use muster_cluster::sim::{Latency, TimeSlices};
 use muster_cluster::swim::{Lifeguard, Parameters};
 use rand::seq::SliceRandom;
 use uuid::Uuid;
@@ -77,7 +77,7 @@ impl Count {
 pub(crate) struct Trouble {
     pub(crate) members: usize,
     pub(crate) slow: usize,
-    pub(crate) slices: Slices,
+    pub(crate) slices: TimeSlices,
     pub(crate) length: Duration,
 }
 
@@ -104,7 +104,7 @@ fn slow_members(options: &Options, section: &mut Section) {
     for slow in slow {
         for length in lengths {
             for pause in pauses {
-                let slices = Slices {
+                let slices = TimeSlices {
                     run: Latency::Fixed(ms(pause)),
                     wait: Latency::Fixed(ms(*length)),
                     mute: true,
@@ -193,16 +193,17 @@ pub(crate) fn suffer(parameters: Parameters, trouble: &Trouble, seed: u64) -> Co
     let mut hosts: Vec<usize> = (0..trouble.members).collect();
     hosts.shuffle(sim.rng());
     let slow: HashSet<usize> = hosts.into_iter().take(trouble.slow).collect();
-    sim.watch = Observer { since: sim.time(), ..Observer::default() };
+    sim.observer = Observer { since: sim.time(), ..Observer::default() };
     let mut ordered: Vec<usize> = slow.iter().copied().collect();
     ordered.sort_unstable();
     for host in &ordered {
-        sim.set_slices(*host, Some(trouble.slices));
+        sim.set_time_slices(*host, Some(trouble.slices));
     }
     sim.run(trouble.length);
     let sick: HashSet<Uuid> = slow.iter().map(|host| sim.host(*host).id).collect();
-    let mut count = Count { sent: sim.watch.sent, bytes: sim.watch.bytes, steps: sim.steps(), ..Count::default() };
-    for ((observer, accused), times) in &sim.watch.given_up {
+    let mut count =
+        Count { sent: sim.observer.sent, bytes: sim.observer.bytes, steps: sim.step_count(), ..Count::default() };
+    for ((observer, accused), times) in &sim.observer.given_up {
         if !sick.contains(accused) {
             count.wrong += times;
             count.wrong_at_healthy += if slow.contains(observer) { 0 } else { *times };

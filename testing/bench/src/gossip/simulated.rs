@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use muster_cluster::sim::{Latency, Record, Sim};
+use muster_cluster::sim::{Latency, Recorder, Sim};
 use muster_cluster::swim::Event;
 use muster_e2e::gossip::{Detection, FalsePositives, Seen, Settings, What, detection, false_positives, joined};
 
@@ -13,17 +13,17 @@ const LATENCY: Latency = Latency::Uniform(Duration::from_micros(50), Duration::f
 /// Simulated members, all started at once. Each knows the address of the first.
 #[derive(Debug)]
 pub(super) struct Members {
-    sim: Sim<Record>,
+    sim: Sim<Recorder>,
     count: usize,
 }
 
 impl Members {
     /// Starts this many members.
     pub(super) fn start(count: usize, settings: Settings, seed: u64) -> Self {
-        let mut sim = Sim::new(settings.parameters(), seed, Record::default());
+        let mut sim = Sim::new(settings.parameters(), seed, Recorder::default());
         sim.network.latency = LATENCY;
         for _ in 0..count {
-            sim.add_next();
+            sim.add_next_host();
         }
         let first = vec![sim.host(0).address];
         (0..count).for_each(|host| sim.start(host, first.clone()));
@@ -31,7 +31,7 @@ impl Members {
     }
 
     fn seen(&self) -> Vec<Seen> {
-        let events = self.sim.watch.events.iter();
+        let events = self.sim.observer.events.iter();
         events
             .filter_map(|(at, by, event)| {
                 let (what, member) = match event {
@@ -58,7 +58,7 @@ impl Members {
                 return took;
             }
         }
-        panic!("the members did not find each other: {:?}", self.sim.agree());
+        panic!("the members did not find each other: {:?}", self.sim.check_views_agree());
     }
 
     /// Kills the last `victims` members at the same time, and returns how each death was detected.

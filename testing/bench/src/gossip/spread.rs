@@ -198,10 +198,10 @@ fn crash(parameters: Parameters, members: usize, seed: u64) -> Times {
     let crashed = sim.time();
     sim.crash(dead);
     observe(&mut sim, dead);
-    sim.run_until(200 * period, period, |sim| sim.watch.failed.len() == members - 1);
+    sim.run_until(200 * period, period, |sim| sim.observer.failed.len() == members - 1);
     let id = sim.host(dead).id;
-    let wrong = sim.watch.given_up.iter().filter(|((_, accused), _)| *accused != id).map(|(_, times)| times).sum();
-    times(&after(&sim.watch.failed, crashed, period), members - 1, wrong)
+    let wrong = sim.observer.given_up.iter().filter(|((_, accused), _)| *accused != id).map(|(_, times)| times).sum();
+    times(&after(&sim.observer.failed, crashed, period), members - 1, wrong)
 }
 
 fn join(parameters: Parameters, members: usize, seed: u64) -> Times {
@@ -211,12 +211,12 @@ fn join(parameters: Parameters, members: usize, seed: u64) -> Times {
     sim.run(period.mul_f64(moment));
     let guide = sim.rng().random_range(0..members - 1);
     let seeds = vec![sim.host(guide).address];
-    let host = sim.add_next();
+    let host = sim.add_next_host();
     let begun = sim.time();
     observe(&mut sim, host);
     sim.start(host, seeds);
-    sim.run_until(60 * period, period, |sim| sim.watch.joined.len() == members - 1);
-    times(&after(&sim.watch.joined, begun, period), members - 1, 0)
+    sim.run_until(60 * period, period, |sim| sim.observer.joined.len() == members - 1);
+    times(&after(&sim.observer.joined, begun, period), members - 1, 0)
 }
 
 pub(crate) fn times(all: &[f64], expected: usize, wrong: u64) -> Times {

@@ -85,9 +85,9 @@ fn load(options: &Options, section: &mut Section) {
 fn load_of(members: usize, seed: u64) -> f64 {
     let mut sim = group(papers_settings(), members, seed);
     sim.run(5 * PERIOD);
-    sim.watch = super::group::Observer { since: sim.time(), ..Default::default() };
+    sim.observer = super::group::Observer { since: sim.time(), ..Default::default() };
     sim.run(40 * PERIOD);
-    sim.watch.sent as f64 / 40.0 / members as f64
+    sim.observer.sent as f64 / 40.0 / members as f64
 }
 
 /// The result of a crash, in periods.
@@ -181,18 +181,18 @@ fn crash_of(members: usize, seed: u64) -> Crash {
     // Packets that are already on their way do not count.
     observe(&mut sim, dead);
     let everyone = members - 1;
-    sim.run_until(200 * PERIOD, PERIOD, |sim| sim.watch.failed.len() == everyone);
+    sim.run_until(200 * PERIOD, PERIOD, |sim| sim.observer.failed.len() == everyone);
     let periods = |time: Duration| time.as_secs_f64() / PERIOD.as_secs_f64();
-    let first = sim.watch.suspected.values().min().copied().unwrap_or(Duration::MAX);
-    let heard = after(&sim.watch.suspected, first, PERIOD);
+    let first = sim.observer.suspected.values().min().copied().unwrap_or(Duration::MAX);
+    let heard = after(&sim.observer.suspected, first, PERIOD);
     let time_outs: Vec<f64> = sim
-        .watch
+        .observer
         .failed
         .iter()
-        .filter_map(|(host, at)| Some(periods(at.saturating_sub(*sim.watch.suspected.get(host)?))))
+        .filter_map(|(host, at)| Some(periods(at.saturating_sub(*sim.observer.suspected.get(host)?))))
         .collect();
     Crash {
-        probed: sim.watch.first_probe.map_or(f64::NAN, |at| periods(at - crashed).ceil()),
+        probed: sim.observer.first_probe.map_or(f64::NAN, |at| periods(at - crashed).ceil()),
         suspected: periods(first.saturating_sub(crashed)),
         median: median(&heard),
         last: largest(&heard),

@@ -40,7 +40,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
     sleep_until(began + 2 * absence).await;
     rows.push(row("four nodes run", workload.take(), ""));
     let oldest = RangeRequest { revision: first_revision, ..prefix("mark") };
-    let is_readable = client.call::<RangeResponse>(Method::Range, &oldest).await.is_ok();
+    let is_readable = client.call_unary::<RangeResponse>(Method::Range, &oldest).await.is_ok();
 
     let mut section = Section::new("Absent and new nodes");
     section.note(format!("Three nodes hold {} pods of 10 KB, under the load of 5,000 Kubernetes nodes.", count(pods)));
@@ -74,9 +74,9 @@ fn row(title: &str, flows: Vec<Tally>, means: &str) -> Vec<String> {
     vec![
         title.to_owned(),
         format!("{} s", flows[0].elapsed.as_secs()),
-        format!("{}/s", count(flows.iter().map(Tally::rate).sum::<f64>() as u64)),
-        millis(flows.iter().map(|flow| flow.millis(0.99)).fold(0.0, f64::max)),
-        count(flows.iter().map(Tally::failed).sum()),
+        format!("{}/s", count(flows.iter().map(Tally::successes_per_second).sum::<f64>() as u64)),
+        millis(flows.iter().map(|flow| flow.latency_quantile_ms(0.99)).fold(0.0, f64::max)),
+        count(flows.iter().map(Tally::failure_count).sum()),
         means.to_owned(),
     ]
 }

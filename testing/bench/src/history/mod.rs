@@ -55,7 +55,7 @@ impl Setup {
     }
 
     fn paced(&self, operation: Operation, per_second: f64) -> Load {
-        Load::paced(self.target.workers(operation, CLIENTS), self.target.keys, per_second)
+        Load::start_with_rate_limit(self.target.workers(operation, CLIENTS), self.target.keys, per_second)
     }
 
     /// Writes at a steady rate for as long as `work` takes.

@@ -62,7 +62,7 @@ pub(crate) async fn compact(options: &Options) -> Section {
     let mut writes = setup.paced(Operation::Write, RATE);
     let mut reads = setup.paced(Operation::LinearizableRead, RATE);
     sleep(period).await;
-    let mut phases = vec![("writes before", writes.take()), ("reads before", reads.take())];
+    let mut phases = vec![("writes before", writes.take_tally()), ("reads before", reads.take_tally())];
     let began = Instant::now();
     setup.cluster.client().compact(revision).await.unwrap();
     let freed = until(6 * period, async || (history_bytes(&setup) < size / 10).then(|| began.elapsed())).await;

@@ -16,12 +16,12 @@ const KEYS: u64 = 500_000;
 pub(crate) async fn measure(options: &Options) -> Section {
     let mut setup = Setup::start(options, KEYS).await;
     let highest = setup.saturate(options.duration(4)).await.tally;
-    let wanted = highest.rate() / 2.0;
+    let wanted = highest.successes_per_second() / 2.0;
     // A paced load sends less than it is asked to. Short trials correct that.
     let mut rate = wanted;
     for _ in 0..3 {
         let ((), trial) = setup.under_load(rate, sleep(options.duration(2))).await;
-        rate *= wanted / trial.rate();
+        rate *= wanted / trial.successes_per_second();
     }
     let one_pass = Duration::from_secs_f64(setup.target.keys as f64 / wanted);
     let ((), merging) = setup.under_load(rate, sleep(one_pass)).await;

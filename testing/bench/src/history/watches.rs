@@ -61,7 +61,7 @@ pub(crate) async fn cost(options: &Options) -> Section {
             let mut readers = drained(&setup, prefixes(root).chain(on_everything())).await;
             let with = setup.saturate(options.duration(4)).await;
             assert!(readers.try_join_next().is_none(), "a watch has ended");
-            rates.push(with.tally.rate() / without.tally.rate());
+            rates.push(with.tally.successes_per_second() / without.tally.successes_per_second());
             costs.push(with.processor_millis / without.processor_millis);
         }
         rows.push(vec![case.to_owned(), spread(&rates, two), spread(&costs, two)]);
@@ -94,11 +94,17 @@ async fn probe(setup: &Setup, node: usize, time: Duration) -> [f64; 2] {
 pub(crate) async fn delay(options: &Options) -> Section {
     let setup = Setup::start(options, KEYS).await;
     let _readers = drained(&setup, prefixes("").chain(on_everything())).await;
-    let rate = setup.saturate(options.duration(4)).await.tally.rate() / 2.0;
+    let rate = setup.saturate(options.duration(4)).await.tally.successes_per_second() / 2.0;
     let mut rows = Vec::new();
     for (node, name) in [(0, "on the leader"), (1, "on a follower")] {
         let ([p50, p99], tally) = setup.under_load(rate, probe(&setup, node, options.duration(20))).await;
-        rows.push(vec![name.to_owned(), millis(p50), millis(p99), count(tally.rate() as u64), count(tally.failed())]);
+        rows.push(vec![
+            name.to_owned(),
+            millis(p50),
+            millis(p99),
+            count(tally.successes_per_second() as u64),
+            count(tally.failure_count()),
+        ]);
     }
     let mut section = Section::new("From an acknowledgement to its event, beside 1,010 other watches");
     section.table(&["", "p50", "p99", "other writes/s", "failed"], &rows);
@@ -132,7 +138,7 @@ pub(crate) async fn stalled(options: &Options) -> Section {
     let setup = Setup::start(options, KEYS).await;
     let duration = options.duration(60);
     let mut section = Section::new(&format!("A client does not read its watch for {duration:?}"));
-    let rate = setup.saturate(options.duration(4)).await.tally.rate() / 2.0;
+    let rate = setup.saturate(options.duration(4)).await.tally.successes_per_second() / 2.0;
     let mut measure = async |phase: &str| {
         let ([_, delay], tally) = setup.under_load(rate, probe(&setup, 0, duration)).await;
         let megabytes = memory(&setup) / 1_000_000;

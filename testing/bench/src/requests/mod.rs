@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use muster_api::session::{PARAMETER, Session, Ticket};
 use muster_etcd_wire::Method;
-use muster_etcd_wire::grpc::frame;
+use muster_etcd_wire::grpc::encode_frame;
 use muster_etcd_wire::messages::{PutRequest, RangeRequest};
 use muster_load::{Connection, Load, Outcome, Parser, Tally, Worker, http};
 use rand::rngs::SmallRng;
@@ -82,7 +82,9 @@ impl Target {
 
     /// Sends a request for every key, until each has succeeded.
     pub(crate) async fn each_once(&self, operation: Operation) -> Tally {
-        muster_load::each_once(self.workers(operation, CLIENTS), self.keys, drop).await.expect("the requests succeed")
+        muster_load::send_each_key_once(self.workers(operation, CLIENTS), self.keys, drop)
+            .await
+            .expect("the requests succeed")
     }
 }
 
@@ -96,7 +98,7 @@ pub(crate) struct Measurement {
 /// Measures a load on these processes, after a warm-up of a third of the duration. Errors in the warm-up count too.
 pub(crate) async fn measure_load(mut load: Load, duration: Duration, pids: &[u32]) -> Measurement {
     sleep(duration / 3).await;
-    let warm_up = load.take();
+    let warm_up = load.take_tally();
     let before = machine::processor_time(pids);
     sleep(duration).await;
     let began_to_stop = Instant::now();
@@ -107,7 +109,7 @@ pub(crate) async fn measure_load(mut load: Load, duration: Duration, pids: &[u32
     for (kind, count) in warm_up.errors {
         *tally.errors.entry(kind).or_default() += count;
     }
-    Measurement { processor_millis: used.as_secs_f64() * 1e3 / tally.succeeded() as f64, tally }
+    Measurement { processor_millis: used.as_secs_f64() * 1e3 / tally.success_count() as f64, tally }
 }
 
 /// The name of the key with this number.
@@ -164,7 +166,7 @@ impl KeyWorker {
         let path = match (self.target.api, self.operation) {
             (Api::Grpc, _) => {
                 let put = PutRequest { key: key.into(), value, ..Default::default() };
-                grpc::encode(Method::Put, &frame(&put), self.sent, &mut self.request);
+                grpc::encode(Method::Put, &encode_frame(&put), self.sent, &mut self.request);
                 return None;
             }
             (Api::Ring, _) => format!("/d/{key}"),
@@ -178,7 +180,7 @@ impl KeyWorker {
             }
             (Api::Http, _) => format!("/kv/{key}"),
         };
-        http::put(&mut self.request, path, HEADERS, &value);
+        http::encode_put_request(&mut self.request, path, HEADERS, &value);
         ticket
     }
 
@@ -187,14 +189,14 @@ impl KeyWorker {
         let path = match self.target.api {
             Api::Grpc => {
                 let range = RangeRequest { key: key.into(), serializable: is_local, ..Default::default() };
-                return grpc::encode(Method::Range, &frame(&range), self.sent, &mut self.request);
+                return grpc::encode(Method::Range, &encode_frame(&range), self.sent, &mut self.request);
             }
             Api::Ring if is_local => format!("/d/{key}?consistency=one"),
             Api::Ring => format!("/d/{key}"),
             Api::Http if is_local => format!("/kv/{key}"),
             Api::Http => format!("/kv/{key}?consistency=linearizable"),
         };
-        http::get(&mut self.request, path, HEADERS);
+        http::encode_get_request(&mut self.request, path, HEADERS);
     }
 
     /// Sends the encoded request, and returns its latency.
@@ -204,13 +206,13 @@ impl KeyWorker {
             None => {
                 let stream = TcpStream::connect(self.server).await?;
                 stream.set_nodelay(true)?;
-                let parse: Parser = if self.target.api == Api::Grpc { grpc::parse } else { http::parse };
+                let parse: Parser = if self.target.api == Api::Grpc { grpc::parse } else { http::parse_response };
                 self.connection.insert(Connection::new(stream, parse))
             }
         };
         self.sent += 1;
         let began = Instant::now();
-        let response = connection.exchange(&self.request).await?;
+        let response = connection.send_request(&self.request).await?;
         match response.status {
             200..300 if response.body_length >= min_body_length => Ok(began.elapsed()),
             200..300 => Err(io::Error::other("the value is missing")),

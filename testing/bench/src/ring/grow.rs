@@ -95,7 +95,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
     for _ in 0..calm_seconds {
         timeline.sample(&mut cluster, start).await;
     }
-    let before = load.take();
+    let before = load.take_tally();
 
     let began = Instant::now();
     for _ in 0..joining {
@@ -107,7 +107,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
         timeline.sample(&mut cluster, start).await;
         moved = layout(&cluster).await.filter(|ring| is_settled(ring, nodes + joining)).map(|_| began.elapsed());
     }
-    let meanwhile = load.take();
+    let meanwhile = load.take_tally();
 
     let mut cleaned = None;
     while cleaned.is_none() && began.elapsed() < TIMEOUT {

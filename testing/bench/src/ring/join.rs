@@ -24,7 +24,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
 
     let mut load = steady_load(&target);
     sleep(options.duration(20)).await;
-    let before = load.take();
+    let before = load.take_tally();
     let joiner = cluster.add(&[]);
     let began = Instant::now();
     cluster.nodes[joiner].start().await;

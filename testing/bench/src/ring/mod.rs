@@ -28,7 +28,7 @@ fn target(nodes: &[Node], keys: u64, options: &Options) -> Target {
 
 /// Up to 1,000 writes and quorum reads a second: so few that the latencies do not measure a busy processor.
 fn steady_load(target: &Target) -> Load {
-    Load::paced(target.workers(Operation::Mixed, 16), target.keys, 1_000.0)
+    Load::start_with_rate_limit(target.workers(Operation::Mixed, 16), target.keys, 1_000.0)
 }
 
 /// A node's metrics at some time.

@@ -77,10 +77,10 @@ pub(crate) async fn measure_kill(options: &Options) -> Section {
         // The clients of the killed node would lose their connections, so it has none.
         let mut load = steady_load(&target(&cluster.nodes[..2], keys, options));
         sleep(options.duration(20)).await;
-        let before = load.take();
+        let before = load.take_tally();
         cluster.nodes[2].kill();
         sleep(Duration::from_secs(1)).await;
-        let first_second = load.take();
+        let first_second = load.take_tally();
         sleep(options.duration(20)).await;
         section.note(format!("The killed node is {role}:"));
         section.latencies(&[("before", before), ("first second", first_second), ("later", load.stop().await)]);

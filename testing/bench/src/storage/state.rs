@@ -57,7 +57,7 @@ fn entry(index: u64, keys: impl Iterator<Item = u64>, size: usize) -> StateEntry
 }
 
 fn next_index(state: &State) -> u64 {
-    state.progress().borrow().applied.map_or(0, |applied| applied.index + 1)
+    state.subscribe_progress().borrow().applied.map_or(0, |applied| applied.index + 1)
 }
 
 fn load(state: &State, options: &Options, section: &mut Section) {
@@ -101,7 +101,7 @@ fn reads(state: &State, duration: Duration, section: &mut Section) {
     let query = PageQuery { limit: 100, ..Keys::Prefix("bench/".into()).into() };
     let started = Instant::now();
     for _ in 0..1000 {
-        assert_eq!(state.reader().unwrap().page(&query).unwrap().items.len(), 100);
+        assert_eq!(state.reader().unwrap().read_page(&query).unwrap().items.len(), 100);
     }
     section.note(format!("pages of 100: {:.0}/s", 1000.0 / started.elapsed().as_secs_f64()));
 }
@@ -138,16 +138,16 @@ fn snapshot(storage: &Storage, dir: &Path, options: &Options, section: &mut Sect
     let other = open(&dir.join("b"));
     section.note(format!("before the snapshot, with the receiver open: {}", memory()));
     let started = Instant::now();
-    let mut reader = state.view().unwrap().reader().unwrap();
+    let mut reader = state.snapshot_view().unwrap().start_reading().unwrap();
     let mut writer = other.state().receive_snapshot().unwrap();
     let mut sent = 0;
     while let Some(frame) = reader.next_frame().unwrap() {
         sent += frame.len();
         writer.write_frame(&frame).unwrap();
     }
-    other.state().install(writer.finish().unwrap()).unwrap();
+    other.state().install_snapshot(writer.finish().unwrap()).unwrap();
     let took = started.elapsed().as_secs_f64();
     section.note(format!("sent and installed {} MiB in {took:.1} s: {}", sent >> 20, memory()));
     drop(reader);
-    assert_eq!(other.state().progress().borrow().revision, state.progress().borrow().revision);
+    assert_eq!(other.state().subscribe_progress().borrow().revision, state.subscribe_progress().borrow().revision);
 }

@@ -62,8 +62,9 @@ async fn measure_store(options: &Options, store: &Store, objects: u64) -> [Sampl
     server.spawn();
     api.wait_for("/api/v1/namespaces/default").await;
     let before = machine::processor_time(&store.pids());
-    let created =
-        muster_load::each_once(vec![api.clone(); CLIENTS], objects, drop).await.expect("the creations succeed");
+    let created = muster_load::send_each_key_once(vec![api.clone(); CLIENTS], objects, drop)
+        .await
+        .expect("the creations succeed");
     let cost = (machine::processor_time(&store.pids()) - before).div_f64(objects as f64);
 
     server.kill();
@@ -81,7 +82,7 @@ async fn measure_store(options: &Options, store: &Store, objects: u64) -> [Sampl
     assert_eq!(api.list().await.expect("the list succeeds"), objects as usize);
     let millis = |time: Duration| Sample::of(time.as_secs_f64() * 1e3);
     [
-        Sample::of(created.rate()),
+        Sample::of(created.successes_per_second()),
         Sample::latency(&created, 0.99),
         millis(cost),
         millis(restart),
@@ -98,7 +99,7 @@ struct ApiClient {
 
 impl ApiClient {
     fn new() -> Self {
-        let _: Result<_, _> = muster_common::tls::provider().as_ref().clone().install_default();
+        let _: Result<_, _> = muster_common::tls::crypto_provider().as_ref().clone().install_default();
         // The server signs its own certificate.
         let http = reqwest::Client::builder().no_proxy().danger_accept_invalid_certs(true).build().unwrap();
         let address = TcpListener::bind((own_loopback(), 0)).and_then(|free| free.local_addr()).unwrap();

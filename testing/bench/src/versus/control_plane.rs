@@ -29,7 +29,7 @@ pub(crate) async fn measure(options: &Options) -> Section {
         costs.push(Sample::of(used.div_duration_f64(duration) * 1e3));
     }
     let results = &mut comparison.results;
-    let rates = tallies.iter().map(|flows| Sample::of(flows.iter().map(Tally::rate).sum()));
+    let rates = tallies.iter().map(|flows| Sample::of(flows.iter().map(Tally::successes_per_second).sum()));
     results.add_once("requests", Unit::PerSecond, rates);
     for (index, flow) in FLOWS.iter().enumerate() {
         let tails = tallies.iter().map(|flows| Sample::latency(&flows[index], 0.99));

@@ -38,7 +38,8 @@ pub(crate) async fn measure(options: &Options) -> Section {
     let delay = async |store: &Store| {
         let client = store.connect().await;
         let watcher = Watcher { stream: watch(&client, 1).await, client, value_size };
-        let tally = measure_load(Load::paced(vec![watcher], keys, 200.0), duration, &store.pids()).await.tally;
+        let tally =
+            measure_load(Load::start_with_rate_limit(vec![watcher], keys, 200.0), duration, &store.pids()).await.tally;
         Sample::latency(&tally, 0.5)
     };
     comparison.measure("from a put to its event, 1 client", Unit::Milliseconds, rounds, delay).await;
@@ -99,11 +100,11 @@ impl Caller {
         let began = Instant::now();
         match self.call {
             Call::Put => {
-                self.client.call::<PutResponse>(Method::Put, &put).await?;
+                self.client.call_unary::<PutResponse>(Method::Put, &put).await?;
                 Ok(Outcome::Written(began.elapsed()))
             }
             Call::Range => {
-                let response: RangeResponse = self.client.call(Method::Range, &get).await?;
+                let response: RangeResponse = self.client.call_unary(Method::Range, &get).await?;
                 assert_eq!(response.kvs.len(), 1);
                 Ok(Outcome::Read(began.elapsed()))
             }
@@ -115,7 +116,7 @@ impl Caller {
                     ..Default::default()
                 };
                 let txn = TxnRequest { compare: vec![compare], success: vec![put.into()], failure: vec![get.into()] };
-                let response: TxnResponse = self.client.call(Method::Txn, &txn).await?;
+                let response: TxnResponse = self.client.call_unary(Method::Txn, &txn).await?;
                 if !response.succeeded {
                     return Ok(Outcome::Failed("conflict".to_owned()));
                 }
@@ -141,7 +142,7 @@ impl Worker for Watcher {
             receive(&mut self.stream, 1).await;
             Ok(began.elapsed())
         };
-        match tokio::try_join!(self.client.call::<PutResponse>(Method::Put, &put), event) {
+        match tokio::try_join!(self.client.call_unary::<PutResponse>(Method::Put, &put), event) {
             Ok((_, delay)) => Outcome::Written(delay),
             Err(status) => Outcome::Failed(status.to_string()),
         }
@@ -155,7 +156,8 @@ async fn event_rate(store: &Store, watches: u64, puts: u64, value_size: usize) -
     let mut stream = watch(&client, watches).await;
     let events = watches * puts;
     let began = Instant::now();
-    let (written, ()) = tokio::join!(muster_load::each_once(writers, puts, drop), receive(&mut stream, events));
+    let (written, ()) =
+        tokio::join!(muster_load::send_each_key_once(writers, puts, drop), receive(&mut stream, events));
     let errors = written.expect("the puts succeed").errors;
     Sample { value: events as f64 / began.elapsed().as_secs_f64(), details: None, errors }
 }
@@ -165,7 +167,7 @@ async fn watch(client: &Client, watches: u64) -> Stream {
     let RangeRequest { key, range_end, .. } = prefix(PREFIX);
     let create_request = Some(WatchCreateRequest { key, range_end, prev_kv: true, ..Default::default() });
     let create = WatchRequest { create_request, ..Default::default() };
-    let mut stream = client.open(Method::Watch).await.unwrap();
+    let mut stream = client.start_bidi_stream(Method::Watch).await.unwrap();
     for _ in 0..watches {
         stream.send(&create);
         assert!(stream.next::<WatchResponse>().await.unwrap().unwrap().created);

@@ -89,7 +89,8 @@ async fn beside_listings(store: &Store, keys: u64, duration: Duration) -> Tally 
         listings.spawn(async move { while list(&client, request.clone(), Pages::All, keys).await.is_ok() {} });
     }
     let small = SmallRequests(store.connect().await);
-    let tally = measure_load(Load::paced(vec![small; 16], 100, 400.0), duration, &store.pids()).await.tally;
+    let tally =
+        measure_load(Load::start_with_rate_limit(vec![small; 16], 100, 400.0), duration, &store.pids()).await.tally;
     assert!(listings.try_join_next().is_none(), "a listing has failed");
     tally
 }
@@ -126,7 +127,7 @@ async fn keep_compacting(client: Client) {
         sleep(COMPACTION_INTERVAL).await;
         let latest = range(&client, RangeRequest { key: "other".into(), ..Default::default() }).await;
         let request = CompactionRequest { revision: revision(&latest.header), physical: false };
-        let _: Done = client.call(Method::Compact, &request).await.expect("the compaction succeeds");
+        let _: Done = client.call_unary(Method::Compact, &request).await.expect("the compaction succeeds");
     }
 }
 
@@ -145,7 +146,7 @@ async fn fill<W: Worker>(
         eprintln!("{title}: {}", store.name);
         let before = machine::disk_bytes();
         let workers = store.target(keys, value_size).await.workers(Operation::Write, CLIENTS);
-        let writes = muster_load::each_once(workers.into_iter().map(order).collect(), keys * passes, drop);
+        let writes = muster_load::send_each_key_once(workers.into_iter().map(order).collect(), keys * passes, drop);
         tokio::select! {
             tally = writes => tallies.push(tally.expect("the writes succeed")),
             () = keep_compacting(store.connect().await) => {}
@@ -157,9 +158,9 @@ async fn fill<W: Worker>(
             .push(written.map_or(f64::NAN, |bytes| bytes as f64 / (keys * passes) as f64 / value_size as f64));
     }
     let results = &mut comparison.results;
-    let rate = |tally: &Tally| Sample { errors: tally.errors.clone(), ..Sample::of(tally.rate()) };
+    let rate = |tally: &Tally| Sample { errors: tally.errors.clone(), ..Sample::of(tally.successes_per_second()) };
     results.add_once(&format!("{title}: writes"), Unit::PerSecond, tallies.iter().map(rate));
-    let slowest = tallies.iter().map(|tally| Sample::of(tally.millis(1.0)));
+    let slowest = tallies.iter().map(|tally| Sample::of(tally.latency_quantile_ms(1.0)));
     results.add_once(&format!("{title}: slowest write"), Unit::Milliseconds, slowest);
     results.add_once(
         &format!("{title}: disk bytes for each byte"),
@@ -172,7 +173,7 @@ async fn fill<W: Worker>(
 async fn list(client: &Client, mut request: RangeRequest, pages: Pages, keys: u64) -> Result<(), Status> {
     let mut remaining = keys as usize;
     loop {
-        let page: RangeResponse = client.call(Method::Range, &request).await?;
+        let page: RangeResponse = client.call_unary(Method::Range, &request).await?;
         assert_eq!(page.count as usize, remaining);
         remaining -= page.kvs.len();
         if pages == Pages::First || remaining == 0 {

@@ -47,12 +47,12 @@ impl Sample {
 
     /// A quantile of the latencies.
     pub(super) fn latency(tally: &Tally, quantile: f64) -> Self {
-        Self { errors: tally.errors.clone(), ..Self::of(tally.millis(quantile)) }
+        Self { errors: tally.errors.clone(), ..Self::of(tally.latency_quantile_ms(quantile)) }
     }
 
     pub(super) fn rate(Measurement { tally, processor_millis }: Measurement) -> Self {
-        let details = Some([tally.millis(0.5), tally.millis(0.99), processor_millis]);
-        Self { value: tally.rate(), details, errors: tally.errors }
+        let details = Some([tally.latency_quantile_ms(0.5), tally.latency_quantile_ms(0.99), processor_millis]);
+        Self { value: tally.successes_per_second(), details, errors: tally.errors }
     }
 }
 

@@ -65,7 +65,7 @@ pub async fn run(flags: Flags) -> Result<(), Box<dyn Error>> {
     let settings = if flags.plain { Settings::Plain } else { Settings::Lifeguard };
     let id = Uuid::from_u128(flags.number + 1);
     let mut options = Options::new(
-        Config::lan("gossip").with(settings.parameters()),
+        Config::lan("gossip").with_parameters(settings.parameters()),
         id,
         flags.bind,
         TimestampFile::new(flags.stamp),
@@ -81,7 +81,7 @@ pub async fn run(flags: Flags) -> Result<(), Box<dyn Error>> {
     let tcp = TcpListener::bind(flags.bind).await?;
     let (cluster, _) = Cluster::start(options, udp, tcp).await?;
     tell("ready", None);
-    let mut events = cluster.events();
+    let mut events = cluster.subscribe_events();
     if flags.shouts {
         tokio::spawn(shout(cluster.clone()));
     }

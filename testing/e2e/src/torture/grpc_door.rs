@@ -54,7 +54,7 @@ impl Door for GrpcDoor {
 
     async fn watch(&self, node: usize, of: &str, from: u64, mut tell: impl FnMut(Message) + Send) {
         let Some(client) = self.connect(node).await else { return };
-        let Ok(mut stream) = client.open(Method::Watch).await else { return };
+        let Ok(mut stream) = client.start_bidi_stream(Method::Watch).await else { return };
         let RangeRequest { key, range_end, .. } = prefix(of);
         let create =
             WatchCreateRequest { key, range_end, start_revision: from as i64, prev_kv: true, ..Default::default() };
@@ -109,7 +109,7 @@ async fn call(client: &Client, ask: &Ask) -> Result<Reply, Status> {
             let list = vec![RequestOp::from(prefix(ACCOUNTS))];
             let success = list.iter().cloned().chain(writes.iter().cloned().map(write)).collect();
             let txn = TxnRequest { compare: expected.iter().map(compare).collect(), success, failure: list };
-            let response: TxnResponse = client.call(Method::Txn, &txn).await?;
+            let response: TxnResponse = client.call_unary(Method::Txn, &txn).await?;
             let listing = response.responses[0].response_range.as_ref().expect("a listing");
             Reply::Listed(response.succeeded, revision(&response.header) as u64, listed(listing))
         }
@@ -117,22 +117,22 @@ async fn call(client: &Client, ask: &Ask) -> Result<Reply, Status> {
         Ask::ListAt(0) => return Err(Status::COMPACTED),
         Ask::ListAt(at) => {
             let request = RangeRequest { revision: *at as i64, serializable: true, ..prefix(ACCOUNTS) };
-            Reply::Listed(true, *at, listed(&client.call(Method::Range, &request).await?))
+            Reply::Listed(true, *at, listed(&client.call_unary(Method::Range, &request).await?))
         }
         Ask::Compact(at) => {
             let request = CompactionRequest { revision: *at as i64, physical: false };
-            client.call::<Done>(Method::Compact, &request).await.map(|_| Reply::Done)?
+            client.call_unary::<Done>(Method::Compact, &request).await.map(|_| Reply::Done)?
         }
         Ask::Grant => Reply::Granted(lease(
-            client.call::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { ttl, id: 0 }).await?.id,
+            client.call_unary::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { ttl, id: 0 }).await?.id,
         )),
         Ask::Attach(key, id) => {
             let put =
                 PutRequest { key: key.clone().into(), lease: id.as_ref().map_or(0, number), ..Default::default() };
-            client.call::<PutResponse>(Method::Put, &put).await.map(|_| Reply::Done)?
+            client.call_unary::<PutResponse>(Method::Put, &put).await.map(|_| Reply::Done)?
         }
         Ask::Renew(id) => {
-            match client.call::<LeaseResponse>(Method::LeaseKeepAlive, &Lease { id: number(id) }).await?.ttl {
+            match client.call_unary::<LeaseResponse>(Method::LeaseKeepAlive, &Lease { id: number(id) }).await?.ttl {
                 0 => Reply::Gone,
                 _ => Reply::Done,
             }
@@ -140,15 +140,15 @@ async fn call(client: &Client, ask: &Ask) -> Result<Reply, Status> {
         Ask::Lock => {
             // With sixteen digits, the key has the same name as over HTTP. So both kinds of clients share the lock.
             let id = (uuid::Uuid::new_v4().as_u64_pair().0 >> 2 | 1 << 62) as i64;
-            client.call::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { ttl, id }).await?;
+            client.call_unary::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { ttl, id }).await?;
             let campaign = CampaignRequest { name: QUEUE.trim_end_matches('/').into(), lease: id, value: Bytes::new() };
-            let won = timeout(WAIT, client.call::<CampaignResponse>(Method::Campaign, &campaign)).await;
+            let won = timeout(WAIT, client.call_unary::<CampaignResponse>(Method::Campaign, &campaign)).await;
             Reply::Locked(won.map_err(|_| Status::TIMEOUT)??.leader.expect("a key").rev as u64, lease(id))
         }
         Ask::LockWithin(name, id, patience) => {
             let campaign =
                 CampaignRequest { name: format!("_locks/{name}").into(), lease: number(id), value: Bytes::new() };
-            match timeout(*patience, client.call::<CampaignResponse>(Method::Campaign, &campaign)).await {
+            match timeout(*patience, client.call_unary::<CampaignResponse>(Method::Campaign, &campaign)).await {
                 Ok(won) => Reply::Held(won?.leader.expect("a key").rev as u64),
                 Err(_) => Reply::GaveUp,
             }

@@ -207,7 +207,7 @@ impl Server {
 
     async fn ask(&self, method: Method, request: &impl Message, over_json: bool) -> Responses {
         if !over_json {
-            return Responses::Grpc(self.grpc.ask(method, request).await.unwrap());
+            return Responses::Grpc(self.grpc.start_server_stream(method, request).await.unwrap());
         }
         let call = self.http.post(format!("{}/v3/{}", self.url, method.json_paths()[0])).body(request.to_json());
         Responses::Json(call.send().await.unwrap(), Vec::new())

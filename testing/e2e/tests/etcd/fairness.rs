@@ -68,7 +68,7 @@ async fn a_large_event_ends_none_of_many_watches() {
     join_all(sockets.iter().map(async |socket| socket.peek(&mut [0]).await.unwrap())).await;
     put(&client, "other", vec![7; LARGE], 0).await;
     assert_eq!(next::<WatchResponse>(&mut other).await.events.len(), 1);
-    let mut backup = client.ask(Method::Snapshot, &Empty {}).await.unwrap();
+    let mut backup = client.start_server_stream(Method::Snapshot, &Empty {}).await.unwrap();
     while backup.next_bytes().await.unwrap().is_some() {}
     assert_eq!(metric(&cluster, "muster_watches").await, 2 * EACH + 1);
 
@@ -104,7 +104,7 @@ async fn a_compaction_cuts_off_no_read_that_has_begun() {
         put(&client, format!("k/{key}"), vec![7; LARGE], 0).await;
     }
     let reader = connect(cluster.endpoint(0)).await.unwrap();
-    let mut stream = reader.ask(Method::Range, &prefix("k/")).await.unwrap();
+    let mut stream = reader.start_server_stream(Method::Range, &prefix("k/")).await.unwrap();
     let begun = r#"muster_etcd_requests_total{method="Range",code="Ok"}"#;
     eventually("the read has begun", SOON, async || (metric(&cluster, begun).await == 1).then_some(())).await;
 
@@ -114,7 +114,7 @@ async fn a_compaction_cuts_off_no_read_that_has_begun() {
         revision = put(&client, "k/21", vec![8; LARGE], 0).await;
     }
     let before = metric(&cluster, "muster_disk_history_bytes").await;
-    client.call::<Done>(Method::Compact, &CompactionRequest { revision, ..Default::default() }).await.unwrap();
+    client.call_unary::<Done>(Method::Compact, &CompactionRequest { revision, ..Default::default() }).await.unwrap();
     let shrinks = async |from| Some(metric(&cluster, "muster_disk_history_bytes").await).filter(|bytes| *bytes < from);
     let held = eventually("older files are deleted", SOON, async || shrinks(before).await).await;
 
@@ -154,7 +154,7 @@ async fn calls_without_credentials_leave_room_for_users() {
     for _ in 0..7 {
         let anonymous = connect(cluster.endpoint(0)).await.unwrap();
         for _ in 0..600 {
-            streams.push(anonymous.ask(Method::HealthWatch, &HealthRequest::default()).await.unwrap());
+            streams.push(anonymous.start_server_stream(Method::HealthWatch, &HealthRequest::default()).await.unwrap());
         }
     }
     let mut open = 0;
@@ -166,7 +166,7 @@ async fn calls_without_credentials_leave_room_for_users() {
         open += usize::from(tokio::task::unconstrained(stream.next_bytes()).now_or_never().is_none());
     }
     let mut client = connect(cluster.endpoint(0)).await.unwrap();
-    let response: AuthenticateResponse = client.call(Method::Authenticate, &login("secret")).await.unwrap();
+    let response: AuthenticateResponse = client.call_unary(Method::Authenticate, &login("secret")).await.unwrap();
     client.metadata.insert("token", response.token.parse().unwrap());
     join_all((0..50).map(|_| range(&client, prefix("k")))).await;
     assert!(open < 1_100, "{open} calls are open");
@@ -183,17 +183,17 @@ async fn wrong_passwords_hold_up_no_other_login() {
     for _ in 0..100 {
         let socket = raw_sockets::connect_from(Ipv4Addr::new(127, 99, 0, 1), to).await.unwrap();
         let guesser = Client::new(socket, &cluster.endpoint(0)).await.unwrap();
-        guesses.push(guesser.ask(Method::Authenticate, &login("guess")).await.unwrap());
+        guesses.push(guesser.start_server_stream(Method::Authenticate, &login("guess")).await.unwrap());
     }
     let neighbor = connect(to).await.unwrap();
     for _ in 0..300 {
-        guesses.push(neighbor.ask(Method::Authenticate, &login("guess")).await.unwrap());
+        guesses.push(neighbor.start_server_stream(Method::Authenticate, &login("guess")).await.unwrap());
     }
     let ends = guesses.iter_mut().rev().take(100).map(|guess| Box::pin(guess.next_bytes()));
     assert_eq!(futures_util::future::select_all(ends).await.0, Err(Status::OVERLOADED));
 
     let client = connect(to).await.unwrap();
-    client.call::<AuthenticateResponse>(Method::Authenticate, &login("secret")).await.unwrap();
+    client.call_unary::<AuthenticateResponse>(Method::Authenticate, &login("secret")).await.unwrap();
     let checked = metric(&cluster, FAILURES).await;
     assert!((1..150).contains(&checked), "the login came after {checked} guesses");
 }
@@ -225,7 +225,7 @@ async fn a_health_check_tries_no_password() {
     let cluster = with_root(1).await;
     let mut client = connect(cluster.endpoint(0)).await.unwrap();
     client.metadata.insert("authorization", "Basic cm9vdDpndWVzcw==".parse().unwrap());
-    client.call::<HealthResponse>(Method::HealthCheck, &HealthRequest::default()).await.unwrap();
+    client.call_unary::<HealthResponse>(Method::HealthCheck, &HealthRequest::default()).await.unwrap();
     assert_eq!(cluster.nodes[0].metric(&cluster.http, "muster_auth_failures_total").await, Some(0));
 }
 
@@ -235,9 +235,9 @@ async fn a_stream_is_refused_after_its_first_request() {
     let cluster = with_root(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();
     let began = Instant::now();
-    let mut stream = client.open(Method::LeaseKeepAlive).await.unwrap();
+    let mut stream = client.start_bidi_stream(Method::LeaseKeepAlive).await.unwrap();
     for _ in 0..2 {
-        assert_eq!(client.call::<RangeResponse>(Method::Range, &prefix("k")).await, Err(Status::EMPTY_USER));
+        assert_eq!(client.call_unary::<RangeResponse>(Method::Range, &prefix("k")).await, Err(Status::EMPTY_USER));
     }
     if stream.next_bytes().now_or_never().is_some() {
         return assert!(began.elapsed() >= Duration::from_secs(2), "the refusal did not wait for the request");

@@ -36,7 +36,10 @@ async fn a_lost_majority_that_outlasts_a_lease() {
     let scene = async |servers: &mut [Server<'_>], seen: &mut Observations| {
         let client = servers[0].client().await;
         let lease = Lease { id: 1 };
-        client.call::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id: lease.id, ttl: TTL }).await.unwrap();
+        client
+            .call_unary::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id: lease.id, ttl: TTL })
+            .await
+            .unwrap();
         put(&client, "k", "", lease.id).await;
         let (mut patient, _) = watch(&client, watching("k")).await;
         let (mut strict, _) = watch(&requiring_leader(&client), watching("k")).await;
@@ -90,10 +93,10 @@ async fn a_minority_with_the_leader() {
         seen.note("healthy", health.is_ok());
         seen.note(
             "has a leader",
-            follower.call::<StatusResponse>(Method::Status, &Empty {}).await.unwrap().leader != 0,
+            follower.call_unary::<StatusResponse>(Method::Status, &Empty {}).await.unwrap().leader != 0,
         );
         let local = RangeRequest { serializable: true, ..prefix("k") };
-        let refusal = requiring_leader(&follower).call::<RangeResponse>(Method::Range, &local).await.err();
+        let refusal = requiring_leader(&follower).call_unary::<RangeResponse>(Method::Range, &local).await.err();
         seen.note("local read that requires a leader", refusal.map(Outcome::from));
         seen.note("keys in another local read", range(&follower, local).await.count);
 
@@ -120,11 +123,14 @@ async fn a_stopping_leader() {
         let stopping = servers[0].client().await;
         let staying = servers[1].client().await;
         for id in [1, 2] {
-            stopping.call::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
+            stopping
+                .call_unary::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { id, ttl: 600 })
+                .await
+                .unwrap();
         }
         let lock = |lease| CampaignRequest { name: "lock".into(), lease, ..Default::default() };
-        let held: LockResponse = stopping.call(Method::Lock, &lock(1)).await.unwrap();
-        let mut waiter = stopping.ask(Method::Lock, &lock(2)).await.unwrap();
+        let held: LockResponse = stopping.call_unary(Method::Lock, &lock(1)).await.unwrap();
+        let mut waiter = stopping.start_server_stream(Method::Lock, &lock(2)).await.unwrap();
         eventually("a waiter", SOON, async || (range(&staying, prefix("lock/")).await.count == 2).then_some(())).await;
         let written = put(&stopping, "k", "", 0).await;
         let resume = WatchCreateRequest { start_revision: written + 1, ..watching("k") };
@@ -172,7 +178,7 @@ async fn a_slow_reader() {
         sleep(Duration::from_secs(3)).await;
         put(&client, "other", vec![0; 1_000_000], 0).await;
         seen.note("watch of another client", next_event(&mut other).await);
-        let mut snapshot = client.ask(Method::Snapshot, &Empty {}).await.unwrap();
+        let mut snapshot = client.start_server_stream(Method::Snapshot, &Empty {}).await.unwrap();
         let error = loop {
             match timeout(SOON, snapshot.next_bytes()).await.expect("a response in time") {
                 Ok(Some(_)) => {}
@@ -264,7 +270,8 @@ async fn next_event(stream: &mut Stream) -> Outcome {
 
 /// Repeats a call until it succeeds.
 async fn retry<R: Message>(client: &Client, method: Method, request: &impl Message) -> R {
-    eventually(method.name(), 3 * SOON, async || timeout(ATTEMPT, client.call(method, request)).await.ok()?.ok()).await
+    eventually(method.name(), 3 * SOON, async || timeout(ATTEMPT, client.call_unary(method, request)).await.ok()?.ok())
+        .await
 }
 
 fn requiring_leader(client: &Client) -> Client {

@@ -15,10 +15,10 @@ async fn malformed_requests_get_a_clear_error() {
     let cluster = Cluster::start(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();
     let node = &cluster.nodes[0];
-    let valid = grpc::frame(&TxnRequest::default());
+    let valid = grpc::encode_frame(&TxnRequest::default());
     let nested = (0..120)
         .fold(TxnRequest::default(), |inner, _| TxnRequest { success: vec![inner.into()], ..Default::default() });
-    let one = |operation: RequestOp| grpc::frame(&TxnRequest { success: vec![operation], ..Default::default() });
+    let one = |operation: RequestOp| grpc::encode_frame(&TxnRequest { success: vec![operation], ..Default::default() });
     let wide = (0..2).fold(RequestOp::from(prefix("k")), |inner, _| {
         TxnRequest { success: vec![inner; 42], ..Default::default() }.into()
     });
@@ -30,9 +30,9 @@ async fn malformed_requests_get_a_clear_error() {
         (b"\0\xff\xff\xff\xff"[..].into(), Code::InvalidArgument, "request is too large"),
         (b"\x01\0\0\0\0"[..].into(), Code::Unimplemented, "compressed"),
         (b"\0\0\0\0\x02\x0a\x7f"[..].into(), Code::InvalidArgument, "failed to decode"),
-        (grpc::frame(&nested), Code::InvalidArgument, "failed to decode"),
+        (grpc::encode_frame(&nested), Code::InvalidArgument, "failed to decode"),
         (
-            grpc::frame(&TxnRequest { success: vec![RequestOp::default(); 500_000], ..Default::default() }),
+            grpc::encode_frame(&TxnRequest { success: vec![RequestOp::default(); 500_000], ..Default::default() }),
             Code::InvalidArgument,
             "too many operations",
         ),
@@ -44,7 +44,7 @@ async fn malformed_requests_get_a_clear_error() {
         (one(RangeRequest { sort_order: -1, ..prefix("k") }.into()), Code::InvalidArgument, "invalid sort option"),
     ];
     for (bytes, code, text) in cases {
-        let mut stream = client.open(Method::Txn).await.unwrap();
+        let mut stream = client.start_bidi_stream(Method::Txn).await.unwrap();
         stream.send_bytes(bytes, true);
         let status = stream.next::<TxnResponse>().await.unwrap_err();
         assert!(status.code == code && status.message.contains(text), "{status}, not {text}");
@@ -82,10 +82,10 @@ async fn unfinished_requests_and_unread_responses_are_bounded() {
 
     // 300 MB of requests that lack their last byte.
     let sender = connect(cluster.endpoint(0)).await.unwrap();
-    let unfinished = Bytes::from([&grpc::prefix(1_000_001)[..], &[0; 1_000_000]].concat());
+    let unfinished = Bytes::from([&grpc::encode_length_prefix(1_000_001)[..], &[0; 1_000_000]].concat());
     let mut streams = Vec::new();
     for _ in 0..300 {
-        streams.push_mut(sender.open(Method::Put).await.unwrap()).send_bytes(unfinished.clone(), false);
+        streams.push_mut(sender.start_bidi_stream(Method::Put).await.unwrap()).send_bytes(unfinished.clone(), false);
     }
     let ends = streams.iter_mut().map(|stream| Box::pin(stream.next::<PutResponse>()));
     assert_eq!(futures_util::future::select_all(ends).await.0, Err(Status::OVERLOADED));
@@ -97,7 +97,10 @@ async fn unfinished_requests_and_unread_responses_are_bounded() {
     let mut streams = Vec::new();
     for _ in 0..1_000 {
         streams.push(
-            reader.ask(Method::Range, &RangeRequest { key: "large".into(), ..Default::default() }).await.unwrap(),
+            reader
+                .start_server_stream(Method::Range, &RangeRequest { key: "large".into(), ..Default::default() })
+                .await
+                .unwrap(),
         );
     }
     let refused = r#"muster_etcd_requests_total{method="Range",code="ResourceExhausted"}"#;
@@ -122,7 +125,7 @@ async fn a_stream_that_is_not_read_holds_up_no_other_watch() {
         put(&client, "k", vec![7; 200_000], 0).await;
     }
     let from_the_start = WatchCreateRequest { key: "k".into(), start_revision: 1, ..Default::default() };
-    let mut unread = stalled.open(Method::Watch).await.unwrap();
+    let mut unread = stalled.start_bidi_stream(Method::Watch).await.unwrap();
     for _ in 0..20 {
         unread.send(&WatchRequest { create_request: Some(from_the_start.clone()), ..Default::default() });
     }

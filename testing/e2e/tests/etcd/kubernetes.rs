@@ -41,13 +41,14 @@ fn put(key: &Bytes, value: &'static str, lease: i64) -> PutRequest {
 async fn scenario(endpoint: String) {
     let mut client = connect(endpoint).await.unwrap();
     client.metadata.insert("hasleader", "true".parse().unwrap());
-    let txn = async |request| client.call::<TxnResponse>(Method::Txn, &request).await.unwrap();
+    let txn = async |request| client.call_unary::<TxnResponse>(Method::Txn, &request).await.unwrap();
 
-    let status: StatusResponse = client.call(Method::Status, &Empty {}).await.unwrap();
+    let status: StatusResponse = client.call_unary(Method::Status, &Empty {}).await.unwrap();
     assert!(status.version.split('.').map(|part| part.parse::<u8>().unwrap()).ge([3, 5, 1]), "{status:?}");
     assert_eq!(revision(&range(&client, prefix(PODS)).await.header), 1, "an empty store");
 
-    let lease: LeaseResponse = client.call(Method::LeaseGrant, &LeaseGrantRequest { ttl: 3_660, id: 0 }).await.unwrap();
+    let lease: LeaseResponse =
+        client.call_unary(Method::LeaseGrant, &LeaseGrantRequest { ttl: 3_660, id: 0 }).await.unwrap();
     let mut created = Vec::new();
     for number in 0..25 {
         let response =
@@ -111,8 +112,9 @@ async fn scenario(endpoint: String) {
     assert_eq!((progress.events.len(), revision(&progress.header)), (0, revision(&claimed.header)));
 
     let floor = revision(&txn(guarded(&pod(0), created[0], put(&pod(0), "running", 0))).await.header);
-    client.call::<Done>(Method::Compact, &CompactionRequest { revision: floor, physical: false }).await.unwrap();
-    let old = client.call::<RangeResponse>(Method::Range, &RangeRequest { revision: listed_at, ..prefix(PODS) }).await;
+    client.call_unary::<Done>(Method::Compact, &CompactionRequest { revision: floor, physical: false }).await.unwrap();
+    let old =
+        client.call_unary::<RangeResponse>(Method::Range, &RangeRequest { revision: listed_at, ..prefix(PODS) }).await;
     assert_eq!(old, Err(Status::COMPACTED));
     let (mut stream, _) = watch(&client, create.clone()).await;
     let ended: WatchResponse = next(&mut stream).await;

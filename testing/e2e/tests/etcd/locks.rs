@@ -19,13 +19,16 @@ const NAME: &str = "_locks/job";
 async fn with_leases(cluster: &Cluster, node: usize, leases: &[i64]) -> Client {
     let client = connect(cluster.endpoint(node)).await.unwrap();
     for &id in leases {
-        client.call::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { ttl: 600, id }).await.unwrap();
+        client.call_unary::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { ttl: 600, id }).await.unwrap();
     }
     client
 }
 
 async fn ask(client: &Client, lease: i64) -> Stream {
-    client.ask(Method::Lock, &CampaignRequest { name: NAME.into(), lease, ..Default::default() }).await.unwrap()
+    client
+        .start_server_stream(Method::Lock, &CampaignRequest { name: NAME.into(), lease, ..Default::default() })
+        .await
+        .unwrap()
 }
 
 async fn hold(client: &Client, lease: i64) -> UnlockRequest {
@@ -65,7 +68,7 @@ async fn calls_that_give_up_early_change_nothing() {
         give_up(millis / 2).await;
         put(&client, "after the cleanup", "", 0).await;
         assert_eq!(queue(&client).await, [1], "the holder has lost its lock");
-        client.call::<Done>(Method::Unlock, &held).await.unwrap();
+        client.call_unary::<Done>(Method::Unlock, &held).await.unwrap();
     }
 }
 
@@ -93,7 +96,7 @@ async fn a_call_waits_on_when_another_with_its_lease_gives_up() {
     drop(later);
     until_queue(&one, &[1, 3, 2]).await;
     drop(behind);
-    one.call::<Done>(Method::Unlock, &held).await.unwrap();
+    one.call_unary::<Done>(Method::Unlock, &held).await.unwrap();
     next::<LockResponse>(&mut stays).await;
 }
 
@@ -168,6 +171,7 @@ async fn every_kind_of_client_can_give_up() {
         lock = cluster.client().lock("job").ttl(Duration::from_secs(600)) => panic!("the call did not wait: {lock:?}"),
         () = until_watches(&cluster, 0, 2) => {}
     }
-    let leases = async || client.call::<LeaseLeasesResponse>(Method::LeaseLeases, &Empty {}).await.unwrap().leases;
+    let leases =
+        async || client.call_unary::<LeaseLeasesResponse>(Method::LeaseLeases, &Empty {}).await.unwrap().leases;
     eventually("the library revokes its lease", SOON, async || (leases().await.len() == 2).then_some(())).await;
 }

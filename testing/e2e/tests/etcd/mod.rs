@@ -32,7 +32,7 @@ pub(crate) async fn next<R: Message>(stream: &mut Stream) -> R {
 
 /// Opens a stream with one watch, and returns the first response too.
 pub(crate) async fn watch(client: &Client, create: WatchCreateRequest) -> (Stream, WatchResponse) {
-    let mut stream = client.open(Method::Watch).await.unwrap();
+    let mut stream = client.start_bidi_stream(Method::Watch).await.unwrap();
     stream.send(&WatchRequest { create_request: Some(create), ..WatchRequest::default() });
     let created = next(&mut stream).await;
     (stream, created)

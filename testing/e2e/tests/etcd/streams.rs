@@ -21,7 +21,7 @@ fn watching(of: &str) -> WatchCreateRequest {
 }
 
 async fn grant(client: &Client, ttl: i64) -> i64 {
-    client.call::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { ttl, id: 0 }).await.unwrap().id
+    client.call_unary::<LeaseResponse>(Method::LeaseGrant, &LeaseGrantRequest { ttl, id: 0 }).await.unwrap().id
 }
 
 #[tokio::test]
@@ -42,7 +42,7 @@ async fn long_ranges_and_revisions_arrive_whole() {
     let over_json = cluster.http.post(cluster.nodes[0].url("/v3/kv/range"), &body).ok().await.json();
     assert!(RangeResponse::read(&over_json, &[]).unwrap() == whole);
 
-    let mut stream = client.ask(Method::RangeStream, &request).await.unwrap();
+    let mut stream = client.start_server_stream(Method::RangeStream, &request).await.unwrap();
     let mut pieces = Vec::new();
     while let Some(piece) = stream.next::<RangeStreamResponse>().await.unwrap() {
         pieces.push(piece.range_response.unwrap());
@@ -57,7 +57,7 @@ async fn long_ranges_and_revisions_arrive_whole() {
     stream.send(&WatchRequest { create_request: Some(second), ..Default::default() });
     assert_eq!(next::<WatchResponse>(&mut stream).await.watch_id, 1);
     let all = DeleteRangeRequest { key: "k/".into(), range_end: "k0".into(), prev_kv: true };
-    assert_eq!(client.call::<DeleteRangeResponse>(Method::DeleteRange, &all).await.unwrap().prev_kvs.len(), 20);
+    assert_eq!(client.call_unary::<DeleteRangeResponse>(Method::DeleteRange, &all).await.unwrap().prev_kvs.len(), 20);
     let mut shapes = Vec::new();
     for _ in 0..5 {
         let response: WatchResponse = next(&mut stream).await;
@@ -82,7 +82,7 @@ async fn a_revision_that_is_too_large_to_hold_arrives_whole() {
         put(&client, format!("k/{number:04}"), vec![0; 1_000_000], 0).await;
     }
     let all = DeleteRangeRequest { key: "k/".into(), range_end: "k0".into(), prev_kv: false };
-    let deleted = revision(&client.call::<DeleteRangeResponse>(Method::DeleteRange, &all).await.unwrap().header);
+    let deleted = revision(&client.call_unary::<DeleteRangeResponse>(Method::DeleteRange, &all).await.unwrap().header);
     put(&client, "k/later", "", 0).await;
     let create = WatchCreateRequest { prev_kv: true, start_revision: deleted, ..watching("k/") };
     let assert_whole = |events: &[Event]| {
@@ -192,25 +192,28 @@ async fn a_follower_shows_the_writes_that_it_has_answered() {
 async fn a_waiter_that_leaves_does_not_block_an_election() {
     let cluster = super::empty(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();
-    let mut observed = client.ask(Method::Observe, &LeaderRequest { name: "e".into() }).await.unwrap();
+    let mut observed = client.start_server_stream(Method::Observe, &LeaderRequest { name: "e".into() }).await.unwrap();
     let mut campaigns = Vec::new();
     let waiting = async |count| {
         eventually("the queue", SOON, async || (range(&client, prefix("e/")).await.count == count).then_some(())).await;
     };
     for (count, value) in (1..).zip(["first", "leaves", "third"]) {
         let request = CampaignRequest { name: "e".into(), lease: grant(&client, 600).await, value: value.into() };
-        campaigns.push(client.ask(Method::Campaign, &request).await.unwrap());
+        campaigns.push(client.start_server_stream(Method::Campaign, &request).await.unwrap());
         waiting(count).await;
     }
     let leader = next::<CampaignResponse>(&mut campaigns[0]).await.leader;
     drop(campaigns.remove(1));
     waiting(2).await;
     let proclaim = ProclaimRequest { leader, value: "proclaimed".into() };
-    client.call::<Done>(Method::Proclaim, &proclaim).await.unwrap();
+    client.call_unary::<Done>(Method::Proclaim, &proclaim).await.unwrap();
     assert!(timeout(Duration::ZERO, campaigns[1].next::<CampaignResponse>()).await.is_err());
-    client.call::<Done>(Method::Resign, &proclaim).await.unwrap();
+    client.call_unary::<Done>(Method::Resign, &proclaim).await.unwrap();
     next::<CampaignResponse>(&mut campaigns[1]).await;
-    assert_eq!(client.call::<Done>(Method::Proclaim, &proclaim).await.unwrap_err().message, "election: not leader");
+    assert_eq!(
+        client.call_unary::<Done>(Method::Proclaim, &proclaim).await.unwrap_err().message,
+        "election: not leader"
+    );
     for value in ["first", "proclaimed", "third"] {
         assert_eq!(next::<LeaderResponse>(&mut observed).await.kv.unwrap().value, value);
     }
@@ -223,7 +226,7 @@ async fn streams_end_without_a_leader_only_if_they_ask_for_one() {
     let patient = connect(cluster.endpoint(0)).await.unwrap();
     let mut strict = patient.clone();
     strict.metadata.insert("hasleader", "true".parse().unwrap());
-    let mut health = patient.ask(Method::HealthWatch, &HealthRequest::default()).await.unwrap();
+    let mut health = patient.start_server_stream(Method::HealthWatch, &HealthRequest::default()).await.unwrap();
     while next::<HealthResponse>(&mut health).await.status != ServingStatus::SERVING {}
     let (mut stays, _) = watch(&patient, watching("k")).await;
     let (mut ends, _) = watch(&strict, watching("k")).await;
@@ -269,7 +272,7 @@ async fn a_header_never_names_a_revision_whose_events_are_still_to_come() {
     let newest = RangeRequest { sort_order: 2, limit: 40, ..prefix("large/") };
     assert_eq!(range(&client, newest).await.kvs.len(), 40);
     let all = DeleteRangeRequest { key: "large/".into(), range_end: "large0".into(), prev_kv: true };
-    assert_eq!(client.call::<DeleteRangeResponse>(Method::DeleteRange, &all).await.unwrap().prev_kvs.len(), 70);
+    assert_eq!(client.call_unary::<DeleteRangeResponse>(Method::DeleteRange, &all).await.unwrap().prev_kvs.len(), 70);
 }
 
 #[tokio::test]
@@ -277,5 +280,5 @@ async fn the_first_leases_of_a_leader_keep_their_time() {
     let cluster = super::empty(1).await;
     let client = connect(cluster.endpoint(0)).await.unwrap();
     let request = LeaseTimeToLiveRequest { id: grant(&client, 90).await, keys: false };
-    assert!(client.call::<LeaseTimeToLiveResponse>(Method::LeaseTimeToLive, &request).await.unwrap().ttl < 90);
+    assert!(client.call_unary::<LeaseTimeToLiveResponse>(Method::LeaseTimeToLive, &request).await.unwrap().ttl < 90);
 }

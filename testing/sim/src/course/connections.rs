@@ -41,7 +41,7 @@ impl Connections {
         let frame = sent.bytes.get(2..sent.bytes.len().checked_sub(4)?)?;
         let (number, body) = frame.get(4..)?.split_first_chunk()?;
         let number = u64::from_le_bytes(*number);
-        let content = raft::to_json(connection.kind, is_answer, body)?;
+        let content = raft::frame_to_json(connection.kind, is_answer, body)?;
         if is_answer {
             return Some((connection.requests.remove(&number)?, Some(content)));
         }

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use muster_cluster::sim::{Latency, Observation, Sim, Watch};
+use muster_cluster::sim::{Latency, Observation, Sim, SimObserver};
 use muster_cluster::swim::{Event, Input, Parameters};
 use muster_sim_runtime::Millis;
 use serde_json::json;
@@ -33,8 +33,8 @@ struct Packet {
     lost: bool,
 }
 
-impl Watch for Listener {
-    fn note(&mut self, at: Duration, observation: &Observation<'_>) {
+impl SimObserver for Listener {
+    fn observe(&mut self, at: Duration, observation: &Observation<'_>) {
         match observation {
             Observation::Sent { host, to, bytes } if bytes.windows(NEWS.len()).any(|part| part == NEWS) => {
                 self.packets.push(Packet { sent: at, from: *host, to: *to, lost: false });
@@ -44,7 +44,7 @@ impl Watch for Listener {
                 let last = self.packets.last_mut().filter(|last| (last.sent, last.from) == (at, *host));
                 last.into_iter().for_each(|last| last.lost = true);
             }
-            Observation::Heard { host, event: Event::Broadcast { .. } } => self.heard.push((at, *host)),
+            Observation::EventEmitted { host, event: Event::Broadcast { .. } } => self.heard.push((at, *host)),
             _ => {}
         }
     }
@@ -58,24 +58,24 @@ pub(super) fn record() -> Recording {
     sim.network.latency = Latency::Fixed(FLIGHT);
     sim.network.loss = 0.1;
     for _ in 0..MEMBERS {
-        sim.add_next();
+        sim.add_next_host();
     }
     sim.start_as_cluster();
     sim.run(Duration::from_secs(5));
     let began = sim.time();
-    sim.watch.heard.push((began, 0));
-    sim.ask(0, Input::Broadcast(Bytes::from_static(NEWS))).expect("a running member");
+    sim.observer.heard.push((began, 0));
+    sim.submit_request(0, Input::Broadcast(Bytes::from_static(NEWS))).expect("a running member");
     let limit = (Duration::from_secs(10), Duration::from_millis(1));
-    assert!(sim.run_until(limit.0, limit.1, |sim| sim.watch.heard.len() == MEMBERS), "a member has not heard it");
+    assert!(sim.run_until(limit.0, limit.1, |sim| sim.observer.heard.len() == MEMBERS), "a member has not heard it");
 
     let time = |at: Duration| Millis::try_from((at - began).as_millis()).expect("a short scene");
     let mut recording = Recording::new((1..=MEMBERS).map(|member| format!("n{member}")), time(began + FLIGHT));
     recording.length = time(sim.time());
-    let heard = &sim.watch.heard;
+    let heard = &sim.observer.heard;
     for (at, host) in heard {
         recording.set(time(*at), *host, json!({ "role": "knows" }));
     }
-    for Packet { sent, from, to, lost } in &sim.watch.packets {
+    for Packet { sent, from, to, lost } in &sim.observer.packets {
         let to = sim.hosts().position(|host| host.address == *to).expect("a member");
         let arrives = *sent + FLIGHT;
         if arrives > sim.time() {

@@ -171,7 +171,7 @@ impl Operator {
         let id = about.and_then(|node| self.cluster.identity(node));
         let asked = self.pick(&self.running());
         let parts = self.cluster.look_at_parts(asked, Arc::clone).ok_or("the node is starting")?;
-        let check = spawn_on(&self.cluster, asked, async move { parts.lifecycle.safe_to_stop(id).await });
+        let check = spawn_on(&self.cluster, asked, async move { parts.lifecycle.check_safe_to_stop(id).await });
         Ok(check.try_wait(&mut self.cluster)?.ok)
     }
 

@@ -225,9 +225,9 @@ impl Operator {
                 let replication = &parts.replication;
                 if removes && !replication.view.is_removed(id) {
                     let deadline = Instant::now() + Duration::from_secs(5);
-                    let _: Result<_, _> = replication.requests.remove(id, &Author::Node, deadline).await;
+                    let _: Result<_, _> = replication.requests.remove_dead_member(id, &Author::Node, deadline).await;
                 }
-                parts.lifecycle.safe_to_stop(None).await
+                parts.lifecycle.check_safe_to_stop(None).await
             });
             let check = asking.try_wait(&mut this.cluster)?;
             require(check.ok, check.message)
@@ -291,7 +291,7 @@ impl Operator {
                     other => Err(format!("{other:?}")),
                 }
             })?;
-            require(record.is_present(), format!("the ring has lost {key}"))?;
+            require(record.has_live_value(), format!("the ring has lost {key}"))?;
         }
         let wrong_step = self.cluster.layouts.check().into_iter().find(|violation| violation.checker == "epochs");
         require(wrong_step.is_none(), format!("{wrong_step:?}"))?;

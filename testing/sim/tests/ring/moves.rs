@@ -78,7 +78,7 @@ fn missed_after_a_wiped_disk() -> usize {
 #[test]
 fn a_write_survives_a_wiped_disk() {
     assert_eq!(missed_after_a_wiped_disk(), 0);
-    assert_ne!(BrokenRule::FillsFromOne.during(missed_after_a_wiped_disk), 0);
+    assert_ne!(BrokenRule::FillsFromOne.run_with_defect(missed_after_a_wiped_disk), 0);
 }
 
 #[test]

@@ -53,7 +53,7 @@ fn delete_without_an_owner(nodes: usize) -> Vec<String> {
 #[test]
 fn tombstones_wait_for_an_absent_owner() {
     assert_eq!(delete_without_an_owner(3), [""; 0]);
-    assert_eq!(BrokenRule::NoHorizon.during(|| delete_without_an_owner(3)), ["old"; 8]);
+    assert_eq!(BrokenRule::NoHorizon.run_with_defect(|| delete_without_an_owner(3)), ["old"; 8]);
 }
 
 #[test]
@@ -96,7 +96,7 @@ fn late_write_back() -> Vec<String> {
 #[test]
 fn a_late_request_restores_no_deleted_value() {
     assert_eq!(late_write_back(), [""; 0]);
-    assert_eq!(BrokenRule::TakesLateCopies.during(late_write_back), ["old"]);
+    assert_eq!(BrokenRule::TakesLateCopies.run_with_defect(late_write_back), ["old"]);
 }
 
 /// Behind the horizon, a lost record looks like a deleted one whose tombstone is gone.

@@ -27,7 +27,7 @@ fn two_reads_during_a_write() -> Vec<String> {
 #[test]
 fn a_read_stores_what_it_returns() {
     assert_eq!(two_reads_during_a_write(), ["new", "new"]);
-    assert_eq!(BrokenRule::NoWriteBack.during(two_reads_during_a_write), ["new", "old"]);
+    assert_eq!(BrokenRule::NoWriteBack.run_with_defect(two_reads_during_a_write), ["new", "old"]);
 }
 
 /// Each write adds a sibling, so a write that is applied twice shows. If another node has forwarded it, that node sends it

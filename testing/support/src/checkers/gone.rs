@@ -16,7 +16,8 @@ fn of_key(key: &str, all: &[&RingOperation]) -> Option<String> {
         let returned = |earlier: &&&RingOperation| {
             let known = earlier.found().filter(|_| earlier.ended < later.began)?;
             let was_replaced = |version: &&Version| {
-                known.vector().covers(version.dot) && known.versions().iter().all(|live| live.dot != version.dot)
+                known.version_vector().covers(version.dot)
+                    && known.versions().iter().all(|live| live.dot != version.dot)
             };
             later.found()?.versions().iter().find(was_replaced)
         };

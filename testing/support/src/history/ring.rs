@@ -130,7 +130,7 @@ pub async fn play(client: &impl RingExecutor, seed: u64, stop: &AtomicBool) {
         let elsewhere = if random.random_bool(0.2) { random.random_range(0..client.nodes()) } else { 0 };
         let answer = client.perform((number + elsewhere) % client.nodes(), &key, write).await;
         if let RingAnswer::Found(record) = answer {
-            contexts.insert(key, record.vector().clone());
+            contexts.insert(key, record.version_vector().clone());
         }
         tokio::time::sleep(PACE).await;
     }

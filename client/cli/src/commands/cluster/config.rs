@@ -22,7 +22,7 @@ use crate::output::{self, Format};
 pub(crate) struct Config {
     /// The value to show or change
     #[arg(value_enum)]
-    name: Option<Name>,
+    name: Option<Setting>,
 
     /// The new value
     #[arg(value_parser = NonEmptyStringValueParser::new())]
@@ -31,7 +31,7 @@ pub(crate) struct Config {
 
 /// A value of the configuration.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Name {
+enum Setting {
     /// The number of voting members [default: 5]. Of five voters, two may fail
     Voters,
     /// Voters that are down keep their votes if fewer than this many would remain [default: 3]. With 5, every write
@@ -49,7 +49,7 @@ enum Name {
     HistorySize,
 }
 
-/// The names of the settings, in the order of the variants of [`Name`].
+/// The names of the settings, in the order of the variants of [`Setting`].
 const NAMES: [&str; 5] = ["voters", "min-voters", "replace-after", "history-keep", "history-size"];
 
 impl Config {
@@ -63,17 +63,17 @@ impl Config {
         };
         let config = client.config().await?;
         if format == Format::Json {
-            return Ok(output::json(&config)?);
+            return Ok(output::print_json(&config)?);
         }
         let min_voters = config.min_voters.map_or("-".to_owned(), |count| count.to_string());
         let values =
             [config.voters.to_string(), min_voters, config.replace_after, config.history_keep, config.history_size];
         let mut rows = NAMES.into_iter().zip(&values).map(|(name, value)| [name.to_owned(), value.clone()]);
         match (one, format) {
-            (Some(name), _) => output::line(&values[name as usize])?,
-            (None, Format::Plain) => rows.try_for_each(output::tab_separated)?,
+            (Some(name), _) => output::print_line(&values[name as usize])?,
+            (None, Format::Plain) => rows.try_for_each(output::print_tab_separated)?,
             (None, Format::Table | Format::Json) => {
-                output::table(["NAME", "VALUE"], &rows.map(|row| row.map(Into::into)).collect::<Vec<_>>(), true)?;
+                output::print_table(["NAME", "VALUE"], &rows.map(|row| row.map(Into::into)).collect::<Vec<_>>(), true)?;
             }
         }
         Ok(())

@@ -25,7 +25,7 @@ impl FinalizeUpgrade {
                 _ => error.into(),
             });
         }
-        output::note_to_stderr("the upgrade is finalized");
+        output::print_to_stderr("the upgrade is finalized");
         Ok(())
     }
 }

@@ -33,21 +33,26 @@ impl Leader {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         if let Some(Action::Transfer { node }) = self.action {
             let to = match node {
-                Some(text) => Some(node::resolve(&text, &client.members().await?.members)?.id),
+                Some(text) => Some(node::find_by_name_or_id(&text, &client.members().await?.members)?.id),
                 None => None,
             };
             client.transfer_leader(to).await?;
         }
         let leader = client.leader().await?;
         match format {
-            Format::Json => output::json(&leader)?,
+            Format::Json => output::print_json(&leader)?,
             Format::Plain => {
-                output::tab_separated([leader.name, leader.id.to_string(), leader.http, leader.term.to_string()])?;
+                output::print_tab_separated([
+                    leader.name,
+                    leader.id.to_string(),
+                    leader.http,
+                    leader.term.to_string(),
+                ])?;
             }
             Format::Table => {
-                let name = output::escaped(leader.name.as_bytes());
-                let id = node::short(leader.id);
-                output::line(&format!("{name} ({id}) leads at {} in term {}", leader.http, leader.term))?;
+                let name = output::escape_bytes(leader.name.as_bytes());
+                let id = node::format_short_id(leader.id);
+                output::print_line(&format!("{name} ({id}) leads at {} in term {}", leader.http, leader.term))?;
             }
         }
         Ok(())

@@ -51,13 +51,13 @@ pub(crate) struct Remove {
 impl Leave {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let members = client.members().await?.members;
-        let member = node::resolve(&self.node, &members)?;
+        let member = node::find_by_name_or_id(&self.node, &members)?;
         if (member.state, member.role) == (MemberState::Left, None) {
-            let name = output::escaped(member.name.as_bytes());
+            let name = output::escape_bytes(member.name.as_bytes());
             return Err(Failure::new(Status::Failed, format!("{name} has already left the cluster")));
         }
         if let Err(error) = client.leave(member.id).await
-            && !(error.outcome() == Outcome::Unknown && has_left(client, member.id).await)
+            && !(error.outcome() == Outcome::Unknown && check_member_has_left(client, member.id).await)
         {
             // The request may have timed out while data was still moving. In that case, keep waiting.
             let nodes = client.ring().layout().await.map(|ring| ring.nodes).unwrap_or_default();
@@ -66,7 +66,7 @@ impl Leave {
             if !nodes.iter().any(|node| node.id == member.id && node.alive && node.target == 0) {
                 return Err(error.into());
             }
-            let name = output::escaped(member.name.as_bytes());
+            let name = output::escape_bytes(member.name.as_bytes());
             let _ = writeln!(
                 io::stderr(),
                 "muster: waiting for other nodes to copy the data of {name}; `muster ring` shows the progress"
@@ -83,7 +83,7 @@ impl Leave {
 impl Remove {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let members = client.members().await?.members;
-        let member = node::resolve(&self.node, &members)?;
+        let member = node::find_by_name_or_id(&self.node, &members)?;
         client.remove(member.id).await?;
         let ring = client.ring().layout().await.unwrap_or_default();
         let next = if ring.nodes.iter().any(|node| node.id == member.id && node.slots > 0) {
@@ -97,7 +97,7 @@ impl Remove {
 
 /// Checks whether a member has left although the leave request got no response. That can happen because a leaving node
 /// closes its connections.
-async fn has_left(client: &Client, id: Uuid) -> bool {
+async fn check_member_has_left(client: &Client, id: Uuid) -> bool {
     sleep(POLL_INTERVAL).await;
     match client.members().await {
         Ok(list) => list.members.iter().all(|member| member.id != id || member.role.is_none()),
@@ -112,10 +112,14 @@ async fn has_left(client: &Client, id: Uuid) -> bool {
 
 fn print_removal(name: &str, id: Uuid, next: &str, format: Format) -> Result<(), Failure> {
     match format {
-        Format::Json => output::json(&serde_json::json!({ "id": id, "name": name }))?,
-        Format::Plain => output::line(&id.to_string())?,
+        Format::Json => output::print_json(&serde_json::json!({ "id": id, "name": name }))?,
+        Format::Plain => output::print_line(&id.to_string())?,
         Format::Table => {
-            output::line(&format!("{} ({}) {next}", output::escaped(name.as_bytes()), node::short(id)))?;
+            output::print_line(&format!(
+                "{} ({}) {next}",
+                output::escape_bytes(name.as_bytes()),
+                node::format_short_id(id)
+            ))?;
         }
     }
     Ok(())

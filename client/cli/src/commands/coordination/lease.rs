@@ -47,8 +47,12 @@ enum LeaseCommand {
 
 impl Lease {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
-        let ended =
-            |id| Failure::new(Status::NotFound, format!("there is no lease {id}: it has ended, or was never granted"));
+        let ended = |id| {
+            Failure::new(
+                Status::NotFound,
+                format!("lease {id} not found: it has expired, was revoked, or was never granted"),
+            )
+        };
         match self.command {
             LeaseCommand::Grant { ttl } => {
                 let granted = client.grant(ttl.0).await?;
@@ -66,7 +70,7 @@ impl Lease {
                     pause = match client.renew(id).await {
                         Ok(renewed) => renewed.ok_or_else(|| ended(id))?.ttl.0 / 3,
                         Err(error) => {
-                            log::warn!("the lease was not renewed: {error}");
+                            log::warn!("failed to renew lease {id}: {error}");
                             Duration::from_millis(100)
                         }
                     };
@@ -80,9 +84,9 @@ impl Lease {
                     info.next = more.next;
                 }
                 let keys: String =
-                    info.keys.iter().map(|key| format!("\n{}", output::escaped(key.as_bytes()))).collect();
-                let left = output::ago(Duration::from_millis(info.remaining_ms));
-                let count = output::count(info.keys.len(), "key", "keys");
+                    info.keys.iter().map(|key| format!("\n{}", output::escape_bytes(key.as_bytes()))).collect();
+                let left = output::format_age(Duration::from_millis(info.remaining_ms));
+                let count = output::format_count(info.keys.len(), "key", "keys");
                 print_result(
                     format,
                     &info,
@@ -90,31 +94,31 @@ impl Lease {
                     format!("{left} of {} are left; {count}{keys}", info.ttl),
                 )
             }
-            LeaseCommand::List => list_leases(client, format).await,
+            LeaseCommand::List => print_leases(client, format).await,
             LeaseCommand::Revoke { id } => {
                 let revoked = client.revoke(id).await?;
-                let keys = output::count(revoked.deleted as usize, "key", "keys");
+                let keys = output::format_count(revoked.deleted as usize, "key", "keys");
                 print_result(format, &revoked, revoked.deleted, format!("revoked the lease {id} and deleted {keys}"))
             }
         }
     }
 }
 
-async fn list_leases(client: &Client, format: Format) -> Result<(), Failure> {
+async fn print_leases(client: &Client, format: Format) -> Result<(), Failure> {
     let row = |lease: &LeaseInfo| {
-        let mut keys = Vec::from_iter(lease.keys.iter().map(|key| output::escaped(key.as_bytes())));
+        let mut keys = Vec::from_iter(lease.keys.iter().map(|key| output::escape_bytes(key.as_bytes())));
         keys.extend(lease.next.as_ref().map(|_| "…".to_owned()));
         [
             lease.id.to_string(),
             lease.ttl.to_string(),
-            output::ago(Duration::from_millis(lease.remaining_ms)),
+            output::format_age(Duration::from_millis(lease.remaining_ms)),
             keys.join(", "),
         ]
     };
     let mut after = None;
     loop {
         let page = client.leases(after).await?;
-        output::page(format, ["LEASE", "TTL", "LEFT", "KEYS"], &page.leases, row, after.is_none())?;
+        output::print_page(format, ["LEASE", "TTL", "LEFT", "KEYS"], &page.leases, row, after.is_none())?;
         after = page.next;
         if after.is_none() {
             return Ok(());
@@ -129,9 +133,9 @@ fn print_result(
     sentence: String,
 ) -> Result<(), Failure> {
     match format {
-        Format::Json => output::json(json)?,
-        Format::Plain => output::line(&plain.to_string())?,
-        Format::Table => output::line(&sentence)?,
+        Format::Json => output::print_json(json)?,
+        Format::Plain => output::print_line(&plain.to_string())?,
+        Format::Table => output::print_line(&sentence)?,
     }
     Ok(())
 }

@@ -10,7 +10,7 @@ use muster_client::Client;
 use muster_client::api::quantity::Span;
 use muster_client::api::{ErrorCode, Key};
 
-use crate::child::{GRACE, Running, Signals};
+use crate::child::{KILL_GRACE_PERIOD, SupervisedCommand, TerminationSignals};
 use crate::failure::{Failure, Status};
 
 /// Run a command while holding a lock
@@ -27,7 +27,7 @@ it. A paused holder notices too late that it has lost the lock, so a resource sh
 MUSTER_LOCK_KEY names the holder's key, whose create revision is the token.")]
 pub(crate) struct Lock {
     /// The name of the lock
-    #[arg(value_parser = crate::key())]
+    #[arg(value_parser = crate::key_parser())]
     name: Key,
 
     /// How long the lock outlives this process if it is killed or cut off
@@ -46,38 +46,42 @@ pub(crate) struct Lock {
 impl Lock {
     pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
         let wait = self.wait.map_or(Duration::MAX, |wait| wait.0);
-        let mut signals = Signals::catch()?;
+        let mut signals = TerminationSignals::install_handlers()?;
         let holder =
             format!("process {} on {}", std::process::id(), rustix::system::uname().nodename().to_string_lossy());
-        let locked = client.lock(&self.name).value(holder).ttl(self.ttl.0).wait(wait).unless(signals.next()).await;
+        let locked = client.lock(&self.name).value(holder).ttl(self.ttl.0).wait(wait).unless(signals.recv()).await;
         let locked = locked.map_err(|error| match error.code() {
             Some(ErrorCode::Conflict) => {
                 Failure::new(Status::ConditionNotMet, format!("another client holds the lock {}", self.name))
             }
             _ => error.into(),
         })?;
-        let lock = locked.map_err(|signal| Failure::of_signal(signal, ""))?;
-        let ran = self.supervise(&lock, &mut signals).await;
+        let lock = locked.map_err(|signal| Failure::from_signal(signal, ""))?;
+        let ran = self.run_command_under_lock(&lock, &mut signals).await;
         // After a signal, don't make the user wait long for an unreachable cluster.
-        let interrupted = signals.next().then(|_| tokio::time::sleep(GRACE));
+        let interrupted = signals.recv().then(|_| tokio::time::sleep(KILL_GRACE_PERIOD));
         let released = tokio::select! {
             released = lock.release() => released.map_err(|error| error.to_string()),
-            () = interrupted => Err("a signal ended the attempt".to_owned()),
+            () = interrupted => Err("interrupted by a signal".to_owned()),
         };
         if let Err(error) = released {
-            log::warn!("the lock was not released, and is free after {}: {error}", self.ttl);
+            log::warn!("failed to release the lock, which will expire within {}: {error}", self.ttl);
         }
         ran
     }
 
     /// Runs the command, passes signals on to it, and stops it if the lock is lost.
-    async fn supervise(&self, lock: &muster_client::http::Lock, signals: &mut Signals) -> Result<(), Failure> {
-        let started = Running::start(&self.command, |command| {
+    async fn run_command_under_lock(
+        &self,
+        lock: &muster_client::http::Lock,
+        signals: &mut TerminationSignals,
+    ) -> Result<(), Failure> {
+        let started = SupervisedCommand::start(&self.command, |command| {
             command.env("MUSTER_LOCK_TOKEN", lock.token().to_string());
             command.env("MUSTER_LOCK_KEY", OsStr::from_bytes(lock.key().as_bytes()));
         });
-        let mut running = started.map_err(|error| Failure::new(Status::NoProgram, error.to_string()))?;
-        let grace = GRACE.min(self.ttl.0 / 4);
+        let mut running = started.map_err(|error| Failure::new(Status::SpawnFailed, error.to_string()))?;
+        let grace = KILL_GRACE_PERIOD.min(self.ttl.0 / 4);
         let ended = tokio::select! {
             ended = running.wait(signals) => Some(ended?),
             () = lock.lost() => None,
@@ -90,7 +94,7 @@ impl Lock {
         }
         match ended {
             Some(ended) if ended.success() => Ok(()),
-            Some(ended) => Err(Failure::of_program(ended, "")),
+            Some(ended) => Err(Failure::from_exit_status(ended, "")),
             None => {
                 let message = format!("the lock {} was lost, so the command was stopped", self.name);
                 Err(Failure::new(Status::Failed, message))

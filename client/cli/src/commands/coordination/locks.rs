@@ -19,20 +19,26 @@ impl Locks {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let row = |HeldLock { name, key, token, lease, waiting }: &HeldLock| {
             [
-                output::escaped(name.as_bytes()),
+                output::escape_bytes(name.as_bytes()),
                 waiting.to_string(),
                 token.to_string(),
                 lease.to_string(),
-                output::escaped(key.as_bytes()),
+                output::escape_bytes(key.as_bytes()),
             ]
         };
         if client.members().await?.leader.is_none() {
-            output::note_to_stderr("The node knows no leader, so this list may be outdated.");
+            output::print_to_stderr("The node has no leader, so this list may be outdated.");
         }
         let mut after = None;
         loop {
             let page = client.locks(after.as_ref()).await?;
-            output::page(format, ["LOCK", "WAITING", "TOKEN", "LEASE", "KEY"], &page.locks, row, after.is_none())?;
+            output::print_page(
+                format,
+                ["LOCK", "WAITING", "TOKEN", "LEASE", "KEY"],
+                &page.locks,
+                row,
+                after.is_none(),
+            )?;
             after = page.next;
             if after.is_none() {
                 return Ok(());

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-use crate::child::{GRACE, Running, Signals};
+use crate::child::{KILL_GRACE_PERIOD, SupervisedCommand, TerminationSignals};
 use crate::failure::{Failure, Status};
 
 /// Keep keys registered while a command runs
@@ -44,15 +44,15 @@ pub(crate) struct Register {
 impl Register {
     pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
         let registering = self.build_registration(client)?;
-        let mut signals = Signals::catch()?;
+        let mut signals = TerminationSignals::install_handlers()?;
         let registration = tokio::select! {
             registration = registering.into_future() => registration?,
-            signal = signals.next() => return Err(Failure::of_signal(signal, "")),
+            signal = signals.recv() => return Err(Failure::from_signal(signal, "")),
         };
 
-        // Remove the keys when the command has ended, or as soon as it is told to end, so that it gets no new clients
-        // while it finishes its requests.
-        let mut early_signals = Signals::catch()?;
+        // Remove the keys when the command has ended, or as soon as a shutdown signal arrives, so that the command gets
+        // no new clients while it drains its requests.
+        let mut early_signals = TerminationSignals::install_handlers()?;
         let has_ended = Notify::new();
         let mut deregistering = pin!(async {
             tokio::select! {
@@ -60,10 +60,10 @@ impl Register {
                 () = has_ended.notified() => {}
             }
             if let Err(error) = registration.deregister().await {
-                log::warn!("the keys were not removed, and expire after {}: {error}", self.ttl);
+                log::warn!("failed to deregister the keys, which will expire within {}: {error}", self.ttl);
             }
         });
-        let mut supervising = pin!(self.supervise(&mut signals));
+        let mut supervising = pin!(self.run_command(&mut signals));
         let ran = tokio::select! {
             ran = &mut supervising => ran,
             () = &mut deregistering => return supervising.await,
@@ -73,7 +73,9 @@ impl Register {
         tokio::select! {
             () = deregistering => {}
             // After a further signal, don't make the user wait long for an unreachable cluster.
-            Ok(()) = wait_for_signal_and_grace() => log::warn!("the keys were not removed, and expire after {}", self.ttl),
+            Ok(()) = wait_for_signal_then_grace_period() => {
+                log::warn!("exiting without deregistering; the keys will expire within {}", self.ttl);
+            }
         }
         ran
     }
@@ -92,25 +94,25 @@ impl Register {
     }
 
     /// Runs the command, and passes signals on to it.
-    async fn supervise(&self, signals: &mut Signals) -> Result<(), Failure> {
-        let started = Running::start(&self.command, |_| {});
-        let mut running = started.map_err(|error| Failure::new(Status::NoProgram, error.to_string()))?;
+    async fn run_command(&self, signals: &mut TerminationSignals) -> Result<(), Failure> {
+        let started = SupervisedCommand::start(&self.command, |_| {});
+        let mut running = started.map_err(|error| Failure::new(Status::SpawnFailed, error.to_string()))?;
         let ended = running.wait(signals).await?;
         if running.signal.is_some() {
-            running.stop(GRACE).await;
+            running.stop(KILL_GRACE_PERIOD).await;
         }
-        if ended.success() { Ok(()) } else { Err(Failure::of_program(ended, "")) }
+        if ended.success() { Ok(()) } else { Err(Failure::from_exit_status(ended, "")) }
     }
 }
 
-/// Waits for SIGTERM or SIGINT. Many servers keep running after SIGHUP, and some after SIGQUIT.
-async fn wait_for_shutdown_signal(signals: &mut Signals) {
-    while ![Signal::TERM, Signal::INT].contains(&signals.next().await) {}
+/// Waits for SIGTERM or SIGINT. SIGHUP and SIGQUIT do not count, because many servers keep running after them.
+async fn wait_for_shutdown_signal(signals: &mut TerminationSignals) {
+    while ![Signal::TERM, Signal::INT].contains(&signals.recv().await) {}
 }
 
 /// Waits for the next termination signal, and then for the grace period.
-async fn wait_for_signal_and_grace() -> std::io::Result<()> {
-    Signals::catch()?.next().await;
-    sleep(GRACE).await;
+async fn wait_for_signal_then_grace_period() -> std::io::Result<()> {
+    TerminationSignals::install_handlers()?.recv().await;
+    sleep(KILL_GRACE_PERIOD).await;
     Ok(())
 }

@@ -33,9 +33,9 @@ impl Compact {
         };
         let oldest_revision = client.compact(revision).await?;
         match format {
-            Format::Json => output::json(&CompactResponse { oldest_revision })?,
-            Format::Plain => output::line(&oldest_revision.to_string())?,
-            Format::Table => output::line(&format!("the history begins at revision {oldest_revision}"))?,
+            Format::Json => output::print_json(&CompactResponse { oldest_revision })?,
+            Format::Plain => output::print_line(&oldest_revision.to_string())?,
+            Format::Table => output::print_line(&format!("the history begins at revision {oldest_revision}"))?,
         }
         Ok(())
     }

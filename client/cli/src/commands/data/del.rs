@@ -21,7 +21,7 @@ use crate::output::{self, Format};
   muster del --prefix '' --all          every key in the cluster")]
 pub(crate) struct Del {
     #[arg(required_unless_present_any = ["prefix", "all"], conflicts_with_all = ["prefix", "all"])]
-    #[arg(value_parser = crate::key())]
+    #[arg(value_parser = crate::key_parser())]
     key: Option<Key>,
 
     /// Delete only if the key was last modified at this revision; otherwise exit with 4
@@ -29,7 +29,7 @@ pub(crate) struct Del {
     if_revision: Option<u64>,
 
     /// Delete all keys that start with this prefix
-    #[arg(long, value_name = "PREFIX", value_parser = crate::key())]
+    #[arg(long, value_name = "PREFIX", value_parser = crate::key_parser())]
     prefix: Option<Key>,
 
     /// Confirm that an empty prefix is meant, which deletes every key
@@ -52,14 +52,16 @@ impl Del {
             delete = delete.if_revision(revision);
         }
         let done = delete.await?;
-        let key = output::escaped(done.key.as_bytes());
+        let key = output::escape_bytes(done.key.as_bytes());
         match format {
-            Format::Json => output::json(&done)?,
-            Format::Plain if done.existed => output::line(&done.revision.to_string())?,
-            Format::Table if done.existed => output::line(&format!("deleted {key} at revision {}", done.revision))?,
+            Format::Json => output::print_json(&done)?,
+            Format::Plain if done.existed => output::print_line(&done.revision.to_string())?,
+            Format::Table if done.existed => {
+                output::print_line(&format!("deleted {key} at revision {}", done.revision))?
+            }
             Format::Table | Format::Plain => {}
         }
-        if done.existed { Ok(()) } else { Err(Failure::new(Status::NotFound, format!("there is no key {key}"))) }
+        if done.existed { Ok(()) } else { Err(Failure::new(Status::NotFound, format!("key {key} not found"))) }
     }
 }
 
@@ -84,7 +86,7 @@ async fn delete_prefix(
         // unset, and then delete everything.
         (false, true) => {
             return usage(
-                "--all deletes every key, but a prefix is given; nothing was deleted\nLeave out one of them.",
+                "--all cannot be combined with a non-empty prefix; nothing was deleted\nLeave out one of them.",
             );
         }
         _ if dry_run => return print_keys_to_delete(client, prefix, format).await,
@@ -93,11 +95,15 @@ async fn delete_prefix(
     };
     let done = delete.idempotency_key(Uuid::new_v4()).await?;
     match format {
-        Format::Json => output::json(&done)?,
-        Format::Plain => output::line(&done.deleted.to_string())?,
+        Format::Json => output::print_json(&done)?,
+        Format::Plain => output::print_line(&done.deleted.to_string())?,
         Format::Table => {
             let keys = usize::try_from(done.deleted).unwrap_or(usize::MAX);
-            output::line(&format!("deleted {} at revision {}", output::count(keys, "key", "keys"), done.revision))?;
+            output::print_line(&format!(
+                "deleted {} at revision {}",
+                output::format_count(keys, "key", "keys"),
+                done.revision
+            ))?;
         }
     }
     Ok(())
@@ -109,12 +115,15 @@ async fn print_keys_to_delete(client: &Client, prefix: Key, format: Format) -> R
     while let Some(entry) = keys.next().await? {
         count += 1;
         match format {
-            Format::Json => output::json(&serde_json::json!({ "key": entry.key }))?,
-            Format::Table | Format::Plain => output::line(&output::escaped(entry.key.as_bytes()))?,
+            Format::Json => output::print_json(&serde_json::json!({ "key": entry.key }))?,
+            Format::Table | Format::Plain => output::print_line(&output::escape_bytes(entry.key.as_bytes()))?,
         }
     }
     if format == Format::Table {
-        output::line(&format!("would delete {}; nothing was changed", output::count(count, "key", "keys")))?;
+        output::print_line(&format!(
+            "would delete {}; nothing was changed",
+            output::format_count(count, "key", "keys")
+        ))?;
     }
     Ok(())
 }

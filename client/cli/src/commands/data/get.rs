@@ -10,7 +10,7 @@ use muster_client::api::quantity::Span;
 use serde::Serialize;
 use uuid::Uuid;
 
-use crate::commands::data::history::AsOf;
+use crate::commands::data::history::ReadRevisionArgs;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
@@ -25,13 +25,13 @@ use crate::output::{self, Format};
   muster get config/mode --revision 41
   muster get greeting -o json | jq .modify_revision
 
-By default, any node answers from its own copy, which may be slightly stale.")]
+By default, any node responds from its own copy, which may be slightly stale.")]
 pub(crate) struct Get {
-    #[arg(value_parser = crate::key())]
+    #[arg(value_parser = crate::key_parser())]
     key: Key,
 
     #[command(flatten)]
-    as_of: AsOf,
+    as_of: ReadRevisionArgs,
 
     /// Accepted only to print a helpful error, because etcdctl has this flag.
     #[arg(long, hide = true)]
@@ -48,7 +48,7 @@ pub(crate) struct Get {
 
 /// The result as JSON. `value` is in base64; `text` is present if the value is UTF-8.
 #[derive(Serialize)]
-struct Shown<'a> {
+struct EntryJson<'a> {
     key: &'a Key,
     value: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -75,7 +75,7 @@ impl Get {
             ));
         }
         let mut get = client.get(self.key.clone());
-        let revision = self.as_of.revision(client).await?;
+        let revision = self.as_of.resolve_revision(client).await?;
         if let Some(revision) = revision {
             get = get.revision(revision);
         }
@@ -86,16 +86,16 @@ impl Get {
             get = get.max_staleness(age);
         }
         let Some(entry) = get.await? else {
-            let key = output::escaped(self.key.as_bytes());
+            let key = output::escape_bytes(self.key.as_bytes());
             let hint = match (revision, self.linearizable) {
                 (Some(revision), _) => format!(" at revision {revision}"),
                 (None, true) => String::new(),
                 (None, false) => " in this node's copy; use --linearizable to check with a quorum".to_owned(),
             };
-            return Err(Failure::new(Status::NotFound, format!("there is no key {key}{hint}")));
+            return Err(Failure::new(Status::NotFound, format!("key {key} not found{hint}")));
         };
         match format {
-            Format::Json => output::json(&Shown {
+            Format::Json => output::print_json(&EntryJson {
                 key: &entry.key,
                 value: STANDARD.encode(&entry.value),
                 text: std::str::from_utf8(&entry.value).ok(),
@@ -108,7 +108,7 @@ impl Get {
                 revision: entry.read.revision,
                 staleness_ms: entry.read.staleness.map(|behind| behind.as_millis()),
             })?,
-            Format::Table | Format::Plain => output::bytes(&entry.value)?,
+            Format::Table | Format::Plain => output::print_bytes(&entry.value)?,
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! `muster history`, and the flags that read the past.
+//! `muster history`, and the `--revision` and `--time` flags for reading an earlier state.
 
 use std::collections::VecDeque;
 use std::num::NonZeroUsize;
@@ -31,15 +31,16 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
   muster history --prefix config/           find the time of a mistake
   muster get config/mode --revision 41      an old value, unchanged")]
 pub(crate) struct History {
-    #[arg(value_parser = crate::key(), required_unless_present = "prefix", conflicts_with = "prefix")]
+    #[arg(value_parser = crate::key_parser(), required_unless_present = "prefix", conflicts_with = "prefix")]
     key: Option<Key>,
 
     /// List the changes of all keys that start with this prefix
-    #[arg(long, value_name = "PREFIX", value_parser = crate::key())]
+    #[arg(long, value_name = "PREFIX", value_parser = crate::key_parser())]
     prefix: Option<Key>,
 
     /// With --prefix: list only the newest N changes
-    #[arg(long, value_name = "N", default_value = "1000", conflicts_with = "key", value_parser = flags::count::<NonZeroUsize>)]
+    #[arg(long, value_name = "N", default_value = "1000", conflicts_with = "key",
+          value_parser = flags::parse_positive_count::<NonZeroUsize>)]
     limit: NonZeroUsize,
 }
 
@@ -57,13 +58,13 @@ async fn print_key_history(client: &Client, key: &Key, format: Format) -> Result
     loop {
         let page = client.history(key, next).await?;
         if page.events.is_empty() && next.is_none() {
-            let key = output::escaped(key.as_bytes());
-            return Err(Failure::new(Status::NotFound, format!("the history has no change of the key {key}")));
+            let key = output::escape_bytes(key.as_bytes());
+            return Err(Failure::new(Status::NotFound, format!("no changes of key {key} found in the history")));
         }
         if format == Format::Table {
             let rows =
-                page.events.iter().map(row).map(|[revision, time, kind, _, value]| [revision, time, kind, value]);
-            output::table(["REVISION", "TIME", "CHANGE", "VALUE"], &rows.collect::<Vec<_>>(), next.is_none())?;
+                page.events.iter().map(event_row).map(|[revision, time, kind, _, value]| [revision, time, kind, value]);
+            output::print_table(["REVISION", "TIME", "CHANGE", "VALUE"], &rows.collect::<Vec<_>>(), next.is_none())?;
         } else {
             page.events.iter().try_for_each(|event| watch::print_event(event, format))?;
         }
@@ -75,9 +76,9 @@ async fn print_key_history(client: &Client, key: &Key, format: Format) -> Result
 }
 
 async fn print_prefix_history(client: &Client, prefix: &Key, limit: usize, format: Format) -> Result<(), Failure> {
-    let (mut events, omitted) = newest_events(client, prefix, limit).await?;
+    let (mut events, omitted) = fetch_newest_events(client, prefix, limit).await?;
     if events.is_empty() {
-        return Err(Failure::new(Status::NotFound, "the history has no change of a key with this prefix"));
+        return Err(Failure::new(Status::NotFound, "no changes of keys with this prefix found in the history"));
     }
     // Watch events carry no time, so look up each revision's time in the history of one of its keys.
     let revisions = events.chunk_by_mut(|one, other| one.revision() == other.revision());
@@ -89,32 +90,32 @@ async fn print_prefix_history(client: &Client, prefix: &Key, limit: usize, forma
     });
     dated.buffer_unordered(MAX_CONCURRENT).collect::<()>().await;
     if format == Format::Table {
-        output::table(
+        output::print_table(
             ["REVISION", "TIME", "CHANGE", "KEY", "VALUE"],
-            &events.iter().map(row).collect::<Vec<_>>(),
+            &events.iter().map(event_row).collect::<Vec<_>>(),
             true,
         )?;
     } else {
         events.iter().try_for_each(|event| watch::print_event(event, format))?;
     }
     if omitted > 0 {
-        output::note_to_stderr(&format!("{omitted} older changes are left out; raise --limit to see them"));
+        output::print_to_stderr(&format!("{omitted} older changes are left out; raise --limit to see them"));
     }
     Ok(())
 }
 
-/// Replays the history of a prefix. Returns its last `limit` events, newest first, and the number of older ones.
-async fn newest_events(client: &Client, prefix: &Key, limit: usize) -> Result<(Vec<Event>, usize), Error> {
+/// Replays the history of a prefix. Returns its last `limit` events, newest first, and the number of older events.
+async fn fetch_newest_events(client: &Client, prefix: &Key, limit: usize) -> Result<(Vec<Event>, usize), Error> {
     let latest = client.revision_at(None).await?;
-    let mut replay = watch_from_oldest(client, prefix, 1).await?;
+    let mut replay = watch_from_oldest_revision(client, prefix, 1).await?;
     let mut events = VecDeque::new();
     let mut omitted = 0;
     while replay.completed().is_none_or(|completed| completed < latest) {
-        // Progress messages yield no event, so time out regularly to check `completed` again.
+        // Progress notifications yield no event, so time out regularly to check `completed` again.
         match timeout(POLL_INTERVAL, replay.try_next()).await {
             Ok(Ok(Some(event))) => events.push_front(event),
             Ok(Ok(None)) => break,
-            Ok(Err(Error::Compacted { oldest })) => replay = watch_from_oldest(client, prefix, oldest).await?,
+            Ok(Err(Error::Compacted { oldest })) => replay = watch_from_oldest_revision(client, prefix, oldest).await?,
             Ok(Err(error)) => return Err(error),
             Err(_) => {}
         }
@@ -125,7 +126,7 @@ async fn newest_events(client: &Client, prefix: &Key, limit: usize) -> Result<(V
 }
 
 /// Watches a prefix from the oldest revision that the history still has, but not before `from`.
-async fn watch_from_oldest(client: &Client, prefix: &Key, mut from: u64) -> Result<Watch, Error> {
+async fn watch_from_oldest_revision(client: &Client, prefix: &Key, mut from: u64) -> Result<Watch, Error> {
     loop {
         match client.watch(prefix).from(from).await {
             Err(Error::Compacted { oldest }) => from = oldest,
@@ -134,18 +135,18 @@ async fn watch_from_oldest(client: &Client, prefix: &Key, mut from: u64) -> Resu
     }
 }
 
-fn row(event: &Event) -> [Cell; 5] {
+fn event_row(event: &Event) -> [Cell; 5] {
     [
         event.revision().to_string().into(),
         event.time.as_deref().unwrap_or("-").into(),
         watch::event_kind_name(event).into(),
-        output::escaped(event.item.key.as_bytes()).into(),
-        output::value_preview(event.value().unwrap_or_default()).into(),
+        output::escape_bytes(event.item.key.as_bytes()).into(),
+        output::format_value_preview(event.value().unwrap_or_default()).into(),
     ]
 }
 
 #[derive(Debug, Args)]
-pub(crate) struct AsOf {
+pub(crate) struct ReadRevisionArgs {
     /// Read the state at this revision
     #[arg(long, value_name = "REVISION")]
     revision: Option<u64>,
@@ -155,15 +156,15 @@ pub(crate) struct AsOf {
     time: Option<Time>,
 }
 
-impl AsOf {
+impl ReadRevisionArgs {
     /// Returns the revision to read, or `None` for the latest. With `--time`, also prints the revision to standard
     /// error.
-    pub(crate) async fn revision(&self, client: &Client) -> Result<Option<u64>, Failure> {
+    pub(crate) async fn resolve_revision(&self, client: &Client) -> Result<Option<u64>, Failure> {
         if self.time.is_none() {
             return Ok(self.revision);
         }
         let revision = client.revision_at(self.time).await?;
-        output::note_to_stderr(&format!("reading at revision {revision}"));
+        output::print_to_stderr(&format!("reading at revision {revision}"));
         Ok(Some(revision))
     }
 }

@@ -7,9 +7,9 @@ use muster_client::Client;
 use muster_client::api::Key;
 use muster_client::api::kv::{Item, MAX_PAGE, Value};
 use muster_client::http::Entry;
-use muster_common::flags::count;
+use muster_common::flags::parse_positive_count;
 
-use crate::commands::data::history::AsOf;
+use crate::commands::data::history::ReadRevisionArgs;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
@@ -26,22 +26,22 @@ Tables shorten long values. Tables and plain text escape control characters. JSO
 key, with the exact value in base64, and with `text` if it is UTF-8.")]
 pub(crate) struct List {
     /// List only keys that start with this prefix
-    #[arg(default_value = "", hide_default_value = true, value_parser = crate::key())]
+    #[arg(default_value = "", hide_default_value = true, value_parser = crate::key_parser())]
     prefix: Key,
 
     /// The same as the argument, as in `del` and `watch`
-    #[arg(long = "prefix", value_name = "PREFIX", conflicts_with = "prefix", value_parser = crate::key())]
+    #[arg(long = "prefix", value_name = "PREFIX", conflicts_with = "prefix", value_parser = crate::key_parser())]
     prefix_flag: Option<Key>,
 
     #[command(flatten)]
-    as_of: AsOf,
+    as_of: ReadRevisionArgs,
 
     /// Omit the values
     #[arg(long)]
     keys: bool,
 
     /// Stop after N keys
-    #[arg(long, value_name = "N", value_parser = count::<NonZeroUsize>)]
+    #[arg(long, value_name = "N", value_parser = parse_positive_count::<NonZeroUsize>)]
     limit: Option<NonZeroUsize>,
 
     /// Confirm with a quorum that the listing is up to date
@@ -51,7 +51,7 @@ pub(crate) struct List {
 
 /// A key as JSON. `text` is present if the value is UTF-8.
 #[derive(serde::Serialize)]
-struct Shown<'a> {
+struct ItemJson<'a> {
     #[serde(flatten)]
     item: Item,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -62,7 +62,7 @@ impl List {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let mut left = self.limit.map_or(usize::MAX, NonZeroUsize::get);
         let mut list = client.list(self.prefix_flag.unwrap_or(self.prefix)).page_size(left.clamp(1, MAX_PAGE));
-        let revision = self.as_of.revision(client).await?;
+        let revision = self.as_of.resolve_revision(client).await?;
         if let Some(revision) = revision {
             list = list.revision(revision);
         }
@@ -90,7 +90,7 @@ impl List {
 }
 
 fn print_page(page: &[Entry], keys: bool, format: Format, first: bool) -> std::io::Result<()> {
-    let key = |entry: &Entry| output::escaped(entry.key.as_bytes());
+    let key = |entry: &Entry| output::escape_bytes(entry.key.as_bytes());
     match format {
         Format::Json => page.iter().try_for_each(|entry| {
             let item = Item {
@@ -103,26 +103,26 @@ fn print_page(page: &[Entry], keys: bool, format: Format, first: bool) -> std::i
                 modify_revision: entry.modify_revision,
             };
             let text = if keys { None } else { str::from_utf8(&entry.value).ok() };
-            output::json(&Shown { item, text })
+            output::print_json(&ItemJson { item, text })
         }),
-        Format::Plain if keys => page.iter().try_for_each(|entry| output::line(&key(entry))),
-        Format::Plain => page
-            .iter()
-            .try_for_each(|entry| output::line(&format!("{}\t{}", key(entry), output::escaped(&entry.value)))),
+        Format::Plain if keys => page.iter().try_for_each(|entry| output::print_line(&key(entry))),
+        Format::Plain => page.iter().try_for_each(|entry| {
+            output::print_line(&format!("{}\t{}", key(entry), output::escape_bytes(&entry.value)))
+        }),
         Format::Table if page.is_empty() => Ok(()),
         Format::Table if keys => {
             let row = |entry: &Entry| [key(entry).into(), entry.modify_revision.to_string().into()];
-            output::table(["KEY", "REVISION"], &page.iter().map(row).collect::<Vec<_>>(), first)
+            output::print_table(["KEY", "REVISION"], &page.iter().map(row).collect::<Vec<_>>(), first)
         }
         Format::Table => {
             let row = |entry: &Entry| {
                 [
                     key(entry).into(),
                     entry.modify_revision.to_string().into(),
-                    output::value_preview(&entry.value).into(),
+                    output::format_value_preview(&entry.value).into(),
                 ]
             };
-            output::table(["KEY", "REVISION", "VALUE"], &page.iter().map(row).collect::<Vec<_>>(), first)
+            output::print_table(["KEY", "REVISION", "VALUE"], &page.iter().map(row).collect::<Vec<_>>(), first)
         }
     }
 }

@@ -27,7 +27,7 @@ use crate::output::{self, Format};
   muster put options -- --verbose         a value that begins with a hyphen")]
 pub(crate) struct Put {
     /// 1 to 1,024 bytes. Slashes have no special meaning
-    #[arg(value_parser = crate::key())]
+    #[arg(value_parser = crate::key_parser())]
     key: Key,
 
     /// The value. If it is absent or `-`, the value is read from standard input
@@ -58,7 +58,7 @@ pub(crate) struct Put {
 
 impl Put {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
-        let value = value_or_stdin(self.value, "muster put")?;
+        let value = read_value_from_arg_or_stdin(self.value, "muster put")?;
         // An idempotency key is cheaper than opening a session for a single write.
         let mut put = client.put(self.key, value).idempotency_key(Uuid::new_v4());
         if let Some(revision) = self.if_revision {
@@ -78,12 +78,12 @@ impl Put {
         }
         let done = put.await?;
         match format {
-            Format::Json => output::json(&done)?,
-            Format::Plain => output::line(&done.revision.to_string())?,
+            Format::Json => output::print_json(&done)?,
+            Format::Plain => output::print_line(&done.revision.to_string())?,
             Format::Table => {
                 let verb = if done.created { "created" } else { "updated" };
-                let key = output::escaped(done.key.as_bytes());
-                output::line(&format!("{verb} {key} at revision {}", done.revision))?;
+                let key = output::escape_bytes(done.key.as_bytes());
+                output::print_line(&format!("{verb} {key} at revision {}", done.revision))?;
             }
         }
         Ok(())
@@ -91,7 +91,7 @@ impl Put {
 }
 
 /// Returns the value from the command line, or reads it from standard input if `given` is `None` or `-`.
-pub(crate) fn value_or_stdin(given: Option<String>, command: &str) -> Result<Vec<u8>, Failure> {
+pub(crate) fn read_value_from_arg_or_stdin(given: Option<String>, command: &str) -> Result<Vec<u8>, Failure> {
     match given {
         Some(text) if text != "-" => Ok(text.into_bytes()),
         _ => read_value_from_stdin(command),

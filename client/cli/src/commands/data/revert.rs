@@ -20,7 +20,7 @@ use muster_client::{Client, Error};
 use muster_common::progress::Progress;
 use serde_json::json;
 
-use crate::batch::{Batch, KeyWrite, Skipped};
+use crate::batch::{Batch, KeyWrite, SkipReason};
 use crate::commands::backups::export::MAX_CONCURRENT;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
@@ -40,12 +40,12 @@ const SHOWN_KEYS: usize = 20;
   muster revert config/ --to 4711 --only-missing --yes")]
 pub(crate) struct Revert {
     /// Revert the keys of /kv that start with this prefix, except for locks
-    #[arg(value_parser = crate::key())]
+    #[arg(value_parser = crate::key_parser())]
     prefix: Key,
 
     /// An age such as 10m, a time such as 2026-12-29T09:30:00Z, or a revision
     #[arg(long, value_name = "WHEN")]
-    to: Target,
+    to: RevertTarget,
 
     /// Only bring back keys that are missing now. Never change or delete a key
     #[arg(long)]
@@ -61,12 +61,12 @@ pub(crate) struct Revert {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Target {
+enum RevertTarget {
     Revision(u64),
     Time(Time),
 }
 
-impl FromStr for Target {
+impl FromStr for RevertTarget {
     type Err = TimeError;
 
     fn from_str(text: &str) -> Result<Self, TimeError> {
@@ -78,14 +78,14 @@ impl Revert {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         // Resolve both revisions up front, so that the preview and the writes see the same differences.
         let target = match self.to {
-            Target::Revision(revision) => revision,
-            Target::Time(time) => client.revision_at(Some(time)).await?,
+            RevertTarget::Revision(revision) => revision,
+            RevertTarget::Time(time) => client.revision_at(Some(time)).await?,
         };
         let current = client.revision_at(None).await?;
         let differences = Differences::new(client, &self.prefix, target, current, self.only_missing).await?;
         if differences.old.next.is_none() && differences.current.next.is_none() {
-            output::note_to_stderr(
-                "/kv has no key with this prefix, now or at the target. For the ring, use a backup.",
+            output::print_to_stderr(
+                "No keys with this prefix found in /kv, now or at the target revision. For ring keys, use a backup.",
             );
         }
 
@@ -94,14 +94,14 @@ impl Revert {
             client.pause_retention(&self.prefix).await?;
         }
         let heading = format!("from revision {current} back to revision {target}:");
-        print_line(format, &heading, json!({ "from": current, "to": target }))?;
+        print_line_or_json(format, &heading, json!({ "from": current, "to": target }))?;
         let preview = self.print_preview(client, differences.clone(), format).await?;
         let (total, skip, leased) = (preview.total(), preview.count_of(Action::Skip), preview.leased);
         if self.dry_run {
             return Ok(());
         }
-        // If every key is skipped and the preview has listed them all, nothing is left to do. If there are more skipped
-        // keys than the preview shows, continue: the write pass changes nothing, but lists them all.
+        // Stop here if every key is skipped and the preview has listed all of them. If the preview was truncated, run
+        // the write pass anyway: it writes nothing, but prints every skipped key.
         if skip == total && skip <= SHOWN_KEYS {
             return fail_if_skipped(skip);
         }
@@ -110,21 +110,21 @@ impl Revert {
         }
 
         // Each write is conditional on the key being unchanged since the preview.
-        let skipped = self.write_old_state(client, differences, total, format).await;
+        let skipped = self.write_reverted_keys(client, differences, total, format).await;
         let skipped = skipped.map_err(|failure| {
             failure.with_context(&format!("the revert is incomplete: repeat it with --to {target}"))
         })?;
         let reverted = total - skipped;
-        let mut done = format!("reverted {}; --to {current} undoes that", output::count(reverted, "key", "keys"));
+        let mut done =
+            format!("reverted {}; --to {current} undoes that", output::format_count(reverted, "key", "keys"));
         if leased > 0 {
             done += ", except for keys whose TTL or lease has ended";
         }
-        print_line(format, &done, json!({ "reverted": reverted, "skipped": skipped }))?;
+        print_line_or_json(format, &done, json!({ "reverted": reverted, "skipped": skipped }))?;
         fail_if_skipped(skipped)
     }
 
-    /// Prints the preview. Steps that destroy newer data come first, so that a long list of harmless steps cannot hide
-    /// them.
+    /// Prints the preview. Deletes and overwrites come first, so that a long list of harmless creates cannot hide them.
     async fn print_preview(
         &self,
         client: &Client,
@@ -133,8 +133,8 @@ impl Revert {
     ) -> Result<Preview, Failure> {
         let mut preview = Preview::default();
         let mut first_steps = Vec::new();
-        for_each_step(client, differences.clone(), |step| {
-            if preview.count(&step) <= SHOWN_KEYS {
+        for_each_revert_step(client, differences.clone(), |step| {
+            if preview.record_step(&step) <= SHOWN_KEYS {
                 first_steps.push(step);
             }
             Ok(())
@@ -144,8 +144,8 @@ impl Revert {
         if self.dry_run && preview.total() > SHOWN_KEYS {
             // The steps might not all fit in memory, so list each action in a separate pass.
             for action in Action::ALL.into_iter().filter(|action| preview.count_of(*action) > 0) {
-                let show = |step: Step| if step.action == action { step.print(format) } else { Ok(()) };
-                for_each_step(client, differences.clone(), show).await?;
+                let show = |step: RevertStep| if step.action == action { step.print(format) } else { Ok(()) };
+                for_each_revert_step(client, differences.clone(), show).await?;
             }
         } else {
             first_steps.sort_by_key(|step| step.action as usize);
@@ -165,24 +165,24 @@ impl Revert {
             line += "\nWith --only-missing, the revert only creates keys, and keeps all newer writes.";
         }
         if leased > 0 {
-            let keys = output::count(leased, "key has", "keys have");
+            let keys = output::format_count(leased, "key has", "keys have");
             line +=
                 &format!("\n{keys} a TTL or a lease now. A revert ends a TTL, and a second revert cannot undo that.");
         }
         let counts = json!({ "create": create, "change": change, "delete": delete, "skip": skip, "leased": leased });
-        print_line(format, &line, counts)?;
+        print_line_or_json(format, &line, counts)?;
         Ok(preview)
     }
 
     /// Writes the old state in batches, and returns the number of keys that were skipped.
-    async fn write_old_state(
+    async fn write_reverted_keys(
         &self,
         client: &Client,
         mut differences: Differences,
         total: usize,
         format: Format,
     ) -> Result<usize, Failure> {
-        let mut progress = Progress::of_keys("reverting", Some(total as u64));
+        let mut progress = Progress::for_keys("reverting", Some(total as u64));
         let mut next_pause = Instant::now();
         let mut batch = Batch::default();
         let mut skipped = 0;
@@ -196,7 +196,7 @@ impl Revert {
                 && let Some(difference) = differences.next().await?
             {
                 if difference.is_lock() {
-                    left_alone.push((difference.key, Skipped::Lock))
+                    left_alone.push((difference.key, SkipReason::Lock))
                 } else {
                     batch.push(difference.into_write())
                 }
@@ -205,9 +205,9 @@ impl Revert {
             let is_last = !batch.is_full();
             left_alone.extend(batch.send(client).await?);
             for (key, why) in left_alone {
-                progress.erase();
-                let line = format!("left {} alone: {}", output::escaped(key.as_bytes()), why.reason());
-                print_line(format, &line, json!({ "key": key, "reason": why.reason() }))?;
+                progress.erase_line();
+                let line = format!("skipped {}: {}", output::escape_bytes(key.as_bytes()), why.reason());
+                print_line_or_json(format, &line, json!({ "key": key, "reason": why.reason() }))?;
                 skipped += 1;
             }
             if is_last {
@@ -228,7 +228,7 @@ struct Preview {
 
 impl Preview {
     /// Adds `step` to the counts, and returns the number of steps with the same action so far.
-    fn count(&mut self, step: &Step) -> usize {
+    fn record_step(&mut self, step: &RevertStep) -> usize {
         self.leased += usize::from(step.is_leased_now && step.action != Action::Skip);
         self.counts[step.action as usize] += 1;
         self.count_of(step.action)
@@ -248,20 +248,20 @@ fn fail_if_skipped(skipped: usize) -> Result<(), Failure> {
         0 => Ok(()),
         _ => Err(Failure::new(
             Status::ConditionNotMet,
-            output::count(skipped, "key was left alone", "keys were left alone"),
+            output::format_count(skipped, "key was skipped", "keys were skipped"),
         )),
     }
 }
 
 /// Prints `line`, or `json` in JSON format. Unlike in other commands, a closed standard output is a failure, because it
 /// aborts the revert.
-fn print_line(format: Format, line: &str, json: serde_json::Value) -> Result<(), Failure> {
-    let said = if format == Format::Json { output::json(&json) } else { output::line(line) };
-    said.map_err(|error| Failure::new(Status::Failed, format!("cannot write to standard output: {}", error.kind())))
+fn print_line_or_json(format: Format, line: &str, json: serde_json::Value) -> Result<(), Failure> {
+    let said = if format == Format::Json { output::print_json(&json) } else { output::print_line(line) };
+    said.map_err(|error| Failure::new(Status::Failed, format!("failed to write to standard output: {}", error.kind())))
 }
 
 fn ask_for_confirmation() -> Result<(), Failure> {
-    output::note_to_stderr("Revert these keys? Type yes or no.");
+    output::print_to_stderr("Revert these keys? Type yes or no.");
     let answer = io::stdin().lines().next().transpose()?.unwrap_or_default();
     if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
         return Ok(());
@@ -293,48 +293,51 @@ impl Action {
 }
 
 /// The planned action for one key.
-struct Step {
+struct RevertStep {
     key: Key,
     action: Action,
-    skipped: Option<Skipped>,
+    skipped: Option<SkipReason>,
     old_lease: Option<LeaseId>,
     is_leased_now: bool,
 }
 
-impl Step {
-    fn skip(&mut self, why: Skipped) {
+impl RevertStep {
+    fn mark_skipped(&mut self, why: SkipReason) {
         self.action = Action::Skip;
         self.skipped.get_or_insert(why);
     }
 
     fn print(&self, format: Format) -> Result<(), Failure> {
-        let mut line = format!("  {} {}", self.action.verb(), output::escaped(self.key.as_bytes()));
+        let mut line = format!("  {} {}", self.action.verb(), output::escape_bytes(self.key.as_bytes()));
         let mut json = json!({ "key": self.key, "action": self.action.verb() });
         if let Some(why) = self.skipped {
             line += &format!(": {}", why.reason());
             json["reason"] = why.reason().into();
         }
-        print_line(format, &line, json)
+        print_line_or_json(format, &line, json)
     }
 }
 
 /// Calls `visit` with the planned step for each differing key, in key order.
-async fn for_each_step(
+async fn for_each_revert_step(
     client: &Client,
     mut differences: Differences,
-    mut visit: impl FnMut(Step) -> Result<(), Failure>,
+    mut visit: impl FnMut(RevertStep) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let mut progress = Progress::of_keys("comparing", None);
-    while let Some(steps) = next_steps(client, &mut differences).await? {
+    let mut progress = Progress::for_keys("comparing", None);
+    while let Some(steps) = plan_next_revert_steps(client, &mut differences).await? {
         progress.advance(steps.len());
-        progress.erase();
+        progress.erase_line();
         steps.into_iter().try_for_each(&mut visit)?;
     }
     Ok(())
 }
 
 /// Plans the steps for the next page of differences. Returns `None` after the last page.
-async fn next_steps(client: &Client, differences: &mut Differences) -> Result<Option<Vec<Step>>, Error> {
+async fn plan_next_revert_steps(
+    client: &Client,
+    differences: &mut Differences,
+) -> Result<Option<Vec<RevertStep>>, Error> {
     let mut steps = Vec::new();
     while steps.len() < MAX_PAGE
         && let Some(difference) = differences.next().await?
@@ -348,27 +351,30 @@ async fn next_steps(client: &Client, differences: &mut Differences) -> Result<Op
         };
         let old_lease = old.and_then(|old| old.lease);
         let is_leased_now = current.is_some_and(|current| current.lease.is_some());
-        let mut step = Step { key, action, skipped: None, old_lease, is_leased_now };
+        let mut step = RevertStep { key, action, skipped: None, old_lease, is_leased_now };
         if is_lock {
-            step.skip(Skipped::Lock);
+            step.mark_skipped(SkipReason::Lock);
         }
         steps.push(step);
     }
-    let unusable = unusable_leases(client, steps.iter().filter_map(|step| step.old_lease).collect()).await?;
+    let unusable = find_unusable_leases(client, steps.iter().filter_map(|step| step.old_lease).collect()).await?;
     for step in &mut steps {
         if let Some(why) = step.old_lease.and_then(|lease| unusable.get(&lease)) {
-            step.skip(*why);
+            step.mark_skipped(*why);
         }
     }
     if steps.is_empty() { Ok(None) } else { Ok(Some(steps)) }
 }
 
-/// Returns those of `leases` to which the revert cannot attach a key, each with the reason.
-async fn unusable_leases(client: &Client, leases: BTreeSet<LeaseId>) -> Result<BTreeMap<LeaseId, Skipped>, Error> {
+/// Returns the leases to which the revert cannot attach keys, each with the reason.
+async fn find_unusable_leases(
+    client: &Client,
+    leases: BTreeSet<LeaseId>,
+) -> Result<BTreeMap<LeaseId, SkipReason>, Error> {
     let if_unusable = async |lease| match client.lease_info(lease, None).await {
         Ok(Some(_)) => Ok(None),
-        Ok(None) => Ok(Some((lease, Skipped::LeaseEnded))),
-        Err(Error::Refused { code: ErrorCode::Forbidden, .. }) => Ok(Some((lease, Skipped::LeaseForbidden))),
+        Ok(None) => Ok(Some((lease, SkipReason::LeaseEnded))),
+        Err(Error::Refused { code: ErrorCode::Forbidden, .. }) => Ok(Some((lease, SkipReason::LeaseForbidden))),
         Err(error) => Err(error),
     };
     let answers: Vec<_> = stream::iter(leases).map(if_unusable).buffer_unordered(MAX_CONCURRENT).try_collect().await?;
@@ -407,8 +413,8 @@ impl Difference {
 /// Iterates over the keys that differ between the target revision and the current revision, in key order.
 #[derive(Clone)]
 struct Differences {
-    old: Listing,
-    current: Listing,
+    old: PeekableListing,
+    current: PeekableListing,
     only_missing: bool,
 }
 
@@ -416,7 +422,7 @@ impl Differences {
     async fn new(client: &Client, prefix: &Key, target: u64, current: u64, only_missing: bool) -> Result<Self, Error> {
         let list = async |revision| {
             let mut rest = client.list(prefix).revision(revision).page_size(MAX_PAGE).await?;
-            rest.next().await.map(|next| Listing { next, rest })
+            rest.next().await.map(|next| PeekableListing { next, rest })
         };
         Ok(Self { old: list(target).await?, current: list(current).await?, only_missing })
     }
@@ -424,8 +430,8 @@ impl Differences {
     async fn next(&mut self) -> Result<Option<Difference>, Error> {
         let content = |entry: &Entry| (entry.value.clone(), entry.content_type.clone(), entry.lease);
         while let Some(key) = self.old.next.iter().chain(&self.current.next).map(|entry| entry.key.clone()).min() {
-            let old = self.old.take(&key).await?;
-            let current = self.current.take(&key).await?;
+            let old = self.old.next_if_key(&key).await?;
+            let current = self.current.next_if_key(&key).await?;
             if old.as_ref().map(content) != current.as_ref().map(content) && (current.is_none() || !self.only_missing) {
                 return Ok(Some(Difference { key, old, current }));
             }
@@ -435,14 +441,14 @@ impl Differences {
 }
 
 #[derive(Clone)]
-struct Listing {
+struct PeekableListing {
     next: Option<Entry>,
     rest: List,
 }
 
-impl Listing {
+impl PeekableListing {
     /// Consumes and returns the next entry if its key is `key`.
-    async fn take(&mut self, key: &Key) -> Result<Option<Entry>, Error> {
+    async fn next_if_key(&mut self, key: &Key) -> Result<Option<Entry>, Error> {
         let taken = self.next.take_if(|next| next.key == *key);
         if taken.is_some() {
             self.next = self.rest.next().await?;

@@ -18,9 +18,9 @@ use uuid::Uuid;
 
 use crate::commands::data::put;
 use crate::failure::{Failure, Status};
-use crate::node::{self, Named};
-use crate::output::{self, Cell, Format, Tone};
-use crate::survey::survey;
+use crate::node::{self, NamedNode};
+use crate::output::{self, Cell, Format, TextStyle};
+use crate::survey::query_all_nodes;
 
 /// Read and write the ring keyspace, or show its layout
 ///
@@ -106,7 +106,7 @@ struct Get {
 
     /// How many owners of the key must respond: one, quorum (a majority), all, or a number. With less than a majority,
     /// recent writes may be missing
-    #[arg(long, value_name = "OWNERS", default_value = "quorum", value_parser = consistency)]
+    #[arg(long, value_name = "OWNERS", default_value = "quorum", value_parser = parse_consistency)]
     consistency: Consistency,
 }
 
@@ -163,7 +163,7 @@ struct Del {
   muster ring list
   muster ring list cart/
 
-Exits with 5 if the owners of some keys do not answer. Those keys may be missing in the list.")]
+Exits with 5 if the owners of some keys do not respond. Those keys may be missing from the list.")]
 struct List {
     /// List only keys that start with this prefix
     #[arg(default_value = "", hide_default_value = true)]
@@ -177,16 +177,16 @@ struct WriteOptions {
     context: Option<RingContext>,
 
     /// How many owners of the key must have the write on disk: one, quorum (a majority), all, or a number
-    #[arg(long, value_name = "OWNERS", default_value = "quorum", value_parser = consistency)]
+    #[arg(long, value_name = "OWNERS", default_value = "quorum", value_parser = parse_consistency)]
     consistency: Consistency,
 }
 
-fn consistency(text: &str) -> Result<Consistency, String> {
+fn parse_consistency(text: &str) -> Result<Consistency, String> {
     match text {
         "one" => Ok(Consistency::One),
         "quorum" => Ok(Consistency::Quorum),
         "all" => Ok(Consistency::All),
-        _ => text.parse().map(Consistency::Count).map_err(|_| "write one, quorum, all or a number".to_owned()),
+        _ => text.parse().map(Consistency::Count).map_err(|_| "expected one, quorum, all or a number".to_owned()),
     }
 }
 
@@ -198,9 +198,9 @@ impl Ring {
             Some(Action::Owners { key }) => print_owners(&ring, key, format).await,
             Some(Action::Forget(forget)) => forget.run(&ring, format).await,
             Some(Action::Get(get)) => get.run(&ring, format).await,
-            Some(Action::List(List { prefix })) => list_keys(&ring, &prefix, format).await,
+            Some(Action::List(List { prefix })) => print_keys(&ring, &prefix, format).await,
             Some(Action::Put(Put { key, value, content_type, ttl, options })) => {
-                let mut write = ring.put(&key, put::value_or_stdin(value, "muster ring put")?);
+                let mut write = ring.put(&key, put::read_value_from_arg_or_stdin(value, "muster ring put")?);
                 if let Some(content_type) = content_type {
                     write = write.content_type(content_type);
                 }
@@ -218,18 +218,18 @@ impl Ring {
 
 async fn print_layout(client: &Client, format: Format) -> Result<(), Failure> {
     let known = client.ring().layout_with_repair().await?;
-    let mut layout = views::latest_ring(&survey(client, []).await).unwrap_or_else(|| known.clone());
+    let mut layout = views::merge_ring_reports(&query_all_nodes(client, []).await).unwrap_or_else(|| known.clone());
     for node in &mut layout.nodes {
         node.repair = known.nodes.iter().find(|asked| asked.id == node.id).and_then(|asked| asked.repair);
     }
     match format {
-        Format::Json => output::json(&layout)?,
+        Format::Json => output::print_json(&layout)?,
         Format::Plain => {
             for node in layout.nodes {
                 let id = node.id.to_string();
                 let slots = node.slots.to_string();
                 let target = node.target.to_string();
-                output::tab_separated([
+                output::print_tab_separated([
                     node.name,
                     id,
                     liveness_label(node.alive).to_owned(),
@@ -239,9 +239,9 @@ async fn print_layout(client: &Client, format: Format) -> Result<(), Failure> {
                 ])?;
             }
         }
-        Format::Table if layout.version == 0 => output::line(NO_RING)?,
+        Format::Table if layout.version == 0 => output::print_line(NO_RING)?,
         Format::Table => {
-            output::line(&ring_summary(&layout))?;
+            output::print_line(&format_ring_summary(&layout))?;
             let all: usize = layout.nodes.iter().map(|node| node.slots).sum();
             let rows: Vec<_> = layout.nodes.iter().map(|node| node_row(node, all)).collect();
             let heading = [
@@ -257,12 +257,12 @@ async fn print_layout(client: &Client, format: Format) -> Result<(), Failure> {
                 "HINTS",
                 "COMPARED",
             ];
-            output::table(heading, &rows, true)?;
-            if let Some(zones) = small_zones_warning(&layout) {
-                output::line(&zones)?;
+            output::print_table(heading, &rows, true)?;
+            if let Some(zones) = format_small_zones_warning(&layout) {
+                output::print_line(&zones)?;
             }
             if let Some(kept) = &layout.kept_deletes {
-                output::line(&output::escaped(describe_tombstones(kept).as_bytes()))?;
+                output::print_line(&output::escape_bytes(describe_tombstones(kept).as_bytes()))?;
             }
         }
     }
@@ -270,18 +270,18 @@ async fn print_layout(client: &Client, format: Format) -> Result<(), Failure> {
 }
 
 fn node_row(node: &RingNode, all: usize) -> [Cell; 11] {
-    let name = output::escaped(node.name.as_bytes());
+    let name = output::escape_bytes(node.name.as_bytes());
     let share = format!("{:.1} %", 100.0 * node.slots as f64 / all.max(1) as f64);
     let moves = match node.target.checked_sub(node.slots) {
         Some(0) => "-".to_owned(),
         Some(more) => format!("receives {more}"),
         None => format!("gives away {}", node.slots - node.target),
     };
-    let tone = if node.alive { Tone::Good } else { Tone::Bad };
+    let tone = if node.alive { TextStyle::Good } else { TextStyle::Bad };
     let state = Cell::new(liveness_label(node.alive), tone);
-    let id = node::short(node.id);
+    let id = node::format_short_id(node.id);
     let slots = node.slots.to_string();
-    let zone = if node.zone.is_empty() { "-".to_owned() } else { output::escaped(node.zone.as_bytes()) };
+    let zone = if node.zone.is_empty() { "-".to_owned() } else { output::escape_bytes(node.zone.as_bytes()) };
     let [keys, repaired, hints, compared] = repair_columns(node).map(Cell::from);
     [
         name.into(),
@@ -300,7 +300,7 @@ fn node_row(node: &RingNode, all: usize) -> [Cell; 11] {
 
 fn repair_columns(node: &RingNode) -> [String; 4] {
     let Some(repair) = node.repair else { return ["-"; 4].map(str::to_owned) };
-    let compared = repair.compared_ms.map(|age| format!("{} ago", output::ago(Duration::from_millis(age))));
+    let compared = repair.compared_ms.map(|age| format!("{} ago", output::format_age(Duration::from_millis(age))));
     let compared = compared.unwrap_or_else(|| "not yet".to_owned());
     let keys = repair.keys.map_or_else(|| "counting".to_owned(), |keys| keys.to_string());
     [keys, repair.repaired.to_string(), repair.hints.to_string(), compared]
@@ -310,24 +310,27 @@ fn liveness_label(is_alive: bool) -> &'static str {
     if is_alive { "alive" } else { "away" }
 }
 
-/// Summarizes the ring in one line. Call this only if the ring has been created.
-pub(crate) fn ring_summary(ring: &Layout) -> String {
-    let copies =
-        output::count(ring.copies.min(ring.nodes.iter().filter(|node| node.target > 0).count()), "copy", "copies");
+/// Summarizes the ring in one line. The ring must already exist.
+pub(crate) fn format_ring_summary(ring: &Layout) -> String {
+    let copies = output::format_count(
+        ring.copies.min(ring.nodes.iter().filter(|node| node.target > 0).count()),
+        "copy",
+        "copies",
+    );
     let moves = match ring.moving + ring.waiting {
         0 => String::new(),
-        slots => format!("; {} still to move", output::count(slots, "slot is", "slots are")),
+        slots => format!("; {} still to move", output::format_count(slots, "slot is", "slots are")),
     };
     let failures = match (ring.unavailable, ring.failures_tolerated) {
-        (0, failures) => format!("{} tolerated now", output::count(failures, "failure", "failures")),
-        (slots, _) => format!("{} too few live owners", output::count(slots, "slot has", "slots have")),
+        (0, failures) => format!("{} tolerated now", output::format_count(failures, "failure", "failures")),
+        (slots, _) => format!("{} too few live owners", output::format_count(slots, "slot has", "slots have")),
     };
     format!("the ring has {} slots with {copies} each{moves}; {failures}", ring.slots)
 }
 
 /// Returns a warning about zones with so few nodes that each owns at least a tenth more slots than average, or `None`
 /// if there are no such zones.
-pub(crate) fn small_zones_warning(ring: &Layout) -> Option<String> {
+pub(crate) fn format_small_zones_warning(ring: &Layout) -> Option<String> {
     let owners: Vec<&RingNode> = ring.nodes.iter().filter(|node| node.target > 0).collect();
     let average = owners.iter().map(|node| node.target).sum::<usize>() / owners.len().max(1);
     // Tolerate at least two extra slots, which rounding alone can cause.
@@ -335,13 +338,13 @@ pub(crate) fn small_zones_warning(ring: &Layout) -> Option<String> {
     // A node without a zone counts as a zone of its own.
     let zone = |node: &&RingNode| if node.zone.is_empty() { node.name.clone() } else { node.zone.clone() };
     let small: BTreeSet<String> = owners.iter().filter(is_small).map(zone).collect();
-    let names = output::escaped(Vec::from_iter(small).join(", ").as_bytes());
+    let names = output::escape_bytes(Vec::from_iter(small).join(", ").as_bytes());
     (!names.is_empty()).then(|| {
         format!("zones with few nodes: {names}. These nodes own more, because each key is in as many zones as possible")
     })
 }
 
-impl Named for RingNode {
+impl NamedNode for RingNode {
     fn id(&self) -> Uuid {
         self.id
     }
@@ -362,18 +365,20 @@ impl Forget {
         if nodes.is_empty() {
             return Err(Failure::new(Status::NotFound, NO_RING));
         }
-        let RingNode { id, name, slots, .. } = node::resolve(&self.node, &nodes)?;
+        let RingNode { id, name, slots, .. } = node::find_by_name_or_id(&self.node, &nodes)?;
         ring.forget(*id, api::ring::ForgetRequest { force: self.force }).await?;
         match format {
-            Format::Json => output::json(&serde_json::json!({ "id": id, "name": name }))?,
-            Format::Plain => output::line(&id.to_string())?,
+            Format::Json => output::print_json(&serde_json::json!({ "id": id, "name": name }))?,
+            Format::Plain => output::print_line(&id.to_string())?,
             Format::Table => {
-                let name = output::escaped(name.as_bytes());
-                let id = node::short(*id);
-                output::line(&format!("{name} ({id}) is forgotten: the ring goes on without its data"))?;
+                let name = output::escape_bytes(name.as_bytes());
+                let id = node::format_short_id(*id);
+                output::print_line(&format!("forgot {name} ({id}); the ring continues without its data"))?;
                 if self.force && *slots > 0 {
-                    let slots = output::count(*slots, "slot", "slots");
-                    output::line(&format!("it owned {slots}; writes to them are lost unless another owner has them"))?;
+                    let slots = output::format_count(*slots, "slot", "slots");
+                    output::print_line(&format!(
+                        "it owned {slots}; writes to them are lost unless another owner has them"
+                    ))?;
                 }
             }
         }
@@ -381,7 +386,7 @@ impl Forget {
     }
 }
 
-const NO_RING: &str = "there is no ring yet; the first use of a key creates it";
+const NO_RING: &str = "the ring has not been created yet; the first request for a ring key creates it";
 
 async fn print_owners(ring: &RingClient, key: String, format: Format) -> Result<(), Failure> {
     // Fail early if the ring does not exist yet. Otherwise the client would wait for it until the timeout.
@@ -390,28 +395,28 @@ async fn print_owners(ring: &RingClient, key: String, format: Format) -> Result<
     }
     let found = ring.owners(key).await?;
     match format {
-        Format::Json => output::json(&found)?,
+        Format::Json => output::print_json(&found)?,
         Format::Plain => {
             let names = |names: Vec<String>| if names.is_empty() { "-".to_owned() } else { names.join(",") };
             let KeyOwners { slot, owners, next, behind, silent, .. } = found;
-            output::tab_separated([slot.to_string(), names(owners), names(next), names(behind), names(silent)])?;
+            output::print_tab_separated([slot.to_string(), names(owners), names(next), names(behind), names(silent)])?;
         }
         Format::Table => {
-            let names = |names: &[String]| output::escaped(names.join(", ").as_bytes());
+            let names = |names: &[String]| output::escape_bytes(names.join(", ").as_bytes());
             let more = [
                 ("moving to", &found.next),
                 ("the latest write is still missing on", &found.behind),
-                ("no answer from", &found.silent),
+                ("no response from", &found.silent),
             ];
             let more = more.iter().filter(|(_, nodes)| !nodes.is_empty());
             let more: String = more.map(|(what, nodes)| format!("; {what} {}", names(nodes))).collect();
-            output::line(&format!("{}{more}", names(&found.owners)))?;
+            output::print_line(&format!("{}{more}", names(&found.owners)))?;
         }
     }
     Ok(())
 }
 
-async fn list_keys(ring: &RingClient, prefix: &str, format: Format) -> Result<(), Failure> {
+async fn print_keys(ring: &RingClient, prefix: &str, format: Format) -> Result<(), Failure> {
     let mut after = None::<String>;
     let mut is_complete = true;
     loop {
@@ -419,8 +424,8 @@ async fn list_keys(ring: &RingClient, prefix: &str, format: Format) -> Result<()
         is_complete &= page.complete;
         for key in page.keys {
             match format {
-                Format::Json => output::json(&serde_json::json!({ "key": key }))?,
-                Format::Plain | Format::Table => output::line(&output::escaped(key.as_bytes()))?,
+                Format::Json => output::print_json(&serde_json::json!({ "key": key }))?,
+                Format::Plain | Format::Table => output::print_line(&output::escape_bytes(key.as_bytes()))?,
             }
         }
         after = page.next;
@@ -429,14 +434,17 @@ async fn list_keys(ring: &RingClient, prefix: &str, format: Format) -> Result<()
         }
     }
     if !is_complete {
-        return Err(Failure::new(Status::NoNode, "some owners do not answer, so keys may be missing in this list"));
+        return Err(Failure::new(
+            Status::Unavailable,
+            "the list may be incomplete, because some key owners did not respond",
+        ));
     }
     Ok(())
 }
 
 /// A value as JSON. `value` is in base64; `text` is present if the value is UTF-8.
 #[derive(Serialize)]
-struct Shown<'a> {
+struct RingEntryJson<'a> {
     key: &'a str,
     /// The value in base64, or `null` if the key was deleted.
     value: Option<String>,
@@ -448,7 +456,7 @@ struct Shown<'a> {
     context: &'a str,
 }
 
-impl<'a> From<&'a RingEntry> for Shown<'a> {
+impl<'a> From<&'a RingEntry> for RingEntryJson<'a> {
     fn from(entry: &'a RingEntry) -> Self {
         Self {
             key: &entry.key,
@@ -470,7 +478,7 @@ impl Get {
             // JSON output includes an absent key too, because its context is needed for the next write.
             _ if format == Format::Json => print_siblings(&entries, format)?,
             Some(_) if self.siblings => print_siblings(&entries, format)?,
-            Some(value) => output::bytes(value)?,
+            Some(value) => output::print_bytes(value)?,
             None => {}
         }
         if !self.siblings
@@ -479,8 +487,8 @@ impl Get {
             warn_about_siblings(&entry.key, entry.siblings);
         }
         if present.is_none() {
-            let key = output::escaped(self.key.as_bytes());
-            return Err(Failure::new(Status::NotFound, format!("there is no key {key}")));
+            let key = output::escape_bytes(self.key.as_bytes());
+            return Err(Failure::new(Status::NotFound, format!("key {key} not found")));
         }
         Ok(())
     }
@@ -489,23 +497,34 @@ impl Get {
 /// Shows a key's concurrent writes.
 fn print_siblings(entries: &[RingEntry], format: Format) -> io::Result<()> {
     let write = |entry: &RingEntry| if entry.value.is_some() { "put" } else { "delete" };
-    let content_type = |entry: &RingEntry| output::escaped(entry.content_type.as_deref().unwrap_or("-").as_bytes());
+    let content_type =
+        |entry: &RingEntry| output::escape_bytes(entry.content_type.as_deref().unwrap_or("-").as_bytes());
     let value = |entry: &RingEntry| entry.value.clone().unwrap_or_default();
     match format {
-        Format::Json => entries.iter().try_for_each(|entry| output::json(&Shown::from(entry))),
+        Format::Json => entries.iter().try_for_each(|entry| output::print_json(&RingEntryJson::from(entry))),
         Format::Plain => entries.iter().try_for_each(|entry| {
-            output::tab_separated([write(entry).to_owned(), content_type(entry), output::escaped(&value(entry))])
+            output::print_tab_separated([
+                write(entry).to_owned(),
+                content_type(entry),
+                output::escape_bytes(&value(entry)),
+            ])
         }),
         Format::Table => {
             let row = |entry: &RingEntry| {
-                [write(entry).into(), content_type(entry).into(), output::value_preview(&value(entry)).into()]
+                [write(entry).into(), content_type(entry).into(), output::format_value_preview(&value(entry)).into()]
             };
-            output::table(["WRITE", "CONTENT TYPE", "VALUE"], &entries.iter().map(row).collect::<Vec<_>>(), true)?;
+            output::print_table(
+                ["WRITE", "CONTENT TYPE", "VALUE"],
+                &entries.iter().map(row).collect::<Vec<_>>(),
+                true,
+            )?;
             match entries {
                 [first, _, ..] => {
                     let key = key_as_shell_argument(&first.key);
                     let context = &first.context;
-                    output::line(&format!("To replace all of them: muster ring put {key} VALUE --context {context}"))
+                    output::print_line(&format!(
+                        "To replace all of them: muster ring put {key} VALUE --context {context}"
+                    ))
                 }
                 _ => Ok(()),
             }
@@ -524,14 +543,14 @@ impl WriteOptions {
         let copies = done.copies;
         let owners = done.owners;
         match format {
-            Format::Json => output::json(&serde_json::json!({
+            Format::Json => output::print_json(&serde_json::json!({
                 "key": key, "siblings": done.siblings, "context": done.context.as_str(),
                 "copies": copies, "owners": owners,
             }))?,
-            Format::Plain => output::line(done.context.as_str())?,
+            Format::Plain => output::print_line(done.context.as_str())?,
             Format::Table => {
-                let key = output::escaped(key.as_bytes());
-                output::line(&format!("{verb} {key} on {copies} of {owners} owners"))?;
+                let key = output::escape_bytes(key.as_bytes());
+                output::print_line(&format!("{verb} {key} on {copies} of {owners} owners"))?;
             }
         }
         Ok(())
@@ -541,7 +560,7 @@ impl WriteOptions {
 /// Prints a note to standard error if a key has concurrent values, since standard output shows at most one of them.
 fn warn_about_siblings(key: &str, siblings: usize) {
     if siblings > 1 {
-        let name = output::escaped(key.as_bytes());
+        let name = output::escape_bytes(key.as_bytes());
         let key = key_as_shell_argument(key);
         let message = format!("{name} has {siblings} concurrent writes; to see all: muster ring get {key} --siblings");
         // If standard error is closed, there is no other place for the message.

@@ -33,16 +33,16 @@ impl Txn {
         if io::stdin().is_terminal() {
             writeln!(io::stderr(), "muster: type the transaction, then press ctrl-D")?;
         }
-        let invalid = |error| Failure::new(Status::Usage, format!("standard input is not a transaction: {error}"));
+        let invalid = |error| Failure::new(Status::Usage, format!("invalid transaction on standard input: {error}"));
         let txn = serde_json::from_reader(io::stdin().lock()).map_err(invalid)?;
         // An idempotency key is cheaper than opening a session for a single write.
         let done = client.txn().extend(txn).idempotency_key(Uuid::new_v4()).await?;
         if format == Format::Json {
-            output::json(&done)?;
+            output::print_json(&done)?;
         } else {
             let branch = if done.succeeded { "the conditions held" } else { "a condition did not hold" };
             let revision = done.revision;
-            output::line(&if format == Format::Plain {
+            output::print_line(&if format == Format::Plain {
                 revision.to_string()
             } else {
                 format!("{branch}; revision {revision}")
@@ -50,7 +50,7 @@ impl Txn {
             done.results
                 .iter()
                 .flat_map(|result| format_operation_result(result, format))
-                .try_for_each(|line| output::line(&line))?;
+                .try_for_each(|line| output::print_line(&line))?;
         }
         if done.succeeded { Ok(()) } else { Err(Failure::new(Status::ConditionNotMet, "")) }
     }
@@ -59,11 +59,11 @@ impl Txn {
 /// Formats the result of one operation. The plain format includes only keys that were read.
 fn format_operation_result(result: &OperationResult, format: Format) -> Vec<String> {
     let found = |item: &Item| {
-        let key = output::escaped(item.key.as_bytes());
+        let key = output::escape_bytes(item.key.as_bytes());
         let value = item.value.clone().unwrap_or_default().0;
         match format {
-            Format::Plain => format!("{key}\t{}", output::escaped(&value)),
-            Format::Table | Format::Json => format!("{key} = {}", output::value_preview(&value)),
+            Format::Plain => format!("{key}\t{}", output::escape_bytes(&value)),
+            Format::Table | Format::Json => format!("{key} = {}", output::format_value_preview(&value)),
         }
     };
     let said = match result {
@@ -71,9 +71,11 @@ fn format_operation_result(result: &OperationResult, format: Format) -> Vec<Stri
         OperationResult::List(page) if !page.items.is_empty() => return page.items.iter().map(found).collect(),
         OperationResult::Get(None) | OperationResult::List(_) => "found no key".to_owned(),
         OperationResult::Put { created } => if *created { "created 1 key" } else { "updated 1 key" }.to_owned(),
-        OperationResult::Delete { existed } => format!("deleted {}", output::count((*existed).into(), "key", "keys")),
+        OperationResult::Delete { existed } => {
+            format!("deleted {}", output::format_count((*existed).into(), "key", "keys"))
+        }
         OperationResult::DeletePrefix { deleted } => {
-            format!("deleted {}", output::count(*deleted as usize, "key", "keys"))
+            format!("deleted {}", output::format_count(*deleted as usize, "key", "keys"))
         }
     };
     if format == Format::Plain { Vec::new() } else { vec![said] }

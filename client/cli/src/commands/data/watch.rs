@@ -13,7 +13,7 @@ use muster_client::http::{Watch as Events, WatchBuilder};
 use muster_client::{Client, Error};
 use tokio::io::AsyncWriteExt;
 
-use crate::child::{GRACE, Running, Signals};
+use crate::child::{KILL_GRACE_PERIOD, SupervisedCommand, TerminationSignals};
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
@@ -30,19 +30,19 @@ The command runs for one change at a time. It gets the new value on standard inp
 MUSTER_WATCH_TYPE (put or delete), MUSTER_WATCH_KEY and MUSTER_WATCH_REVISION. If it fails, the watch
 ends with its exit status. A zero byte in a key is written as \\0.")]
 pub(crate) struct Watch {
-    #[arg(value_parser = crate::key(), conflicts_with_all = ["prefix", "start", "end"])]
+    #[arg(value_parser = crate::key_parser(), conflicts_with_all = ["prefix", "start", "end"])]
     key: Option<Key>,
 
     /// Watch the keys that start with this prefix
-    #[arg(long, value_name = "PREFIX", value_parser = crate::key(), conflicts_with_all = ["start", "end"])]
+    #[arg(long, value_name = "PREFIX", value_parser = crate::key_parser(), conflicts_with_all = ["start", "end"])]
     prefix: Option<Key>,
 
-    /// Watch the keys from this one on
-    #[arg(long, value_name = "KEY", value_parser = crate::key())]
+    /// Watch the range that starts at this key (inclusive)
+    #[arg(long, value_name = "KEY", value_parser = crate::key_parser())]
     start: Option<Key>,
 
-    /// Watch the keys before this one
-    #[arg(long, value_name = "KEY", value_parser = crate::key())]
+    /// Watch the range that ends at this key (exclusive)
+    #[arg(long, value_name = "KEY", value_parser = crate::key_parser())]
     end: Option<Key>,
 
     /// Start with the changes of this past revision, not with the next write
@@ -71,15 +71,15 @@ impl Watch {
             }
             return Ok(());
         }
-        let mut signals = Signals::catch()?;
+        let mut signals = TerminationSignals::install_handlers()?;
         loop {
             let event = tokio::select! {
                 biased;
-                signal = signals.next() => return Err(Failure::of_signal(signal, "")),
+                signal = signals.recv() => return Err(Failure::from_signal(signal, "")),
                 event = self.next_event(client, &mut events) => event?,
             };
             let Some(event) = event else { return Ok(()) };
-            run(&self.command, &event, &mut signals).await?;
+            run_command_for_event(&self.command, &event, &mut signals).await?;
         }
     }
 
@@ -98,7 +98,7 @@ impl Watch {
             match events.try_next().await {
                 Err(error @ Error::ClusterReplaced { .. }) => {
                     *events = self.build_watch(client).await?;
-                    output::note_to_stderr(&format!(
+                    output::print_to_stderr(&format!(
                         "{error}. Keys may have changed without events; watching the new cluster"
                     ));
                 }
@@ -108,16 +108,20 @@ impl Watch {
     }
 }
 
-async fn run(words: &[OsString], event: &Event, signals: &mut Signals) -> Result<(), Failure> {
+async fn run_command_for_event(
+    words: &[OsString],
+    event: &Event,
+    signals: &mut TerminationSignals,
+) -> Result<(), Failure> {
     let revision = event.revision();
     // Escape zero bytes in the key, because an environment variable cannot contain them.
     let key = event.item.key.as_bytes().split(|byte| *byte == 0).collect::<Vec<_>>().join(&b"\\0"[..]);
     let resume = format!("To start again with all changes of this revision, add --from {revision}.");
-    let started = Running::start(words, |command| {
+    let started = SupervisedCommand::start(words, |command| {
         command.stdin(Stdio::piped()).env("MUSTER_WATCH_TYPE", event_kind_name(event));
         command.env("MUSTER_WATCH_KEY", OsStr::from_bytes(&key)).env("MUSTER_WATCH_REVISION", revision.to_string());
     });
-    let mut running = started.map_err(|error| Failure::new(Status::NoProgram, format!("{error}\n{resume}")))?;
+    let mut running = started.map_err(|error| Failure::new(Status::SpawnFailed, format!("{error}\n{resume}")))?;
     let input = running.child.stdin.take().map(tokio::process::ChildStdin::from_std).transpose()?;
     let feed = async {
         if let Some(mut input) = input {
@@ -128,13 +132,13 @@ async fn run(words: &[OsString], event: &Event, signals: &mut Signals) -> Result
     };
     let ended = tokio::select! { ended = running.wait(signals) => ended?, never = feed => never };
     if let Some(signal) = running.signal {
-        running.stop(GRACE).await;
-        return Err(Failure::of_signal(signal, format!("the command was interrupted\n{resume}")));
+        running.stop(KILL_GRACE_PERIOD).await;
+        return Err(Failure::from_signal(signal, format!("the command was interrupted\n{resume}")));
     }
     if ended.success() {
         Ok(())
     } else {
-        Err(Failure::of_program(ended, format!("the command failed ({ended})\n{resume}")))
+        Err(Failure::from_exit_status(ended, format!("the command failed ({ended})\n{resume}")))
     }
 }
 
@@ -149,20 +153,22 @@ pub(crate) fn event_kind_name(event: &Event) -> &'static str {
 pub(crate) fn print_event(event: &Event, format: Format) -> io::Result<()> {
     let revision = event.revision();
     let kind = event_kind_name(event);
-    let key = output::escaped(event.item.key.as_bytes());
+    let key = output::escape_bytes(event.item.key.as_bytes());
     let previous = event.previous.as_ref().and_then(|previous| previous.value.as_ref()).map(|value| &value.0[..]);
     match format {
-        Format::Json => output::json(event),
+        Format::Json => output::print_json(event),
         Format::Plain => {
-            let value = output::escaped(event.value().unwrap_or_default());
-            let previous = previous.map(output::escaped);
+            let value = output::escape_bytes(event.value().unwrap_or_default());
+            let previous = previous.map(output::escape_bytes);
             let cells = [revision.to_string(), kind.to_owned(), key, value].into_iter().chain(previous);
-            output::line(&cells.collect::<Vec<_>>().join("\t"))
+            output::print_line(&cells.collect::<Vec<_>>().join("\t"))
         }
         Format::Table => {
-            let value = event.value().map(|value| format!(" = {}", output::value_preview(value))).unwrap_or_default();
-            let previous = previous.map(|value| format!(" (was {})", output::value_preview(value))).unwrap_or_default();
-            output::line(&format!("{revision}  {kind:<6}  {key}{value}{previous}"))
+            let value =
+                event.value().map(|value| format!(" = {}", output::format_value_preview(value))).unwrap_or_default();
+            let previous =
+                previous.map(|value| format!(" (was {})", output::format_value_preview(value))).unwrap_or_default();
+            output::print_line(&format!("{revision}  {kind:<6}  {key}{value}{previous}"))
         }
     }
 }

@@ -3,7 +3,7 @@
 //! The proxy adds this command's credentials to every request, so only the user's own browser tab may use it:
 //!
 //! - The printed address has a random token, which the first request exchanges for a cookie. Other users of the machine
-//!   lack it, and browsers do not send it with requests from other sites.
+//!   do not know the token, and browsers do not send the cookie with requests from other sites.
 //! - Browsers send cookies to all ports of a host, so the address has a random name under `localhost`, and a request
 //!   must come from the same origin.
 //! - The listener refuses foreign host names, which defeats DNS rebinding.
@@ -18,23 +18,23 @@ use actix_web::web::{self, Bytes, PayloadConfig, ServiceConfig};
 use actix_web::{HttpRequest, HttpResponse};
 use clap::Args;
 use muster_client::Client;
-use muster_listener::{Limits, Site};
+use muster_listener::{Limits, SiteConfig};
 use subtle::ConstantTimeEq;
 use uuid::Uuid;
 
-use crate::child::Signals;
+use crate::child::TerminationSignals;
 use crate::failure::{Failure, Status};
 use crate::output;
 
 const LIMITS: Limits = Limits {
     workers: Some(1),
     connections_per_worker: 128,
-    own_files: 256,
-    head: Duration::from_secs(5),
+    reserved_files: 256,
+    header_timeout: Duration::from_secs(5),
     keep_alive: Duration::from_secs(60),
-    response: Duration::from_secs(75),
+    response_timeout: Duration::from_secs(75),
     max_pending_bytes: 2 * MAX_BODY as u64,
-    stall: Duration::from_secs(30),
+    stall_timeout: Duration::from_secs(30),
     linger: Duration::from_secs(1),
     shutdown_seconds: 0,
 };
@@ -78,9 +78,9 @@ impl Dashboard {
     pub(crate) async fn run(self, client: Client) -> Result<(), Failure> {
         // Report wrong credentials or addresses now, rather than in the browser.
         client.members().await?;
-        let mut signals = Signals::catch()?;
+        let mut signals = TerminationSignals::install_handlers()?;
         let listener = TcpListener::bind(self.listen)
-            .map_err(|error| Failure::new(Status::Failed, format!("cannot listen on {}: {error}", self.listen)))?;
+            .map_err(|error| Failure::new(Status::Failed, format!("failed to listen on {}: {error}", self.listen)))?;
         let address = listener.local_addr()?;
         let token = Uuid::new_v4().simple().to_string();
         let host = format!("{}.localhost", &Uuid::new_v4().simple().to_string()[..12]);
@@ -90,24 +90,29 @@ impl Dashboard {
             let proxy = proxy.clone();
             routes.app_data(PayloadConfig::new(MAX_BODY)).default_service(web::to(move |request, body| {
                 let proxy = proxy.clone();
-                async move { proxy.handle(request, body).await }
+                async move { proxy.handle_request(request, body).await }
             }));
         };
-        let server = muster_listener::serve(listener, LIMITS, Site { names: vec![host], ..Site::default() }, routes)?;
-        output::line(&url)?;
-        output::note_to_stderr(&format!(
+        let server = muster_listener::serve(
+            listener,
+            LIMITS,
+            SiteConfig { host_names: vec![host], ..SiteConfig::default() },
+            routes,
+        )?;
+        output::print_line(&url)?;
+        output::print_to_stderr(&format!(
             "Open this address in a browser. If it cannot find the host, use {address} instead. Ctrl-C stops the dashboard."
         ));
         tokio::select! {
             ended = server => Ok(ended?),
-            _ = signals.next() => Ok(()),
+            _ = signals.recv() => Ok(()),
         }
     }
 }
 
 impl Proxy {
-    async fn handle(&self, request: HttpRequest, body: Bytes) -> HttpResponse {
-        if request.query_string().strip_prefix("token=").is_some_and(|given| self.is_token(given)) {
+    async fn handle_request(&self, request: HttpRequest, body: Bytes) -> HttpResponse {
+        if request.query_string().strip_prefix("token=").is_some_and(|given| self.is_valid_token(given)) {
             let cookie = format!("{}={}; Path=/; HttpOnly; SameSite=Strict", self.cookie_name, self.token);
             return HttpResponse::SeeOther()
                 .insert_header((SET_COOKIE, cookie))
@@ -139,10 +144,10 @@ impl Proxy {
         let headers = request.headers().get_all(COOKIE).filter_map(|header| header.to_str().ok());
         let mut cookies = headers.flat_map(|header| header.split(';')).filter_map(|pair| pair.trim().split_once('='));
         site.is_none_or(|site| site == "same-origin" || site == "none")
-            && cookies.any(|(name, value)| name == self.cookie_name && self.is_token(value))
+            && cookies.any(|(name, value)| name == self.cookie_name && self.is_valid_token(value))
     }
 
-    fn is_token(&self, given: &str) -> bool {
+    fn is_valid_token(&self, given: &str) -> bool {
         given.as_bytes().ct_eq(self.token.as_bytes()).into()
     }
 }

@@ -10,10 +10,10 @@ use muster_doctor::views::RegistryView;
 use muster_doctor::{Evidence, diagnose};
 
 use crate::commands::monitoring::registry;
-use crate::connect::Connect;
+use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status as Exit};
-use crate::output::{self, Format, Tone};
-use crate::survey::{self, survey};
+use crate::output::{self, Format, TextStyle};
+use crate::survey::{self, query_all_nodes};
 
 /// Diagnose problems in the cluster and suggest fixes
 ///
@@ -32,16 +32,17 @@ It changes nothing. The most important finding comes first.")]
 pub(crate) struct Doctor {}
 
 impl Doctor {
-    pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
-        let client = &connect.client()?;
+    pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
+        let client = &connect.build_client()?;
         let cluster = connect.cluster();
-        let registries = connect.given_registries()?;
+        let registries = connect.configured_registries()?;
         let mut anonymous = Credentials::default();
-        anonymous.ca = connect.certificates()?.ca;
-        let registries = join_all(registries.iter().map(|registry| ask_registry(registry, cluster, &anonymous))).await;
+        anonymous.ca = connect.credentials_without_login()?.ca;
+        let registries =
+            join_all(registries.iter().map(|registry| query_registry(registry, cluster, &anonymous))).await;
         let mut registered = Vec::new();
         if client.discovers() {
-            for listing in registries.iter().filter_map(|view| view.answer.as_ref().ok()) {
+            for listing in registries.iter().filter_map(|view| view.response.as_ref().ok()) {
                 registered.extend(listing.nodes.iter().map(|node| node.http.clone()));
             }
         }
@@ -49,30 +50,31 @@ impl Doctor {
             // List the members only to trigger discovery, which looks for a node behind a published Docker port.
             let _: Result<_, _> = tokio::time::timeout(survey::NODE_TIMEOUT, client.members()).await;
         }
-        let nodes = survey(client, registered).await;
-        let silent_peers = survey::silent_peers(client, &nodes).await.unwrap_or_default();
-        let evidence = Evidence { cluster: cluster.to_owned(), nodes, registries, silent_peers };
+        let nodes = query_all_nodes(client, registered).await;
+        let silent_peers = survey::find_unresponsive_peers(client, &nodes).await.unwrap_or_default();
+        let evidence = Evidence { cluster: cluster.to_owned(), nodes, registries, unresponsive_peers: silent_peers };
         let findings = diagnose(&evidence);
         print_findings(&evidence, &findings, format)?;
         if findings.iter().all(|finding| finding.level == Level::Note) {
             return Ok(());
         }
         // The findings are on standard output already, so the failure has no message.
-        let exit = if evidence.nodes.iter().any(|node| node.status.is_ok()) { Exit::Failed } else { Exit::NoNode };
+        let exit = if evidence.nodes.iter().any(|node| node.status.is_ok()) { Exit::Failed } else { Exit::Unavailable };
         Err(Failure::new(exit, ""))
     }
 }
 
-async fn ask_registry(registry: &Registry, cluster: &str, anonymous: &Credentials) -> RegistryView {
-    let answer =
-        registry::fetch_registry_view(registry, cluster).await.map_err(|error| survey::error_without_address(&error));
+async fn query_registry(registry: &Registry, cluster: &str, anonymous: &Credentials) -> RegistryView {
+    let answer = registry::fetch_registry_view(registry, cluster)
+        .await
+        .map_err(|error| survey::format_error_without_address(&error));
     // Check whether the registry serves anonymous clients. Without a trusted CA, try only plaintext.
-    let url = if anonymous.ca.is_some() { registry.endpoint() } else { survey::host_and_port(registry.endpoint()) };
+    let url = if anonymous.ca.is_some() { registry.endpoint() } else { survey::strip_scheme(registry.endpoint()) };
     let is_open = match Registry::with_credentials(url, anonymous) {
         Ok(unnamed) => answer.is_ok() && unnamed.clusters().await.is_ok(),
         Err(_) => false,
     };
-    RegistryView { address: registry.endpoint().to_owned(), answer, is_open }
+    RegistryView { address: registry.endpoint().to_owned(), response: answer, is_open }
 }
 
 fn print_findings(evidence: &Evidence, findings: &[Finding], format: Format) -> Result<(), Failure> {
@@ -80,31 +82,35 @@ fn print_findings(evidence: &Evidence, findings: &[Finding], format: Format) -> 
     match format {
         Format::Json => {
             let asked: Vec<_> = evidence.nodes.iter().map(|node| (&node.address, node.status.is_ok())).collect();
-            output::json(&serde_json::json!({ "healthy": healthy, "findings": findings, "asked": asked }))?;
+            output::print_json(&serde_json::json!({ "healthy": healthy, "findings": findings, "asked": asked }))?;
         }
         Format::Plain => {
             for finding in findings {
-                output::tab_separated([finding.level.name().to_owned(), finding.what.clone(), finding.advice.clone()])?;
+                output::print_tab_separated([
+                    finding.level.name().to_owned(),
+                    finding.what.clone(),
+                    finding.advice.clone(),
+                ])?;
             }
         }
         Format::Table => {
             let colour = output::supports_colour(&std::io::stdout());
             for finding in findings {
                 let tone = match finding.level {
-                    Level::Critical => Tone::Bad,
-                    Level::Warning => Tone::Warning,
-                    Level::Note => Tone::Strong,
+                    Level::Critical => TextStyle::Bad,
+                    Level::Warning => TextStyle::Warning,
+                    Level::Note => TextStyle::Strong,
                 };
-                let level = output::paint(&format!("{:<8}", finding.level.name()), tone, colour);
-                output::line(&format!("{level}  {}", output::escape_control_chars(&finding.what)))?;
+                let level = output::colourize(&format!("{:<8}", finding.level.name()), tone, colour);
+                output::print_line(&format!("{level}  {}", output::escape_control_chars(&finding.what)))?;
                 if !finding.advice.is_empty() {
-                    output::line(&format!("          {}", finding.advice))?;
+                    output::print_line(&format!("          {}", finding.advice))?;
                 }
             }
             if healthy {
-                output::line(&output::paint("All is well.", Tone::Good, colour))?;
+                output::print_line(&output::colourize("All is well.", TextStyle::Good, colour))?;
             }
-            output::line(&describe_sources(evidence))?;
+            output::print_line(&describe_sources(evidence))?;
         }
     }
     Ok(())
@@ -113,10 +119,10 @@ fn print_findings(evidence: &Evidence, findings: &[Finding], format: Format) -> 
 /// Describes how many nodes and registries the findings are based on.
 fn describe_sources(evidence: &Evidence) -> String {
     let answered = evidence.nodes.iter().filter(|node| node.status.is_ok()).count();
-    let nodes = format!("{answered} of {} answered", output::count(evidence.nodes.len(), "node", "nodes"));
-    let answered = evidence.registries.iter().filter(|view| view.answer.is_ok()).count();
+    let nodes = format!("{answered} of {} responded", output::format_count(evidence.nodes.len(), "node", "nodes"));
+    let answered = evidence.registries.iter().filter(|view| view.response.is_ok()).count();
     match evidence.registries.len() {
-        0 => format!("{nodes}; no registry was asked (name one with --registry-address)."),
-        named => format!("{nodes}; {answered} of {} answered.", output::count(named, "registry", "registries")),
+        0 => format!("{nodes}; no registry was queried (specify one with --registry-address)."),
+        named => format!("{nodes}; {answered} of {} responded.", output::format_count(named, "registry", "registries")),
     }
 }

@@ -7,7 +7,7 @@ use muster_client::api::Key;
 use muster_client::api::usage::{DataSize, MAX_ROWS};
 use muster_client::api::users::KeyspaceKind;
 
-use crate::connect::Connect;
+use crate::connect::ConnectOptions;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
@@ -25,7 +25,7 @@ const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
   muster du --ring")]
 pub(crate) struct Du {
     /// Count only keys that start with this prefix
-    #[arg(default_value = "", hide_default_value = true, value_parser = crate::key())]
+    #[arg(default_value = "", hide_default_value = true, value_parser = crate::key_parser())]
     prefix: Key,
 
     /// Group the keys by this many directory levels below the prefix
@@ -42,20 +42,21 @@ pub(crate) struct Du {
 }
 
 impl Du {
-    pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
+    pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
         // Fail within the normal timeout if no node is reachable, before starting the long scan.
-        connect.client()?.members().await?;
-        let client = connect.client_with_timeout(connect.timeout_or(SCAN_TIMEOUT))?;
+        connect.build_client()?.members().await?;
+        let client = connect.build_client_with_timeout(connect.timeout_or(SCAN_TIMEOUT))?;
         let keyspace = if self.ring { KeyspaceKind::Ring } else { KeyspaceKind::Kv };
         let mut usage = client.usage(keyspace, &self.prefix, self.depth.into()).await?;
         usage.groups.truncate(self.limit.into());
-        let mut rows =
-            Vec::from_iter(usage.groups.iter().map(|group| (output::escaped(group.prefix.as_bytes()), group.stored)));
+        let mut rows = Vec::from_iter(
+            usage.groups.iter().map(|group| (output::escape_bytes(group.prefix.as_bytes()), group.stored)),
+        );
         match format {
-            Format::Json => output::json(&usage)?,
+            Format::Json => output::print_json(&usage)?,
             Format::Plain => {
                 for (prefix, DataSize { keys, bytes }) in rows {
-                    output::tab_separated([bytes.to_string(), keys.to_string(), prefix])?;
+                    output::print_tab_separated([bytes.to_string(), keys.to_string(), prefix])?;
                 }
             }
             Format::Table => {
@@ -71,7 +72,7 @@ impl Du {
                 let row = |(prefix, stored): &(String, DataSize)| {
                     [output::format_size(stored.bytes), stored.keys.to_string(), prefix.clone()]
                 };
-                output::page(format, ["SIZE", "KEYS", "PREFIX"], &rows, row, true)?;
+                output::print_page(format, ["SIZE", "KEYS", "PREFIX"], &rows, row, true)?;
             }
         }
         Ok(())

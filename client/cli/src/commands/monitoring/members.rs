@@ -8,7 +8,7 @@ use muster_client::api::cluster::{Member, MemberState, Role};
 
 use crate::failure::Failure;
 use crate::node;
-use crate::output::{self, Cell, Format, Tone};
+use crate::output::{self, Cell, Format, TextStyle};
 
 /// List the members as one node sees them
 ///
@@ -26,17 +26,17 @@ impl Members {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let members = client.members().await?;
         match format {
-            Format::Json => output::json(&members)?,
+            Format::Json => output::print_json(&members)?,
             Format::Plain => {
                 for member in &members.members {
-                    let state = node::state_text(member.state).to_owned();
+                    let state = node::member_state_name(member.state).to_owned();
                     let role = node::role_name(member.role).to_owned();
                     let http = member.http.clone();
                     let peer = member.peer.clone();
                     let trip = member.round_trip_ms.map_or("-".to_owned(), |ms| format!("{ms:.3}"));
                     let by: Vec<_> = member.suspected_by.iter().map(ToString::to_string).collect();
                     let by = if by.is_empty() { "-".to_owned() } else { by.join(",") };
-                    output::tab_separated([
+                    output::print_tab_separated([
                         member.name.clone(),
                         member.id.to_string(),
                         state,
@@ -51,15 +51,18 @@ impl Members {
             Format::Table => {
                 let row = |member: &Member| {
                     let leads = member.role == Some(Role::Leader);
-                    let role = Cell::new(node::role_name(member.role), if leads { Tone::Strong } else { Tone::Plain });
+                    let role = Cell::new(
+                        node::role_name(member.role),
+                        if leads { TextStyle::Strong } else { TextStyle::Plain },
+                    );
                     let seen = match member.last_seen_ms {
                         _ if member.id == members.local => "this node".to_owned(),
-                        Some(ms) => format!("{} ago", output::ago(Duration::from_millis(ms))),
+                        Some(ms) => format!("{} ago", output::format_age(Duration::from_millis(ms))),
                         None => "never".to_owned(),
                     };
                     let trip = member.round_trip_ms.map_or("-".to_owned(), |ms| format!("{ms:.2} ms"));
-                    let name = output::escaped(member.name.as_bytes());
-                    let id = node::short(member.id);
+                    let name = output::escape_bytes(member.name.as_bytes());
+                    let id = node::format_short_id(member.id);
                     let http = member.http.as_str();
                     let peer = member.peer.as_str();
                     let state = state_cell(member, &members.members);
@@ -67,7 +70,7 @@ impl Members {
                 };
                 let rows: Vec<_> = members.members.iter().map(row).collect();
                 let heads = ["NAME", "ID", "STATE", "ROLE", "CLIENT PORT", "PEER PORT", "ROUND TRIP", "LAST SEEN"];
-                output::table(heads, &rows, true)?;
+                output::print_table(heads, &rows, true)?;
             }
         }
         Ok(())
@@ -78,14 +81,17 @@ impl Members {
 fn state_cell(member: &Member, all: &[Member]) -> Cell {
     // Show stopped and failed members as "down", the word that `muster doctor` uses for them.
     match member.state {
-        MemberState::Left if member.role.is_some() => return Cell::new("down (stopped)", Tone::Bad),
-        MemberState::Failed => return Cell::new("down (failed)", Tone::Bad),
+        MemberState::Left if member.role.is_some() => return Cell::new("down (stopped)", TextStyle::Bad),
+        MemberState::Failed => return Cell::new("down (failed)", TextStyle::Bad),
         _ => {}
     }
     if member.state != MemberState::Suspect || member.suspected_by.is_empty() {
         return node::state_cell(member.state);
     }
-    let by: Vec<_> =
-        member.suspected_by.iter().map(|id| output::escaped(node::name_or_short_id(*id, all).as_bytes())).collect();
-    Cell::new(format!("{} by {}", node::state_text(member.state), by.join(", ")), Tone::Warning)
+    let by: Vec<_> = member
+        .suspected_by
+        .iter()
+        .map(|id| output::escape_bytes(node::name_or_short_id(*id, all).as_bytes()))
+        .collect();
+    Cell::new(format!("{} by {}", node::member_state_name(member.state), by.join(", ")), TextStyle::Warning)
 }

@@ -3,14 +3,14 @@
 use clap::Args;
 use muster_client::Client;
 
-use crate::connect::Connect;
+use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
 /// Check whether one node or one registry is ready
 ///
-/// For health checks: it asks only this process. Exits with 0 if it is ready. Otherwise it prints the failed checks and
-/// exits with 5. To wait for the cluster, use `muster wait`.
+/// Meant for health checks: it queries only the given server. Exits with 0 if that server is ready. Otherwise it prints
+/// the failed checks and exits with 5. To wait for the cluster, use `muster wait`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster ready
@@ -22,9 +22,9 @@ pub(crate) struct Ready {
 }
 
 impl Ready {
-    pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
+    pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
         let at = self.at.as_deref().unwrap_or(connect.endpoint());
-        let mut credentials = connect.certificates()?;
+        let mut credentials = connect.credentials_without_login()?;
         // Ignore the cluster secret for an `http://` address, since it would force TLS. A health check needs no TLS,
         // and the server's certificate may come from another CA.
         if at.starts_with("http://") {
@@ -34,13 +34,13 @@ impl Ready {
             Client::builder().endpoint(at).credentials(credentials).attempt_timeout(connect.timeout()).build()?;
         let health = client.readiness().await?;
         if format == Format::Json {
-            output::json(&health)?;
+            output::print_json(&health)?;
         }
         if health.ok {
-            return if format == Format::Json { Ok(()) } else { Ok(output::line("ready")?) };
+            return if format == Format::Json { Ok(()) } else { Ok(output::print_line("ready")?) };
         }
         let failed = health.checks.iter().filter(|(_, check)| !check.ok);
         let failed: Vec<String> = failed.map(|(name, check)| format!("{name}: {}", check.message)).collect();
-        Err(Failure::new(Status::NoNode, format!("{at} is not ready: {}", failed.join("; "))))
+        Err(Failure::new(Status::Unavailable, format!("{at} is not ready: {}", failed.join("; "))))
     }
 }

@@ -5,13 +5,13 @@ use std::time::Duration;
 use clap::Args;
 use muster_client::Error;
 use muster_client::api::registry::{Cluster, Node};
-use muster_client::http::Registry as Remote;
+use muster_client::http::Registry as RegistryClient;
 use muster_doctor::views::Registered;
 use uuid::Uuid;
 
 use crate::failure::{Failure, Status};
 use crate::node;
-use crate::output::{self, Cell, Format, Tone};
+use crate::output::{self, Cell, Format, TextStyle};
 
 /// Show the nodes and the cluster that the registry knows
 ///
@@ -30,7 +30,7 @@ pub(crate) struct Registry {
 }
 
 impl Registry {
-    pub(crate) async fn run(self, registries: &[Remote], cluster: &str, format: Format) -> Result<(), Failure> {
+    pub(crate) async fn run(self, registries: &[RegistryClient], cluster: &str, format: Format) -> Result<(), Failure> {
         let mut failed = Vec::new();
         for registry in registries {
             let answered = match self.forget {
@@ -44,7 +44,7 @@ impl Registry {
             match answered {
                 Ok(shown) => shown?,
                 Err(Error::NoResponse { tried, .. }) => {
-                    failed.extend(tried.iter().map(|tried| format!("the registry does not answer: {tried}")));
+                    failed.extend(tried.iter().map(|tried| format!("failed to reach the registry at {tried}")));
                 }
                 Err(error) => failed.push(error.to_string()),
             }
@@ -52,31 +52,31 @@ impl Registry {
         match failed.is_empty() {
             true => Ok(()),
             false => {
-                let hint = "Is a registry running there? Name another with --registry-address.";
-                Err(Failure::new(Status::NoNode, format!("{}\n{hint}", failed.join("\n"))))
+                let hint = "Check that the registry is running, or specify another with --registry-address.";
+                Err(Failure::new(Status::Unavailable, format!("{}\n{hint}", failed.join("\n"))))
             }
         }
     }
 }
 
-async fn delete_bootstrap_record(registry: &Remote, name: &str, only: Option<Uuid>) -> Result<bool, Error> {
+async fn delete_bootstrap_record(registry: &RegistryClient, name: &str, only: Option<Uuid>) -> Result<bool, Error> {
     match only {
         Some(id) => registry.release(name, id).await,
         None => registry.forget_cluster(name).await,
     }
 }
 
-fn print_deletion_result(registry: &Remote, existed: bool, format: Format) -> Result<(), Failure> {
+fn print_deletion_result(registry: &RegistryClient, existed: bool, format: Format) -> Result<(), Failure> {
     let url = registry.endpoint();
     match format {
-        Format::Json => output::json(&serde_json::json!({ "registry": url, "existed": existed }))?,
-        _ if existed => output::line(&format!("{url} has deleted the record"))?,
-        _ => output::line(&format!("{url} has no such record"))?,
+        Format::Json => output::print_json(&serde_json::json!({ "registry": url, "existed": existed }))?,
+        _ if existed => output::print_line(&format!("{url} has deleted the record"))?,
+        _ => output::print_line(&format!("{url} has no such record"))?,
     }
     Ok(())
 }
 
-pub(crate) async fn fetch_registry_view(registry: &Remote, name: &str) -> Result<Registered, Error> {
+pub(crate) async fn fetch_registry_view(registry: &RegistryClient, name: &str) -> Result<Registered, Error> {
     let nodes = registry.nodes(name).await?;
     let cluster = registry.clusters().await?.clusters.into_iter().find(|cluster| cluster.name == name);
     Ok(Registered { registry: registry.endpoint().to_owned(), nodes, cluster })
@@ -84,13 +84,13 @@ pub(crate) async fn fetch_registry_view(registry: &Remote, name: &str) -> Result
 
 fn print_registry_view(view: &Registered, name: &str, format: Format) -> Result<(), Failure> {
     match format {
-        Format::Json => output::json(view)?,
+        Format::Json => output::print_json(view)?,
         Format::Plain => {
             for node in &view.nodes {
                 let cluster = node.cluster_id.map(|id| id.to_string()).unwrap_or_default();
                 let name = node.name.clone();
                 let id = node.id.to_string();
-                output::tab_separated([
+                output::print_tab_separated([
                     name,
                     id,
                     node.http.clone(),
@@ -101,17 +101,17 @@ fn print_registry_view(view: &Registered, name: &str, format: Format) -> Result<
             }
         }
         Format::Table => {
-            output::line(&format!("{}: {}", view.registry, describe_cluster(view, name)))?;
+            output::print_line(&format!("{}: {}", view.registry, describe_cluster(view, name)))?;
             let row = |seen: &Node| {
                 let cluster = match seen.cluster_id {
-                    Some(id) => Cell::from(node::short(id)),
-                    None => Cell::new("none yet", Tone::Warning),
+                    Some(id) => Cell::from(node::format_short_id(id)),
+                    None => Cell::new("none yet", TextStyle::Warning),
                 };
-                let age = format!("{} ago", output::ago(Duration::from_millis(seen.age_ms)));
-                let name = output::escaped(seen.name.as_bytes());
+                let age = format!("{} ago", output::format_age(Duration::from_millis(seen.age_ms)));
+                let name = output::escape_bytes(seen.name.as_bytes());
                 [
                     name.into(),
-                    node::short(seen.id).into(),
+                    node::format_short_id(seen.id).into(),
                     seen.http.as_str().into(),
                     seen.peer.as_str().into(),
                     cluster,
@@ -120,7 +120,7 @@ fn print_registry_view(view: &Registered, name: &str, format: Format) -> Result<
             };
             let rows: Vec<_> = view.nodes.iter().map(row).collect();
             if !rows.is_empty() {
-                output::table(["NAME", "ID", "CLIENT PORT", "PEER PORT", "CLUSTER", "RENEWED"], &rows, true)?;
+                output::print_table(["NAME", "ID", "CLIENT PORT", "PEER PORT", "CLUSTER", "RENEWED"], &rows, true)?;
             }
         }
     }
@@ -130,12 +130,12 @@ fn print_registry_view(view: &Registered, name: &str, format: Format) -> Result<
 fn describe_cluster(view: &Registered, name: &str) -> String {
     let nodes = match view.nodes.len() {
         0 => "no node is registered".to_owned(),
-        some => output::count(some, "node is registered", "nodes are registered"),
+        some => output::format_count(some, "node is registered", "nodes are registered"),
     };
     match view.cluster.as_ref() {
         Some(Cluster { record: Some(record), .. }) => {
             let id = record.cluster_id;
-            let bootstrap_node = node::short(record.bootstrap_node);
+            let bootstrap_node = node::format_short_id(record.bootstrap_node);
             format!("cluster `{name}` has the id {id} and was bootstrapped by {bootstrap_node}; {nodes}")
         }
         Some(Cluster { seen, .. }) if seen.len() > 1 => {

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use clap::Args;
 use muster_client::Client;
-use muster_client::api::cluster::{Disk, Link, Member, Members, Replica, Role, Status as Remote};
+use muster_client::api::cluster::{Disk, Link, Member, Members, Replica, Role, Status as NodeStatus};
 use muster_client::api::health::MemberHealth;
-use muster_doctor::views::{self, NodeView, current_members, up_elsewhere};
+use muster_doctor::views::{self, NodeView, current_members, nodes_reachable_only_via_peers};
 
 use crate::commands::data::ring;
 use crate::failure::{Failure, Status as Exit};
 use crate::node;
-use crate::output::{self, Cell, Format, Tone};
-use crate::survey::survey;
+use crate::output::{self, Cell, Format, TextStyle};
+use crate::survey::query_all_nodes;
 
 /// Show each node's role, lag and disk, and the fault tolerance
 ///
@@ -30,25 +30,26 @@ pub(crate) struct Status {
 impl Status {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let members = client.members().await?;
-        let views = survey(client, []).await;
+        let views = query_all_nodes(client, []).await;
         if let Some(text) = self.node {
-            let member = node::resolve(&text, &members.members)?;
-            let status = status_of(member, &views).ok_or_else(|| unreachable_failure(member, &views))?;
+            let member = node::find_by_name_or_id(&text, &members.members)?;
+            let status =
+                find_member_status(member, &views).ok_or_else(|| unreachable_member_failure(member, &views))?;
             return match format {
-                Format::Json => Ok(output::json(&status)?),
+                Format::Json => Ok(output::print_json(&status)?),
                 Format::Plain | Format::Table => print_node_details(status, &members.members, format),
             };
         }
-        let answered: Vec<&Remote> = views.iter().filter_map(|view| view.status.as_ref().ok()).collect();
+        let answered: Vec<&NodeStatus> = views.iter().filter_map(|view| view.status.as_ref().ok()).collect();
         match format {
-            Format::Json => output::json(&answered)?,
+            Format::Json => output::print_json(&answered)?,
             Format::Plain => {
                 for status in answered {
                     let term = status.term.to_string();
                     let revision = status.revision.to_string();
                     let role = node::role_name(displayed_role(status)).to_owned();
                     let id = status.id.to_string();
-                    output::tab_separated([
+                    output::print_tab_separated([
                         status.name.clone(),
                         id,
                         role,
@@ -65,65 +66,72 @@ impl Status {
 }
 
 /// Finds a member's status by id, because another node may now be listening at its address.
-fn status_of<'a>(member: &Member, views: &'a [NodeView]) -> Option<&'a Remote> {
+fn find_member_status<'a>(member: &Member, views: &'a [NodeView]) -> Option<&'a NodeStatus> {
     views.iter().filter_map(|view| view.status.as_ref().ok()).find(|status| status.id == member.id)
 }
 
-fn unreachable_failure(member: &Member, views: &[NodeView]) -> Failure {
+fn unreachable_member_failure(member: &Member, views: &[NodeView]) -> Failure {
     let view = views.iter().find(|view| view.address == member.http);
     let why = view.and_then(|view| view.status.as_ref().err()).map_or(String::new(), |why| format!(": {why}"));
-    let name = output::escaped(member.name.as_bytes());
+    let name = output::escape_bytes(member.name.as_bytes());
     let address = &member.http;
-    let hint = "If its address is not valid here, name one that is with --endpoint.";
-    Failure::new(Exit::NoNode, format!("{name} ({address}) cannot be reached from here{why}\n{hint}"))
+    let hint = "If this address is not reachable from here, specify another with --endpoint.";
+    Failure::new(Exit::Unavailable, format!("failed to reach {name} ({address}){why}\n{hint}"))
 }
 
-fn print_overview(members: &Members, views: &[NodeView], answered: &[&Remote]) -> Result<(), Failure> {
-    output::line(&cluster_summary(members, answered))?;
-    if let Some(ring) = views::latest_ring(views) {
-        output::line(&ring::ring_summary(&ring))?;
-        if let Some(zones) = ring::small_zones_warning(&ring) {
-            output::line(&zones)?;
+fn print_overview(members: &Members, views: &[NodeView], answered: &[&NodeStatus]) -> Result<(), Failure> {
+    output::print_line(&format_cluster_summary(members, answered))?;
+    if let Some(ring) = views::merge_ring_reports(views) {
+        output::print_line(&ring::format_ring_summary(&ring))?;
+        if let Some(zones) = ring::format_small_zones_warning(&ring) {
+            output::print_line(&zones)?;
         }
     }
     let last = answered.iter().map(|status| status.last_log_index).max().unwrap_or_default();
     let shown: Vec<&Member> = current_members(&members.members).collect();
-    let elsewhere = up_elsewhere(views);
-    let row = |member: &&Member| row(member, status_of(member, views), last, elsewhere.contains(&member.id));
+    let elsewhere = nodes_reachable_only_via_peers(views);
+    let row =
+        |member: &&Member| member_row(member, find_member_status(member, views), last, elsewhere.contains(&member.id));
     let rows: Vec<_> = shown.iter().map(row).collect();
     let heading =
         ["NAME", "ROLE", "TERM", "REVISION", "BEHIND", "KEYS", "DISK USED", "DISK FREE", "SYNC P99", "VERSION"];
-    output::table(heading, &rows, true)?;
+    output::print_table(heading, &rows, true)?;
     for member in &shown {
         for fault in views::member_faults(views, member.id) {
-            output::line(&output::escaped(format!("{} {}.", member.name, fault.message).as_bytes()))?;
+            output::print_line(&output::escape_bytes(format!("{} {}.", member.name, fault.message).as_bytes()))?;
         }
     }
     // A node that has been replaced is no longer a member, but keeps its slots until they have moved.
-    for owner in views::latest_ring(views).unwrap_or_default().nodes {
+    for owner in views::merge_ring_reports(views).unwrap_or_default().nodes {
         if !owner.alive && owner.slots > 0 && shown.iter().all(|member| member.id != owner.id) {
-            let name = output::escaped(owner.name.as_bytes());
-            output::line(&format!("{name} ({}) is down and still owns {} slots.", node::short(owner.id), owner.slots))?;
+            let name = output::escape_bytes(owner.name.as_bytes());
+            output::print_line(&format!(
+                "{name} ({}) is down and still owns {} slots.",
+                node::format_short_id(owner.id),
+                owner.slots
+            ))?;
         }
     }
     let silent = shown.iter().filter(|member| elsewhere.contains(&member.id));
     let silent: Vec<String> = silent.map(|member| format!("{} ({})", member.name, member.http)).collect();
     if !silent.is_empty() {
-        let names = output::escaped(silent.join(", ").as_bytes());
-        output::line(&format!(
-            "Not asked or not reachable from here: {names}. Add working addresses with --endpoint."
+        let names = output::escape_bytes(silent.join(", ").as_bytes());
+        output::print_line(&format!(
+            "Not queried or not reachable from here: {names}. Add working addresses with --endpoint."
         ))?;
     }
     Ok(())
 }
 
-fn cluster_summary(members: &Members, answered: &[&Remote]) -> String {
+fn format_cluster_summary(members: &Members, answered: &[&NodeStatus]) -> String {
     // Prefer the leader's view, and otherwise the view of the node with the highest term.
-    let ranked = |status: &&&Remote| (status.leader == Some(status.id), status.term, status.role == Some(Role::Leader));
-    let Some(best) = answered.iter().max_by_key(ranked) else { return "no node reports its state".to_owned() };
+    let ranked =
+        |status: &&&NodeStatus| (status.leader == Some(status.id), status.term, status.role == Some(Role::Leader));
+    let Some(best) = answered.iter().max_by_key(ranked) else { return "no node reported its status".to_owned() };
     let leader = match (best.leader, &best.no_leader_reason) {
         (Some(id), _) => {
-            let since = best.leader_since_ms.map(|ms| format!(" for {}", output::ago(Duration::from_millis(ms))));
+            let since =
+                best.leader_since_ms.map(|ms| format!(" for {}", output::format_age(Duration::from_millis(ms))));
             format!(
                 "{} leads{} in term {}",
                 node::name_or_short_id(id, &members.members),
@@ -134,30 +142,30 @@ fn cluster_summary(members: &Members, answered: &[&Remote]) -> String {
         (None, Some(reason)) => format!("there is no leader: {reason}"),
         (None, None) => "there is no leader".to_owned(),
     };
-    let voters = output::count(best.voters.len(), "voter", "voters");
+    let voters = output::format_count(best.voters.len(), "voter", "voters");
     match best.leader {
         Some(_) => format!("{leader}; {voters}, {} tolerated now", format_failure_count(best.failures_tolerated)),
         None => format!("{leader}; {voters}"),
     }
 }
 
-fn health(health: &MemberHealth) -> String {
+fn format_member_health(health: &MemberHealth) -> String {
     let mut parts = vec![format!(
         "lag at most {} and {}",
-        output::ago(Duration::from_millis(health.lag_ms)),
+        output::format_age(Duration::from_millis(health.lag_ms)),
         output::format_size(health.lag_bytes)
     )];
     parts.extend(health.clock_offset_ms.map(|offset| format!("clock offset {offset:+} ms")));
-    parts.extend(health.faults.iter().map(|fault| output::escaped(fault.message.as_bytes())));
+    parts.extend(health.faults.iter().map(|fault| output::escape_bytes(fault.message.as_bytes())));
     parts.join(", ")
 }
 
-fn format_key_count(status: &Remote) -> String {
+fn format_key_count(status: &NodeStatus) -> String {
     status.keys.map_or("-".to_owned(), |keys| keys.to_string())
 }
 
 fn format_failure_count(tolerated: u32) -> String {
-    output::count(tolerated as usize, "failure", "failures")
+    output::format_count(tolerated as usize, "failure", "failures")
 }
 
 /// Formats how much the node has written to disk since it started, and its write amplification.
@@ -174,18 +182,18 @@ fn format_bytes_written(disk: &Disk) -> String {
 
 /// Returns the role to display. A leader that has lost its quorum still reports the leader role, but is shown as a
 /// voter.
-fn displayed_role(status: &Remote) -> Option<Role> {
+fn displayed_role(status: &NodeStatus) -> Option<Role> {
     let leads = status.leader == Some(status.id);
     status.role.map(|role| if role == Role::Leader && !leads { Role::Voter } else { role })
 }
 
-fn row(member: &Member, status: Option<&Remote>, last: u64, is_up: bool) -> [Cell; 10] {
-    let name = output::escaped(member.name.as_bytes()).into();
+fn member_row(member: &Member, status: Option<&NodeStatus>, last: u64, is_up: bool) -> [Cell; 10] {
+    let name = output::escape_bytes(member.name.as_bytes()).into();
     let Some(status) = status else {
         let role = if is_up {
-            Cell::new(node::role_name(member.role), Tone::Warning)
+            Cell::new(node::role_name(member.role), TextStyle::Warning)
         } else {
-            Cell::new("no answer", Tone::Bad)
+            Cell::new("no response", TextStyle::Bad)
         };
         let dash = || Cell::from("-");
         return [name, role, dash(), dash(), dash(), dash(), dash(), dash(), dash(), dash()];
@@ -194,7 +202,7 @@ fn row(member: &Member, status: Option<&Remote>, last: u64, is_up: bool) -> [Cel
     let disk = &status.disk;
     [
         name,
-        Cell::new(node::role_name(role), if role == Some(Role::Leader) { Tone::Strong } else { Tone::Plain }),
+        Cell::new(node::role_name(role), if role == Some(Role::Leader) { TextStyle::Strong } else { TextStyle::Plain }),
         status.term.to_string().into(),
         status.revision.to_string().into(),
         last.saturating_sub(status.applied_index).to_string().into(),
@@ -205,16 +213,16 @@ fn row(member: &Member, status: Option<&Remote>, last: u64, is_up: bool) -> [Cel
                 .fold(0, u64::saturating_add),
         )
         .into(),
-        Cell::new(output::format_size(disk.free_bytes), if disk.full { Tone::Bad } else { Tone::Plain }),
+        Cell::new(output::format_size(disk.free_bytes), if disk.full { TextStyle::Bad } else { TextStyle::Plain }),
         format!("{:.1} ms", disk.sync_ms_p99).into(),
         status.version.as_str().into(),
     ]
 }
 
-fn print_node_details(status: &Remote, members: &[Member], format: Format) -> Result<(), Failure> {
-    let ms = |ms: Option<u64>| ms.map(|ms| output::ago(Duration::from_millis(ms)));
+fn print_node_details(status: &NodeStatus, members: &[Member], format: Format) -> Result<(), Failure> {
+    let ms = |ms: Option<u64>| ms.map(|ms| output::format_age(Duration::from_millis(ms)));
     let leader = match (status.leader, &status.no_leader_reason) {
-        (Some(id), _) => format!("{} ({})", node::name_or_short_id(id, members), node::short(id)),
+        (Some(id), _) => format!("{} ({})", node::name_or_short_id(id, members), node::format_short_id(id)),
         (None, reason) => format!("none: {}", reason.as_deref().unwrap_or("reason unknown")),
     };
     let disk = &status.disk;
@@ -237,7 +245,7 @@ fn print_node_details(status: &Remote, members: &[Member], format: Format) -> Re
             ),
         ),
         ("tolerated", format_failure_count(status.failures_tolerated)),
-        ("health", status.health_of(status.id).map_or("-".to_owned(), health)),
+        ("health", status.health_of(status.id).map_or("-".to_owned(), format_member_health)),
         (
             "disk",
             format!(
@@ -265,10 +273,12 @@ fn print_node_details(status: &Remote, members: &[Member], format: Format) -> Re
         ),
     ];
     if format == Format::Plain {
-        return Ok(facts.into_iter().try_for_each(|(name, value)| output::tab_separated([name.to_owned(), value]))?);
+        return Ok(facts
+            .into_iter()
+            .try_for_each(|(name, value)| output::print_tab_separated([name.to_owned(), value]))?);
     }
     for (name, value) in facts {
-        output::line(&format!("{name:<10}  {value}"))?;
+        output::print_line(&format!("{name:<10}  {value}"))?;
     }
     let replica = |kind: &str, replica: &Replica| -> [Cell; 5] {
         let matched = replica.matched_index.map_or("-".to_owned(), |index| index.to_string());
@@ -277,16 +287,17 @@ fn print_node_details(status: &Remote, members: &[Member], format: Format) -> Re
             (None, lag) => lag.map_or("-".to_owned(), |lag| lag.to_string()),
         };
         let state = replica.state.map_or("-".into(), node::state_cell);
-        [output::escaped(replica.name.as_bytes()).into(), kind.into(), state, matched.into(), lag.into()]
+        [output::escape_bytes(replica.name.as_bytes()).into(), kind.into(), state, matched.into(), lag.into()]
     };
     let voters = status.voters.iter().map(|one| replica("voter", one));
     let rows: Vec<_> = voters.chain(status.learners.iter().map(|one| replica("learner", one))).collect();
     if !rows.is_empty() {
-        output::line("")?;
-        output::table(["REPLICA", "KIND", "STATE", "HOLDS", "BEHIND"], &rows, true)?;
+        output::print_line("")?;
+        output::print_table(["REPLICA", "KIND", "STATE", "HOLDS", "BEHIND"], &rows, true)?;
     }
     let link = |link: &Link| -> [Cell; 4] {
-        let state = if link.connected { Cell::new("connected", Tone::Good) } else { Cell::new("cut", Tone::Bad) };
+        let state =
+            if link.connected { Cell::new("connected", TextStyle::Good) } else { Cell::new("cut", TextStyle::Bad) };
         let trip = link.round_trip_ms.map_or("-".to_owned(), |ms| format!("{ms:.2} ms"));
         [
             node::name_or_short_id(link.id, members).into(),
@@ -297,8 +308,8 @@ fn print_node_details(status: &Remote, members: &[Member], format: Format) -> Re
     };
     let rows: Vec<_> = status.network.iter().map(link).collect();
     if !rows.is_empty() {
-        output::line("")?;
-        output::table(["STREAM TO", "STATE", "ROUND TRIP", "WHY"], &rows, true)?;
+        output::print_line("")?;
+        output::print_table(["STREAM TO", "STATE", "ROUND TRIP", "WHY"], &rows, true)?;
     }
     Ok(())
 }

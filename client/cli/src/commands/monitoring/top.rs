@@ -48,11 +48,11 @@ impl Top {
             traffic.prefixes.truncate(self.limit.into());
             traffic.clients.truncate(self.limit.into());
             if refreshes {
-                output::line(&format!("{CLEAR_SCREEN}The last ten seconds. Press Ctrl-C to stop.\n"))?;
+                output::print_line(&format!("{CLEAR_SCREEN}The last ten seconds. Press Ctrl-C to stop.\n"))?;
             }
             print_traffic(&traffic, format)?;
             if is_cut {
-                output::note_to_stderr("--limit shows more rows.");
+                output::print_to_stderr("--limit shows more rows.");
             }
             if !refreshes {
                 return Ok(());
@@ -64,7 +64,7 @@ impl Top {
 
 fn print_traffic(traffic: &Traffic, format: Format) -> io::Result<()> {
     if format == Format::Json {
-        return output::json(traffic);
+        return output::print_json(traffic);
     }
     let of_prefix = |PrefixTraffic { keyspace, prefix, requests }: &PrefixTraffic| {
         let prefix = if *prefix == "" { b"(others)" } else { prefix.as_bytes() };
@@ -73,18 +73,18 @@ fn print_traffic(traffic: &Traffic, format: Format) -> io::Result<()> {
     let of_client = |ClientTraffic { user, address, requests }: &ClientTraffic| {
         traffic_row(requests, address.as_deref().unwrap_or("(others)"), user.as_deref().unwrap_or("-").as_bytes())
     };
-    output::page(format, ["READS/S", "WRITES/S", "KEYSPACE", "PREFIX"], &traffic.prefixes, of_prefix, true)?;
-    output::line("")?;
-    output::page(format, ["READS/S", "WRITES/S", "CLIENT", "USER"], &traffic.clients, of_client, true)?;
+    output::print_page(format, ["READS/S", "WRITES/S", "KEYSPACE", "PREFIX"], &traffic.prefixes, of_prefix, true)?;
+    output::print_line("")?;
+    output::print_page(format, ["READS/S", "WRITES/S", "CLIENT", "USER"], &traffic.clients, of_client, true)?;
     if !traffic.silent.is_empty() {
-        output::note_to_stderr(&format!(
-            "These nodes did not answer: {}",
-            output::escaped(traffic.silent.join(", ").as_bytes())
+        output::print_to_stderr(&format!(
+            "These nodes did not respond: {}",
+            output::escape_bytes(traffic.silent.join(", ").as_bytes())
         ));
     }
     Ok(())
 }
 
 fn traffic_row(requests: &Requests, place: &str, name: &[u8]) -> [String; 4] {
-    [format!("{:.1}", requests.reads), format!("{:.1}", requests.writes), place.to_owned(), output::escaped(name)]
+    [format!("{:.1}", requests.reads), format!("{:.1}", requests.writes), place.to_owned(), output::escape_bytes(name)]
 }

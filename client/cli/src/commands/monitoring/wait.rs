@@ -13,7 +13,7 @@ use muster_client::api::quantity::Span;
 use muster_common::flags;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::connect::Connect;
+use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
 use crate::node;
 use crate::output::{self, Format};
@@ -23,7 +23,7 @@ use crate::output::{self, Format};
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The default timeout for `safe-to-stop`. It is long because the slots of a stopped node only start moving after five
 /// minutes.
-const MOVES_TIMEOUT: Duration = Duration::from_secs(900);
+const SAFE_TO_STOP_TIMEOUT: Duration = Duration::from_secs(900);
 /// The timeout of one check of the condition. It is short so that the state reported on timeout is recent.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of one `safe-to-stop` check, which is slower because the node probes all other nodes.
@@ -74,17 +74,20 @@ enum Condition {
 }
 
 impl Wait {
-    pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
+    pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
         let condition: Condition = self.condition.parse().map_err(|why: String| Failure::new(Status::Usage, why))?;
         let awaits_moves = matches!(condition, Condition::SafeToStop(_));
-        let client = connect.client_with_timeout(if awaits_moves { PROBE_TIMEOUT } else { POLL_TIMEOUT })?;
-        let max_wait = connect.timeout_or(if awaits_moves { MOVES_TIMEOUT } else { DEFAULT_TIMEOUT });
+        let client = connect.build_client_with_timeout(if awaits_moves { PROBE_TIMEOUT } else { POLL_TIMEOUT })?;
+        let max_wait = connect.timeout_or(if awaits_moves { SAFE_TO_STOP_TIMEOUT } else { DEFAULT_TIMEOUT });
         let mut reported = Instant::now();
         let deadline = Instant::now() + max_wait;
         let mut last = if awaits_moves {
-            Failure::new(Status::NoNode, "the first check did not finish; it takes 2 s if any node is silent")
+            Failure::new(
+                Status::Unavailable,
+                "the first check did not finish; a check takes 2 s if any node is unresponsive",
+            )
         } else {
-            Failure::new(Status::NoNode, "no node has answered")
+            Failure::new(Status::Unavailable, "no node responded")
         };
         // Poll until the condition holds. `last` keeps the latest failure, which is reported on timeout.
         let seen = loop {
@@ -104,8 +107,8 @@ impl Wait {
             sleep(PAUSE).await;
         };
         match format {
-            Format::Json => output::json(&serde_json::json!({ "condition": self.condition, "seen": seen }))?,
-            Format::Plain | Format::Table => output::line(&seen)?,
+            Format::Json => output::print_json(&serde_json::json!({ "condition": self.condition, "seen": seen }))?,
+            Format::Plain | Format::Table => output::print_line(&seen)?,
         }
         Ok(())
     }
@@ -117,7 +120,7 @@ impl Condition {
         let (holds, seen) = match self {
             Self::Leader(node) => {
                 let wanted = match node {
-                    Some(node) => Some(node::resolve(node, &client.members().await?.members)?.id),
+                    Some(node) => Some(node::find_by_name_or_id(node, &client.members().await?.members)?.id),
                     None => None,
                 };
                 let leader = client.leader().await?;
@@ -127,16 +130,16 @@ impl Condition {
                 let mut members = client.members().await?.members;
                 members.retain(|member| !is_down(member.state));
                 let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
-                let alive = output::count(names.len(), "member is alive", "members are alive");
+                let alive = output::format_count(names.len(), "member is alive", "members are alive");
                 (names.len() == *number, format!("{alive}: {}", names.join(", ")))
             }
             Self::Voters(number) => {
                 client.leader().await?;
                 let status = client.status().await?;
                 let names: Vec<&str> = status.voters.iter().map(|voter| voter.name.as_str()).collect();
-                let vote = output::count(names.len(), "member votes", "members vote");
+                let vote = output::format_count(names.len(), "member votes", "members vote");
                 let spare = status.failures_tolerated as usize;
-                let tolerated = output::count(spare, "failure is tolerated", "failures are tolerated");
+                let tolerated = output::format_count(spare, "failure is tolerated", "failures are tolerated");
                 // Require the full fault tolerance of `number` voters. It is lower while a voter is down, or until the
                 // membership change is committed.
                 let all_count = status.spare_voters() == (number - 1) / 2;
@@ -149,13 +152,18 @@ impl Condition {
             }
             Self::Down(node) => {
                 let members = client.members().await?.members;
-                let member = node::resolve(node, &members)?;
-                (is_down(member.state), format!("the state of {} is {}", member.name, node::state_text(member.state)))
+                let member = node::find_by_name_or_id(node, &members)?;
+                (
+                    is_down(member.state),
+                    format!("the state of {} is {}", member.name, node::member_state_name(member.state)),
+                )
             }
             Self::SafeToStop(node) => {
                 let check = match node {
                     Some(node) => {
-                        client.safe_to_stop_node(node::resolve(node, &client.members().await?.members)?.id).await?
+                        client
+                            .safe_to_stop_node(node::find_by_name_or_id(node, &client.members().await?.members)?.id)
+                            .await?
                     }
                     None => client.safe_to_stop().await?,
                 };
@@ -164,9 +172,9 @@ impl Condition {
             Self::Key(key, wanted) => match client.get(key).linearizable().await? {
                 Some(entry) => {
                     let holds = wanted.as_ref().is_none_or(|wanted| entry.value == wanted.as_bytes());
-                    (holds, format!("the value of {key} is {}", output::value_preview(&entry.value)))
+                    (holds, format!("the value of {key} is {}", output::format_value_preview(&entry.value)))
                 }
-                None => (false, format!("there is no key {key}")),
+                None => (false, format!("key {key} not found")),
             },
         };
         Ok((holds, output::escape_control_chars(&seen)))
@@ -182,7 +190,7 @@ impl FromStr for Condition {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let number = |text: &str| flags::count::<NonZeroUsize>(text).map(NonZeroUsize::get);
+        let number = |text: &str| flags::parse_positive_count::<NonZeroUsize>(text).map(NonZeroUsize::get);
         match text.split_once('=') {
             None if text == "leader" => Ok(Self::Leader(None)),
             None if text == "safe-to-stop" => Ok(Self::SafeToStop(None)),

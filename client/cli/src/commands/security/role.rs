@@ -5,7 +5,7 @@ use muster_client::Client;
 use muster_client::api::Key;
 use muster_client::api::users::{Access, Change, KeyspaceKind, Permission, Scope};
 
-use crate::commands::security::user::apply;
+use crate::commands::security::user::apply_auth_change;
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
@@ -40,41 +40,42 @@ enum RoleCommand {
         name: String,
         /// What its users may do with the keys
         #[arg(value_enum)]
-        access: Right,
+        access: AccessArg,
         #[command(flatten)]
-        keys: Keys,
+        keys: KeyScopeArgs,
     },
     /// Revoke a role's permission for exactly these keys
     Disallow {
         name: String,
         #[command(flatten)]
-        keys: Keys,
+        keys: KeyScopeArgs,
     },
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Right {
+enum AccessArg {
     Read,
     Write,
     Readwrite,
 }
 
 #[derive(Debug, Args)]
-struct Keys {
+struct KeyScopeArgs {
     /// One key
-    #[arg(value_parser = crate::key(), required_unless_present_any = ["prefix", "start"], conflicts_with_all = ["prefix", "start", "end"])]
+    #[arg(value_parser = crate::key_parser(), required_unless_present_any = ["prefix", "start"])]
+    #[arg(conflicts_with_all = ["prefix", "start", "end"])]
     key: Option<Key>,
 
     /// The keys with this prefix. An empty prefix matches all keys
-    #[arg(long, value_parser = crate::key(), conflicts_with_all = ["start", "end"])]
+    #[arg(long, value_parser = crate::key_parser(), conflicts_with_all = ["start", "end"])]
     prefix: Option<Key>,
 
-    /// The keys from this one on
-    #[arg(long, value_name = "KEY", value_parser = crate::key())]
+    /// The inclusive start of a range of keys
+    #[arg(long, value_name = "KEY", value_parser = crate::key_parser())]
     start: Option<Key>,
 
     /// With --start: the exclusive end of the range
-    #[arg(long, value_name = "KEY", value_parser = crate::key(), requires = "start")]
+    #[arg(long, value_name = "KEY", value_parser = crate::key_parser(), requires = "start")]
     end: Option<Key>,
 
     /// Keys of the ring, not of the log keyspace
@@ -85,33 +86,33 @@ struct Keys {
 impl Role {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let (done, change) = match self.command.unwrap_or(RoleCommand::List) {
-            RoleCommand::List => return list_roles(client, format).await,
+            RoleCommand::List => return print_roles(client, format).await,
             RoleCommand::Add { name } => (format!("added the role {name}"), Change::AddRole { role: name }),
             RoleCommand::Del { name } => (format!("deleted the role {name}"), Change::DeleteRole { role: name }),
             RoleCommand::Allow { name, access, keys } => {
-                let (keys, keyspace) = keys.scope();
+                let (keys, keyspace) = keys.into_scope();
                 let access = match access {
-                    Right::Read => Access::Read,
-                    Right::Write => Access::Write,
-                    Right::Readwrite => Access::ReadWrite,
+                    AccessArg::Read => Access::Read,
+                    AccessArg::Write => Access::Write,
+                    AccessArg::Readwrite => Access::ReadWrite,
                 };
                 let permission = Permission { access, keys, keyspace };
                 (format!("the role {name} may {permission}"), Change::Allow { role: name, permission })
             }
             RoleCommand::Disallow { name, keys } => {
-                let (keys, keyspace) = keys.scope();
+                let (keys, keyspace) = keys.into_scope();
                 (
                     format!("the role {name} has lost its permission for {keys}"),
                     Change::Disallow { role: name, keys, keyspace },
                 )
             }
         };
-        apply(client, &change, &done, format).await
+        apply_auth_change(client, &change, &done, format).await
     }
 }
 
-impl Keys {
-    fn scope(self) -> (Scope, KeyspaceKind) {
+impl KeyScopeArgs {
+    fn into_scope(self) -> (Scope, KeyspaceKind) {
         let scope = match (self.key, self.prefix) {
             (Some(key), _) => Scope::Key(key),
             (None, Some(prefix)) => Scope::Prefix(prefix),
@@ -122,18 +123,18 @@ impl Keys {
     }
 }
 
-async fn list_roles(client: &Client, format: Format) -> Result<(), Failure> {
+async fn print_roles(client: &Client, format: Format) -> Result<(), Failure> {
     let roles = client.users().await?.roles;
     let mut rows = roles.iter().flat_map(|(name, permissions)| {
         let texts =
             permissions.iter().map(Permission::to_string).chain(permissions.is_empty().then(|| "nothing".to_owned()));
-        texts.map(|text| [output::escaped(name.as_bytes()), text])
+        texts.map(|text| [output::escape_bytes(name.as_bytes()), text])
     });
     match format {
-        Format::Json => output::json(&roles)?,
-        Format::Plain => rows.try_for_each(output::tab_separated)?,
+        Format::Json => output::print_json(&roles)?,
+        Format::Plain => rows.try_for_each(output::print_tab_separated)?,
         Format::Table => {
-            output::table(["ROLE", "MAY"], &rows.map(|row| row.map(Into::into)).collect::<Vec<_>>(), true)?
+            output::print_table(["ROLE", "MAY"], &rows.map(|row| row.map(Into::into)).collect::<Vec<_>>(), true)?
         }
     }
     Ok(())

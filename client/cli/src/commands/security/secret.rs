@@ -14,12 +14,12 @@ use muster_client::{Client, Error};
 use muster_secret::{CertificateAuthority, SecretFile, Secrets, Stage};
 use tempfile::NamedTempFile;
 
-use crate::connect::Connect;
+use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
 use crate::output;
 
 /// The maximum time that a server needs to reload a changed secret file.
-const RELOAD: Duration = Duration::from_secs(1);
+const RELOAD_DELAY: Duration = Duration::from_secs(1);
 /// The cluster version of release 4.0, which added the rotation stage to the secret file.
 const STAGE_VERSION: u16 = 5;
 const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -67,18 +67,20 @@ enum SecretCommand {
 }
 
 impl Secret {
-    pub(crate) async fn run(self, connect: Connect) -> Result<(), Failure> {
+    pub(crate) async fn run(self, connect: ConnectOptions) -> Result<(), Failure> {
         match self.command {
             SecretCommand::New { file, if_missing: true, .. } if file.exists() => read_secret_file(&file).map(drop),
             SecretCommand::New { file, for_open_cluster, .. } => {
                 create_secret_file(&file, for_open_cluster)?;
                 let file = output::shell_quote(&file.to_string_lossy());
-                Ok(output::line(&format!("wrote {file}; start each node and registry with --secret {file}"))?)
+                Ok(output::print_line(&format!("wrote {file}; start each node and registry with --secret {file}"))?)
             }
             SecretCommand::Rotate { file, force } => {
                 rotate_secret(&file, force, &connect.with_secret(file.clone())).await
             }
-            SecretCommand::Ca { file } => Ok(output::bytes(ca_bundle(&read_secret_file(&file)?.current()).as_bytes())?),
+            SecretCommand::Ca { file } => {
+                Ok(output::print_bytes(ca_bundle_pem(&read_secret_file(&file)?.current()).as_bytes())?)
+            }
         }
     }
 }
@@ -87,32 +89,34 @@ impl Secret {
 pub(crate) fn create_secret_file(file: &Path, for_open_cluster: bool) -> Result<(), Failure> {
     if file.exists() {
         return Err(command_failure(format!(
-            "{} exists already; `muster secret rotate` changes a secret",
+            "{} already exists; use `muster secret rotate` to change the secret",
             file.display()
         )));
     }
-    write_private(file, &Secrets::generate(for_open_cluster).map_err(command_failure)?.to_text())
+    write_private_file(file, &Secrets::generate(for_open_cluster).map_err(command_failure)?.to_text())
 }
 
-async fn rotate_secret(file: &Path, force: bool, connect: &Connect) -> Result<(), Failure> {
+async fn rotate_secret(file: &Path, force: bool, connect: &ConnectOptions) -> Result<(), Failure> {
     let secrets = read_secret_file(file)?.current();
-    let next = secrets.rotated().map_err(|why| command_failure(format!("cannot rotate {}: {why}", file.display())))?;
+    let next = secrets
+        .next_rotation_stage()
+        .map_err(|why| command_failure(format!("failed to rotate {}: {why}", file.display())))?;
     if !force {
-        check_registries(connect, &secrets).await?;
-        wait_for_nodes(&connect.client()?, &secrets, connect.timeout()).await?;
+        check_registries_have_secret(connect, &secrets).await?;
+        wait_until_nodes_have_secret(&connect.build_client()?, &secrets, connect.timeout()).await?;
     }
     if next.needs_release_4() {
-        check_cluster_version(&connect.client_with_timeout(VERSION_TIMEOUT)?, force).await?;
+        check_cluster_version(&connect.build_client_with_timeout(VERSION_TIMEOUT)?, force).await?;
     }
-    write_private(file, &next.to_text())?;
+    write_private_file(file, &next.to_text())?;
     // Wait for the reload, so that servers that share this file accept new profiles once the command exits.
-    tokio::time::sleep(RELOAD).await;
+    tokio::time::sleep(RELOAD_DELAY).await;
     let (done, then) = match next.stage() {
         Stage::Added => ("1 of 3: servers accept the new secret", " Then make all profiles again, and run this again."),
         Stage::Switched => ("2 of 3: servers use the new secret", " Then run this again."),
         Stage::Settled | Stage::Unknown => ("3 of 3: servers accept only the new secret", ""),
     };
-    Ok(output::line(&format!("step {done}. Copy the file to all nodes and registries.{then}"))?)
+    Ok(output::print_line(&format!("step {done}. Copy the file to all nodes and registries.{then}"))?)
 }
 
 /// Fails unless the cluster is finalized at release 4.0 or later, because a node rolled back to 3.8 could not read the
@@ -121,13 +125,13 @@ async fn check_cluster_version(client: &Client, force: bool) -> Result<(), Failu
     match client.status().await {
         Ok(status) if status.cluster_version.is_none_or(|version| version < STAGE_VERSION) => Err(Failure::new(
             Status::ConditionNotMet,
-            "release 3.8 cannot read the next file. Upgrade all servers, and run `muster finalize-upgrade` first. Nothing \
-             was changed",
+            "release 3.8 cannot read the rotated file. Upgrade all servers, and run `muster finalize-upgrade` first. \
+             Nothing was changed",
         )),
         Ok(_) => Ok(()),
         Err(error) if force => {
-            output::note_to_stderr(&format!(
-                "cannot check that no server runs release 3.8, which cannot read the next file: {error}"
+            output::print_to_stderr(&format!(
+                "failed to check the cluster version (release 3.8 cannot read the rotated file): {error}"
             ));
             Ok(())
         }
@@ -137,15 +141,15 @@ async fn check_cluster_version(client: &Client, force: bool) -> Result<(), Failu
 
 /// Checks that each registry has the current secret file. A registry without it would reject the nodes after the next
 /// rotation step.
-async fn check_registries(connect: &Connect, secrets: &Arc<Secrets>) -> Result<(), Failure> {
-    let mut credentials = connect.certificates()?;
+async fn check_registries_have_secret(connect: &ConnectOptions, secrets: &Arc<Secrets>) -> Result<(), Failure> {
+    let mut credentials = connect.credentials_without_login()?;
     credentials.issuer = Some(secrets.clone());
-    for registry in connect.given_registries()? {
+    for registry in connect.configured_registries()? {
         if let Err(error) = Registry::with_credentials(registry.endpoint(), &credentials)?.clusters().await {
-            let what = format!("the registry does not answer, or lacks the current file: {error}");
+            let what = format!("the registry is unreachable or lacks the current secret file: {error}");
             return Err(Failure::new(
                 Status::ConditionNotMet,
-                format!("{what}\nNothing was changed. --force goes on anyway."),
+                format!("{what}\nNothing was changed. Use --force to skip this check."),
             ));
         }
     }
@@ -154,7 +158,7 @@ async fn check_registries(connect: &Connect, secrets: &Arc<Secrets>) -> Result<(
 
 /// Waits until every node has the current secret file, because a node that falls two rotation steps behind would be
 /// locked out.
-async fn wait_for_nodes(client: &Client, secrets: &Secrets, timeout: Duration) -> Result<(), Failure> {
+async fn wait_until_nodes_have_secret(client: &Client, secrets: &Secrets, timeout: Duration) -> Result<(), Failure> {
     let deadline = Instant::now() + timeout;
     loop {
         // Let one node collect the others' statuses, because this command may be able to reach only one forwarded port.
@@ -163,32 +167,35 @@ async fn wait_for_nodes(client: &Client, secrets: &Secrets, timeout: Duration) -
             let status = statuses.iter().find(|status| status.id == id);
             // Count a node only if it has a leader, because otherwise the member list may be incomplete.
             let status = status.filter(|status| status.leader.is_some());
-            status.and_then(|status| status.security.as_ref()).is_some_and(|it| it.secrets == secrets.names())
+            status.and_then(|status| status.security.as_ref()).is_some_and(|it| it.secrets == secrets.secret_names())
         };
         let behind: Vec<&str> = members.iter().filter(|node| !has_file(node.id)).map(|node| &*node.name).collect();
         if behind.is_empty() {
             return Ok(());
         }
         if Instant::now() >= deadline {
-            let what =
-                format!("these nodes do not answer, know no leader, or lack the current file: {}", behind.join(", "));
+            let what = format!(
+                "these nodes are unreachable, have no leader, or lack the current secret file: {}",
+                behind.join(", ")
+            );
             return Err(Failure::new(
                 Status::ConditionNotMet,
-                format!("{what}\nNothing was changed. --force goes on anyway."),
+                format!("{what}\nNothing was changed. Use --force to skip this check."),
             ));
         }
-        tokio::time::sleep(RELOAD / 2).await;
+        tokio::time::sleep(RELOAD_DELAY / 2).await;
     }
 }
 
 /// Writes a profile: the certificate files with which a client authenticates as `user`.
-pub(crate) async fn write_profile(connect: &Connect, user: &str, directory: &Path) -> Result<(), Failure> {
+pub(crate) async fn write_profile(connect: &ConnectOptions, user: &str, directory: &Path) -> Result<(), Failure> {
     let no_secret = || Error::Invalid("only the cluster's secret can sign a profile; add --secret FILE".to_owned());
-    let secrets = connect.secret()?.ok_or_else(no_secret)?.current();
-    let missing = || Failure::new(Status::NotFound, format!("there is no user {user}; `muster user add` adds one"));
-    let generation = connect.client()?.users().await?.users.remove(user).ok_or_else(missing)?.generation;
-    let (certificate, key) = secrets.newest_ca().issue_to_user(user, &generation).map_err(command_failure)?.to_pem();
-    let extra_cas = match connect.certificates()?.ca {
+    let secrets = connect.open_secret_file()?.ok_or_else(no_secret)?.current();
+    let missing = || Failure::new(Status::NotFound, format!("user {user} not found; create it with `muster user add`"));
+    let generation = connect.build_client()?.users().await?.users.remove(user).ok_or_else(missing)?.generation;
+    let (certificate, key) =
+        secrets.newest_ca().issue_user_certificate(user, &generation).map_err(command_failure)?.to_pem();
+    let extra_cas = match connect.credentials_without_login()?.ca {
         Some(ca) => String::from_utf8_lossy(&ca.read().map_err(command_failure)?).into_owned(),
         None => String::new(),
     };
@@ -196,13 +203,13 @@ pub(crate) async fn write_profile(connect: &Connect, user: &str, directory: &Pat
         .recursive(true)
         .mode(0o700)
         .create(directory)
-        .map_err(|error| Failure::of_file(directory, &error))?;
-    let files = [("ca.pem", ca_bundle(&secrets) + &extra_cas), ("cert.pem", certificate), ("key.pem", key)];
-    files.iter().try_for_each(|(name, content)| write_private(&directory.join(name), content))
+        .map_err(|error| Failure::from_file_error(directory, &error))?;
+    let files = [("ca.pem", ca_bundle_pem(&secrets) + &extra_cas), ("cert.pem", certificate), ("key.pem", key)];
+    files.iter().try_for_each(|(name, content)| write_private_file(&directory.join(name), content))
 }
 
-fn ca_bundle(secrets: &Secrets) -> String {
-    secrets.authorities().iter().map(CertificateAuthority::pem).collect()
+fn ca_bundle_pem(secrets: &Secrets) -> String {
+    secrets.certificate_authorities().iter().map(CertificateAuthority::pem).collect()
 }
 
 fn read_secret_file(file: &Path) -> Result<SecretFile, Failure> {
@@ -211,7 +218,7 @@ fn read_secret_file(file: &Path) -> Result<SecretFile, Failure> {
 
 /// Writes a file atomically. A new file is private, and an existing file keeps its owner and mode so that a server can
 /// still read it.
-fn write_private(path: &Path, content: &str) -> Result<(), Failure> {
+fn write_private_file(path: &Path, content: &str) -> Result<(), Failure> {
     let write = || -> io::Result<()> {
         let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
         let directory = path.parent().unwrap_or(&path);
@@ -225,7 +232,7 @@ fn write_private(path: &Path, content: &str) -> Result<(), Failure> {
         file.persist(&path)?;
         File::open(directory)?.sync_all()
     };
-    write().map_err(|error| command_failure(format!("cannot write {}: {error}", path.display())))
+    write().map_err(|error| command_failure(format!("failed to write {}: {error}", path.display())))
 }
 
 fn command_failure(message: impl std::fmt::Display) -> Failure {

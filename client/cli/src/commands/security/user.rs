@@ -9,7 +9,7 @@ use muster_client::api::quantity::Span;
 use muster_client::api::users::Change;
 
 use crate::commands::security::secret;
-use crate::connect::Connect;
+use crate::connect::ConnectOptions;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
@@ -73,10 +73,10 @@ pub(crate) struct Login {
 }
 
 impl User {
-    pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
-        let client = &connect.client()?;
+    pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
+        let client = &connect.build_client()?;
         let (done, change) = match self.command.unwrap_or(UserCommand::List) {
-            UserCommand::List => return list_users(client, format).await,
+            UserCommand::List => return print_users(client, format).await,
             UserCommand::Profile { name, directory } => {
                 secret::write_profile(connect, &name, &directory).await?;
                 return print_confirmation(&format!("wrote the profile of {name} to {}", directory.display()), format);
@@ -85,7 +85,7 @@ impl User {
                 (format!("revoked all profiles and tokens of {name}"), Change::LogOut { user: name })
             }
             UserCommand::Add { name, no_password } => {
-                let is_first = client.users().await?.users.is_empty() && connect.secret()?.is_none();
+                let is_first = client.users().await?.users.is_empty() && connect.open_secret_file()?.is_none();
                 let done =
                     format!("added {name}{}", if is_first { "; from now on, every request needs a user" } else { "" });
                 let password = if no_password { None } else { Some(read_new_password(&name)?) };
@@ -105,45 +105,50 @@ impl User {
             UserCommand::Disable => ("requests no longer need a user".to_owned(), Change::Enable(false)),
             UserCommand::Enable => ("every request needs a user".to_owned(), Change::Enable(true)),
         };
-        apply(client, &change, &done, format).await
+        apply_auth_change(client, &change, &done, format).await
     }
 }
 
 impl Login {
     pub(crate) async fn run(self, client: &Client, format: Format) -> Result<(), Failure> {
         let token = client.login(self.ttl.map(|ttl| ttl.0)).await?;
-        Ok(if format == Format::Json { output::json(&token) } else { output::line(&token.token) }?)
+        Ok(if format == Format::Json { output::print_json(&token) } else { output::print_line(&token.token) }?)
     }
 }
 
 /// Applies a change to users or roles, and prints `done`.
-pub(crate) async fn apply(client: &Client, change: &Change, done: &str, format: Format) -> Result<(), Failure> {
+pub(crate) async fn apply_auth_change(
+    client: &Client,
+    change: &Change,
+    done: &str,
+    format: Format,
+) -> Result<(), Failure> {
     client.change_users(change).await?;
     print_confirmation(done, format)
 }
 
 fn print_confirmation(done: &str, format: Format) -> Result<(), Failure> {
     match format {
-        Format::Json => output::json(&serde_json::json!({ "done": done }))?,
+        Format::Json => output::print_json(&serde_json::json!({ "done": done }))?,
         Format::Plain => {}
-        Format::Table => output::line(done)?,
+        Format::Table => output::print_line(done)?,
     }
     Ok(())
 }
 
-async fn list_users(client: &Client, format: Format) -> Result<(), Failure> {
+async fn print_users(client: &Client, format: Format) -> Result<(), Failure> {
     let all = client.users().await?;
     let mut rows = all.users.iter().map(|(name, user)| {
         let roles = user.roles.iter().map(String::as_str).collect::<Vec<_>>().join(",");
         [name.as_str(), &roles, if user.has_password { "yes" } else { "no" }]
-            .map(|text: &str| output::escaped(text.as_bytes()))
+            .map(|text: &str| output::escape_bytes(text.as_bytes()))
     });
     match format {
-        Format::Json => output::json(&all)?,
-        Format::Plain => rows.try_for_each(output::tab_separated)?,
+        Format::Json => output::print_json(&all)?,
+        Format::Plain => rows.try_for_each(output::print_tab_separated)?,
         Format::Table => {
             if !all.users.is_empty() {
-                output::table(
+                output::print_table(
                     ["USER", "ROLES", "PASSWORD"],
                     &rows.map(|row| row.map(Into::into)).collect::<Vec<_>>(),
                     true,
@@ -151,10 +156,12 @@ async fn list_users(client: &Client, format: Format) -> Result<(), Failure> {
             }
             match (all.enabled, all.users.is_empty()) {
                 (true, _) => {}
-                (false, true) => {
-                    output::line("there are no users, so requests need none; `muster user add root` changes that")?
+                (false, true) => output::print_line(
+                    "no users exist, so authentication is disabled; run `muster user add root` to enable it",
+                )?,
+                (false, false) => {
+                    output::print_line("authentication is disabled; run `muster user enable` to enable it")?
                 }
-                (false, false) => output::line("requests need no user; `muster user enable` changes that")?,
             }
         }
     }
@@ -164,8 +171,9 @@ async fn list_users(client: &Client, format: Format) -> Result<(), Failure> {
 fn read_new_password(name: &str) -> Result<String, Failure> {
     if !io::stdin().is_terminal() {
         let line = io::stdin().lines().next().transpose()?;
-        return line
-            .ok_or_else(|| Failure::new(Status::Usage, "standard input is empty; it must hold the new password"));
+        return line.ok_or_else(|| {
+            Failure::new(Status::Usage, "expected the new password on standard input, but it is empty")
+        });
     }
     let password = rpassword::prompt_password(format!("New password of {name}: "))?;
     if rpassword::prompt_password("Again: ")? == password {

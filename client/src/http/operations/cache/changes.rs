@@ -6,12 +6,12 @@ use futures_util::stream::unfold;
 use super::{Cache, CacheError, Snapshot};
 use crate::api::Key;
 
-/// A subscription to the changes of a [`Cache`], which it keeps running.
+/// A subscription to the changes of a [`Cache`]. The cache keeps running while the subscription exists.
 ///
-/// There is no queue. Each notification is the difference between the current contents and those of the previous
-/// notification. So a slow consumer never delays the cache, holds only one snapshot, and gets several revisions merged
-/// into one notification. That leaves out only a key that was both created and deleted in between. To see every single
-/// event, use [`Client::watch`](crate::Client::watch).
+/// There is no queue. Each notification lists the keys that have changed since the previous notification. So a slow
+/// consumer never delays the cache, holds only one snapshot, and gets several revisions merged into one notification. A
+/// key that is created and deleted between two notifications is not reported. To see every single event, use
+/// [`Client::watch`](crate::Client::watch).
 ///
 /// ```no_run
 /// # use muster_client::http::{Cache, Change};
@@ -29,7 +29,7 @@ use crate::api::Key;
 #[derive(Debug)]
 pub struct Changes {
     cache: Cache,
-    /// The contents that the notifications so far add up to.
+    /// The snapshot of the last notification, against which the next changes are computed.
     reported: Option<Snapshot>,
     reported_error: Option<CacheError>,
 }
@@ -39,20 +39,21 @@ pub struct Changes {
 pub enum Change {
     /// Keys were created, written or deleted. The first notification lists all keys, even if there are none.
     Keys {
-        /// The changed keys, in order. Those that `snapshot` lacks were deleted.
+        /// The changed keys, in order. A key that is missing from `snapshot` was deleted.
         keys: Vec<Key>,
         /// The contents after the change.
         snapshot: Snapshot,
     },
-    /// The contents now come from another cluster, for example after a restore. Nobody has deleted the keys that the
-    /// new cluster lacks: they were lost. The revisions of the two snapshots are unrelated.
+    /// The contents now come from another cluster, for example after a restore. Keys that are missing from the new
+    /// cluster were lost, not deleted by a client. The revisions of the two snapshots are unrelated.
     ClusterReplaced {
         /// The contents as of the previous notification.
         previous: Snapshot,
         /// The contents from the new cluster.
         snapshot: Snapshot,
     },
-    /// The cache cannot follow its cluster until someone intervenes. The notifications continue after that.
+    /// The cache has stopped updating because of an error that an operator must fix. Notifications resume once the
+    /// error is fixed.
     Failed(CacheError),
 }
 
@@ -66,11 +67,12 @@ impl Changes {
     pub async fn next(&mut self) -> Change {
         let mut updates = self.cache.state.subscribe();
         loop {
-            // Compare the snapshots without holding the state's lock, which would block the feeder.
+            // Compare the snapshots without holding the state's lock, which would block the task that updates the
+            // cache.
             if let Some(change) = self.take_change_of_contents().or_else(|| self.take_new_error()) {
                 return change;
             }
-            // This cannot fail, because `self.cache` is a sender.
+            // The channel cannot close, because `self.cache` holds a sender.
             let _: Result<_, _> = updates.changed().await;
         }
     }
@@ -85,7 +87,7 @@ impl Changes {
         let Some(previous) = self.reported.replace(snapshot.clone()) else {
             return Some(Change::Keys { keys: snapshot.iter().map(|entry| entry.key.clone()).collect(), snapshot });
         };
-        if snapshot.is_from_replacement_of(&previous) {
+        if snapshot.is_from_newer_cluster_than(&previous) {
             return Some(Change::ClusterReplaced { previous, snapshot });
         }
         let keys: Vec<Key> = snapshot.keys_changed_since(&previous).collect();

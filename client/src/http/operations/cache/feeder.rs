@@ -1,5 +1,5 @@
-//! The task that keeps a cache current. It lists the keys, watches them from that revision on, and starts over whenever
-//! the watch cannot continue.
+//! The feeder: the background task that keeps a cache up to date. It lists the keys, watches them from that revision
+//! on, and starts over whenever the watch cannot continue.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use super::{CacheError, Confirmation, Snapshot, State, wait_for_state};
+use super::{CacheError, CacheState, Snapshot, StalenessBound, wait_for_state};
 use crate::api::kv::{MAX_PAGE, Page};
 use crate::api::quantity::Span;
 use crate::api::{Key, header};
@@ -17,30 +17,31 @@ use crate::http::clock::ClockReading;
 use crate::http::error::Error;
 use crate::http::routing::pin::check_same_cluster;
 use crate::http::routing::routes::Destination;
-use crate::http::transport::target::Target;
+use crate::http::transport::target::RequestTarget;
 
-/// The first pause before the keys are listed again. It doubles up to [`MAX_PAUSE`].
+/// The initial backoff before the keys are listed again after a failure. It doubles up to [`MAX_PAUSE`].
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
 /// How often the feeder asks for the latest revision, to bound the age of the cache.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
-/// How stale that revision may be. This lets any node respond, usually without asking the leader.
+/// The `max_staleness` of the read that fetches the latest revision. It lets any node respond, usually without asking
+/// the leader.
 const CONFIRM_STALENESS: Duration = Duration::from_millis(500);
 
-pub(super) struct Feeder {
+pub(super) struct CacheFeeder {
     pub(super) client: Client,
     pub(super) prefix: Key,
-    pub(super) state: watch::Sender<State>,
+    pub(super) state: watch::Sender<CacheState>,
 }
 
-impl Feeder {
-    /// Feeds the cache until the task is aborted.
+impl CacheFeeder {
+    /// Keeps the cache up to date until the task is aborted.
     pub(super) async fn run(self) {
         let mut pause = MIN_PAUSE;
         let mut is_first_attempt = true;
         loop {
             let started = Instant::now();
-            let Err(error) = self.list_and_follow().await;
+            let Err(error) = self.list_and_watch_keys().await;
             self.report_failure(error, is_first_attempt);
             is_first_attempt = false;
             pause = if started.elapsed() > MAX_PAUSE { MIN_PAUSE } else { MAX_PAUSE.min(pause * 2) };
@@ -48,14 +49,14 @@ impl Feeder {
         }
     }
 
-    async fn list_and_follow(&self) -> Result<Infallible, CacheError> {
-        let confirmed = Confirmation { at: ClockReading::now(), lag: Duration::ZERO };
+    async fn list_and_watch_keys(&self) -> Result<Infallible, CacheError> {
+        let confirmed = StalenessBound { at: ClockReading::now(), lag: Duration::ZERO };
         let listed = self.list_keys().await?;
         if let Some(cached) = &self.state.borrow().snapshot {
-            check_successor(cached, &listed)?;
+            check_listing_may_replace_cache(cached, &listed)?;
         }
-        // This frees the old contents only after it has released the lock, which readers need.
-        self.state.send_replace(State {
+        // `send_replace` returns the old state, so it is dropped outside the lock and does not block readers.
+        self.state.send_replace(CacheState {
             snapshot: Some(listed.clone()),
             confirmed: Some(confirmed),
             has_listed: true,
@@ -63,18 +64,20 @@ impl Feeder {
         });
         let cluster_id = listed.cluster_id;
         let Err(error) = tokio::select! {
-            ended = self.apply_events(listed) => ended,
-            ended = self.keep_confirming(cluster_id) => ended,
+            ended = self.watch_and_apply_events(listed) => ended,
+            ended = self.check_freshness_periodically(cluster_id) => ended,
         };
         Err(error.into())
     }
 
     /// Lists all keys at the latest revision.
     ///
-    /// Unlike a [`List`](crate::http::List), this fails rather than mix the pages of two revisions or two clusters.
+    /// Unlike a [`List`](crate::http::List), this method fails if the pages would come from different revisions or
+    /// clusters.
     async fn list_keys(&self) -> Result<Snapshot, Error> {
-        // The first page is linearizable, so that a node that is behind cannot take the cache back in time.
-        let first = self.listing_target(MAX_PAGE).query("consistency", "linearizable");
+        // The first page is linearizable, so that a node that is behind cannot return data that is older than the
+        // cache.
+        let first = self.build_list_target(MAX_PAGE).with_query("consistency", "linearizable");
         let (mut page, cluster_id) = self.fetch_page(first, Destination::Leader).await?;
         let mut listed = Snapshot::new(cluster_id, page.revision);
         loop {
@@ -82,21 +85,22 @@ impl Feeder {
                 listed.insert(item);
             }
             let Some(after) = page.next else { return Ok(listed) };
-            let target = self.listing_target(MAX_PAGE).query("revision", listed.revision);
+            let target = self.build_list_target(MAX_PAGE).with_query("revision", listed.revision);
             let (next, cluster_id) =
-                self.fetch_page(target.query_bytes("start_after", Some(&after)), Destination::Any).await?;
+                self.fetch_page(target.with_query_bytes("start_after", Some(&after)), Destination::Any).await?;
             check_same_cluster(listed.cluster_id, cluster_id)?;
             page = next;
         }
     }
 
     /// Watches the keys from the revision of `snapshot` on, and publishes each revision once it is complete.
-    async fn apply_events(&self, mut snapshot: Snapshot) -> Result<Infallible, Error> {
+    async fn watch_and_apply_events(&self, mut snapshot: Snapshot) -> Result<Infallible, Error> {
         let mut watch = self.client.watch(&self.prefix).from(snapshot.revision.saturating_add(1)).await?;
         let mut pending = Vec::new();
         loop {
             pending.extend(watch.next_event_or_progress().await?);
-            // The watch cannot notice a replacement that happened between the listing and its own start.
+            // Check the cluster id here, because the watch cannot detect that the cluster was replaced after the
+            // listing but before the watch started.
             check_same_cluster(snapshot.cluster_id, self.client.cluster_id())?;
             let completed = watch.completed().unwrap_or_default();
             if completed > snapshot.revision {
@@ -109,17 +113,18 @@ impl Feeder {
         }
     }
 
-    /// Periodically asks for the cluster's latest revision, and confirms the cache once it has reached that revision.
+    /// Periodically asks for the cluster's latest revision, and resets the cache's age once the cache has caught up to
+    /// that revision.
     ///
-    /// The watch's progress messages cannot serve as confirmations, because they also come from a node that is far
-    /// behind, and may have waited in a socket buffer.
-    async fn keep_confirming(&self, cluster_id: Option<Uuid>) -> Result<Infallible, Error> {
+    /// The watch's progress notifications do not prove freshness, because a lagging node also sends them, and they may
+    /// have been delayed in a socket buffer.
+    async fn check_freshness_periodically(&self, cluster_id: Option<Uuid>) -> Result<Infallible, Error> {
         let mut updates = self.state.subscribe();
         loop {
             sleep(CONFIRM_INTERVAL).await;
-            let confirmed = Confirmation { at: ClockReading::now(), lag: CONFIRM_STALENESS };
-            let target = self.listing_target(1).query("keys_only", true);
-            let target = target.query("max_staleness", Span(CONFIRM_STALENESS));
+            let confirmed = StalenessBound { at: ClockReading::now(), lag: CONFIRM_STALENESS };
+            let target = self.build_list_target(1).with_query("keys_only", true);
+            let target = target.with_query("max_staleness", Span(CONFIRM_STALENESS));
             let latest = match self.fetch_page(target, Destination::Any).await {
                 Ok((page, responding_cluster)) => {
                     check_same_cluster(cluster_id, responding_cluster)?;
@@ -133,19 +138,19 @@ impl Feeder {
         }
     }
 
-    fn listing_target(&self, limit: usize) -> Target {
-        Target::new("/kv").query_bytes("prefix", Some(&self.prefix)).query("limit", limit)
+    fn build_list_target(&self, limit: usize) -> RequestTarget {
+        RequestTarget::new("/kv").with_query_bytes("prefix", Some(&self.prefix)).with_query("limit", limit)
     }
 
     /// Returns a page of keys, and the id of the cluster that it comes from.
-    async fn fetch_page(&self, target: Target, destination: Destination) -> Result<(Page, Option<Uuid>), Error> {
-        let response = self.client.read(target, destination).await?;
-        let cluster_id = response.header_id(header::CLUSTER).or(self.client.cluster_id());
+    async fn fetch_page(&self, target: RequestTarget, destination: Destination) -> Result<(Page, Option<Uuid>), Error> {
+        let response = self.client.send_read(target, destination).await?;
+        let cluster_id = response.header_uuid(header::CLUSTER).or(self.client.cluster_id());
         Ok((response.into_json()?, cluster_id))
     }
 
-    /// Marks the contents as stale, and publishes `error` if it needs someone to intervene. Logs only the first of
-    /// several similar failures.
+    /// Marks the contents as stale, and publishes `error` if an operator must fix it. Logs only the first of several
+    /// similar failures.
     fn report_failure(&self, error: CacheError, is_first_attempt: bool) {
         let needs_intervention = match &error {
             CacheError::Request(error) => error.needs_intervention(),
@@ -163,16 +168,16 @@ impl Feeder {
             }
         });
         if is_news {
-            log::warn!("the cache of {:?} is not current, and will list its keys again: {error}", self.prefix);
+            log::warn!("cache for prefix {:?} is stale, reloading its keys: {error}", self.prefix);
         }
     }
 }
 
 /// Checks that a new listing may replace the cached contents.
-fn check_successor(cached: &Snapshot, listed: &Snapshot) -> Result<(), CacheError> {
-    if listed.is_from_replacement_of(cached) {
-        // An application that only reads snapshots could not tell this from a delete of all its keys. And the cache's
-        // file may be their last copy.
+fn check_listing_may_replace_cache(cached: &Snapshot, listed: &Snapshot) -> Result<(), CacheError> {
+    if listed.is_from_newer_cluster_than(cached) {
+        // Keep the cached keys if the new cluster has none. To the application, an empty snapshot would look as if all
+        // keys had been deleted, and the cache file may hold their last copy.
         if listed.is_empty() && !cached.is_empty() {
             return Err(CacheError::EmptyCluster { id: listed.cluster_id });
         }
@@ -198,25 +203,28 @@ mod tests {
     #[test]
     fn the_revision_of_one_cluster_never_falls() {
         let cached = snapshot(Some(1), 7, &["a"]);
-        assert_eq!(check_successor(&cached, &snapshot(Some(1), 8, &[])), Ok(()));
+        assert_eq!(check_listing_may_replace_cache(&cached, &snapshot(Some(1), 8, &[])), Ok(()));
         let rolled_back = CacheError::RolledBack { cached: 7, found: 6 };
-        assert_eq!(check_successor(&cached, &snapshot(Some(1), 6, &["a"])), Err(rolled_back));
-        assert_eq!(check_successor(&cached, &snapshot(Some(2), 6, &["a"])), Ok(()));
+        assert_eq!(check_listing_may_replace_cache(&cached, &snapshot(Some(1), 6, &["a"])), Err(rolled_back));
+        assert_eq!(check_listing_may_replace_cache(&cached, &snapshot(Some(2), 6, &["a"])), Ok(()));
     }
 
     #[test]
     fn an_empty_replacement_does_not_erase_keys() {
         let empty = snapshot(Some(2), 9, &[]);
         let refused = CacheError::EmptyCluster { id: empty.cluster_id };
-        assert_eq!(check_successor(&snapshot(Some(1), 7, &["a"]), &empty), Err(refused));
-        assert_eq!(check_successor(&snapshot(Some(1), 7, &[]), &empty), Ok(()));
+        assert_eq!(check_listing_may_replace_cache(&snapshot(Some(1), 7, &["a"]), &empty), Err(refused));
+        assert_eq!(check_listing_may_replace_cache(&snapshot(Some(1), 7, &[]), &empty), Ok(()));
     }
 
     #[test]
     fn without_ids_a_lower_revision_means_a_replacement() {
         let cached = snapshot(None, 7, &["a"]);
-        assert_eq!(check_successor(&cached, &snapshot(None, 1, &[])), Err(CacheError::EmptyCluster { id: None }));
+        assert_eq!(
+            check_listing_may_replace_cache(&cached, &snapshot(None, 1, &[])),
+            Err(CacheError::EmptyCluster { id: None })
+        );
         // The nodes were upgraded, and the key was deleted.
-        assert_eq!(check_successor(&cached, &snapshot(Some(1), 8, &[])), Ok(()));
+        assert_eq!(check_listing_may_replace_cache(&cached, &snapshot(Some(1), 8, &[])), Ok(()));
     }
 }

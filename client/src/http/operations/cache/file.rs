@@ -17,7 +17,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use super::{Confirmation, Snapshot, State, wait_for_state};
+use super::{CacheState, Snapshot, StalenessBound, wait_for_state};
 use crate::api::Key;
 use crate::api::kv::{Item, Value};
 use crate::http::clock::ClockReading;
@@ -26,7 +26,8 @@ use crate::http::operations::read::Entry;
 const FORMAT: u32 = 1;
 /// The minimum time between two saves.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
-/// How often unchanged contents are saved, so that they do not seem much older than they are at the next start.
+/// How often the file is rewritten even if no key has changed. This updates its timestamp, so that the cache does not
+/// overestimate its age after a restart.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 #[derive(Debug, Clone)]
@@ -51,32 +52,32 @@ struct Contents {
 enum LoadError {
     #[error(transparent)]
     Io(#[from] io::Error),
-    #[error("it is corrupt: {0}")]
+    #[error("corrupt file: {0}")]
     Json(#[from] serde_json::Error),
-    #[error("it is corrupt: the entry {0:?} has no value or lacks the prefix")]
+    #[error("corrupt file: entry {0:?} has no value or lacks the prefix")]
     Entry(Key),
-    #[error("it has format {0}, and this release reads only format {FORMAT}")]
+    #[error("unsupported file format {0}; this release reads only format {FORMAT}")]
     Format(u32),
-    #[error("it belongs to the prefix {0:?}")]
+    #[error("the file belongs to the prefix {0:?}")]
     Prefix(Key),
 }
 
 impl CacheFile {
     /// Returns the saved contents, marked as stale, and their age. Logs a warning if the file exists but is unusable.
-    pub(super) async fn load(&self) -> Option<(Snapshot, Confirmation)> {
+    pub(super) async fn load(&self) -> Option<(Snapshot, StalenessBound)> {
         let file = self.clone();
-        match spawn_blocking(move || file.read()).await.ok()? {
+        match spawn_blocking(move || file.read_blocking()).await.ok()? {
             Ok(loaded) => Some(loaded),
             Err(LoadError::Io(error)) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
-                log::warn!("the cache of {:?} ignores its file {}: {error}", self.prefix, self.path.display());
+                log::warn!("ignoring cache file {} for prefix {:?}: {error}", self.path.display(), self.prefix);
                 None
             }
         }
     }
 
     /// Saves the contents after the first listing and whenever they have changed, until the task is aborted.
-    pub(super) async fn keep_saved(self, mut updates: watch::Receiver<State>) {
+    pub(super) async fn save_on_changes(self, mut updates: watch::Receiver<CacheState>) {
         let mut saved: Option<(Snapshot, Instant)> = None;
         let mut is_failing = false;
         loop {
@@ -92,7 +93,11 @@ impl CacheFile {
                     }
                     Err(_) if is_failing => {}
                     Err(error) => {
-                        log::warn!("the cache of {:?} cannot write {}: {error}", self.prefix, self.path.display());
+                        log::warn!(
+                            "failed to write cache file {} for prefix {:?}: {error}",
+                            self.path.display(),
+                            self.prefix
+                        );
                         is_failing = true;
                     }
                 }
@@ -104,10 +109,10 @@ impl CacheFile {
     async fn save(&self, snapshot: Snapshot, age: Duration) -> io::Result<()> {
         let file = self.clone();
         let current_at = unix_time().saturating_sub(age);
-        spawn_blocking(move || file.write(&snapshot, current_at)).await?
+        spawn_blocking(move || file.write_blocking(&snapshot, current_at)).await?
     }
 
-    fn read(&self) -> Result<(Snapshot, Confirmation), LoadError> {
+    fn read_blocking(&self) -> Result<(Snapshot, StalenessBound), LoadError> {
         let contents: Contents = serde_json::from_slice(&fs::read(&self.path)?)?;
         if contents.format != FORMAT {
             return Err(LoadError::Format(contents.format));
@@ -124,11 +129,11 @@ impl CacheFile {
             snapshot.insert(item);
         }
         let lag = unix_time().saturating_sub(Duration::from_millis(contents.saved_at_ms));
-        Ok((snapshot, Confirmation { at: ClockReading::now(), lag }))
+        Ok((snapshot, StalenessBound { at: ClockReading::now(), lag }))
     }
 
     /// Replaces the file atomically and durably. `current_at` is a Unix time.
-    fn write(&self, snapshot: &Snapshot, current_at: Duration) -> io::Result<()> {
+    fn write_blocking(&self, snapshot: &Snapshot, current_at: Duration) -> io::Result<()> {
         let contents = Contents {
             format: FORMAT,
             cluster: snapshot.cluster_id,
@@ -154,8 +159,8 @@ impl CacheFile {
     }
 }
 
-/// Returns whether `current` should replace the file's contents. A new revision alone is no reason, because it rises
-/// with every write to any key of the cluster.
+/// Returns whether `current` should replace the file's contents. A newer revision alone does not trigger a save,
+/// because the revision increases with every write to any key in the cluster.
 fn needs_saving(current: &Snapshot, saved: &Snapshot, since_saved: Duration) -> bool {
     current.cluster_id != saved.cluster_id
         || current.keys_changed_since(saved).next().is_some()
@@ -196,10 +201,10 @@ mod tests {
     fn the_format_is_read_and_written_unchanged() {
         let directory = tempfile::tempdir().unwrap();
         let file = file_with(directory.path(), SAVED);
-        let (snapshot, _) = file.read().unwrap();
+        let (snapshot, _) = file.read_blocking().unwrap();
         assert_eq!(snapshot.get(b"c/\xff").unwrap().value, "green");
         fs::remove_file(&file.path).unwrap();
-        file.write(&snapshot, Duration::from_secs(1)).unwrap();
+        file.write_blocking(&snapshot, Duration::from_secs(1)).unwrap();
         assert_eq!(fs::read_to_string(&file.path).unwrap(), SAVED);
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     }
@@ -215,7 +220,7 @@ mod tests {
             (SAVED.replace(r#""format":1"#, r#""format":2"#), "format 2"),
             (SAVED.replace(r#""c/""#, r#""c""#), r#"belongs to the prefix "c""#),
         ] {
-            let error = file_with(directory.path(), &text).read().unwrap_err().to_string();
+            let error = file_with(directory.path(), &text).read_blocking().unwrap_err().to_string();
             assert!(error.contains(reason), "{text}: {error}");
         }
     }

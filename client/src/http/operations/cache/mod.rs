@@ -7,9 +7,9 @@
 //!                                        file
 //! ```
 //!
-//! - A snapshot equals the store of its cluster at its revision, so it never shows half of a transaction.
-//! - Within one cluster, the revision never falls.
-//! - There is no snapshot while nothing is known, and a snapshot is replaced only by a complete one.
+//! - A snapshot has exactly the keys that the cluster had at one revision, so it never shows half of a transaction.
+//! - Within one cluster, the revision never decreases.
+//! - There is no snapshot until the keys have been loaded, and a partial listing is never published.
 //! - The feeder never waits for the application or for the file.
 
 mod changes;
@@ -28,7 +28,7 @@ use tokio::task::JoinSet;
 use uuid::Uuid;
 
 pub use self::changes::{Change, Changes};
-use self::feeder::Feeder;
+use self::feeder::CacheFeeder;
 use self::file::CacheFile;
 pub use self::snapshot::Snapshot;
 use crate::api::Key;
@@ -37,7 +37,7 @@ use crate::http::clock::ClockReading;
 use crate::http::error::Error;
 use crate::http::routing::pin::check_same_cluster;
 
-/// The age beyond which snapshots are stale. A healthy cache stays below half of it.
+/// The age beyond which snapshots are marked as stale. The age of a healthy cache stays below half of this limit.
 const STALE_AFTER: Duration = Duration::from_secs(10);
 
 /// The options of a cache; await it to start the cache. See [`Client::cache`].
@@ -55,12 +55,13 @@ pub struct CacheBuilder {
 #[derive(Debug, Clone)]
 pub struct Cache {
     client: Client,
-    state: watch::Sender<State>,
-    /// The feeder and the writer of the file. Dropping the set aborts them.
+    state: watch::Sender<CacheState>,
+    /// The background tasks that update the cache and save its file. Dropping the set aborts them.
     _tasks: Arc<JoinSet<()>>,
 }
 
-/// Why a cache cannot follow its cluster until someone intervenes. The cache keeps its contents and keeps trying.
+/// An error that stops a cache from updating until an operator fixes it. The cache keeps its contents and keeps
+/// retrying.
 ///
 /// An outage is not an error. It shows in [`Cache::age`] and [`Snapshot::is_stale`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -69,8 +70,8 @@ pub enum CacheError {
     /// A request failed, for example because the user may not read the prefix.
     #[error(transparent)]
     Request(#[from] Error),
-    /// The cluster was replaced by one without any key under the prefix, which usually means that its data was lost.
-    /// The cache switches to the new cluster as soon as that has such a key.
+    /// The cluster was replaced, and the new cluster has no keys under the prefix. This usually means that data was
+    /// lost. The cache switches to the new cluster as soon as a key with the prefix is written there.
     #[error(
         "the cluster was replaced by one that has no keys with this prefix; the cache keeps its old contents until \
          such a key is written or restored"
@@ -95,19 +96,19 @@ pub enum CacheError {
     },
 }
 
-/// What the feeder has published.
+/// The state that the background task publishes to the readers of the cache.
 #[derive(Debug, Default)]
-struct State {
-    /// The contents. Their stale flag is set while no watch feeds them, and does not account for their age.
+struct CacheState {
+    /// The cached keys. Here, `is_stale` only means that no watch is running. `current_snapshot` also checks the age.
     snapshot: Option<Snapshot>,
-    confirmed: Option<Confirmation>,
+    confirmed: Option<StalenessBound>,
     has_listed: bool,
     error: Option<CacheError>,
 }
 
-/// Says that the cache has every write that was acknowledged more than `lag` before `at`.
+/// A bound on the cache's staleness: at the time `at`, the cache was at most `lag` behind the cluster.
 #[derive(Debug, Clone, Copy)]
-struct Confirmation {
+struct StalenessBound {
     at: ClockReading,
     lag: Duration,
 }
@@ -115,7 +116,7 @@ struct Confirmation {
 impl Client {
     /// Keeps a copy of the keys that start with `prefix` in memory, or of all keys if it is empty.
     ///
-    /// Awaiting the result starts the cache, but does not wait for the cluster. [`Cache::ready`] does that.
+    /// Awaiting the result starts the cache without waiting for the cluster. Use [`Cache::ready`] to wait for the keys.
     ///
     /// ```no_run
     /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::http::CacheError> {
@@ -133,8 +134,8 @@ impl Client {
 }
 
 impl CacheBuilder {
-    /// Saves the contents in this file, and starts with them the next time, even if the cluster is down. They are
-    /// [stale](Snapshot::is_stale) until the first listing.
+    /// Saves the cached keys to this file, and loads them at the next start, even if the cluster is down. The loaded
+    /// keys are [stale](Snapshot::is_stale) until the first listing.
     ///
     /// The directory must exist. The file is readable only by its owner, and is replaced atomically, at most once a
     /// second. If it is corrupt or belongs to another prefix, the cache logs a warning and overwrites it.
@@ -144,16 +145,20 @@ impl CacheBuilder {
 
     async fn start(self) -> Cache {
         let Self { client, prefix, file } = self;
-        let state = watch::Sender::new(State::default());
+        let state = watch::Sender::new(CacheState::default());
         let mut tasks = JoinSet::new();
         if let Some(path) = file {
             let file = CacheFile { path, prefix: prefix.clone() };
             if let Some((snapshot, confirmed)) = file.load().await {
-                state.send_replace(State { snapshot: Some(snapshot), confirmed: Some(confirmed), ..State::default() });
+                state.send_replace(CacheState {
+                    snapshot: Some(snapshot),
+                    confirmed: Some(confirmed),
+                    ..CacheState::default()
+                });
             }
-            tasks.spawn(file.keep_saved(state.subscribe()));
+            tasks.spawn(file.save_on_changes(state.subscribe()));
         }
-        tasks.spawn(Feeder { client: client.clone(), prefix, state: state.clone() }.run());
+        tasks.spawn(CacheFeeder { client: client.clone(), prefix, state: state.clone() }.run());
         Cache { client, state, _tasks: Arc::new(tasks) }
     }
 }
@@ -168,11 +173,11 @@ impl IntoFuture for CacheBuilder {
 }
 
 impl Cache {
-    /// Waits for the first complete listing, and returns the current contents. It waits through an outage of any
-    /// length, and the contents of a file do not count. Cancel-safe.
+    /// Waits for the first complete listing, and returns the current contents. There is no timeout, and keys that were
+    /// loaded from the cache file do not end the wait. Cancel-safe.
     ///
     /// # Errors
-    /// A [`CacheError`] if the cache cannot list its keys until someone intervenes.
+    /// A [`CacheError`] if listing the keys fails with an error that an operator must fix.
     pub async fn ready(&self) -> Result<Snapshot, CacheError> {
         wait_for_state(&mut self.state.subscribe(), |state| match state.current_snapshot() {
             Some(snapshot) if state.has_listed => Some(Ok(snapshot)),
@@ -181,33 +186,34 @@ impl Cache {
         .await
     }
 
-    /// Returns the current contents without waiting or copying them. `None` means that nothing is known yet.
+    /// Returns the current contents without waiting or copying them. Returns `None` until the keys have been loaded.
     pub fn snapshot(&self) -> Option<Snapshot> {
         self.state.borrow().current_snapshot()
     }
 
     /// Returns the time since the cluster last confirmed that the cache is current: every write that was acknowledged
-    /// longer ago is in the cache. It is below five seconds while all is well, and `None` while nothing is known.
+    /// longer ago is in the cache. The age is normally below five seconds, and is `None` until the keys have been
+    /// loaded.
     pub fn age(&self) -> Option<Duration> {
         self.state.borrow().age()
     }
 
-    /// Returns why the cache cannot follow its cluster, if that needs someone to intervene.
+    /// Returns the error that stops the cache from updating, if an operator must fix it.
     pub fn error(&self) -> Option<CacheError> {
         self.state.borrow().error.clone()
     }
 
-    /// Waits until the cache has reached `revision`, such as that of a write, and returns the contents. If that
+    /// Waits until the cache has reached `revision`, such as the revision of a write, and returns the contents. If that
     /// revision changed no key under the prefix, this can take a second. Cancel-safe.
     ///
     /// # Errors
     /// - [`Error::ClusterReplaced`] if the cluster is replaced meanwhile, because the revision means nothing in the new
     ///   cluster.
-    /// - Any other [`CacheError`] if the cache cannot follow its cluster until someone intervenes.
+    /// - Any other [`CacheError`] if the cache has stopped updating because of an error that an operator must fix.
     pub async fn wait_for(&self, revision: u64) -> Result<Snapshot, CacheError> {
         let mut cluster = self.client.cluster_id();
         wait_for_state(&mut self.state.subscribe(), |state| {
-            if let Err(replaced) = self.client.check_not_replaced(&mut cluster) {
+            if let Err(replaced) = self.client.check_cluster_not_replaced(&mut cluster) {
                 return Some(Err(replaced.into()));
             }
             match &state.snapshot {
@@ -230,8 +236,8 @@ impl Cache {
     }
 }
 
-impl State {
-    /// Returns the contents as the application sees them, which is stale if they are too old.
+impl CacheState {
+    /// Returns the snapshot for the application, marked as stale if it is older than [`STALE_AFTER`].
     fn current_snapshot(&self) -> Option<Snapshot> {
         let mut snapshot = self.snapshot.clone()?;
         snapshot.is_stale |= self.age().is_none_or(|age| age > STALE_AFTER);
@@ -239,12 +245,15 @@ impl State {
     }
 
     fn age(&self) -> Option<Duration> {
-        self.confirmed.map(|confirmed| confirmed.at.age().saturating_add(confirmed.lag))
+        self.confirmed.map(|confirmed| confirmed.at.elapsed().saturating_add(confirmed.lag))
     }
 }
 
 /// Calls `check` for the current state and after each update, until it returns a value.
-async fn wait_for_state<T>(updates: &mut watch::Receiver<State>, mut check: impl FnMut(&State) -> Option<T>) -> T {
+async fn wait_for_state<T>(
+    updates: &mut watch::Receiver<CacheState>,
+    mut check: impl FnMut(&CacheState) -> Option<T>,
+) -> T {
     loop {
         if let Some(found) = check(&updates.borrow_and_update()) {
             return found;

@@ -57,8 +57,8 @@ impl Snapshot {
         self.cluster_id
     }
 
-    /// Returns whether the cache was out of contact when the snapshot was taken: the contents came from the file, the
-    /// cache had to list its keys again, or its [age](super::Cache::age) was above ten seconds.
+    /// Returns whether the snapshot may be out of date. That is the case if it was loaded from the cache file, if the
+    /// cache was reloading its keys, or if the cache's [age](super::Cache::age) was above ten seconds.
     pub fn is_stale(&self) -> bool {
         self.is_stale
     }
@@ -92,16 +92,17 @@ impl Snapshot {
     }
 
     /// Returns whether this snapshot comes from a cluster that has replaced the cluster of `earlier`.
-    pub(super) fn is_from_replacement_of(&self, earlier: &Self) -> bool {
+    pub(super) fn is_from_newer_cluster_than(&self, earlier: &Self) -> bool {
         match (earlier.cluster_id, self.cluster_id) {
             (Some(old), Some(new)) => old != new,
-            // Nodes before release 4.0 send no id, so a lower revision is the only sign.
+            // Nodes before release 4.0 send no cluster id, so only a lower revision shows that the cluster was
+            // replaced.
             (None, _) | (_, None) => self.revision < earlier.revision,
         }
     }
 }
 
-/// Leaves out the entries, which may be many and may be secrets.
+/// Omits the entries, because they may be numerous and may contain secrets.
 impl fmt::Debug for Snapshot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Snapshot")

@@ -11,47 +11,50 @@ const CLUSTER: ClusterHash = ClusterHash::from_bits(7);
 
 static KEY: LazyLock<Key> = LazyLock::new(|| Key::new([7; crate::keyring::KEY_LEN]));
 
-/// The two ends of a handshake. It takes a hundred times as long as a record, so all runs share it.
+/// The dialler's and the acceptor's state after a Noise handshake. All runs share this state, because a handshake takes
+/// a hundred times as long as a record.
 static ENDS: LazyLock<[Arc<StatelessTransportState>; 2]> = LazyLock::new(|| {
     let agree = || -> Result<_, HandshakeError> {
-        let mut dialler = noise_builder(&KEY, &[])?.build_initiator().map_err(bad_seal)?;
-        let mut acceptor = noise_builder(&KEY, &[])?.build_responder().map_err(bad_seal)?;
+        let mut dialler = noise_builder(&KEY, &[])?.build_initiator().map_err(to_decryption_error)?;
+        let mut acceptor = noise_builder(&KEY, &[])?.build_responder().map_err(to_decryption_error)?;
         let mut message = [0; 128];
         let mut payload = [0; 128];
-        let n = dialler.write_message(&[], &mut message).map_err(bad_seal)?;
-        acceptor.read_message(&message[..n], &mut payload).map_err(bad_seal)?;
-        let n = acceptor.write_message(&[], &mut message).map_err(bad_seal)?;
-        dialler.read_message(&message[..n], &mut payload).map_err(bad_seal)?;
-        let end = |noise: HandshakeState| noise.into_stateless_transport_mode().map(Arc::new).map_err(bad_seal);
+        let n = dialler.write_message(&[], &mut message).map_err(to_decryption_error)?;
+        acceptor.read_message(&message[..n], &mut payload).map_err(to_decryption_error)?;
+        let n = acceptor.write_message(&[], &mut message).map_err(to_decryption_error)?;
+        dialler.read_message(&message[..n], &mut payload).map_err(to_decryption_error)?;
+        let end =
+            |noise: HandshakeState| noise.into_stateless_transport_mode().map(Arc::new).map_err(to_decryption_error);
         Ok([end(dialler)?, end(acceptor)?])
     };
-    agree().unwrap_or_else(|error| panic!("the handshake fails: {error}"))
+    agree().unwrap_or_else(|error| panic!("handshake failed: {error}"))
 });
 
-/// Handles the first bytes of a stream. They decrypt only with the right key.
-pub(crate) fn head(data: &[u8]) {
-    let mut first = [0; FIRST];
-    let len = data.len().min(FIRST);
+/// Parses `data` as the first handshake message of a stream, and checks that it decrypts only with the right key.
+pub(crate) fn fuzz_stream_handshake(data: &[u8]) {
+    let mut first = [0; FIRST_MESSAGE_LEN];
+    let len = data.len().min(FIRST_MESSAGE_LEN);
     first[..len].copy_from_slice(&data[..len]);
-    let Ok(name) = Responder::key_name(&first, CLUSTER) else { return };
-    // Decrypts even with a wrong name, because an attacker can read the right one on the wire.
-    let opened = Responder::open(&first, &KEY);
+    let Ok(name) = Responder::parse_key_name(&first, CLUSTER) else { return };
+    // Try to decrypt even if the key name is wrong. The name protects nothing, because an attacker can read it on the
+    // wire.
+    let opened = Responder::decrypt_preface(&first, &KEY);
     if name != KEY.name() {
-        assert!(opened.is_err(), "it decrypts with another key");
+        assert!(opened.is_err(), "decrypted a handshake that names a different key");
     }
     if let Ok((_, preface)) = opened {
         let _ = Preface::decode(&preface);
     }
 }
 
-/// A reader that returns a few bytes at a time, and nothing every other time.
-struct Pieces<'a> {
+/// A reader that returns a few bytes at a time, and returns `Pending` on every second call.
+struct ChunkedReader<'a> {
     left: &'a [u8],
     piece: usize,
     is_ready: bool,
 }
 
-impl AsyncRead for Pieces<'_> {
+impl AsyncRead for ChunkedReader<'_> {
     fn poll_read(mut self: Pin<&mut Self>, _: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.is_ready = !self.is_ready;
         if !self.is_ready && !self.left.is_empty() {
@@ -65,8 +68,8 @@ impl AsyncRead for Pieces<'_> {
 }
 
 /// Reads to the end or to an error. Returns the decrypted bytes and the result.
-fn read(opener: &mut Opener, left: &[u8], piece: usize) -> (Vec<u8>, io::Result<()>) {
-    let mut bytes = Pieces { left, piece, is_ready: false };
+fn read_to_end_in_chunks(opener: &mut RecordReader, left: &[u8], piece: usize) -> (Vec<u8>, io::Result<()>) {
+    let mut bytes = ChunkedReader { left, piece, is_ready: false };
     let mut context = Context::from_waker(Waker::noop());
     let mut out = Vec::new();
     let mut room = vec![0; piece];
@@ -81,23 +84,23 @@ fn read(opener: &mut Opener, left: &[u8], piece: usize) -> (Vec<u8>, io::Result<
     }
 }
 
-/// Checks that records arrive unchanged in pieces of any size, that a changed byte ends the stream before its record,
-/// and that arbitrary bytes do not decrypt.
-pub(crate) fn records(data: &[u8]) {
+/// Checks three properties: records arrive intact however the stream is split into reads, a modified record causes an
+/// error instead of being delivered, and arbitrary bytes never decrypt.
+pub(crate) fn fuzz_stream_records(data: &[u8]) {
     let [size, piece, at_low, at_high, change, body @ ..] = data else { return };
     let [dialler, acceptor] = &*ENDS;
     let piece = usize::from(*piece) * 5 + 1;
-    let opener = || Channel::new(Guard::Seal(Arc::clone(acceptor))).opener;
-    let (forged, end) = read(&mut opener(), body, piece);
-    assert!(forged.is_empty() && end.is_err(), "arbitrary bytes decrypt");
+    let opener = || Channel::new(RecordProtection::Encryption(Arc::clone(acceptor))).opener;
+    let (forged, end) = read_to_end_in_chunks(&mut opener(), body, piece);
+    assert!(forged.is_empty() && end.is_err(), "decrypted a forged record");
 
-    let mut sealer = Channel::new(Guard::Seal(Arc::clone(dialler))).sealer;
+    let mut sealer = Channel::new(RecordProtection::Encryption(Arc::clone(dialler))).sealer;
     for record in body.chunks(usize::from(*size) + 1) {
-        sealer.seal(record).unwrap_or_else(|error| panic!("{error}"));
+        sealer.queue_record(record).unwrap_or_else(|error| panic!("{error}"));
     }
     sealer.queue_final_record().unwrap_or_else(|error| panic!("{error}"));
     let mut sealed = std::mem::take(&mut sealer.out);
-    let (out, end) = read(&mut opener(), &sealed, piece);
+    let (out, end) = read_to_end_in_chunks(&mut opener(), &sealed, piece);
     assert!(out == body && end.is_ok(), "{end:?}");
 
     let at = usize::from(u16::from_le_bytes([*at_low, *at_high])) % sealed.len();
@@ -106,6 +109,6 @@ pub(crate) fn records(data: &[u8]) {
     } else {
         sealed[at] ^= change;
     }
-    let (out, end) = read(&mut opener(), &sealed, piece);
+    let (out, end) = read_to_end_in_chunks(&mut opener(), &sealed, piece);
     assert!(body.starts_with(&out) && end.is_err(), "byte {at} was changed ({change}) without an error");
 }

@@ -17,7 +17,7 @@ fn preface() -> Preface {
 }
 
 fn accepting_answer() -> [u8; PrefaceResponse::LEN] {
-    preface().respond(CLUSTER, Uuid::from_u128(2)).encode()
+    preface().build_response(CLUSTER, Uuid::from_u128(2)).encode()
 }
 
 /// The acceptor's side of the handshake.
@@ -26,14 +26,14 @@ async fn accept(
     key: &Key,
     response: [u8; PrefaceResponse::LEN],
 ) -> io::Result<(Channel, DuplexStream)> {
-    let mut first = [0; FIRST];
+    let mut first = [0; FIRST_MESSAGE_LEN];
     there.read_exact(&mut first).await?;
-    if Responder::key_name(&first, CLUSTER)? != key.name() {
+    if Responder::parse_key_name(&first, CLUSTER)? != key.name() {
         return Err(HandshakeError::UnknownKey.into());
     }
-    let (responder, bytes) = Responder::open(&first, key)?;
+    let (responder, bytes) = Responder::decrypt_preface(&first, key)?;
     assert_eq!(Preface::decode(&bytes).map_err(io::Error::other)?, preface());
-    Ok((responder.respond(&mut there, &response).await?, there))
+    Ok((responder.finish_handshake(&mut there, &response).await?, there))
 }
 
 async fn pair() -> ((Channel, DuplexStream), (Channel, DuplexStream)) {
@@ -42,21 +42,21 @@ async fn pair() -> ((Channel, DuplexStream), (Channel, DuplexStream)) {
     let acceptor = key();
     let preface = preface();
     let accepting = accept(there, &acceptor, accepting_answer());
-    let (dialled, accepted) = tokio::join!(dial(&mut here, &dialler, &preface), accepting);
+    let (dialled, accepted) = tokio::join!(run_initiator_handshake(&mut here, &dialler, &preface), accepting);
     ((dialled.unwrap().1, here), accepted.unwrap())
 }
 
 /// Encrypts each slice as a record.
 fn records(channel: &mut Channel, all: &[&[u8]]) -> Vec<Vec<u8>> {
     let seal = |bytes: &&[u8]| {
-        channel.sealer.seal(bytes).unwrap();
+        channel.sealer.queue_record(bytes).unwrap();
         std::mem::take(&mut channel.sealer.out)
     };
     all.iter().map(seal).collect()
 }
 
 /// Decrypts everything until the end.
-async fn read(opener: &mut Opener, bytes: &[u8]) -> io::Result<Vec<u8>> {
+async fn read(opener: &mut RecordReader, bytes: &[u8]) -> io::Result<Vec<u8>> {
     let mut bytes = bytes;
     let mut out = Vec::new();
     loop {
@@ -85,7 +85,8 @@ async fn a_handshake_needs_the_same_key_on_both_sides() {
     let other = Key::new([2; 32]);
     let preface = preface();
     let mine = key();
-    let (dialled, accepted) = tokio::join!(dial(&mut here, &other, &preface), accept(there, &mine, accepting_answer()));
+    let (dialled, accepted) =
+        tokio::join!(run_initiator_handshake(&mut here, &other, &preface), accept(there, &mine, accepting_answer()));
     assert_eq!(dialled.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     assert_eq!(accepted.unwrap_err().to_string(), HandshakeError::UnknownKey.to_string());
 }
@@ -93,11 +94,12 @@ async fn a_handshake_needs_the_same_key_on_both_sides() {
 #[tokio::test]
 async fn a_refusal_is_encrypted_and_needs_no_proof() {
     let (mut here, there) = duplex(1024);
-    let refusal = PrefaceResponse::refuse(Refusal::Busy, Uuid::from_u128(2)).encode();
+    let refusal = PrefaceResponse::new_refusal(Refusal::Busy, Uuid::from_u128(2)).encode();
     let key = key();
     let preface = preface();
-    let (dialled, accepted) = tokio::join!(dial(&mut here, &key, &preface), accept(there, &key, refusal));
-    assert_eq!(PrefaceResponse::decode(&dialled.unwrap().0).unwrap().verdict, Err(Refusal::Busy));
+    let (dialled, accepted) =
+        tokio::join!(run_initiator_handshake(&mut here, &key, &preface), accept(there, &key, refusal));
+    assert_eq!(PrefaceResponse::decode(&dialled.unwrap().0).unwrap().result, Err(Refusal::Busy));
     assert!(accepted.is_ok());
 }
 
@@ -106,9 +108,9 @@ async fn a_replayed_handshake_fails() {
     let (mut here, mut there) = duplex(1 << 16);
     let key = key();
     let preface = preface();
-    let mut first = [0; FIRST];
+    let mut first = [0; FIRST_MESSAGE_LEN];
     {
-        let dialling = dial(&mut here, &key, &preface);
+        let dialling = run_initiator_handshake(&mut here, &key, &preface);
         tokio::select! {
             _ = dialling => panic!("there is no acceptor"),
             read = there.read_exact(&mut first) => read.unwrap(),
@@ -119,13 +121,13 @@ async fn a_replayed_handshake_fails() {
     attacker.write_all(&first).await.unwrap();
     attacker.write_all(&[16, 0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16]).await.unwrap();
     let error = accept(there, &key, accepting_answer()).await.unwrap_err();
-    assert_eq!(error.to_string(), HandshakeError::BadSeal.to_string());
+    assert_eq!(error.to_string(), HandshakeError::DecryptionFailed.to_string());
     // A flipped bit prevents even the answer.
-    for at in 0..FIRST {
+    for at in 0..FIRST_MESSAGE_LEN {
         let mut changed = first;
         changed[at] ^= 4;
-        let opened = Responder::key_name(&changed, CLUSTER)
-            .map(|name| name == key.name() && Responder::open(&changed, &key).is_ok());
+        let opened = Responder::parse_key_name(&changed, CLUSTER)
+            .map(|name| name == key.name() && Responder::decrypt_preface(&changed, &key).is_ok());
         assert!(!matches!(opened, Ok(true)), "byte {at}");
     }
 }
@@ -200,7 +202,7 @@ async fn an_abandoned_write_is_repeated_or_ends_the_stream() {
         assert!(first.await, "the pipe is full");
         (here.sealer, near, there.opener, far)
     };
-    let write = async |sealer: &mut Sealer, near: &mut DuplexStream, bytes: &[u8]| {
+    let write = async |sealer: &mut RecordWriter, near: &mut DuplexStream, bytes: &[u8]| {
         std::future::poll_fn(|context| sealer.poll_write(near, context, &[IoSlice::new(bytes)])).await
     };
 
@@ -231,7 +233,7 @@ async fn an_abandoned_write_is_repeated_or_ends_the_stream() {
     // The next write has other bytes. It fails, although the peer receives the first record.
     let (mut sealer, mut near, _opener, mut far) = abandoned().await;
     let drained = async {
-        let mut record = [0; LENGTH + 3_000 + TAG];
+        let mut record = [0; LENGTH_PREFIX_LEN + 3_000 + TAG];
         far.read_exact(&mut record).await.unwrap();
     };
     let (written, ()) = tokio::join!(write(&mut sealer, &mut near, &[2; 3_000]), drained);
@@ -254,7 +256,7 @@ async fn a_stream_without_keys_detects_a_truncated_record() {
         let end = read(&mut with_checksums().0.opener, &sent[..len]).await;
         assert_eq!(end.unwrap_err().kind(), io::ErrorKind::UnexpectedEof, "within a record");
     }
-    assert_eq!(counters.read(Default::default()).streams_corrupt, 0);
+    assert_eq!(counters.snapshot(Default::default()).streams_corrupt, 0);
 }
 
 #[tokio::test]
@@ -285,7 +287,7 @@ async fn a_stream_without_keys_detects_every_flipped_bit() {
         };
         assert!(expected.starts_with(&out), "bit {bit}");
         assert_eq!(end, Some(io::ErrorKind::InvalidData), "bit {bit}");
-        assert_eq!(counters.read(Default::default()).streams_corrupt, 1, "bit {bit}");
+        assert_eq!(counters.snapshot(Default::default()).streams_corrupt, 1, "bit {bit}");
     }
 }
 

@@ -21,14 +21,14 @@ pub(crate) fn identity(number: u64) -> Identity {
         boot: number,
         address: ([10, a, b, c], 7_000).into(),
         metadata: Bytes::from_static(b"thirty-two bytes of description!"),
-        last_timestamp: HlcTimestamp::at(now(0).wall),
+        last_timestamp: HlcTimestamp::from_wall(now(0).wall),
     }
 }
 
 fn config() -> Config {
     // No exchanges except those that a test starts.
     let never = Duration::from_secs(3_600);
-    Config::lan("c").with(Parameters {
+    Config::lan("c").with_parameters(Parameters {
         probe_interval: never,
         exchange_interval: never,
         dead_probe_interval: never,
@@ -121,9 +121,9 @@ fn a_new_member_receives_bounded_pages() {
     let mut a = newcomer(20_000, 1);
     let mut b = member(1, 1, 8_000);
     let seen = converse(&mut a, &mut b);
-    assert_eq!((a.live(), b.live()), (8_001, 8_001));
+    assert_eq!((a.live_member_count(), b.live_member_count()), (8_001, 8_001));
     assert_eq!(a.state(), b.state());
-    assert!(seen.longest <= PAGE + MAX_ROW, "a frame of {} bytes", seen.longest);
+    assert!(seen.longest <= PAGE_BYTES + MAX_ROW_BYTES, "a frame of {} bytes", seen.longest);
     assert!((1..=128).contains(&seen.max_joined), "{} at once", seen.max_joined);
     assert!(seen.frames < 40, "{} frames", seen.frames);
     assert!(seen.synced.contains(&identity(1).id));
@@ -137,8 +137,8 @@ fn both_sides_send_their_full_state() {
         a.exchange_full_state(now(1), identity(50_000).address, None);
         let seen = converse(&mut a, &mut b);
         assert_eq!(a.state(), b.state());
-        assert_eq!(a.live() as u64, ours + theirs + 1);
-        assert!(seen.longest <= PAGE + MAX_ROW, "a frame of {} bytes", seen.longest);
+        assert_eq!(a.live_member_count() as u64, ours + theirs + 1);
+        assert!(seen.longest <= PAGE_BYTES + MAX_ROW_BYTES, "a frame of {} bytes", seen.longest);
     }
 }
 
@@ -150,5 +150,5 @@ fn differences_do_not_sync_a_new_member() {
     std::iter::from_fn(|| a.poll()).for_each(drop);
     b.exchange_differences(now(2), identity(20_000).id, identity(20_000).address);
     converse(&mut b, &mut a);
-    assert!(a.live() > 1 && !a.is_synced());
+    assert!(a.live_member_count() > 1 && !a.is_synced());
 }

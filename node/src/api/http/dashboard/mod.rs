@@ -79,7 +79,7 @@ const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
         BadRequest, Overloaded,
     ),
 ))]
-pub(super) async fn get(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_dashboard_page(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
     let nonce = Uuid::new_v4().simple().to_string();
     let policy = format!(
@@ -103,7 +103,7 @@ pub(super) async fn get(request: &HttpRequest) -> Result<HttpResponse, ApiError>
         BadRequest, NotFound, Overloaded,
     ),
 ))]
-pub(super) async fn file(request: &HttpRequest, path: &str) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_dashboard_file(request: &HttpRequest, path: &str) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
     let Some(content) = find_file(path) else {
         return Err(ApiError::no_such_path(request.path()));

@@ -11,7 +11,7 @@ use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{self, Components, Ref, RefOr, Schema};
 
 use super::responses;
-use crate::api::gate::Level;
+use crate::api::gate::PrivilegeLevel;
 use crate::api::http::routes::{Operations, Route};
 
 const INTRODUCTION: &str = "\
@@ -50,9 +50,9 @@ fn generate() -> openapi::OpenApi {
         ("certificate", SecurityScheme::MutualTls { description: None, deprecated: None, extensions: None }),
     ]);
     for (template, path) in &mut api.paths.paths {
-        let (route, _) = Route::of(template).expect("a described path has a route");
+        let (route, _) = Route::match_path(template).expect("a described path has a route");
         for (method, operation) in operations(path) {
-            if route.methods().contains(&(method, Level::Anyone)) && route != Route::Gateway {
+            if route.methods().contains(&(method, PrivilegeLevel::Anyone)) && route != Route::Gateway {
                 operation.security = Some(Vec::new());
             }
             refuse_null_body(operation);

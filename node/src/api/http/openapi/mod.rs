@@ -30,7 +30,7 @@ const DESCRIPTION: &str = include_str!("../../../../openapi.json");
     method(get, head), path = "/openapi.json", tag = "operation", operation_id = "description",
     responses((status = 200, body = Object, description = "OpenAPI 3.1."), BadRequest, Overloaded),
 ))]
-pub(super) async fn get(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_openapi_document(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
     // Build the text once and share it between responses, so that unauthenticated clients cannot make the node allocate
     // a copy for each request.

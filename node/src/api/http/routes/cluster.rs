@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use crate::api::audit::Action;
-use crate::api::gate::{Denial, Level};
+use crate::api::gate::{Denial, PrivilegeLevel};
 use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::{params, responses::*};
@@ -44,9 +44,9 @@ struct Nothing {}
         BadRequest, Overloaded, Unavailable,
     ),
 ))]
-pub(super) async fn members(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn list_members(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
-    Ok(response::ok(&app.admin.members()))
+    Ok(response::ok_json(&app.admin.members()))
 }
 
 /// Show the LWW element set.
@@ -57,9 +57,9 @@ pub(super) async fn members(app: &AppState, request: &HttpRequest) -> Result<Htt
         BadRequest, Overloaded, Unavailable,
     ),
 ))]
-pub(super) async fn state(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_gossip_state(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
-    Ok(response::ok(&app.admin.state().await?))
+    Ok(response::ok_json(&app.admin.gossip_state().await?))
 }
 
 /// Show the leader.
@@ -70,10 +70,10 @@ pub(super) async fn state(app: &AppState, request: &HttpRequest) -> Result<HttpR
         BadRequest, Overloaded, Unavailable,
     ),
 ))]
-pub(super) async fn leader(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_leader(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
     let leader = app.admin.leader().ok_or_else(|| ApiError::no_leader(&app.admin.no_leader_reason()))?;
-    Ok(response::ok(&leader))
+    Ok(response::ok_json(&leader))
 }
 
 /// Describe this node.
@@ -81,13 +81,13 @@ pub(super) async fn leader(app: &AppState, request: &HttpRequest) -> Result<Http
     method(get, head), path = "/cluster/status", tag = "cluster", operation_id = "status",
     responses((status = 200, body = Status, description = "This node."), BadRequest, Overloaded),
 ))]
-pub(super) async fn status(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_node_status(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
-    Ok(response::ok(&own_status(app)))
+    Ok(response::ok_json(&local_node_status(app)))
 }
 
-pub(super) fn own_status(app: &AppState) -> Status {
-    Status { security: Some(security::status(app)), ..app.admin.status() }
+pub(super) fn local_node_status(app: &AppState) -> Status {
+    Status { security: Some(security::security_status(app)), ..app.admin.status() }
 }
 
 /// Check whether a node can be stopped safely.
@@ -102,16 +102,16 @@ pub(super) fn own_status(app: &AppState) -> Status {
         BadRequest, NotFound, Overloaded,
     ),
 ))]
-pub(super) async fn safe_to_stop(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn check_safe_to_stop(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
-    let node = query.id("node")?;
-    query.finish()?;
+    let node = query.take_node_id("node")?;
+    query.reject_unknown_parameters()?;
     if let Some(id) = node
         && app.admin.members().members.iter().all(|member| member.id != id)
     {
-        return Err(AdminError::NotFound(format!("there is no member {id}")).into());
+        return Err(AdminError::NotFound(format!("member {id} not found")).into());
     }
-    Ok(response::ok(&app.admin.lifecycle.safe_to_stop(node).await))
+    Ok(response::ok_json(&app.admin.lifecycle.check_safe_to_stop(node).await))
 }
 
 /// Show this node's activity in the last ten minutes.
@@ -122,9 +122,9 @@ pub(super) async fn safe_to_stop(app: &AppState, request: &HttpRequest) -> Resul
         BadRequest, Overloaded,
     ),
 ))]
-pub(super) async fn activity(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_recent_activity(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
-    Ok(response::ok(&app.activity.recent_samples()))
+    Ok(response::ok_json(&app.activity.recent_samples()))
 }
 
 /// Show the replicated configuration.
@@ -135,9 +135,9 @@ pub(super) async fn activity(app: &AppState, request: &HttpRequest) -> Result<Ht
         BadRequest, Overloaded, Unavailable,
     ),
 ))]
-pub(super) async fn config(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_config(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
-    Ok(response::ok(&app.admin.config()))
+    Ok(response::ok_json(&app.admin.config()))
 }
 
 /// Set a value of the replicated configuration.
@@ -160,7 +160,7 @@ pub(super) async fn set_config(
     let (timeout, wanted): (_, ConfigValue) = parse_timeout_and_body(app, request, payload, &["value"]).await?;
     let caller = caller(request);
     let set = app.admin.set_config(name, &wanted.value, &caller.author, timeout);
-    Ok(response::ok(&caller.audit(Action::SetConfig { name, value: &wanted.value }, set).await?))
+    Ok(response::ok_json(&caller.audit(Action::SetConfig { name, value: &wanted.value }, set).await?))
 }
 
 /// Transfer the leadership to another voter.
@@ -181,8 +181,8 @@ pub(super) async fn transfer_leadership(
 ) -> Result<HttpResponse, ApiError> {
     let (timeout, wanted): (_, TransferRequest) = parse_timeout_and_body(app, request, payload, &["to"]).await?;
     let caller = caller(request);
-    let moved = app.admin.transfer(wanted.to, &caller.author, timeout);
-    Ok(response::ok(&caller.audit(Action::TransferLeadership(wanted.to), moved).await?))
+    let moved = app.admin.transfer_leadership(wanted.to, &caller.author, timeout);
+    Ok(response::ok_json(&caller.audit(Action::TransferLeadership(wanted.to), moved).await?))
 }
 
 /// Raise the revision of the store.
@@ -204,8 +204,8 @@ pub(super) async fn raise_revision(
         return Err(ApiError::bad_request(format!("invalid `revision` {revision}: the maximum is {MAX_REVISION}")));
     }
     let caller = caller(request);
-    let skipped = app.keyspace.skip_to(revision, &caller.author, timeout);
-    Ok(response::ok(&Revision { revision: caller.audit(Action::RaiseRevision(revision), skipped).await? }))
+    let skipped = app.keyspace.skip_to_revision(revision, &caller.author, timeout);
+    Ok(response::ok_json(&Revision { revision: caller.audit(Action::RaiseRevision(revision), skipped).await? }))
 }
 
 /// Finalize a held upgrade.
@@ -229,7 +229,7 @@ pub(super) async fn finalize_upgrade(
     let (timeout, Nothing {}) = parse_timeout_and_body(app, request, payload, &[]).await?;
     let caller = caller(request);
     caller.audit(Action::FinalizeUpgrade, app.admin.finalize_upgrade(&caller.author, timeout)).await?;
-    Ok(response::ok(&app.admin.members()))
+    Ok(response::ok_json(&app.admin.members()))
 }
 
 /// Download a backup of both keyspaces.
@@ -250,26 +250,26 @@ pub(super) async fn finalize_upgrade(
         BadRequest, Unavailable,
     ),
 ))]
-pub(super) async fn backup(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn download_backup(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let caller = caller(request);
     let mut query = Query::parse(request.query_string())?;
-    let allow_stale = query.flag("stale")?;
+    let allow_stale = query.take_bool("stale")?;
     let options =
-        BackupOptions { with_ring: !query.flag("without_ring")?, allow_partial_ring: allow_stale, allow_stale };
-    let timeout = query.timeout()?;
-    query.finish()?;
-    let begun = app.admin.backup(options, timeout);
+        BackupOptions { with_ring: !query.take_bool("without_ring")?, allow_partial_ring: allow_stale, allow_stale };
+    let timeout = query.take_timeout()?;
+    query.reject_unknown_parameters()?;
+    let begun = app.admin.start_backup(options, timeout);
     let (revision, pieces) = caller.audit(Action::Backup, begun).await?;
-    app.gate.check_level(&caller, Level::Root)?;
+    app.gate.check_privilege(&caller, PrivilegeLevel::Root)?;
     let app = app.clone();
     let pieces = pieces.map(move |piece| {
-        app.gate.check_level(&caller, Level::Root)?;
+        app.gate.check_privilege(&caller, PrivilegeLevel::Root)?;
         piece.map_err(Denial::Read)
     });
     let mut response = HttpResponse::Ok().content_type("application/octet-stream").streaming(pieces);
     response::set_revision_header(response.headers_mut(), revision);
-    if let Some(peer) = muster_listener::peer(request) {
-        peer.allow_pauses(backup::MAX_PAUSE);
+    if let Some(peer) = muster_listener::request_peer(request) {
+        peer.set_max_read_pause(backup::MAX_PAUSE);
     }
     Ok(response)
 }
@@ -288,7 +288,7 @@ pub(super) async fn backup(app: &Arc<AppState>, request: &HttpRequest) -> Result
         Unavailable, Timeout,
     ),
 ))]
-pub(super) async fn leave(
+pub(super) async fn remove_live_member(
     app: &AppState,
     request: &HttpRequest,
     payload: Payload,
@@ -311,7 +311,7 @@ pub(super) async fn leave(
         Unavailable, Timeout,
     ),
 ))]
-pub(super) async fn remove(
+pub(super) async fn remove_dead_member(
     app: &AppState,
     request: &HttpRequest,
     payload: Payload,
@@ -331,9 +331,9 @@ async fn remove_member(
     let id = parse_member_id(id)?;
     let (timeout, Nothing {}) = parse_timeout_and_body(app, request, payload, &[]).await?;
     let caller = caller(request);
-    let removed = app.admin.remove(id, is_live, &caller.author, timeout);
+    let removed = app.admin.remove_member(id, is_live, &caller.author, timeout);
     caller.audit(Action::RemoveMember(id), removed).await?;
-    Ok(response::ok(&app.admin.members()))
+    Ok(response::ok_json(&app.admin.members()))
 }
 
 /// Parses the `timeout` parameter and the JSON body of an administrative call. `known` lists the fields that the body
@@ -344,15 +344,14 @@ pub(super) async fn parse_timeout_and_body<T: DeserializeOwned>(
     payload: Payload,
     known: &[&str],
 ) -> Result<(Duration, T), ApiError> {
-    let timeout = Query::only_timeout(request)?;
+    let timeout = Query::parse_timeout_only(request)?;
     Ok((timeout, read_strict_json(app, request, payload, known).await?))
 }
 
 pub(super) fn parse_member_id(raw: &str) -> Result<Uuid, ApiError> {
     let shown: String = raw.chars().take(64).collect();
-    raw.parse().map_err(|_| {
-        ApiError::bad_request(format!("`{shown}` is not the id of a member; /cluster/members lists the ids"))
-    })
+    raw.parse()
+        .map_err(|_| ApiError::bad_request(format!("invalid member id `{shown}`; /cluster/members lists the ids")))
 }
 
 /// Reads a JSON body, treating an empty one as `{}`. Unknown fields are rejected, so that a typo like `{"too": id}`
@@ -364,10 +363,10 @@ async fn read_strict_json<T: DeserializeOwned>(
     known: &[&str],
 ) -> Result<T, ApiError> {
     let (object, _share): (serde_json::Map<String, serde_json::Value>, _) =
-        body::read_json(app, request, payload, body::SHORT).await?;
+        body::read_json(app, request, payload, body::MAX_SMALL_JSON_BYTES).await?;
     if let Some(unknown) = object.keys().find(|name| !known.contains(&name.as_str())) {
         let shown: String = unknown.chars().take(64).collect();
-        return Err(ApiError::bad_request(format!("the body of this call has no field `{shown}`")));
+        return Err(ApiError::bad_request(format!("unknown field `{shown}` in the request body")));
     }
-    serde_json::from_value(object.into()).map_err(body::invalid_json)
+    serde_json::from_value(object.into()).map_err(body::invalid_json_error)
 }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use muster_api::health::Check;
 use muster_etcd_wire::{Code, Method, Status, grpc};
-use muster_listener::Outgoing;
+use muster_listener::ResponseBudget;
 use serde::Serialize;
 use serde::de::IgnoredAny;
 use serde_json::json;
@@ -21,7 +21,7 @@ use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::responses::*;
 use crate::api::http::query::Query;
-use crate::api::http::{body, response, unless_disconnected};
+use crate::api::http::{body, cancel_on_disconnect, response};
 
 /// etcd's version response. Each version has three numbers.
 #[derive(Serialize)]
@@ -50,9 +50,9 @@ struct EtcdHealth {
     method(get, head), path = "/version", tag = "etcd", operation_id = "etcdVersion",
     responses((status = 200, body = EtcdVersion, description = "The release."), BadRequest, Overloaded),
 ))]
-pub(super) async fn version(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_etcd_version(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
-    Ok(response::ok(&EtcdVersion { etcdcluster: VERSION, etcdserver: VERSION, storage: VERSION }))
+    Ok(response::ok_json(&EtcdVersion { etcdcluster: VERSION, etcdserver: VERSION, storage: VERSION }))
 }
 
 /// Readiness, in the format of etcd.
@@ -65,15 +65,15 @@ pub(super) async fn version(request: &HttpRequest) -> Result<HttpResponse, ApiEr
         (status = 503, body = EtcdHealth, description = "Not ready."),
     ),
 ))]
-pub(super) async fn health(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_etcd_health(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let has = |parameter| request.query_string().split('&').any(|given| given == parameter);
     let fails = |(name, check): &(String, Check)| match name.as_str() {
         // As in etcd, a full disk fails `/health`, but not `/readyz`.
-        "disk" => (!check.ok || app.admin.is_full()) && !has("exclude=NOSPACE"),
+        "disk" => (!check.ok || app.admin.is_disk_full()) && !has("exclude=NOSPACE"),
         _ => !check.ok && !has("serializable=true"),
     };
-    match app.admin.health_checks().into_iter().find(fails) {
-        None => Ok(response::ok(&EtcdHealth { health: "true", reason: String::new() })),
+    match app.admin.run_readiness_checks().into_iter().find(fails) {
+        None => Ok(response::ok_json(&EtcdHealth { health: "true", reason: String::new() })),
         Some((_, check)) => {
             Ok(response::json(StatusCode::SERVICE_UNAVAILABLE, &EtcdHealth { health: "false", reason: check.message }))
         }
@@ -92,28 +92,34 @@ pub(super) async fn health(app: &AppState, request: &HttpRequest) -> Result<Http
         (status = "default", body = Object, description = "An error, in the format of etcd."),
     ),
 ))]
-pub(super) async fn post(
+pub(super) async fn handle_gateway_call(
     app: &Arc<AppState>,
     request: &HttpRequest,
     payload: Payload,
     path: &str,
 ) -> Result<HttpResponse, ApiError> {
-    let Some(method) = Method::of_json(path) else {
-        return Ok(error_response(&Status { code: Code::NotFound, ..etcd::unknown_method(request.path()) }, false));
+    let Some(method) = Method::from_json_path(path) else {
+        return Ok(error_response(
+            &Status { code: Code::NotFound, ..etcd::unknown_method_status(request.path()) },
+            false,
+        ));
     };
     let result = async {
         match call_etcd_method(app, request, payload, method).await? {
-            Reply::One(response) => Ok(HttpResponse::Ok().body(Outgoing::in_pieces(response))),
+            Reply::One(response) => Ok(HttpResponse::Ok().body(ResponseBudget::body_from_charged_bytes(response))),
             Reply::Long(pieces) => Ok(HttpResponse::Ok().streaming(pieces)),
             Reply::Many(responses) => {
                 let lines = responses.map(|line| {
                     line.unwrap_or_else(|status| vec![format!("{}\n", error_to_json(&status, true)).into()])
                 });
                 match method {
-                    Method::Watch | Method::Observe => {
-                        muster_listener::endless(request, HttpResponse::Ok(), &app.events, lines.boxed_local())
-                            .map_err(|_| Status::OVERLOADED)
-                    }
+                    Method::Watch | Method::Observe => muster_listener::build_endless_response(
+                        request,
+                        HttpResponse::Ok(),
+                        &app.event_budget,
+                        lines.boxed_local(),
+                    )
+                    .map_err(|_| Status::OVERLOADED),
                     _ => Ok(HttpResponse::Ok().streaming(lines.flat_map(stream::iter).map(Ok::<_, Status>))),
                 }
             }
@@ -122,11 +128,11 @@ pub(super) async fn post(
     let left = |_| Err(Status::new(Code::Canceled, "the client has closed the connection"));
     let scans = matches!(method, Method::Range | Method::RangeStream | Method::Hash | Method::HashKv);
     let result = if scans || waits_for_lock(method) {
-        unless_disconnected(request, result).await.unwrap_or_else(left)
+        cancel_on_disconnect(request, result).await.unwrap_or_else(left)
     } else {
         result.await
     };
-    let mut response = result.unwrap_or_else(|status| error_response(&status, method.streams()));
+    let mut response = result.unwrap_or_else(|status| error_response(&status, method.has_streaming_response()));
     response.headers_mut().insert(CONTENT_TYPE, response::JSON);
     Ok(response)
 }
@@ -138,24 +144,25 @@ async fn call_etcd_method(
     method: Method,
 ) -> Result<Reply, Status> {
     let header = |name: &str| request.headers().get(name).map(HeaderValue::as_bytes);
-    let peer = muster_listener::peer(request);
+    let peer = muster_listener::request_peer(request);
     let head = CallMetadata {
         method,
         codec: Codec::Json,
         credentials: header(AUTHORIZATION.as_str()).or_else(|| header("grpc-metadata-token")),
         peer: peer.as_deref(),
-        timeout: header("grpc-timeout").and_then(grpc::timeout),
+        timeout: header("grpc-timeout").and_then(grpc::parse_timeout_header),
         needs_leader: header("grpc-metadata-hasleader") == Some(b"true"),
     };
     let read = async |limit: usize| {
-        let (body, share) =
-            body::read(app, request, payload, limit / 3 * 4).await.map_err(|error| match error.status() {
+        let (body, share) = body::read_request_body(app, request, payload, limit / 3 * 4).await.map_err(|error| {
+            match error.status() {
                 StatusCode::PAYLOAD_TOO_LARGE => Status::TOO_LARGE,
                 StatusCode::TOO_MANY_REQUESTS => Status::OVERLOADED,
                 _ => Status::new(Code::InvalidArgument, error.body().error.message),
-            })?;
+            }
+        })?;
         if waits_for_lock(method) {
-            muster_listener::lift_response_timeout(request);
+            muster_listener::disable_response_timeout(request);
         }
         let requests = if etcd::is_client_streaming(method) {
             Requests::Many(stream::iter(split_json_values(body)).map(Ok).boxed_local())
@@ -164,15 +171,15 @@ async fn call_etcd_method(
         };
         Ok((requests, share))
     };
-    etcd::handle(app, head, read).await
+    etcd::handle_etcd_call(app, head, read).await
 }
 
 fn waits_for_lock(method: Method) -> bool {
     matches!(method, Method::Lock | Method::Campaign)
 }
 
-/// Splits a body into its consecutive JSON values. If a value is invalid, it and everything after it become the last
-/// item.
+/// Splits a body into its consecutive JSON values. At the first invalid value, the rest of the body is returned as the
+/// last item.
 fn split_json_values(body: Bytes) -> impl Iterator<Item = Bytes> {
     let mut rest = Some(body);
     std::iter::from_fn(move || {
@@ -187,7 +194,7 @@ fn split_json_values(body: Bytes) -> impl Iterator<Item = Bytes> {
 
 fn error_response(status: &Status, in_stream: bool) -> HttpResponse {
     response::json(
-        StatusCode::from_u16(status.code.http()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
+        StatusCode::from_u16(status.code.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR),
         &error_to_json(status, in_stream),
     )
 }
@@ -197,6 +204,6 @@ fn error_to_json(Status { code, message }: &Status, in_stream: bool) -> serde_js
     if !in_stream {
         return json!({ "error": message, "code": *code as u8, "message": message });
     }
-    let text = StatusCode::from_u16(code.http()).ok().and_then(|status| status.canonical_reason());
-    json!({ "error": { "grpc_code": *code as u8, "code": *code as u8, "http_code": code.http(), "message": message, "http_status": text } })
+    let text = StatusCode::from_u16(code.http_status()).ok().and_then(|status| status.canonical_reason());
+    json!({ "error": { "grpc_code": *code as u8, "code": *code as u8, "http_code": code.http_status(), "message": message, "http_status": text } })
 }

@@ -38,7 +38,7 @@ type Checks = BTreeMap<String, Check>;
         BadRequest,
     ),
 ))]
-pub(super) async fn live(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn handle_livez(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     liveness_response(request)
 }
 
@@ -56,7 +56,7 @@ pub(super) async fn live(request: &HttpRequest) -> Result<HttpResponse, ApiError
         BadRequest,
     ),
 ))]
-pub(super) async fn live_check(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn handle_single_livez_check(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     liveness_response(request)
 }
 
@@ -72,12 +72,12 @@ pub(super) async fn live_check(request: &HttpRequest) -> Result<HttpResponse, Ap
         BadRequest,
     ),
 ))]
-pub(super) async fn ready(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
-    let mut checks = app.admin.health_checks();
-    let http = accepts_requests(app);
+pub(super) async fn handle_readyz(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+    let mut checks = app.admin.run_readiness_checks();
+    let http = check_accepting_requests(app);
     checks.insert("http".to_owned(), http.clone());
     let health = Health { failures_tolerated: Some(app.admin.failures_tolerated()), ..Health::new(checks) };
-    let local_reads = app.keyspace.has_data().map_or_else(Check::failed, |()| http);
+    let local_reads = app.keyspace.check_has_data().map_or_else(Check::failed, |()| http);
     readiness_response(request, &health, &local_reads)
 }
 
@@ -97,27 +97,33 @@ pub(super) async fn ready(app: &AppState, request: &HttpRequest) -> Result<HttpR
         BadRequest,
     ),
 ))]
-pub(super) async fn ready_check(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn handle_single_readyz_check(
+    app: &AppState,
+    request: &HttpRequest,
+) -> Result<HttpResponse, ApiError> {
     // Handle `/readyz/ring` separately. The ring works without a leader, so its check is not part of `/readyz`.
     if let Some(probe) = EtcdProbe::parse(request)?.filter(|probe| probe.only == Some("ring")) {
-        let http = accepts_requests(app);
-        let check = if http.ok { app.admin.check_ring() } else { http };
+        let http = check_accepting_requests(app);
+        let check = if http.ok { app.admin.check_ring_readiness() } else { http };
         return probe.respond(vec![("ring", Some(&check))]);
     }
-    ready(app, request).await
+    handle_readyz(app, request).await
 }
 
-fn accepts_requests(app: &AppState) -> Check {
+fn check_accepting_requests(app: &AppState) -> Check {
     if app.stopping.load(Ordering::Relaxed) {
-        Check::failed("the node is stopping; use another one")
+        Check::failed("the node is stopping; use another node")
     } else {
         Check::passed("the node accepts requests")
     }
 }
 
 /// Handles a request on a node that has permanently left its cluster.
-pub(in crate::api::http) fn handle_after_leaving(request: &HttpRequest, why: &str) -> Result<HttpResponse, ApiError> {
-    match Route::of(request.path()) {
+pub(in crate::api::http) fn handle_request_after_leaving_cluster(
+    request: &HttpRequest,
+    why: &str,
+) -> Result<HttpResponse, ApiError> {
+    match Route::match_path(request.path()) {
         Some((Route::Live | Route::LiveCheck, _)) => liveness_response(request),
         Some((Route::Ready | Route::ReadyCheck, _)) => {
             let health = Health::new(Checks::from([("cluster".to_owned(), Check::failed(why))]));
@@ -127,8 +133,8 @@ pub(in crate::api::http) fn handle_after_leaving(request: &HttpRequest, why: &st
     }
 }
 
-/// Responds to a liveness probe, which always passes. Orchestrators restart a process that fails this probe, so it must
-/// not check anything that a restart cannot fix.
+/// Responds to a liveness probe, which always passes. Orchestrators restart a process that fails this probe, so the
+/// probe must not check anything that a restart cannot fix.
 fn liveness_response(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let check = Check::passed("the node responds to requests");
     match EtcdProbe::parse(request)? {
@@ -142,7 +148,7 @@ fn readiness_response(request: &HttpRequest, health: &Health, local_reads: &Chec
     let failure = health.checks.iter().find(|(name, check)| !check.ok && *name != "disk" && *name != "corruption");
     probe.respond(vec![
         ("data_corruption", health.checks.get("corruption")),
-        // This check always passes, because unlike etcd's learners, Muster's serve all calls.
+        // The `non_learner` check always passes, because a Muster learner, unlike an etcd learner, serves all calls.
         ("non_learner", None),
         ("serializable_read", Some(local_reads)),
         ("linearizable_read", failure.map(|(_, check)| check)),
@@ -170,7 +176,7 @@ impl<'a> EtcdProbe<'a> {
             match pair.split_once('=').unwrap_or((pair, "")) {
                 ("verbose", _) => probe.is_verbose = true,
                 ("exclude", name) => probe.excluded.push(name),
-                _ => Query::parse(pair)?.finish()?,
+                _ => Query::parse(pair)?.reject_unknown_parameters()?,
             }
         }
         Ok((only.is_some() || !request.query_string().is_empty()).then_some(probe))

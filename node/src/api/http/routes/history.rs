@@ -9,7 +9,7 @@ use muster_api::users::{Access, KeyspaceKind};
 use muster_api::watch::{Event, History};
 use tokio::time::Instant;
 
-use super::kv::permit_for_revision_wait;
+use super::kv::acquire_revision_wait_permit;
 use crate::api::AppState;
 use crate::api::audit::Action;
 use crate::api::http::error::ApiError;
@@ -31,18 +31,22 @@ use crate::model::{Keys, Rejection, WriteError};
         BadRequest, Gone, TooLarge, Overloaded, Unavailable,
     ),
 ))]
-pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_key_history(
+    app: &AppState,
+    request: &HttpRequest,
+    raw_key: &str,
+) -> Result<HttpResponse, ApiError> {
     let key: bytes::Bytes = Key::from_path(raw_key)?.into();
     let mut query = Query::parse(request.query_string())?;
-    let revision = query.number("revision")?;
-    let limit = query.page_limit()?;
-    let freshness = query.freshness()?;
-    let timeout = query.timeout()?;
-    query.finish()?;
+    let revision = query.take_number("revision")?;
+    let limit = query.take_page_limit()?;
+    let freshness = query.take_freshness()?;
+    let timeout = query.take_timeout()?;
+    query.reject_unknown_parameters()?;
     let allow = || app.gate.check_read_access(&caller(request), &Keys::One(key.clone()));
     allow()?;
-    let permit = permit_for_revision_wait(app, request, freshness)?;
-    let reading = app.keyspace.versions(key.clone(), revision, limit, freshness, timeout).await?;
+    let permit = acquire_revision_wait_permit(app, request, freshness)?;
+    let reading = app.keyspace.list_key_versions(key.clone(), revision, limit, freshness, timeout).await?;
     drop(permit);
     allow()?;
     let (versions, more) = &reading.data;
@@ -54,9 +58,9 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
         Some(((revision, _), _)) if *more => Some(revision - 1),
         Some(_) | None => None,
     };
-    let mut response = response::ok(&History { events: events.collect(), next });
+    let mut response = response::ok_json(&History { events: events.collect(), next });
     response::set_freshness_headers(response.headers_mut(), &reading);
-    Ok(response::charge_to_budget(response, request, &app.outgoing)?)
+    Ok(response::charge_to_memory_budget(response, request, &app.response_budget)?)
 }
 
 /// Drop the history before a revision.
@@ -69,9 +73,14 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) ->
         BadRequest, Overloaded, Unavailable, Timeout,
     ),
 ))]
-pub(super) async fn compact(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
-    let timeout = Query::only_timeout(request)?;
-    let (CompactRequest { revision }, _share) = body::read_json(app, request, payload, body::SHORT).await?;
+pub(super) async fn compact_history(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+) -> Result<HttpResponse, ApiError> {
+    let timeout = Query::parse_timeout_only(request)?;
+    let (CompactRequest { revision }, _share) =
+        body::read_json(app, request, payload, body::MAX_SMALL_JSON_BYTES).await?;
     let caller = caller(request);
     let compacted = app.keyspace.compact(revision, &caller.author, timeout);
     let oldest_revision = match caller.audit(Action::Compact(revision), compacted).await {
@@ -79,7 +88,7 @@ pub(super) async fn compact(app: &AppState, request: &HttpRequest, payload: Payl
         Err(WriteError::Rejected(Rejection::Compacted { oldest })) => oldest,
         Err(error) => return Err(error.into()),
     };
-    Ok(response::ok(&CompactResponse { oldest_revision }))
+    Ok(response::ok_json(&CompactResponse { oldest_revision }))
 }
 
 /// Find the latest revision, or the revision at a time.
@@ -88,16 +97,16 @@ pub(super) async fn compact(app: &AppState, request: &HttpRequest, payload: Payl
     params(params::Time, params::Timeout),
     responses((status = 200, body = Revision, description = "The revision."), BadRequest, Overloaded, Unavailable),
 ))]
-pub(super) async fn revision(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_revision(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
-    let time = query.time()?;
-    let timeout = query.timeout()?;
-    query.finish()?;
+    let time = query.take_time()?;
+    let timeout = query.take_timeout()?;
+    query.reject_unknown_parameters()?;
     let revision = match time {
-        Some(time) => app.keyspace.revision_at(time, timeout).await?,
-        None => app.keyspace.linearize(Instant::now() + timeout).await.map(|()| app.keyspace.revision())?,
+        Some(time) => app.keyspace.find_revision_at_time(time, timeout).await?,
+        None => app.keyspace.ensure_linearizable(Instant::now() + timeout).await.map(|()| app.keyspace.revision())?,
     };
-    Ok(response::ok(&Revision { revision }))
+    Ok(response::ok_json(&Revision { revision }))
 }
 
 /// Pause history retention for an hour.
@@ -115,8 +124,9 @@ pub(super) async fn pause_retention(
     request: &HttpRequest,
     payload: Payload,
 ) -> Result<HttpResponse, ApiError> {
-    let timeout = Query::only_timeout(request)?;
-    let (PauseRetentionRequest { prefix }, _share) = body::read_json(app, request, payload, body::SHORT).await?;
+    let timeout = Query::parse_timeout_only(request)?;
+    let (PauseRetentionRequest { prefix }, _share) =
+        body::read_json(app, request, payload, body::MAX_SMALL_JSON_BYTES).await?;
     let caller = caller(request);
     app.gate.check_key_access(&caller, Access::ReadWrite, KeyspaceKind::Kv, || Keys::Prefix(prefix.clone().into()))?;
     let paused = app.keyspace.pause_retention(RETENTION_PAUSE, timeout);

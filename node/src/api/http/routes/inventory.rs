@@ -10,7 +10,7 @@ use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::{Query, invalid_parameter};
-use crate::api::http::{caller, response, unless_disconnected};
+use crate::api::http::{caller, cancel_on_disconnect, response};
 use crate::model::ReadError;
 use crate::model::kv::keys::KeySet;
 use crate::service::inventory::{self, UsageCounter};
@@ -32,19 +32,26 @@ const MAX_DEPTH: usize = 32;
         BadRequest, Overloaded, Internal, Unavailable,
     ),
 ))]
-pub(super) async fn usage(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_keyspace_usage(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
-    let counter = UsageCounter::new(query.key("prefix")?.unwrap_or_default(), query.depth(MAX_DEPTH)?.unwrap_or(1));
-    let keyspace = query.text("keyspace");
-    query.finish()?;
+    let counter =
+        UsageCounter::new(query.take_key("prefix")?.unwrap_or_default(), query.take_depth(MAX_DEPTH)?.unwrap_or(1));
+    let keyspace = query.take_text("keyspace");
+    query.reject_unknown_parameters()?;
     match keyspace.as_deref() {
         None | Some("kv") => {
-            respond_with_overview(app, request, KeyspaceKind::Kv, |keys| counter.count_kv(&app.keyspace, keys)).await
+            respond_with_scan_summary(app, request, KeyspaceKind::Kv, |keys| {
+                counter.count_kv_usage(&app.keyspace, keys)
+            })
+            .await
         }
         Some("ring") => {
-            respond_with_overview(app, request, KeyspaceKind::Ring, |keys| counter.count_ring(&app.ring, keys)).await
+            respond_with_scan_summary(app, request, KeyspaceKind::Ring, |keys| {
+                counter.count_ring_usage(&app.ring, keys)
+            })
+            .await
         }
-        Some(other) => Err(invalid_parameter("keyspace", other, "write kv or ring")),
+        Some(other) => Err(invalid_parameter("keyspace", other, "expected kv or ring")),
     }
 }
 
@@ -61,17 +68,17 @@ pub(super) async fn usage(app: &AppState, request: &HttpRequest) -> Result<HttpR
         BadRequest, Overloaded, Internal, Unavailable,
     ),
 ))]
-pub(super) async fn leases(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn list_leases(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
-    let after = query.text("start_after").map(|id| lease::parse_lease_id(&id)).transpose()?;
-    let limit = query.page_limit()?;
-    let timeout = query.timeout()?;
-    query.finish()?;
+    let after = query.take_text("start_after").map(|id| lease::parse_lease_id(&id)).transpose()?;
+    let limit = query.take_page_limit()?;
+    let timeout = query.take_timeout()?;
+    query.reject_unknown_parameters()?;
     // Wait for a leader first. Otherwise this request would occupy one of the few scan permits while it waits, and
     // block scans that need no leader.
-    app.keyspace.linearize(tokio::time::Instant::now() + timeout).await?;
-    respond_with_overview(app, request, KeyspaceKind::Kv, |keys| {
-        inventory::leases(&app.keyspace, keys, after, limit, timeout)
+    app.keyspace.ensure_linearizable(tokio::time::Instant::now() + timeout).await?;
+    respond_with_scan_summary(app, request, KeyspaceKind::Kv, |keys| {
+        inventory::list_leases(&app.keyspace, keys, after, limit, timeout)
     })
     .await
 }
@@ -90,35 +97,37 @@ pub(super) async fn leases(app: &AppState, request: &HttpRequest) -> Result<Http
         BadRequest, Overloaded, Internal, Unavailable,
     ),
 ))]
-pub(super) async fn locks(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn list_locks(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
-    let after = query.key("start_after")?.unwrap_or_default();
-    let limit = query.page_limit()?;
-    query.finish()?;
-    respond_with_overview(app, request, KeyspaceKind::Kv, |keys| inventory::locks(&app.keyspace, keys, after, limit))
-        .await
+    let after = query.take_key("start_after")?.unwrap_or_default();
+    let limit = query.take_page_limit()?;
+    query.reject_unknown_parameters()?;
+    respond_with_scan_summary(app, request, KeyspaceKind::Kv, |keys| {
+        inventory::list_locks(&app.keyspace, keys, after, limit)
+    })
+    .await
 }
 
 /// Responds with the summary that `make` computes from the keys that the caller may read. Such scans are expensive, so
 /// this first waits for one of a few permits. Stops if the client disconnects.
-async fn respond_with_overview<T: Serialize, E: Into<ApiError>, F: Future<Output = Result<T, E>>>(
+async fn respond_with_scan_summary<T: Serialize, E: Into<ApiError>, F: Future<Output = Result<T, E>>>(
     app: &AppState,
     request: &HttpRequest,
     space: KeyspaceKind,
     make: impl FnOnce(KeySet) -> F,
 ) -> Result<HttpResponse, ApiError> {
-    app.keyspace.has_data()?;
+    app.keyspace.check_has_data()?;
     let readable = app.gate.readable_keys(&caller(request), space)?;
-    let _permit = app.load.begin_long_wait(request.peer_addr())?;
-    muster_listener::lift_response_timeout(request);
+    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+    muster_listener::disable_response_timeout(request);
     let made = async {
-        let semaphore = if space == KeyspaceKind::Ring { &app.ring_overviews } else { &app.kv_overviews };
+        let semaphore = if space == KeyspaceKind::Ring { &app.ring_scan_permits } else { &app.kv_scan_permits };
         let _overview_permit = semaphore.acquire().await;
         make(readable.clone()).await.map_err(Into::into)
     };
-    let overview = unless_disconnected(request, made).await??;
+    let overview = cancel_on_disconnect(request, made).await??;
     if app.gate.readable_keys(&caller(request), space)? != readable {
         return Err(ReadError::NotReady("the permissions changed during the request; try again".to_owned()).into());
     }
-    Ok(response::charge_to_budget(response::ok(&overview), request, &app.outgoing)?)
+    Ok(response::charge_to_memory_budget(response::ok_json(&overview), request, &app.response_budget)?)
 }

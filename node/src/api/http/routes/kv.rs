@@ -16,7 +16,7 @@ use super::Route;
 use super::lease;
 use crate::api::AppState;
 use crate::api::audit;
-use crate::api::http::condition::{self, OfRead, Verdict};
+use crate::api::http::condition::{self, PreconditionResult, ReadPreconditions};
 use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::{params, responses::*};
@@ -24,7 +24,7 @@ use crate::api::http::query::Query;
 use crate::api::http::{authenticate, body, caller, idempotency, response};
 use crate::api::limits::WaitPermit;
 use crate::model::{
-    Freshness, Keys, Operation, Origin, PageQuery, Put, Reading, RetryMark, Versioned, WriteError, Written,
+    Freshness, Keys, Operation, Origin, PageQuery, Put, ReadResult, RetryId, Versioned, WriteError, Written,
 };
 use crate::trace;
 
@@ -57,41 +57,45 @@ const CONTENT_TYPE_OPTIONS: HeaderName = header::X_CONTENT_TYPE_OPTIONS;
         BadRequest, NotFound, Gone, ConditionFailed, TooLarge, Overloaded, Internal, Unavailable,
     ),
 ))]
-pub(in crate::api::http) async fn get(
+pub(in crate::api::http) async fn get_key(
     app: &AppState,
     request: &HttpRequest,
     raw_key: &str,
 ) -> Result<HttpResponse, ApiError> {
     let key = Key::from_path(raw_key)?;
     let mut query = Query::parse(request.query_string())?;
-    let freshness = query.freshness()?;
-    let (mut revision, time) = query.revision_or_time()?;
-    let wait = query.wait_duration("wait")?;
-    let timeout = query.timeout()?;
-    query.finish()?;
-    let conditions = condition::parse_for_read(request.headers())?;
+    let freshness = query.take_freshness()?;
+    let (mut revision, time) = query.take_revision_or_time()?;
+    let wait = query.take_wait_duration("wait")?;
+    let timeout = query.take_timeout()?;
+    query.reject_unknown_parameters()?;
+    let conditions = condition::parse_read_preconditions(request.headers())?;
     let allow = || {
         app.gate.check_key_access(&caller(request), Access::Read, KeyspaceKind::Kv, || Keys::One(key.clone().into()))
     };
     allow()?;
     if let Some(time) = time {
-        revision = Some(Box::pin(app.keyspace.revision_at(time, timeout)).await?);
+        revision = Some(Box::pin(app.keyspace.find_revision_at_time(time, timeout)).await?);
     }
     let reading = match (revision, wait) {
         (Some(_), Some(_)) => return Err(ApiError::bad_request("`wait` cannot be combined with `revision`")),
-        (None, Some(wait)) => Box::pin(long_poll(app, request, &key, &conditions, freshness, wait, timeout)).await?,
+        (None, Some(wait)) => {
+            Box::pin(long_poll_key(app, request, &key, &conditions, freshness, wait, timeout)).await?
+        }
         (_, None) => {
-            let _permit = permit_for_revision_wait(app, request, freshness)?;
+            let _permit = acquire_revision_wait_permit(app, request, freshness)?;
             app.keyspace.get(key.as_bytes(), revision, freshness, timeout).await?
         }
     };
     allow()?;
     let current = reading.data.as_ref().map(|found| found.modify_revision);
-    let mut response = match (conditions.check(current), &reading.data) {
-        (Verdict::Failed, _) => ApiError::condition_failed(current).into_response(),
-        (Verdict::Go | Verdict::NotModified, None) => ApiError::no_such_key().into_response(),
-        (Verdict::NotModified, Some(found)) => with_version_headers(HttpResponse::NotModified().finish(), found),
-        (Verdict::Go, Some(found)) => value_response(app, request, found)?,
+    let mut response = match (conditions.evaluate(current), &reading.data) {
+        (PreconditionResult::Failed, _) => ApiError::condition_failed(current).into_response(),
+        (PreconditionResult::Passed | PreconditionResult::NotModified, None) => ApiError::no_such_key().into_response(),
+        (PreconditionResult::NotModified, Some(found)) => {
+            with_version_headers(HttpResponse::NotModified().finish(), found)
+        }
+        (PreconditionResult::Passed, Some(found)) => value_response(app, request, found)?,
     };
     if let Some(revision) = revision {
         response.headers_mut().insert(response::READ_REVISION, revision.into());
@@ -102,33 +106,34 @@ pub(in crate::api::http) async fn get(
 
 /// Reads a key as soon as it differs from the client's copy, or after `wait`. Without `If-None-Match`, it waits for the
 /// key to exist.
-async fn long_poll(
+async fn long_poll_key(
     app: &AppState,
     request: &HttpRequest,
     key: &Key,
-    conditions: &OfRead,
+    conditions: &ReadPreconditions,
     freshness: Freshness,
     wait: Duration,
     timeout: Duration,
-) -> Result<Reading<Option<Versioned>>, ApiError> {
+) -> Result<ReadResult<Option<Versioned>>, ApiError> {
     let until = Instant::now() + wait;
-    let _permit = app.load.begin_long_wait(request.peer_addr())?;
+    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
     // First catch up with the revision that the client already has. Otherwise a lagging node would report its older
     // value as a change.
-    app.keyspace.catch_up(conditions.newest_client_revision(), Instant::now() + timeout).await?;
+    app.keyspace.catch_up_to_revision(conditions.newest_client_revision(), Instant::now() + timeout).await?;
     let mut is_over = false;
     loop {
         let reading = app.keyspace.get(key.as_bytes(), None, freshness, timeout).await?;
         if is_over || !conditions.matches_client_copy(reading.data.as_ref().map(|found| found.modify_revision)) {
             return Ok(reading);
         }
-        is_over = !app.keyspace.changed(key.clone().into(), reading.revision, until, timeout).await?;
+        is_over = !app.keyspace.wait_for_key_change(key.clone().into(), reading.revision, until, timeout).await?;
     }
 }
 
 /// Responds with a stored value. Values are untrusted, so a browser must neither sniff their type nor run them.
 fn value_response(app: &AppState, request: &HttpRequest, found: &Versioned) -> Result<HttpResponse, ApiError> {
-    let mut response = HttpResponse::Ok().body(app.outgoing.body(request.peer_addr(), found.value.clone())?);
+    let mut response =
+        HttpResponse::Ok().body(app.response_budget.try_build_body(request.peer_addr(), found.value.clone())?);
     set_value_headers(response.headers_mut(), found.content_type.as_deref());
     Ok(with_version_headers(response, found))
 }
@@ -167,7 +172,7 @@ fn with_version_headers(mut response: HttpResponse, found: &Versioned) -> HttpRe
         Internal, Unavailable, Timeout, DiskFull,
     ),
 ))]
-pub(super) async fn put(
+pub(super) async fn put_key(
     app: &AppState,
     request: &HttpRequest,
     payload: Payload,
@@ -175,21 +180,21 @@ pub(super) async fn put(
 ) -> Result<HttpResponse, ApiError> {
     let key = Key::from_path(raw_key)?;
     let mut query = Query::parse(request.query_string())?;
-    let options = Options::take(&mut query)?;
+    let options = WriteOptions::take_from_query(&mut query)?;
     let lifetime = lease::validate_lifetime(
-        query.duration("ttl")?,
-        query.text("lease").map(|id| lease::parse_lease_id(&id)).transpose()?,
+        query.take_duration("ttl")?,
+        query.take_text("lease").map(|id| lease::parse_lease_id(&id)).transpose()?,
     )?;
-    query.finish()?;
-    let condition = condition::parse_for_write(request.headers())?;
-    let content_type = content_type(request)?.map(Into::into);
+    query.reject_unknown_parameters()?;
+    let condition = condition::parse_write_precondition(request.headers())?;
+    let content_type = parse_content_type_header(request)?.map(Into::into);
     // The slow request log needs the key even if the body never arrives.
-    trace::note_target(|| Some((Access::Write, KeyspaceKind::Kv, Keys::One(key.clone().into()))));
+    trace::record_accessed_keys(|| Some((Access::Write, KeyspaceKind::Kv, Keys::One(key.clone().into()))));
     // Keep the body's memory reservation (`_share`) until the write completes, because the bytes stay in memory until
     // then.
-    let (value, _share) = body::read(app, request, payload, app.limits.value_size).await?;
+    let (value, _share) = body::read_request_body(app, request, payload, app.limits.value_size).await?;
     let operation = Operation::Put(Put { content_type, lifetime, ..Put::new(key.clone(), value) }, condition);
-    let Written { revision, existed } = write(app, request, operation, options).await?;
+    let Written { revision, existed } = authorize_and_write(app, request, operation, options).await?;
     let created = existed == 0;
     let status = if created { StatusCode::CREATED } else { StatusCode::OK };
     let mut response = response::json(status, &PutResponse { key, revision, created });
@@ -198,11 +203,11 @@ pub(super) async fn put(
     Ok(response)
 }
 
-pub(super) fn content_type(request: &HttpRequest) -> Result<Option<String>, ApiError> {
-    request.headers().get(header::CONTENT_TYPE).map(|given| checked_content_type(given.as_bytes())).transpose()
+pub(super) fn parse_content_type_header(request: &HttpRequest) -> Result<Option<String>, ApiError> {
+    request.headers().get(header::CONTENT_TYPE).map(|given| validate_content_type(given.as_bytes())).transpose()
 }
 
-pub(super) fn checked_content_type(given: &[u8]) -> Result<String, ApiError> {
+pub(super) fn validate_content_type(given: &[u8]) -> Result<String, ApiError> {
     muster_api::kv::checked_content_type(given).map_err(|error| ApiError::bad_request(error.to_string()))
 }
 
@@ -215,12 +220,12 @@ pub(super) fn checked_content_type(given: &[u8]) -> Result<String, ApiError> {
         BadRequest, Conflict, ConditionFailed, TooLarge, Overloaded, Internal, Unavailable, Timeout, DiskFull,
     ),
 ))]
-pub(super) async fn delete(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
+pub(super) async fn delete_key(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
     let key = Key::from_path(raw_key)?;
-    let options = Options::parse_sole_parameters(request)?;
-    let condition = condition::parse_for_write(request.headers())?;
+    let options = WriteOptions::from_request(request)?;
+    let condition = condition::parse_write_precondition(request.headers())?;
     let operation = Operation::Delete(key.clone().into(), condition);
-    let Written { revision, existed } = write(app, request, operation, options).await?;
+    let Written { revision, existed } = authorize_and_write(app, request, operation, options).await?;
     let mut response = response::json(StatusCode::OK, &DeleteResponse { key, revision, existed: existed > 0 });
     response::set_revision_header(response.headers_mut(), revision);
     Ok(response)
@@ -237,53 +242,53 @@ pub(super) async fn delete(app: &AppState, request: &HttpRequest, raw_key: &str)
         BadRequest, Gone, Overloaded, Internal, Unavailable,
     ),
 ))]
-pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn list_keys(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
-    let keys_only = query.flag("keys_only")?;
-    let (revision, time) = query.revision_or_time()?;
+    let keys_only = query.take_bool("keys_only")?;
+    let (revision, time) = query.take_revision_or_time()?;
     let mut wanted = PageQuery {
-        keys: Keys::Prefix(query.key("prefix")?.unwrap_or_default().into()),
-        start_after: query.key("start_after")?.map(Into::into),
-        limit: query.page_limit()?,
+        keys: Keys::Prefix(query.take_key("prefix")?.unwrap_or_default().into()),
+        start_after: query.take_key("start_after")?.map(Into::into),
+        limit: query.take_page_limit()?,
         keys_only,
         revision,
     };
-    let freshness = query.freshness()?;
-    let timeout = query.timeout()?;
-    query.finish()?;
+    let freshness = query.take_freshness()?;
+    let timeout = query.take_timeout()?;
+    query.reject_unknown_parameters()?;
     let keys = wanted.keys.clone();
     let allow = || app.gate.check_read_access(&caller(request), &keys);
     allow()?;
     if let Some(time) = time {
-        wanted.revision = Some(app.keyspace.revision_at(time, timeout).await?);
+        wanted.revision = Some(app.keyspace.find_revision_at_time(time, timeout).await?);
     }
-    // Get the history's bounds before reading the page. If history recording began in between, the response would
-    // wrongly suggest that later pages can be read at this page's revision.
-    let history = app.keyspace.history();
-    let permit = permit_for_revision_wait(app, request, freshness)?;
+    // Get the history's bounds before reading the page. In the opposite order, history recording could begin between
+    // the two steps, and the response would wrongly suggest that later pages can be read at this page's revision.
+    let history = app.keyspace.history_range();
+    let permit = acquire_revision_wait_permit(app, request, freshness)?;
     let reading = app.keyspace.list(wanted, freshness, timeout).await?;
     drop(permit);
     allow()?;
-    // Check the budget before encoding the page, which costs much more than reading it.
-    app.outgoing.has_room(request.peer_addr(), reading.data.size() / 3 * 4)?;
-    let mut response = response::ok(&response::page_to_json(&reading.data, keys_only));
+    // Check the memory budget before encoding the page as JSON, because encoding is much more expensive than reading.
+    app.response_budget.check_capacity(request.peer_addr(), reading.data.size() / 3 * 4)?;
+    let mut response = response::ok_json(&response::page_to_json(&reading.data, keys_only));
     response::set_freshness_headers(response.headers_mut(), &reading);
     if let Some(history) = history {
-        response.headers_mut().insert(response::OLDEST_REVISION, history.oldest_revision().into());
+        response.headers_mut().insert(response::OLDEST_REVISION, history.oldest_readable_revision().into());
     }
-    Ok(response::charge_to_budget(response, request, &app.outgoing)?)
+    Ok(response::charge_to_memory_budget(response, request, &app.response_budget)?)
 }
 
 /// Returns a wait permit if the read must wait for a revision that this node does not have yet. Such a read may wait
 /// for a minute, and the permit excludes it from the limit on in-flight requests.
-pub(super) fn permit_for_revision_wait<'a>(
+pub(super) fn acquire_revision_wait_permit<'a>(
     app: &'a AppState,
     request: &HttpRequest,
     freshness: Freshness,
 ) -> Result<Option<WaitPermit<'a>>, ApiError> {
     match freshness.min_revision {
         Some(revision) if revision > app.keyspace.revision() => {
-            Ok(Some(app.load.begin_long_wait(request.peer_addr())?))
+            Ok(Some(app.load_limits.begin_long_wait(request.peer_addr())?))
         }
         _ => Ok(None),
     }
@@ -300,17 +305,17 @@ pub(super) fn permit_for_revision_wait<'a>(
 ))]
 pub(super) async fn delete_prefix(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
-    let prefix = query.key("prefix")?.unwrap_or_default();
-    let all = query.flag("all")?;
-    let options = Options::take(&mut query)?;
-    query.finish()?;
+    let prefix = query.take_key("prefix")?.unwrap_or_default();
+    let all = query.take_bool("all")?;
+    let options = WriteOptions::take_from_query(&mut query)?;
+    query.reject_unknown_parameters()?;
     for header in [header::IF_MATCH, header::IF_NONE_MATCH] {
         if request.headers().contains_key(&header) {
             return Err(ApiError::bad_request(format!("{header} cannot be combined with a prefix")));
         }
     }
     let operation = Operation::DeletePrefix(validate_delete_prefix(prefix.clone(), all)?);
-    let Written { revision, existed } = write(app, request, operation, options).await?;
+    let Written { revision, existed } = authorize_and_write(app, request, operation, options).await?;
     if existed > 0 {
         audit::log_prefix_deletion(&caller(request), &prefix, revision, existed);
     }
@@ -329,29 +334,29 @@ pub(super) fn validate_delete_prefix(prefix: Key, all: bool) -> Result<bytes::By
 }
 
 /// The query parameters common to all writes.
-pub(super) struct Options {
+pub(super) struct WriteOptions {
     pub(super) timeout: Duration,
     session: Option<WriteId>,
 }
 
-impl Options {
-    fn take(query: &mut Query<'_>) -> Result<Self, ApiError> {
-        Ok(Self { timeout: query.timeout()?, session: idempotency::take_session(query)? })
+impl WriteOptions {
+    fn take_from_query(query: &mut Query<'_>) -> Result<Self, ApiError> {
+        Ok(Self { timeout: query.take_timeout()?, session: idempotency::take_session_write_id(query)? })
     }
 
     /// Parses the options of a request that takes no other parameters.
-    pub(super) fn parse_sole_parameters(request: &HttpRequest) -> Result<Self, ApiError> {
+    pub(super) fn from_request(request: &HttpRequest) -> Result<Self, ApiError> {
         let mut query = Query::parse(request.query_string())?;
-        let options = Self::take(&mut query)?;
-        query.finish()?;
+        let options = Self::take_from_query(&mut query)?;
+        query.reject_unknown_parameters()?;
         Ok(options)
     }
 
     /// Returns the write's author, and the identifier by which retries of the write are recognized.
-    pub(super) fn origin(&self, request: &HttpRequest, operation: &Operation) -> Result<Origin, ApiError> {
-        let mut mark = idempotency::retry_mark(request.headers(), self.session, operation)?;
+    pub(super) fn build_origin(&self, request: &HttpRequest, operation: &Operation) -> Result<Origin, ApiError> {
+        let mut mark = idempotency::build_retry_id(request.headers(), self.session, operation)?;
         let author = caller(request).author;
-        if let Some(RetryMark::Key(mark)) = &mut mark
+        if let Some(RetryId::Key(mark)) = &mut mark
             && let Some(user) = author.name()
         {
             // Prefix the idempotency key with the user name, so that the keys of different users cannot collide.
@@ -362,25 +367,26 @@ impl Options {
     }
 }
 
-pub(super) async fn write(
+pub(super) async fn authorize_and_write(
     app: &AppState,
     request: &HttpRequest,
     operation: Operation,
-    options: Options,
+    options: WriteOptions,
 ) -> Result<Written, ApiError> {
     // If the node has lost contact with the leader, its users may be outdated. Wait for a leader, and then authenticate
     // the client again.
-    if !app.keyspace.is_in_touch() {
-        Box::pin(app.keyspace.await_leader_contact(options.timeout)).await?;
-        if let Some((route, _)) = Route::of(request.uri().path()) {
+    if !app.keyspace.has_current_users() {
+        Box::pin(app.keyspace.wait_for_current_users(options.timeout)).await?;
+        if let Some((route, _)) = Route::match_path(request.uri().path()) {
             Box::pin(authenticate(app, request, route)).await?;
         }
     }
-    let origin = options.origin(request, &operation)?;
+    let origin = options.build_origin(request, &operation)?;
     app.gate.check_operation_access(&caller(request), &operation)?;
     app.keyspace.write(operation, origin, options.timeout).await.map_err(|error| match error {
-        // Add a revision that the client can wait for before it reads the key again. `ETag` is not enough, because a
-        // deleted key has none. This node has applied the failed write, so its revision is recent enough.
+        // Report this node's revision, so that the client can pass it as `min_revision` when it reads the key again.
+        // The revision is recent enough, because this node has already applied the failed write. `ETag` cannot serve
+        // this purpose, because a deleted key has no `ETag`.
         WriteError::ConditionFailed { .. } => ApiError::from(error).at_revision(app.keyspace.revision()),
         error => error.into(),
     })

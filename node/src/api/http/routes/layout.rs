@@ -10,8 +10,8 @@ use muster_api::Key;
 use muster_api::error::ErrorCode;
 use muster_api::ring::{ForgetRequest, KeyOwners, Ring, RingNode, SlotTable, Tombstones};
 use muster_api::users::{Access, KeyspaceKind};
-use muster_common::metrics::Page;
-use muster_ring_core::record::milliseconds;
+use muster_common::metrics::MetricsPage;
+use muster_ring_core::record::timestamp_to_millis;
 use muster_ring_core::{Layout, NodeNumber, Record};
 use serde::Serialize;
 
@@ -50,28 +50,28 @@ enum RingView {
         BadRequest, Overloaded, Internal, Unavailable,
     ),
 ))]
-pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_ring_layout(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
-    let key = query.ring_key("key")?.map(Key::new).transpose()?;
-    let show = query.text("show");
-    query.finish()?;
+    let key = query.take_ring_key("key")?.map(Key::new).transpose()?;
+    let show = query.take_text("show");
+    query.reject_unknown_parameters()?;
     let view = match (key, show.as_deref()) {
         (Some(key), None) => {
-            app.keyspace.has_data()?;
+            app.keyspace.check_has_data()?;
             let allow = || {
                 app.gate.check_key_access(&caller(request), Access::Read, KeyspaceKind::Ring, || {
                     Keys::One(key.clone().into())
                 })
             };
-            RingView::Owners(app.gate.while_allowed(allow, key_owners(app, &key)).await??)
+            RingView::Owners(app.gate.run_while_authorized(allow, inspect_key_owners(app, &key)).await??)
         }
         (Some(_), Some(show)) => return Err(invalid_parameter("show", show, "leave out either `show` or `key`")),
-        (None, None) => RingView::Overview(overview(app).await?),
+        (None, None) => RingView::Overview(build_ring_overview(app).await?),
         (None, Some("repair")) => RingView::Overview(overview_with_repair_state(app).await?),
-        (None, Some("slots")) => RingView::Slots(slot_table(&app.ring.layout())),
-        (None, Some(other)) => return Err(invalid_parameter("show", other, "write repair or slots, or leave it out")),
+        (None, Some("slots")) => RingView::Slots(build_slot_table(&app.ring.layout())),
+        (None, Some(other)) => return Err(invalid_parameter("show", other, "expected repair or slots")),
     };
-    Ok(response::ok(&view))
+    Ok(response::ok_json(&view))
 }
 
 /// Forget the ring data of a member that is permanently gone.
@@ -89,7 +89,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
         Unavailable, Timeout, DiskFull,
     ),
 ))]
-pub(super) async fn forget(
+pub(super) async fn forget_ring_member(
     app: &AppState,
     request: &HttpRequest,
     payload: Payload,
@@ -98,21 +98,21 @@ pub(super) async fn forget(
     let id = cluster::parse_member_id(id)?;
     let (timeout, ForgetRequest { force }) = cluster::parse_timeout_and_body(app, request, payload, &["force"]).await?;
     let caller = caller(request);
-    let forgotten = app.admin.forget(id, force, &caller.author, timeout);
+    let forgotten = app.admin.forget_ring_member(id, force, &caller.author, timeout);
     caller.audit(Action::ForgetRingData(id), forgotten).await?;
-    Ok(response::ok(&overview(app).await?))
+    Ok(response::ok_json(&build_ring_overview(app).await?))
 }
 
-async fn key_owners(app: &AppState, key: &Key) -> Result<KeyOwners, ApiError> {
+async fn inspect_key_owners(app: &AppState, key: &Key) -> Result<KeyOwners, ApiError> {
     let layout = app.ring.layout();
-    let name = |node: &NodeNumber| layout.name(*node);
+    let name = |node: &NodeNumber| layout.node_name(*node);
     let bytes = key.as_bytes();
-    let at = layout.slot_of(layout.hash(bytes));
+    let at = layout.slot_index_for_hash(layout.hash_key(bytes));
     let Some(slot) = layout.slots.get(at) else {
         let why = "the ring does not exist yet; the first request for a key in /d creates it";
         return Err(ApiError::new(ErrorCode::NotReady, why));
     };
-    let copies = app.ring.copies(&layout, bytes).await;
+    let copies = app.ring.fetch_record_from_owners(&layout, bytes).await;
     let mut latest = Record::default();
     for copy in copies.iter().filter_map(|(_, copy)| copy.as_ref()) {
         latest.merge(copy);
@@ -129,40 +129,40 @@ async fn key_owners(app: &AppState, key: &Key) -> Result<KeyOwners, ApiError> {
     })
 }
 
-fn slot_table(layout: &Layout) -> SlotTable {
-    let serving: BTreeSet<&NodeNumber> = layout.slots.iter().flat_map(|slot| slot.readers()).collect();
+fn build_slot_table(layout: &Layout) -> SlotTable {
+    let serving: BTreeSet<&NodeNumber> = layout.slots.iter().flat_map(|slot| slot.read_group()).collect();
     let members = layout.members.iter().filter(|(number, _)| serving.contains(number));
     let (numbers, nodes): (Vec<NodeNumber>, _) = members.map(|(number, member)| (*number, member.id)).unzip();
     let index = |node: &NodeNumber| numbers.binary_search(node).ok();
-    let slots = layout.slots.iter().map(|slot| slot.readers().iter().filter_map(index).collect()).collect();
+    let slots = layout.slots.iter().map(|slot| slot.read_group().iter().filter_map(index).collect()).collect();
     SlotTable { version: layout.version, ring: layout.ring, nodes, slots }
 }
 
 /// Returns the overview with each node's repair state. This is optional because it calls every live node.
 async fn overview_with_repair_state(app: &AppState) -> Result<Ring, RingError> {
-    let mut ring = overview(app).await?;
+    let mut ring = build_ring_overview(app).await?;
     let live = ring.nodes.iter_mut().filter(|node| node.alive);
     join_all(live.map(|node| async move { node.repair = app.ring.fetch_repair_status(node.id).await })).await;
     Ok(ring)
 }
 
-pub(super) async fn overview(app: &AppState) -> Result<Ring, RingError> {
+pub(super) async fn build_ring_overview(app: &AppState) -> Result<Ring, RingError> {
     let layout = app.ring.layout();
     if layout.version == 0 {
         return Ok(Ring::default());
     }
     let mut zones: BTreeSet<&str> = layout.members.values().map(|member| member.zone.as_str()).collect();
-    let health = app.admin.replication.health.current();
+    let health = app.admin.replication.health.cached_health();
     zones.retain(|zone| !zone.is_empty() && !health.has_ring_quorum_without_zone(zone));
-    let target = layout.target();
+    let target = layout.compute_target_owners();
     let will_move = |(slot, target): &(&muster_ring_core::Slot, &Vec<NodeNumber>)| {
         slot.next.is_none() && target.iter().any(|node| !slot.owners.contains(node))
     };
-    let owned = count_per_node(layout.slots.iter().flat_map(|slot| slot.owners.iter().copied()));
-    let copying = count_per_node(layout.slots.iter().flat_map(|slot| slot.newcomers()));
-    let wanted = count_per_node(target.iter().flatten().copied());
+    let owned = count_slots_per_node(layout.slots.iter().flat_map(|slot| slot.owners.iter().copied()));
+    let copying = count_slots_per_node(layout.slots.iter().flat_map(|slot| slot.receiving_nodes()));
+    let wanted = count_slots_per_node(target.iter().flatten().copied());
     let of = |counts: &BTreeMap<NodeNumber, usize>, node| counts.get(node).copied().unwrap_or_default();
-    let current = layout.members.iter().filter(|(_, member)| member.is_present());
+    let current = layout.members.iter().filter(|(_, member)| member.is_active_or_has_data());
     let nodes = current.map(|(number, member)| RingNode {
         id: member.id,
         name: member.name.clone(),
@@ -171,7 +171,7 @@ pub(super) async fn overview(app: &AppState) -> Result<Ring, RingError> {
         slots: of(&owned, number),
         target: of(&wanted, number),
         filling: of(&copying, number),
-        settled_ms: milliseconds(member.settled),
+        settled_ms: timestamp_to_millis(member.settled),
         repair: None,
     });
     let mut ring = Ring {
@@ -180,24 +180,23 @@ pub(super) async fn overview(app: &AppState) -> Result<Ring, RingError> {
         slots: layout.slots.len(),
         moving: layout.slots.iter().filter(|slot| slot.next.is_some()).count(),
         waiting: layout.slots.iter().zip(&target).filter(will_move).count(),
-        unchanged_ms: millis(app.ring.unchanged_for()),
-        unavailable: health.unavailable_slots(),
+        unchanged_ms: duration_to_millis(app.ring.time_since_layout_change()),
+        unavailable: health.unavailable_slot_count(),
         failures_tolerated: health.ring_failures_tolerated().unwrap_or_default(),
         needed_zones: zones.into_iter().map(str::to_owned).collect(),
         kept_deletes: None,
-        horizon_ms: milliseconds(layout.horizon),
+        horizon_ms: timestamp_to_millis(layout.horizon),
         nodes: nodes.collect(),
     };
     ring.nodes.sort_by(|one, other| one.name.cmp(&other.name));
-    ring.kept_deletes = app
-        .ring
-        .oldest_delete()
-        .await?
-        .map(|age| Tombstones { oldest_ms: millis(age), reason: tombstone_retention_reason(&layout, &ring) });
+    ring.kept_deletes = app.ring.oldest_tombstone_age().await?.map(|age| Tombstones {
+        oldest_ms: duration_to_millis(age),
+        reason: tombstone_retention_reason(&layout, &ring),
+    });
     Ok(ring)
 }
 
-fn count_per_node(nodes: impl Iterator<Item = NodeNumber>) -> BTreeMap<NodeNumber, usize> {
+fn count_slots_per_node(nodes: impl Iterator<Item = NodeNumber>) -> BTreeMap<NodeNumber, usize> {
     let mut counts = BTreeMap::new();
     for node in nodes {
         *counts.entry(node).or_default() += 1;
@@ -223,25 +222,25 @@ fn tombstone_retention_reason(layout: &Layout, ring: &Ring) -> String {
 }
 
 /// Adds the ring's metrics to `/metrics`.
-pub(super) async fn collect_metrics(app: &AppState, into: &mut Page) {
-    app.ring.collect(into);
-    let Ok(ring) = overview(app).await else { return };
+pub(super) async fn collect_metrics(app: &AppState, into: &mut MetricsPage) {
+    app.ring.collect_metrics(into);
+    let Ok(ring) = build_ring_overview(app).await else { return };
     let own = ring.nodes.iter().find(|node| node.id == app.admin.view.me());
     let owned = own.map_or(0, |node| node.slots);
-    into.gauge("muster_ring_owned_slots", "Slots of the ring that this node owns.", owned);
-    into.gauge(
+    into.add_gauge("muster_ring_owned_slots", "Slots of the ring that this node owns.", owned);
+    into.add_gauge(
         "muster_ring_moving_slots",
         "Slots that are moving to other nodes, or will.",
         ring.moving + ring.waiting,
     );
-    into.gauge("muster_ring_unavailable_slots", "Slots without a quorum of live owners.", ring.unavailable);
-    into.gauge(
+    into.add_gauge("muster_ring_unavailable_slots", "Slots without a quorum of live owners.", ring.unavailable);
+    into.add_gauge(
         "muster_ring_oldest_delete_seconds",
         "Age of the oldest delete that this node keeps, because other nodes may not have received it; 0: none.",
         ring.kept_deletes.map_or(0.0, |kept| kept.oldest_ms as f64 / 1_000.0),
     );
 }
 
-fn millis(duration: Duration) -> u64 {
+fn duration_to_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }

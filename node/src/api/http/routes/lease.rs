@@ -13,14 +13,14 @@ use muster_api::quantity::Span;
 use muster_api::users::{Access, KeyspaceKind};
 use muster_api::{ErrorCode, Key};
 
-use super::kv::{self, Options};
+use super::kv::{self, WriteOptions};
 use super::txn;
 use crate::api::AppState;
 use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::{self, Query};
-use crate::api::http::{body, caller, idempotency, response, unless_disconnected};
+use crate::api::http::{body, caller, cancel_on_disconnect, idempotency, response};
 use crate::model::{Keys, LeaseId, Lifetime, Operation, Written};
 use crate::service::lock::{Contender, LockLease, LockName, LockRequest};
 
@@ -34,11 +34,18 @@ use crate::service::lock::{Contender, LockLease, LockName, LockRequest};
         BadRequest, Conflict, Overloaded, Unavailable, Timeout, DiskFull,
     ),
 ))]
-pub(super) async fn grant(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
-    let options = Options::parse_sole_parameters(request)?;
-    let (GrantRequest { ttl }, _share) = body::read_json(app, request, payload, body::SHORT).await?;
-    let origin = options.origin(request, &Operation::Grant { id: None, ttl_ms: validate_ttl_ms(ttl.0)? })?;
-    Ok(response::ok(&GrantResponse { id: app.keyspace.grant(None, ttl.0, origin, options.timeout).await?, ttl }))
+pub(super) async fn grant_lease(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+) -> Result<HttpResponse, ApiError> {
+    let options = WriteOptions::from_request(request)?;
+    let (GrantRequest { ttl }, _share) = body::read_json(app, request, payload, body::MAX_SMALL_JSON_BYTES).await?;
+    let origin = options.build_origin(request, &Operation::Grant { id: None, ttl_ms: validate_ttl_ms(ttl.0)? })?;
+    Ok(response::ok_json(&GrantResponse {
+        id: app.keyspace.grant_lease(None, ttl.0, origin, options.timeout).await?,
+        ttl,
+    }))
 }
 
 /// Renew a lease.
@@ -47,11 +54,11 @@ pub(super) async fn grant(app: &AppState, request: &HttpRequest, payload: Payloa
     params(("id" = String, Path, description = "The lease."), params::Timeout),
     responses((status = 200, body = GrantResponse, description = "Renewed."), BadRequest, NotFound, Overloaded, Unavailable),
 ))]
-pub(super) async fn renew(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
+pub(super) async fn renew_lease(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
     let id = parse_lease_id(raw_id)?;
-    let timeout = Query::only_timeout(request)?;
+    let timeout = Query::parse_timeout_only(request)?;
     app.gate.check_lease_access(&caller(request), Access::Write, vec![id], timeout).await?;
-    Ok(response::ok(&GrantResponse { id, ttl: Span(app.keyspace.renew(id, timeout).await?) }))
+    Ok(response::ok_json(&GrantResponse { id, ttl: Span(app.keyspace.renew_lease(id, timeout).await?) }))
 }
 
 /// Read a lease.
@@ -67,23 +74,23 @@ pub(super) async fn renew(app: &AppState, request: &HttpRequest, raw_id: &str) -
         BadRequest, NotFound, Overloaded, Unavailable,
     ),
 ))]
-pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_lease(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let id = parse_lease_id(raw_id)?;
-    let after = query.key("start_after")?;
-    let timeout = query.timeout()?;
-    query.finish()?;
-    let (time, keys) = app.keyspace.lease(id, after.map(Into::into), MAX_PAGE + 1, timeout).await?;
+    let after = query.take_key("start_after")?;
+    let timeout = query.take_timeout()?;
+    query.reject_unknown_parameters()?;
+    let (time, keys) = app.keyspace.fetch_lease_with_keys(id, after.map(Into::into), MAX_PAGE + 1, timeout).await?;
     app.gate.check_lease_access(&caller(request), Access::Read, vec![id], timeout).await?;
-    // Also check the keys that will be returned. The check above read the lease again, so it misses keys that were
-    // detached in between.
+    // Also check the keys that will be returned. `check_lease_access` reads the lease's keys a second time, so it
+    // misses any key that was detached after the first read.
     app.gate.check_leased_keys_readable(&caller(request), id, &keys)?;
     let more = keys.len() > MAX_PAGE;
     let keys: Vec<Key> = keys.into_iter().take(MAX_PAGE).map(Into::into).collect();
     let next = if more { keys.last().cloned() } else { None };
     let remaining_ms = time.remaining.as_millis() as u64;
-    let response = response::ok(&LeaseInfo { id, ttl: Span(time.ttl), remaining_ms, keys, next });
-    Ok(response::charge_to_budget(response, request, &app.outgoing)?)
+    let response = response::ok_json(&LeaseInfo { id, ttl: Span(time.ttl), remaining_ms, keys, next });
+    Ok(response::charge_to_memory_budget(response, request, &app.response_budget)?)
 }
 
 /// Revoke a lease and delete its keys.
@@ -95,11 +102,15 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_id: &str) -> 
         BadRequest, NotFound, Conflict, Overloaded, Unavailable, Timeout,
     ),
 ))]
-pub(super) async fn revoke(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
+pub(super) async fn revoke_lease(
+    app: &AppState,
+    request: &HttpRequest,
+    raw_id: &str,
+) -> Result<HttpResponse, ApiError> {
     let revoke = Operation::Revoke(parse_lease_id(raw_id)?);
-    let options = Options::parse_sole_parameters(request)?;
-    let Written { revision, existed } = kv::write(app, request, revoke, options).await?;
-    let mut response = response::ok(&RevokeResponse { revision, deleted: existed });
+    let options = WriteOptions::from_request(request)?;
+    let Written { revision, existed } = kv::authorize_and_write(app, request, revoke, options).await?;
+    let mut response = response::ok_json(&RevokeResponse { revision, deleted: existed });
     response::set_revision_header(response.headers_mut(), revision);
     Ok(response)
 }
@@ -116,18 +127,18 @@ pub(super) async fn revoke(app: &AppState, request: &HttpRequest, raw_id: &str) 
         BadRequest, NotFound, Conflict, Overloaded, Unavailable, Timeout, DiskFull,
     ),
 ))]
-pub(super) async fn lock(
+pub(super) async fn acquire_lock(
     app: &AppState,
     request: &HttpRequest,
     payload: Payload,
     raw_name: &str,
 ) -> Result<HttpResponse, ApiError> {
     let name = parse_lock_name(raw_name)?;
-    let timeout = Query::only_timeout(request)?;
+    let timeout = Query::parse_timeout_only(request)?;
     let (AcquireRequest { ttl, lease, wait, value, text }, _) =
-        body::read_json(app, request, payload, body::SHORT).await?;
+        body::read_json(app, request, payload, body::MAX_SMALL_JSON_BYTES).await?;
     let lease = match validate_lifetime(ttl.map(|ttl| ttl.0), lease)? {
-        Lifetime::Ttl(_) if idempotency::parse_key_header(request.headers())?.is_some() => {
+        Lifetime::Ttl(_) if idempotency::parse_idempotency_key(request.headers())?.is_some() => {
             let message = "Idempotency-Key cannot be used with `ttl`; to retry safely, send `lease` instead";
             return Err(ApiError::bad_request(message));
         }
@@ -136,22 +147,23 @@ pub(super) async fn lock(
         _ => return Err(ApiError::bad_request(r#"a lock needs `ttl` or `lease`, such as {"ttl":"10s"}"#)),
     };
     let value = txn::bytes_from_value_or_text(value, text)?;
-    let wait = query::validate_wait("wait", wait.map_or(Duration::ZERO, |wait| wait.0))?;
+    let wait = query::validate_wait_duration("wait", wait.map_or(Duration::ZERO, |wait| wait.0))?;
     if value.as_ref().is_some_and(|value| value.len() > app.limits.value_size) {
-        return Err(ApiError::too_large(app.limits.value_size));
+        return Err(ApiError::body_too_large(app.limits.value_size));
     }
     let lock = authorize_lock(app, request, &name, Access::ReadWrite)?;
     if let LockLease::Given(id) = lease {
         app.gate.check_lease_access(&caller(request), Access::Write, vec![id], timeout).await?;
     }
-    let _permit = app.load.begin_long_wait(request.peer_addr())?;
+    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
     let caller = caller(request);
     let wanted = LockRequest { name: lock, author: caller.author.clone(), lease, value, wait: Some(wait), timeout };
     let allow = || {
         app.gate
             .check_key_access(&caller, Access::ReadWrite, KeyspaceKind::Kv, || Keys::Prefix(wanted.name.prefix.clone()))
     };
-    let locked = unless_disconnected(request, app.gate.while_allowed(allow, app.keyspace.lock(&wanted))).await?;
+    let locked =
+        cancel_on_disconnect(request, app.gate.run_while_authorized(allow, app.keyspace.acquire_lock(&wanted))).await?;
     match locked?? {
         Some(holder) => Ok(holder_response(app, holder)),
         None => Err(ApiError::new(ErrorCode::Conflict, format!("another client holds the lock `{name}`"))),
@@ -167,10 +179,14 @@ pub(super) async fn lock(
         BadRequest, NotFound, Overloaded, Unavailable,
     ),
 ))]
-pub(super) async fn holder(app: &AppState, request: &HttpRequest, raw_name: &str) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_lock_holder(
+    app: &AppState,
+    request: &HttpRequest,
+    raw_name: &str,
+) -> Result<HttpResponse, ApiError> {
     let name = parse_lock_name(raw_name)?;
-    let timeout = Query::only_timeout(request)?;
-    let holder = app.keyspace.holder(&authorize_lock(app, request, &name, Access::Read)?, timeout).await?;
+    let timeout = Query::parse_timeout_only(request)?;
+    let holder = app.keyspace.find_lock_holder(&authorize_lock(app, request, &name, Access::Read)?, timeout).await?;
     authorize_lock(app, request, &name, Access::Read)?;
     match holder {
         Some(holder) => Ok(holder_response(app, holder)),
@@ -191,16 +207,20 @@ pub(super) async fn holder(app: &AppState, request: &HttpRequest, raw_name: &str
         BadRequest, NotFound, Overloaded, Unavailable, Timeout,
     ),
 ))]
-pub(super) async fn unlock(app: &AppState, request: &HttpRequest, raw_name: &str) -> Result<HttpResponse, ApiError> {
+pub(super) async fn release_lock(
+    app: &AppState,
+    request: &HttpRequest,
+    raw_name: &str,
+) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let name = parse_lock_name(raw_name)?;
-    let token = query.number("token")?;
-    let timeout = query.timeout()?;
-    query.finish()?;
+    let token = query.take_number("token")?;
+    let timeout = query.take_timeout()?;
+    query.reject_unknown_parameters()?;
     let token = token.ok_or_else(|| ApiError::bad_request("the query parameter `token` is missing"))?;
     let lock = authorize_lock(app, request, &name, Access::ReadWrite)?;
-    match app.keyspace.unlock(&lock, token, &caller(request).author, timeout).await? {
-        Some(revision) => Ok(response::ok(&DeleteResponse { key: name, revision, existed: true })),
+    match app.keyspace.release_lock(&lock, token, &caller(request).author, timeout).await? {
+        Some(revision) => Ok(response::ok_json(&DeleteResponse { key: name, revision, existed: true })),
         None => {
             let message =
                 format!("no client holds the lock with the token {token}: it was released, or its lease has ended");
@@ -219,15 +239,15 @@ fn authorize_lock(app: &AppState, request: &HttpRequest, name: &Key, access: Acc
 /// Describes the holder of a lock. The revision header lets a new holder read the writes of all earlier holders on any
 /// node. The token is too low for that, because it dates from when the holder joined the queue.
 fn holder_response(app: &AppState, Contender { token, lease, key, value, .. }: Contender) -> HttpResponse {
-    let mut response = response::ok(&lease::Holder { token, lease, key: key.into(), value: Value(value) });
+    let mut response = response::ok_json(&lease::Holder { token, lease, key: key.into(), value: Value(value) });
     response::set_revision_header(response.headers_mut(), app.keyspace.revision());
     response
 }
 
 /// Parses a lock name, which must be short enough to fit in the lock's keys.
 fn parse_lock_name(raw: &str) -> Result<Key, ApiError> {
-    /// The maximum length of a lock name. Escaping can triple it, and the last quarter of the key length is needed for
-    /// the prefix and the lease id.
+    /// The maximum length of a lock name. It is a quarter of the key limit, because escaping can triple the name's
+    /// length, and the key also contains a prefix and the lease id.
     const MAX_NAME: usize = MAX_KEY / 4;
     let name = Key::from_path(raw).ok().filter(|name| name.as_bytes().len() <= MAX_NAME);
     name.ok_or_else(|| ApiError::bad_request(format!("a lock name must be a valid key of 1 to {MAX_NAME} bytes")))

@@ -7,7 +7,7 @@ use actix_web::body::{BodySize, MessageBody};
 use actix_web::http::Method;
 use actix_web::{HttpRequest, HttpResponse};
 use bytes::Bytes;
-use muster_common::metrics::{CONTENT_TYPE, Latencies, Page};
+use muster_common::metrics::{CONTENT_TYPE, LatencyHistogram, MetricsPage};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
@@ -36,7 +36,7 @@ pub(in crate::api) struct Metrics {
 #[derive(Debug, Default)]
 struct Series {
     counts: [[AtomicU64; CLASSES.len()]; METHODS.len()],
-    took: Latencies,
+    took: LatencyHistogram,
 }
 
 impl Metrics {
@@ -72,7 +72,7 @@ impl Metrics {
         self.received_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    fn collect(&self, into: &mut Page) {
+    fn collect_metrics(&self, into: &mut MetricsPage) {
         let routes = || Route::ALL.iter().map(|route| route.template()).chain(["other"]).zip(&self.series);
         let mut responses = Vec::new();
         for (route, series) in routes() {
@@ -85,22 +85,22 @@ impl Metrics {
                 }
             }
         }
-        into.counters_by(
+        into.add_multi_label_counters(
             "muster_http_requests_total",
             "Responses by route, method and status class.",
             ["route", "method", "status"],
             responses,
         );
-        into.latencies(
+        into.add_latency_histograms(
             "muster_http_request_seconds",
             "Time from the head of a request to its response, by route.",
             "route",
             routes().map(|(route, series)| (route, &series.took)),
         );
         let received = self.received_bytes.load(Ordering::Relaxed);
-        into.counter("muster_http_received_bytes_total", "Bytes of request bodies received.", received);
+        into.add_counter("muster_http_received_bytes_total", "Bytes of request bodies received.", received);
         let sent = self.sent_bytes.load(Ordering::Relaxed);
-        into.counter("muster_http_sent_bytes_total", "Bytes of response bodies sent.", sent);
+        into.add_counter("muster_http_sent_bytes_total", "Bytes of response bodies sent.", sent);
     }
 }
 
@@ -109,7 +109,7 @@ impl Metrics {
     method(get, head), path = "/metrics", tag = "operation", operation_id = "metrics",
     responses((status = 200, description = "Text format 0.0.4.", content((String = "text/plain"))), BadRequest),
 ))]
-pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_metrics(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
     // This route needs no credentials, so render only one page at a time. All requests that arrived before the
     // rendering started share that page.
@@ -123,29 +123,46 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
 }
 
 async fn render_metrics_page(app: &AppState) -> Bytes {
-    let mut page = Page::default();
+    let mut page = MetricsPage::default();
     let version = [(env!("CARGO_PKG_VERSION"), 1)];
-    page.gauges("muster_build_info", "Always 1. The label is the version of this node.", "version", version);
-    app.metrics.collect(&mut page);
-    let in_flight = app.load.in_flight();
-    page.gauge("muster_http_in_flight", "Requests in progress, including this one.", in_flight);
-    let waiting = app.load.waiting();
-    page.gauge("muster_http_waiting", "Reads that wait for a revision. They do not count as in flight.", waiting);
-    let unread_bytes = app.outgoing.budget().used() + app.events.budget().used();
-    page.gauge(
+    page.add_labeled_gauges(
+        "muster_build_info",
+        "Always 1. The label is the version of this node.",
+        "version",
+        version,
+    );
+    app.metrics.collect_metrics(&mut page);
+    let in_flight = app.load_limits.in_flight_count();
+    page.add_gauge("muster_http_in_flight", "Requests in progress, including this one.", in_flight);
+    let waiting = app.load_limits.waiting_request_count();
+    page.add_gauge(
+        "muster_http_waiting",
+        "Requests in a long wait, such as lock requests, long polls and scans. They do not count as in flight.",
+        waiting,
+    );
+    let unread_bytes = app.response_budget.budget().used() + app.event_budget.budget().used();
+    page.add_gauge(
         "muster_http_answer_bytes",
         "Bytes of long responses and events that clients have not read yet.",
         unread_bytes,
     );
-    let bodies = app.load.body_bytes();
-    page.gauge("muster_http_body_bytes", "Bytes of request bodies that are not written yet.", bodies);
-    app.etcd.collect(&mut page);
-    page.counter("muster_auth_failures_total", "Wrong passwords and invalid tokens.", app.gate.failed_login_count());
-    if let Some(left) = crate::api::security::status(app).certificate_seconds_left {
-        page.gauge("muster_tls_certificate_seconds_left", "Time until the certificate of --tls-cert expires.", left);
+    let bodies = app.load_limits.body_bytes();
+    page.add_gauge("muster_http_body_bytes", "Bytes of request bodies that are not written yet.", bodies);
+    app.etcd.collect_metrics(&mut page);
+    page.add_counter(
+        "muster_auth_failures_total",
+        "Wrong passwords and invalid tokens.",
+        app.gate.failed_login_count(),
+    );
+    if let Some(left) = crate::api::security::security_status(app).certificate_seconds_left {
+        page.add_gauge(
+            "muster_tls_certificate_seconds_left",
+            "Time until the certificate of --tls-cert expires.",
+            left,
+        );
     }
-    page.process();
-    app.admin.collect(&mut page).await;
+    page.add_process_metrics();
+    app.admin.collect_metrics(&mut page).await;
     layout::collect_metrics(app, &mut page).await;
     page.encode().into()
 }

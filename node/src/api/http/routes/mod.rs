@@ -33,7 +33,7 @@ use super::error::ApiError;
 use super::{dashboard, openapi};
 use crate::api::AppState;
 use crate::api::admission::CallClass;
-use crate::api::gate::Level;
+use crate::api::gate::PrivilegeLevel;
 
 macro_rules! routes {
     (
@@ -58,16 +58,16 @@ macro_rules! routes {
                 }
             }
 
-            fn takes_slashes(self) -> bool {
+            fn allows_slashes(self) -> bool {
                 match self {
                     $(Self::$route => stringify!($($slashes)?) == "slashes",)+
                 }
             }
 
             /// The methods, each with the privilege that it requires.
-            pub(super) fn methods(self) -> &'static [(&'static str, Level)] {
+            pub(super) fn methods(self) -> &'static [(&'static str, PrivilegeLevel)] {
                 match self {
-                    $(Self::$route => &[$($((stringify!($method), Level::$level)),+),+],)+
+                    $(Self::$route => &[$($((stringify!($method), PrivilegeLevel::$level)),+),+],)+
                 }
             }
 
@@ -76,7 +76,7 @@ macro_rules! routes {
             pub(super) fn class(self, method: &Method) -> CallClass {
                 match (self, method) {
                     $($((Self::$route, $(&Method::$method)|+) => CallClass::$class,)+)+
-                    _ if self.level(method) == Level::Anyone => CallClass::Health,
+                    _ if self.required_privilege(method) == PrivilegeLevel::Anyone => CallClass::Health,
                     _ => CallClass::Local,
                 }
             }
@@ -109,117 +109,134 @@ macro_rules! routes {
 routes! {
     |app, request, payload, part|
 
-    // For speed, `http/mod.rs` calls `kv::get` directly. Writes are `Local` here and wait for a leader inside
-    // `kv::write` instead, so that their bodies count against the memory budget during that wait.
+    // For speed, `http/mod.rs` calls `kv::get_key` directly. Writes have the admission class `Local` and wait for a
+    // leader inside `kv::authorize_and_write` instead, so that their bodies count against the memory budget during that
+    // wait.
     Key "/kv/{key}" with slashes {
-        GET | HEAD by User as Local => kv::get(app, request, part),
-        PUT | POST by User as Local => kv::put(app, request, payload, part),
-        DELETE by User as Local => kv::delete(app, request, part),
+        GET | HEAD by User as Local => kv::get_key(app, request, part),
+        PUT | POST by User as Local => kv::put_key(app, request, payload, part),
+        DELETE by User as Local => kv::delete_key(app, request, part),
     }
     RingKey "/d/{key}" with slashes {
-        GET | HEAD by User as Ring => ring::get(app, request, part),
-        PUT | POST by User as Ring => ring::put(app, request, payload, part),
-        DELETE by User as Ring => ring::delete(app, request, part),
+        GET | HEAD by User as Ring => ring::get_ring_key(app, request, part),
+        PUT | POST by User as Ring => ring::put_ring_key(app, request, payload, part),
+        DELETE by User as Ring => ring::delete_ring_key(app, request, part),
     }
-    // These calls are open at this level, because `etcd::handle` does its own admission and privilege checks.
-    Gateway "/v3/{call}" with slashes { POST by Anyone as Health => gateway::post(app, request, payload, part), }
+    // The router requires no privilege for gateway calls, because `etcd::handle_etcd_call` does its own admission and
+    // privilege checks.
+    Gateway "/v3/{call}" with slashes {
+        POST by Anyone as Health => gateway::handle_gateway_call(app, request, payload, part),
+    }
     Keys "/kv" {
-        GET | HEAD by User as Local => kv::list(app, request),
+        GET | HEAD by User as Local => kv::list_keys(app, request),
         DELETE by User as Write => kv::delete_prefix(app, request),
     }
-    RingKeys "/d" { GET | HEAD by User as Ring => ring::list(app, request), }
-    History "/history/{key}" with slashes { GET | HEAD by User as Local => history::get(app, request, part), }
-    Watch "/watch" { GET by User as Local => watch::get(app, request), }
-    Txn "/txn" { POST by User as Write => txn::post(app, request, payload), }
-    Compact "/compact" { POST by Root as Write => history::compact(app, request, payload), }
-    RevisionAt "/revision" { GET | HEAD by User as Local => history::revision(app, request), }
+    RingKeys "/d" { GET | HEAD by User as Ring => ring::list_ring_keys(app, request), }
+    History "/history/{key}" with slashes {
+        GET | HEAD by User as Local => history::get_key_history(app, request, part),
+    }
+    Watch "/watch" { GET by User as Local => watch::handle_watch(app, request), }
+    Txn "/txn" { POST by User as Write => txn::handle_txn(app, request, payload), }
+    Compact "/compact" { POST by Root as Write => history::compact_history(app, request, payload), }
+    RevisionAt "/revision" { GET | HEAD by User as Local => history::get_revision(app, request), }
     PauseRetention "/retention/pause" { POST by User as Write => history::pause_retention(app, request, payload), }
 
     Usage "/usage" {
-        GET | HEAD by User as Local => inventory::usage(app, request),
+        GET | HEAD by User as Local => inventory::get_keyspace_usage(app, request),
     }
     Locks "/locks" {
-        GET | HEAD by User as Local => inventory::locks(app, request),
+        GET | HEAD by User as Local => inventory::list_locks(app, request),
     }
     Leases "/leases" {
-        GET | HEAD by User as Local => inventory::leases(app, request),
-        POST by User as Write => lease::grant(app, request, payload),
+        GET | HEAD by User as Local => inventory::list_leases(app, request),
+        POST by User as Write => lease::grant_lease(app, request, payload),
     }
-    Renew "/leases/{id}/renew" with slashes { POST by User as Write => lease::renew(app, request, part), }
+    Renew "/leases/{id}/renew" with slashes { POST by User as Write => lease::renew_lease(app, request, part), }
     Lease "/leases/{id}" with slashes {
-        GET | HEAD by User as Local => lease::get(app, request, part),
-        DELETE by User as Write => lease::revoke(app, request, part),
+        GET | HEAD by User as Local => lease::get_lease(app, request, part),
+        DELETE by User as Write => lease::revoke_lease(app, request, part),
     }
     Lock "/locks/{name}" with slashes {
-        GET | HEAD by User as Local => lease::holder(app, request, part),
-        POST by User as Write => lease::lock(app, request, payload, part),
-        DELETE by User as Write => lease::unlock(app, request, part),
+        GET | HEAD by User as Local => lease::get_lock_holder(app, request, part),
+        POST by User as Write => lease::acquire_lock(app, request, payload, part),
+        DELETE by User as Write => lease::release_lock(app, request, part),
     }
 
-    Members "/cluster/members" { GET | HEAD by User as Members => cluster::members(app, request), }
-    Leave "/cluster/members/{id}/leave" { POST by Root as Write => cluster::leave(app, request, payload, part), }
-    Remove "/cluster/members/{id}/remove" { POST by Root as Write => cluster::remove(app, request, payload, part), }
-    State "/cluster/state" { GET | HEAD by User as Members => cluster::state(app, request), }
-    Leader "/cluster/leader" { GET | HEAD by User as Local => cluster::leader(app, request), }
-    Transfer "/cluster/leader/transfer" { POST by Root as Write => cluster::transfer_leadership(app, request, payload), }
-    Status "/cluster/status" { GET | HEAD by User as Local => cluster::status(app, request), }
+    Members "/cluster/members" { GET | HEAD by User as Members => cluster::list_members(app, request), }
+    Leave "/cluster/members/{id}/leave" {
+        POST by Root as Write => cluster::remove_live_member(app, request, payload, part),
+    }
+    Remove "/cluster/members/{id}/remove" {
+        POST by Root as Write => cluster::remove_dead_member(app, request, payload, part),
+    }
+    State "/cluster/state" { GET | HEAD by User as Members => cluster::get_gossip_state(app, request), }
+    Leader "/cluster/leader" { GET | HEAD by User as Local => cluster::get_leader(app, request), }
+    Transfer "/cluster/leader/transfer" {
+        POST by Root as Write => cluster::transfer_leadership(app, request, payload),
+    }
+    Status "/cluster/status" { GET | HEAD by User as Local => cluster::get_node_status(app, request), }
     ClusterHealth "/cluster/health" {
-        GET | HEAD by User as Members => survey::health(app, request),
+        GET | HEAD by User as Members => survey::get_cluster_health(app, request),
     }
     Traffic "/cluster/traffic" {
-        GET | HEAD by User as Local => survey::traffic(app, request),
+        GET | HEAD by User as Local => survey::get_cluster_traffic(app, request),
     }
-    SafeToStop "/cluster/safe-to-stop" { GET | HEAD by User as Local => cluster::safe_to_stop(app, request), }
-    Activity "/cluster/activity" { GET | HEAD by User as Local => cluster::activity(app, request), }
-    Config "/cluster/config" { GET | HEAD by User as Local => cluster::config(app, request), }
+    SafeToStop "/cluster/safe-to-stop" { GET | HEAD by User as Local => cluster::check_safe_to_stop(app, request), }
+    Activity "/cluster/activity" { GET | HEAD by User as Local => cluster::get_recent_activity(app, request), }
+    Config "/cluster/config" { GET | HEAD by User as Local => cluster::get_config(app, request), }
     ConfigValue "/cluster/config/{name}" { PUT by Root as Write => cluster::set_config(app, request, payload, part), }
     Revision "/cluster/revision" { POST by Root as Write => cluster::raise_revision(app, request, payload), }
     Finalize "/cluster/upgrade/finalize" { POST by Root as Write => cluster::finalize_upgrade(app, request, payload), }
-    Ring "/cluster/ring" { GET | HEAD by User as Local => layout::get(app, request), }
-    Forget "/cluster/ring/{id}/forget" with slashes { POST by Root as Write => layout::forget(app, request, payload, part), }
-    Backup "/backup" { GET by Root as Local => cluster::backup(app, request), }
+    Ring "/cluster/ring" { GET | HEAD by User as Local => layout::get_ring_layout(app, request), }
+    Forget "/cluster/ring/{id}/forget" with slashes {
+        POST by Root as Write => layout::forget_ring_member(app, request, payload, part),
+    }
+    Backup "/backup" { GET by Root as Local => cluster::download_backup(app, request), }
 
     Users "/users" {
-        GET | HEAD by User as Local => users::get(app, request),
-        POST by Root as Write => users::post(app, request, payload),
+        GET | HEAD by User as Local => users::list_users_and_roles(app, request),
+        POST by Root as Write => users::change_users_or_roles(app, request, payload),
     }
-    Login "/login" { POST by User as Local => users::login(app, request, payload), }
+    Login "/login" { POST by User as Local => users::handle_login(app, request, payload), }
 
-    Version "/version" { GET | HEAD by Anyone as Health => gateway::version(request), }
-    Health "/health" { GET | HEAD by Anyone as Health => gateway::health(app, request), }
-    Live "/livez" { GET | HEAD by Anyone as Health => health::live(request), }
-    LiveCheck "/livez/{check}" { GET | HEAD by Anyone as Health => health::live_check(request), }
-    Ready "/readyz" { GET | HEAD by Anyone as Health => health::ready(app, request), }
-    ReadyCheck "/readyz/{check}" { GET | HEAD by Anyone as Health => health::ready_check(app, request), }
-    Metrics "/metrics" { GET | HEAD by Anyone as Health => metrics::get(app, request), }
-    OpenApi "/openapi.json" { GET | HEAD by Anyone as Health => openapi::get(request), }
-    Dashboard "/" { GET | HEAD by User as Local => dashboard::get(request), }
-    DashboardFile "/dashboard/{file}" with slashes { GET by User as Local => dashboard::file(request, part), }
+    Version "/version" { GET | HEAD by Anyone as Health => gateway::get_etcd_version(request), }
+    Health "/health" { GET | HEAD by Anyone as Health => gateway::get_etcd_health(app, request), }
+    Live "/livez" { GET | HEAD by Anyone as Health => health::handle_livez(request), }
+    LiveCheck "/livez/{check}" { GET | HEAD by Anyone as Health => health::handle_single_livez_check(request), }
+    Ready "/readyz" { GET | HEAD by Anyone as Health => health::handle_readyz(app, request), }
+    ReadyCheck "/readyz/{check}" { GET | HEAD by Anyone as Health => health::handle_single_readyz_check(app, request), }
+    Metrics "/metrics" { GET | HEAD by Anyone as Health => metrics::get_metrics(app, request), }
+    OpenApi "/openapi.json" { GET | HEAD by Anyone as Health => openapi::get_openapi_document(request), }
+    Dashboard "/" { GET | HEAD by User as Local => dashboard::get_dashboard_page(request), }
+    DashboardFile "/dashboard/{file}" with slashes {
+        GET by User as Local => dashboard::get_dashboard_file(request, part),
+    }
 }
 
 impl Route {
     /// Finds the route of a raw path, and the variable part of that path.
-    pub(super) fn of(path: &str) -> Option<(Self, &str)> {
-        let listed = Self::ALL.iter().find_map(|route| Some((*route, route.variable_part(path)?)));
+    pub(super) fn match_path(path: &str) -> Option<(Self, &str)> {
+        let listed = Self::ALL.iter().find_map(|route| Some((*route, route.match_path_parameter(path)?)));
         // Older clients of etcd use this prefix.
         listed.or_else(|| Some((Self::Gateway, path.strip_prefix("/v3beta/")?)))
     }
 
     /// Returns the part of `path` that matches this route's placeholder (empty if there is no placeholder), or `None`
     /// if `path` does not match this route.
-    fn variable_part(self, path: &str) -> Option<&str> {
+    fn match_path_parameter(self, path: &str) -> Option<&str> {
         let Some((prefix, rest)) = self.template().split_once('{') else {
             return (path == self.template()).then_some("");
         };
         let (_, suffix) = rest.split_once('}')?;
         let part = path.strip_prefix(prefix)?.strip_suffix(suffix)?;
-        (self.takes_slashes() || (!part.is_empty() && !part.contains('/'))).then_some(part)
+        (self.allows_slashes() || (!part.is_empty() && !part.contains('/'))).then_some(part)
     }
 
-    /// The privilege that a method requires. An unlisted method requires the privilege of the route's last row.
-    pub(super) fn level(self, method: &Method) -> Level {
+    /// The privilege that a method requires. An unsupported method requires the same privilege as the route's last
+    /// method in the route table.
+    pub(super) fn required_privilege(self, method: &Method) -> PrivilegeLevel {
         let listed = self.methods().iter().find(|(name, _)| *name == method.as_str());
-        listed.or(self.methods().last()).map_or(Level::Root, |(_, level)| *level)
+        listed.or(self.methods().last()).map_or(PrivilegeLevel::Root, |(_, level)| *level)
     }
 
     /// Whether this is a monitoring route. Such requests are admitted under any load.
@@ -227,8 +244,9 @@ impl Route {
         matches!(self, Self::Live | Self::LiveCheck | Self::Ready | Self::ReadyCheck | Self::Health | Self::Metrics)
     }
 
-    /// Whether this route is expected to respond promptly. Gateway calls are timed by etcd's API instead.
-    pub(super) fn is_timed(self) -> bool {
+    /// Whether this route is expected to respond promptly. Gateway calls are excluded, because the etcd API measures
+    /// their latency itself.
+    pub(super) fn expects_prompt_response(self) -> bool {
         use Route::*;
         matches!(self, Key | Keys | RingKey | RingKeys | Txn | History | Compact | Leases | Lease | Renew)
     }
@@ -247,27 +265,27 @@ mod tests {
     #[test]
     fn no_route_hides_a_later_one() {
         for route in Route::ALL {
-            assert_eq!(Route::of(route.template()).unwrap().0, *route);
+            assert_eq!(Route::match_path(route.template()).unwrap().0, *route);
         }
     }
 
     #[test]
     fn paths_are_not_decoded() {
-        assert_eq!(Route::of("/kv/a//b"), Some((Route::Key, "a//b")));
-        assert_eq!(Route::of("/kv/a/../b"), Some((Route::Key, "a/../b")));
-        assert_eq!(Route::of("/kv/"), Some((Route::Key, "")));
-        assert_eq!(Route::of("/kv/%2F"), Some((Route::Key, "%2F")));
-        assert_eq!(Route::of("/kv"), Some((Route::Keys, "")));
-        assert_eq!(Route::of("/"), Some((Route::Dashboard, "")));
-        assert_eq!(Route::of("/cluster/members/x/leave"), Some((Route::Leave, "x")));
-        assert_eq!(Route::of("/cluster/ring/x/forget"), Some((Route::Forget, "x")));
-        assert_eq!(Route::of("/cluster/config/voters"), Some((Route::ConfigValue, "voters")));
+        assert_eq!(Route::match_path("/kv/a//b"), Some((Route::Key, "a//b")));
+        assert_eq!(Route::match_path("/kv/a/../b"), Some((Route::Key, "a/../b")));
+        assert_eq!(Route::match_path("/kv/"), Some((Route::Key, "")));
+        assert_eq!(Route::match_path("/kv/%2F"), Some((Route::Key, "%2F")));
+        assert_eq!(Route::match_path("/kv"), Some((Route::Keys, "")));
+        assert_eq!(Route::match_path("/"), Some((Route::Dashboard, "")));
+        assert_eq!(Route::match_path("/cluster/members/x/leave"), Some((Route::Leave, "x")));
+        assert_eq!(Route::match_path("/cluster/ring/x/forget"), Some((Route::Forget, "x")));
+        assert_eq!(Route::match_path("/cluster/config/voters"), Some((Route::ConfigValue, "voters")));
         for nowhere in
             ["", "*", "//kv", "/KV", "/kvx", "/kv{key}", "/livez/", "/cluster/config/", "/cluster/ring/x", "/%6bv/a"]
         {
-            assert_eq!(Route::of(nowhere), None, "{nowhere}");
+            assert_eq!(Route::match_path(nowhere), None, "{nowhere}");
         }
-        assert_eq!(Route::of("/cluster/members/{id}/leave"), Some((Route::Leave, "{id}")));
+        assert_eq!(Route::match_path("/cluster/members/{id}/leave"), Some((Route::Leave, "{id}")));
     }
 
     #[test]

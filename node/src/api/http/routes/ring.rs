@@ -15,12 +15,12 @@ use muster_api::users::{Access, KeyspaceKind};
 use muster_api::{Key, header as muster};
 use muster_cluster::world;
 use muster_ring_core::quorum::Consistency;
-use muster_ring_core::record::milliseconds;
-use muster_ring_core::{Metadata, Seen, Version};
+use muster_ring_core::record::timestamp_to_millis;
+use muster_ring_core::{CausalContext, Metadata, Version};
 use uuid::Uuid;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::kv::{content_type, set_value_headers};
+use super::kv::{parse_content_type_header, set_value_headers};
 use super::lease;
 use crate::api::AppState;
 use crate::api::http::error::ApiError;
@@ -28,11 +28,11 @@ use crate::api::http::error::ApiError;
 use crate::api::http::openapi::{params, responses::*};
 use crate::api::http::query::{Query, invalid_parameter};
 use crate::api::http::{body, caller, idempotency, response};
-use crate::service::ring::{COPIES, Found, Keys, RingChange, RingRequest};
+use crate::service::ring::{KeyPage, KeyState, REPLICATION_FACTOR, RingChange, RingRequest};
 
 const CONTEXT: HeaderName = HeaderName::from_static(muster::CONTEXT);
 const SIBLINGS: HeaderName = HeaderName::from_static(muster::SIBLINGS);
-const STORED: HeaderName = HeaderName::from_static(muster::COPIES);
+const COPIES_HEADER: HeaderName = HeaderName::from_static(muster::COPIES);
 const LAYOUT: HeaderName = HeaderName::from_static(muster::LAYOUT);
 
 /// Read a key of the ring.
@@ -50,38 +50,42 @@ const LAYOUT: HeaderName = HeaderName::from_static(muster::LAYOUT);
         BadRequest, NotFound, TooLarge, Overloaded, Internal, Unavailable,
     ),
 ))]
-pub(super) async fn get(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_ring_key(
+    app: &AppState,
+    request: &HttpRequest,
+    raw_key: &str,
+) -> Result<HttpResponse, ApiError> {
     let key = parse_and_authorize_key(app, request, raw_key, Access::Read)?;
     let mut query = Query::parse(request.query_string())?;
-    let wants_all = match query.text("siblings").as_deref() {
+    let wants_all = match query.take_text("siblings").as_deref() {
         None => false,
         Some("all") => true,
-        Some(other) => return Err(invalid_parameter("siblings", other, "write all, or leave it out")),
+        Some(other) => return Err(invalid_parameter("siblings", other, "the only valid value is `all`")),
     };
     let (consistency, timeout) = take_consistency_and_timeout(&mut query, "r")?;
-    query.finish()?;
-    refuse_conditions(request)?;
+    query.reject_unknown_parameters()?;
+    reject_conditional_request(request)?;
     let key = Bytes::from(key);
-    let found = app.ring.request(RingRequest { key: key.clone(), change: None, consistency, timeout }).await?;
+    let found = app.ring.execute_request(RingRequest { key: key.clone(), change: None, consistency, timeout }).await?;
     parse_and_authorize_key(app, request, raw_key, Access::Read)?;
     let latest = found.record.versions().first().map(|latest| latest.dot);
-    let context = found.record.context(&key, |version| wants_all || Some(version.dot) == latest);
+    let context = found.record.encode_client_context(&key, |version| wants_all || Some(version.dot) == latest);
     let mut response = match found.record.versions() {
         versions if wants_all && !found.record.is_deleted() => {
             // Check the budget before copying and base64-encoding the values.
             let values = versions.iter().filter_map(|version| version.value.as_ref());
-            app.outgoing.has_room(request.peer_addr(), values.map(Bytes::len).sum::<usize>() / 3 * 4)?;
+            app.response_budget.check_capacity(request.peer_addr(), values.map(Bytes::len).sum::<usize>() / 3 * 4)?;
             let response = if prefers_multipart(request) {
                 siblings_as_multipart(versions)
             } else {
-                siblings_as_json(versions, context.clone(), app.ring.now())
+                siblings_as_json(versions, context.clone(), app.ring.now_timestamp())
             };
-            response::charge_to_budget(response, request, &app.outgoing)?
+            response::charge_to_memory_budget(response, request, &app.response_budget)?
         }
         [Version { value: Some(value), metadata: Metadata { content_type, .. }, .. }, siblings @ ..] => {
             // Siblings share one buffer, so copy the value to keep an unread response from pinning all of them.
             let value = if siblings.is_empty() { value.clone() } else { Bytes::copy_from_slice(value) };
-            let mut response = HttpResponse::Ok().body(app.outgoing.body(request.peer_addr(), value)?);
+            let mut response = HttpResponse::Ok().body(app.response_budget.try_build_body(request.peer_addr(), value)?);
             set_value_headers(response.headers_mut(), content_type.as_deref().map(str::as_bytes));
             response
         }
@@ -95,9 +99,9 @@ fn siblings_as_json(versions: &[Version], context: String, now: u64) -> HttpResp
     let sibling = |version: &Version| Sibling {
         value: version.value.as_ref().map(|value| STANDARD.encode(value)),
         content_type: version.metadata.content_type.clone(),
-        ttl_ms: version.metadata.expires.map(|expires| milliseconds(expires.saturating_sub(now))),
+        ttl_ms: version.metadata.expires.map(|expires| timestamp_to_millis(expires.saturating_sub(now))),
     };
-    response::ok(&Siblings { context, siblings: versions.iter().map(sibling).collect() })
+    response::ok_json(&Siblings { context, siblings: versions.iter().map(sibling).collect() })
 }
 
 /// Whether the client prefers `multipart/mixed` to JSON. `*/*` means JSON.
@@ -141,25 +145,26 @@ fn siblings_as_multipart(versions: &[Version]) -> HttpResponse {
         BadRequest, Overloaded, Unavailable,
     ),
 ))]
-pub(super) async fn list(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn list_ring_keys(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
-    let limit = query.page_limit()?;
-    let prefix: Bytes = query.ring_key("prefix")?.unwrap_or_default().into();
+    let limit = query.take_page_limit()?;
+    let prefix: Bytes = query.take_ring_key("prefix")?.unwrap_or_default().into();
     let wanted = || crate::model::Keys::Prefix(prefix.clone());
     let allow = || app.gate.check_key_access(&caller(request), Access::Read, KeyspaceKind::Ring, wanted);
     allow()?;
-    let after = query.ring_key("start_after")?.map(Bytes::from);
-    query.finish()?;
-    let Keys { keys, next, missing } = app.ring.list(prefix.clone(), after, limit).await?;
+    let after = query.take_ring_key("start_after")?.map(Bytes::from);
+    query.reject_unknown_parameters()?;
+    let KeyPage { keys, next, slots_without_quorum: missing } =
+        app.ring.list_keys(prefix.clone(), after, limit).await?;
     allow()?;
     let text = |key: Bytes| String::from_utf8_lossy(&key).into_owned();
-    let response = response::ok(&RingKeys {
+    let response = response::ok_json(&RingKeys {
         keys: keys.into_iter().map(text).collect(),
         next: next.map(text),
         complete: missing.is_empty(),
         missing_slots: missing.into_iter().collect(),
     });
-    Ok(response::charge_to_budget(response, request, &app.outgoing)?)
+    Ok(response::charge_to_memory_budget(response, request, &app.response_budget)?)
 }
 
 /// Parses the key in a path and checks that the client may access it.
@@ -195,26 +200,26 @@ fn parse_and_authorize_key(
         Timeout, DiskFull,
     ),
 ))]
-pub(super) async fn put(
+pub(super) async fn put_ring_key(
     app: &AppState,
     request: &HttpRequest,
     payload: Payload,
     raw_key: &str,
 ) -> Result<HttpResponse, ApiError> {
     let key = parse_and_authorize_key(app, request, raw_key, Access::Write)?;
-    let content_type = content_type(request)?;
+    let content_type = parse_content_type_header(request)?;
     let mut query = Query::parse(request.query_string())?;
-    let ttl = query.duration("ttl")?.map(lease::validate_ttl_ms).transpose()?;
+    let ttl = query.take_duration("ttl")?.map(lease::validate_ttl_ms).transpose()?;
     let options = parse_write_options(app, request, query, key.as_str())?;
     // Keep the body's memory reservation (`_share`) until the write completes, because the bytes stay in memory until
     // then.
-    let (value, _share) = body::read(app, request, payload, app.limits.value_size).await?;
+    let (value, _share) = body::read_request_body(app, request, payload, app.limits.value_size).await?;
     parse_and_authorize_key(app, request, raw_key, Access::Write)?;
     let expires = match ttl {
-        Some(ttl_ms) => Some(app.ring.expiry(ttl_ms, options.timeout).await?),
+        Some(ttl_ms) => Some(app.ring.compute_expiry_timestamp(ttl_ms, options.timeout).await?),
         None => None,
     };
-    write(app, key, Some(value), Metadata { content_type, expires }, options).await
+    write_to_ring(app, key, Some(value), Metadata { content_type, expires }, options).await
 }
 
 /// Delete a key of the ring.
@@ -228,27 +233,31 @@ pub(super) async fn put(
         BadRequest, Conflict, TooLarge, Overloaded, Internal, Unavailable, Timeout,
     ),
 ))]
-pub(super) async fn delete(app: &AppState, request: &HttpRequest, raw_key: &str) -> Result<HttpResponse, ApiError> {
+pub(super) async fn delete_ring_key(
+    app: &AppState,
+    request: &HttpRequest,
+    raw_key: &str,
+) -> Result<HttpResponse, ApiError> {
     let key = parse_and_authorize_key(app, request, raw_key, Access::Write)?;
     let options = parse_write_options(app, request, Query::parse(request.query_string())?, key.as_str())?;
-    write(app, key, None, Metadata::default(), options).await
+    write_to_ring(app, key, None, Metadata::default(), options).await
 }
 
-async fn write(
+async fn write_to_ring(
     app: &AppState,
     name: String,
     value: Option<Bytes>,
     metadata: Metadata,
-    options: WriteOptions,
+    options: RingWriteOptions,
 ) -> Result<HttpResponse, ApiError> {
-    let WriteOptions { id, sent_before, seen, consistency, timeout } = options;
+    let RingWriteOptions { id, sent_before, seen, consistency, timeout } = options;
     // Mix the value into the write's id, so that the same `Idempotency-Key` with a different value counts as a
     // different write.
     let id = id ^ value.as_ref().map_or(0, |value| xxh3_64(value));
     let change = RingChange { id, sent_before, seen, value, metadata };
     let key = Bytes::copy_from_slice(name.as_bytes());
-    let found = app.ring.request(RingRequest { key, change: Some(change), consistency, timeout }).await?;
-    let context = found.record.context(name.as_bytes(), |version| version.write == id);
+    let found = app.ring.execute_request(RingRequest { key, change: Some(change), consistency, timeout }).await?;
+    let context = found.record.encode_client_context(name.as_bytes(), |version| version.write == id);
     let written = RingWriteResponse { key: name, context, copies: found.copies };
     let mut response = response::json(StatusCode::OK, &written);
     set_ring_headers(app, response.headers_mut(), &found, &written.context);
@@ -256,20 +265,20 @@ async fn write(
 }
 
 /// Sets the headers for the context, the sibling count, the number of copies and the layout version.
-fn set_ring_headers(app: &AppState, headers: &mut HeaderMap, found: &Found, context: &str) {
+fn set_ring_headers(app: &AppState, headers: &mut HeaderMap, found: &KeyState, context: &str) {
     headers.insert(LAYOUT, HeaderValue::from(app.ring.layout().version));
     headers.insert(CONTEXT, HeaderValue::from_str(context).unwrap_or(HeaderValue::from_static(muster::EMPTY_CONTEXT)));
     if found.record.versions().len() > 1 {
         headers.insert(SIBLINGS, HeaderValue::from(found.record.versions().len()));
     }
     let copies = format!("{}/{}", found.copies, found.owners);
-    headers.insert(STORED, HeaderValue::from_str(&copies).unwrap_or(HeaderValue::from_static("0/0")));
+    headers.insert(COPIES_HEADER, HeaderValue::from_str(&copies).unwrap_or(HeaderValue::from_static("0/0")));
 }
 
-struct WriteOptions {
+struct RingWriteOptions {
     id: u64,
     sent_before: Option<Duration>,
-    seen: Seen,
+    seen: CausalContext,
     consistency: Consistency,
     timeout: Duration,
 }
@@ -279,34 +288,34 @@ fn parse_write_options(
     request: &HttpRequest,
     mut query: Query<'_>,
     key: &str,
-) -> Result<WriteOptions, ApiError> {
+) -> Result<RingWriteOptions, ApiError> {
     let (consistency, timeout) = take_consistency_and_timeout(&mut query, "w")?;
-    let sent_before = query.duration("sent_before")?;
-    query.finish()?;
-    refuse_conditions(request)?;
+    let sent_before = query.take_duration("sent_before")?;
+    query.reject_unknown_parameters()?;
+    reject_conditional_request(request)?;
     let seen = match request.headers().get(CONTEXT).map(HeaderValue::to_str) {
-        None => Seen::All,
-        Some(Ok(muster::EMPTY_CONTEXT)) => Seen::nothing(),
+        None => CausalContext::All,
+        Some(Ok(muster::EMPTY_CONTEXT)) => CausalContext::empty(),
         Some(text) => {
             let now_ms = app.keyspace.clock().now().as_millis() as u64;
-            let seen = Seen::from_context(text.unwrap_or_default(), key.as_bytes(), now_ms);
+            let seen = CausalContext::parse(text.unwrap_or_default(), key.as_bytes(), now_ms);
             seen.map_err(|error| ApiError::bad_request(error.to_string()))?
         }
     };
-    let id = match idempotency::parse_key_header(request.headers())? {
+    let id = match idempotency::parse_idempotency_key(request.headers())? {
         Some(text) => xxh3_64(&[key.as_bytes(), &[0], text.as_bytes()].concat()),
         None if sent_before.is_some() => {
             return Err(ApiError::bad_request("`sent_before` needs the `Idempotency-Key` of the first attempt"));
         }
         None => world::random(),
     };
-    Ok(WriteOptions { id, sent_before, seen, consistency, timeout })
+    Ok(RingWriteOptions { id, sent_before, seen, consistency, timeout })
 }
 
 /// Removes and parses the `consistency` and `timeout` parameters. `short` is the accepted alias for `consistency`: `r`
 /// in a read, `w` in a write.
 fn take_consistency_and_timeout(query: &mut Query<'_>, short: &str) -> Result<(Consistency, Duration), ApiError> {
-    let consistency = match (query.text("consistency"), query.text(short)) {
+    let consistency = match (query.take_text("consistency"), query.take_text(short)) {
         (None, None) => Consistency::Quorum,
         (Some(text), None) => parse_consistency("consistency", &text)?,
         (None, Some(text)) => parse_consistency(short, &text)?,
@@ -315,7 +324,7 @@ fn take_consistency_and_timeout(query: &mut Query<'_>, short: &str) -> Result<(C
             return Err(ApiError::bad_request(message));
         }
     };
-    Ok((consistency, query.timeout()?))
+    Ok((consistency, query.take_timeout()?))
 }
 
 /// Parses a consistency level. `name` is the query parameter, for the error message.
@@ -324,21 +333,23 @@ fn parse_consistency(name: &str, text: &str) -> Result<Consistency, ApiError> {
         ("one", _) => Ok(Consistency::Count(1)),
         ("quorum", _) => Ok(Consistency::Quorum),
         ("all", _) => Ok(Consistency::All),
-        (_, Ok(count)) if (1..=COPIES).contains(&count) => Ok(Consistency::Count(count)),
+        (_, Ok(count)) if (1..=REPLICATION_FACTOR).contains(&count) => Ok(Consistency::Count(count)),
         _ => {
-            let hint = format!("a key has {COPIES} owners; write a number from 1 to {COPIES}, or one, quorum or all");
+            let hint = format!(
+                "a key has {REPLICATION_FACTOR} owners; expected a number from 1 to {REPLICATION_FACTOR}, one, quorum or all"
+            );
             Err(invalid_parameter(name, text, &hint))
         }
     }
 }
 
 /// Rejects conditional requests, because a leaderless quorum cannot check a condition and write atomically.
-fn refuse_conditions(request: &HttpRequest) -> Result<(), ApiError> {
+fn reject_conditional_request(request: &HttpRequest) -> Result<(), ApiError> {
     let given = [header::IF_MATCH, header::IF_NONE_MATCH].into_iter().find(|name| request.headers().contains_key(name));
     match given {
         Some(name) => Err(ApiError::new(
             ErrorCode::UseKv,
-            format!("the ring cannot check `{name}`; use /kv for this key, or `Muster-Context`"),
+            format!("the ring does not support `{name}`; use /kv for this key, or `Muster-Context`"),
         )),
         None => Ok(()),
     }
@@ -368,7 +379,7 @@ mod tests {
             assert_eq!(taken(query).unwrap(), consistency, "{query}");
         }
         for (query, why) in [
-            ("r=5", "`r`, `5`: a key has 3 owners; write a number from 1 to 3"),
+            ("r=5", "`r`, `5`: a key has 3 owners; expected a number from 1 to 3"),
             ("r=0", "from 1 to 3"),
             ("consistency=linearizable", "`consistency`, `linearizable`: a key"),
             ("r=2&consistency=one", "mean the same"),

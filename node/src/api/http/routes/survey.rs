@@ -20,29 +20,29 @@ use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::responses::*;
 use crate::api::http::query::Query;
-use crate::api::http::{caller, recheck_level, response};
+use crate::api::http::{caller, recheck_privilege, response};
 use crate::api::traffic::{TrafficCounter, TrafficRows};
-use crate::service::inspector::{InspectError, Question, Respondent};
+use crate::service::inspector::{InspectError, InspectHandler, InspectRequest};
 
 /// How long a result is cached, so that clients cannot make a node flood its peers.
-const SHARED_FOR: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 
-/// The time limit for adding the ring's status to this node's report. That reads the disk, and a node with a hung disk
-/// must still respond.
+/// The time limit for adding the ring's status to this node's report. Building the ring's status reads the disk, and a
+/// node with a hung disk must still respond.
 const RING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The cached results of the latest cluster-wide health and traffic queries.
 #[derive(Debug)]
-pub(in crate::api) struct Surveys {
+pub(in crate::api) struct ClusterReportCache {
     cluster_name: String,
-    health: Latest<ClusterHealth>,
+    health: CachedReport<ClusterHealth>,
     /// The combined traffic of all nodes, and the names of the nodes that did not respond.
-    traffic: Latest<(TrafficRows, Vec<String>)>,
+    traffic: CachedReport<(TrafficRows, Vec<String>)>,
 }
 
-type Latest<T> = Mutex<Option<(Instant, Arc<T>)>>;
+type CachedReport<T> = Mutex<Option<(Instant, Arc<T>)>>;
 
-impl Surveys {
+impl ClusterReportCache {
     pub(in crate::api) fn new(cluster_name: String) -> Self {
         Self { cluster_name, health: Mutex::default(), traffic: Mutex::default() }
     }
@@ -55,12 +55,12 @@ impl Surveys {
     method(get, head), path = "/cluster/health", tag = "cluster", operation_id = "clusterHealth",
     responses((status = 200, body = ClusterHealth, description = "The findings."), BadRequest, Overloaded, Unavailable),
 ))]
-pub(super) async fn health(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_cluster_health(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
-    let _permit = app.load.begin_long_wait(request.peer_addr())?;
-    let health = cached_or_run(&app.surveys.health, survey_health(app)).await;
-    recheck_level(app, request)?;
-    Ok(response::charge_to_budget(response::ok(&*health), request, &app.outgoing)?)
+    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+    let health = get_cached_or_refresh(&app.cluster_reports.health, collect_cluster_health(app)).await;
+    recheck_privilege(app, request)?;
+    Ok(response::charge_to_memory_budget(response::ok_json(&*health), request, &app.response_budget)?)
 }
 
 /// Count the recent requests by prefix and by client.
@@ -72,21 +72,21 @@ pub(super) async fn health(app: &AppState, request: &HttpRequest) -> Result<Http
         BadRequest, Overloaded, Unavailable,
     ),
 ))]
-pub(super) async fn traffic(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn get_cluster_traffic(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
-    let depth = query.depth(MAX_TRAFFIC_DEPTH)?.unwrap_or(2);
-    query.finish()?;
-    app.keyspace.has_data()?;
-    let _permit = app.load.begin_long_wait(request.peer_addr())?;
-    let (rows, silent) = &*cached_or_run(&app.surveys.traffic, survey_traffic(app)).await;
+    let depth = query.take_depth(MAX_TRAFFIC_DEPTH)?.unwrap_or(2);
+    query.reject_unknown_parameters()?;
+    app.keyspace.check_has_data()?;
+    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+    let (rows, silent) = &*get_cached_or_refresh(&app.cluster_reports.traffic, collect_cluster_traffic(app)).await;
     let traffic = rows.visible_traffic(&caller(request).rights(&app.gate.users())?, depth, silent.clone());
-    Ok(response::charge_to_budget(response::ok(&traffic), request, &app.outgoing)?)
+    Ok(response::charge_to_memory_budget(response::ok_json(&traffic), request, &app.response_budget)?)
 }
 
 /// Returns the cached result, or runs `survey` if that result is too old.
-async fn cached_or_run<T>(latest: &Latest<T>, survey: impl Future<Output = T>) -> Arc<T> {
+async fn get_cached_or_refresh<T>(latest: &CachedReport<T>, survey: impl Future<Output = T>) -> Arc<T> {
     let mut latest = latest.lock().await;
-    if let Some((_, result)) = latest.as_ref().filter(|(made, _)| made.elapsed() < SHARED_FOR) {
+    if let Some((_, result)) = latest.as_ref().filter(|(made, _)| made.elapsed() < CACHE_TTL) {
         return result.clone();
     }
     let result = Arc::new(survey.await);
@@ -94,16 +94,16 @@ async fn cached_or_run<T>(latest: &Latest<T>, survey: impl Future<Output = T>) -
     result
 }
 
-async fn survey_health(app: &AppState) -> ClusterHealth {
-    let mut evidence = Evidence { cluster: app.surveys.cluster_name.clone(), ..Evidence::default() };
+async fn collect_cluster_health(app: &AppState) -> ClusterHealth {
+    let mut evidence = Evidence { cluster: app.cluster_reports.cluster_name.clone(), ..Evidence::default() };
     let mut members = Vec::new();
-    for (member, result) in query_all_members(app, Question::View).await {
+    for (member, result) in query_all_members(app, InspectRequest::View).await {
         // Members without a known address are left out of the diagnosis, as in `muster doctor`.
         if !member.http.is_empty() {
             if result.is_err() && member.role.is_some() {
-                evidence.silent_peers.insert(member.id);
+                evidence.unresponsive_peers.insert(member.id);
             }
-            let view = result.unwrap_or_else(|why| NodeView::silent(String::new(), why.to_string()));
+            let view = result.unwrap_or_else(|why| NodeView::unreachable(String::new(), why.to_string()));
             evidence.nodes.push(NodeView { address: member.http.clone(), ..view });
         }
         members.push(member);
@@ -113,12 +113,12 @@ async fn survey_health(app: &AppState) -> ClusterHealth {
     ClusterHealth { local: app.admin.view.me(), findings, members, statuses, unasked: Vec::new() }
 }
 
-async fn survey_traffic(app: &AppState) -> (TrafficRows, Vec<String>) {
+async fn collect_cluster_traffic(app: &AppState) -> (TrafficRows, Vec<String>) {
     let mut sum = TrafficCounter::default();
     let mut silent = Vec::new();
-    for (member, result) in query_all_members(app, Question::Traffic).await {
+    for (member, result) in query_all_members(app, InspectRequest::Traffic).await {
         match result {
-            Ok(rows) => sum.add(&rows, 1.0),
+            Ok(rows) => sum.add_scaled(&rows, 1.0),
             Err(_) => silent.push(member.name),
         }
     }
@@ -127,36 +127,36 @@ async fn survey_traffic(app: &AppState) -> (TrafficRows, Vec<String>) {
 
 async fn query_all_members<T: DeserializeOwned>(
     app: &AppState,
-    question: Question,
+    question: InspectRequest,
 ) -> Vec<(Member, Result<T, InspectError>)> {
     let members = app.admin.members().members;
     join_all(
         current_members(&members)
-            .map(async |member| (member.clone(), app.admin.inspector.ask(member.id, question).await)),
+            .map(async |member| (member.clone(), app.admin.inspector.query_node(member.id, question).await)),
     )
     .await
 }
 
-impl Respondent for AppState {
-    fn respond(&self, question: Question) -> BoxFuture<'_, Option<String>> {
+impl InspectHandler for AppState {
+    fn respond(&self, question: InspectRequest) -> BoxFuture<'_, Option<String>> {
         Box::pin(async move {
             match question {
-                Question::Ping => None,
-                Question::View => serde_json::to_string(&own_view(self).await).ok(),
-                Question::Traffic => serde_json::to_string(&self.activity.mean_traffic()).ok(),
+                InspectRequest::Ping => None,
+                InspectRequest::View => serde_json::to_string(&build_local_node_view(self).await).ok(),
+                InspectRequest::Traffic => serde_json::to_string(&self.activity.mean_traffic()).ok(),
             }
         })
     }
 }
 
 /// Returns this node's status report for a cluster-wide health query. The requesting node fills in the address.
-async fn own_view(app: &AppState) -> NodeView {
-    let ring = timeout(RING_TIMEOUT, layout::overview(app)).await.ok().and_then(Result::ok);
+async fn build_local_node_view(app: &AppState) -> NodeView {
+    let ring = timeout(RING_TIMEOUT, layout::build_ring_overview(app)).await.ok().and_then(Result::ok);
     NodeView {
         address: String::new(),
-        status: Ok(cluster::own_status(app)),
+        status: Ok(cluster::local_node_status(app)),
         members: Ok(app.admin.members()),
-        health: Some(Health::new(app.admin.health_checks())),
+        health: Some(Health::new(app.admin.run_readiness_checks())),
         ring: ring.filter(|ring| ring.version > 0),
     }
 }

@@ -11,7 +11,7 @@ use muster_api::txn::{
     OperationResult, Relation, TxnResponse, {self as json},
 };
 
-use super::kv::{self, Options};
+use super::kv::{self, WriteOptions};
 use super::lease;
 use crate::api::http::error::ApiError;
 #[cfg(test)]
@@ -32,41 +32,49 @@ use crate::model::{Compare, Field, Keys, Operation, PageQuery, Put, ReadError, S
         BadRequest, NotFound, Conflict, Gone, TooLarge, Overloaded, Unavailable, Timeout, DiskFull,
     ),
 ))]
-pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
-    let options = Options::parse_sole_parameters(request)?;
+pub(super) async fn handle_txn(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+) -> Result<HttpResponse, ApiError> {
+    let options = WriteOptions::from_request(request)?;
     let longest = app.gate.request_size_limit(&caller(request), app.max_request_size() / 3 * 4);
-    let (body, _share) = body::read(app, request, payload, longest).await?;
+    let (body, _share) = body::read_request_body(app, request, payload, longest).await?;
     if complexity::count_json_elements(&body) > app.etcd_limits.max_json_elements() {
         return Err(ApiError::bad_request(TxnError::TooMany(app.etcd_limits.txn_operations).to_string()));
     }
-    // Reject an empty body instead of running an empty transaction, because the client's shell pipeline may have
-    // failed.
-    let given = serde_json::from_slice(&body).map_err(body::invalid_json)?;
-    // Use etcd's limits, because a revert must be able to restore anything that was written through etcd's API.
+    // Reject an empty body instead of running an empty transaction, because an empty body usually means that the
+    // command that should have produced it failed.
+    let given = serde_json::from_slice(&body).map_err(body::invalid_json_error)?;
+    // Use the etcd API's size limits, because `muster revert` uses this route and must be able to restore anything that
+    // was written through etcd's API.
     let txn = Arc::new(validate_txn(given, app.etcd_limits)?);
     let operation = Operation::Txn(txn.clone());
     app.gate.check_operation_access(&caller(request), &operation)?;
-    let origin = options.origin(request, &operation)?;
-    let done = app.keyspace.txn(txn.clone(), origin, options.timeout).await?;
-    if txn.only_reads() {
+    let origin = options.build_origin(request, &operation)?;
+    let done = app.keyspace.run_txn(txn.clone(), origin, options.timeout).await?;
+    if txn.is_read_only() {
         app.gate.check_operation_access(&caller(request), &operation)?;
     }
-    let results = txn.steps(&done.path).into_iter().zip(&done.results).map(|(step, result)| match (step, result) {
-        (Step::Put(_), StepResult::Existed(count)) => OperationResult::Put { created: *count == 0 },
-        (Step::Delete(Keys::One(_)), StepResult::Existed(count)) => OperationResult::Delete { existed: *count > 0 },
-        (_, StepResult::Existed(count)) => OperationResult::DeletePrefix { deleted: *count },
-        (Step::Read(PageQuery { keys: Keys::One(_), .. }), StepResult::Read(page)) => {
-            OperationResult::Get(page.items.first().map(|(key, found)| response::item_to_json(key, found)))
-        }
-        (step, StepResult::Read(page)) => {
-            OperationResult::List(response::page_to_json(page, matches!(step, Step::Read(query) if query.keys_only)))
-        }
-    });
+    let results =
+        txn.executed_steps(&done.path).into_iter().zip(&done.results).map(|(step, result)| match (step, result) {
+            (Step::Put(_), StepResult::Existed(count)) => OperationResult::Put { created: *count == 0 },
+            (Step::Delete(Keys::One(_)), StepResult::Existed(count)) => OperationResult::Delete { existed: *count > 0 },
+            (_, StepResult::Existed(count)) => OperationResult::DeletePrefix { deleted: *count },
+            (Step::Read(PageQuery { keys: Keys::One(_), .. }), StepResult::Read(page)) => {
+                OperationResult::Get(page.items.first().map(|(key, found)| response::item_to_json(key, found)))
+            }
+            (step, StepResult::Read(page)) => OperationResult::List(response::page_to_json(
+                page,
+                matches!(step, Step::Read(query) if query.keys_only),
+            )),
+        });
     let succeeded = done.path.first() == Some(&true);
-    let mut response = response::ok(&TxnResponse { succeeded, revision: done.revision, results: results.collect() });
+    let mut response =
+        response::ok_json(&TxnResponse { succeeded, revision: done.revision, results: results.collect() });
     response::set_revision_header(response.headers_mut(), done.revision);
-    response::charge_to_budget(response, request, &app.outgoing).map_err(|unread| {
-        if txn.only_reads() {
+    response::charge_to_memory_budget(response, request, &app.response_budget).map_err(|unread| {
+        if txn.is_read_only() {
             unread.into()
         } else {
             WriteError::NoResults(done.revision, ReadError::Overloaded).into()
@@ -81,7 +89,7 @@ pub(in crate::api::http) fn validate_txn(given: json::Txn, limits: WriteLimits) 
     };
     let compares = given.conditions.into_iter().map(translate_condition).collect::<Result<_, _>>()?;
     let txn = Txn { compares, then: steps(given.then)?, otherwise: steps(given.otherwise)? };
-    txn.check(limits.txn_operations).map_err(|error| ApiError::bad_request(error.to_string()))?;
+    txn.validate(limits.txn_operations).map_err(|error| ApiError::bad_request(error.to_string()))?;
     Ok(txn)
 }
 
@@ -89,7 +97,7 @@ fn translate_condition(condition: json::Condition) -> Result<Compare, ApiError> 
     let json::Condition { key, prefix, exists, revision, create_revision, version, lease, value: bytes, text, is } =
         condition;
     let keys = match (key, prefix) {
-        (Some(key), None) => single_key(key)?,
+        (Some(key), None) => validate_single_key(key)?,
         (None, Some(prefix)) => Keys::Prefix(query::validate_key_bound("prefix", prefix)?.into()),
         _ => return Err(ApiError::bad_request("a condition needs either `key` or `prefix`")),
     };
@@ -121,9 +129,9 @@ fn translate_operation(operation: json::Operation, max_value: usize) -> Result<S
             let value = bytes_from_value_or_text(bytes, text)?
                 .ok_or_else(|| ApiError::bad_request("a put needs `value` or `text`"))?;
             if value.len() > max_value {
-                return Err(ApiError::too_large(max_value));
+                return Err(ApiError::body_too_large(max_value));
             }
-            let content_type = content_type.map(|text| kv::checked_content_type(text.as_bytes())).transpose()?;
+            let content_type = content_type.map(|text| kv::validate_content_type(text.as_bytes())).transpose()?;
             let lifetime = lease::validate_lifetime(ttl.map(|ttl| ttl.0), lease)?;
             Step::Put(Put {
                 content_type: content_type.map(Into::into),
@@ -131,11 +139,11 @@ fn translate_operation(operation: json::Operation, max_value: usize) -> Result<S
                 ..Put::new(Key::stored(key)?, value)
             })
         }
-        json::Operation::Delete { key } => Step::Delete(single_key(key)?),
+        json::Operation::Delete { key } => Step::Delete(validate_single_key(key)?),
         json::Operation::DeletePrefix { prefix, all } => {
             Step::Delete(Keys::Prefix(kv::validate_delete_prefix(query::validate_key_bound("prefix", prefix)?, all)?))
         }
-        json::Operation::Get { key } => Step::Read(single_key(key)?.into()),
+        json::Operation::Get { key } => Step::Read(validate_single_key(key)?.into()),
         json::Operation::List(json::List { prefix, start_after, limit, keys_only }) => Step::Read(PageQuery {
             keys: Keys::Prefix(query::validate_key_bound("prefix", prefix)?.into()),
             start_after: start_after
@@ -149,7 +157,7 @@ fn translate_operation(operation: json::Operation, max_value: usize) -> Result<S
     })
 }
 
-fn single_key(key: Key) -> Result<Keys, ApiError> {
+fn validate_single_key(key: Key) -> Result<Keys, ApiError> {
     Ok(Keys::One(Key::stored(key)?.into()))
 }
 

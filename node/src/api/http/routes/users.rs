@@ -11,7 +11,7 @@ use muster_api::users::{
 use muster_api::{ErrorCode, Key};
 use serde::Serialize;
 
-use crate::api::gate::Level;
+use crate::api::gate::PrivilegeLevel;
 use crate::api::http::error::ApiError;
 #[cfg(test)]
 use crate::api::http::openapi::{params, responses::*};
@@ -26,7 +26,7 @@ const DEFAULT_TTL: Duration = Duration::from_secs(12 * 3_600);
 const MAX_TTL: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// The body size limit for `POST /users`. It is enough for a permission with two maximum-length keys, however they are
 /// escaped.
-const MAX_CHANGE: usize = 16 << 10;
+const MAX_CHANGE_BYTES: usize = 16 << 10;
 
 /// The response to `POST /users`.
 #[derive(Serialize)]
@@ -46,7 +46,7 @@ struct UsersChanged {
         BadRequest, Overloaded,
     ),
 ))]
-pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn list_users_and_roles(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
     security::enable_auth_if_required(app).await;
     app.gate.wait_for_latest_users().await;
@@ -56,7 +56,7 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
     let users = all.users.iter().filter(|(name, _)| rights == Rights::All || rights == Rights::OfUser(name));
     let is_shown = |role: &String| rights == Rights::All || users.clone().any(|(_, user)| user.roles.contains(role));
     let roles = all.roles.iter().filter(|(name, _)| is_shown(name));
-    Ok(response::ok(&json::Users {
+    Ok(response::ok_json(&json::Users {
         enabled: all.enabled,
         roles: roles.map(|(name, given)| (name.clone(), given.iter().map(Permission::to_json).collect())).collect(),
         users: users
@@ -81,15 +81,19 @@ pub(super) async fn get(app: &AppState, request: &HttpRequest) -> Result<HttpRes
         BadRequest, NotFound, Conflict, Unavailable, Timeout,
     ),
 ))]
-pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
-    let timeout = Query::only_timeout(request)?;
+pub(super) async fn change_users_or_roles(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+) -> Result<HttpResponse, ApiError> {
+    let timeout = Query::parse_timeout_only(request)?;
     let caller = caller(request);
-    let (change, _share) = body::read_json(app, request, payload, MAX_CHANGE).await?;
+    let (change, _share) = body::read_json(app, request, payload, MAX_CHANGE_BYTES).await?;
     security::enable_auth_if_required(app).await;
     app.gate.wait_for_latest_users().await;
-    app.gate.check_level(&caller, Level::Root)?;
+    app.gate.check_privilege(&caller, PrivilegeLevel::Root)?;
     let secrets = async |password: Option<String>| match password {
-        Some(password) => app.gate.logins.hash_password(password).await.map(|hash| Secrets::new(Some(hash))),
+        Some(password) => app.gate.authenticator.hash_password(password).await.map(|hash| Secrets::new(Some(hash))),
         None => Ok(Secrets::new(None)),
     };
     let changes = match change {
@@ -106,8 +110,7 @@ pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload
                 ));
             }
             if password.is_none() && caller.name() != Some(ROOT) {
-                let why =
-                    "`root` without a password needs a client certificate with that name; send this request with it";
+                let why = "to create `root` without a password, send this request with a client certificate for `root`";
                 return Err(ApiError::new(ErrorCode::Conflict, why));
             }
             vec![
@@ -133,7 +136,7 @@ pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload
         Change::Enable(enabled) => vec![UserChange::Enable(enabled)],
     };
     app.gate.change_users(&caller, changes, timeout).await?;
-    Ok(response::ok(&UsersChanged { enabled: app.gate.is_enabled() }))
+    Ok(response::ok_json(&UsersChanged { enabled: app.gate.is_auth_enabled() }))
 }
 
 /// Exchange a password for a token.
@@ -144,20 +147,27 @@ pub(super) async fn post(app: &AppState, request: &HttpRequest, payload: Payload
     request_body = TokenRequest,
     responses((status = 200, body = Token, description = "The token."), BadRequest, Conflict),
 ))]
-pub(super) async fn login(app: &AppState, request: &HttpRequest, payload: Payload) -> Result<HttpResponse, ApiError> {
-    Query::only_timeout(request)?;
-    let (TokenRequest { ttl }, _share) = body::read_json(app, request, payload, body::SHORT).await?;
+pub(super) async fn handle_login(
+    app: &AppState,
+    request: &HttpRequest,
+    payload: Payload,
+) -> Result<HttpResponse, ApiError> {
+    Query::parse_timeout_only(request)?;
+    let (TokenRequest { ttl }, _share) = body::read_json(app, request, payload, body::MAX_SMALL_JSON_BYTES).await?;
     let ttl = ttl.unwrap_or(Span(DEFAULT_TTL));
     if !(Duration::from_secs(1)..=MAX_TTL).contains(&ttl.0) {
         return Err(ApiError::bad_request(format!("invalid `ttl` {ttl}: it must be 1s to {}", Span(MAX_TTL))));
     }
     match caller(request).password_login() {
-        Some(login) => Ok(response::ok(&Token { token: app.gate.logins.issue_token(login, ttl.0, false), ttl })),
-        // Require a password to get a token. Otherwise a stolen token could be renewed forever.
-        None if app.gate.is_enabled() => {
-            Err(ApiError::new(ErrorCode::Forbidden, "a login needs a name and a password"))
+        Some(login) => {
+            Ok(response::ok_json(&Token { token: app.gate.authenticator.issue_token(login, ttl.0, false), ttl }))
         }
-        None => Err(ApiError::new(ErrorCode::Conflict, "authentication is disabled, so there are no tokens")),
+        // Require a password to get a token. Otherwise a stolen token could be renewed forever.
+        None if app.gate.is_auth_enabled() => Err(ApiError::new(
+            ErrorCode::Forbidden,
+            "login requires a user name and password, not a token or certificate",
+        )),
+        None => Err(ApiError::new(ErrorCode::Conflict, "cannot issue a token: authentication is disabled")),
     }
 }
 

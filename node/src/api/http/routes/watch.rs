@@ -24,7 +24,7 @@ use muster_api::watch::{
     Events, Progress, {self as json},
 };
 use muster_api::{ErrorCode, Key};
-use muster_listener::{Parts, Remote};
+use muster_listener::{MessageParts, RemoteAddr};
 use serde::Serialize;
 use tokio::time::{Instant, sleep_until};
 
@@ -44,13 +44,13 @@ use crate::service::watch::Watcher;
 const DEFAULT_PROGRESS: Duration = Duration::from_secs(10);
 const MIN_PROGRESS: Duration = Duration::from_millis(100);
 /// The target size of a long poll's response. The response ends at the first revision boundary after this many bytes.
-const POLL_BYTES: usize = 1 << 20;
+const TARGET_POLL_BYTES: usize = 1 << 20;
 /// How much longer than its `wait` a long poll may take to read past events from the history.
-const CATCH_UP: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum size of a long poll's response. A revision with more event data can only be watched as a stream.
-const MAX_POLL: usize = 32 << 20;
+const MAX_POLL_BYTES: usize = 32 << 20;
 /// The initial buffer size, enough for an event with a 256-byte value.
-const USUAL_EVENT: usize = 512;
+const TYPICAL_EVENT_BYTES: usize = 512;
 const EVENT_STREAM: (header::HeaderName, &str) = (header::CONTENT_TYPE, "text/event-stream");
 const LAST_EVENT_ID: &str = "last-event-id";
 
@@ -83,36 +83,36 @@ const LAST_EVENT_ID: &str = "last-event-id";
         BadRequest, Gone, TooLarge, Overloaded, Unavailable,
     ),
 ))]
-pub(super) async fn get(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
+pub(super) async fn handle_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     match start_watch(app, request).await {
         // A browser is reconnecting, so send the error as an event with status 200. On any other status, `EventSource`
         // would stop reconnecting and hide the error from the page.
-        Err(error) if request.headers().contains_key(LAST_EVENT_ID) && is_reported_as_event(&error) => {
-            Ok(HttpResponse::Ok().insert_header(EVENT_STREAM).body(final_event(&error)))
+        Err(error) if request.headers().contains_key(LAST_EVENT_ID) && should_send_as_sse_event(&error) => {
+            Ok(HttpResponse::Ok().insert_header(EVENT_STREAM).body(encode_error_event(&error)))
         }
         started => started,
     }
 }
 
-fn is_reported_as_event(error: &ApiError) -> bool {
+fn should_send_as_sse_event(error: &ApiError) -> bool {
     matches!(error.status(), StatusCode::GONE | StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE)
 }
 
 async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let mut query = Query::parse(request.query_string())?;
     let keys = take_watched_keys(&mut query)?;
-    let previous = query.flag("previous")?;
-    let wait = query.wait_duration("wait")?;
-    let from = resume_revision(request)?.or(query.number("from")?);
-    let every = query.wait_duration("progress")?.unwrap_or(DEFAULT_PROGRESS);
-    let freshness = query.freshness()?;
-    let timeout = query.timeout()?;
-    query.finish()?;
+    let previous = query.take_bool("previous")?;
+    let wait = query.take_wait_duration("wait")?;
+    let from = resume_revision(request)?.or(query.take_number("from")?);
+    let every = query.take_wait_duration("progress")?.unwrap_or(DEFAULT_PROGRESS);
+    let freshness = query.take_freshness()?;
+    let timeout = query.take_timeout()?;
+    query.reject_unknown_parameters()?;
     if every < MIN_PROGRESS {
         return Err(query::invalid_parameter("progress", &format!("{every:?}"), "the minimum is 100ms"));
     }
     let began = Instant::now();
-    let permit = kv::permit_for_revision_wait(app, request, freshness)?;
+    let permit = kv::acquire_revision_wait_permit(app, request, freshness)?;
     let caller = caller(request);
     app.gate.check_read_access(&caller, &keys)?;
     let watcher = app.keyspace.watch(keys, from, freshness, timeout).await?;
@@ -122,52 +122,60 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
     }
     if let Some(wait) = wait {
         let keys = watcher.keys().clone();
-        let polled = long_poll(app, request, watcher, previous, began + wait).await;
+        let polled = long_poll_events(app, request, watcher, previous, began + wait).await;
         app.gate.check_read_access(&caller, &keys)?;
         return polled;
     }
-    let watch =
-        Stream { app: app.clone(), caller, watcher, previous, every, progress_at: began, client: request.peer_addr() };
+    let watch = SseStream {
+        app: app.clone(),
+        caller,
+        watcher,
+        previous,
+        progress_interval: every,
+        progress_at: began,
+        client: request.peer_addr(),
+    };
     let pieces = stream::unfold(Some(watch), async |watch| {
         let mut watch = watch?;
-        Some(match watch.next().await {
+        Some(match watch.next_message().await {
             Ok(piece) => (piece, Some(watch)),
-            Err(error) => (vec![final_event(&error)], None),
+            Err(error) => (vec![encode_error_event(&error)], None),
         })
     });
     let mut head = HttpResponse::Ok();
-    // Otherwise nginx would buffer the events.
+    // Send `X-Accel-Buffering: no`, so that an nginx proxy does not buffer the events.
     head.insert_header(EVENT_STREAM).insert_header(("x-accel-buffering", "no"));
-    Ok(muster_listener::endless(request, head, &app.events, pieces.boxed_local())?)
+    Ok(muster_listener::build_endless_response(request, head, &app.event_budget, pieces.boxed_local())?)
 }
 
-/// Waits until this node has reached `seen`, the last revision that the client claims to have seen, and fails if the
-/// store does not have it. Such a revision may come from another cluster, and the watch would silently skip every
-/// change up to it.
+/// Waits until this node has reached `seen`, the last revision that the client claims to have seen, and fails if `seen`
+/// is beyond the store's latest revision. Such a revision may come from another cluster, and the watch would silently
+/// skip every change up to it.
 async fn reject_future_revision(
     app: &AppState,
     request: &HttpRequest,
     seen: u64,
     deadline: Instant,
 ) -> Result<(), ApiError> {
-    let _permit = app.load.begin_long_wait(request.peer_addr())?;
-    app.keyspace.catch_up(seen, deadline).await?;
+    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
+    app.keyspace.catch_up_to_revision(seen, deadline).await?;
     match app.keyspace.revision() {
         latest if latest >= seen => Ok(()),
         // A browser is reconnecting. Report a compaction, which makes the web page list the keys again and start a new
         // watch.
-        _ if request.headers().contains_key(LAST_EVENT_ID) => {
-            Err(Rejection::Compacted { oldest: app.keyspace.history().unwrap_or_default().oldest_event() }.into())
+        _ if request.headers().contains_key(LAST_EVENT_ID) => Err(Rejection::Compacted {
+            oldest: app.keyspace.history_range().unwrap_or_default().oldest_watchable_revision(),
         }
+        .into()),
         latest => Err(ApiError::bad_request(format!(
             "the watch cannot start after revision {seen}: the store is at revision {latest}. If you have seen that \
-             revision, this is another cluster"
+             revision, you are connected to a different cluster"
         ))),
     }
 }
 
 fn take_watched_keys(query: &mut Query<'_>) -> Result<Keys, ApiError> {
-    match (query.key("key")?, query.key("prefix")?, query.key("start")?, query.key("end")?) {
+    match (query.take_key("key")?, query.take_key("prefix")?, query.take_key("start")?, query.take_key("end")?) {
         (Some(key), None, None, None) => Ok(Keys::One(Key::new(key)?.into())),
         (None, prefix, None, None) => Ok(Keys::Prefix(prefix.unwrap_or_default().into())),
         (None, None, start, end) => match (start.unwrap_or_default(), end) {
@@ -190,42 +198,45 @@ fn resume_revision(request: &HttpRequest) -> Result<Option<u64>, ApiError> {
 }
 
 /// Serves a long poll: waits for events and responds with whole revisions.
-async fn long_poll(
+async fn long_poll_events(
     app: &AppState,
     request: &HttpRequest,
     mut watcher: Watcher,
     previous: bool,
     until: Instant,
 ) -> Result<HttpResponse, ApiError> {
-    let _permit = app.load.begin_long_wait(request.peer_addr())?;
+    let _permit = app.load_limits.begin_long_wait(request.peer_addr())?;
     let mut events = Vec::<json::Event>::new();
     let mut bytes = 0;
     let latest = app.keyspace.revision();
     loop {
-        let progress = watcher.progress();
-        // Decide how long to wait: without a deadline for the rest of a revision, a little longer than `wait` to read
-        // the history (even if `wait` is zero), and otherwise until `wait` ends.
+        let progress = watcher.delivered_revision();
+        // Choose the deadline for the next read. If a revision is only partly read, there is no deadline. If the
+        // watcher is still catching up on past events, allow some extra time, even if `wait` is zero. Otherwise stop
+        // when `wait` ends.
         let until = match events.last().map(json::Event::revision) {
             Some(last) if last > progress => None,
-            None if progress < latest && Instant::now() < until + CATCH_UP => Some(until + CATCH_UP),
+            None if progress < latest && Instant::now() < until + CATCH_UP_TIMEOUT => Some(until + CATCH_UP_TIMEOUT),
             None if Instant::now() < until => Some(until),
             _ => return long_poll_response(app, request, Events { next: progress + 1, events }),
         };
         let next = tokio::select! {
-            next = watcher.step() => next?,
+            next = watcher.next_batch_or_empty() => next?,
             () = sleep_until(until.unwrap_or_else(Instant::now)), if until.is_some() => Vec::new(),
-            stopping = app.keyspace.stopped() => return Err(stopping.into()),
+            stopping = app.keyspace.wait_for_shutdown() => return Err(stopping.into()),
         };
         // Collect the events, stopping at a revision boundary once the response is large enough.
         for event in next {
-            if bytes > POLL_BYTES && events.last().is_some_and(|last| last.item.modify_revision < event.at.revision) {
+            if bytes > TARGET_POLL_BYTES
+                && events.last().is_some_and(|last| last.item.modify_revision < event.at.revision)
+            {
                 return long_poll_response(app, request, Events { next: event.at.revision, events });
             }
             bytes += encode_event_cached(app, request.peer_addr(), &event, previous).len();
-            events.push(to_json(&event, previous));
+            events.push(watch_event_to_json(&event, previous));
         }
         // If the last revision is too large, return the earlier ones, or fail if there are none.
-        if bytes > MAX_POLL
+        if bytes > MAX_POLL_BYTES
             && let Some(next) = events.last().map(json::Event::revision)
         {
             events.retain(|event| event.revision() < next);
@@ -239,45 +250,46 @@ async fn long_poll(
 }
 
 fn long_poll_response(app: &AppState, request: &HttpRequest, events: Events) -> Result<HttpResponse, ApiError> {
-    Ok(response::charge_to_budget(response::ok(&events), request, &app.outgoing)?)
+    Ok(response::charge_to_memory_budget(response::ok_json(&events), request, &app.response_budget)?)
 }
 
 /// An open stream of events.
-struct Stream {
+struct SseStream {
     app: Arc<AppState>,
     caller: Caller,
     watcher: Watcher,
     previous: bool,
     /// The time between two `progress` events.
-    every: Duration,
+    progress_interval: Duration,
     progress_at: Instant,
-    client: Remote,
+    client: RemoteAddr,
 }
 
-impl Stream {
+impl SseStream {
     /// Returns the next message: either events or a progress report.
-    async fn next(&mut self) -> Result<Parts, ApiError> {
+    async fn next_message(&mut self) -> Result<MessageParts, ApiError> {
         let keyspace = &self.app.keyspace;
-        // Check the deadline first, because the timer would never fire on a watch that always has events.
+        // Check first whether a progress event is due. On a busy watch, the biased `select!` below would always pick
+        // the events and never reach the timer.
         let events = if Instant::now() >= self.progress_at {
             None
         } else {
             tokio::select! {
                 biased;
-                stopping = keyspace.stopped() => return Err(stopping.into()),
-                events = self.app.events.run_when_capacity_allows(self.client, async || self.watcher.next().await) => Some(events?),
+                stopping = keyspace.wait_for_shutdown() => return Err(stopping.into()),
+                events = self.app.event_budget.run_when_capacity_allows(self.client, async || self.watcher.next_events().await) => Some(events?),
                 () = sleep_until(self.progress_at) => None,
             }
         };
         self.app.gate.check_read_access(&self.caller, self.watcher.keys())?;
-        let progress = self.watcher.progress();
+        let progress = self.watcher.delivered_revision();
         let end = |id: Option<u64>| id.map_or(Bytes::from_static(b"\n"), |id| format!("id: {id}\n\n").into());
         let Some(events) = events else {
-            self.progress_at = Instant::now() + self.every;
+            self.progress_at = Instant::now() + self.progress_interval;
             let cluster_id = self.app.admin.view.cluster_id();
             let lines =
                 encode_sse_lines("progress", &Progress { revision: progress, leader: keyspace.leader(), cluster_id });
-            return Ok(self.app.events.assemble_message(self.client, &[lines.into(), end(Some(progress))]));
+            return Ok(self.app.event_budget.assemble_message(self.client, &[lines.into(), end(Some(progress))]));
         };
         let mut parts = Vec::with_capacity(2 * events.len());
         for (at, event) in events.iter().enumerate() {
@@ -286,32 +298,32 @@ impl Stream {
             parts.push(encode_event_cached(&self.app, self.client, event, self.previous).clone());
             parts.push(end(is_last.then_some(revision)));
         }
-        Ok(self.app.events.assemble_message(self.client, &parts))
+        Ok(self.app.event_budget.assemble_message(self.client, &parts))
     }
 }
 
-fn to_json(event: &Event, previous: bool) -> json::Event {
+fn watch_event_to_json(event: &Event, previous: bool) -> json::Event {
     let previous = if previous { event.previous.as_ref() } else { None };
     response::event_to_json(&event.key, event.at.revision, event.current.as_ref(), previous)
 }
 
 /// Encodes the `event` and `data` lines of an event. The result is cached and shared by all watches.
-fn encode_event_cached<'a>(app: &AppState, client: Remote, event: &'a Event, previous: bool) -> &'a Bytes {
+fn encode_event_cached<'a>(app: &AppState, client: RemoteAddr, event: &'a Event, previous: bool) -> &'a Bytes {
     event.as_text[usize::from(previous)].get_or_init(|| {
         let name = if event.current.is_some() { "put" } else { "delete" };
-        app.events.charge_shared(client, encode_sse_lines(name, &to_json(event, previous)).into())
+        app.event_budget.charge_shared(client, encode_sse_lines(name, &watch_event_to_json(event, previous)).into())
     })
 }
 
 /// Encodes the error event that ends a stream.
-fn final_event(error: &ApiError) -> Bytes {
+fn encode_error_event(error: &ApiError) -> Bytes {
     let body = error.body();
     let name = if body.error.code == ErrorCode::Compacted { "compacted" } else { "error" };
     [&encode_sse_lines(name, &body)[..], b"retry: 1000\n\n"].concat().into()
 }
 
 fn encode_sse_lines(name: &str, data: &impl Serialize) -> Vec<u8> {
-    let mut lines = Vec::with_capacity(USUAL_EVENT);
+    let mut lines = Vec::with_capacity(TYPICAL_EVENT_BYTES);
     lines.extend_from_slice(["event: ", name, "\ndata: "].concat().as_bytes());
     // This cannot fail: our types have only string keys, and writing to a vector always succeeds.
     let _: Result<_, _> = serde_json::to_writer(&mut lines, data);

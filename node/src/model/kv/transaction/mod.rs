@@ -28,18 +28,19 @@ const MAX_DEPTH: usize = 128;
 pub struct Txn {
     /// The conditions.
     pub compares: Vec<Compare>,
-    /// The steps if all conditions hold.
+    /// The steps to run if all conditions hold.
     pub then: Vec<Step>,
-    /// The steps otherwise.
+    /// The steps to run if any condition fails.
     pub otherwise: Vec<Step>,
 }
 
-/// A condition that must hold for every key in `keys`. If none of them exists, it is evaluated for an absent key.
+/// A condition that must hold for every key in `keys`. If the range contains no keys, the condition is evaluated once,
+/// as if for a missing key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Compare {
     /// The keys.
     pub keys: Keys,
-    /// How the key's field must relate to `field`.
+    /// The comparison operator.
     pub relation: Relation,
     /// The field, and what it is compared with.
     pub field: Field,
@@ -56,7 +57,7 @@ pub enum Field {
     Version(u64),
     /// The id of the lease, or 0.
     Lease(u64),
-    /// The value. No relation holds for an absent key.
+    /// The value. A value comparison always fails if the key does not exist.
     Value(Bytes),
 }
 
@@ -73,20 +74,21 @@ pub enum Step {
     Txn(#[serde(deserialize_with = "deserialize_nested_txn")] Txn),
 }
 
-/// The effects of a transaction. The results of its reads follow from them and from the history.
+/// The outcome of applying a transaction. It does not include the results of the transaction's reads, which are fetched
+/// from the history afterwards.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnOutcome {
     /// The revision that the transaction created, or the revision that it read if it changed nothing.
     pub revision: u64,
-    /// The branches that were taken; see [`Txn::choose`].
+    /// The branches that were taken; see [`Txn::choose_branches`].
     pub path: Vec<bool>,
-    /// The number of keys that each executed step replaced or deleted, in the order of [`Txn::steps`].
+    /// The number of keys that each executed step replaced or deleted, in the order of [`Txn::executed_steps`].
     pub existed: Vec<u64>,
 }
 
 impl TxnOutcome {
-    /// Returns whether any of `steps`, a prefix of the transaction's steps, changed a key.
-    pub fn changes(&self, steps: &[&Step]) -> bool {
+    /// Returns whether any step in `steps` changed a key. `steps` must be the first N executed steps, for some N.
+    pub fn changed_any_key(&self, steps: &[&Step]) -> bool {
         steps.iter().zip(&self.existed).any(|(step, existed)| matches!(step, Step::Put(_)) || *existed > 0)
     }
 }
@@ -96,9 +98,9 @@ impl TxnOutcome {
 pub struct TxnResult {
     /// The revision that the transaction created, or the revision that it read if it changed nothing.
     pub revision: u64,
-    /// The branches that were taken; see [`Txn::choose`].
+    /// The branches that were taken; see [`Txn::choose_branches`].
     pub path: Vec<bool>,
-    /// One result for each of [`Txn::steps`].
+    /// One result for each of [`Txn::executed_steps`].
     pub results: Vec<StepResult>,
 }
 
@@ -116,7 +118,7 @@ pub enum StepResult {
 pub enum TxnError {
     /// The transaction has more conditions or steps than this limit.
     #[error(
-        "a transaction has at most {0} conditions, and as many operations in each branch; --max-txn-ops sets the limit"
+        "transaction too large: at most {0} conditions and {0} operations per branch are allowed (see --max-txn-ops)"
     )]
     TooMany(usize),
     /// A branch puts this key, and also puts or deletes it in another step.
@@ -125,18 +127,18 @@ pub enum TxnError {
 }
 
 impl Compare {
-    /// Returns whether [`Self::holds`] looks at the value.
+    /// Returns whether [`Self::is_satisfied_by`] looks at the value.
     pub fn needs_value(&self) -> bool {
         matches!(self.field, Field::Value(_))
     }
 
-    /// Returns whether the condition compares values with `<` or `>`, which requires reading the value however long it
-    /// is.
+    /// Returns whether the condition compares values with `<` or `>`, so that the stored value must be read even if the
+    /// lengths differ.
     pub fn compares_value_order(&self) -> bool {
         self.needs_value() && matches!(self.relation, Relation::Less | Relation::Greater)
     }
 
-    /// Evaluates the condition from the length of the value alone. Returns `None` if the length does not decide it.
+    /// Evaluates the condition from the length of the value alone. Returns `None` if the value itself must be read.
     pub fn evaluate_by_length(&self, length: usize) -> Option<bool> {
         match &self.field {
             Field::Value(given) if given.len() != length && !self.compares_value_order() => {
@@ -147,7 +149,7 @@ impl Compare {
     }
 
     /// Evaluates the condition for one key. `found` is `None` for an absent key.
-    pub fn holds(&self, found: Option<&Versioned>) -> bool {
+    pub fn is_satisfied_by(&self, found: Option<&Versioned>) -> bool {
         let number = |of: fn(&Versioned) -> u64, given: &u64| found.map_or(0, of).cmp(given);
         let order = match (&self.field, found) {
             (Field::Create(given), _) => number(|found| found.create_revision, given),
@@ -168,7 +170,7 @@ impl Compare {
 
 impl Step {
     /// Returns whether this step puts or deletes `key`. Nested transactions are not searched.
-    pub fn writes(&self, key: &[u8]) -> bool {
+    pub fn writes_key(&self, key: &[u8]) -> bool {
         match self {
             Self::Put(put) => put.key == key,
             Self::Delete(keys) => keys.contains(key),
@@ -179,10 +181,10 @@ impl Step {
 
 impl Txn {
     /// Returns the oldest revision that a read in any branch asks for.
-    pub fn oldest_read(&self) -> Option<u64> {
+    pub fn oldest_read_revision(&self) -> Option<u64> {
         let oldest = |step: &Step| match step {
             Step::Read(query) => query.revision,
-            Step::Txn(nested) => nested.oldest_read(),
+            Step::Txn(nested) => nested.oldest_read_revision(),
             Step::Put(_) | Step::Delete(_) => None,
         };
         self.then.iter().chain(&self.otherwise).filter_map(oldest).min()
@@ -199,33 +201,33 @@ impl Txn {
     }
 
     /// Checks that no branch exceeds `max_operations`, and that no branch changes a key twice.
-    pub fn check(&self, max_operations: usize) -> Result<(), TxnError> {
+    pub fn validate(&self, max_operations: usize) -> Result<(), TxnError> {
         if !self.is_within_limits(max_operations, MAX_DEPTH) {
             return Err(TxnError::TooMany(max_operations));
         }
-        self.distinct_steps().map(drop)
+        self.check_duplicate_keys().map(drop)
     }
 
-    /// Returns whether the transaction has at most `room` operations per branch, and at most `levels` levels of
-    /// nesting. The operations of a parent count against the limit of its nested transactions.
-    fn is_within_limits(&self, room: usize, levels: usize) -> bool {
+    /// Returns whether the transaction has at most `max_operations` operations per branch, and at most `levels` levels
+    /// of nesting. The operations of a parent count against the limit of its nested transactions.
+    fn is_within_limits(&self, max_operations: usize, levels: usize) -> bool {
         let largest = self.compares.len().max(self.then.len()).max(self.otherwise.len());
-        let Some(room) = room.checked_sub(largest) else { return false };
+        let Some(max_operations) = max_operations.checked_sub(largest) else { return false };
         self.then.iter().chain(&self.otherwise).all(|step| match step {
-            Step::Txn(nested) => levels > 0 && nested.is_within_limits(room, levels - 1),
+            Step::Txn(nested) => levels > 0 && nested.is_within_limits(max_operations, levels - 1),
             Step::Put(_) | Step::Delete(_) | Step::Read(_) => true,
         })
     }
 
     /// Returns the steps of all branches, or an error if a branch changes a key twice.
-    fn distinct_steps(&self) -> Result<Vec<&Step>, TxnError> {
+    fn check_duplicate_keys(&self) -> Result<Vec<&Step>, TxnError> {
         let mut all = Vec::new();
         for branch in [&self.then, &self.otherwise] {
             let mut positioned = Vec::new();
             for (position, step) in branch.iter().enumerate() {
                 match step {
                     Step::Txn(nested) => {
-                        positioned.extend(nested.distinct_steps()?.into_iter().map(|step| (position, step)))
+                        positioned.extend(nested.check_duplicate_keys()?.into_iter().map(|step| (position, step)))
                     }
                     step => positioned.push((position, step)),
                 }
@@ -240,7 +242,7 @@ impl Txn {
 
     /// Evaluates the conditions with `holds`, and returns the *path*: one flag for this transaction and one for each
     /// nested transaction that is reached. A flag is true if the `then` branch is taken.
-    pub fn choose<E>(&self, holds: &mut impl FnMut(&Compare) -> Result<bool, E>) -> Result<Vec<bool>, E> {
+    pub fn choose_branches<E>(&self, holds: &mut impl FnMut(&Compare) -> Result<bool, E>) -> Result<Vec<bool>, E> {
         let mut succeeded = true;
         for compare in &self.compares {
             succeeded = succeeded && holds(compare)?;
@@ -248,14 +250,14 @@ impl Txn {
         let mut path = vec![succeeded];
         for step in if succeeded { &self.then } else { &self.otherwise } {
             if let Step::Txn(nested) = step {
-                path.extend(nested.choose(holds)?);
+                path.extend(nested.choose_branches(holds)?);
             }
         }
         Ok(path)
     }
 
-    /// Returns the puts, deletes and reads that run, in order, given the `path` from [`Self::choose`].
-    pub fn steps(&self, path: &[bool]) -> Vec<&Step> {
+    /// Returns the puts, deletes and reads that run, in order, given the `path` from [`Self::choose_branches`].
+    pub fn executed_steps(&self, path: &[bool]) -> Vec<&Step> {
         let mut steps = Vec::new();
         self.collect_steps(&mut path.iter(), &mut steps);
         steps
@@ -271,20 +273,20 @@ impl Txn {
     }
 
     /// Returns whether `test` holds for a step of any branch.
-    pub fn any(&self, test: &impl Fn(&Step) -> bool) -> bool {
+    pub fn any_step(&self, test: &impl Fn(&Step) -> bool) -> bool {
         let mut steps = self.then.iter().chain(&self.otherwise);
-        steps.any(|step| test(step) || matches!(step, Step::Txn(nested) if nested.any(test)))
+        steps.any(|step| test(step) || matches!(step, Step::Txn(nested) if nested.any_step(test)))
     }
 
     /// Returns whether no branch writes.
-    pub fn only_reads(&self) -> bool {
-        !self.any(&|step| matches!(step, Step::Put(_) | Step::Delete(_)))
+    pub fn is_read_only(&self) -> bool {
+        !self.any_step(&|step| matches!(step, Step::Put(_) | Step::Delete(_)))
     }
 
     /// Returns the approximate size of the transaction in the log.
     pub fn size(&self) -> usize {
         /// The estimated overhead of a condition or a step, in bytes.
-        const FIXED: usize = 32;
+        const ITEM_OVERHEAD: usize = 32;
         let compares = self.compares.iter().map(|compare| match &compare.field {
             Field::Value(value) => compare.keys.size() + value.len(),
             _ => compare.keys.size(),
@@ -295,7 +297,7 @@ impl Txn {
             Step::Read(query) => query.keys.size() + query.start_after.as_ref().map_or(0, Bytes::len),
             Step::Txn(nested) => nested.size(),
         });
-        compares.chain(steps).map(|bytes| bytes + FIXED).sum()
+        compares.chain(steps).map(|bytes| bytes + ITEM_OVERHEAD).sum()
     }
 }
 

@@ -16,43 +16,43 @@ use uuid::Uuid;
 
 use crate::service::ring::CALL_TIMEOUT;
 use crate::service::ring::shared::RingShared;
-use crate::service::ring::shared::throttle::{MIN_COST, record_cost};
+use crate::service::ring::shared::throttle::{MIN_RECORD_COST, record_cost_bytes};
 use crate::service::ring::wire::{RingCall, RingResponse};
-use crate::storage::ring::{RingStore, Versions, range_digest};
+use crate::storage::ring::{KeyDigests, RingStore, xor_key_digests};
 use crate::storage::state::StateError;
 
 /// The delay before retrying after a failure, for example while an owner is down.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The timeout for fetching one page of records. It is long because the sender's throttle may queue the page behind
-/// those for all other new owners.
+/// The timeout for fetching one page of records. It is long because the sender's throttle may delay the page until the
+/// pages for all other new owners have been sent.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The number of slots moved concurrently.
-const SLOTS: usize = 16;
+const MAX_CONCURRENT_SLOTS: usize = 16;
 /// The number of records per slot sent to an owner concurrently. A peer's queue holds only about 1,000 requests.
-const AT_ONCE: usize = 8;
+const MAX_CONCURRENT_RECORDS: usize = 8;
 /// The size of one page of records. It is small because client requests wait while a page is being merged.
 const PAGE_BYTES: usize = 32 << 10;
 
 /// Transfers ring records to and from this node when the layout assigns slots to new owners.
 pub(crate) struct Mover {
     shared: Arc<RingShared>,
-    filled: Mutex<BTreeSet<(usize, u64)>>,
-    handed_off: AtomicU64,
+    copied_slots: Mutex<BTreeSet<(usize, u64)>>,
+    handed_off_version: AtomicU64,
 }
 
 impl Mover {
     pub(crate) fn new(shared: Arc<RingShared>) -> Self {
-        Self { shared, filled: Mutex::default(), handed_off: AtomicU64::new(0) }
+        Self { shared, copied_slots: Mutex::default(), handed_off_version: AtomicU64::new(0) }
     }
 
     /// Returns the slots that this node has copied, each with the epoch in which the copy began.
     pub(crate) fn copied_slots(&self) -> BTreeSet<(usize, u64)> {
-        self.filled.lock().clone()
+        self.copied_slots.lock().clone()
     }
 
     /// Returns the last version of the layout for which this node has handed off all records that it does not own.
-    pub(crate) fn handed_off_version(&self) -> u64 {
-        self.handed_off.load(Ordering::Relaxed)
+    pub(crate) fn last_handed_off_layout_version(&self) -> u64 {
+        self.handed_off_version.load(Ordering::Relaxed)
     }
 
     /// Copies and hands off slots after each layout change, until the node stops.
@@ -60,7 +60,7 @@ impl Mover {
         let mut layout = self.shared.layouts.subscribe();
         loop {
             let now = layout.borrow_and_update().clone();
-            let Some(me) = now.number(self.shared.me) else {
+            let Some(me) = now.node_number(self.shared.me) else {
                 if layout.changed().await.is_err() {
                     return;
                 }
@@ -68,11 +68,11 @@ impl Mover {
             };
             // Open the store now, so that the first client request does not have to wait for it.
             if now.slots.iter().any(|slot| slot.is_held_by(me))
-                && let Err(error) = self.shared.replica.store().await
+                && let Err(error) = self.shared.replica.get_or_open_store().await
             {
                 log::warn!(keyspace = "ring", error:%; "failed to open the ring's storage: {error}");
             }
-            self.filled.lock().retain(|(at, epoch)| now.slots.get(*at).is_some_and(|slot| slot.epoch == *epoch));
+            self.copied_slots.lock().retain(|(at, epoch)| now.slots.get(*at).is_some_and(|slot| slot.epoch == *epoch));
             // A member whose data the cluster has written off (`muster ring forget`) must not hand off its records,
             // because that could resurrect deleted keys.
             let hands_off = now.members.get(&me).is_some_and(Member::may_have_data) && self.shared.replica.has_store();
@@ -81,7 +81,9 @@ impl Mover {
             let mut fills = Vec::new();
             let mut hand_offs = Vec::new();
             for (at, slot) in now.slots.iter().enumerate() {
-                if matches!(slot.next, Some(Move { step: Step::Fill, .. })) && slot.newcomers().any(|node| node == me) {
+                if matches!(slot.next, Some(Move { step: Step::Fill, .. }))
+                    && slot.receiving_nodes().any(|node| node == me)
+                {
                     fills.push(self.copy_slot_from_quorum(&now, at, slot));
                 } else if hands_off && !slot.is_held_by(me) {
                     hand_offs.push(self.hand_off_slot(&now, at, slot));
@@ -98,12 +100,12 @@ impl Mover {
             if complete && let Err(error) = self.shared.replica.persist_removals().await {
                 log::warn!(
                     keyspace = "ring", error:%;
-                    "cannot persist the removal of handed-off ring records: {error}"
+                    "failed to persist the removal of handed-off ring records: {error}"
                 );
                 complete = false;
             }
             if complete {
-                self.handed_off.store(now.version, Ordering::Relaxed);
+                self.handed_off_version.store(now.version, Ordering::Relaxed);
             }
 
             // Retry soon after a failure. Otherwise there is nothing to do until the layout changes.
@@ -114,26 +116,28 @@ impl Mover {
         }
     }
 
-    /// Copies a slot from a quorum of its owners. Returns false if too few of them responded in this epoch.
+    /// Copies a slot from a quorum of its owners. Returns false if too few owners responded in the slot's current
+    /// epoch.
     async fn copy_slot_from_quorum(&self, layout: &Layout, at: usize, slot: &Slot) -> Result<bool, StateError> {
-        if self.filled.lock().contains(&(at, slot.epoch)) {
+        if self.copied_slots.lock().contains(&(at, slot.epoch)) {
             return Ok(true);
         }
-        let mut owners: Vec<Uuid> = slot.owners.iter().filter_map(|owner| layout.id(*owner)).collect();
-        // Usually only the first owner sends records, so the order rotates to spread the load.
+        let mut owners: Vec<Uuid> = slot.owners.iter().filter_map(|owner| layout.node_id(*owner)).collect();
+        // Usually only the first owner sends records, so rotate the order by slot to spread the load.
         let first = at % owners.len().max(1);
         owners.rotate_left(first);
-        owners.sort_by_key(|owner| !self.shared.is_alive(*owner));
+        owners.sort_by_key(|owner| !self.shared.is_node_alive(*owner));
         let mut copied = 0;
         for owner in owners {
             if owner == self.shared.me || self.copy_slot_from_owner(layout, owner, at, slot.epoch).await? {
                 copied += 1;
             }
             #[cfg(simulated)]
-            let copied = crate::service::ring::BrokenRule::FillsFromOne.replace(copied, copied * slot.owners.len());
+            let copied =
+                crate::service::ring::BrokenRule::FillsFromOne.select_value(copied, copied * slot.owners.len());
             if copied >= majority(slot.owners.len()) {
-                self.shared.replica.store().await?.wait_for_merges().await?;
-                self.filled.lock().insert((at, slot.epoch));
+                self.shared.replica.get_or_open_store().await?.wait_for_merges().await?;
+                self.copied_slots.lock().insert((at, slot.epoch));
                 return Ok(true);
             }
         }
@@ -147,36 +151,36 @@ impl Mover {
         slot: usize,
         epoch: u64,
     ) -> Result<bool, StateError> {
-        let store = self.shared.replica.store().await?;
+        let store = self.shared.replica.get_or_open_store().await?;
         let mut after = None;
         loop {
             // Fetch the next page. The owner sends nothing if the digests show that the slot is already in sync.
-            let call = RingCall::Page { epoch, slot, after, digest: slot_digest(&store, layout, slot).await? };
+            let call = RingCall::Page { epoch, slot, after, digest: compute_slot_digest(&store, layout, slot).await? };
             let Ok(RingResponse::Page { records, more }) = self.shared.calls.call(owner, call, PAGE_TIMEOUT).await
             else {
                 return Ok(false);
             };
             self.shared
                 .throttle
-                .wait_and_charge(records.iter().map(|(key, record)| record_cost(key, record)).sum())
+                .acquire_bytes(records.iter().map(|(key, record)| record_cost_bytes(key, record)).sum())
                 .await;
 
             // Load the local records first, so that merging does not wait for the disk.
-            let keys: Vec<_> = records.iter().map(|(key, _)| self.shared.layouts.ring_key(key)).collect();
-            try_join_all(keys.iter().map(|key| store.load(key))).await?;
+            let keys: Vec<_> = records.iter().map(|(key, _)| self.shared.layouts.to_ring_key(key)).collect();
+            try_join_all(keys.iter().map(|key| store.load_into_cache(key))).await?;
             let merge = || {
-                // Stop if the move was cancelled in the meantime, or if the disk is full and must keep its reserve for
-                // clients.
-                if !self.shared.layout().is_in_epoch(layout.hashes(slot).0, epoch)
-                    || !records.is_empty() && self.shared.replica.is_full()
+                // Stop if the move was cancelled in the meantime, or if the disk is full and must keep its reserved
+                // space for client requests.
+                if !self.shared.layout().is_in_epoch(layout.slot_hash_bounds(slot).0, epoch)
+                    || !records.is_empty() && self.shared.replica.is_disk_full()
                 {
                     return Ok(None);
                 }
                 let merges = keys.into_iter().zip(&records).map(|(key, (_, record))| store.merge(key, record));
                 merges.collect::<Result<Vec<_>, _>>().map(Some)
             };
-            let Some(mut merges) = self.shared.throttle.run(merge).await? else { return Ok(false) };
-            // Merges complete in order, so it is enough to wait for the last one.
+            let Some(mut merges) = self.shared.throttle.run_batch_and_pause(merge).await? else { return Ok(false) };
+            // Merges complete in order, so it is enough to wait for the last merge.
             if let Some(last) = merges.pop() {
                 last.await?;
             }
@@ -187,64 +191,68 @@ impl Mover {
         }
     }
 
-    /// Handles [`RingCall::Page`].
-    pub(crate) async fn handle_page(
+    /// Handles [`RingCall::Page`]: returns the next page of a slot's records to a node that is copying the slot.
+    pub(crate) async fn handle_page_request(
         &self,
         epoch: u64,
         slot: usize,
         after: Option<Bytes>,
         digest: u64,
     ) -> Result<RingResponse, StateError> {
-        self.shared.layouts.catch_up(epoch).await?;
-        let store = self.shared.replica.store().await?;
+        self.shared.layouts.wait_for_version(epoch).await?;
+        let store = self.shared.replica.get_or_open_store().await?;
         let layout = self.shared.layout();
         if layout.slots.get(slot).is_none_or(|known| known.epoch != epoch) {
             return Ok(RingResponse::Later);
         }
-        if slot_digest(&store, &layout, slot).await? == digest {
+        if compute_slot_digest(&store, &layout, slot).await? == digest {
             return Ok(RingResponse::Page { records: Vec::new(), more: false });
         }
         if after.is_none() {
             // The copy must include all writes that were accepted in earlier epochs.
             timeout(CALL_TIMEOUT, store.wait_for_merges()).await.map_err(|_| StateError::DiskTimeout)??;
         }
-        let after = after.map(|key| self.shared.layouts.ring_key(&key));
-        let (records, more) = store.page(layout.hashes(slot), after.as_ref(), PAGE_BYTES).await?;
-        let records: Vec<_> = records.into_iter().map(|(key, record)| (key.name(), record)).collect();
-        self.shared.throttle.wait_and_charge(records.iter().map(|(key, record)| record_cost(key, record)).sum()).await;
+        let after = after.map(|key| self.shared.layouts.to_ring_key(&key));
+        let (records, more) = store.read_page(layout.slot_hash_bounds(slot), after.as_ref(), PAGE_BYTES).await?;
+        let records: Vec<_> = records.into_iter().map(|(key, record)| (key.key_bytes(), record)).collect();
+        self.shared
+            .throttle
+            .acquire_bytes(records.iter().map(|(key, record)| record_cost_bytes(key, record)).sum())
+            .await;
         Ok(RingResponse::Page { records, more })
     }
 
-    /// Removes a slot's records once every owner has them. Returns false if the handoff has to be retried.
+    /// Hands off a slot that this node no longer owns: removes the local records once every owner has them. Returns
+    /// false if the handoff has to be retried.
     async fn hand_off_slot(&self, layout: &Layout, at: usize, slot: &Slot) -> Result<bool, StateError> {
-        let store = self.shared.replica.store().await?;
-        for range in layout.ranges(at) {
+        let store = self.shared.replica.get_or_open_store().await?;
+        for range in layout.anti_entropy_ranges_of_slot(at) {
             // A digest of 0 means that the range is empty.
-            while store.digest(range).await? != 0 {
+            while store.range_digest(range).await? != 0 {
                 // Wait for the move to finish, or the new owners would receive the records twice.
                 if slot.next.is_some() {
                     return Ok(false);
                 }
                 store.wait_for_merges().await?;
-                let records = store.versions(range).await?;
-                self.shared.throttle.wait_and_charge(records.len() * MIN_COST).await;
+                let records = store.read_key_digests(range).await?;
+                self.shared.throttle.acquire_bytes(records.len() * MIN_RECORD_COST).await;
                 // Make sure that every owner has the records before removing them here.
                 let given = slot.owners.iter().map(|owner| self.send_missing_records(layout, range, &records, *owner));
                 if join_all(given).await.contains(&false) {
                     return Ok(false);
                 }
                 let remove = || {
-                    // Remove nothing if the slot's epoch has changed: an owner that has since lost the slot may be
-                    // handing its own copy to this node, and both copies could be removed.
+                    // Remove nothing if the slot's epoch has changed. The slot may have moved back to this node, and if
+                    // two nodes handed it off to each other, both would delete their copies.
                     if !self.shared.layout().is_in_epoch(range.bounds().0, slot.epoch) {
                         return Ok(false);
                     }
                     // The removed records may include this node's own writes. A version-vector actor must know all of
                     // its writes, so switch to a new actor id.
-                    self.shared.replica.actors.replace(range.bounds().0);
-                    store.remove(range, range_digest(&records), records).map(|()| true)
+                    self.shared.replica.actors.rotate_actor_id(range.bounds().0);
+                    store.remove_handed_off(range, xor_key_digests(&records), records).map(|()| true)
                 };
-                if !self.shared.throttle.run(remove).await? {
+                if !self.shared.throttle.run_batch_and_pause(remove).await? {
                     return Ok(false);
                 }
             }
@@ -252,25 +260,26 @@ impl Mover {
         Ok(true)
     }
 
-    /// Sends an owner the records of a range that it is missing, which is usually none. Returns whether it now has all
-    /// of them.
+    /// Sends `owner` any of the range's `records` that it lacks. Usually none are missing. Returns whether the owner
+    /// now has all the records.
     async fn send_missing_records(
         &self,
         layout: &Layout,
         range: HashRange,
-        records: &Versions,
+        records: &KeyDigests,
         owner: NodeNumber,
     ) -> bool {
-        let Some(id) = self.shared.live_id(layout, owner) else { return false };
-        let versions = RingCall::Versions { range: range.number, digest: range_digest(records) };
+        let Some(id) = self.shared.node_id_if_alive(layout, owner) else { return false };
+        let versions = RingCall::Versions { range: range.number, digest: xor_key_digests(records) };
         let theirs: BTreeSet<(Bytes, u64)> = match self.shared.calls.call(id, versions, CALL_TIMEOUT).await {
             Ok(RingResponse::Versions(Some(theirs))) => theirs.into_iter().collect(),
             Ok(RingResponse::Versions(None)) => return true,
             _ => return false,
         };
-        let lacking = records.iter().filter(|(key, digest)| !theirs.contains(&(key.name(), **digest)));
-        for some in lacking.collect::<Vec<_>>().chunks(AT_ONCE) {
-            if join_all(some.iter().map(|(key, _)| self.shared.send_record(owner, key))).await.contains(&false) {
+        let lacking = records.iter().filter(|(key, digest)| !theirs.contains(&(key.key_bytes(), **digest)));
+        for some in lacking.collect::<Vec<_>>().chunks(MAX_CONCURRENT_RECORDS) {
+            if join_all(some.iter().map(|(key, _)| self.shared.send_record_to_owner(owner, key))).await.contains(&false)
+            {
                 return false;
             }
         }
@@ -278,9 +287,9 @@ impl Mover {
     }
 }
 
-/// Runs the slot transfers in `moves`, [`SLOTS`] at a time. Returns whether all of them completed.
+/// Runs the slot transfers in `moves`, [`MAX_CONCURRENT_SLOTS`] at a time. Returns whether all of them completed.
 async fn run_slot_moves(moves: Vec<impl Future<Output = Result<bool, StateError>>>) -> bool {
-    let mut moved = stream::iter(moves).buffer_unordered(SLOTS);
+    let mut moved = stream::iter(moves).buffer_unordered(MAX_CONCURRENT_SLOTS);
     let mut complete = true;
     while let Some(done) = moved.next().await {
         complete &= done.unwrap_or_else(|error| {
@@ -292,7 +301,7 @@ async fn run_slot_moves(moves: Vec<impl Future<Output = Result<bool, StateError>
 }
 
 /// Returns the digest of all records in a slot, which is 0 if the slot is empty.
-async fn slot_digest(store: &RingStore, layout: &Layout, slot: usize) -> Result<u64, StateError> {
-    let digests = store.digests(layout.ranges(slot).collect()).await?;
+async fn compute_slot_digest(store: &RingStore, layout: &Layout, slot: usize) -> Result<u64, StateError> {
+    let digests = store.range_digests(layout.anti_entropy_ranges_of_slot(slot).collect()).await?;
     Ok(digests.into_iter().fold(0, |all, digest| all ^ digest))
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use muster_cluster::world;
 use muster_ring_core::layout::NO_DATA;
-use muster_ring_core::plan::{self, PlannerInput, Report, Wanted};
+use muster_ring_core::plan::{self, PlannerInput, Report, WantedMembers};
 use muster_ring_core::{Layout, Member, NodeNumber};
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
@@ -24,28 +24,29 @@ use crate::raft::health::NodeReport;
 use crate::service::kv::Keyspace;
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::wire::{RingCall, RingError, RingResponse};
-use crate::service::ring::{CALL_TIMEOUT, COPIES};
+use crate::service::ring::{CALL_TIMEOUT, REPLICATION_FACTOR};
 use crate::storage::state::StateError;
-use crate::storage::{Storage, in_place};
+use crate::storage::{Storage, run_blocking_in_place};
 
 /// How often the leader looks for dead members.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the leader asks for reports while slots move.
+/// How often the leader collects progress reports from the members while slots are moving.
 const MOVE_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How often the leader asks for reports if nothing moves.
+/// How often the leader collects progress reports from the members while no slot is moving.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
-/// How long a node may take to report. Moves between other nodes proceed without its report.
+/// The timeout for fetching a node's progress report. Slot moves that do not involve the node proceed without its
+/// report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
-/// The timeout for committing a change. The next poll shows whether it took effect.
+/// The timeout for committing a layout change. The next poll shows whether the change took effect.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A node that is unresponsive for this long counts as absent even if gossip sees it alive, because its disk may be
-/// hung.
+/// A node that is unresponsive for this long is considered down even if gossip reports it as alive, because its disk
+/// may be hung.
 const MAX_SILENCE: Duration = Duration::from_secs(10);
 
 /// The time at which each unresponsive node stopped responding.
-type Silences = BTreeMap<Uuid, Instant>;
+type UnresponsiveSince = BTreeMap<Uuid, Instant>;
 
-/// Proposes layouts, and reports this node's progress to the leader.
+/// Proposes layouts, and reports this node's progress with slot moves and anti-entropy to the leader.
 pub(crate) struct Planner {
     shared: Arc<RingShared>,
     keyspace: Arc<Keyspace>,
@@ -67,12 +68,13 @@ impl Planner {
         Self { shared, keyspace, storage, mover, repairer, health }
     }
 
-    /// Creates the ring if it does not exist yet. After that, only layout changes need a leader, and requests do not.
+    /// Creates the ring if it does not exist yet. Creating the ring needs a Raft leader. Once the ring exists, reads
+    /// and writes work without a leader.
     pub(crate) async fn create_ring_if_missing(&self, deadline: Instant) -> Result<(), RingError> {
         if self.shared.layouts.borrow().version > 0 {
             return Ok(());
         }
-        if self.storage.state().layout().borrow().version == 0 {
+        if self.storage.state().subscribe_layout().borrow().version == 0 {
             Box::pin(self.propose_first_layout(deadline)).await?;
         }
         match timeout_at(deadline, self.shared.layouts.subscribe().wait_for(|layout| layout.version > 0)).await {
@@ -81,39 +83,46 @@ impl Planner {
         }
     }
 
-    /// Ensures that this node has the layout if the ring exists, so that a lagging node does not report it as empty.
+    /// Ensures that this node has the layout if the ring exists, so that a lagging node does not report the ring as
+    /// empty.
     pub(crate) async fn fetch_layout_if_unknown(&self) -> Result<(), RingError> {
         if self.shared.layouts.borrow().version > 0 {
             return Ok(());
         }
-        let unknown =
-            |why: String| RingError::NotReady(format!("this node cannot tell whether the ring exists: {why}"));
-        self.keyspace.linearize(Instant::now() + CALL_TIMEOUT).await.map_err(|error| unknown(error.to_string()))?;
-        let version = self.storage.state().layout().borrow().version;
-        self.shared.layouts.catch_up(version).await.map_err(|error| unknown(error.to_string()))
+        let unknown = |why: String| RingError::NotReady(format!("failed to check whether the ring exists: {why}"));
+        self.keyspace
+            .ensure_linearizable(Instant::now() + CALL_TIMEOUT)
+            .await
+            .map_err(|error| unknown(error.to_string()))?;
+        let version = self.storage.state().subscribe_layout().borrow().version;
+        self.shared.layouts.wait_for_version(version).await.map_err(|error| unknown(error.to_string()))
     }
 
     async fn propose_first_layout(&self, deadline: Instant) -> Result<(), RingError> {
         // Catch up first, or a node that has just restarted would assign slots based on an outdated membership.
-        self.keyspace.linearize(deadline).await.map_err(|_| self.ring_not_created_error())?;
+        self.keyspace.ensure_linearizable(deadline).await.map_err(|_| self.ring_not_created_error())?;
         let view = &self.shared.view;
         let mut alive = &view.voters() | &view.learners();
-        alive.retain(|id| self.shared.is_alive(*id));
+        alive.retain(|id| self.shared.is_node_alive(*id));
         let left = || deadline.saturating_duration_since(Instant::now());
-        let up = self.health.find_up(&alive, left() / 2).await;
-        let wanted = self.wanted_owners(|id| up.contains(&id), view.voters());
+        let up = self.health.find_responsive_nodes(&alive, left() / 2).await;
+        let wanted = self.select_desired_owners(|id| up.contains(&id), view.voters());
         let first = Layout { ring: world::uuid(), ..Layout::default() };
-        let Some(change) = plan::next_change(&first, &self.planner_input(wanted)) else {
+        let Some(change) = plan::plan_next_layout_change(&first, &self.build_planner_input(wanted)) else {
             return Err(RingError::NotReady("this node is not part of a cluster yet".to_owned()));
         };
-        self.keyspace.change_layout(change, &Author::Node, left()).await.map_err(|_| self.ring_not_created_error())
+        self.keyspace.change_ring_layout(change, &Author::Node, left()).await.map_err(|_| self.ring_not_created_error())
     }
 
     /// Returns the error for a failure to create the ring. The underlying Raft error is not passed on, because a client
     /// would mistake it for the outcome of its own request.
     fn ring_not_created_error(&self) -> RingError {
         let view = &self.shared.view;
-        let why = if self.shared.replica.is_full() { view.why_disk_full() } else { view.why_leader_unavailable() };
+        let why = if self.shared.replica.is_disk_full() {
+            view.disk_full_message()
+        } else {
+            view.leader_unavailable_reason()
+        };
         RingError::NotReady(format!("the ring does not exist yet, and only a leader can create it: {why}"))
     }
 
@@ -122,11 +131,11 @@ impl Planner {
     pub(crate) async fn run(self: Arc<Self>) {
         let mut layout = self.shared.layouts.subscribe();
         let mut last_version = 0;
-        let mut last_wanted = Wanted::new();
+        let mut last_wanted = WantedMembers::new();
         let mut last_absent = BTreeSet::new();
         let mut asked = Instant::now();
-        // Whether any node has tombstones. Only then does the leader ask how far anti-entropy has progressed
-        // (`settled`), because reporting that costs each node an fsync.
+        // Whether any node has tombstones. The leader asks for the nodes' anti-entropy progress (`settled`) only if
+        // tombstones exist, because each node must fsync before it reports that progress.
         let mut has_tombstones = false;
         let mut silent = BTreeMap::new();
         loop {
@@ -134,40 +143,41 @@ impl Planner {
             let moves = layout.borrow_and_update().slots.iter().any(|slot| slot.next.is_some());
             tokio::select! {
                 changed = layout.changed() => if changed.is_err() { return },
-                () = self.shared.view.replicas_changed() => {}
+                () = self.shared.view.wait_for_membership_change() => {}
                 () = sleep(if moves { MOVE_POLL_INTERVAL } else { POLL_INTERVAL }) => {}
             }
 
             // Only the leader plans, and only once the ring exists.
             let now = layout.borrow().clone();
-            if now.version == 0 || !self.shared.view.leads() {
+            if now.version == 0 || !self.shared.view.is_active_leader() {
                 silent.clear();
                 continue;
             }
 
             // Decide which nodes should own slots.
             self.track_unresponsive_nodes(&now, &mut silent);
-            let absent = self.absent_nodes(&silent);
-            let dead = self.dead_nodes(&now, &silent, &absent);
+            let absent = self.find_nodes_likely_down(&silent);
+            let dead = self.find_nodes_to_replace(&now, &silent, &absent);
             let members = now.members.values().rev().filter(|member| member.left.is_none());
-            let wanted = self.wanted_owners(|id| !dead.contains(&id), members.map(|member| member.id));
+            let wanted = self.select_desired_owners(|id| !dead.contains(&id), members.map(|member| member.id));
 
             // Reports cost a call to every member, so collect them only occasionally while nothing changes.
             let is_unchanged = now.version == last_version && wanted == last_wanted && absent == last_absent;
-            let leaves =
-                |member: &Member| member.left.is_some() && member.may_have_data() && self.shared.is_alive(member.id);
+            let leaves = |member: &Member| {
+                member.left.is_some() && member.may_have_data() && self.shared.is_node_alive(member.id)
+            };
             if !moves && is_unchanged && asked.elapsed() < REPORT_INTERVAL && !now.members.values().any(leaves) {
                 continue;
             }
             let planner_input = PlannerInput {
-                reports: self.collect_reports(&now, has_tombstones).await,
-                absent: absent.clone(),
+                reports: self.collect_progress_reports(&now, has_tombstones).await,
+                down_nodes: absent.clone(),
                 survivor: if self.shared.view.cluster_id() == Some(now.cluster) {
                     None
                 } else {
                     self.shared.replica.last_node_number()
                 },
-                ..self.planner_input(wanted.clone())
+                ..self.build_planner_input(wanted.clone())
             };
             last_version = now.version;
             last_wanted = wanted;
@@ -176,8 +186,8 @@ impl Planner {
             has_tombstones = planner_input.reports.values().any(|report| report.oldest_tombstone.is_some());
 
             // Propose the next step, if there is one.
-            if let Some(change) = plan::next_change(&now, &planner_input)
-                && let Err(error) = self.keyspace.change_layout(change, &Author::Node, CHANGE_TIMEOUT).await
+            if let Some(change) = plan::plan_next_layout_change(&now, &planner_input)
+                && let Err(error) = self.keyspace.change_ring_layout(change, &Author::Node, CHANGE_TIMEOUT).await
             {
                 log::info!(keyspace = "ring", error:%; "failed to change the ring layout, will retry: {error}");
             }
@@ -186,35 +196,42 @@ impl Planner {
 
     /// Records when each member and replica stopped responding to this leader. A new leader starts from scratch, which
     /// only delays moves.
-    fn track_unresponsive_nodes(&self, layout: &Layout, silent: &mut Silences) {
+    fn track_unresponsive_nodes(&self, layout: &Layout, silent: &mut UnresponsiveSince) {
         let view = &self.shared.view;
         let ids = layout.members.values().map(|member| member.id).chain(view.voters()).chain(view.learners());
-        let ids = ids.filter(|id| *id != self.shared.me && !view.acked_recently(*id));
+        let ids = ids.filter(|id| *id != self.shared.me && !view.has_acked_recently(*id));
         *silent = ids.map(|id| (id, silent.get(&id).copied().unwrap_or_else(Instant::now))).collect();
     }
 
     /// Returns the unresponsive nodes that are probably down.
-    fn absent_nodes(&self, silent: &Silences) -> BTreeSet<Uuid> {
-        let absent = silent.iter().filter(|(id, since)| !self.shared.is_alive(**id) || since.elapsed() >= MAX_SILENCE);
+    fn find_nodes_likely_down(&self, silent: &UnresponsiveSince) -> BTreeSet<Uuid> {
+        let absent =
+            silent.iter().filter(|(id, since)| !self.shared.is_node_alive(**id) || since.elapsed() >= MAX_SILENCE);
         absent.map(|(id, _)| *id).collect()
     }
 
-    /// Returns the unresponsive nodes that should not own slots. An absent node keeps its slots for `replace-after`,
-    /// unless it is being replaced by a node that is joining or has just joined. A node without slots gets no grace
-    /// period, because moves to it would stall for just as long.
-    fn dead_nodes(&self, layout: &Layout, silent: &Silences, absent: &BTreeSet<Uuid>) -> BTreeSet<Uuid> {
-        let replace_after = settings::replace_after(&self.shared.view.configuration().borrow());
+    /// Returns the unresponsive nodes that should not own slots. A node that is down keeps its slots for the
+    /// `replace-after` grace period, unless a new node is joining or has just joined to replace it. A node without
+    /// slots gets no grace period, because slots assigned to it could not move until the period ended.
+    fn find_nodes_to_replace(
+        &self,
+        layout: &Layout,
+        silent: &UnresponsiveSince,
+        absent: &BTreeSet<Uuid>,
+    ) -> BTreeSet<Uuid> {
+        let replace_after = settings::node_replacement_delay(&self.shared.view.subscribe_configuration().borrow());
         let member_list = self.shared.members.borrow().clone();
         let view = &self.shared.view;
-        let health = self.health.current();
+        let health = self.health.cached_health();
         // An unhealthy new node may be stuck joining for a long time, so it does not count as a replacement.
-        let can_take_over = |id: &Uuid| health.report(*id).is_some_and(NodeReport::is_healthy);
+        let can_take_over = |id: &Uuid| health.node_report(*id).is_some_and(NodeReport::is_healthy);
         let mut joining = member_list.members.iter().filter(|(_, entry)| entry.metadata.phase == Phase::Joining);
-        let has_successor = joining.any(|(id, _)| can_take_over(id)) || health.has_replacement();
+        let has_successor = joining.any(|(id, _)| can_take_over(id)) || health.has_pending_replacement_node();
         // A replaced node may already have been removed from the Raft membership, so also check whether each node is
         // still a replica.
         let replicas = &view.voters() | &view.learners();
-        let holds_slots = |id| layout.number(id).is_some_and(|at| layout.slots.iter().any(|slot| slot.is_held_by(at)));
+        let holds_slots =
+            |id| layout.node_number(id).is_some_and(|at| layout.slots.iter().any(|slot| slot.is_held_by(at)));
         let is_dead = |id: Uuid, since: &Instant| match layout.member(id) {
             Some(member) if member.left.is_some() || since.elapsed() >= replace_after => true,
             _ => absent.contains(&id) && (has_successor || !replicas.contains(&id) || !holds_slots(id)),
@@ -223,18 +240,20 @@ impl Planner {
     }
 
     /// Collects reports from all live members that may hold data.
-    async fn collect_reports(&self, layout: &Layout, settled: bool) -> BTreeMap<NodeNumber, Report> {
-        let ask = async |number: NodeNumber, id| Some((number, self.fetch_report(id, settled).await?));
+    async fn collect_progress_reports(&self, layout: &Layout, settled: bool) -> BTreeMap<NodeNumber, Report> {
+        let ask = async |number: NodeNumber, id| Some((number, self.fetch_progress_report(id, settled).await?));
         let members = layout.members.iter().filter(|(number, member)| {
-            member.is_present() && layout.number(member.id) == Some(**number) && self.shared.is_alive(member.id)
+            member.is_active_or_has_data()
+                && layout.node_number(member.id) == Some(**number)
+                && self.shared.is_node_alive(member.id)
         });
         join_all(members.map(|(number, member)| ask(*number, member.id))).await.into_iter().flatten().collect()
     }
 
     /// Requests a report from any node, including this one. Returns `None` on failure or timeout.
-    async fn fetch_report(&self, id: Uuid, settled: bool) -> Option<Report> {
+    async fn fetch_progress_report(&self, id: Uuid, settled: bool) -> Option<Report> {
         if id == self.shared.me {
-            return self.report(settled).await.ok();
+            return self.build_progress_report(settled).await.ok();
         }
         match self.shared.calls.call(id, RingCall::Report { settled }, REPORT_TIMEOUT).await {
             Ok(RingResponse::Report(report)) => Some(report),
@@ -243,20 +262,20 @@ impl Planner {
     }
 
     /// Builds this node's progress report for the leader.
-    pub(crate) async fn report(&self, settled: bool) -> Result<Report, StateError> {
+    pub(crate) async fn build_progress_report(&self, settled: bool) -> Result<Report, StateError> {
         let layout = self.shared.layout();
         let version = layout.version;
         let filled = self.mover.copied_slots();
-        let mut report = Report { version, filled, now: self.shared.now(), ..Report::default() };
-        let Some(me) = layout.number(self.shared.me) else { return Ok(report) };
+        let mut report = Report { version, filled, now: self.shared.now_timestamp(), ..Report::default() };
+        let Some(me) = layout.node_number(self.shared.me) else { return Ok(report) };
         let owns = layout.slots.iter().any(|slot| slot.is_held_by(me));
         let is_in = layout.members.get(&me).is_some_and(|member| member.left.is_none());
         if !self.shared.replica.has_store() {
             report.settled = if is_in || owns { 0 } else { NO_DATA };
             return Ok(report);
         }
-        let store = self.shared.replica.store().await?;
-        report.oldest_tombstone = store.oldest_tombstone().await?;
+        let store = self.shared.replica.get_or_open_store().await?;
+        report.oldest_tombstone = store.oldest_tombstone_timestamp().await?;
         if !is_in && !owns && store.is_empty()? {
             report.settled = NO_DATA;
             return Ok(report);
@@ -264,7 +283,7 @@ impl Planner {
         let compared = self.repairer.last_complete_round_start();
         if settled && compared > store.member().promised {
             // Persist a lower bound for future timestamps, because the clock may be behind after a restart.
-            in_place(|| store.update_member(|member| member.promised = compared))?;
+            run_blocking_in_place(|| store.update_member(|member| member.promised = compared))?;
         }
         if settled && compared > 0 {
             report.settled = compared;
@@ -273,22 +292,27 @@ impl Planner {
         Ok(report)
     }
 
-    /// Returns the nodes that should own slots. These are the live Raft replicas, because layouts are distributed
-    /// through the log. Departing nodes are excluded, so that they hand off their slots. Nodes in `reserve` are added,
-    /// even if dead, as long as they are needed to reach the replication factor.
-    fn wanted_owners(&self, is_live: impl Fn(Uuid) -> bool, reserve: impl IntoIterator<Item = Uuid>) -> Wanted {
+    /// Returns the nodes that should own slots. Only live Raft replicas qualify, because layouts are distributed
+    /// through the Raft log. Departing nodes are excluded, so that they hand off their slots. If too few nodes remain
+    /// for the replication factor, nodes from `reserve` are added, even dead ones.
+    fn select_desired_owners(
+        &self,
+        is_live: impl Fn(Uuid) -> bool,
+        reserve: impl IntoIterator<Item = Uuid>,
+    ) -> WantedMembers {
         let view = &self.shared.view;
         let layout = self.shared.layout();
         let member_list = self.shared.members.borrow().clone();
-        let zone = |id: Uuid| match member_list.members.get(&id).filter(|entry| !entry.metadata.is_outdated()) {
-            Some(entry) => entry.metadata.zone.clone(),
-            // Gossip may have forgotten a node that is down. Use its last known zone, so that its slots do not move.
-            None => layout.member(id).map(|member| member.zone.clone()).unwrap_or_default(),
-        };
+        let zone =
+            |id: Uuid| match member_list.members.get(&id).filter(|entry| !entry.metadata.runs_unsupported_release()) {
+                Some(entry) => entry.metadata.zone.clone(),
+                // Gossip may have forgotten a node that is down. Use its last known zone, so that its slots do not move.
+                None => layout.member(id).map(|member| member.zone.clone()).unwrap_or_default(),
+            };
         let mut wanted = &view.voters() | &view.learners();
         wanted.retain(|id| is_live(*id) && !view.is_departing(*id));
         for id in reserve {
-            if wanted.len() < COPIES && !view.is_departing(id) {
+            if wanted.len() < REPLICATION_FACTOR && !view.is_departing(id) {
                 wanted.insert(id);
             }
         }
@@ -296,14 +320,14 @@ impl Planner {
     }
 
     /// Builds the planner's input from this node's view of the cluster. The members' reports are left empty.
-    fn planner_input(&self, wanted: Wanted) -> PlannerInput {
+    fn build_planner_input(&self, wanted: WantedMembers) -> PlannerInput {
         PlannerInput {
             cluster: self.shared.view.cluster_id().unwrap_or_default(),
             leader: self.shared.me,
-            copies: COPIES,
+            copies: REPLICATION_FACTOR,
             names: wanted.keys().map(|id| (*id, self.shared.view.name(*id))).collect(),
             wanted,
-            now: self.shared.now(),
+            now: self.shared.now_timestamp(),
             ..PlannerInput::default()
         }
     }

@@ -1,13 +1,14 @@
 //! Anti-entropy: compares this node's records with the other owners' records, and exchanges the differences.
 //!
 //! ```text
-//! every 10 s, with each node that owns something together with this one:
+//! every 10 s, with each node that shares a slot with this node:
 //! one digest of all common records ──> the same: done
-//!                                  └─> the digest of each range ──> keys and digests of a range that differs ──> records
+//!                                  └─> the digest of each range ──> keys and digests of a range that differs ──>
+//!   records
 //! ```
 //!
-//! After a complete round, all owners have everything that this node had when the round began. Each node reports this
-//! to the leader, and once all nodes have done so, they can remove older tombstones.
+//! After a complete round, all owners have everything that this node had when the round began. Each node reports the
+//! start time of its last complete round to the leader. Tombstones that are older than all these times can be removed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +18,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use muster_cluster::world;
 use muster_ring_core::quorum::majority;
-use muster_ring_core::record::milliseconds;
+use muster_ring_core::record::timestamp_to_millis;
 use muster_ring_core::{HashRange, Layout, NodeNumber, Record, Slot};
 use tokio::time::sleep;
 use uuid::Uuid;
@@ -28,18 +29,18 @@ use crate::service::ring::CALL_TIMEOUT;
 use crate::service::ring::hints::Hints;
 use crate::service::ring::metrics::RingMetrics;
 use crate::service::ring::shared::RingShared;
-use crate::service::ring::shared::throttle::{MIN_COST, record_cost};
+use crate::service::ring::shared::throttle::{MIN_RECORD_COST, record_cost_bytes};
 use crate::service::ring::wire::{RingCall, RingResponse};
 use crate::storage::ring::{RingKey, RingStore};
 use crate::storage::state::StateError;
 
-/// The interval between rounds, plus jitter so that the nodes do not all compare at the same time.
+/// The interval between anti-entropy rounds, plus jitter so that the nodes do not all compare at the same time.
 const ROUND_MS: u64 = 7_500;
 const JITTER_MS: u64 = 5_000;
 /// The number of records exchanged concurrently. A peer's queue holds only about 1,000 requests, including client
 /// requests.
-const RECORDS: usize = 128;
-/// How long a round waits for in-flight writes to arrive.
+const MAX_CONCURRENT_RECORDS: usize = 128;
+/// How long an anti-entropy round waits for in-flight writes to arrive.
 const ARRIVAL_DELAY: Duration = Duration::from_secs(1);
 /// How often this node checks whether an owner that has missed writes is back.
 const HINT_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,26 +48,26 @@ const HINT_INTERVAL: Duration = Duration::from_secs(1);
 /// Keeps this node's records in sync with the other owners.
 pub(crate) struct Repairer {
     shared: Arc<RingShared>,
-    /// Consulted because a repair round only counts as complete if no records are left to hand off.
+    /// Tells whether this node still has records to hand off, in which case a repair round does not count as complete.
     mover: Arc<Mover>,
     hints: Arc<Hints>,
-    settled: AtomicU64,
+    last_complete_round_start: AtomicU64,
     metrics: Arc<RingMetrics>,
 }
 
 impl Repairer {
     pub(crate) fn new(shared: Arc<RingShared>, mover: Arc<Mover>, metrics: Arc<RingMetrics>) -> Self {
-        Self { shared, mover, hints: Arc::default(), settled: AtomicU64::new(0), metrics }
+        Self { shared, mover, hints: Arc::default(), last_complete_round_start: AtomicU64::new(0), metrics }
     }
 
-    /// Returns the hints, where the coordinator records missed writes.
+    /// Returns the hinted-handoff table, in which the coordinator records the writes that other owners have missed.
     pub(crate) fn hints(&self) -> Arc<Hints> {
         self.hints.clone()
     }
 
-    /// Returns the timestamp at which the last complete round began, or 0 if no round has completed yet.
+    /// Returns the timestamp at which the last complete anti-entropy round began, or 0 if no round has completed yet.
     pub(crate) fn last_complete_round_start(&self) -> u64 {
-        self.settled.load(Ordering::Relaxed)
+        self.last_complete_round_start.load(Ordering::Relaxed)
     }
 
     /// Runs an anti-entropy round about every 10 s, until the node stops.
@@ -82,7 +83,7 @@ impl Repairer {
     /// Runs one round of anti-entropy with every node that shares a slot with this node.
     async fn run_repair_round(&self) -> Result<(), StateError> {
         let layout = self.shared.layout();
-        let Some(me) = layout.number(self.shared.me) else { return Ok(()) };
+        let Some(me) = layout.node_number(self.shared.me) else { return Ok(()) };
         let shares_a_slot = |peer: &NodeNumber| {
             layout.slots.iter().any(|slot| slot.owners.contains(peer) && slot.owners.contains(&me)) && *peer != me
         };
@@ -90,30 +91,38 @@ impl Repairer {
         if peers.is_empty() && !self.shared.replica.has_store() {
             return Ok(());
         }
-        let store = self.shared.replica.store().await?;
+        let store = self.shared.replica.get_or_open_store().await?;
 
         // Drop expired values and old tombstones first, so that they are not exchanged.
-        if store.next_expiry().await?.is_some_and(|expiry| expiry < self.shared.now())
-            && let Some(now) = self.majority_time(&Vec::from_iter(peers.iter().map(|(_, member)| member.id))).await
+        if store.next_expiry().await?.is_some_and(|expiry| expiry < self.shared.now_timestamp())
+            && let Some(now) =
+                self.fetch_majority_clock_time(&Vec::from_iter(peers.iter().map(|(_, member)| member.id))).await
         {
-            store.expire(now).await?;
+            store.expire_values(now).await?;
         }
-        store.forget_deletes(layout.horizon).await?;
+        store.purge_tombstones(layout.horizon).await?;
         #[cfg(simulated)]
-        store.forget_deletes(crate::service::ring::BrokenRule::NoHorizon.replace(layout.horizon, u64::MAX)).await?;
+        store
+            .purge_tombstones(crate::service::ring::BrokenRule::NoHorizon.select_value(layout.horizon, u64::MAX))
+            .await?;
         // Compute all digests, which also counts the records after a restart.
-        store.digests((0..layout.range(0).count).map(|number| layout.range(number)).collect()).await?;
+        store
+            .range_digests(
+                (0..layout.anti_entropy_range(0).count).map(|number| layout.anti_entropy_range(number)).collect(),
+            )
+            .await?;
 
         // The round covers every write with a timestamp below `began`, so wait for those writes to arrive.
-        let began = self.shared.replica.actors.next_timestamp(&layout, self.shared.now());
-        self.shared.replica.actors.finish_writes().await;
+        let began = self.shared.replica.actors.next_timestamp(&layout, self.shared.now_timestamp());
+        self.shared.replica.actors.wait_for_running_writes().await;
         sleep(ARRIVAL_DELAY).await;
 
-        // Compare with each peer in turn. Deliver its hints first, because they are cheaper than a comparison.
-        let mut is_complete = self.mover.handed_off_version() == layout.version;
+        // Compare with each peer in turn. Deliver the peer's hints first, because hinted handoff is cheaper than a
+        // comparison.
+        let mut is_complete = self.mover.last_handed_off_layout_version() == layout.version;
         for (peer, member) in peers {
-            self.deliver_hints_to(*peer).await;
-            let compared = Comparison {
+            self.deliver_hints_to_owner(*peer).await;
+            let compared = PeerComparison {
                 shared: &self.shared,
                 metrics: &self.metrics,
                 store: &store,
@@ -123,12 +132,13 @@ impl Repairer {
                 id: member.id,
                 began,
             };
-            is_complete &= self.shared.is_alive(member.id) && compared.run().await?;
+            is_complete &= self.shared.is_node_alive(member.id) && compared.run().await?;
         }
 
-        // Record a complete round. The leader needs one from every node before it advances the tombstone horizon.
+        // Record that the round is complete. The leader lets tombstones be removed only after every node has reported a
+        // complete round.
         if is_complete && self.shared.layout().version == layout.version {
-            self.settled.store(began, Ordering::Relaxed);
+            self.last_complete_round_start.store(began, Ordering::Relaxed);
             let previous = store.member().succeeds.and_then(|previous| layout.members.get(&previous));
             if previous.is_some_and(|member| !member.may_have_data()) {
                 store.update_member(|member| member.succeeds = None)?;
@@ -141,8 +151,9 @@ impl Repairer {
     /// have reached, or `None` if no majority responded. Using this time for expiry means that one wrong clock can
     /// neither delete a value early nor keep it forever.
     ///
-    /// This asks the peers directly, because the health monitor may not know the offsets, for example of 3.8 nodes.
-    async fn majority_time(&self, peers: &[Uuid]) -> Option<u64> {
+    /// The peers are queried directly, because the health monitor may not know their clock offsets. For example, nodes
+    /// of release 3.8 do not report their clocks.
+    async fn fetch_majority_clock_time(&self, peers: &[Uuid]) -> Option<u64> {
         let reports =
             peers.iter().map(|id| self.shared.calls.call(*id, RingCall::Report { settled: false }, CALL_TIMEOUT));
         let mut clocks = Vec::new();
@@ -151,24 +162,24 @@ impl Repairer {
                 clocks.push(report.now);
             }
         }
-        let own = self.shared.now();
+        let own = self.shared.now_timestamp();
         clocks.push(own);
         time_reached_by_majority(clocks, peers.len() + 1).map(|agreed| agreed.min(own))
     }
 
     /// Sends missed writes to the owners that are back, until the node stops.
-    pub(crate) async fn deliver_hints(self: Arc<Self>) {
+    pub(crate) async fn run_hinted_handoff(self: Arc<Self>) {
         loop {
             sleep(HINT_INTERVAL).await;
-            let owners = self.hints.prune(&self.shared.layout());
-            join_all(owners.into_iter().map(|owner| self.deliver_hints_to(owner))).await;
+            let owners = self.hints.prune_and_list_owners(&self.shared.layout());
+            join_all(owners.into_iter().map(|owner| self.deliver_hints_to_owner(owner))).await;
         }
     }
 
     /// Delivers an owner's hints, until none are left or a delivery fails.
-    async fn deliver_hints_to(&self, owner: NodeNumber) {
+    async fn deliver_hints_to_owner(&self, owner: NodeNumber) {
         loop {
-            if self.shared.live_id(&self.shared.layout(), owner).is_none() {
+            if self.shared.node_id_if_alive(&self.shared.layout(), owner).is_none() {
                 return;
             }
             let keys = self.hints.take_batch(owner);
@@ -182,20 +193,20 @@ impl Repairer {
     /// Sends an owner the current record of one key. On failure, puts the hint back and returns false.
     async fn deliver_hint(&self, owner: NodeNumber, key: Bytes) -> bool {
         // The key may have moved to other owners since the hint was added.
-        if self.shared.layouts.epoch_of(&key, owner).is_none() {
+        if self.shared.layouts.slot_epoch_if_held_by(&key, owner).is_none() {
             return true;
         }
-        let is_delivered = self.shared.send_record(owner, &self.shared.layouts.ring_key(&key)).await;
+        let is_delivered = self.shared.send_record_to_owner(owner, &self.shared.layouts.to_ring_key(&key)).await;
         if is_delivered {
-            self.metrics.count_repaired();
+            self.metrics.count_repaired_record();
         } else {
             self.hints.add(owner, &key);
         }
         is_delivered
     }
 
-    /// Handles [`RingCall::Compare`].
-    pub(crate) async fn handle_compare(
+    /// Handles [`RingCall::Compare`]: returns the digests of the ranges that both nodes own, unless they all match.
+    pub(crate) async fn handle_compare_request(
         &self,
         version: u64,
         node: NodeNumber,
@@ -205,42 +216,50 @@ impl Repairer {
         if layout.version != version {
             return Ok(RingResponse::Later);
         }
-        let Some(me) = layout.number(self.shared.me) else { return Ok(RingResponse::Later) };
-        let store = self.shared.replica.store().await?;
-        let own = store.digests(common_ranges(&layout, me, node)).await?;
+        let Some(me) = layout.node_number(self.shared.me) else { return Ok(RingResponse::Later) };
+        let store = self.shared.replica.get_or_open_store().await?;
+        let own = store.range_digests(ranges_owned_by_both(&layout, me, node)).await?;
         Ok(RingResponse::Digests((combine_digests(&own) != digest).then_some(own)))
     }
 
-    /// Handles [`RingCall::Versions`].
-    pub(crate) async fn handle_versions(&self, range: usize, digest: u64) -> Result<RingResponse, StateError> {
+    /// Handles [`RingCall::Versions`]: returns a range's keys and record digests, unless the range's digest matches.
+    pub(crate) async fn handle_versions_request(&self, range: usize, digest: u64) -> Result<RingResponse, StateError> {
         // If the caller has a different number of ranges, the nodes compare different keys, which only causes a few
         // unnecessary transfers.
-        let store = self.shared.replica.store().await?;
-        let range = self.shared.layout().range(range);
-        let versions = if store.digest(range).await? == digest {
+        let store = self.shared.replica.get_or_open_store().await?;
+        let range = self.shared.layout().anti_entropy_range(range);
+        let versions = if store.range_digest(range).await? == digest {
             None
         } else {
-            Some(store.versions(range).await?.into_iter().map(|(key, digest)| (key.name(), digest)).collect())
+            Some(
+                store
+                    .read_key_digests(range)
+                    .await?
+                    .into_iter()
+                    .map(|(key, digest)| (key.key_bytes(), digest))
+                    .collect(),
+            )
         };
-        // The caller may remove its own copies based on this response, so ours must be durable first.
+        // The caller may remove its own copies based on this response, so this node's copies must be durable first.
         store.wait_for_merges().await?;
         Ok(RingResponse::Versions(versions))
     }
 
-    /// Handles [`RingCall::RepairStatus`].
-    pub(crate) fn status(&self) -> RingResponse {
+    /// Handles [`RingCall::RepairStatus`]: returns this node's anti-entropy and hint counters.
+    pub(crate) fn repair_status(&self) -> RingResponse {
         let compared = self.last_complete_round_start();
         RingResponse::RepairStatus {
-            keys: self.shared.replica.records(),
-            repaired: self.metrics.repaired(),
+            keys: self.shared.replica.record_count(),
+            repaired: self.metrics.repaired_record_count(),
             hints: self.hints.count(),
-            compared_ms: (compared > 0).then(|| milliseconds(self.shared.now().saturating_sub(compared))),
+            compared_ms: (compared > 0)
+                .then(|| timestamp_to_millis(self.shared.now_timestamp().saturating_sub(compared))),
         }
     }
 }
 
 /// One anti-entropy exchange between this node and another owner.
-struct Comparison<'a> {
+struct PeerComparison<'a> {
     shared: &'a RingShared,
     metrics: &'a RingMetrics,
     store: &'a Arc<RingStore>,
@@ -254,19 +273,20 @@ struct Comparison<'a> {
 
 /// The result of exchanging the copies of one key.
 #[derive(Default)]
-struct Exchanged {
+struct ExchangeOutcome {
     /// Whether both owners now have the merged record, and the key needs no further repair round.
     is_done: bool,
     /// Whether the merge changed this node's copy of the record.
     has_changed: bool,
 }
 
-impl Comparison<'_> {
-    /// Returns whether both nodes now have everything that either of them had when the round began.
+impl PeerComparison<'_> {
+    /// Exchanges the records that differ. Returns whether both nodes now have everything that either node had when the
+    /// round began.
     async fn run(&self) -> Result<bool, StateError> {
         // Compare one digest of all shared ranges. Usually it matches, and there is nothing more to do.
-        let ranges = common_ranges(self.layout, self.me, self.peer);
-        let own = self.store.digests(ranges.clone()).await?;
+        let ranges = ranges_owned_by_both(self.layout, self.me, self.peer);
+        let own = self.store.range_digests(ranges.clone()).await?;
         let compare = RingCall::Compare { version: self.layout.version, node: self.me, digest: combine_digests(&own) };
         let theirs = match self.shared.calls.call(self.id, compare, CALL_TIMEOUT).await {
             Ok(RingResponse::Digests(Some(theirs))) => theirs,
@@ -278,7 +298,7 @@ impl Comparison<'_> {
         // For each range that differs, fetch the digests of the peer's records.
         let differing = ranges.iter().zip(own.iter().zip(theirs)).filter(|(_, (own, their))| **own != *their);
         for (range, _) in differing {
-            let versions = RingCall::Versions { range: range.number, digest: self.store.digest(*range).await? };
+            let versions = RingCall::Versions { range: range.number, digest: self.store.range_digest(*range).await? };
             let theirs = match self.shared.calls.call(self.id, versions, CALL_TIMEOUT).await.ok() {
                 Some(RingResponse::Versions(Some(theirs))) => theirs,
                 Some(RingResponse::Versions(None)) => continue,
@@ -289,11 +309,11 @@ impl Comparison<'_> {
             };
 
             // Collect the keys whose records differ, or that only one side has.
-            let mut own = self.store.versions(*range).await?;
-            self.shared.throttle.wait_and_charge(own.len() * MIN_COST).await;
+            let mut own = self.store.read_key_digests(*range).await?;
+            self.shared.throttle.acquire_bytes(own.len() * MIN_RECORD_COST).await;
             let mut keys = Vec::new();
             for (key, digest) in theirs {
-                let key = self.shared.layouts.ring_key(&key);
+                let key = self.shared.layouts.to_ring_key(&key);
                 if own.remove(&key) != Some(digest) {
                     keys.push(key);
                 }
@@ -301,9 +321,9 @@ impl Comparison<'_> {
             keys.extend(own.into_keys());
 
             // Merge both copies of those keys.
-            for some in keys.chunks(RECORDS) {
+            for some in keys.chunks(MAX_CONCURRENT_RECORDS) {
                 for exchanged in join_all(some.iter().map(|key| self.exchange_record(key))).await {
-                    let Exchanged { is_done, has_changed } = exchanged?;
+                    let ExchangeOutcome { is_done, has_changed } = exchanged?;
                     is_complete &= is_done;
                     received += usize::from(has_changed);
                 }
@@ -311,58 +331,63 @@ impl Comparison<'_> {
         }
         if received > 0 {
             log::info!(
-                keyspace = "ring", peer = self.layout.name(self.peer), count = received;
+                keyspace = "ring", peer = self.layout.node_name(self.peer), count = received;
                 "copied {received} ring records from {}",
-                self.layout.name(self.peer)
+                self.layout.node_name(self.peer)
             );
         }
         Ok(is_complete)
     }
 
-    /// Merges both copies of a key, on both nodes.
-    async fn exchange_record(&self, key: &RingKey) -> Result<Exchanged, StateError> {
-        if self.shared.replica.is_full() {
-            return Ok(Exchanged::default());
+    /// Merges the local and the peer's record of a key, and stores the result on both nodes.
+    async fn exchange_record(&self, key: &RingKey) -> Result<ExchangeOutcome, StateError> {
+        if self.shared.replica.is_disk_full() {
+            return Ok(ExchangeOutcome::default());
         }
-        let name = key.name();
-        let Some(epoch) = self.shared.layouts.epoch_of(&name, self.me) else { return Ok(Exchanged::default()) };
+        let name = key.key_bytes();
+        let Some(epoch) = self.shared.layouts.slot_epoch_if_held_by(&name, self.me) else {
+            return Ok(ExchangeOutcome::default());
+        };
         let read = RingCall::Read { epoch, key: name.clone(), attempt: None, votes: false, digest: None };
         let Ok(RingResponse::Copy(mut theirs, _)) = self.shared.calls.call(self.id, read, CALL_TIMEOUT).await else {
-            return Ok(Exchanged::default());
+            return Ok(ExchangeOutcome::default());
         };
-        self.shared.throttle.wait_and_charge(record_cost(&name, &theirs)).await;
-        // Drop the values that expired before the tombstone horizon. This node may already have removed their record,
-        // and merging would bring it back.
-        theirs.expire(self.layout.horizon.min(self.shared.now()));
-        self.store.load(key).await?;
-        let before = self.store.latest(key)?;
+        self.shared.throttle.acquire_bytes(record_cost_bytes(&name, &theirs)).await;
+        // Drop the values that expired before the tombstone horizon. This node may already have removed the record, and
+        // merging those values would resurrect it.
+        theirs.expire_values(self.layout.horizon.min(self.shared.now_timestamp()));
+        self.store.load_into_cache(key).await?;
+        let before = self.store.get_including_pending(key)?;
         let merging = {
             let layout = self.shared.layouts.borrow();
-            if !layout.is_in_epoch(key.hash(), epoch) || theirs.may_be_deleted(self.layout.horizon, layout.horizon) {
-                return Ok(Exchanged::default());
+            if !layout.is_in_epoch(key.hash(), epoch)
+                || theirs.may_resurrect_deleted_value(self.layout.horizon, layout.horizon)
+            {
+                return Ok(ExchangeOutcome::default());
             }
             self.store.merge(key.clone(), &theirs)?
         };
         merging.await?;
-        let merged = self.store.latest(key)?;
-        // A version older than this round may be missing on other owners too, so another round is needed.
+        let merged = self.store.get_including_pending(key)?;
+        // If the peer supplied a version that predates this round, other owners may lack that version too, so another
+        // round is needed.
         let is_old = |record: &Record| {
-            let new = record.versions().iter().filter(|version| !before.vector().covers(version.dot));
+            let new = record.versions().iter().filter(|version| !before.version_vector().covers(version.dot));
             new.map(|version| version.dot.timestamp).any(|timestamp| timestamp < self.began)
         };
-        let is_done = theirs == merged || self.shared.send_record(self.peer, key).await;
+        let is_done = theirs == merged || self.shared.send_record_to_owner(self.peer, key).await;
         if is_done {
-            self.metrics.count_repaired();
+            self.metrics.count_repaired_record();
         }
-        Ok(Exchanged { is_done: is_done && !is_old(&merged), has_changed: merged != before })
+        Ok(ExchangeOutcome { is_done: is_done && !is_old(&merged), has_changed: merged != before })
     }
 }
 
 /// Returns the hash ranges that both nodes own and that are not moving.
-fn common_ranges(layout: &Layout, one: NodeNumber, other: NodeNumber) -> Vec<HashRange> {
+fn ranges_owned_by_both(layout: &Layout, one: NodeNumber, other: NodeNumber) -> Vec<HashRange> {
     let is_common = |slot: &Slot| slot.next.is_none() && [one, other].iter().all(|node| slot.owners.contains(node));
     let common = layout.slots.iter().enumerate().filter(|(_, slot)| is_common(slot));
-    common.flat_map(|(at, _)| layout.ranges(at)).collect()
+    common.flat_map(|(at, _)| layout.anti_entropy_ranges_of_slot(at)).collect()
 }
 
 fn combine_digests(digests: &[u64]) -> u64 {

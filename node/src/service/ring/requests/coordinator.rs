@@ -1,7 +1,8 @@
 //! Reads and writes keys for clients.
 //!
 //! The node that receives a request forwards it to an owner of the key, which may be the node itself. If that owner
-//! fails or does not respond, the same request goes to the next owner. See [`Running`] for how an owner executes it.
+//! fails or does not respond, the same request goes to the next owner. See [`RunningOperation`] for how an owner
+//! executes it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,14 +15,14 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout_at};
 use uuid::Uuid;
 
-use super::running::{Prepared, Running};
+use super::running::{PreparedOperation, RunningOperation};
 use crate::memory;
 use crate::peers::rpc::RpcError;
 use crate::service::ring::background::planner::Planner;
 use crate::service::ring::hints::Hints;
 use crate::service::ring::metrics::RingMetrics;
 use crate::service::ring::shared::RingShared;
-use crate::service::ring::wire::{Found, RingCall, RingError, RingRequest, RingResponse, Try};
+use crate::service::ring::wire::{AttemptInfo, KeyState, RingCall, RingError, RingRequest, RingResponse};
 
 /// The pause before a request tries the owners again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -42,18 +43,18 @@ enum Preference {
 
 /// Whether the earlier attempts of a request may have taken effect.
 #[derive(Clone, Copy)]
-enum Effect {
+enum WriteEffect {
     /// No attempt has changed anything.
     NotApplied,
-    /// An attempt may have applied the write. At `measured_at`, the first such attempt was `age` old.
+    /// An attempt may have applied the write. The first such attempt was sent `age` before `measured_at`.
     InDoubt { age: Duration, measured_at: Instant },
 }
 
 /// The retry state of one request, see [`Coordinator::try_owners_until_success`].
-struct Retries {
-    effect: Effect,
+struct RetryState {
+    effect: WriteEffect,
     /// The attempt number and the layout version to send to the next owner.
-    this_try: Try,
+    next_attempt: AttemptInfo,
     /// The most informative error so far.
     best_error: Option<RingError>,
     /// How many more owners may report a full disk in this round before the request cannot succeed.
@@ -75,11 +76,11 @@ pub(crate) struct Coordinator {
     shared: Arc<RingShared>,
     /// Creates the ring when the cluster receives its first ring request.
     planner: Arc<Planner>,
-    /// Tells the repairer about writes that an owner has missed.
+    /// The writes that other owners have missed, which the repairer delivers later.
     hints: Arc<Hints>,
     metrics: Arc<RingMetrics>,
     /// One permit per byte of [`RECORD_BUDGET`]. Requests wait when the budget is exhausted.
-    records: Semaphore,
+    record_budget: Semaphore,
     /// The main runtime. The tasks that wait for late replies run there, so that those replies do not wake an HTTP
     /// thread.
     runtime: Handle,
@@ -97,24 +98,24 @@ impl Coordinator {
             planner,
             hints,
             metrics,
-            records: Semaphore::new(memory::fit(RECORD_BUDGET)),
+            record_budget: Semaphore::new(memory::scale_to_memory_limit(RECORD_BUDGET)),
             runtime: Handle::current(),
         }
     }
 
     /// Reads or writes a key. The first request of a cluster creates the ring.
-    pub(crate) async fn request(&self, request: RingRequest) -> Result<Found, RingError> {
+    pub(crate) async fn execute_request(&self, request: RingRequest) -> Result<KeyState, RingError> {
         let mut result = self.try_owners_until_success(request).await;
         if let Ok(found) = &mut result {
-            found.record.expire(self.shared.expiry_cutoff());
+            found.record.expire_values(self.shared.expiry_cutoff());
         }
         self.metrics.count_request(&result);
         result
     }
 
     /// Sends a request to the owners of its key, one at a time, until an owner succeeds or the request runs out of
-    /// time. [`Retries::handle_error`] decides which errors are worth a retry.
-    async fn try_owners_until_success(&self, mut request: RingRequest) -> Result<Found, RingError> {
+    /// time. [`RetryState::handle_error`] decides which errors are worth a retry.
+    async fn try_owners_until_success(&self, mut request: RingRequest) -> Result<KeyState, RingError> {
         let timeout = request.timeout.min(MAX_REQUEST);
         let began = Instant::now();
         let deadline = began + timeout;
@@ -124,18 +125,18 @@ impl Coordinator {
 
         // If the client is retrying a write, its earlier attempt may already have been applied.
         let effect = match request.change.as_ref().and_then(|change| change.sent_before) {
-            Some(age) => Effect::InDoubt { age, measured_at: began },
-            None => Effect::NotApplied,
+            Some(age) => WriteEffect::InDoubt { age, measured_at: began },
+            None => WriteEffect::NotApplied,
         };
 
-        self.planner.create_ring_if_missing(deadline).await.map_err(|error| effect.error_for_client(error))?;
+        self.planner.create_ring_if_missing(deadline).await.map_err(|error| effect.to_client_error(error))?;
 
-        let mut retries = Retries::new(effect);
+        let mut retries = RetryState::new(effect);
         'round: loop {
             // Look up the owners again in every round, because the slot may have moved.
             let layout = self.shared.layout();
             let owners = self.owners_by_preference(&layout, &request);
-            let spare_owners = owners.len().saturating_sub(request.consistency.needed(owners.len()));
+            let spare_owners = owners.len().saturating_sub(request.consistency.required_responses(owners.len()));
             retries.start_round(layout.version, spare_owners);
 
             for owner in owners {
@@ -147,9 +148,9 @@ impl Coordinator {
                 request.timeout = (deadline - now).min(MIN_ATTEMPT_TIMEOUT.max(timeout / 4));
                 // The owners need the age of a retried write to tell whether they could have seen it before.
                 if let Some(change) = &mut request.change {
-                    change.sent_before = retries.effect.age_at(now);
+                    change.sent_before = retries.effect.first_attempt_age_at(now);
                 }
-                let error = match self.execute_on_owner(owner, request.clone(), retries.this_try).await {
+                let error = match self.execute_on_owner(owner, request.clone(), retries.next_attempt).await {
                     Ok(found) => return Ok(found),
                     Err(error) => error,
                 };
@@ -169,14 +170,20 @@ impl Coordinator {
     }
 
     /// Executes the request locally if this node is `owner`, and forwards it otherwise.
-    async fn execute_on_owner(&self, owner: Uuid, mut request: RingRequest, this_try: Try) -> Result<Found, RingError> {
+    async fn execute_on_owner(
+        &self,
+        owner: Uuid,
+        mut request: RingRequest,
+        this_try: AttemptInfo,
+    ) -> Result<KeyState, RingError> {
         if owner == self.shared.me {
-            return self.coordinate(request, this_try).await;
+            return self.execute_as_owner(request, this_try).await;
         }
-        self.metrics.count_forwarded();
+        self.metrics.count_forwarded_request();
         let is_write = request.change.is_some();
         let timeout = request.timeout;
-        // Reserve time for the response to travel back, so that a refusal does not become an unknown outcome.
+        // Reserve time for the response to travel back, so that a definite failure does not turn into a timeout with an
+        // unknown outcome.
         request.timeout -= timeout / 10;
         let is_in_doubt = match self.shared.calls.call(owner, RingCall::Forward(request, this_try), timeout).await {
             Ok(RingResponse::Done(result)) => return result,
@@ -191,10 +198,10 @@ impl Coordinator {
     /// Returns the owners that can execute a request, best first. All writes to a key prefer the same owner, which
     /// serializes them and so avoids conflicts. Reads prefer this node.
     fn owners_by_preference(&self, layout: &Layout, request: &RingRequest) -> Vec<Uuid> {
-        let Some(slot) = layout.slot(layout.hash(&request.key)) else { return Vec::new() };
-        let mut owners: Vec<Uuid> = slot.readers().iter().filter_map(|node| layout.id(*node)).collect();
-        // Try the owners in reverse order for a retried write. The usual first owner is probably down, which gossip
-        // takes seconds to detect.
+        let Some(slot) = layout.slot_for_hash(layout.hash_key(&request.key)) else { return Vec::new() };
+        let mut owners: Vec<Uuid> = slot.read_group().iter().filter_map(|node| layout.node_id(*node)).collect();
+        // Try the owners in reverse order for a retried write. The usual first owner is probably down, and gossip takes
+        // seconds to detect a failure.
         if request.change.as_ref().is_some_and(|change| change.sent_before.is_some()) {
             owners.reverse();
         }
@@ -202,7 +209,7 @@ impl Coordinator {
         owners.sort_by_key(|id| {
             if request.change.is_none() && *id == self.shared.me {
                 Preference::LocalRead
-            } else if self.shared.is_alive(*id) {
+            } else if self.shared.is_node_alive(*id) {
                 Preference::Alive
             } else {
                 Preference::Down
@@ -213,42 +220,47 @@ impl Coordinator {
 
     /// Executes a request as an owner of its key. [`RingError::NotOwner`] and [`RingError::Moved`] mean that nothing
     /// was changed.
-    pub(crate) async fn coordinate(&self, request: RingRequest, this_try: Try) -> Result<Found, RingError> {
+    pub(crate) async fn execute_as_owner(
+        &self,
+        request: RingRequest,
+        this_try: AttemptInfo,
+    ) -> Result<KeyState, RingError> {
         let RingRequest { key, change, consistency, timeout } = request;
         let began = Instant::now();
         let deadline = began + timeout.min(MAX_REQUEST);
 
         // A full disk refuses new values, but still serves reads and deletes.
-        if change.as_ref().is_some_and(|change| change.value.is_some()) && self.shared.replica.is_full() {
+        if change.as_ref().is_some_and(|change| change.value.is_some()) && self.shared.replica.is_disk_full() {
             let view = &self.shared.view;
-            let why = format!("{}: {}", view.name(self.shared.me), view.why_disk_full());
+            let why = format!("{}: {}", view.name(self.shared.me), view.disk_full_message());
             return Err(RingError::DiskFull(why));
         }
-        if self.shared.layouts.borrow().number(self.shared.me).is_none() {
+        if self.shared.layouts.borrow().node_number(self.shared.me).is_none() {
             return Err(RingError::NotOwner);
         }
 
         // Load the record into the cache now, so that the operation does not wait for the disk under a lock.
-        let store = timeout_at(deadline, self.shared.replica.store())
+        let store = timeout_at(deadline, self.shared.replica.get_or_open_store())
             .await
-            .map_err(|_| timeout_error("opening the files of the ring"))?;
+            .map_err(|_| step_timeout_error("opening the ring's storage"))?;
         let store = store.map_err(|error| RingError::Storage(error.to_string()))?;
-        let key = self.shared.layouts.ring_key(&key);
-        let loaded =
-            timeout_at(deadline, store.load(&key)).await.map_err(|_| timeout_error("reading the key from the disk"))?;
+        let key = self.shared.layouts.to_ring_key(&key);
+        let loaded = timeout_at(deadline, store.load_into_cache(&key))
+            .await
+            .map_err(|_| step_timeout_error("reading the key from disk"))?;
         let bytes = loaded
             .map_err(|error| RingError::NotReady(format!("{}: {error}", self.shared.view.name(self.shared.me))))?;
 
         // Bound the memory that concurrent requests for large records can use.
-        let permit = self.records.acquire_many(bytes.min(memory::fit(RECORD_BUDGET)) as u32);
+        let permit = self.record_budget.acquire_many(bytes.min(memory::scale_to_memory_limit(RECORD_BUDGET)) as u32);
         let _permit =
-            timeout_at(deadline, permit).await.map_err(|_| timeout_error("other requests for large records"))?;
+            timeout_at(deadline, permit).await.map_err(|_| step_timeout_error("waiting for memory for the record"))?;
         // Serialize writes to the key. Otherwise a write could supersede a concurrent write that it has not seen.
         let writing = match &change {
             Some(_) => Some(
-                timeout_at(deadline, self.shared.replica.actors.lock(key.hash()))
+                timeout_at(deadline, self.shared.replica.actors.lock_range_for_write(key.hash()))
                     .await
-                    .map_err(|_| timeout_error("other writes to this key"))?,
+                    .map_err(|_| step_timeout_error("waiting for other writes to this key"))?,
             ),
             None => None,
         };
@@ -256,12 +268,12 @@ impl Coordinator {
         // Check ownership only now, because the layout may have changed during the waits above.
         let layout = self.shared.layout();
         let me = store.number;
-        let slot = layout.slot(key.hash()).ok_or(RingError::NotOwner)?.clone();
-        if !slot.readers().contains(&me) {
+        let slot = layout.slot_for_hash(key.hash()).ok_or(RingError::NotOwner)?.clone();
+        if !slot.read_group().contains(&me) {
             return Err(RingError::NotOwner);
         }
-        // Reject a write that was sent before the slot's latest change: it may have been delayed, and the previous
-        // owners may already have applied it.
+        // Reject a write that was sent before the slot's epoch last changed. The request may have been delayed, and the
+        // slot's previous owners may already have applied the write.
         if change.is_some() && slot.epoch > this_try.version {
             return Err(RingError::Moved(layout.version));
         }
@@ -276,25 +288,25 @@ impl Coordinator {
             id: change.id,
             is_repeated: change.sent_before.is_some(),
             actor: self.shared.replica.actors.actor_id(me, key.hash()),
-            now: self.shared.replica.actors.next_timestamp(&layout, self.shared.now()),
+            now: self.shared.replica.actors.next_timestamp(&layout, self.shared.now_timestamp()),
             seen: change.seen,
             value: change.value,
             metadata: change.metadata,
         });
-        let is_down = |node: &NodeNumber| self.shared.live_id(&layout, *node).is_none();
-        let away = slot.readers().iter().copied().filter(is_down).collect();
-        let coordinator = muster_ring_core::Coordinator { me, away };
+        let is_down = |node: &NodeNumber| self.shared.node_id_if_alive(&layout, *node).is_none();
+        let away = slot.read_group().iter().copied().filter(is_down).collect();
+        let coordinator = muster_ring_core::Coordinator { me, suspected_down: away };
         let operation = Operation::new(coordinator, slot, consistency, write);
-        let prepared = Prepared { store, layout, key, attempt, began, operation, writing };
-        Running::new(self.shared.clone(), self.hints.clone(), self.runtime.clone(), prepared)
+        let prepared = PreparedOperation { store, layout, key, attempt, began, operation, writing };
+        RunningOperation::new(self.shared.clone(), self.hints.clone(), self.runtime.clone(), prepared)
             .run_for_client(deadline)
             .await
     }
 }
 
-impl Effect {
+impl WriteEffect {
     /// Returns the age of the first attempt that may have been applied, if there is one.
-    fn age_at(self, now: Instant) -> Option<Duration> {
+    fn first_attempt_age_at(self, now: Instant) -> Option<Duration> {
         match self {
             Self::NotApplied => None,
             Self::InDoubt { age, measured_at } => Some(age.saturating_add(now - measured_at)),
@@ -302,7 +314,7 @@ impl Effect {
     }
 
     /// Turns an error into an unknown outcome if the write may have been applied.
-    fn error_for_client(self, error: RingError) -> RingError {
+    fn to_client_error(self, error: RingError) -> RingError {
         match self {
             Self::NotApplied => error,
             Self::InDoubt { .. } => RingError::Unknown(error.to_string()),
@@ -310,18 +322,18 @@ impl Effect {
     }
 }
 
-impl Retries {
-    fn new(effect: Effect) -> Self {
+impl RetryState {
+    fn new(effect: WriteEffect) -> Self {
         let attempt = match effect {
-            Effect::NotApplied => 0,
-            Effect::InDoubt { .. } => new_attempt_number(),
+            WriteEffect::NotApplied => 0,
+            WriteEffect::InDoubt { .. } => new_attempt_number(),
         };
-        Self { effect, this_try: Try { attempt, version: 0 }, best_error: None, tolerated_full_disks: 0 }
+        Self { effect, next_attempt: AttemptInfo { attempt, version: 0 }, best_error: None, tolerated_full_disks: 0 }
     }
 
-    /// Starts a pass over the owners. The request can succeed without `spare_owners` of them.
+    /// Starts a pass over the owners. `spare_owners` is the number of owners that may fail without breaking the quorum.
     fn start_round(&mut self, layout_version: u64, spare_owners: usize) {
-        self.this_try.version = self.this_try.version.max(layout_version);
+        self.next_attempt.version = self.next_attempt.version.max(layout_version);
         self.tolerated_full_disks = spare_owners;
     }
 
@@ -329,15 +341,15 @@ impl Retries {
     fn handle_error(&mut self, error: RingError, sent_at: Instant) -> NextStep {
         match error {
             // The owner knows a newer layout.
-            RingError::Moved(version) if version > self.this_try.version => {
-                self.this_try.version = version;
+            RingError::Moved(version) if version > self.next_attempt.version => {
+                self.next_attempt.version = version;
                 return NextStep::NewRound;
             }
             // The owner did nothing, and its error would not help the client.
             RingError::NotOwner | RingError::Moved(_) => {}
             // The owner tried, but did not reach a quorum.
             RingError::TooFew(_) => self.best_error = Some(error),
-            // The owner could not start. Keep any earlier error, which may come from an owner that did try.
+            // The owner failed before it ran the request. Prefer any earlier error, which may be more informative.
             RingError::NotReady(_) | RingError::Storage(_) => {
                 self.best_error.get_or_insert(error);
             }
@@ -346,16 +358,16 @@ impl Retries {
                 self.tolerated_full_disks -= 1;
                 self.best_error.get_or_insert(error);
             }
-            // Retrying cannot help. An earlier attempt may still add its value, though.
+            // Retrying cannot help. The outcome is still unknown if an earlier attempt may have been applied.
             RingError::TooManySiblings { .. } | RingError::DiskFull(_) => {
-                return NextStep::Fail(self.effect.error_for_client(error));
+                return NextStep::Fail(self.effect.to_client_error(error));
             }
             // The write may have been applied, so the owners must treat every further attempt as a retry.
             RingError::Unknown(reason) => {
-                if matches!(self.effect, Effect::NotApplied) {
-                    self.effect = Effect::InDoubt { age: Duration::ZERO, measured_at: sent_at };
+                if matches!(self.effect, WriteEffect::NotApplied) {
+                    self.effect = WriteEffect::InDoubt { age: Duration::ZERO, measured_at: sent_at };
                 }
-                self.this_try.attempt = new_attempt_number();
+                self.next_attempt.attempt = new_attempt_number();
                 self.best_error = Some(RingError::TooFew(reason));
             }
         }
@@ -364,8 +376,9 @@ impl Retries {
 
     /// Returns the error for a request that has run out of time.
     fn into_error(self) -> RingError {
-        let error = self.best_error.unwrap_or_else(|| RingError::TooFew("no owner of the key was reached".to_owned()));
-        self.effect.error_for_client(error)
+        let error =
+            self.best_error.unwrap_or_else(|| RingError::TooFew("failed to reach any owner of the key".to_owned()));
+        self.effect.to_client_error(error)
     }
 }
 
@@ -374,6 +387,6 @@ fn new_attempt_number() -> u32 {
     (world::random() as u32).max(1)
 }
 
-fn timeout_error(step: &str) -> RingError {
-    RingError::TooFew(format!("{step} took too long"))
+fn step_timeout_error(step: &str) -> RingError {
+    RingError::TooFew(format!("timed out {step}"))
 }

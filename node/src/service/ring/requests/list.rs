@@ -24,68 +24,68 @@ use crate::service::ring::shared::RingShared;
 use crate::service::ring::wire::{KeysQuery, RingCall, RingRequest, RingResponse};
 use crate::storage::state::StateError;
 
-/// The maximum number of query rounds. Each unresponsive owner and each step of a move can cost one round.
-const ROUNDS: usize = 8;
+/// The maximum number of query rounds. Each unresponsive owner and each step of a slot move can cost one round.
+const MAX_ROUNDS: usize = 8;
 /// The number of concurrent reads for keys on which the owners disagree.
-const READS: usize = 16;
+const MAX_CONCURRENT_READS: usize = 16;
 /// The time limit for the quorum reads of one page. When it is exceeded, a shorter page is returned.
-const READ_TIME: Duration = Duration::from_secs(1);
+const READ_TIME_LIMIT: Duration = Duration::from_secs(1);
 
 /// A page of keys.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Keys {
+pub(crate) struct KeyPage {
     pub(crate) keys: Vec<Bytes>,
     /// The key after which the next page starts, or `None` on the last page. The key itself may have been deleted.
     pub(crate) next: Option<Bytes>,
     /// The slots without a quorum of responses. The page may omit their keys, or include deleted ones.
-    pub(crate) missing: BTreeSet<usize>,
+    pub(crate) slots_without_quorum: BTreeSet<usize>,
 }
 
 /// The keys that the owners have listed so far.
 #[derive(Debug, Default)]
 struct KeyListings {
     /// For each slot, the owners that have responded in its current epoch.
-    answered: Vec<BTreeSet<NodeNumber>>,
+    responded_owners: Vec<BTreeSet<NodeNumber>>,
     /// For each key, the owners that listed it.
-    named: BTreeMap<Bytes, BTreeSet<NodeNumber>>,
+    owners_by_key: BTreeMap<Bytes, BTreeSet<NodeNumber>>,
     /// The last key up to which every owner's list is complete.
     end: Option<Bytes>,
 }
 
 /// Lists the next keys that start with `prefix` and have a value.
-pub(crate) async fn list(
+pub(crate) async fn list_keys(
     shared: &RingShared,
     coordinator: &Coordinator,
     prefix: Bytes,
     after: Option<Bytes>,
     limit: usize,
-) -> Keys {
+) -> KeyPage {
     let query = KeysQuery { version: 0, slot_count: 0, slots: Vec::new(), prefix, after, limit };
-    let (mut listings, layout) = query_owners(shared, query).await;
-    listings.truncate(limit);
+    let (mut listings, layout) = query_owners_until_quorum(shared, query).await;
+    listings.truncate_to_page(limit);
     let missing: BTreeSet<usize> =
-        (0..layout.slots.len()).filter(|at| listings.missing_responses(&layout, *at) > 0).collect();
-    let mut page = Keys { keys: Vec::new(), next: listings.end, missing: missing.clone() };
+        (0..layout.slots.len()).filter(|at| listings.responses_needed_for_quorum(&layout, *at) > 0).collect();
+    let mut page = KeyPage { keys: Vec::new(), next: listings.end, slots_without_quorum: missing.clone() };
 
-    // A key that only some owners listed may be new or deleted. A quorum read decides.
-    let checks = listings.named.into_iter().map(|(key, owners)| {
-        let at = layout.slot_of(layout.hash(&key));
-        let needs_read = !missing.contains(&at) && owners != listings.answered[at];
+    // A key that only some owners listed may be new or deleted. A quorum read determines whether the key exists.
+    let checks = listings.owners_by_key.into_iter().map(|(key, owners)| {
+        let at = layout.slot_index_for_hash(layout.hash_key(&key));
+        let needs_read = !missing.contains(&at) && owners != listings.responded_owners[at];
         async move {
             let is_present = if needs_read { key_has_value(coordinator, key.clone()).await } else { Some(true) };
             (key, at, is_present)
         }
     });
-    let mut checks = stream::iter(checks).buffered(READS);
+    let mut checks = stream::iter(checks).buffered(MAX_CONCURRENT_READS);
     let began = Instant::now();
     while let Some((key, at, is_present)) = checks.next().await {
         if is_present.is_none() {
-            page.missing.insert(at);
+            page.slots_without_quorum.insert(at);
         }
         if is_present != Some(false) {
             page.keys.push(key.clone());
         }
-        if began.elapsed() > READ_TIME {
+        if began.elapsed() > READ_TIME_LIMIT {
             page.next = Some(key);
             break;
         }
@@ -96,24 +96,24 @@ pub(crate) async fn list(
 /// Returns whether a key has a value, or `None` if no quorum responded.
 async fn key_has_value(coordinator: &Coordinator, key: Bytes) -> Option<bool> {
     let request = RingRequest { key, change: None, consistency: Consistency::Quorum, timeout: CALL_TIMEOUT };
-    coordinator.request(request).await.ok().map(|found| found.record.is_present())
+    coordinator.execute_request(request).await.ok().map(|found| found.record.has_live_value())
 }
 
 /// Queries owners until every slot has a quorum or no owners are left. Also returns the layout of the last round.
-async fn query_owners(shared: &RingShared, query: KeysQuery) -> (KeyListings, Layout) {
+async fn query_owners_until_quorum(shared: &RingShared, query: KeysQuery) -> (KeyListings, Layout) {
     let mut layout = Layout::default();
     let mut listings = KeyListings::default();
     let mut silent = BTreeSet::new();
-    for _ in 0..ROUNDS {
+    for _ in 0..MAX_ROUNDS {
         listings.update_layout(&mut layout, &shared.layout());
 
         // For each slot that lacks a quorum, pick as many new owners as it still needs, live ones first.
         let mut asked: BTreeMap<NodeNumber, Vec<usize>> = BTreeMap::new();
         for (at, slot) in layout.slots.iter().enumerate() {
-            let mut owners = slot.readers().to_vec();
-            owners.retain(|owner| !silent.contains(owner) && !listings.answered[at].contains(owner));
-            owners.sort_by_key(|owner| shared.live_id(&layout, *owner).is_none());
-            for owner in owners.into_iter().take(listings.missing_responses(&layout, at)) {
+            let mut owners = slot.read_group().to_vec();
+            owners.retain(|owner| !silent.contains(owner) && !listings.responded_owners[at].contains(owner));
+            owners.sort_by_key(|owner| shared.node_id_if_alive(&layout, *owner).is_none());
+            for owner in owners.into_iter().take(listings.responses_needed_for_quorum(&layout, at)) {
                 asked.entry(owner).or_default().push(at);
             }
         }
@@ -124,7 +124,8 @@ async fn query_owners(shared: &RingShared, query: KeysQuery) -> (KeyListings, La
         // Send each chosen owner one query for all of its slots.
         let query = KeysQuery { version: layout.version, slot_count: layout.slots.len(), ..query.clone() };
         let responses = asked.iter().map(async |(owner, slots)| {
-            query_keys_on_node(shared, layout.id(*owner)?, KeysQuery { slots: slots.clone(), ..query.clone() }).await
+            query_keys_on_node(shared, layout.node_id(*owner)?, KeysQuery { slots: slots.clone(), ..query.clone() })
+                .await
         });
         let responses = join_all(responses).await;
         let mut is_behind = false;
@@ -138,8 +139,8 @@ async fn query_owners(shared: &RingShared, query: KeysQuery) -> (KeyListings, La
             listings.add_response(owner, &slots, keys, more);
         }
 
-        // An owner knows a newer layout. Wait for it before the next round.
-        if is_behind && shared.layouts.catch_up(layout.version + 1).await.is_err() {
+        // An owner knows a newer layout. Wait for that layout before the next round.
+        if is_behind && shared.layouts.wait_for_version(layout.version + 1).await.is_err() {
             break;
         }
     }
@@ -148,8 +149,8 @@ async fn query_owners(shared: &RingShared, query: KeysQuery) -> (KeyListings, La
 
 impl KeyListings {
     /// Returns how many more responses a slot needs for a quorum.
-    fn missing_responses(&self, layout: &Layout, at: usize) -> usize {
-        majority(layout.slots[at].readers().len()).saturating_sub(self.answered[at].len())
+    fn responses_needed_for_quorum(&self, layout: &Layout, at: usize) -> usize {
+        majority(layout.slots[at].read_group().len()).saturating_sub(self.responded_owners[at].len())
     }
 
     /// Switches the slots that still lack a quorum to the `latest` layout. If a slot's epoch has changed, its responses
@@ -157,15 +158,15 @@ impl KeyListings {
     fn update_layout(&mut self, layout: &mut Layout, latest: &Layout) {
         let mut next = latest.clone();
         if next.slots.len() != layout.slots.len() {
-            *self = Self { answered: vec![BTreeSet::new(); next.slots.len()], ..Self::default() };
+            *self = Self { responded_owners: vec![BTreeSet::new(); next.slots.len()], ..Self::default() };
             *layout = next;
             return;
         }
         for (at, slot) in layout.slots.iter().enumerate() {
-            if self.missing_responses(layout, at) == 0 {
+            if self.responses_needed_for_quorum(layout, at) == 0 {
                 next.slots[at] = slot.clone();
             } else if next.slots[at].epoch != slot.epoch {
-                self.answered[at].clear();
+                self.responded_owners[at].clear();
             }
         }
         *layout = next;
@@ -173,44 +174,49 @@ impl KeyListings {
 
     fn add_response(&mut self, owner: NodeNumber, slots: &[usize], keys: Vec<Bytes>, more: bool) {
         for at in slots {
-            self.answered[*at].insert(owner);
+            self.responded_owners[*at].insert(owner);
         }
         if more {
             self.end = self.end.iter().chain(keys.last()).min().cloned();
         }
         for key in keys {
-            self.named.entry(key).or_default().insert(owner);
+            self.owners_by_key.entry(key).or_default().insert(owner);
         }
     }
 
     /// Drops all keys beyond the first `limit`, and those after `end`, so that the remaining keys form one complete
     /// page.
-    fn truncate(&mut self, limit: usize) {
-        if self.named.len() > limit {
-            self.end = self.end.iter().chain(self.named.keys().take(limit).next_back()).min().cloned();
+    fn truncate_to_page(&mut self, limit: usize) {
+        if self.owners_by_key.len() > limit {
+            self.end = self.end.iter().chain(self.owners_by_key.keys().take(limit).next_back()).min().cloned();
         }
-        self.named.retain(|key, _| self.end.as_ref().is_none_or(|end| key <= end));
+        self.owners_by_key.retain(|key, _| self.end.as_ref().is_none_or(|end| key <= end));
     }
 }
 
 /// Sends `query` to node `id`, which may be this node. Returns `None` if the node does not respond.
 async fn query_keys_on_node(shared: &RingShared, id: Uuid, query: KeysQuery) -> Option<RingResponse> {
     if id == shared.me {
-        return handle_keys(shared, query).await.ok();
+        return handle_keys_request(shared, query).await.ok();
     }
     shared.calls.call(id, RingCall::Keys(query), CALL_TIMEOUT).await.ok()
 }
 
-/// Handles [`RingCall::Keys`].
-pub(crate) async fn handle_keys(shared: &RingShared, query: KeysQuery) -> Result<RingResponse, StateError> {
+/// Handles [`RingCall::Keys`]: lists this node's keys in the requested slots.
+pub(crate) async fn handle_keys_request(shared: &RingShared, query: KeysQuery) -> Result<RingResponse, StateError> {
     let KeysQuery { version, slot_count, slots, prefix, after, limit } = query;
-    shared.layouts.catch_up(version).await?;
+    shared.layouts.wait_for_version(version).await?;
     let slots = slots.iter().copied().collect::<BTreeSet<_>>();
     let wanted = slots.clone();
-    let owns = move |hash| wanted.contains(&HashRange::of(hash, slot_count).number);
-    let (keys, more) =
-        shared.replica.store().await?.keys(&prefix, after.as_deref(), limit, shared.expiry_cutoff(), owns).await?;
-    // Report the slots that changed during the scan, whose records may have been removed. A split renumbers all slots.
+    let owns = move |hash| wanted.contains(&HashRange::containing(hash, slot_count).number);
+    let (keys, more) = shared
+        .replica
+        .get_or_open_store()
+        .await?
+        .list_keys(&prefix, after.as_deref(), limit, shared.expiry_cutoff(), owns)
+        .await?;
+    // Report the slots whose epoch changed during the scan, because their records may have been handed off. After a
+    // split, all slots count as changed, because they are renumbered.
     let now = shared.layout();
     let is_unchanged =
         |at: &usize| now.slots.len() == slot_count && now.slots.get(*at).is_some_and(|slot| slot.epoch <= version);
@@ -229,8 +235,8 @@ mod tests {
             for (keys, more) in responses {
                 listings.add_response(NodeNumber(0), &[], keys.split(' ').map(Bytes::from).collect(), *more);
             }
-            listings.truncate(limit);
-            (Bytes::from_iter(listings.named.into_keys().flatten()), listings.end)
+            listings.truncate_to_page(limit);
+            (Bytes::from_iter(listings.owners_by_key.into_keys().flatten()), listings.end)
         };
         let responses = [("a c f", true), ("b d", false), ("e g h", true)];
         assert_eq!(page(&responses, 9), ("abcdef".into(), Some("f".into())));

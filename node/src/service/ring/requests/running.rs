@@ -7,17 +7,17 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use muster_ring_core::operation::Failure;
-use muster_ring_core::{Attempt, Layout, NodeNumber, Operation, Output, Recall, Record, Reply, Slot};
+use muster_ring_core::{Attempt, DedupStatus, Layout, NodeNumber, Operation, Output, Record, Reply, Slot};
 use tokio::runtime::Handle;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::peers::rpc::{Pending, RpcError};
+use crate::peers::rpc::{PendingResponse, RpcError};
 use crate::service::ring::CALL_TIMEOUT;
 use crate::service::ring::hints::Hints;
 use crate::service::ring::shared::RingShared;
-use crate::service::ring::wire::{Found, RingCall, RingError, RingResponse};
-use crate::storage::ring::{Merging, RingKey, RingStore};
+use crate::service::ring::wire::{KeyState, RingCall, RingError, RingResponse};
+use crate::storage::ring::{MergeFuture, RingKey, RingStore};
 
 /// If an owner takes longer than this to respond, it may have just failed, so the other owners are asked too.
 const HEDGE_DELAY: Duration = Duration::from_millis(30);
@@ -26,8 +26,8 @@ const HEDGE_DELAY: Duration = Duration::from_millis(30);
 const OFFER_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The inputs of an operation that is ready to run: this node owns the key and has loaded its record. The fields are
-/// documented on [`Running`].
-pub(crate) struct Prepared {
+/// documented on [`RunningOperation`].
+pub(crate) struct PreparedOperation {
     pub(crate) store: Arc<RingStore>,
     pub(crate) layout: Arc<Layout>,
     pub(crate) key: RingKey,
@@ -38,13 +38,14 @@ pub(crate) struct Prepared {
 }
 
 /// An operation in progress on this node. It is dropped early if the client or the forwarding node disconnects.
-pub(crate) struct Running {
+pub(crate) struct RunningOperation {
     shared: Arc<RingShared>,
     hints: Arc<Hints>,
     runtime: Handle,
     store: Arc<RingStore>,
     layout: Arc<Layout>,
-    /// The layout's tombstone horizon at the start of the operation, before any copy was read.
+    /// The layout's tombstone horizon (the timestamp below which tombstones are removed) at the start of the operation,
+    /// before any copy was read.
     horizon: u64,
     me: NodeNumber,
     key: RingKey,
@@ -52,15 +53,17 @@ pub(crate) struct Running {
     attempt: Option<Attempt>,
     began: Instant,
     operation: Operation,
-    /// This node's copy of the record, kept during a read. Other owners send their copy only if it differs.
-    own: Option<Record>,
+    /// This node's copy of the record, kept during a read. Other owners send their copy only if it differs from this
+    /// copy.
+    local_record: Option<Record>,
     /// The in-flight requests to other owners.
-    asked: Vec<Asked>,
+    pending_calls: Vec<PendingCall>,
     /// The pending write of this node's own copy, with its round and the reply to deliver when it completes.
-    storing: Option<(Merging, u32, Reply)>,
+    pending_local_write: Option<(MergeFuture, u32, Reply)>,
     /// The reasons that owners gave for a failure.
-    reasons: Vec<(NodeNumber, String)>,
-    /// The operation waits for replies to its offers until this time, even if the client is gone.
+    failure_reasons: Vec<(NodeNumber, String)>,
+    /// The operation waits until this time for the owners to acknowledge the write, even if the client has
+    /// disconnected.
     offers_expire: Instant,
     /// The lock guard that blocks other writes to the key while this operation exists.
     _writing: Option<OwnedMutexGuard<()>>,
@@ -68,27 +71,32 @@ pub(crate) struct Running {
 
 /// A guard that finishes a write with an unknown outcome in the background if the client gives up. Abandoning the write
 /// would require a new version-vector actor id, which permanently enlarges the key's record.
-struct DetachOnDrop(Option<Running>);
+struct DetachOnDrop(Option<RunningOperation>);
 
 impl Drop for DetachOnDrop {
     fn drop(&mut self) {
-        if let Some(mut running) = self.0.take().filter(Running::has_pending_offers) {
+        if let Some(mut running) = self.0.take().filter(RunningOperation::is_awaiting_write_acks) {
             running.runtime.clone().spawn(async move { running.run(running.offers_expire).await });
         }
     }
 }
 
 /// An in-flight request to another owner.
-struct Asked {
+struct PendingCall {
     owner: NodeNumber,
     round: u32,
-    has_copy: bool,
-    response: Pending<RingCall>,
+    is_store_request: bool,
+    response: PendingResponse<RingCall>,
 }
 
-impl Running {
-    pub(crate) fn new(shared: Arc<RingShared>, hints: Arc<Hints>, runtime: Handle, prepared: Prepared) -> Self {
-        let Prepared { store, layout, key, attempt, began, operation, writing } = prepared;
+impl RunningOperation {
+    pub(crate) fn new(
+        shared: Arc<RingShared>,
+        hints: Arc<Hints>,
+        runtime: Handle,
+        prepared: PreparedOperation,
+    ) -> Self {
+        let PreparedOperation { store, layout, key, attempt, began, operation, writing } = prepared;
         Self {
             shared,
             hints,
@@ -101,78 +109,84 @@ impl Running {
             attempt,
             began,
             operation,
-            own: None,
-            asked: Vec::new(),
-            storing: None,
-            reasons: Vec::new(),
+            local_record: None,
+            pending_calls: Vec::new(),
+            pending_local_write: None,
+            failure_reasons: Vec::new(),
             offers_expire: Instant::now() + OFFER_TIMEOUT,
             _writing: writing,
         }
     }
 
     /// Runs the operation for a client that waits until `deadline`.
-    pub(crate) async fn run_for_client(self, deadline: Instant) -> Result<Found, RingError> {
+    pub(crate) async fn run_for_client(self, deadline: Instant) -> Result<KeyState, RingError> {
         let mut guard = DetachOnDrop(None);
         guard.0.insert(self).run(deadline).await
     }
 
-    fn has_pending_offers(&self) -> bool {
-        self.operation.is_in_doubt() && !self.operation.has_ended() && Instant::now() < self.offers_expire
+    fn is_awaiting_write_acks(&self) -> bool {
+        self.operation.has_offer_with_unknown_outcome()
+            && !self.operation.has_ended()
+            && Instant::now() < self.offers_expire
     }
 
-    /// Drives the operation: performs each of its outputs, and feeds the replies back until it ends.
-    async fn run(&mut self, deadline: Instant) -> Result<Found, RingError> {
-        // The operation contacts only as many owners as it needs. At `until`, it hedges by asking the others too.
+    /// Drives the operation: sends the requests that the state machine emits, and feeds the replies back to it until
+    /// the operation ends.
+    async fn run(&mut self, deadline: Instant) -> Result<KeyState, RingError> {
+        // The operation contacts only as many owners as it needs. At `until`, it hedges by sending the request to the
+        // remaining owners too.
         let mut until = deadline.min(self.began + HEDGE_DELAY);
         loop {
-            match self.operation.poll() {
+            match self.operation.poll_output() {
                 #[cfg(simulated)]
                 Some(Output::Store(_, record))
-                    if self.attempt.is_none() && crate::service::ring::BrokenRule::NoWriteBack.applies() =>
+                    if self.attempt.is_none() && crate::service::ring::BrokenRule::NoWriteBack.is_active() =>
                 {
-                    return Ok(Found { record: Arc::unwrap_or_clone(record), copies: 1, owners: 1 });
+                    return Ok(KeyState { record: Arc::unwrap_or_clone(record), copies: 1, owners: 1 });
                 }
                 // The operation has a request for an owner. None of these arms waits.
-                Some(Output::Read(owner)) => self.request_copy(owner, false),
-                Some(Output::Vote(owner)) => self.request_copy(owner, true),
-                Some(Output::Offer(owner, record)) => self.send_copy(owner, &record, self.current_attempt()),
-                Some(Output::Store(owner, record)) if owner == self.me => self.store_local_copy(&record),
-                Some(Output::Store(owner, record)) => self.send_copy(owner, &record, None),
+                Some(Output::Read(owner)) => self.request_record_from_owner(owner, false),
+                Some(Output::Vote(owner)) => self.request_record_from_owner(owner, true),
+                Some(Output::Offer(owner, record)) => self.send_record_to_owner(owner, &record, self.current_attempt()),
+                Some(Output::Store(owner, record)) if owner == self.me => self.store_record_locally(&record),
+                Some(Output::Store(owner, record)) => self.send_record_to_owner(owner, &record, None),
                 // The operation has ended. If its slot has moved, it may restart in the new epoch.
                 Some(Output::End(Ok(response))) => {
-                    let owners = self.layout.slot(self.key.hash()).map_or(0, |slot| slot.readers().len());
+                    let owners = self.layout.slot_for_hash(self.key.hash()).map_or(0, |slot| slot.read_group().len());
                     let copies = response.copies.min(owners);
-                    return Ok(Found { record: Arc::unwrap_or_clone(response.record), copies, owners });
+                    return Ok(KeyState { record: Arc::unwrap_or_clone(response.record), copies, owners });
                 }
                 Some(Output::End(Err(failure))) => {
-                    if failure != Failure::Moved || !self.restart_in_next_epoch(deadline).await {
+                    if failure != Failure::SlotMoved || !self.restart_in_next_epoch(deadline).await {
                         return Err(self.failure_to_error(failure));
                     }
                 }
                 // The operation is blocked by a store request that is still waiting for a connection. Cancel that
                 // request.
-                None if self.operation.is_held_up() && self.withdraw_offer() => {}
-                // The client has run out of time. `DetachOnDrop` finishes the outstanding offers in the background.
-                None if Instant::now() >= deadline && self.has_pending_offers() => {
-                    return Err(
-                        self.failure_to_error(Failure::TooFew(self.asked.iter().map(|asked| asked.owner).collect()))
-                    );
+                None if self.operation.is_blocked_by_pending_offers() && self.cancel_unsent_store_request() => {}
+                // The client has run out of time. `DetachOnDrop` finishes the pending write in the background.
+                None if Instant::now() >= deadline && self.is_awaiting_write_acks() => {
+                    return Err(self.failure_to_error(Failure::NoQuorum(
+                        self.pending_calls.iter().map(|asked| asked.owner).collect(),
+                    )));
                 }
                 // There is nothing to send, so wait for the next reply.
                 None => match timeout_at(until, poll_fn(|context| self.poll_reply(context))).await {
                     // This process may have been suspended past the deadline, and another owner may be executing the
                     // request by now.
-                    _ if Instant::now() >= deadline && !self.has_pending_offers() => self.operation.give_up(),
+                    _ if Instant::now() >= deadline && !self.is_awaiting_write_acks() => {
+                        self.operation.end_with_failure()
+                    }
                     Ok((owner, round, reply)) => {
-                        let round_before = self.operation.round();
-                        self.operation.handle(owner, round, reply);
+                        let round_before = self.operation.phase_number();
+                        self.operation.handle_reply(owner, round, reply);
                         // Each round gets a fresh hedge delay.
-                        if self.operation.round() != round_before {
+                        if self.operation.phase_number() != round_before {
                             until = deadline.min(Instant::now() + HEDGE_DELAY);
                         }
                     }
                     Err(_) => {
-                        self.operation.hurry();
+                        self.operation.mark_replies_late();
                         until = deadline;
                     }
                 },
@@ -185,93 +199,108 @@ impl Running {
         self.attempt.map(|attempt| Attempt { age: attempt.age.saturating_add(self.began.elapsed()), ..attempt })
     }
 
-    fn request_copy(&mut self, owner: NodeNumber, votes: bool) {
+    fn request_record_from_owner(&mut self, owner: NodeNumber, votes: bool) {
         let epoch = self.operation.epoch();
         let attempt = self.current_attempt();
         if owner != self.me {
-            let digest = self.own.as_ref().map(|own| self.key.digest(own));
-            return self.send_to_owner(owner, RingCall::Read { epoch, key: self.key.name(), attempt, votes, digest });
+            let digest = self.local_record.as_ref().map(|own| self.key.record_digest(own));
+            return self.send_call_to_owner(
+                owner,
+                RingCall::Read { epoch, key: self.key.key_bytes(), attempt, votes, digest },
+            );
         }
         // If the slot has moved since the write was first sent, former owners may have voted for an earlier attempt, so
         // this node cannot tell whether the write was applied.
         let is_unsure = votes
             && attempt.is_some_and(|attempt| {
-                attempt.number != 0 && self.shared.layouts.version_in_use_at_age(attempt.age) < epoch
+                attempt.number != 0 && self.shared.layouts.version_used_ago(attempt.age) < epoch
             });
         let response = if is_unsure {
-            RingResponse::Copy(Record::default(), Recall::Unsure)
+            RingResponse::Copy(Record::default(), DedupStatus::Unsure)
         } else {
-            self.shared.replica.own_copy(&self.store, epoch, &self.key, attempt, votes)
+            self.shared.replica.read_local_record(&self.store, epoch, &self.key, attempt, votes)
         };
         if let RingResponse::Copy(own, _) = &response
             && attempt.is_none()
         {
-            self.own = Some(own.clone());
+            self.local_record = Some(own.clone());
         }
         let reply = self.response_to_reply(owner, Ok(response));
-        self.operation.handle(owner, self.operation.round(), reply);
+        self.operation.handle_reply(owner, self.operation.phase_number(), reply);
     }
 
-    fn send_copy(&mut self, owner: NodeNumber, record: &Record, offered: Option<Attempt>) {
+    fn send_record_to_owner(&mut self, owner: NodeNumber, record: &Record, offered: Option<Attempt>) {
         let horizon = self.horizon;
         let epoch = self.operation.epoch();
-        let key = self.key.name();
-        self.send_to_owner(owner, RingCall::Store { horizon, epoch, key, record: record.clone(), offered });
+        let key = self.key.key_bytes();
+        self.send_call_to_owner(owner, RingCall::Store { horizon, epoch, key, record: record.clone(), offered });
     }
 
-    fn send_to_owner(&mut self, owner: NodeNumber, call: RingCall) {
-        let id = self.layout.id(owner).unwrap_or_default();
-        let round = self.operation.round();
+    fn send_call_to_owner(&mut self, owner: NodeNumber, call: RingCall) {
+        let id = self.layout.node_id(owner).unwrap_or_default();
+        let round = self.operation.phase_number();
         let has_copy = matches!(call, RingCall::Store { .. });
-        self.asked.push(Asked { owner, round, has_copy, response: self.shared.calls.send(id, call) });
+        self.pending_calls.push(PendingCall {
+            owner,
+            round,
+            is_store_request: has_copy,
+            response: self.shared.calls.start_call(id, call),
+        });
     }
 
     /// Merges `record` into the local copy. This is done even if the slot's epoch has changed, as long as this node
     /// still stores the slot, because this node's next write to the key must know about this write.
-    fn store_local_copy(&mut self, record: &Record) {
+    fn store_record_locally(&mut self, record: &Record) {
         let layout = self.shared.layouts.borrow();
-        let round = self.operation.round();
-        let slot = layout.slot(self.key.hash()).filter(|slot| slot.is_held_by(self.me));
+        let round = self.operation.phase_number();
+        let slot = layout.slot_for_hash(self.key.hash()).filter(|slot| slot.is_held_by(self.me));
         let is_in_epoch = layout.is_in_epoch(self.key.hash(), self.operation.epoch());
-        let may_store = slot.is_some() && !record.may_be_deleted(self.horizon, layout.horizon);
-        // Decide whether the merge may use the reserved space of a full disk. Writes may. A read may only if an owner
-        // is down, because otherwise it reaches its quorum without the local copy.
+        let may_store = slot.is_some() && !record.may_resurrect_deleted_value(self.horizon, layout.horizon);
+        // On a full disk, a write may use the reserved space. A read repair may use the reserve only if an owner is
+        // down, because otherwise the read reaches its quorum without the local copy.
         let lacks_an_owner =
-            |slot: &Slot| slot.readers().iter().any(|node| self.shared.live_id(&layout, *node).is_none());
+            |slot: &Slot| slot.read_group().iter().any(|node| self.shared.node_id_if_alive(&layout, *node).is_none());
         let is_needed = self.attempt.is_some() || slot.is_some_and(lacks_an_owner);
         let merge = if is_needed { RingStore::merge_using_reserve } else { RingStore::merge };
         match may_store.then(|| merge(&self.store, self.key.clone(), record)) {
             Some(Ok(merging)) => {
-                self.storing = Some((merging, round, if is_in_epoch { Reply::Stored } else { Reply::Later }));
+                self.pending_local_write =
+                    Some((merging, round, if is_in_epoch { Reply::Stored } else { Reply::NewerEpoch }));
             }
             Some(Err(_)) | None => {
-                // Another owner may store this write while this node has no record of it, so the actor must be
-                // replaced.
+                // Another owner may store this write while this node has no record of it, so switch to a new
+                // version-vector actor id.
                 if self.attempt.is_some() {
-                    self.shared.replica.actors.replace(self.key.hash());
+                    self.shared.replica.actors.rotate_actor_id(self.key.hash());
                 }
-                self.operation.handle(self.me, round, if is_in_epoch { Reply::Failed } else { Reply::Later });
+                self.operation.handle_reply(
+                    self.me,
+                    round,
+                    if is_in_epoch { Reply::Failed } else { Reply::NewerEpoch },
+                );
             }
         }
     }
 
     /// Cancels one store request that is still waiting for a connection, and adds a hint for its owner. Returns whether
     /// there was such a request.
-    fn withdraw_offer(&mut self) -> bool {
-        let Some(at) = self.asked.iter().position(|asked| asked.has_copy && asked.response.withdraw()) else {
+    fn cancel_unsent_store_request(&mut self) -> bool {
+        let Some(at) =
+            self.pending_calls.iter().position(|asked| asked.is_store_request && asked.response.try_cancel())
+        else {
             return false;
         };
-        let Asked { owner, round, .. } = self.asked.swap_remove(at);
+        let PendingCall { owner, round, .. } = self.pending_calls.swap_remove(at);
         self.hints.add(owner, self.key.key());
-        self.operation.handle(owner, round, Reply::Failed);
+        self.operation.handle_reply(owner, round, Reply::Failed);
         true
     }
 
     /// Returns the next reply, with its owner and its round.
     fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<(NodeNumber, u32, Reply)> {
-        for at in 0..self.asked.len() {
-            if let Poll::Ready(response) = self.asked[at].response.poll_unpin(context) {
-                let Asked { owner, round, has_copy, .. } = self.asked.swap_remove(at);
+        for at in 0..self.pending_calls.len() {
+            if let Poll::Ready(response) = self.pending_calls[at].response.poll_unpin(context) {
+                let PendingCall { owner, round, is_store_request: has_copy, .. } = self.pending_calls.swap_remove(at);
                 let reply = self.response_to_reply(owner, response);
                 if has_copy && !matches!(reply, Reply::Stored | Reply::Copy(..)) {
                     self.hints.add(owner, self.key.key());
@@ -279,9 +308,9 @@ impl Running {
                 return Poll::Ready((owner, round, reply));
             }
         }
-        let stored = self.storing.as_mut().map(|(merging, ..)| merging.poll_unpin(context));
+        let stored = self.pending_local_write.as_mut().map(|(merging, ..)| merging.poll_unpin(context));
         if let Some(Poll::Ready(stored)) = stored
-            && let Some((_, round, reply)) = self.storing.take()
+            && let Some((_, round, reply)) = self.pending_local_write.take()
         {
             return Poll::Ready((self.me, round, stored.map_or(Reply::Lost, |()| reply)));
         }
@@ -291,11 +320,11 @@ impl Running {
     fn response_to_reply(&mut self, owner: NodeNumber, response: Result<RingResponse, RpcError>) -> Reply {
         match response {
             Ok(RingResponse::Copy(record, recall)) => Reply::Copy(record, recall),
-            Ok(RingResponse::Same) if let Some(own) = &self.own => Reply::Copy(own.clone(), Recall::New),
+            Ok(RingResponse::Same) if let Some(own) = &self.local_record => Reply::Copy(own.clone(), DedupStatus::New),
             Ok(RingResponse::Stored) => Reply::Stored,
-            Ok(RingResponse::Later) => Reply::Later,
+            Ok(RingResponse::Later) => Reply::NewerEpoch,
             Ok(RingResponse::Failed(why)) => {
-                self.reasons.push((owner, why));
+                self.failure_reasons.push((owner, why));
                 Reply::Failed
             }
             Err(RpcError::Unsent(_) | RpcError::Overloaded) => Reply::Failed,
@@ -312,39 +341,41 @@ impl Running {
         let has_moved = timeout_at(deadline, layout.wait_for(|layout| !layout.is_in_epoch(hash, epoch)));
         let has_moved = matches!(has_moved.await, Ok(Ok(_)));
         self.layout = self.shared.layout();
-        has_moved && self.layout.slot(hash).is_some_and(|slot| self.operation.restart(slot.clone()))
+        has_moved
+            && self.layout.slot_for_hash(hash).is_some_and(|slot| self.operation.resume_in_new_epoch(slot.clone()))
     }
 
     fn failure_to_error(&self, failure: Failure) -> RingError {
         let name = |node: &NodeNumber| {
-            let reason = self.reasons.iter().find(|(owner, _)| owner == node);
-            self.layout.name(*node) + &reason.map(|(_, why)| format!(" ({why})")).unwrap_or_default()
+            let reason = self.failure_reasons.iter().find(|(owner, _)| owner == node);
+            self.layout.node_name(*node) + &reason.map(|(_, why)| format!(" ({why})")).unwrap_or_default()
         };
         let error = match failure {
-            Failure::TooFew(missing) => {
+            Failure::NoQuorum(missing) => {
                 let missing = missing.iter().map(name).collect::<Vec<_>>().join(", ");
                 RingError::TooFew(format!("too few owners of the key responded; missing: {missing}"))
             }
-            Failure::Unsure => {
+            Failure::OutcomeUnknown => {
                 RingError::TooFew("the owners cannot tell whether an earlier attempt has applied the write".to_owned())
             }
-            Failure::Moved => RingError::Moved(self.layout.version),
+            Failure::SlotMoved => RingError::Moved(self.layout.version),
             Failure::TooManySiblings => RingError::TooManySiblings { context: String::new() },
         };
-        if self.operation.may_apply() { RingError::Unknown(error.to_string()) } else { error }
+        if self.operation.may_still_take_effect() { RingError::Unknown(error.to_string()) } else { error }
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningOperation {
     fn drop(&mut self) {
-        if self.operation.is_in_doubt() {
-            self.shared.replica.actors.replace(self.key.hash());
+        if self.operation.has_offer_with_unknown_outcome() {
+            self.shared.replica.actors.rotate_actor_id(self.key.hash());
             return;
         }
-        // Let the outstanding copies reach their owners, and add a hint for each owner that fails or refuses its offer.
-        for Asked { owner, response, .. } in self.asked.drain(..).filter(|asked| asked.has_copy) {
+        // Let the pending store requests finish in the background, and add a hint for each owner that does not store
+        // the record.
+        for PendingCall { owner, response, .. } in self.pending_calls.drain(..).filter(|asked| asked.is_store_request) {
             let hints = self.hints.clone();
-            let key = self.key.name();
+            let key = self.key.key_bytes();
             self.runtime.spawn(async move {
                 if !matches!(timeout(CALL_TIMEOUT, response).await, Ok(Ok(RingResponse::Stored))) {
                     hints.add(owner, &key);

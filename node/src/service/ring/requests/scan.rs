@@ -7,8 +7,8 @@
 //! ```
 //!
 //! - Each record is merged from a quorum in one epoch, so it includes every quorum write acknowledged before the scan.
-//! - The scan asks the other live owners too, because a write with `w=one` may be only there.
-//! - Its position is a hash and a key, so it continues after a move or a split.
+//! - The scan asks the other live owners too, because a write with `w=one` may exist on only one owner.
+//! - The scan's position is a hash and a key, so the scan can continue after a slot moves or splits.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::service::ring::shared::RingShared;
 use crate::service::ring::wire::{RingCall, RingError, RingResponse};
-use crate::storage::ring::{Hashes, RingKey};
+use crate::storage::ring::{HashBounds, RingKey};
 use crate::storage::state::StateError;
 
 /// The size of a page that one owner sends.
@@ -69,7 +69,7 @@ struct Cursor {
 struct Page {
     records: Records,
     /// The position of the next page, or `None` if the hash range has been read completely.
-    rest: Option<Cursor>,
+    next_cursor: Option<Cursor>,
     /// The number of owners that responded.
     copies: usize,
     has_majority: bool,
@@ -78,17 +78,17 @@ struct Page {
 struct PageReader {
     shared: Arc<RingShared>,
     allow_stale: bool,
-    /// The owners that have failed. The scan asks them again only when it needs them.
-    silent: Mutex<BTreeSet<NodeNumber>>,
+    /// The owners that have failed. The scan skips them unless a slot lacks a quorum without them.
+    failed_owners: Mutex<BTreeSet<NodeNumber>>,
 }
 
 impl RingScan {
     /// Starts a scan. With `allow_stale`, slots without a quorum are read from whichever owners respond.
     pub(in crate::service::ring) fn new(shared: Arc<RingShared>, allow_stale: bool) -> Self {
         let layout = shared.layout();
-        let ranges = (0..layout.slots.len()).map(|at| layout.hashes(at));
+        let ranges = (0..layout.slots.len()).map(|at| layout.slot_hash_bounds(at));
         Self {
-            reader: Arc::new(PageReader { shared, allow_stale, silent: Mutex::default() }),
+            reader: Arc::new(PageReader { shared, allow_stale, failed_owners: Mutex::default() }),
             cursors: ranges.map(|(hash, end)| Cursor { hash, after: None, end }).collect(),
             in_flight: JoinSet::new(),
             window: WINDOW_BYTES / PAGE_BYTES,
@@ -104,16 +104,16 @@ impl RingScan {
             && let Some(cursor) = self.cursors.pop_front()
         {
             let reader = self.reader.clone();
-            self.in_flight.spawn(async move { reader.read(cursor).await });
+            self.in_flight.spawn(async move { reader.read_page(cursor).await });
         }
         let Some(page) = self.in_flight.join_next().await else { return Ok(None) };
         let page = page.map_err(|error| RingError::NotReady(error.to_string()))??;
-        if let Some(rest) = page.rest {
+        if let Some(rest) = page.next_cursor {
             self.cursors.push_front(rest);
         }
         self.is_stale |= !page.has_majority;
         self.missing_slots += u64::from(page.copies == 0);
-        // Hashes spread the keys evenly, so the next pages are about as large as this one.
+        // Hashes spread the keys evenly, so the next pages are about as large as this page.
         let bytes: usize = page.records.iter().map(|(key, record)| key.len() + record.size()).sum();
         self.window = (WINDOW_BYTES / bytes.max(1)).clamp(1, MAX_IN_FLIGHT).min(self.window + 1);
         Ok(Some(page.records))
@@ -125,34 +125,35 @@ impl RingScan {
     }
 
     /// Returns the number of slots that the scan has skipped so far, because none of their owners responded.
-    pub(crate) fn missing_slots(&self) -> u64 {
+    pub(crate) fn skipped_slot_count(&self) -> u64 {
         self.missing_slots
     }
 }
 
 impl PageReader {
-    async fn read(&self, cursor: Cursor) -> Result<Page, RingError> {
+    async fn read_page(&self, cursor: Cursor) -> Result<Page, RingError> {
         let deadline = Instant::now() + QUORUM_TIMEOUT;
         loop {
             let layout = self.shared.layout();
-            let at = layout.slot_of(cursor.hash);
+            let at = layout.slot_index_for_hash(cursor.hash);
             let (pages, is_moving) = self.fetch_pages_from_owners(&layout, at, &cursor).await;
             let copies = pages.len();
-            let has_majority = copies >= majority(layout.slots[at].readers().len());
+            let has_majority = copies >= majority(layout.slots[at].read_group().len());
             let is_late = Instant::now() >= deadline;
             if has_majority || self.allow_stale && (!is_moving || is_late) {
                 let (records, last) = merge_owner_pages(&layout, pages);
                 // Compute where the next page starts. If the slot was split during the scan, the hash range continues
                 // in the next slot.
-                let hash = last.as_ref().map(RingKey::hash).or(layout.hashes(at).1);
+                let hash = last.as_ref().map(RingKey::hash).or(layout.slot_hash_bounds(at).1);
                 let hash = hash.filter(|hash| cursor.end.is_none_or(|end| *hash < end));
-                let rest = hash.map(|hash| Cursor { hash, after: last.as_ref().map(RingKey::name), end: cursor.end });
-                return Ok(Page { records, rest, copies, has_majority });
+                let rest =
+                    hash.map(|hash| Cursor { hash, after: last.as_ref().map(RingKey::key_bytes), end: cursor.end });
+                return Ok(Page { records, next_cursor: rest, copies, has_majority });
             }
             if is_late {
                 return Err(RingError::TooFew(format!("too few owners of slot {at} responded to form a quorum")));
             }
-            self.silent.lock().clear();
+            self.failed_owners.lock().clear();
             sleep(RETRY_DELAY).await;
         }
     }
@@ -165,8 +166,8 @@ impl PageReader {
         at: usize,
         cursor: &Cursor,
     ) -> (Vec<(Records, bool)>, bool) {
-        let mut owners = layout.slots[at].readers().to_vec();
-        owners.retain(|owner| !self.silent.lock().contains(owner));
+        let mut owners = layout.slots[at].read_group().to_vec();
+        owners.retain(|owner| !self.failed_owners.lock().contains(owner));
         let responses =
             join_all(owners.iter().map(|owner| self.fetch_page_from_owner(layout, at, *owner, cursor.after.clone())))
                 .await;
@@ -176,7 +177,7 @@ impl PageReader {
             match response {
                 Some(RingResponse::Page { records, more }) => pages.push((records, more)),
                 Some(RingResponse::Later) => is_moving = true,
-                _ => self.silent.lock().extend([owner]),
+                _ => self.failed_owners.lock().extend([owner]),
             }
         }
         (pages, is_moving)
@@ -189,48 +190,53 @@ impl PageReader {
         owner: NodeNumber,
         after: Option<Bytes>,
     ) -> Option<RingResponse> {
-        let id = self.shared.live_id(layout, owner)?;
+        let id = self.shared.node_id_if_alive(layout, owner)?;
         let epoch = layout.slots[at].epoch;
-        let hashes = layout.hashes(at);
+        let hashes = layout.slot_hash_bounds(at);
         if id == self.shared.me {
-            return timeout(PAGE_TIMEOUT, handle_scan(&self.shared, epoch, hashes, after)).await.ok()?.ok();
+            return timeout(PAGE_TIMEOUT, handle_scan_request(&self.shared, epoch, hashes, after)).await.ok()?.ok();
         }
         self.shared.calls.call(id, RingCall::Scan { epoch, hashes, after }, PAGE_TIMEOUT).await.ok()
     }
 }
 
-/// Merges the pages up to the last key that all of them cover. Also returns that key, unless the slot is complete.
+/// Merges the owners' pages up to the last key that all pages cover. Also returns that key, or `None` if the slot has
+/// no more records.
 fn merge_owner_pages(layout: &Layout, pages: Vec<(Records, bool)>) -> (Records, Option<RingKey>) {
-    let position = |key: &Bytes| RingKey::new(layout.hash(key), key);
+    let position = |key: &Bytes| RingKey::new(layout.hash_key(key), key);
     let unfinished = pages.iter().filter(|(_, more)| *more);
     let end = unfinished.filter_map(|(records, _)| records.last()).map(|(key, _)| position(key)).min();
     let mut merged: BTreeMap<RingKey, Record> = BTreeMap::new();
     for (key, mut record) in pages.into_iter().flat_map(|(records, _)| records) {
-        record.forget_deletes(layout.horizon);
+        record.remove_old_tombstones(layout.horizon);
         merged.entry(position(&key)).or_default().merge(&record);
     }
     merged.retain(|key, _| end.as_ref().is_none_or(|end| key <= end));
-    (merged.into_iter().map(|(key, record)| (key.name(), record)).collect(), end)
+    (merged.into_iter().map(|(key, record)| (key.key_bytes(), record)).collect(), end)
 }
 
-/// Handles [`RingCall::Scan`].
-pub(crate) async fn handle_scan(
+/// Handles [`RingCall::Scan`]: returns the next page of this node's records in a hash range.
+pub(crate) async fn handle_scan_request(
     shared: &RingShared,
     epoch: u64,
-    hashes: Hashes,
+    hashes: HashBounds,
     after: Option<Bytes>,
 ) -> Result<RingResponse, StateError> {
-    shared.layouts.catch_up(epoch).await?;
-    let after = after.map(|key| shared.layouts.ring_key(&key));
-    let (records, more) = shared.replica.store().await?.page(hashes, after.as_ref(), PAGE_BYTES).await?;
+    shared.layouts.wait_for_version(epoch).await?;
+    let after = after.map(|key| shared.layouts.to_ring_key(&key));
+    let (records, more) =
+        shared.replica.get_or_open_store().await?.read_page(hashes, after.as_ref(), PAGE_BYTES).await?;
     // In a later epoch, this node may have handed off some of the records.
     let layout = shared.layout();
     let last_hash = hashes.1.map_or(u64::MAX, |end| end.saturating_sub(1));
-    let slots = layout.slots.get(layout.slot_of(hashes.0)..=layout.slot_of(last_hash));
+    let slots = layout.slots.get(layout.slot_index_for_hash(hashes.0)..=layout.slot_index_for_hash(last_hash));
     if !slots.is_some_and(|slots| slots.iter().all(|slot| slot.epoch == epoch)) {
         return Ok(RingResponse::Later);
     }
-    Ok(RingResponse::Page { records: records.into_iter().map(|(key, record)| (key.name(), record)).collect(), more })
+    Ok(RingResponse::Page {
+        records: records.into_iter().map(|(key, record)| (key.key_bytes(), record)).collect(),
+        more,
+    })
 }
 
 #[cfg(test)]
@@ -241,11 +247,11 @@ mod tests {
     fn a_merged_page_ends_with_the_shortest_unfinished_one() {
         let layout = Layout::default();
         let mut keys = ["a", "b", "c", "d"].map(Bytes::from);
-        keys.sort_by_key(|key| layout.hash(key));
+        keys.sort_by_key(|key| layout.hash_key(key));
         let page = |numbers: &[usize]| Vec::from_iter(numbers.iter().map(|at| (keys[*at].clone(), Record::default())));
         let (records, end) =
             merge_owner_pages(&layout, vec![(page(&[1, 3]), true), (page(&[2]), true), (page(&[0]), false)]);
         assert_eq!(records, page(&[0, 1, 2]));
-        assert_eq!(end.unwrap().name(), keys[2]);
+        assert_eq!(end.unwrap().key_bytes(), keys[2]);
     }
 }

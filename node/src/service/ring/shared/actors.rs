@@ -1,6 +1,6 @@
 //! Allocates the version-vector actor ids and the timestamps for the versions that this node writes.
 //!
-//! An [`Actor`] must know all of its own writes to a key, because its next version supersedes them. It therefore
+//! An [`Actor`] must know all of its own writes to a key, because its next version supersedes them. An actor therefore
 //! handles one write per key at a time, and is replaced by a new actor whenever the node loses track of a write. Each
 //! actor adds 16 bytes to the records that it writes, so only the actor of the affected hash range is replaced.
 
@@ -41,12 +41,12 @@ impl Actors {
     }
 
     /// Ensures that all timestamps issued from now on are greater than `timestamp`.
-    pub(crate) fn advance_clock(&self, timestamp: u64) {
+    pub(crate) fn advance_timestamp_to(&self, timestamp: u64) {
         self.last_timestamp.fetch_max(timestamp, Ordering::Relaxed);
     }
 
     /// Locks the hash range that contains `hash`, which serializes the writes to its keys.
-    pub(crate) async fn lock(&self, hash: u64) -> OwnedMutexGuard<()> {
+    pub(crate) async fn lock_range_for_write(&self, hash: u64) -> OwnedMutexGuard<()> {
         self.actor_for_hash(hash).writing.clone().lock_owned().await
     }
 
@@ -57,12 +57,12 @@ impl Actors {
 
     /// Switches the range that contains `hash` to a new actor id. Call this when a write in that range may exist on
     /// other owners but not locally, because the old actor's next version would wrongly supersede that write.
-    pub(crate) fn replace(&self, hash: u64) {
+    pub(crate) fn rotate_actor_id(&self, hash: u64) {
         self.actor_for_hash(hash).incarnation.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Waits for all writes that are already running.
-    pub(crate) async fn finish_writes(&self) {
+    pub(crate) async fn wait_for_running_writes(&self) {
         for range in &self.ranges {
             if range.writing.try_lock().is_err() {
                 drop(range.writing.lock().await);
@@ -71,6 +71,6 @@ impl Actors {
     }
 
     fn actor_for_hash(&self, hash: u64) -> &RangeActor {
-        &self.ranges[HashRange::of(hash, MIN_RANGES).number]
+        &self.ranges[HashRange::containing(hash, MIN_RANGES).number]
     }
 }

@@ -17,16 +17,16 @@ use crate::storage::state::StateError;
 
 /// This node's current layout, and the versions that preceded it.
 #[derive(Debug)]
-pub(crate) struct Layouts {
+pub(crate) struct LayoutTracker {
     /// The layout in use. Its version is 0 until the ring is created.
     current: watch::Receiver<Arc<Layout>>,
     /// The layout versions used during the last minute, each with the time at which this node switched to it.
     recent: Mutex<VecDeque<(u64, Instant)>>,
 }
 
-impl Layouts {
+impl LayoutTracker {
     /// Creates a tracker that reads the layout from `current`. The caller must pass that channel's sender to
-    /// [`Self::follow`].
+    /// [`Self::publish_committed_layouts`].
     pub(crate) fn new(current: watch::Receiver<Arc<Layout>>) -> Self {
         Self { current, recent: Mutex::default() }
     }
@@ -45,7 +45,7 @@ impl Layouts {
     }
 
     /// Waits until this node's layout version is at least `epoch`.
-    pub(crate) async fn catch_up(&self, epoch: u64) -> Result<(), StateError> {
+    pub(crate) async fn wait_for_version(&self, epoch: u64) -> Result<(), StateError> {
         if self.current.borrow().version >= epoch {
             return Ok(());
         }
@@ -55,34 +55,38 @@ impl Layouts {
         known.map(drop).map_err(behind)
     }
 
-    pub(crate) fn ring_key(&self, key: &[u8]) -> RingKey {
-        RingKey::new(self.current.borrow().hash(key), key)
+    pub(crate) fn to_ring_key(&self, key: &[u8]) -> RingKey {
+        RingKey::new(self.current.borrow().hash_key(key), key)
     }
 
     /// Returns the epoch of the key's slot if `node` holds that slot. Slots can move during a repair round.
-    pub(crate) fn epoch_of(&self, key: &[u8], node: NodeNumber) -> Option<u64> {
+    pub(crate) fn slot_epoch_if_held_by(&self, key: &[u8], node: NodeNumber) -> Option<u64> {
         let layout = self.current();
-        layout.slot(layout.hash(key)).filter(|slot| slot.is_held_by(node)).map(|slot| slot.epoch)
+        layout.slot_for_hash(layout.hash_key(key)).filter(|slot| slot.is_held_by(node)).map(|slot| slot.epoch)
     }
 
     /// Returns the layout version that this node used `age` ago. The result is at least 1, because no write can predate
     /// the first layout.
-    pub(crate) fn version_in_use_at_age(&self, age: Duration) -> u64 {
+    pub(crate) fn version_used_ago(&self, age: Duration) -> u64 {
         let recent = self.recent.lock();
         let used = recent.iter().rfind(|(_, since)| since.elapsed() >= age);
         used.map_or(0, |(version, _)| *version).max(1)
     }
 
     /// Returns how long this node has been using the current layout.
-    pub(crate) fn unchanged_for(&self) -> Duration {
+    pub(crate) fn time_since_last_change(&self) -> Duration {
         self.recent.lock().back().map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 
     /// Publishes each committed layout to `used`, after fsyncing the Raft commit index that covers it. Other nodes rely
-    /// on this: even after a crash, a node never returns to an earlier step of a slot move or to an earlier tombstone
-    /// horizon.
-    pub(crate) async fn follow(self: Arc<Self>, storage: Arc<Storage>, used: watch::Sender<Arc<Layout>>) {
-        let mut committed = storage.state().layout();
+    /// on the fsync: it ensures that even after a crash, this node never returns to an earlier step of a slot move or
+    /// to an earlier tombstone horizon.
+    pub(crate) async fn publish_committed_layouts(
+        self: Arc<Self>,
+        storage: Arc<Storage>,
+        used: watch::Sender<Arc<Layout>>,
+    ) {
+        let mut committed = storage.state().subscribe_layout();
         loop {
             let layout = committed.borrow_and_update().clone();
             let (done, kept) = oneshot::channel();

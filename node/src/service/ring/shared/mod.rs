@@ -8,14 +8,14 @@ pub(super) mod throttle;
 use std::sync::Arc;
 
 use muster_cluster::swim::MemberState;
-use muster_ring_core::record::timestamp;
+use muster_ring_core::record::timestamp_from_millis;
 use muster_ring_core::{Layout, Member, NodeNumber};
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use self::layouts::Layouts;
+use self::layouts::LayoutTracker;
 use self::replica::Replica;
-use self::throttle::{Throttle, record_cost};
+use self::throttle::{Throttle, record_cost_bytes};
 use super::CALL_TIMEOUT;
 use super::wire::{RingCall, RingCalls, RingResponse};
 use crate::members::member_list::MemberList;
@@ -29,7 +29,7 @@ pub(crate) struct RingShared {
     pub(crate) view: Arc<ClusterView>,
     pub(crate) members: watch::Receiver<Arc<MemberList>>,
     pub(crate) calls: RingCalls,
-    pub(crate) layouts: Arc<Layouts>,
+    pub(crate) layouts: Arc<LayoutTracker>,
     pub(crate) replica: Arc<Replica>,
     pub(crate) throttle: Throttle,
 }
@@ -41,35 +41,35 @@ impl RingShared {
     }
 
     /// Returns the cluster's time, as a timestamp.
-    pub(crate) fn now(&self) -> u64 {
-        timestamp(self.view.clock.now().as_millis() as u64)
+    pub(crate) fn now_timestamp(&self) -> u64 {
+        timestamp_from_millis(self.view.clock.now().as_millis() as u64)
     }
 
     /// Returns the timestamp up to which reads hide expired values. While the clocks disagree, reads hide nothing.
     pub(crate) fn expiry_cutoff(&self) -> u64 {
-        if self.view.clock.is_disputed() { 0 } else { self.now() }
+        if self.view.clock.clocks_disagree() { 0 } else { self.now_timestamp() }
     }
 
-    /// Returns whether this node has just started, and will soon learn whether its clock is right. Nodes of release 3.8
-    /// do not report their clocks to the health monitor.
+    /// Returns whether this node has just started, and has not yet compared its clock with the other nodes' clocks.
+    /// Returns false below cluster version 4.0, because nodes of release 3.8 do not report their clocks.
     pub(crate) fn is_clock_unchecked(&self) -> bool {
-        self.view.clock.awaits_first_measurement() && self.view.version() >= ClusterVersion::V4_0
+        self.view.clock.is_awaiting_first_measurement() && self.view.cluster_version() >= ClusterVersion::V4_0
     }
 
     /// Returns whether gossip considers a node alive. This only affects which nodes are tried, and in what order.
-    pub(crate) fn is_alive(&self, id: Uuid) -> bool {
+    pub(crate) fn is_node_alive(&self, id: Uuid) -> bool {
         id == self.me || self.members.borrow().members.get(&id).is_some_and(|entry| entry.state == MemberState::Alive)
     }
 
-    /// Returns the id of a member, if gossip sees it alive.
-    pub(crate) fn live_id(&self, layout: &Layout, node: NodeNumber) -> Option<Uuid> {
-        layout.id(node).filter(|id| self.is_alive(*id))
+    /// Returns the id of a member, if gossip considers the member alive.
+    pub(crate) fn node_id_if_alive(&self, layout: &Layout, node: NodeNumber) -> Option<Uuid> {
+        layout.node_id(node).filter(|id| self.is_node_alive(*id))
     }
 
     /// Sends this node's record for a key to an owner, subject to the throttle. Returns whether the owner stored it.
-    pub(crate) async fn send_record(&self, owner: NodeNumber, key: &RingKey) -> bool {
+    pub(crate) async fn send_record_to_owner(&self, owner: NodeNumber, key: &RingKey) -> bool {
         let Some(store) = self.replica.store_if_open() else { return false };
-        if store.load(key).await.is_err() {
+        if store.load_into_cache(key).await.is_err() {
             return false;
         }
         let layout = self.layout();
@@ -79,10 +79,10 @@ impl RingShared {
             return false;
         }
         let Some(member) = layout.members.get(&owner) else { return false };
-        let Ok(record) = store.latest(key) else { return false };
-        self.throttle.wait_and_charge(record_cost(key.key(), &record)).await;
-        let Some(epoch) = self.layouts.epoch_of(key.key(), owner) else { return false };
-        let call = RingCall::Store { horizon: layout.horizon, epoch, key: key.name(), record, offered: None };
+        let Ok(record) = store.get_including_pending(key) else { return false };
+        self.throttle.acquire_bytes(record_cost_bytes(key.key(), &record)).await;
+        let Some(epoch) = self.layouts.slot_epoch_if_held_by(key.key(), owner) else { return false };
+        let call = RingCall::Store { horizon: layout.horizon, epoch, key: key.key_bytes(), record, offered: None };
         matches!(self.calls.call(member.id, call, CALL_TIMEOUT).await, Ok(RingResponse::Stored))
     }
 }

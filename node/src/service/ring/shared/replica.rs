@@ -1,12 +1,12 @@
 //! This node's replica of the ring. Opens the store, and reads and writes single keys on behalf of coordinators.
 //!
-//! A node serves only requests whose slot epoch matches its own. Its layout cannot change between checking a request
-//! and applying it in memory, so a node that copies the slot in a later epoch sees all earlier writes.
+//! A node serves only requests whose slot epoch matches its own. The node's layout cannot change between checking a
+//! request and applying it in memory, so a node that copies the slot in a later epoch sees all earlier writes.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use muster_ring_core::{Attempt, Layout, Member, NodeNumber, Recall, Record};
+use muster_ring_core::{Attempt, DedupStatus, Layout, Member, NodeNumber, Record};
 use parking_lot::RwLock;
 use tokio::runtime::Handle;
 use tokio::sync::{Mutex, SetOnce};
@@ -14,11 +14,11 @@ use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use super::actors::Actors;
-use super::layouts::Layouts;
-use crate::members::context::Context;
+use super::layouts::LayoutTracker;
+use crate::members::context::NodeContext;
 use crate::service::ring::wire::RingResponse;
 use crate::storage::Storage;
-use crate::storage::ring::{Failure, Offer, RingKey, RingMember, RingStore};
+use crate::storage::ring::{OfferResult, RingKey, RingMember, RingStore, RingStoreFailure};
 use crate::storage::state::StateError;
 
 /// How often to check whether all users have released the previous store, which must be closed before it is reopened.
@@ -27,23 +27,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// This node's copy of the ring's records.
 pub(crate) struct Replica {
     me: Uuid,
-    layouts: Arc<Layouts>,
+    layouts: Arc<LayoutTracker>,
     pub(crate) actors: Actors,
     /// Runs the task that opens the store.
     runtime: Handle,
     storage: Arc<Storage>,
-    context: Context,
+    context: NodeContext,
     /// The record store, which is opened on first use.
     store: RwLock<Option<Arc<RingStore>>>,
     /// Serializes attempts to open the store. The value is the time at which the previous store was closed, or the
     /// process started: votes for writes that were cast before then are no longer remembered.
     opening: Arc<Mutex<Instant>>,
-    /// Set when the files of the records cannot be opened, or a write to them has failed.
-    failure: Arc<SetOnce<Failure>>,
+    /// Set when opening the record store or writing to it has failed.
+    failure: Arc<SetOnce<RingStoreFailure>>,
 }
 
 impl Replica {
-    pub(crate) fn new(me: Uuid, layouts: Arc<Layouts>, storage: Arc<Storage>, context: Context) -> Self {
+    pub(crate) fn new(me: Uuid, layouts: Arc<LayoutTracker>, storage: Arc<Storage>, context: NodeContext) -> Self {
         Self {
             me,
             layouts,
@@ -58,12 +58,12 @@ impl Replica {
     }
 
     /// Waits until this node can no longer store records.
-    pub(crate) async fn failed(&self) -> &Failure {
+    pub(crate) async fn wait_for_storage_failure(&self) -> &RingStoreFailure {
         self.failure.wait().await
     }
 
     /// Returns the store, opening it if necessary. This node must be a member of the ring.
-    pub(crate) async fn store(self: &Arc<Self>) -> Result<Arc<RingStore>, StateError> {
+    pub(crate) async fn get_or_open_store(self: &Arc<Self>) -> Result<Arc<RingStore>, StateError> {
         match self.store_if_open() {
             Some(store) => Ok(store),
             // The box keeps the future of each request small.
@@ -72,9 +72,9 @@ impl Replica {
     }
 
     /// Returns the store if it is open. A task that already has a reference to the store must use this method, because
-    /// [`Self::store`] may wait for all references to be dropped and so deadlock.
+    /// [`Self::get_or_open_store`] may wait for all references to be dropped and so deadlock.
     pub(crate) fn store_if_open(&self) -> Option<Arc<RingStore>> {
-        let me = self.layouts.borrow().number(self.me)?;
+        let me = self.layouts.borrow().node_number(self.me)?;
         self.store.read().clone().filter(|store| store.number == me)
     }
 
@@ -86,14 +86,15 @@ impl Replica {
             return Ok(store);
         }
         let replica = self.clone();
-        let opening = self.runtime.spawn(async move { replica.replace_store(&mut closed_since).await });
+        let opening = self.runtime.spawn(async move { replica.close_and_reopen_store(&mut closed_since).await });
         opening.await.map_err(|error| StateError::TaskFailed(error.to_string()))?
     }
 
-    async fn replace_store(&self, closed_since: &mut Instant) -> Result<Arc<RingStore>, StateError> {
-        // Use the current layout: in an older one, a member that joined later would appear to be forgotten.
+    async fn close_and_reopen_store(&self, closed_since: &mut Instant) -> Result<Arc<RingStore>, StateError> {
+        // Use the current layout. An older layout would lack members that joined later, and their data would be
+        // mistaken for that of a forgotten member.
         let layout = self.layouts.current();
-        let me = layout.number(self.me).ok_or(StateError::NotInRing)?;
+        let me = layout.node_number(self.me).ok_or(StateError::NotInRing)?;
         let mut previous = self.store.write().take();
         while let Some(store) = previous.take() {
             match Arc::try_unwrap(store) {
@@ -107,27 +108,27 @@ impl Replica {
                 }
             }
         }
-        let store = self.open_files(&layout, me, *closed_since).await;
+        let store = self.open_store_files(&layout, me, *closed_since).await;
         if let Err(error) = &store
             && !self.storage.log().measure_disk().is_full()
         {
-            let _: Result<_, _> = self.failure.set(Failure { error: error.clone(), is_full: false });
+            let _: Result<_, _> = self.failure.set(RingStoreFailure { error: error.clone(), is_full: false });
         }
         let store = Arc::new(store?);
-        self.actors.advance_clock(store.member().promised);
+        self.actors.advance_timestamp_to(store.member().promised);
         *self.store.write() = Some(store.clone());
         Ok(store)
     }
 
-    async fn open_files(
+    async fn open_store_files(
         &self,
         layout: &Layout,
         me: NodeNumber,
         closed_since: Instant,
     ) -> Result<RingStore, StateError> {
-        let member = self.resolve_stored_member(layout, me).await?;
+        let member = self.load_or_reset_member_metadata(layout, me).await?;
         let store = self.storage.open_ring(member, closed_since, self.failure.clone()).await?;
-        if let Err(error) = self.set_has_ring(true).await {
+        if let Err(error) = self.persist_has_ring_flag(true).await {
             log::warn!(
                 keyspace = "ring", error:%;
                 "failed to record that this node has ring data: {error}; it will not detect a missing `ring` directory"
@@ -136,20 +137,21 @@ impl Replica {
         Ok(store)
     }
 
-    async fn set_has_ring(&self, has_ring: bool) -> Result<(), StateError> {
-        let noted = self.context.with_identity(move |identity| identity.set_has_ring(has_ring)).await;
+    async fn persist_has_ring_flag(&self, has_ring: bool) -> Result<(), StateError> {
+        let noted = self.context.with_identity(move |identity| identity.set_has_ring_data(has_ring)).await;
         noted.map_err(StateError::io)
     }
 
-    /// Returns the member metadata to store with the records. The records of a forgotten member are quarantined,
-    /// because other nodes may have deleted those keys and already removed the tombstones.
-    async fn resolve_stored_member(&self, layout: &Layout, me: NodeNumber) -> Result<RingMember, StateError> {
+    /// Returns the member metadata to store with the records. If the cluster has forgotten the member that stored the
+    /// existing records, quarantines those records first, because other nodes may have deleted those keys and already
+    /// removed the tombstones.
+    async fn load_or_reset_member_metadata(&self, layout: &Layout, me: NodeNumber) -> Result<RingMember, StateError> {
         let new = RingMember { ring: layout.ring, number: me, succeeds: None, promised: 0 };
-        let Some(before) = self.storage.ring_member()? else { return Ok(new) };
+        let Some(before) = self.storage.read_ring_member()? else { return Ok(new) };
         let is_remembered =
             before.ring == layout.ring && layout.members.get(&before.number).is_some_and(Member::may_have_data);
         if !is_remembered {
-            self.set_has_ring(false).await?;
+            self.persist_has_ring_flag(false).await?;
             let quarantined = self.storage.quarantine_ring()?;
             log::warn!(
                 event = "quarantined", keyspace = "ring", path:% = quarantined.display();
@@ -167,17 +169,17 @@ impl Replica {
 
     /// Returns the node number in the ring's layout that this node had when it last opened its store.
     pub(crate) fn last_node_number(&self) -> Option<NodeNumber> {
-        self.storage.ring_member().ok().flatten().map(|member| member.number)
+        self.storage.read_ring_member().ok().flatten().map(|member| member.number)
     }
 
     /// Returns whether this node may have records.
     pub(crate) fn has_store(&self) -> bool {
-        self.store.read().is_some() || self.storage.ring_member().is_ok_and(|member| member.is_some())
+        self.store.read().is_some() || self.storage.read_ring_member().is_ok_and(|member| member.is_some())
     }
 
     /// Returns the number of records on this node, or `None` if they have not been counted since startup.
-    pub(crate) fn records(&self) -> Option<u64> {
-        if self.has_store() { self.store.read().as_ref()?.records() } else { Some(0) }
+    pub(crate) fn record_count(&self) -> Option<u64> {
+        if self.has_store() { self.store.read().as_ref()?.record_count() } else { Some(0) }
     }
 
     /// Makes the removal of handed-off records durable.
@@ -189,12 +191,12 @@ impl Replica {
         }
     }
 
-    pub(crate) fn is_full(&self) -> bool {
-        self.storage.disk().borrow().is_full()
+    pub(crate) fn is_disk_full(&self) -> bool {
+        self.storage.subscribe_disk_state().borrow().is_full()
     }
 
     /// Handles a read from another owner. The response omits the record if it matches the caller's `digest`.
-    pub(crate) async fn read_copy(
+    pub(crate) async fn handle_read_request(
         self: &Arc<Self>,
         epoch: u64,
         key: &[u8],
@@ -202,12 +204,14 @@ impl Replica {
         votes: bool,
         digest: Option<u64>,
     ) -> Result<RingResponse, StateError> {
-        self.layouts.catch_up(epoch).await?;
-        let store = self.store().await?;
-        let key = self.layouts.ring_key(key);
-        store.load(&key).await?;
-        Ok(match self.own_copy(&store, epoch, &key, attempt, votes) {
-            RingResponse::Copy(copy, Recall::New) if digest.is_some_and(|digest| digest == key.digest(&copy)) => {
+        self.layouts.wait_for_version(epoch).await?;
+        let store = self.get_or_open_store().await?;
+        let key = self.layouts.to_ring_key(key);
+        store.load_into_cache(&key).await?;
+        Ok(match self.read_local_record(&store, epoch, &key, attempt, votes) {
+            RingResponse::Copy(copy, DedupStatus::New)
+                if digest.is_some_and(|digest| digest == key.record_digest(&copy)) =>
+            {
                 RingResponse::Same
             }
             response => response,
@@ -215,7 +219,7 @@ impl Replica {
     }
 
     /// Returns this node's copy of a key. A read sees only durable data, while a write also sees pending merges.
-    pub(crate) fn own_copy(
+    pub(crate) fn read_local_record(
         &self,
         store: &RingStore,
         epoch: u64,
@@ -228,8 +232,8 @@ impl Replica {
             return RingResponse::Later;
         }
         let copy = match attempt {
-            Some(attempt) => store.recall(key, attempt, votes),
-            None => store.get(key).map(|record| (record, Recall::New)),
+            Some(attempt) => store.get_with_retry_status(key, attempt, votes),
+            None => store.get(key).map(|record| (record, DedupStatus::New)),
         };
         copy.map_or_else(
             |error| RingResponse::Failed(error.to_string()),
@@ -237,9 +241,9 @@ impl Replica {
         )
     }
 
-    /// Merges another owner's `record` into the local copy. If `offered` is set, the record carries a new write. It is
-    /// then refused unless it covers all local versions, and the response contains the local copy.
-    pub(crate) async fn store_copy(
+    /// Merges another owner's `record` into the local copy. If `offered` is set, the record carries a new write. Such a
+    /// record is refused unless it supersedes all local versions, and the refusal contains the local copy.
+    pub(crate) async fn handle_store_request(
         self: &Arc<Self>,
         horizon: u64,
         epoch: u64,
@@ -247,30 +251,32 @@ impl Replica {
         record: &Record,
         offered: Option<Attempt>,
     ) -> Result<RingResponse, StateError> {
-        self.layouts.catch_up(epoch).await?;
-        let store = self.store().await?;
-        let key = self.layouts.ring_key(key);
-        store.load(&key).await?;
+        self.layouts.wait_for_version(epoch).await?;
+        let store = self.get_or_open_store().await?;
+        let key = self.layouts.to_ring_key(key);
+        store.load_into_cache(&key).await?;
         let offer = {
             let layout = self.layouts.borrow();
             if !layout.is_in_epoch(key.hash(), epoch) {
                 return Ok(RingResponse::Later);
             }
             #[cfg(simulated)]
-            let horizon = crate::service::ring::BrokenRule::TakesLateCopies.replace(horizon, layout.horizon);
+            let horizon = crate::service::ring::BrokenRule::TakesLateCopies.select_value(horizon, layout.horizon);
             // Reject a record from before the tombstone horizon, which could resurrect a deleted key. Such a request
             // was delayed, or comes from a member that has since been forgotten.
-            if record.may_be_deleted(horizon, layout.horizon) {
+            if record.may_resurrect_deleted_value(horizon, layout.horizon) {
                 return Err(StateError::StaleRecord);
             }
             match offered {
-                Some(attempt) => store.offer(key, record, attempt)?,
-                None => Offer::Taken(store.merge(key, record)?),
+                Some(attempt) => store.merge_if_newer(key, record, attempt)?,
+                None => OfferResult::Accepted(store.merge(key, record)?),
             }
         };
         Ok(match offer {
-            Offer::Taken(merging) => merging.await.map_or(RingResponse::MaybeStored, |()| RingResponse::Stored),
-            Offer::Refused(own, recall) => RingResponse::Copy(own, recall),
+            OfferResult::Accepted(merging) => {
+                merging.await.map_or(RingResponse::MaybeStored, |()| RingResponse::Stored)
+            }
+            OfferResult::Refused(own, recall) => RingResponse::Copy(own, recall),
         })
     }
 }

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 /// The minimum number of bytes charged per record, because a smaller record takes just as much CPU time.
-pub(crate) const MIN_COST: usize = 128;
+pub(crate) const MIN_RECORD_COST: usize = 128;
 /// How far work may run ahead of the rate limit without sleeping. Shorter sleeps are not possible, because timers have
 /// a resolution of one millisecond.
 const BURST: Duration = Duration::from_millis(2);
@@ -20,22 +20,22 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 pub(crate) struct Throttle {
     bytes_per_second: f64,
     /// The time at which the rate limit will have covered all bytes charged so far.
-    paid: Mutex<Instant>,
-    /// The end of the pause that [`Self::run`] imposes after each batch of work.
+    next_free_at: Mutex<Instant>,
+    /// The end of the pause that [`Self::run_batch_and_pause`] imposes after each batch of work.
     paused_until: Mutex<Instant>,
 }
 
 impl Throttle {
     pub(crate) fn new(bytes_per_second: u64) -> Self {
         let now = || Mutex::new(Instant::now());
-        Self { bytes_per_second: bytes_per_second.max(1) as f64, paid: now(), paused_until: now() }
+        Self { bytes_per_second: bytes_per_second.max(1) as f64, next_free_at: now(), paused_until: now() }
     }
 
     /// Waits until the rate allows more work, and charges `bytes` to the budget.
-    pub(crate) async fn wait_and_charge(&self, bytes: usize) {
+    pub(crate) async fn acquire_bytes(&self, bytes: usize) {
         let now = Instant::now();
         let start = {
-            let mut paid = self.paid.lock();
+            let mut paid = self.next_free_at.lock();
             let start = now.max(*paid);
             *paid = start + Duration::from_secs_f64(bytes as f64 / self.bytes_per_second);
             start
@@ -45,12 +45,12 @@ impl Throttle {
         }
     }
 
-    /// Runs `work`, a batch that changes many records, and delays the next batch by as long as this one took. Batches
+    /// Runs `work`, a batch that changes many records, and delays the next batch by as long as this batch took. Batches
     /// thus use at most half of the thread's time, which leaves the rest for client requests.
-    pub(crate) async fn run<T>(&self, work: impl FnOnce() -> T) -> T {
-        // Poll instead of queuing fairly. A stalled task at the head of a queue, such as one whose peer is not reading,
-        // would block all others.
-        while let Some(paused_until) = self.active_pause_end() {
+    pub(crate) async fn run_batch_and_pause<T>(&self, work: impl FnOnce() -> T) -> T {
+        // Poll instead of queuing fairly. A stalled task at the head of a queue, for example because its peer has
+        // stopped reading, would block all other tasks.
+        while let Some(paused_until) = self.pause_deadline() {
             sleep_until(paused_until).await;
         }
         let began = Instant::now();
@@ -61,14 +61,14 @@ impl Throttle {
         result
     }
 
-    fn active_pause_end(&self) -> Option<Instant> {
+    fn pause_deadline(&self) -> Option<Instant> {
         Some(*self.paused_until.lock()).filter(|paused_until| *paused_until > Instant::now() + BURST / 2)
     }
 }
 
 /// Returns the number of bytes to charge to the throttle for transferring `record`.
-pub(crate) fn record_cost(key: &[u8], record: &Record) -> usize {
-    MIN_COST.max(key.len() + record.size())
+pub(crate) fn record_cost_bytes(key: &[u8], record: &Record) -> usize {
+    MIN_RECORD_COST.max(key.len() + record.size())
 }
 
 #[cfg(test)]
@@ -83,7 +83,7 @@ mod tests {
         let throttle = Throttle::new(1000);
         tokio::time::sleep(Duration::from_secs(60)).await;
         let began = Instant::now();
-        join_all((0..11).map(|_| throttle.wait_and_charge(500))).await;
+        join_all((0..11).map(|_| throttle.acquire_bytes(500))).await;
         assert_eq!(began.elapsed(), Duration::from_secs(5));
     }
 
@@ -92,7 +92,7 @@ mod tests {
         let throttle = Throttle::new(1);
         let began = Instant::now();
         let work = || tokio::time::advance(Duration::from_millis(5)).now_or_never();
-        join_all((0..11).map(|_| throttle.run(work))).await;
+        join_all((0..11).map(|_| throttle.run_batch_and_pause(work))).await;
         assert_eq!(began.elapsed(), Duration::from_millis(11 * 5 + 10 * 5));
     }
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-const START_OF_RECORDS: usize = segment::START as usize;
+const START_OF_RECORDS: usize = segment::FIRST_RECORD_OFFSET as usize;
 
 #[test]
 fn a_log_torn_at_any_byte_opens_with_whole_entries() {
@@ -120,7 +120,8 @@ fn a_missing_committed_entry_is_refused() {
     let control = dir.path().join("control");
     fs::remove_file(&control).unwrap();
     let committed = Some(Position { term: 1, index: 3 });
-    Control::create(&control, Marks { first_reuse_count: 1, committed, ..Marks::default() }).unwrap();
+    ControlFile::create(&control, LogWatermarks { first_reuse_count: 1, committed, ..LogWatermarks::default() })
+        .unwrap();
     bytes[ends[0]..].fill(0);
     fs::write(&path, bytes).unwrap();
     let refusal = Log::open(dir.path(), &options()).unwrap_err().to_string();

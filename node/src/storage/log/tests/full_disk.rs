@@ -3,14 +3,14 @@
 use super::*;
 
 fn is_full(log: &Log) -> bool {
-    log.monitor().state().space != DiskSpace::Ok
+    log.disk_monitor().state().space != DiskSpace::Ok
 }
 
 /// A log with one entry and a spare segment.
 fn begun(dir: &TempDir) -> Log {
     let log = open(dir);
     append(&log, vec![record(1, 0)]).unwrap();
-    eventually("a spare is ready", || log.shared.spares.count() == 1);
+    eventually("a spare is ready", || log.shared.spares.ready_count() == 1);
     log
 }
 
@@ -79,8 +79,8 @@ fn an_overwrite_without_space_is_repeated() {
         &|done| {
             // This mark is written after the answer and may be lost. The second barrier shows that the log goes on.
             log.save_committed(Some(Position { term: 1, index: 0 }));
-            wait(|done| log.barrier(done)).unwrap();
-            log.barrier(done);
+            wait(|done| log.notify_when_durable(done)).unwrap();
+            log.notify_when_durable(done);
         },
         &|done| log.save_vote(Bytes::from_static(b"vote"), done),
         // The header of the next segment.
@@ -113,8 +113,8 @@ fn a_purge_marks_no_entry_that_is_not_on_disk() {
     log.save_committed(Some(Position { term: 1, index: 2 }));
     assert_eq!(first.recv_timeout(DEADLINE), Ok(Ok(())));
     assert_eq!(purged.recv_timeout(DEADLINE), Ok(Ok(())));
-    let marks = Control::open(&dir.path().join("control")).unwrap().1.marks;
-    assert_eq!((marks.purged, marks.committed), (Some(Position { term: 1, index: 0 }), None));
+    let watermarks = ControlFile::open(&dir.path().join("control")).unwrap().1.watermarks;
+    assert_eq!((watermarks.purged, watermarks.committed), (Some(Position { term: 1, index: 0 }), None));
     faults.space.store(false, Ordering::SeqCst);
     assert_eq!(appended.recv_timeout(DEADLINE), Ok(Ok(())));
 }
@@ -123,9 +123,9 @@ fn a_purge_marks_no_entry_that_is_not_on_disk() {
 fn a_first_start_without_space_can_be_stopped() {
     let dir = tempfile::tempdir().unwrap();
     let log = Log::open(dir.path(), &LogOptions { reserve_bytes: 1 << 60, ..options() }).unwrap();
-    assert_eq!(log.monitor().state().space, DiskSpace::Critical, "as soon as it is open");
+    assert_eq!(log.disk_monitor().state().space, DiskSpace::Critical, "as soon as it is open");
     let answer = begin(&log, vec![record(1, 0)]);
     assert!(answer.recv_timeout(Duration::from_millis(20)).is_err(), "it waits for space");
-    log.stop_waiting();
+    log.stop_waiting_for_space();
     assert_eq!(answer.recv_timeout(DEADLINE), Ok(Err(LogError::Closed)));
 }

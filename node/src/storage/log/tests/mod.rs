@@ -74,10 +74,10 @@ fn a_restart_finds_what_was_acknowledged() {
         log.save_committed(Some(Position { term: 3, index: 120 }));
         append(&log, records[150..].to_vec()).unwrap();
         wait(|done| log.sync_committed(done)).unwrap();
-        let marks = Control::open(&dir.path().join("control")).unwrap().1.marks;
-        assert_eq!(marks.committed, Some(Position { term: 3, index: 120 }));
+        let watermarks = ControlFile::open(&dir.path().join("control")).unwrap().1.watermarks;
+        assert_eq!(watermarks.committed, Some(Position { term: 3, index: 120 }));
         assert_eq!(all(&log), records);
-        assert!(log.sync_times().0 > Duration::ZERO);
+        assert!(log.fsync_percentiles().0 > Duration::ZERO);
     }
     let log = open(&dir);
     assert_eq!(all(&log), records);
@@ -140,8 +140,8 @@ fn purged_segments_are_recycled() {
     }
     let files = fs::read_dir(dir.path()).unwrap().count();
     assert!(files < 12, "{files} files");
-    assert_eq!(log.index_keeping(u64::MAX), None);
-    let keep = log.index_keeping(SEGMENT).unwrap();
+    assert_eq!(log.last_purgeable_index(u64::MAX), None);
+    let keep = log.last_purgeable_index(SEGMENT).unwrap();
     assert!((900..1000).contains(&keep), "{keep}");
     drop(log);
     let log = open(&dir);
@@ -171,7 +171,7 @@ fn a_newer_format_is_refused() {
     append(&open(&dir), vec![record(1, 0)]).unwrap();
     let (path, mut bytes) = segment_of(&dir, 1);
     bytes[8] = 3;
-    let checksum = segment::checksum(&bytes[..segment::HEADER]);
+    let checksum = segment::header_checksum(&bytes[..segment::HEADER]);
     bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
     fs::write(&path, bytes).unwrap();
     let refusal = Log::open(dir.path(), &options()).unwrap_err();
@@ -189,7 +189,7 @@ fn segment_of(dir: &TempDir, reuse_count: u64) -> (PathBuf, Vec<u8>) {
         .map(|entry| entry.unwrap().path())
         .filter(|path| path.extension().is_some_and(|extension| extension == "seg"))
         .map(|path| (path.clone(), fs::read(path).unwrap()))
-        .find(|(_, bytes)| u64_at(bytes, 16) == reuse_count)
+        .find(|(_, bytes)| read_u64_le(bytes, 16) == reuse_count)
         .unwrap()
 }
 
@@ -200,18 +200,19 @@ fn small_log(dir: &TempDir, groups: u64) -> (PathBuf, Vec<u8>, Vec<usize>) {
     let mut ends = Vec::new();
     for group in 0..groups {
         append(&log, vec![record(1, 2 * group), record(1, 2 * group + 1)]).unwrap();
-        ends.push(log.shared.state.lock().index.current().unwrap().end as usize);
+        ends.push(log.shared.state.lock().index.newest_segment().unwrap().end as usize);
     }
     drop(log);
     let (path, bytes) = segment_of(dir, 1);
     (path, bytes, ends)
 }
 
-/// Removes the marks that were written without a sync, as a power failure may.
+/// Removes the watermarks that were written without a sync, as a power failure may.
 fn forget_unsynced_marks(dir: &TempDir) {
     let path = dir.path().join("control");
     fs::remove_file(&path).unwrap();
-    let mut control = Control::create(&path, Marks { first_reuse_count: 1, ..Marks::default() }).unwrap();
+    let mut control =
+        ControlFile::create(&path, LogWatermarks { first_reuse_count: 1, ..LogWatermarks::default() }).unwrap();
     control.write_vote(b"vote", &Err).unwrap();
 }
 

@@ -8,7 +8,7 @@ fn forged(length: usize, synced: u32) -> Bytes {
     for reuse_count in (1..=12).cycle() {
         let tag = record::SegmentTag { reuse_count, salt: 0 };
         let head = record::RecordHeader { kind: record::Kind::Entry, tag, index: 0, term: 1, previous: 0, synced };
-        record::encode(&head, &[], &mut forged);
+        record::encode_record(&head, &[], &mut forged);
         if forged.len() > length {
             break;
         }
@@ -29,16 +29,16 @@ fn forged_records_in_a_value_prevent_no_start() {
             append(&log, vec![long(index)]).unwrap();
         }
         // No fresh one comes in between: the recycled one is the next.
-        eventually("a spare is ready", || log.shared.spares.count() == 1);
+        eventually("a spare is ready", || log.shared.spares.ready_count() == 1);
         wait(|done| log.purge(Position { term: 1, index: 4 }, done)).unwrap();
         append(&log, vec![short.clone()]).unwrap();
         let state = log.shared.state.lock();
-        let current = state.index.current().unwrap();
+        let current = state.index.newest_segment().unwrap();
         (current.end as usize, current.tag.reuse_count)
     };
     let (_, bytes) = segment_of(&dir, reuse_count);
     let unsalted = record::SegmentTag { reuse_count, salt: 0 };
-    let good = (at..bytes.len()).step_by(8).filter_map(|stray| record::parse(&bytes[stray..], unsalted));
+    let good = (at..bytes.len()).step_by(8).filter_map(|stray| record::parse_record(&bytes[stray..], unsalted));
     assert!(at < 5000 && good.count() > 2, "forged records with the same reuse count lie beyond the end");
     for _ in 0..2 {
         assert_eq!(all(&open(&dir)), [long(5), short.clone()]);
@@ -48,11 +48,17 @@ fn forged_records_in_a_value_prevent_no_start() {
 /// A log as releases up to 2.3 wrote it: one segment, with groups of one entry each. Its path, its bytes, and where
 /// each record ends.
 fn old_log(dir: &TempDir, records: &[Record]) -> (PathBuf, Vec<u8>, Vec<usize>) {
-    drop(Control::create(&dir.path().join("control"), Marks { first_reuse_count: 1, ..Marks::default() }).unwrap());
+    drop(
+        ControlFile::create(
+            &dir.path().join("control"),
+            LogWatermarks { first_reuse_count: 1, ..LogWatermarks::default() },
+        )
+        .unwrap(),
+    );
     let mut bytes = [b"MUSTRLOG".as_slice(), &1_u16.to_le_bytes(), &[0; 6], &1_u64.to_le_bytes()].concat();
     bytes.extend(SEGMENT.to_le_bytes());
     bytes.resize(64, 0);
-    let mut chain = segment::checksum(&bytes);
+    let mut chain = segment::header_checksum(&bytes);
     bytes[12..16].copy_from_slice(&chain.to_le_bytes());
     bytes.resize(4096, 0);
     let mut ends = Vec::new();

@@ -1,29 +1,30 @@
-//! Checks the [permissions](crate::model::auth::access) of a write against the users and leases at its position in the log.
+//! Checks the [permissions](crate::model::auth::access) of a write against the users and leases at its position in the
+//! log.
 //!
-//! If a node crashes in the middle of a write, the check runs again after the restart and reaches the same result,
-//! because a write that spans several batches changes no users, and attaches to leases only keys that its author may
-//! write.
+//! If a node crashes in the middle of a write, the check runs again after the restart and reaches the same result. That
+//! holds because a write that spans several batches never changes users, and any keys that it attaches to a lease are
+//! keys that its author may write.
 
 use muster_api::users::{Access, KeyspaceKind};
 
 use super::Applier;
-use crate::model::auth::access::Needs;
+use crate::model::auth::access::RequiredPermissions;
 use crate::model::auth::users::Users;
 use crate::model::{AccessError, Author, Command, Envelope, Keys, LeaseId, Outcome, Rejection, Rights, Write};
 use crate::storage::state::StateError;
-use crate::storage::state::rows::{self, Leased};
+use crate::storage::state::rows::{self, LeaseKeys};
 
 impl Applier<'_> {
     pub(super) fn apply_if_allowed(&mut self, write: &Write) -> Result<Outcome, StateError> {
         if let Envelope::Authored(origin) = &write.envelope
-            && let Some(error) = self.access_error(&origin.author, &write.command)?
+            && let Some(error) = self.check_permissions(&origin.author, &write.command)?
         {
             return Ok(Outcome::Rejected(Rejection::Denied(error)));
         }
         self.apply_command(&write.command)
     }
 
-    fn access_error(&self, author: &Author, command: &Command) -> Result<Option<AccessError>, StateError> {
+    fn check_permissions(&self, author: &Author, command: &Command) -> Result<Option<AccessError>, StateError> {
         let users = self.state.users.borrow();
         let name = match author.rights(&users) {
             Ok(Rights::OfUser(name)) => name,
@@ -31,7 +32,7 @@ impl Applier<'_> {
             Err(error) => return Ok(Some(error)),
         };
         let needs = match command {
-            Command::Kv(operation) => Needs::of(operation),
+            Command::Kv(operation) => RequiredPermissions::for_operation(operation),
             Command::Cluster(_) => None,
         };
         let Some(needs) = needs else { return Ok(Some(AccessError::NotRoot)) };
@@ -39,7 +40,7 @@ impl Applier<'_> {
             return Ok(Some(AccessError::Keys));
         }
         for lease in needs.leases {
-            if !self.may_write_keys_of(lease, &users, name)? {
+            if !self.may_write_lease_keys(lease, &users, name)? {
                 return Ok(Some(AccessError::Lease(lease)));
             }
         }
@@ -48,21 +49,22 @@ impl Applier<'_> {
 
     /// Returns whether the user `name` may write every key attached to `lease`. Reads at most one key per permission,
     /// because all other writes wait for this check.
-    fn may_write_keys_of(&self, lease: LeaseId, users: &Users, name: &str) -> Result<bool, StateError> {
-        let covering =
-            |key: &[u8]| users.granted(name, Access::Write, KeyspaceKind::Kv).find(|keys| keys.contains(key));
-        match self.lease(lease)?.map(|lease| lease.keys) {
-            None | Some(Leased::None) => return Ok(true),
-            Some(Leased::One(key)) => return Ok(covering(&key).is_some()),
-            Some(Leased::InRows) => {}
+    fn may_write_lease_keys(&self, lease: LeaseId, users: &Users, name: &str) -> Result<bool, StateError> {
+        let covering = |key: &[u8]| {
+            users.granted_key_ranges(name, Access::Write, KeyspaceKind::Kv).find(|keys| keys.contains(key))
+        };
+        match self.read_lease(lease)?.map(|lease| lease.keys) {
+            None | Some(LeaseKeys::None) => return Ok(true),
+            Some(LeaseKeys::One(key)) => return Ok(covering(&key).is_some()),
+            Some(LeaseKeys::InRows) => {}
         }
-        let prefix = rows::leased_prefix(lease);
-        let mut unchecked = rows::range(&prefix, &Keys::ALL, None);
+        let prefix = rows::lease_keys_prefix(lease);
+        let mut unchecked = rows::row_name_range(&prefix, &Keys::ALL, None);
         while !unchecked.is_empty()
             && let Some((row, _)) = self.read_next_rows(&mut unchecked, 1)?.pop()
         {
             let Some(covered) = covering(&row[prefix.len()..]) else { return Ok(false) };
-            unchecked.start = rows::range(&prefix, covered, None).end;
+            unchecked.start = rows::row_name_range(&prefix, covered, None).end;
         }
         Ok(true)
     }

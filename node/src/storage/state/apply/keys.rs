@@ -8,7 +8,7 @@ use crate::model::{
     Versioned,
 };
 use crate::storage::state::StateError;
-use crate::storage::state::history::event_log::Start;
+use crate::storage::state::history::event_log::EventLogPosition;
 use crate::storage::state::history::record::Record;
 use crate::storage::state::rows::{self, DELETED, Deletion, KEY, RowHeader};
 use crate::storage::state::values::{full_row_len, len_in_value_log};
@@ -23,53 +23,53 @@ impl Applier<'_> {
     pub(super) fn apply_operation(&mut self, operation: &Operation) -> Result<Outcome, StateError> {
         Ok(match operation {
             Operation::Put(put, condition) => {
-                let previous = self.row(&put.key)?;
+                let previous = self.read_key_row(&put.key)?;
                 let current = previous.as_ref().map(|(_, head)| head.modify);
-                if !condition.holds(current) {
+                if !condition.is_satisfied_by(current) {
                     return Ok(Outcome::ConditionFailed { current });
                 }
-                if let Some(rejection) = self.check_put(put)? {
+                if let Some(rejection) = self.validate_put(put)? {
                     return Ok(Outcome::Rejected(rejection));
                 }
-                self.put(put, previous)?;
+                self.put_key(put, previous)?;
                 Outcome::Put { revision: self.finish_revision(), created: current.is_none() }
             }
             Operation::Delete(key, condition) => {
-                let previous = self.row(key)?;
+                let previous = self.read_key_row(key)?;
                 let current = previous.as_ref().map(|(_, head)| head.modify);
-                if !condition.holds(current) {
+                if !condition.is_satisfied_by(current) {
                     return Ok(Outcome::ConditionFailed { current });
                 }
                 if let Some(previous) = previous {
-                    self.delete(key, previous)?;
+                    self.delete_key(key, previous)?;
                 }
                 Outcome::Deleted { revision: self.finish_revision(), existed: current.is_some() }
             }
             Operation::DeletePrefix(prefix) => {
-                let deleted = self.delete_all(&Keys::Prefix(prefix.clone()))?;
+                let deleted = self.delete_keys(&Keys::Prefix(prefix.clone()))?;
                 Outcome::PrefixDeleted { revision: self.finish_revision(), deleted }
             }
             // A transaction that is resumed after a crash has already passed this check.
-            Operation::Txn(_) if self.part.path.is_empty() && self.reads_too_many_values(operation)? => {
+            Operation::Txn(_) if self.part.path.is_empty() && self.exceeds_value_read_limit(operation)? => {
                 Outcome::Rejected(Rejection::TooManyKeys)
             }
             Operation::Txn(txn) => self.apply_txn(txn)?,
-            Operation::Grant { id: Some(id), .. } if self.lease(*id)?.is_some() => {
+            Operation::Grant { id: Some(id), .. } if self.read_lease(*id)?.is_some() => {
                 Outcome::Rejected(Rejection::LeaseExists(*id))
             }
-            Operation::Grant { id, ttl_ms } => Outcome::Granted(self.grant(*id, *ttl_ms, false)?),
-            Operation::Revoke(id) => match self.lease(*id)? {
+            Operation::Grant { id, ttl_ms } => Outcome::Granted(self.grant_lease(*id, *ttl_ms, false)?),
+            Operation::Revoke(id) => match self.read_lease(*id)? {
                 Some(lease) => {
-                    let deleted = self.revoke(*id, lease)?;
+                    let deleted = self.revoke_lease(*id, lease)?;
                     Outcome::PrefixDeleted { revision: self.finish_revision(), deleted }
                 }
                 None => Outcome::Rejected(Rejection::NoLease(*id)),
             },
             Operation::Compact(revision) => {
-                match (self.check_revision_readable(*revision), &mut self.progress.applied.history) {
+                match (self.check_revision_readable(*revision), &mut self.applier_state.applied.history) {
                     (None, Some(history)) if history.floor < *revision => {
                         history.floor = *revision;
-                        self.delete_times_before(*revision)?;
+                        self.delete_wall_clock_times_before(*revision)?;
                         Outcome::Configured
                     }
                     (rejection, _) => {
@@ -80,13 +80,13 @@ impl Applier<'_> {
         })
     }
 
-    /// Returns whether the operation would read more than [`MAX_STORED_BYTES`] of values. The leader checked this
+    /// Returns whether the operation would read more than [`MAX_STORED_BYTES`] of values. The leader checked the limit
     /// before proposing, but the values may have grown since. The limit applies only from cluster version 4.0 on,
     /// because release 3.8 has no such limit and all replicas must reach the same result.
-    fn reads_too_many_values(&self, operation: &Operation) -> Result<bool, StateError> {
+    fn exceeds_value_read_limit(&self, operation: &Operation) -> Result<bool, StateError> {
         let mut bytes = 0;
-        for key in operation.stored_reads().values() {
-            bytes += self.row(key)?.and_then(|(stored, _)| rows::value_len(&stored)).unwrap_or(0);
+        for key in operation.stored_reads().value_keys() {
+            bytes += self.read_key_row(key)?.and_then(|(stored, _)| rows::value_len(&stored)).unwrap_or(0);
         }
         Ok(bytes > MAX_STORED_BYTES && self.cluster_version()? >= ClusterVersion::V4_0)
     }
@@ -96,13 +96,13 @@ impl Applier<'_> {
         // after a crash has already stored its choice of branches in `part.path`.
         if self.part.path.is_empty() {
             let mut compared = 0;
-            let path = txn.choose(&mut |compare| self.evaluate_compare(compare, &mut compared))?;
+            let path = txn.choose_branches(&mut |compare| self.evaluate_compare(compare, &mut compared))?;
             if compared > MAX_STORED_BYTES {
                 return Ok(Outcome::Rejected(Rejection::TooManyKeys));
             }
-            for step in txn.steps(&path) {
+            for step in txn.executed_steps(&path) {
                 let rejection = match step {
-                    Step::Put(put) => self.check_put(put)?,
+                    Step::Put(put) => self.validate_put(put)?,
                     Step::Read(query) => query.revision.and_then(|revision| self.check_revision_readable(revision)),
                     Step::Delete(_) | Step::Txn(_) => None,
                 };
@@ -112,17 +112,18 @@ impl Applier<'_> {
             }
             self.part.path = path;
         }
-        // Run the steps, skipping any that completed before a crash. Reads are served later, from the history.
-        for step in txn.steps(&self.part.path).into_iter().skip(self.part.existed.len()) {
-            self.commit_part_if_large()?;
+        // Run the steps, skipping any that completed before a crash. Read steps do nothing here: their results are read
+        // from the history afterwards.
+        for step in txn.executed_steps(&self.part.path).into_iter().skip(self.part.existed.len()) {
+            self.commit_mid_entry_if_large()?;
             let existed = match step {
                 Step::Put(put) => {
-                    let previous = self.row(&put.key)?;
+                    let previous = self.read_key_row(&put.key)?;
                     let existed = previous.is_some();
-                    self.put(put, previous)?;
+                    self.put_key(put, previous)?;
                     existed.into()
                 }
-                Step::Delete(keys) => self.delete_all(keys)?,
+                Step::Delete(keys) => self.delete_keys(keys)?,
                 Step::Read(_) | Step::Txn(_) => 0,
             };
             self.part.existed.push(existed);
@@ -136,12 +137,12 @@ impl Applier<'_> {
     /// once `compared` exceeds [`MAX_STORED_BYTES`].
     fn evaluate_compare(&self, compare: &Compare, compared: &mut usize) -> Result<bool, StateError> {
         if let Keys::One(key) = &compare.keys {
-            return match self.row(key)? {
+            return match self.read_key_row(key)? {
                 Some(row) => self.evaluate_compare_on_row(compare, key, row),
-                None => Ok(compare.holds(None)),
+                None => Ok(compare.is_satisfied_by(None)),
             };
         }
-        let mut range = rows::range(&[KEY], &compare.keys, None);
+        let mut range = rows::row_name_range(&[KEY], &compare.keys, None);
         let mut any = false;
         while !range.is_empty() {
             for (name, row) in self.read_next_rows(&mut range, ROWS_PER_READ)? {
@@ -156,7 +157,7 @@ impl Applier<'_> {
                 any = true;
             }
         }
-        Ok(any || compare.holds(None))
+        Ok(any || compare.is_satisfied_by(None))
     }
 
     /// Evaluates a condition for an existing key. Reads the value only if its length does not decide the result.
@@ -165,40 +166,40 @@ impl Applier<'_> {
             return Ok(holds);
         }
         let found = if compare.needs_value() { self.read_value(key, stored)? } else { head.without_value() };
-        Ok(compare.holds(Some(&found)))
+        Ok(compare.is_satisfied_by(Some(&found)))
     }
 
-    fn check_put(&self, put: &Put) -> Result<Option<Rejection>, StateError> {
-        if (put.value.is_none() || put.lifetime == Lifetime::Unchanged) && self.row(&put.key)?.is_none() {
+    fn validate_put(&self, put: &Put) -> Result<Option<Rejection>, StateError> {
+        if (put.value.is_none() || put.lifetime == Lifetime::Unchanged) && self.read_key_row(&put.key)?.is_none() {
             return Ok(Some(Rejection::NoKey));
         }
         let Lifetime::Lease(id) = put.lifetime else { return Ok(None) };
-        Ok(match self.lease(id)? {
+        Ok(match self.read_lease(id)? {
             Some(lease) => lease.is_key_ttl.then_some(Rejection::LeaseOfAKey(id)),
             None => Some(Rejection::NoLease(id)),
         })
     }
 
-    /// Checks a revision against the replicated compaction floor. The local files do not matter, as they differ between
-    /// replicas.
+    /// Returns a rejection if `revision` is in the future or has been compacted. Only the replicated compaction
+    /// revision counts, not the history files on this node, because those files differ between replicas.
     fn check_revision_readable(&self, revision: u64) -> Option<Rejection> {
-        let applied = &self.progress.applied;
-        rows::check_revision(revision, applied.history.unwrap_or_default().floor, applied.revision).err()
+        let applied = &self.applier_state.applied;
+        rows::check_revision_in_range(revision, applied.history.unwrap_or_default().floor, applied.revision).err()
     }
 
-    fn put(&mut self, put: &Put, previous: Option<Row>) -> Result<(), StateError> {
+    fn put_key(&mut self, put: &Put, previous: Option<Row>) -> Result<(), StateError> {
         let (previous, before) = previous.unzip();
         let lease = match put.lifetime {
             Lifetime::Unlimited => None,
             Lifetime::Lease(id) => Some(id),
-            Lifetime::Ttl(ttl_ms) => Some(self.grant(None, ttl_ms, true)?),
+            Lifetime::Ttl(ttl_ms) => Some(self.grant_lease(None, ttl_ms, true)?),
             Lifetime::Unchanged => before.and_then(|before| before.lease),
         };
         self.move_key_between_leases(&put.key, before.and_then(|before| before.lease), lease)?;
-        let revision = self.progress.applied.revision + 1;
+        let revision = self.applier_state.applied.revision + 1;
         // A key's version number increases only once the history is enabled. Until then, it is always 1.
         let version = match before {
-            Some(before) if self.progress.applied.history.is_some() => before.version + 1,
+            Some(before) if self.applier_state.applied.history.is_some() => before.version + 1,
             _ => 1,
         };
         let head = RowHeader {
@@ -209,10 +210,10 @@ impl Applier<'_> {
             address: self.next_event_address(),
         };
         let row = match &put.value {
-            Some(value) => rows::encode_value(head, put.content_type.as_deref(), value),
+            Some(value) => rows::encode_key_row(head, put.content_type.as_deref(), value),
             None => {
                 let kept = self.read_value(&put.key, previous.clone().unwrap_or_default())?;
-                rows::encode_value(head, kept.content_type.as_deref(), &kept.value)
+                rows::encode_key_row(head, kept.content_type.as_deref(), &kept.value)
             }
         };
         let stored = self.store_key_row(&put.key, row)?;
@@ -225,66 +226,66 @@ impl Applier<'_> {
     /// stub.
     fn store_key_row(&mut self, key: &[u8], row: Bytes) -> Result<Bytes, StateError> {
         let engine = self.generation.engine()?;
-        let name = rows::row(KEY, key);
-        if !engine.values().should_store(row.len()) {
-            self.set(name, Some(row.clone()));
+        let name = rows::row_name(KEY, key);
+        if !engine.value_log().should_store_row_of_len(row.len()) {
+            self.set_row(name, Some(row.clone()));
             return Ok(row);
         }
-        let summary = rows::summary(&row).ok_or_else(|| self.generation.unreadable(key))?;
+        let summary = rows::row_without_value(&row).ok_or_else(|| self.generation.corrupt_row_error(key))?;
         let stub = engine.move_to_value_log(&row, &summary, &mut self.batch.rows)?;
-        self.set(name.clone(), Some(stub.clone()));
+        self.set_row(name.clone(), Some(stub.clone()));
         self.batch.bytes += row.len();
-        self.batch.separated.insert(name, row);
+        self.batch.full_rows.insert(name, row);
         Ok(stub)
     }
 
     fn read_value(&self, key: &[u8], stored: Bytes) -> Result<Versioned, StateError> {
-        let row = self.generation.engine()?.values().current().resolve(stored)?;
-        rows::parse_row(&row).ok_or_else(|| self.generation.unreadable(key))
+        let row = self.generation.engine()?.value_log().view().resolve_stub(stored)?;
+        rows::parse_key_row(&row).ok_or_else(|| self.generation.corrupt_row_error(key))
     }
 
     /// Restores a key with its metadata from a backup, or removes the key if `found` is `None`.
-    pub(super) fn load_key(&mut self, key: &[u8], found: Option<Versioned>) -> Result<(), StateError> {
-        let before = self.row(key)?.and_then(|(_, head)| head.lease);
+    pub(super) fn load_key_from_backup(&mut self, key: &[u8], found: Option<Versioned>) -> Result<(), StateError> {
+        let before = self.read_key_row(key)?.and_then(|(_, head)| head.lease);
         self.move_key_between_leases(key, before, found.as_ref().and_then(|found| found.lease))?;
         let Some(Versioned { value, content_type, create_revision, modify_revision, version, lease }) = found else {
-            self.set(rows::row(KEY, key), None);
+            self.set_row(rows::row_name(KEY, key), None);
             return Ok(());
         };
         let head = RowHeader { create: create_revision, modify: modify_revision, version, lease, address: None };
-        self.store_key_row(key, rows::encode_value(head, content_type.as_deref(), &value)).map(drop)
+        self.store_key_row(key, rows::encode_key_row(head, content_type.as_deref(), &value)).map(drop)
     }
 
-    fn delete(&mut self, key: &[u8], (previous, head): Row) -> Result<(), StateError> {
+    fn delete_key(&mut self, key: &[u8], (previous, head): Row) -> Result<(), StateError> {
         self.move_key_between_leases(key, head.lease, None)?;
-        let revision = self.progress.applied.revision + 1;
+        let revision = self.applier_state.applied.revision + 1;
         let mut earlier = None;
         if let Some(address) = self.next_event_address() {
-            let row = rows::row(DELETED, key);
-            earlier = self.get(&row)?;
-            self.set(row, Some(Deletion { revision, address }.encode()));
+            let row = rows::row_name(DELETED, key);
+            earlier = self.get_row(&row)?;
+            self.set_row(row, Some(Deletion { revision, address }.encode()));
         }
-        if let Some(history) = &mut self.progress.applied.history {
+        if let Some(history) = &mut self.applier_state.applied.history {
             history.last_delete = revision;
         }
         self.record_event(true, key, &earlier.unwrap_or_else(|| Deletion::default().encode()), &previous);
-        self.set(rows::row(KEY, key), None);
+        self.set_row(rows::row_name(KEY, key), None);
         self.batch.added_keys -= 1;
         Ok(())
     }
 
-    /// Deletes keys, and returns their number.
-    pub(super) fn delete_all(&mut self, keys: &Keys) -> Result<u64, StateError> {
+    /// Deletes all keys in `keys`, and returns how many were deleted.
+    pub(super) fn delete_keys(&mut self, keys: &Keys) -> Result<u64, StateError> {
         if let Keys::One(key) = keys {
-            let Some(row) = self.row(key)? else { return Ok(0) };
-            self.delete(key, row)?;
+            let Some(row) = self.read_key_row(key)? else { return Ok(0) };
+            self.delete_key(key, row)?;
             return Ok(1);
         }
-        let mut range = rows::range(&[KEY], keys, None);
+        let mut range = rows::row_name_range(&[KEY], keys, None);
         while !range.is_empty() {
             for (name, row) in self.read_next_rows(&mut range, ROWS_PER_READ)? {
                 let row = self.parse_row_header(&name, row)?;
-                self.delete_one_of_many(&name[1..], row)?;
+                self.delete_key_and_count(&name[1..], row)?;
             }
         }
         Ok(std::mem::take(&mut self.part.deleted))
@@ -292,27 +293,30 @@ impl Applier<'_> {
 
     /// Deletes one key of a range or a lease, and counts it in `part.deleted`. May commit the batch first. After a
     /// crash, the caller's scan finds the keys that remain.
-    pub(super) fn delete_one_of_many(&mut self, key: &[u8], row: Row) -> Result<(), StateError> {
-        self.commit_part_if_large()?;
+    pub(super) fn delete_key_and_count(&mut self, key: &[u8], row: Row) -> Result<(), StateError> {
+        self.commit_mid_entry_if_large()?;
         self.part.deleted += 1;
-        self.delete(key, row)
+        self.delete_key(key, row)
     }
 
-    /// Returns the address of the next event, or `None` before the history has begun.
+    /// Returns the address of the next event, or `None` if the history is not enabled yet.
     fn next_event_address(&self) -> Option<u64> {
-        self.progress.applied.history.map(|history| history.end)
+        self.applier_state.applied.history.map(|history| history.end)
     }
 
     /// Counts a key change toward the revision in progress, and adds its history event to the batch.
     fn record_event(&mut self, is_delete: bool, key: &[u8], row: &[u8], previous: &[u8]) {
-        let at = Cursor { revision: self.progress.applied.revision + 1, nth: self.part.events };
+        let at = Cursor { revision: self.applier_state.applied.revision + 1, index: self.part.events };
         self.part.events += 1;
-        self.batch.has_multi_key_revision |= at.nth > 0;
-        self.progress.replaced += previous.len() as u64;
+        self.batch.has_multi_key_revision |= at.index > 0;
+        self.applier_state.replaced += previous.len() as u64;
         self.batch.bytes += len_in_value_log(previous);
-        if let Some(history) = &mut self.progress.applied.history {
+        if let Some(history) = &mut self.applier_state.applied.history {
             let address = history.end;
-            let start = Start { address, after: if at.nth == 0 { at.completed() } else { at.revision } };
+            let start = EventLogPosition {
+                address,
+                after_revision: if at.index == 0 { at.last_complete_revision() } else { at.revision },
+            };
             let record = Record { at, is_delete, key, row, previous };
             let (_, records) = self.batch.events.get_or_insert((start, Vec::new()));
             record.encode(address, records);
@@ -320,10 +324,10 @@ impl Applier<'_> {
         }
     }
 
-    /// Advances the revision if any key changed, and returns the store's revision. Before the history begins, the rule
-    /// of release 3.0 applies: even a delete that found nothing advances the revision.
+    /// Advances the revision if any key changed, and returns the store's revision. Until the history is enabled, the
+    /// rule of release 3.0 applies: even a delete that found nothing advances the revision.
     pub(super) fn finish_revision(&mut self) -> u64 {
-        let applied = &mut self.progress.applied;
+        let applied = &mut self.applier_state.applied;
         if self.part.events > 0 || applied.history.is_none() {
             applied.revision += 1;
         }
@@ -331,13 +335,13 @@ impl Applier<'_> {
         applied.revision
     }
 
-    pub(super) fn row(&self, key: &[u8]) -> Result<Option<Row>, StateError> {
-        let name = rows::row(KEY, key);
-        self.get(&name)?.map(|row| self.parse_row_header(&name, row)).transpose()
+    pub(super) fn read_key_row(&self, key: &[u8]) -> Result<Option<Row>, StateError> {
+        let name = rows::row_name(KEY, key);
+        self.get_row(&name)?.map(|row| self.parse_row_header(&name, row)).transpose()
     }
 
     fn parse_row_header(&self, name: &[u8], row: Bytes) -> Result<Row, StateError> {
-        let (head, _) = rows::parse_header(&row).ok_or_else(|| self.generation.unreadable(name))?;
+        let (head, _) = rows::parse_key_row_header(&row).ok_or_else(|| self.generation.corrupt_row_error(name))?;
         Ok((row, head))
     }
 }

@@ -6,42 +6,47 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::keys::ROWS_PER_READ;
-use super::{Applier, encode};
+use super::{Applier, encode_row_value};
 use crate::model::{Keys, LeaseId, Outcome, Rejection};
 use crate::storage::state::StateError;
-use crate::storage::state::rows::{self, Lease, Leased};
+use crate::storage::state::rows::{self, Lease, LeaseKeys};
 
 impl Applier<'_> {
-    pub(super) fn lease(&self, id: LeaseId) -> Result<Option<Lease>, StateError> {
-        self.get_decoded(&rows::lease_row(id))
+    pub(super) fn read_lease(&self, id: LeaseId) -> Result<Option<Lease>, StateError> {
+        self.get_decoded_row(&rows::lease_row_name(id))
     }
 
     /// Creates a lease with the given unused `id`, or with a generated id if `id` is `None`. Returns the id.
-    pub(super) fn grant(&mut self, id: Option<LeaseId>, ttl_ms: u64, is_key_ttl: bool) -> Result<LeaseId, StateError> {
+    pub(super) fn grant_lease(
+        &mut self,
+        id: Option<LeaseId>,
+        ttl_ms: u64,
+        is_key_ttl: bool,
+    ) -> Result<LeaseId, StateError> {
         let id = match id {
             Some(id) => id,
-            None => self.unused_lease_id()?,
+            None => self.generate_lease_id()?,
         };
-        self.start_lease_ttl(id, Lease { ttl_ms, index: 0, log_time_ms: 0, is_key_ttl, keys: Leased::None })?;
+        self.start_lease_ttl(id, Lease { ttl_ms, index: 0, log_time_ms: 0, is_key_ttl, keys: LeaseKeys::None })?;
         Ok(id)
     }
 
     /// Picks an unused id. The choice is the same on every replica, and unlikely to match a lease of an earlier
     /// cluster. The id is positive as an `i64`, as etcd's clients expect.
-    fn unused_lease_id(&self) -> Result<LeaseId, StateError> {
-        let seed = [self.progress.applied.log_time_ms, self.position.index, self.part.writes, self.part.events];
+    fn generate_lease_id(&self) -> Result<LeaseId, StateError> {
+        let seed = [self.applier_state.applied.log_time_ms, self.position.index, self.part.writes, self.part.events];
         let mut number = xxh3_64(seed.map(u64::to_le_bytes).as_flattened()) >> 2;
         loop {
             let id = LeaseId(NonZeroU64::MIN.saturating_add(number));
-            if self.lease(id)?.is_none() {
+            if self.read_lease(id)?.is_none() {
                 return Ok(id);
             }
             number += 1;
         }
     }
 
-    pub(super) fn renew(&mut self, id: LeaseId) -> Result<Outcome, StateError> {
-        match self.lease(id)? {
+    pub(super) fn renew_lease(&mut self, id: LeaseId) -> Result<Outcome, StateError> {
+        match self.read_lease(id)? {
             Some(lease) => self.start_lease_ttl(id, lease).map(|()| Outcome::Configured),
             None => Ok(Outcome::Rejected(Rejection::NoLease(id))),
         }
@@ -49,28 +54,29 @@ impl Applier<'_> {
 
     /// Starts or restarts a lease's TTL at the current entry.
     fn start_lease_ttl(&mut self, id: LeaseId, lease: Lease) -> Result<(), StateError> {
-        let lease = Lease { index: self.position.index, log_time_ms: self.progress.applied.log_time_ms, ..lease };
-        let mut timer = lease.timer();
-        timer.granted_in = Some(self.position.term);
+        let lease = Lease { index: self.position.index, log_time_ms: self.applier_state.applied.log_time_ms, ..lease };
+        let mut timer = lease.start_timer();
+        timer.granted_in_term = Some(self.position.term);
         self.batch.timers.push((id, Some(timer)));
-        self.set(rows::lease_row(id), Some(encode(&lease)?));
+        self.set_row(rows::lease_row_name(id), Some(encode_row_value(&lease)?));
         Ok(())
     }
 
     fn remove_lease(&mut self, id: LeaseId) {
         self.batch.timers.push((id, None));
-        self.set(rows::lease_row(id), None);
+        self.set_row(rows::lease_row_name(id), None);
     }
 
-    /// Revokes those `leases` that were not renewed after the log index `seen`. Does nothing unless the current entry
-    /// is from `term`. See [`ClusterOperation::Expire`](crate::model::ClusterOperation::Expire).
-    pub(super) fn expire(&mut self, term: u64, seen: u64, leases: &[LeaseId]) -> Result<(), StateError> {
+    /// Revokes each of the `leases` unless it was renewed after the log index `seen`. Does nothing unless the current
+    /// entry was logged in `term`, the term in which the leader decided the expiry. See
+    /// [`ClusterOperation::Expire`](crate::model::ClusterOperation::Expire).
+    pub(super) fn expire_leases(&mut self, term: u64, seen: u64, leases: &[LeaseId]) -> Result<(), StateError> {
         if term != self.position.term {
             return Ok(());
         }
         for id in leases {
-            if let Some(lease) = self.lease(*id)?.filter(|lease| lease.index <= seen) {
-                self.revoke(*id, lease)?;
+            if let Some(lease) = self.read_lease(*id)?.filter(|lease| lease.index <= seen) {
+                self.revoke_lease(*id, lease)?;
                 self.finish_revision();
             }
         }
@@ -78,23 +84,23 @@ impl Applier<'_> {
     }
 
     /// Removes a lease and its keys, and returns the number of keys.
-    pub(super) fn revoke(&mut self, id: LeaseId, lease: Lease) -> Result<u64, StateError> {
+    pub(super) fn revoke_lease(&mut self, id: LeaseId, lease: Lease) -> Result<u64, StateError> {
         match lease.keys {
-            Leased::None => {}
-            Leased::One(key) => {
-                self.commit_part_if_large()?;
-                // Remove the lease first, so that the delete does not have to decode it again.
+            LeaseKeys::None => {}
+            LeaseKeys::One(key) => {
+                self.commit_mid_entry_if_large()?;
+                // Remove the lease first, so that deleting the key does not have to decode the lease again.
                 self.remove_lease(id);
-                return self.delete_all(&Keys::One(key));
+                return self.delete_keys(&Keys::One(key));
             }
-            Leased::InRows => {
-                let prefix = rows::leased_prefix(id);
-                let mut range = rows::range(&prefix, &Keys::ALL, None);
+            LeaseKeys::InRows => {
+                let prefix = rows::lease_keys_prefix(id);
+                let mut range = rows::row_name_range(&prefix, &Keys::ALL, None);
                 while !range.is_empty() {
                     for (name, _) in self.read_next_rows(&mut range, ROWS_PER_READ)? {
                         let key = &name[prefix.len()..];
-                        if let Some(row) = self.row(key)? {
-                            self.delete_one_of_many(key, row)?;
+                        if let Some(row) = self.read_key_row(key)? {
+                            self.delete_key_and_count(key, row)?;
                         }
                     }
                 }
@@ -114,34 +120,34 @@ impl Applier<'_> {
         if from == to {
             return Ok(());
         }
-        let row = |id, key: &[u8]| [&rows::leased_prefix(id), key].concat();
+        let row = |id, key: &[u8]| [&rows::lease_keys_prefix(id), key].concat();
         if let Some(id) = from
-            && let Some(lease) = self.lease(id)?
+            && let Some(lease) = self.read_lease(id)?
         {
             match lease.keys {
                 _ if lease.is_key_ttl => self.remove_lease(id),
-                Leased::InRows => self.set(row(id, key), None),
-                Leased::None | Leased::One(_) => self.set_lease_keys(id, lease, Leased::None)?,
+                LeaseKeys::InRows => self.set_row(row(id, key), None),
+                LeaseKeys::None | LeaseKeys::One(_) => self.set_lease_keys(id, lease, LeaseKeys::None)?,
             }
         }
         if let Some(id) = to
-            && let Some(lease) = self.lease(id)?
+            && let Some(lease) = self.read_lease(id)?
         {
             match lease.keys.clone() {
-                Leased::None => return self.set_lease_keys(id, lease, Leased::One(Bytes::copy_from_slice(key))),
-                Leased::One(first) => {
-                    self.set(row(id, &first), Some(Bytes::new()));
-                    self.set_lease_keys(id, lease, Leased::InRows)?;
+                LeaseKeys::None => return self.set_lease_keys(id, lease, LeaseKeys::One(Bytes::copy_from_slice(key))),
+                LeaseKeys::One(first) => {
+                    self.set_row(row(id, &first), Some(Bytes::new()));
+                    self.set_lease_keys(id, lease, LeaseKeys::InRows)?;
                 }
-                Leased::InRows => {}
+                LeaseKeys::InRows => {}
             }
-            self.set(row(id, key), Some(Bytes::new()));
+            self.set_row(row(id, key), Some(Bytes::new()));
         }
         Ok(())
     }
 
-    fn set_lease_keys(&mut self, id: LeaseId, lease: Lease, keys: Leased) -> Result<(), StateError> {
-        self.set(rows::lease_row(id), Some(encode(&Lease { keys, ..lease })?));
+    fn set_lease_keys(&mut self, id: LeaseId, lease: Lease, keys: LeaseKeys) -> Result<(), StateError> {
+        self.set_row(rows::lease_row_name(id), Some(encode_row_value(&Lease { keys, ..lease })?));
         Ok(())
     }
 }

@@ -3,8 +3,8 @@
 //! Batches are not fsynced. A crash loses only whole batches from the end, and the log replays them. Each write reads
 //! from both the engine and the pending batch, so it sees all earlier writes.
 //!
-//! An entry that changes too much for one batch is split across several, each of which stores the progress as a
-//! [`Part`]. Meanwhile readers use the history, so they never see half of a write.
+//! An entry that changes too much for one batch is split across several batches. Each batch records how much of the
+//! entry is done, in a [`PartialEntry`]. Meanwhile readers use the history, so they never see half of a write.
 
 mod access;
 mod keys;
@@ -24,10 +24,10 @@ use serde::de::DeserializeOwned;
 
 pub(super) use self::sessions::Sessions;
 use super::generation::Generation;
-use super::history::event_log::Start;
-use super::history::times::{self, NotedTimes};
+use super::history::event_log::EventLogPosition;
+use super::history::times::{self, RevisionTimes};
 use super::rows::{
-    self, APPLIED, Applied, CLUSTER_VERSION, CONFIGURATION, History, KEY, LAYOUT, MEMBERSHIP, Part, USERS,
+    self, APPLIED, AppliedState, CLUSTER_VERSION, CONFIGURATION, History, KEY, LAYOUT, MEMBERSHIP, PartialEntry, USERS,
 };
 use super::{State, StateChange, StateEntry, StateError};
 use crate::model::auth::users::Users;
@@ -44,7 +44,7 @@ const PART_BYTES: usize = 4 * BATCH_BYTES;
 /// State of the applier between batches.
 #[derive(Debug, Default)]
 pub(super) struct ApplierState {
-    pub(super) applied: Applied,
+    pub(super) applied: AppliedState,
     /// Set while a batch is being applied. The flag stays set if an error or a panic prevents the commit, because the
     /// in-memory state is then ahead of the engine and must not be used.
     pub(super) poisoned: bool,
@@ -60,7 +60,7 @@ pub(super) struct ApplierState {
 }
 
 impl ApplierState {
-    pub(super) fn new(applied: Applied, sessions: Sessions) -> Self {
+    pub(super) fn new(applied: AppliedState, sessions: Sessions) -> Self {
         Self { applied, sessions, ..Self::default() }
     }
 }
@@ -69,13 +69,13 @@ impl ApplierState {
 pub(super) struct Applier<'a> {
     state: &'a State,
     generation: &'a Generation,
-    progress: &'a mut ApplierState,
+    applier_state: &'a mut ApplierState,
     batch: Batch,
     /// The entry that is being applied.
     position: Position,
     /// How much of the current entry has been applied.
-    part: Part,
-    configured: bool,
+    part: PartialEntry,
+    cluster_rows_changed: bool,
 }
 
 /// Changes that have not been committed yet.
@@ -83,12 +83,12 @@ pub(super) struct Applier<'a> {
 struct Batch {
     /// The changed rows. `None` removes a row.
     rows: BTreeMap<Vec<u8>, Option<Bytes>>,
-    /// The full rows of the keys for which `rows` holds only a stub. The cache is updated from these.
-    separated: BTreeMap<Vec<u8>, Bytes>,
-    /// Bytes of the rows, and of the large values that they add or replace.
+    /// The full rows of the keys for which `rows` holds only a stub. The row cache is updated with these full rows.
+    full_rows: BTreeMap<Vec<u8>, Bytes>,
+    /// The size in bytes of the changed rows, including the large values that they add or replace.
     bytes: usize,
     /// The encoded records for the event log, and where they start.
-    events: Option<(Start, Vec<u8>)>,
+    events: Option<(EventLogPosition, Vec<u8>)>,
     /// The lease timers to set or remove in the lessor.
     timers: Vec<(LeaseId, Option<Timer>)>,
     /// Whether any revision in the batch changes more than one key.
@@ -108,11 +108,11 @@ impl<'a> Applier<'a> {
         Self {
             state,
             generation,
-            progress,
+            applier_state: progress,
             batch: Batch::default(),
             position: Position::default(),
-            part: Part::default(),
-            configured: false,
+            part: PartialEntry::default(),
+            cluster_rows_changed: false,
         }
     }
 
@@ -125,7 +125,7 @@ impl<'a> Applier<'a> {
         let outcomes = match &entry.change {
             StateChange::Nothing => Vec::new(),
             StateChange::Membership(membership) => {
-                self.set(MEMBERSHIP.to_vec(), Some(membership.clone()));
+                self.set_row(MEMBERSHIP.to_vec(), Some(membership.clone()));
                 Vec::new()
             }
             // Ignore writes while the keys are dropped to make room for a snapshot. Earlier entries may still arrive,
@@ -133,97 +133,100 @@ impl<'a> Applier<'a> {
             StateChange::Writes { .. } if self.generation.is_dropped => Vec::new(),
             StateChange::Writes { log_time_ms, writes } => self.apply_writes(*log_time_ms, writes)?,
         };
-        self.progress.applied.position = Some(entry.position);
-        self.progress.applied.part = None;
+        self.applier_state.applied.position = Some(entry.position);
+        self.applier_state.applied.part = None;
         Ok(outcomes)
     }
 
     /// Adds an item from a backup, without recording an event.
-    pub(super) fn load(&mut self, item: Item) -> Result<(), StateError> {
+    pub(super) fn load_backup_item(&mut self, item: Item) -> Result<(), StateError> {
         if self.batch.size() > BATCH_BYTES {
             self.commit()?;
         }
         match item {
-            Item::Setting(name, value) => self.set(rows::row(CONFIGURATION, name), Some(value.into())),
+            Item::Setting(name, value) => self.set_row(rows::row_name(CONFIGURATION, name), Some(value.into())),
             Item::Users(users) => self.set_users(users)?,
             Item::Lease { id, ttl_ms, is_key_ttl } => {
-                self.grant(Some(id), ttl_ms, is_key_ttl)?;
+                self.grant_lease(Some(id), ttl_ms, is_key_ttl)?;
             }
-            Item::Key(key, found) => self.load_key(&key, found)?,
+            Item::Key(key, found) => self.load_key_from_backup(&key, found)?,
             Item::End => {}
         }
         Ok(())
     }
 
-    /// Commits the pending batch, which makes it visible to readers. Returns whether the configuration or the layout
-    /// changed.
+    /// Commits the pending batch, which makes it visible to readers. Returns whether the replicated configuration or
+    /// the ring layout changed.
     pub(super) fn commit(&mut self) -> Result<bool, StateError> {
         #[cfg(test)]
-        if let Some(left) = &mut self.progress.crash_after {
+        if let Some(left) = &mut self.applier_state.crash_after {
             *left =
                 left.checked_sub(1).ok_or_else(|| StateError::TaskFailed("the test ends the process".to_owned()))?;
         }
         // Add the rows of the sessions that changed.
-        for (row, value) in self.progress.sessions.rows()? {
-            self.set(row, value);
+        for (row, value) in self.applier_state.sessions.take_changed_rows()? {
+            self.set_row(row, value);
         }
-        self.state.session_count.store(self.progress.sessions.count(), Ordering::Relaxed);
+        self.state.session_count.store(self.applier_state.sessions.count(), Ordering::Relaxed);
         let mut batch = std::mem::take(&mut self.batch);
         let engine = self.generation.engine()?;
         // Append the events before committing the rows that point to them. If the history has grown far beyond its
-        // limit, also shorten it. That blocks, so do it only if the append has already had to write to disk.
+        // limit, also trim the history. Trimming blocks, so it is done only if the append has already blocked to write
+        // to disk.
         let mut excess = None;
         if let Some((start, records)) = batch.events {
             let may_block = engine.append_events(start, records.into())?;
             if may_block {
-                excess = self.state.emergency_size_cutoff();
+                excess = self.state.emergency_revision_to_trim_to();
             }
         }
         if let Some(revision) = excess {
             self.advance_history_start(revision);
         }
         // Commit the rows together with the applied position. The cache is updated one key at a time, so readers must
-        // bypass it while it could show only part of a revision.
-        let applied = &self.progress.applied;
-        batch.rows.insert(APPLIED.to_vec(), Some(encode(applied)?));
-        self.state.avoid_cache.fetch_or(batch.has_multi_key_revision || applied.is_mid_write(), Ordering::SeqCst);
+        // bypass the cache while it could show only part of a revision.
+        let applied = &self.applier_state.applied;
+        batch.rows.insert(APPLIED.to_vec(), Some(encode_row_value(applied)?));
+        self.state
+            .avoid_cache
+            .fetch_or(batch.has_multi_key_revision || applied.is_write_partially_applied(), Ordering::SeqCst);
         engine.commit(&batch.rows, applied.position)?;
         self.generation.key_count.add(batch.added_keys);
         for (row, value) in batch.rows {
             if let Some(key) = row.strip_prefix(&[KEY]) {
-                let whole = value.map(|stored| batch.separated.remove(&row).unwrap_or(stored));
-                self.state.cache.change(key, whole);
+                let whole = value.map(|stored| batch.full_rows.remove(&row).unwrap_or(stored));
+                self.state.cache.set_or_remove(key, whole);
             }
         }
-        self.state.avoid_cache.store(applied.is_mid_write(), Ordering::SeqCst);
+        self.state.avoid_cache.store(applied.is_write_partially_applied(), Ordering::SeqCst);
         // Start and stop the lease timers.
         if !batch.timers.is_empty() {
-            let mut lessor = self.state.lessor();
+            let mut lessor = self.state.lock_lessor();
             for (id, timer) in batch.timers {
-                lessor.set(id, timer);
+                lessor.set_timer(id, timer);
             }
         }
-        self.progress.unflushed_bytes += batch.bytes;
+        self.applier_state.unflushed_bytes += batch.bytes;
         if let Some(revision) = excess {
             engine.flush()?;
-            engine.events().delete_segments_before(revision);
+            engine.event_log().delete_segments_before(revision);
         }
-        Ok(self.configured)
+        Ok(self.cluster_rows_changed)
     }
 
     /// Moves the start of this node's history forward to `revision`. Older event files may be deleted once the next
     /// commit is durable.
     pub(super) fn advance_history_start(&mut self, revision: u64) {
-        if let Some(history) = &mut self.progress.applied.history {
+        if let Some(history) = &mut self.applier_state.applied.history {
             history.complete_from = history.complete_from.max(revision);
         }
     }
 
-    /// Commits in the middle of an entry if the batch is large. Call it only at points where [`Self::part`] holds
+    /// Commits in the middle of an entry if the batch is large. Call this only at points where [`Self::part`] holds
     /// everything needed to resume after a crash.
-    fn commit_part_if_large(&mut self) -> Result<(), StateError> {
+    fn commit_mid_entry_if_large(&mut self) -> Result<(), StateError> {
         if self.batch.size() > PART_BYTES {
-            self.progress.applied.part = Some(self.part.clone());
+            self.applier_state.applied.part = Some(self.part.clone());
             self.commit()?;
         }
         Ok(())
@@ -233,15 +236,15 @@ impl<'a> Applier<'a> {
     /// of the writes that completed earlier are omitted, since no request is waiting for them any more.
     fn apply_writes(&mut self, log_time_ms: u64, writes: &[Write]) -> Result<Vec<Outcome>, StateError> {
         // Log time never goes backwards, even if the leader's clock is behind.
-        self.progress.applied.log_time_ms = self.progress.applied.log_time_ms.max(log_time_ms);
+        self.applier_state.applied.log_time_ms = self.applier_state.applied.log_time_ms.max(log_time_ms);
         let index = self.position.index;
-        let done = self.progress.applied.part.take().filter(|part| part.index == index);
-        self.part = done.unwrap_or(Part { index, ..Part::default() });
+        let done = self.applier_state.applied.part.take().filter(|part| part.index == index);
+        self.part = done.unwrap_or(PartialEntry { index, ..PartialEntry::default() });
         let mut outcomes = Vec::with_capacity(writes.len());
         for write in writes.iter().skip(self.part.writes as usize) {
-            self.commit_part_if_large()?;
+            self.commit_mid_entry_if_large()?;
             outcomes.push(self.apply_deduplicated(write)?);
-            self.part = Part { index, writes: self.part.writes + 1, ..Part::default() };
+            self.part = PartialEntry { index, writes: self.part.writes + 1, ..PartialEntry::default() };
         }
         Ok(outcomes)
     }
@@ -251,23 +254,25 @@ impl<'a> Applier<'a> {
             Command::Kv(operation) => return self.apply_operation(operation),
             Command::Cluster(operation) => operation,
         };
-        let applied = &mut self.progress.applied;
+        let applied = &mut self.applier_state.applied;
         match operation {
-            ClusterOperation::Configure { name, value } => self.configure(name, value.clone()),
+            ClusterOperation::Configure { name, value } => self.set_configuration_value(name, value.clone()),
             ClusterOperation::PauseRetention(ms) => {
                 let until = applied.log_time_ms.saturating_add(*ms);
-                self.configure(settings::RETENTION_PAUSED, until.to_string());
+                self.set_configuration_value(settings::RETENTION_PAUSED, until.to_string());
             }
             ClusterOperation::NoteTime(second) => self.record_wall_clock_time(*second)?,
-            ClusterOperation::RaiseVersion(version) => self.raise_version(*version)?,
-            ClusterOperation::SkipRevisions { count } => applied.skip_to(applied.revision.saturating_add(*count)),
-            ClusterOperation::SkipTo(revision) if *revision > applied.revision => applied.skip_to(*revision),
+            ClusterOperation::RaiseVersion(version) => self.raise_cluster_version(*version)?,
+            ClusterOperation::SkipRevisions { count } => {
+                applied.skip_to_revision(applied.revision.saturating_add(*count))
+            }
+            ClusterOperation::SkipTo(revision) if *revision > applied.revision => applied.skip_to_revision(*revision),
             ClusterOperation::SkipTo(_) => {}
             ClusterOperation::ChangeLayout { change } => {
-                let mut layout: Layout = self.get_decoded(LAYOUT)?.unwrap_or_default();
-                if layout.apply(change.clone()) {
-                    self.set(LAYOUT.to_vec(), Some(encode(&layout)?));
-                    self.configured = true;
+                let mut layout: Layout = self.get_decoded_row(LAYOUT)?.unwrap_or_default();
+                if layout.try_apply_change(change.clone()) {
+                    self.set_row(LAYOUT.to_vec(), Some(encode_row_value(&layout)?));
+                    self.cluster_rows_changed = true;
                 }
             }
             ClusterOperation::BeginHistory => {
@@ -277,10 +282,10 @@ impl<'a> Applier<'a> {
                 applied.revision = floor;
                 applied.history.get_or_insert(History { floor, complete_from, ..History::default() });
             }
-            ClusterOperation::Expire { term, seen, leases } => self.expire(*term, *seen, leases)?,
-            ClusterOperation::Renew(lease) => return self.renew(*lease),
+            ClusterOperation::Expire { term, seen, leases } => self.expire_leases(*term, *seen, leases)?,
+            ClusterOperation::Renew(lease) => return self.renew_lease(*lease),
             ClusterOperation::ChangeUsers(changes) => {
-                match self.get_decoded::<Users>(USERS)?.unwrap_or_default().changed(changes) {
+                match self.get_decoded_row::<Users>(USERS)?.unwrap_or_default().apply_changes(changes) {
                     Ok(users) => self.set_users(users)?,
                     Err(error) => return Ok(Outcome::Rejected(Rejection::Users(error))),
                 }
@@ -289,24 +294,26 @@ impl<'a> Applier<'a> {
         Ok(Outcome::Configured)
     }
 
-    fn configure(&mut self, name: &str, value: String) {
-        self.set(rows::row(CONFIGURATION, name), Some(value.into()));
-        self.configured = true;
+    fn set_configuration_value(&mut self, name: &str, value: String) {
+        self.set_row(rows::row_name(CONFIGURATION, name), Some(value.into()));
+        self.cluster_rows_changed = true;
     }
 
     fn record_wall_clock_time(&mut self, second: u64) -> Result<(), StateError> {
-        let row = times::rows_until(self.progress.applied.revision.saturating_add(1)).start;
-        let first = self.get_decoded::<NotedTimes>(&row)?.map_or(second, |earlier| earlier.first);
-        self.set(row, Some(encode(&NotedTimes { first, last: second })?));
+        let row = times::time_rows_up_to_revision(self.applier_state.applied.revision.saturating_add(1)).start;
+        let first = self.get_decoded_row::<RevisionTimes>(&row)?.map_or(second, |earlier| earlier.first);
+        self.set_row(row, Some(encode_row_value(&RevisionTimes { first, last: second })?));
         Ok(())
     }
 
     /// Deletes the wall-clock times recorded before `revision`. If there are very many, the oldest are left for the
     /// next compaction.
-    fn delete_times_before(&mut self, revision: u64) -> Result<(), StateError> {
+    fn delete_wall_clock_times_before(&mut self, revision: u64) -> Result<(), StateError> {
         // Keep the first row, which holds the time of `revision` itself.
-        for (row, _) in self.read_next_rows(&mut times::rows_until(revision), usize::MAX)?.into_iter().skip(1) {
-            self.set(row, None);
+        for (row, _) in
+            self.read_next_rows(&mut times::time_rows_up_to_revision(revision), usize::MAX)?.into_iter().skip(1)
+        {
+            self.set_row(row, None);
         }
         Ok(())
     }
@@ -314,22 +321,22 @@ impl<'a> Applier<'a> {
     /// Stores the users and publishes them immediately, so that they apply to the next write and to every reader that
     /// can see that write.
     fn set_users(&mut self, users: Users) -> Result<(), StateError> {
-        self.set(USERS.to_vec(), Some(encode(&users)?));
+        self.set_row(USERS.to_vec(), Some(encode_row_value(&users)?));
         self.state.users.send_replace(Arc::new(users));
         Ok(())
     }
 
     /// Returns the cluster version at this position in the log.
     fn cluster_version(&self) -> Result<ClusterVersion, StateError> {
-        Ok(self.get(CLUSTER_VERSION)?.and_then(|value| ClusterVersion::parse(&value)).unwrap_or_default())
+        Ok(self.get_row(CLUSTER_VERSION)?.and_then(|value| ClusterVersion::parse(&value)).unwrap_or_default())
     }
 
-    pub(super) fn raise_version(&mut self, version: ClusterVersion) -> Result<(), StateError> {
+    pub(super) fn raise_cluster_version(&mut self, version: ClusterVersion) -> Result<(), StateError> {
         if version > self.cluster_version()? {
-            self.state.raise_format(version)?;
-            self.generation.engine()?.values().enable_formats_for_version(version);
-            self.set(CLUSTER_VERSION.to_vec(), Some(version.0.to_string().into()));
-            self.configured = true;
+            self.state.upgrade_data_format(version)?;
+            self.generation.engine()?.value_log().enable_formats_for_version(version);
+            self.set_row(CLUSTER_VERSION.to_vec(), Some(version.0.to_string().into()));
+            self.cluster_rows_changed = true;
         }
         Ok(())
     }
@@ -340,7 +347,7 @@ impl<'a> Applier<'a> {
         let mut found = Vec::new();
         let mut bytes = 0;
         let mut pending = self.batch.rows.range(range.clone()).peekable();
-        let mut stored = self.generation.engine()?.snapshot().within(range);
+        let mut stored = self.generation.engine()?.snapshot().scan_range(range);
         let mut next = stored.next().transpose()?;
         while found.len() < limit && bytes < BATCH_BYTES {
             // Take the smaller of the next pending row and the next stored row. On a tie, the pending row wins.
@@ -367,32 +374,32 @@ impl<'a> Applier<'a> {
     }
 
     /// Reads a row or its stub from the pending batch, the cache or the engine.
-    fn get(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
+    fn get_row(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
         if let Some(pending) = self.batch.rows.get(row) {
             return Ok(pending.clone());
         }
         let engine = self.generation.engine()?;
         // The cache holds complete rows, so skip it for rows that are large enough to be stored as stubs.
         if let Some(Ok(cached)) = row.strip_prefix(&[KEY]).map(|key| self.state.cache.get(key))
-            && !engine.values().should_store(cached.len())
+            && !engine.value_log().should_store_row_of_len(cached.len())
         {
             return Ok(Some(cached));
         }
-        engine.get_stored(row)
+        engine.get_row_or_stub(row)
     }
 
-    fn get_decoded<T: DeserializeOwned>(&self, row: &[u8]) -> Result<Option<T>, StateError> {
-        let Some(value) = self.get(row)? else { return Ok(None) };
-        postcard::from_bytes(&value).map(Some).map_err(|_| self.generation.unreadable(row))
+    fn get_decoded_row<T: DeserializeOwned>(&self, row: &[u8]) -> Result<Option<T>, StateError> {
+        let Some(value) = self.get_row(row)? else { return Ok(None) };
+        postcard::from_bytes(&value).map(Some).map_err(|_| self.generation.corrupt_row_error(row))
     }
 
-    fn set(&mut self, row: Vec<u8>, value: Option<Bytes>) {
+    fn set_row(&mut self, row: Vec<u8>, value: Option<Bytes>) {
         self.batch.bytes += row.len() + value.as_ref().map_or(0, Bytes::len);
-        self.batch.separated.remove(&row);
+        self.batch.full_rows.remove(&row);
         self.batch.rows.insert(row, value);
     }
 }
 
-fn encode(value: &impl Serialize) -> Result<Bytes, StateError> {
+fn encode_row_value(value: &impl Serialize) -> Result<Bytes, StateError> {
     postcard::to_stdvec(value).map(Bytes::from).map_err(StateError::Encode)
 }

@@ -5,16 +5,16 @@
 
 use bytes::Bytes;
 
-use super::{Applier, encode};
-use crate::model::legacy::{LegacyMark, LegacyRetry};
+use super::{Applier, encode_row_value};
+use crate::model::legacy::{LegacyRetry, LegacyRetryId};
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 use crate::model::retry::session::{RetryStatus, SessionOwner, SessionWrite, WriteId};
-use crate::model::{Author, Envelope, Idempotency, IdempotencyRecord, Keys, Origin, Outcome, RetryMark, Write};
+use crate::model::{Author, Envelope, Idempotency, IdempotencyRecord, Keys, Origin, Outcome, RetryId, Write};
 use crate::storage::state::StateError;
 use crate::storage::state::rows::{self, EXPIRY, IDEMPOTENCY};
 
-/// How many idempotency records are added between two scans for expired ones. Each scan removes up to twice as many,
-/// which drains any backlog without noticeably delaying a single entry.
+/// How many idempotency records are added between two scans for expired records. Each scan removes up to twice that
+/// many records, which drains any backlog without noticeably delaying a single entry.
 const EXPIRE_EVERY: usize = 32;
 
 /// The progress of the incremental scan that removes expired idempotency records.
@@ -24,7 +24,8 @@ pub(super) struct ExpiryScan {
     remembered: usize,
     /// A lower bound on the log time of all records.
     oldest_ms: u64,
-    /// The name of the last expiry row that was removed. The next scan starts after it, to avoid reading tombstones.
+    /// The name of the last expiry row that was removed. The next scan starts after that row, to avoid reading
+    /// tombstones.
     last_removed: Option<Vec<u8>>,
 }
 
@@ -32,33 +33,33 @@ impl Applier<'_> {
     pub(super) fn apply_deduplicated(&mut self, write: &Write) -> Result<Outcome, StateError> {
         match &write.envelope {
             Envelope::Bare => self.apply_if_allowed(write),
-            Envelope::Legacy(mark) => self.apply_legacy(write, mark),
-            Envelope::Authored(origin) => self.apply_authored(write, origin),
+            Envelope::Legacy(mark) => self.apply_legacy_write(write, mark),
+            Envelope::Authored(origin) => self.apply_authored_write(write, origin),
         }
     }
 
     /// Applies a write in the format of cluster version 0. By that version's rules, idle sessions expire only when a
     /// new session begins.
-    fn apply_legacy(&mut self, write: &Write, mark: &LegacyMark) -> Result<Outcome, StateError> {
+    fn apply_legacy_write(&mut self, write: &Write, mark: &LegacyRetryId) -> Result<Outcome, StateError> {
         match mark.decode() {
             LegacyRetry::Key(idempotency) => self.apply_with_idempotency_key(write, idempotency),
             LegacyRetry::Session(id) => {
-                let begins_session = self.progress.sessions.owner(id.session).is_none();
+                let begins_session = self.applier_state.sessions.owner(id.session).is_none();
                 if begins_session {
-                    self.progress.sessions.expire(self.progress.applied.log_time_ms);
+                    self.applier_state.sessions.remove_expired(self.applier_state.applied.log_time_ms);
                 }
                 self.apply_in_session(write, id, SessionOwner::Unknown, None)
             }
         }
     }
 
-    fn apply_authored(&mut self, write: &Write, origin: &Origin) -> Result<Outcome, StateError> {
-        self.progress.sessions.expire(self.progress.applied.log_time_ms);
+    fn apply_authored_write(&mut self, write: &Write, origin: &Origin) -> Result<Outcome, StateError> {
+        self.applier_state.sessions.remove_expired(self.applier_state.applied.log_time_ms);
         match &origin.mark {
             None => self.apply_if_allowed(write),
-            Some(RetryMark::Key(idempotency)) => self.apply_with_idempotency_key(write, idempotency),
-            Some(RetryMark::NodeSession(id)) => self.apply_in_session(write, *id, SessionOwner::Node, None),
-            Some(RetryMark::Session { id, digest }) => match self.session_owner(&origin.author, *id) {
+            Some(RetryId::Key(idempotency)) => self.apply_with_idempotency_key(write, idempotency),
+            Some(RetryId::NodeSession(id)) => self.apply_in_session(write, *id, SessionOwner::Node, None),
+            Some(RetryId::Session { id, digest }) => match self.authorize_session_use(&origin.author, *id) {
                 Some(owner) => self.apply_in_session(write, *id, owner, Some(*digest)),
                 None => Ok(Outcome::UnknownSession),
             },
@@ -67,16 +68,16 @@ impl Applier<'_> {
 
     /// Returns the owner to record for a client's session, or `None` if the client may neither use nor open the
     /// session.
-    fn session_owner(&self, author: &Author, id: WriteId) -> Option<SessionOwner> {
+    fn authorize_session_use(&self, author: &Author, id: WriteId) -> Option<SessionOwner> {
         let needs_user = self.state.users.borrow().enabled;
         let client = match author.name() {
             Some(name) if needs_user => SessionOwner::User(name.to_owned()),
             _ => SessionOwner::Unknown,
         };
-        let may_write = match self.progress.sessions.owner(id.session) {
+        let may_write = match self.applier_state.sessions.owner(id.session) {
             // Open an unknown session only if the client has not yet seen any of its writes complete. Otherwise the
             // session may have expired, and this write could be a retry.
-            None => id.settled_below == 1 && self.progress.sessions.has_room(&client),
+            None => id.settled_below == 1 && self.applier_state.sessions.may_open_session(&client),
             Some(SessionOwner::Unknown) => true,
             Some(SessionOwner::Node) => false,
             Some(owner @ SessionOwner::User(_)) => *owner == client || !needs_user,
@@ -91,56 +92,60 @@ impl Applier<'_> {
         owner: SessionOwner,
         digest: Option<u64>,
     ) -> Result<Outcome, StateError> {
-        match self.progress.sessions.retry_status(id, digest) {
+        match self.applier_state.sessions.retry_status(id, digest) {
             RetryStatus::Applied(outcome) => return Ok(outcome),
-            RetryStatus::Taken | RetryStatus::Settled => return Ok(Outcome::IdempotencyMismatch),
+            RetryStatus::UsedByOtherRequest | RetryStatus::Settled => return Ok(Outcome::IdempotencyMismatch),
             RetryStatus::New => {}
         }
         let outcome = self.apply_if_allowed(write)?;
         let applied = SessionWrite { digest, outcome: outcome.clone() };
-        self.progress.sessions.remember(id, owner, applied, self.progress.applied.log_time_ms);
+        self.applier_state.sessions.record_outcome(id, owner, applied, self.applier_state.applied.log_time_ms);
         Ok(outcome)
     }
 
     fn apply_with_idempotency_key(&mut self, write: &Write, idempotency: &Idempotency) -> Result<Outcome, StateError> {
-        let row = rows::row(IDEMPOTENCY, &idempotency.key);
-        let log_time_ms = self.progress.applied.log_time_ms;
-        if let Some(remembered) = self.get_decoded::<IdempotencyRecord>(&row)? {
+        let row = rows::row_name(IDEMPOTENCY, &idempotency.key);
+        let log_time_ms = self.applier_state.applied.log_time_ms;
+        if let Some(remembered) = self.get_decoded_row::<IdempotencyRecord>(&row)? {
             if !remembered.is_expired(log_time_ms) {
                 return Ok(remembered.outcome_for(idempotency.digest));
             }
-            self.set(rows::expiry_row(remembered.log_time_ms, &idempotency.key), None);
+            self.set_row(rows::expiry_row_name(remembered.log_time_ms, &idempotency.key), None);
         }
         let outcome = self.apply_if_allowed(write)?;
-        self.remove_expired_records(log_time_ms)?;
-        self.set(
+        self.remove_expired_idempotency_records(log_time_ms)?;
+        self.set_row(
             row,
-            Some(encode(&IdempotencyRecord { digest: idempotency.digest, outcome: outcome.clone(), log_time_ms })?),
+            Some(encode_row_value(&IdempotencyRecord {
+                digest: idempotency.digest,
+                outcome: outcome.clone(),
+                log_time_ms,
+            })?),
         );
-        self.set(rows::expiry_row(log_time_ms, &idempotency.key), Some(Bytes::new()));
+        self.set_row(rows::expiry_row_name(log_time_ms, &idempotency.key), Some(Bytes::new()));
         Ok(outcome)
     }
 
     /// Periodically removes a few expired idempotency records. Expired records are ignored even before they are
     /// removed.
-    fn remove_expired_records(&mut self, now_ms: u64) -> Result<(), StateError> {
-        let expiry_scan = &mut self.progress.expiry_scan;
+    fn remove_expired_idempotency_records(&mut self, now_ms: u64) -> Result<(), StateError> {
+        let expiry_scan = &mut self.applier_state.expiry_scan;
         let before = now_ms.saturating_sub(RETRY_WINDOW_MS);
         expiry_scan.remembered += 1;
         if expiry_scan.remembered < EXPIRE_EVERY || expiry_scan.oldest_ms > before {
             return Ok(());
         }
         expiry_scan.remembered = 0;
-        let mut range = rows::range(&[EXPIRY], &Keys::ALL, expiry_scan.last_removed.as_deref());
+        let mut range = rows::row_name_range(&[EXPIRY], &Keys::ALL, expiry_scan.last_removed.as_deref());
         for (row, _) in self.read_next_rows(&mut range, 2 * EXPIRE_EVERY)? {
-            let Some((log_time_ms, key)) = rows::parse_expiry_row(&row) else { continue };
-            self.progress.expiry_scan.oldest_ms = log_time_ms;
+            let Some((log_time_ms, key)) = rows::parse_expiry_row_name(&row) else { continue };
+            self.applier_state.expiry_scan.oldest_ms = log_time_ms;
             if log_time_ms > before {
                 break;
             }
-            self.set(rows::row(IDEMPOTENCY, key), None);
-            self.progress.expiry_scan.last_removed = Some(row[1..].to_vec());
-            self.set(row, None);
+            self.set_row(rows::row_name(IDEMPOTENCY, key), None);
+            self.applier_state.expiry_scan.last_removed = Some(row[1..].to_vec());
+            self.set_row(row, None);
         }
         Ok(())
     }

@@ -18,7 +18,7 @@ use crate::storage::state::rows::{self, SESSION};
 /// The number of consecutive writes that share a row.
 const WRITES_PER_ROW: u64 = 32;
 
-/// All sessions.
+/// All client sessions, with the outcomes of their writes.
 #[derive(Debug, Default)]
 pub(in crate::storage::state) struct Sessions {
     by_id: HashMap<u128, StoredSession>,
@@ -28,7 +28,7 @@ pub(in crate::storage::state) struct Sessions {
     /// The number of sessions of each known owner.
     by_owner: BTreeMap<SessionOwner, usize>,
     /// The sessions to write with the next batch.
-    touched: BTreeSet<u128>,
+    dirty_sessions: BTreeSet<u128>,
     /// The rows of expired sessions, to delete with the next batch.
     removed: Vec<Vec<u8>>,
 }
@@ -39,8 +39,8 @@ pub(in crate::storage::state) type RowChange = (Vec<u8>, Option<Bytes>);
 /// The first part of a session row: the lowest write number that the client may still retry, the log time of the
 /// session's last write, and the outcomes with their offsets in the row.
 type RowStart = (u64, u64, Vec<(u8, Outcome)>);
-/// The rest of a row: the owner, and a digest for each outcome. Rows of releases up to 3.3 lack this part,
-/// and an idle cluster keeps them, because only a later write expires a session.
+/// The rest of a row: the owner, and a digest for each outcome. Rows that releases up to 3.3 wrote lack this part. An
+/// idle cluster can keep such rows indefinitely, because sessions expire only when a later write is applied.
 type RowEnd = (SessionOwner, Vec<Option<u64>>);
 
 /// A session, and its rows on disk.
@@ -58,10 +58,10 @@ impl Sessions {
     /// Loads all sessions from a generation.
     pub(in crate::storage::state) fn load(generation: &Generation) -> Result<Self, StateError> {
         let mut sessions = Self::default();
-        for row in generation.engine()?.snapshot().prefix(&[SESSION]) {
+        for row in generation.engine()?.snapshot().scan_prefix(&[SESSION]) {
             let (row, value) = row?;
-            let unreadable = || generation.unreadable(&row);
-            let (id, at) = rows::parse_session_row(&row).ok_or_else(unreadable)?;
+            let unreadable = || generation.corrupt_row_error(&row);
+            let (id, at) = rows::parse_session_row_name(&row).ok_or_else(unreadable)?;
             let (start, end) = postcard::take_from_bytes::<RowStart>(&value).map_err(|_| unreadable())?;
             let (settled_below, log_time_ms, outcomes) = start;
             let (owner, digests) = match end {
@@ -73,7 +73,7 @@ impl Sessions {
                 (at * WRITES_PER_ROW + u64::from(offset), SessionWrite { digest: digests.next().flatten(), outcome })
             });
             let entry = sessions.get_or_create_session(id, owner);
-            entry.session.restore(settled_below, log_time_ms, numbered);
+            entry.session.merge_stored_outcomes(settled_below, log_time_ms, numbered);
             entry.stored.insert(at);
         }
         sessions.by_age = sessions.by_id.iter().map(|(id, entry)| (entry.session.log_time_ms(), *id)).collect();
@@ -91,8 +91,8 @@ impl Sessions {
     }
 
     /// Returns whether an owner may open another session.
-    pub(in crate::storage::state) fn has_room(&self, owner: &SessionOwner) -> bool {
-        owner.has_room(self.by_owner.get(owner).copied().unwrap_or(0), self.by_id.len())
+    pub(in crate::storage::state) fn may_open_session(&self, owner: &SessionOwner) -> bool {
+        owner.can_open_session(self.by_owner.get(owner).copied().unwrap_or(0), self.by_id.len())
     }
 
     /// Looks up whether a write has been applied before.
@@ -101,7 +101,7 @@ impl Sessions {
     }
 
     /// Remembers the outcome of a write.
-    pub(in crate::storage::state) fn remember(
+    pub(in crate::storage::state) fn record_outcome(
         &mut self,
         id: WriteId,
         owner: SessionOwner,
@@ -112,9 +112,9 @@ impl Sessions {
             self.by_age.insert((now_ms, id.session));
         }
         let entry = self.get_or_create_session(id.session, owner);
-        entry.session.remember(id, write, now_ms);
+        entry.session.record_outcome(id, write, now_ms);
         entry.changed.insert(id.number / WRITES_PER_ROW);
-        self.touched.insert(id.session);
+        self.dirty_sessions.insert(id.session);
     }
 
     /// Finds or creates a session, and assigns it to `owner` unless it already has an owner.
@@ -127,19 +127,20 @@ impl Sessions {
         entry
     }
 
-    /// Removes the sessions that have been idle for too long. Every replica must call this at the same write.
-    pub(in crate::storage::state) fn expire(&mut self, now_ms: u64) {
+    /// Removes the sessions that have been idle for too long. Every replica must call this at the same point in the
+    /// log, so that all replicas expire the same sessions.
+    pub(in crate::storage::state) fn remove_expired(&mut self, now_ms: u64) {
         while let Some(&(log_time_ms, id)) = self.by_age.first()
             && now_ms.saturating_sub(log_time_ms) >= RETRY_WINDOW_MS
         {
             self.by_age.pop_first();
             let Some(entry) = self.by_id.remove(&id) else { continue };
             if entry.session.is_expired(now_ms) {
-                self.touched.remove(&id);
+                self.dirty_sessions.remove(&id);
                 if let Some(count @ 2..) = self.by_owner.remove(&entry.owner) {
                     self.by_owner.insert(entry.owner, count - 1);
                 }
-                self.removed.extend(entry.stored.into_iter().map(|at| rows::session_row(id, at)));
+                self.removed.extend(entry.stored.into_iter().map(|at| rows::session_row_name(id, at)));
             } else {
                 // The session has been used since it was indexed, so reinsert it under its latest log time.
                 self.by_age.insert((entry.session.log_time_ms(), id));
@@ -149,14 +150,14 @@ impl Sessions {
     }
 
     /// Returns the session rows that have changed since the last call, and clears the record of changes.
-    pub(in crate::storage::state) fn rows(&mut self) -> Result<Vec<RowChange>, StateError> {
+    pub(in crate::storage::state) fn take_changed_rows(&mut self) -> Result<Vec<RowChange>, StateError> {
         let mut rows: Vec<_> = std::mem::take(&mut self.removed).into_iter().map(|row| (row, None)).collect();
-        for id in std::mem::take(&mut self.touched) {
+        for id in std::mem::take(&mut self.dirty_sessions) {
             let Some(StoredSession { session, owner, stored, changed }) = self.by_id.get_mut(&id) else { continue };
             let lowest = session.settled_below() / WRITES_PER_ROW;
             let open = stored.split_off(&lowest);
             let settled = std::mem::replace(stored, open);
-            rows.extend(settled.into_iter().map(|at| (rows::session_row(id, at), None)));
+            rows.extend(settled.into_iter().map(|at| (rows::session_row_name(id, at), None)));
             for at in std::mem::take(changed).split_off(&lowest) {
                 let writes = || session.outcomes(at * WRITES_PER_ROW..=at * WRITES_PER_ROW + (WRITES_PER_ROW - 1));
                 let outcomes: Vec<_> =
@@ -165,7 +166,7 @@ impl Sessions {
                 let value =
                     postcard::to_stdvec(&(session.settled_below(), session.log_time_ms(), outcomes, &*owner, digests));
                 let value = value.map_err(StateError::Encode)?;
-                rows.push((rows::session_row(id, at), Some(value.into())));
+                rows.push((rows::session_row_name(id, at), Some(value.into())));
                 stored.insert(at);
             }
         }
@@ -180,13 +181,13 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::model::legacy::LegacyMark;
-    use crate::model::{Command, Envelope, Origin, RetryMark, Write};
+    use crate::model::legacy::LegacyRetryId;
+    use crate::model::{Command, Envelope, Origin, RetryId, Write};
     use crate::storage::state::tests::{crash, entry, open, put};
     use crate::storage::state::{State, StateEntry};
 
     fn write(id: WriteId) -> Write {
-        let origin = Origin { mark: Some(RetryMark::NodeSession(id)), ..Origin::NODE };
+        let origin = Origin { mark: Some(RetryId::NodeSession(id)), ..Origin::NODE };
         Write { command: Command::Kv(put("k", "v")), envelope: Envelope::Authored(origin) }
     }
 
@@ -195,7 +196,7 @@ mod tests {
     }
 
     fn rows_on_disk(state: &State) -> usize {
-        state.generation().engine().unwrap().snapshot().prefix(&[SESSION]).count()
+        state.current_generation().engine().unwrap().snapshot().scan_prefix(&[SESSION]).count()
     }
 
     #[test]
@@ -206,13 +207,13 @@ mod tests {
         for index in 0..200 {
             apply(&state, index, index, session.begin().id());
         }
-        assert_eq!((rows_on_disk(&state), state.sessions()), (1, 1));
+        assert_eq!((rows_on_disk(&state), state.session_count()), (1, 1));
         apply(&state, 200, RETRY_WINDOW_MS - 1, Session::new(2).begin().id());
-        assert_eq!((rows_on_disk(&state), state.sessions()), (2, 2), "the first may only be idle");
+        assert_eq!((rows_on_disk(&state), state.session_count()), (2, 2), "the first may only be idle");
         apply(&state, 201, 3 * RETRY_WINDOW_MS, Session::new(3).begin().id());
-        assert_eq!((rows_on_disk(&state), state.sessions()), (1, 1));
+        assert_eq!((rows_on_disk(&state), state.session_count()), (1, 1));
         drop(state);
-        assert_eq!(open(&dir).sessions(), 1);
+        assert_eq!(open(&dir).session_count(), 1);
     }
 
     #[test]
@@ -220,16 +221,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let state = open(&dir);
         let sessions_after = |index, log_time_ms, key| {
-            let write = Write { envelope: Envelope::Legacy(LegacyMark::new(key, 1)), ..put("k", "v").into() };
+            let write = Write { envelope: Envelope::Legacy(LegacyRetryId::new(key, 1)), ..put("k", "v").into() };
             state.apply(&[entry(index, log_time_ms, vec![write])]).unwrap();
-            state.sessions()
+            state.session_count()
         };
         assert_eq!(sessions_after(0, 0, "\u{1}a-1"), 1);
         assert_eq!(sessions_after(1, 0, "\u{1}b-1"), 2);
         assert_eq!(sessions_after(2, RETRY_WINDOW_MS, "\u{1}b-2"), 2);
         assert_eq!(sessions_after(3, 2 * RETRY_WINDOW_MS, "a key"), 2);
         assert_eq!(sessions_after(4, 2 * RETRY_WINDOW_MS, "a key"), 2);
-        assert_eq!(state.progress().borrow().revision, 4, "the write with a key was applied once");
+        assert_eq!(state.subscribe_progress().borrow().revision, 4, "the write with a key was applied once");
         assert_eq!(sessions_after(5, 2 * RETRY_WINDOW_MS, "\u{1}c-1"), 1);
     }
 
@@ -243,14 +244,14 @@ mod tests {
         let tickets: Vec<Ticket> = (0..100).map(|_| session.begin()).collect();
         let writes: Vec<Write> = tickets.iter().map(|ticket| write(ticket.id())).collect();
         let outcomes = state.apply(&[entry(0, 0, writes.clone())]).unwrap();
-        let mut reader = state.view().unwrap().reader().unwrap();
+        let mut reader = state.snapshot_view().unwrap().start_reading().unwrap();
         let mut writer = other.receive_snapshot().unwrap();
         while let Some(frame) = reader.next_frame().unwrap() {
             writer.write_frame(&frame).unwrap();
         }
-        other.install(writer.finish().unwrap()).unwrap();
+        other.install_snapshot(writer.finish().unwrap()).unwrap();
         assert_eq!(other.apply(&[entry(1, 0, writes)]).unwrap(), outcomes);
-        assert_eq!(other.progress().borrow().revision, 100);
+        assert_eq!(other.subscribe_progress().borrow().revision, 100);
     }
 
     #[derive(Debug, Clone)]
@@ -323,11 +324,11 @@ mod tests {
                             }
                             proposed.push(id);
                         }
-                        prop_assert_eq!(state.progress().borrow().revision, applied.len() as u64);
+                        prop_assert_eq!(state.subscribe_progress().borrow().revision, applied.len() as u64);
                     }
                 }
             }
-            let sessions = Sessions::load(&state.generation()).unwrap();
+            let sessions = Sessions::load(&state.current_generation()).unwrap();
             let low = sessions.by_id.values().map(|entry| entry.session.settled_below()).max().unwrap_or(1);
             prop_assert!(rows_on_disk(&state) as u64 <= session.begin().id().number / WRITES_PER_ROW - low / WRITES_PER_ROW + 1);
         }

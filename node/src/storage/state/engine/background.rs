@@ -13,32 +13,32 @@ use lsm_tree::{AbstractTree, AnyTree, InternalValue, SequenceNumberCounter, Valu
 use muster_listener::IoCause;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::pace::Pace;
+use super::pace::WriteThrottle;
 use super::view::{Memtable, Tables, View};
 use crate::storage::Position;
-use crate::storage::corruption::{self, ASK_DOCTOR, CorruptionMarks, Subject, data_loss_reason};
+use crate::storage::corruption::{self, ASK_DOCTOR, CorruptData, CorruptionMarks, missing_or_truncated_reason};
 use crate::storage::state::StateError;
 use crate::storage::state::history::event_log::EventLog;
 use crate::storage::state::values::ValueLog;
 
-/// The minimum size of a memtable. It is small, so that a node with little data uses little memory.
+/// The minimum size of a memtable. The minimum is small, so that a node with little data uses little memory.
 const MIN_MEMTABLE: u64 = 2 << 20;
 
 /// The memtable's size limit is the total size of the tables divided by this. Scaling the limit keeps a merge from
 /// rewriting much more than it adds.
 const TABLES_SHARE: u64 = 16;
 
-/// The memtable's size limit is at most the cache size divided by this, and never above 32 MiB. That also bounds the
-/// size of a merge.
+/// The memtable's size limit is at most the cache size divided by this, and never above 32 MiB. This limit also bounds
+/// the size of a merge.
 const CACHE_SHARE: u64 = 4;
-const MAX_MEMTABLE: u64 = TABLE / 2;
+const MAX_MEMTABLE: u64 = TARGET_TABLE_BYTES / 2;
 
-/// The number of runs in level 0 that triggers a merge. On a node that overwrote 400 MB, the write amplification was
-/// 7.1 with 8 runs and 4.6 with 16. More runs would slow down reads.
+/// The number of runs in level 0 that triggers a merge. In a measurement that overwrote 400 MB, the write amplification
+/// was 7.1 with 8 runs and 4.6 with 16. More runs would slow down reads.
 const L0_THRESHOLD: u8 = 16;
 
 /// If the value log is more than this many times as large as the tables, merges account for few of the disk writes.
-/// Level 0 is then merged at only [`L0_THRESHOLD_IF_CHEAP`] runs, because each run slows down scans.
+/// Level 0 is then merged as soon as it has [`L0_THRESHOLD_IF_CHEAP`] runs, because each run slows down scans.
 const VALUES_FACTOR: u64 = 32;
 const L0_THRESHOLD_IF_CHEAP: u8 = 4;
 
@@ -55,24 +55,24 @@ const DELAY_PER_RUN: Duration = Duration::from_millis(2);
 const UNSYNCED_EVENTS: u64 = 256 << 10;
 
 /// The target size of a table.
-const TABLE: u64 = 64 << 20;
+const TARGET_TABLE_BYTES: u64 = 64 << 20;
 
 /// The size of the largest merge, 3 GiB: level 0, with [`MAX_L0_RUNS`] memtables of up to twice their limit, plus the
 /// level below, which may grow to [`L0_THRESHOLD`] tables.
 pub(in crate::storage::state) const MAX_MERGE_BYTES: u64 =
-    2 * MAX_L0_RUNS as u64 * MAX_MEMTABLE + L0_THRESHOLD as u64 * TABLE;
+    2 * MAX_L0_RUNS as u64 * MAX_MEMTABLE + L0_THRESHOLD as u64 * TARGET_TABLE_BYTES;
 
 /// The state that the engine shares with its threads and its snapshots.
 pub(super) struct EngineShared {
     pub(super) dir: PathBuf,
     pub(super) tree: AnyTree,
     /// Issues the sequence numbers for flushes and sets of tables.
-    pub(super) numbers: SequenceNumberCounter,
-    pub(super) pace: Arc<Pace>,
+    pub(super) sequence_numbers: SequenceNumberCounter,
+    pub(super) throttle: Arc<WriteThrottle>,
     pub(super) events: Arc<EventLog>,
     pub(super) values: ValueLog,
-    pub(super) marks: Arc<CorruptionMarks>,
-    pub(super) status: Mutex<Status>,
+    pub(super) corruption_marks: Arc<CorruptionMarks>,
+    pub(super) status: Mutex<EngineStatus>,
     /// Notified whenever `status.changes` increases, and when the engine closes.
     pub(super) changed: Condvar,
     /// Held during a merge, because a concurrent merge would select the same tables.
@@ -84,29 +84,29 @@ pub(super) struct EngineShared {
 
 /// A point in the sequence of committed batches: the number of batches so far, and the log position of the last one.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Mark {
+pub(super) struct BatchPosition {
     pub(super) batches: u64,
     pub(super) position: Option<Position>,
 }
 
-pub(super) struct Status {
+pub(super) struct EngineStatus {
     pub(super) view: View,
-    pub(super) committed: Mark,
-    pub(super) flushed: Mark,
+    pub(super) committed: BatchPosition,
+    pub(super) flushed: BatchPosition,
     /// Bytes of tables that were written since the engine was opened.
     pub(super) written: u64,
     /// The batch count up to which [`super::Engine::flush`] has requested a flush. These batches are flushed even if
     /// the memtable is small.
-    pub(super) wanted: u64,
+    pub(super) flush_requested_up_to: u64,
     /// Incremented on every change that may give the background threads work.
     pub(super) changes: u64,
     pub(super) failed: Option<StateError>,
     pub(super) closed: bool,
 }
 
-impl Status {
+impl EngineStatus {
     /// Returns whether the memtable's size has reached its limit multiplied by `times`.
-    pub(super) fn is_full(&self, cache_bytes: u64, times: u64) -> bool {
+    pub(super) fn is_memtable_full(&self, cache_bytes: u64, times: u64) -> bool {
         let limit =
             (self.view.tables.bytes / TABLES_SHARE).min(cache_bytes / CACHE_SHARE).clamp(MIN_MEMTABLE, MAX_MEMTABLE);
         self.view.memtable.bytes >= times * limit
@@ -114,7 +114,7 @@ impl Status {
 
     /// Returns whether writers must stall because flushes are behind and the memtable has reached twice its limit.
     pub(super) fn writers_must_stall(&self, cache_bytes: u64) -> bool {
-        self.failed.is_none() && self.is_full(cache_bytes, 2)
+        self.failed.is_none() && self.is_memtable_full(cache_bytes, 2)
     }
 
     /// Returns how long to delay a batch because merges are behind.
@@ -132,7 +132,7 @@ impl Status {
 }
 
 impl EngineShared {
-    pub(super) fn wake_background_threads(&self, status: &mut Status) {
+    pub(super) fn wake_background_threads(&self, status: &mut EngineStatus) {
         status.changes += 1;
         self.changed.notify_all();
     }
@@ -142,8 +142,8 @@ impl EngineShared {
         // Seal the memtable. It stays readable until its tables are published.
         let (rows, batches) = {
             let mut status = self.status.lock();
-            let is_due = status.is_full(self.cache_bytes, 1) && status.view.tables.runs <= MAX_L0_RUNS;
-            if !is_due && status.wanted <= status.flushed.batches {
+            let is_due = status.is_memtable_full(self.cache_bytes, 1) && status.view.tables.runs <= MAX_L0_RUNS;
+            if !is_due && status.flush_requested_up_to <= status.flushed.batches {
                 return Ok(false);
             }
             status.view.sealed = std::mem::take(&mut status.view.memtable);
@@ -151,12 +151,12 @@ impl EngineShared {
             self.changed.notify_all();
             (status.view.sealed.rows.clone(), status.committed)
         };
-        // The rows point into the event log and the value log, so those must be durable first.
+        // The rows point into the event log and the value log, so both logs must be durable before the rows are.
         self.events.sync()?;
         self.values.sync()?;
         // Write the sealed rows to new tables.
-        let number = self.numbers.next();
-        let mut steps = self.pace.steps();
+        let number = self.sequence_numbers.next();
+        let mut steps = self.throttle.begin_step();
         let rows = rows.iter().map(|(row, value)| {
             steps.record_write_and_throttle(row.len() + value.as_ref().map_or(0, Bytes::len))?;
             Ok(match value {
@@ -176,11 +176,11 @@ impl EngineShared {
         Ok(true)
     }
 
-    /// Fsyncs the event log and the value log as they grow. Returns false, because this creates no work for other
-    /// threads.
+    /// Fsyncs the event log and the value log as they grow. Always returns false, because an fsync creates no work for
+    /// other threads.
     #[cfg(not(simulated))]
-    pub(super) fn sync_logs(&self) -> lsm_tree::Result<bool> {
-        self.events.sync_beyond(UNSYNCED_EVENTS)?;
+    pub(super) fn sync_event_and_value_logs(&self) -> lsm_tree::Result<bool> {
+        self.events.sync_if_unsynced_exceeds(UNSYNCED_EVENTS)?;
         if self.values.needs_sync() {
             self.values.sync()?;
         }
@@ -188,16 +188,16 @@ impl EngineShared {
     }
 
     /// Merges some tables. Returns false if the strategy finds nothing to do.
-    pub(super) fn merge(&self, strategy: Arc<dyn CompactionStrategy>) -> lsm_tree::Result<bool> {
+    pub(super) fn merge_tables(&self, strategy: Arc<dyn CompactionStrategy>) -> lsm_tree::Result<bool> {
         let _merging = self.merging.lock();
-        if self.pace.ended.load(Relaxed) {
+        if self.throttle.is_closing.load(Relaxed) {
             return Ok(false);
         }
         let before = self.tree.current_version().id();
         // Let the merge discard all but the latest value of each row. Open snapshots are unaffected, because they keep
         // the old tables alive.
-        let merged = self.tree.compact(strategy, self.numbers.get());
-        if self.pace.ended.load(Relaxed) {
+        let merged = self.tree.compact(strategy, self.sequence_numbers.get());
+        if self.throttle.is_closing.load(Relaxed) {
             return Ok(false);
         }
         merged?;
@@ -212,14 +212,16 @@ impl EngineShared {
         let table_bytes = self.status.lock().view.tables.bytes;
         let together =
             if self.values.bytes() > table_bytes * VALUES_FACTOR { L0_THRESHOLD_IF_CHEAP } else { L0_THRESHOLD };
-        self.merge(Arc::new(Leveled::default().with_l0_threshold(together).with_table_target_size(TABLE)))
+        self.merge_tables(Arc::new(
+            Leveled::default().with_l0_threshold(together).with_table_target_size(TARGET_TABLE_BYTES),
+        ))
     }
 
     /// Publishes the latest tables to new readers, and deletes the tables that no reader needs. Runs `change` under the
     /// same lock.
-    pub(super) fn publish_tables(&self, change: impl FnOnce(&mut Status)) -> lsm_tree::Result<()> {
-        self.tree.get_version_history_lock().maintenance(&self.tree.tree_config().path, self.numbers.get())?;
-        let mut tables = Arc::new(Tables::latest(&self.tree));
+    pub(super) fn publish_tables(&self, change: impl FnOnce(&mut EngineStatus)) -> lsm_tree::Result<()> {
+        self.tree.get_version_history_lock().maintenance(&self.tree.tree_config().path, self.sequence_numbers.get())?;
+        let mut tables = Arc::new(Tables::from_current_version(&self.tree));
         let mut status = self.status.lock();
         // Another thread may already have published newer tables.
         if status.view.tables.number <= tables.number {
@@ -242,7 +244,7 @@ impl EngineShared {
         Ok(())
     }
 
-    /// Runs `step` after every change, until the engine closes or fails.
+    /// Runs `step` each time the background threads are woken, until the engine closes or fails.
     #[cfg(not(simulated))]
     pub(super) fn run_background_loop(&self, step: fn(&Self) -> lsm_tree::Result<bool>) {
         let mut seen = 0;
@@ -269,7 +271,7 @@ impl EngineShared {
         step: impl FnOnce() -> lsm_tree::Result<bool>,
     ) -> Result<bool, StateError> {
         let done = catch_unwind(AssertUnwindSafe(step)).unwrap_or(Err(lsm_tree::Error::Unrecoverable));
-        let done = done.map_err(|error| self.read_error(&error));
+        let done = done.map_err(|error| self.convert_read_error(&error));
         let mut status = self.status.lock();
         match done {
             Ok(false) => Ok(false),
@@ -286,42 +288,42 @@ impl EngineShared {
 
     /// Waits until a background thread has made progress.
     #[cfg(not(simulated))]
-    pub(super) fn wait(&self, status: &mut MutexGuard<'_, Status>) {
+    pub(super) fn wait_for_background_work(&self, status: &mut MutexGuard<'_, EngineStatus>) {
         self.changed.wait(status);
     }
 
     /// Does the work of the background threads inline, since simulations have none.
     #[cfg(simulated)]
-    pub(super) fn wait(&self, status: &mut MutexGuard<'_, Status>) {
+    pub(super) fn wait_for_background_work(&self, status: &mut MutexGuard<'_, EngineStatus>) {
         MutexGuard::unlocked(status, || {
             while self.run_background_step(|| Ok(self.flush()? || self.run_leveled_merge()?)) == Ok(true) {}
         });
     }
 
-    /// Like [`Self::error`], for errors from reading tables. Also records the tables as corrupt if the error indicates
-    /// corruption.
-    pub(super) fn read_error(&self, error: &lsm_tree::Error) -> StateError {
+    /// Like [`Self::convert_error`], for errors from reading tables. Also records the tables as corrupt if the error
+    /// indicates corruption.
+    pub(super) fn convert_read_error(&self, error: &lsm_tree::Error) -> StateError {
         let is_corruption = match error {
-            lsm_tree::Error::Io(error) => data_loss_reason(error).is_some(),
+            lsm_tree::Error::Io(error) => missing_or_truncated_reason(error).is_some(),
             _ => true,
         };
         if !is_corruption {
-            return self.error(error);
+            return self.convert_error(error);
         }
         let tables = self.dir.join("tables");
-        let reason = format!("a table cannot be read ({error:?})");
-        // Reporting `AnyTable` triggers a check of all tables to find the corrupt one. Skip that if a corrupt table is
-        // already known.
-        if self.marks.subjects().iter().any(|subject| matches!(subject, Subject::Table { .. })) {
-            return corruption::error(&tables, &reason);
+        let reason = format!("failed to read a table ({error:?})");
+        // Reporting `AnyTable` triggers a check of all tables to find the corrupt one. Skip the report if a corrupt
+        // table is already known.
+        if self.corruption_marks.corrupt_data().iter().any(|subject| matches!(subject, CorruptData::Table { .. })) {
+            return corruption::corrupt_file_error(&tables, &reason);
         }
-        self.marks.report(Subject::AnyTable, &tables, &reason)
+        self.corruption_marks.record_corruption(CorruptData::AnyTable, &tables, &reason)
     }
 
-    pub(super) fn error(&self, error: &lsm_tree::Error) -> StateError {
+    pub(super) fn convert_error(&self, error: &lsm_tree::Error) -> StateError {
         let what_to_do = match error {
             lsm_tree::Error::Io(error) => {
-                let cause = IoCause::of(error);
+                let cause = IoCause::classify(error);
                 if cause == IoCause::Space {
                     self.ran_out_of_space.store(true, Relaxed);
                 }

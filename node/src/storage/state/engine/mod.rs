@@ -6,8 +6,10 @@
 //!                        one thread                    another one
 //! ```
 //!
-//! - A crash loses the memtables, but the log still has their entries: it is purged only up to [`Engine::flushed`].
-//! - `lsm-tree` writes and merges the tables. Reads and batches use a [`View`], and never wait for its lock.
+//! - A crash loses the memtables, but the log still has their entries: the log is purged only up to
+//!   [`Engine::flushed_position`].
+//! - `lsm-tree` writes and merges the tables. Reads and batches use a [`View`], and never wait for the lock of
+//!   `lsm-tree`.
 //! - The [`EventLog`] and the [`ValueLog`] are fsynced before each flush, because rows point into them. A third thread
 //!   fsyncs them as they grow, which keeps each fsync short.
 //! - A memtable is a persistent map, so a snapshot is a cheap copy of the view.
@@ -32,22 +34,22 @@ use lsm_tree::{AbstractTree, AnyTree, Cache, Config, DescriptorTable, SequenceNu
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 pub(super) use self::background::MAX_MERGE_BYTES;
-use self::background::{EngineShared, Mark, Status};
-use self::pace::{Merges, Pace};
+use self::background::{BatchPosition, EngineShared, EngineStatus};
+use self::pace::{MergeFilterFactory, WriteThrottle};
 pub(in crate::storage) use self::snapshot::{RowIter, Snapshot};
 use self::view::{Memtable, Tables, View};
 use super::StateError;
-use super::history::event_log::{EventLog, Start};
+use super::history::event_log::{EventLog, EventLogPosition};
 use super::values::{self, ValueLog};
 use crate::storage::corruption::CorruptionMarks;
 use crate::storage::{OpenError, Position};
 
 /// The cache size is divided by this to get the size of the block cache, which serves scans and row cache misses. The
 /// remainder goes to the row cache.
-const BLOCKS_SHARE: u64 = 8;
+const BLOCK_CACHE_DIVISOR: u64 = 8;
 
 /// The number of table files to keep open, which is enough for gigabytes of data.
-const FILES: usize = 128;
+const MAX_OPEN_TABLES: usize = 128;
 
 /// The rows to change. `None` removes a row.
 pub(in crate::storage) type Rows = BTreeMap<Vec<u8>, Option<Bytes>>;
@@ -62,34 +64,34 @@ impl Engine {
     /// Opens the engine in a directory, or creates it.
     pub(super) fn open(dir: &Path, cache_bytes: u64) -> lsm_tree::Result<Self> {
         let numbers = SequenceNumberCounter::default();
-        let pace = Pace::new(dir.join("tables"));
+        let pace = WriteThrottle::new(dir.join("tables"));
         let marks = Arc::new(CorruptionMarks::open(dir)?);
         let events = Arc::new(EventLog::new(dir.join("history"), marks.clone()));
         // Partition the index and filter of merged and ingested tables into 4 KiB blocks. An unpartitioned filter can
         // be larger than the cache, and every lookup would then read it from disk again.
         let split = || PinningPolicy::new([false, true]);
         let config = Config::new(dir, numbers.clone(), SequenceNumberCounter::default())
-            .use_cache(Arc::new(Cache::with_capacity_bytes(cache_bytes / BLOCKS_SHARE)))
+            .use_cache(Arc::new(Cache::with_capacity_bytes(cache_bytes / BLOCK_CACHE_DIVISOR)))
             .index_block_partitioning_policy(split())
             .filter_block_partitioning_policy(split())
-            .use_descriptor_table(Some(Arc::new(DescriptorTable::new(FILES))))
-            .with_compaction_filter_factory(Some(Arc::new(Merges {
+            .use_descriptor_table(Some(Arc::new(DescriptorTable::new(MAX_OPEN_TABLES))))
+            .with_compaction_filter_factory(Some(Arc::new(MergeFilterFactory {
                 pace: pace.clone(),
-                retired: events.retired.clone(),
+                deleted_before: events.deleted_before.clone(),
             })));
         let tree = config.open()?;
         numbers.set(tree.get_highest_seqno().map_or(0, |highest| highest + 1));
         let view = View {
             memtable: Memtable::default(),
             sealed: Memtable::default(),
-            tables: Arc::new(Tables::latest(&tree)),
+            tables: Arc::new(Tables::from_current_version(&tree)),
         };
-        let status = Status {
+        let status = EngineStatus {
             view,
-            committed: Mark::default(),
-            flushed: Mark::default(),
+            committed: BatchPosition::default(),
+            flushed: BatchPosition::default(),
             written: 0,
-            wanted: 0,
+            flush_requested_up_to: 0,
             changes: 0,
             failed: None,
             closed: false,
@@ -97,11 +99,11 @@ impl Engine {
         let shared = Arc::new(EngineShared {
             dir: dir.to_owned(),
             tree,
-            numbers,
-            pace,
+            sequence_numbers: numbers,
+            throttle: pace,
             events,
             values: ValueLog::new(&dir.join("values"), marks.clone()),
-            marks,
+            corruption_marks: marks,
             status: Mutex::new(status),
             changed: Condvar::new(),
             merging: Mutex::default(),
@@ -119,7 +121,7 @@ impl Engine {
         for (name, can_wait, step) in [
             ("state-flush", false, EngineShared::flush as fn(&EngineShared) -> _),
             ("state-merge", true, EngineShared::run_leveled_merge),
-            ("state-sync", false, EngineShared::sync_logs),
+            ("state-sync", false, EngineShared::sync_event_and_value_logs),
         ] {
             let shared = self.shared.clone();
             self.threads.push(std::thread::Builder::new().name(name.to_owned()).spawn(move || {
@@ -134,7 +136,7 @@ impl Engine {
 
     /// Returns the share of `cache_bytes` that is available for the row cache.
     pub(in crate::storage) fn row_cache_bytes(cache_bytes: u64) -> u64 {
-        cache_bytes - cache_bytes / BLOCKS_SHARE
+        cache_bytes - cache_bytes / BLOCK_CACHE_DIVISOR
     }
 
     /// Reads one row, fetching it from the value log if necessary.
@@ -142,14 +144,15 @@ impl Engine {
         let status = self.shared.status.lock();
         let in_memory = status.view.get_from_memory(row);
         let tables = status.view.tables.clone();
-        let values = self.values().current();
+        let values = self.value_log().view();
         drop(status);
-        let stored = in_memory.map_or_else(|| (tables.get)(row), Ok).map_err(|error| self.shared.read_error(&error))?;
-        stored.map(|stored| values.resolve(stored)).transpose()
+        let stored =
+            in_memory.map_or_else(|| (tables.get)(row), Ok).map_err(|error| self.shared.convert_read_error(&error))?;
+        stored.map(|stored| values.resolve_stub(stored)).transpose()
     }
 
-    /// Reads one row, or its stub.
-    pub(super) fn get_stored(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
+    /// Reads one row as the tree stores it, so a row that is in the value log is returned as a stub.
+    pub(super) fn get_row_or_stub(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
         let tables = {
             let status = self.shared.status.lock();
             if let Some(found) = status.view.get_from_memory(row) {
@@ -157,11 +160,11 @@ impl Engine {
             }
             status.view.tables.clone()
         };
-        (tables.get)(row).map_err(|error| self.shared.read_error(&error))
+        (tables.get)(row).map_err(|error| self.shared.convert_read_error(&error))
     }
 
     /// Returns whether [`Self::get`] would read a file for this row.
-    pub(in crate::storage) fn needs_disk(&self, row: &[u8]) -> bool {
+    pub(in crate::storage) fn needs_disk_read(&self, row: &[u8]) -> bool {
         let view = &self.shared.status.lock().view;
         match view.get_from_memory(row) {
             Some(stored) => stored.is_some_and(|stored| values::len_in_value_log(&stored) > 0),
@@ -174,7 +177,7 @@ impl Engine {
         // Capture the view and the value files under one lock. Otherwise a flush could finish in between, and the
         // garbage collector could free a value that the view refers to.
         let status = self.shared.status.lock();
-        Snapshot { view: status.view.clone(), values: self.values().current(), shared: self.shared.clone() }
+        Snapshot { view: status.view.clone(), values: self.value_log().view(), shared: self.shared.clone() }
     }
 
     /// Returns a snapshot of only the batches that have been flushed.
@@ -193,7 +196,7 @@ impl Engine {
         summary: &[u8],
         batch: &mut Rows,
     ) -> Result<Bytes, StateError> {
-        let (stub, end) = self.values().append(row, summary).map_err(|error| self.error(error))?;
+        let (stub, end) = self.value_log().append(row, summary).map_err(|error| self.convert_error(error))?;
         batch.insert(values::END.to_vec(), Some(end.to_le_bytes().to_vec().into()));
         Ok(stub)
     }
@@ -203,7 +206,8 @@ impl Engine {
         self.commit(rows, None)
     }
 
-    /// Commits a batch that ends at a log position. Applies backpressure if flushes or merges are behind.
+    /// Commits a batch of row changes. `position` is the last log entry that the batch includes, if any. Applies
+    /// backpressure if flushes or merges are behind.
     pub(in crate::storage) fn commit(&self, rows: &Rows, position: Option<Position>) -> Result<(), StateError> {
         let shared = &self.shared;
         let mut status = shared.status.lock();
@@ -215,17 +219,17 @@ impl Engine {
         }
         // Stall until the memtable has room.
         while status.writers_must_stall(shared.cache_bytes) {
-            shared.wait(&mut status);
+            shared.wait_for_background_work(&mut status);
         }
         status.check_not_failed()?;
         for (row, value) in rows {
             status.view.memtable.insert(row, value.clone());
         }
         status.committed =
-            Mark { batches: status.committed.batches + 1, position: position.or(status.committed.position) };
-        let is_full = status.is_full(shared.cache_bytes, 1);
+            BatchPosition { batches: status.committed.batches + 1, position: position.or(status.committed.position) };
+        let is_full = status.is_memtable_full(shared.cache_bytes, 1);
         let is_flushing = !status.view.sealed.rows.is_empty();
-        shared.pace.hurry.store(is_full && is_flushing || status.backpressure_delay().is_some(), Relaxed);
+        shared.throttle.skip_pauses.store(is_full && is_flushing || status.backpressure_delay().is_some(), Relaxed);
         // Wake the background threads if a flush or an fsync is due. A flush in progress needs no wakeup, because its
         // thread checks for more work when it finishes.
         if is_full && !is_flushing || shared.values.needs_sync() {
@@ -235,9 +239,9 @@ impl Engine {
     }
 
     /// Appends records to the history. Returns whether it had to write to disk, and so may have blocked.
-    pub(super) fn append_events(&self, start: Start, records: Bytes) -> Result<bool, StateError> {
-        let writes = !self.events().will_not_block();
-        self.events().append(start, records).map_err(|error| self.error(error))?;
+    pub(super) fn append_events(&self, start: EventLogPosition, records: Bytes) -> Result<bool, StateError> {
+        let writes = !self.event_log().can_append_without_blocking();
+        self.event_log().append(start, records).map_err(|error| self.convert_error(error))?;
         if writes {
             self.shared.wake_background_threads(&mut self.shared.status.lock());
         }
@@ -245,41 +249,41 @@ impl Engine {
     }
 
     /// Returns whether a batch and its events can be committed without waiting for the disk.
-    pub(in crate::storage) fn will_not_block(&self) -> bool {
+    pub(in crate::storage) fn can_commit_without_blocking(&self) -> bool {
         let status = self.shared.status.lock();
-        self.events().will_not_block()
+        self.event_log().can_append_without_blocking()
             && !status.writers_must_stall(self.shared.cache_bytes)
             && status.backpressure_delay().is_none()
     }
 
     /// Returns the value log, which stores the large rows.
-    pub(in crate::storage) fn values(&self) -> &ValueLog {
+    pub(in crate::storage) fn value_log(&self) -> &ValueLog {
         &self.shared.values
     }
 
     /// Opens the files of the value log that the tables point into.
-    pub(in crate::storage) fn open_values(&self) -> Result<(), OpenError> {
-        let end = self.snapshot().values_end().map_err(|error| OpenError::Corrupt(error.to_string()))?;
-        self.values().open(end)
+    pub(in crate::storage) fn open_value_log(&self) -> Result<(), OpenError> {
+        let end = self.snapshot().value_log_end().map_err(|error| OpenError::Corrupt(error.to_string()))?;
+        self.value_log().open(end)
     }
 
-    /// Returns whether long-running work should stop; see [`Self::end_merges`].
+    /// Returns whether long-running work should stop; see [`Self::stop_table_merges`].
     pub(super) fn is_closing(&self) -> bool {
-        self.shared.pace.ended.load(Relaxed)
+        self.shared.throttle.is_closing.load(Relaxed)
     }
 
     /// Returns the history of the keys. The ring's engine keeps no history, so its event log stays empty.
-    pub(in crate::storage) fn events(&self) -> &Arc<EventLog> {
+    pub(in crate::storage) fn event_log(&self) -> &Arc<EventLog> {
         &self.shared.events
     }
 
     /// Aborts any running merge and prevents new ones. Flushes continue.
-    pub(in crate::storage) fn end_merges(&self) {
-        self.shared.pace.ended.store(true, Relaxed);
+    pub(in crate::storage) fn stop_table_merges(&self) {
+        self.shared.throttle.is_closing.store(true, Relaxed);
     }
 
     /// Returns the position up to which all batches are on the disk.
-    pub(in crate::storage) fn flushed(&self) -> Option<Position> {
+    pub(in crate::storage) fn flushed_position(&self) -> Option<Position> {
         self.shared.status.lock().flushed.position
     }
 
@@ -301,11 +305,11 @@ impl Engine {
         let mut status = self.shared.status.lock();
         let all = status.committed;
         if status.flushed.batches < all.batches {
-            status.wanted = all.batches;
+            status.flush_requested_up_to = all.batches;
             self.shared.wake_background_threads(&mut status);
         }
         while status.failed.is_none() && status.flushed.batches < all.batches {
-            self.shared.wait(&mut status);
+            self.shared.wait_for_background_work(&mut status);
         }
         status.check_not_failed()?;
         drop(status);
@@ -316,17 +320,17 @@ impl Engine {
     }
 
     /// Writes rows directly into tables, bypassing the memtable. `fill` passes the rows in sorted order to the function
-    /// that it is given. They are durable when this returns.
-    pub(in crate::storage) fn ingest(
+    /// that it is given. The rows are durable when this returns.
+    pub(in crate::storage) fn ingest_sorted_rows(
         &self,
         fill: impl FnOnce(&mut dyn FnMut(&[u8], &[u8]) -> Result<(), StateError>) -> Result<(), StateError>,
     ) -> Result<(), StateError> {
         let shared = &self.shared;
-        let error = |error| shared.error(&error);
+        let error = |error| shared.convert_error(&error);
         let mut ingestion = shared.tree.ingestion().map_err(error)?;
-        let mut steps = shared.pace.steps();
+        let mut steps = shared.throttle.begin_step();
         // This engine has no other writers yet, so there is no reason to pause between steps.
-        shared.pace.hurry.store(true, Relaxed);
+        shared.throttle.skip_pauses.store(true, Relaxed);
         fill(&mut |row, value| {
             steps.record_write_and_throttle(row.len() + value.len()).map_err(|failed| error(failed.into()))?;
             ingestion.write(row, value).map_err(error)
@@ -335,14 +339,14 @@ impl Engine {
         shared.publish_tables(|status| shared.wake_background_threads(status)).map_err(error)
     }
 
-    /// Merges the tables that `strategy` selects. Blocks.
-    pub(super) fn merge(&self, strategy: Arc<dyn CompactionStrategy>) -> Result<(), StateError> {
-        self.shared.run_background_step(|| self.shared.merge(strategy)).map(drop)
+    /// Merges the tables that `strategy` selects (an LSM compaction). Blocks.
+    pub(super) fn merge_tables(&self, strategy: Arc<dyn CompactionStrategy>) -> Result<(), StateError> {
+        self.shared.run_background_step(|| self.shared.merge_tables(strategy)).map(drop)
     }
 
     /// Returns the size of the tables and the value log in bytes.
-    pub(in crate::storage) fn bytes(&self) -> u64 {
-        self.table_bytes() + self.values().bytes()
+    pub(in crate::storage) fn disk_usage_bytes(&self) -> u64 {
+        self.table_bytes() + self.value_log().bytes()
     }
 
     fn table_bytes(&self) -> u64 {
@@ -350,18 +354,18 @@ impl Engine {
     }
 
     /// Returns a number that changes whenever the set of tables changes.
-    pub(super) fn tables_number(&self) -> u64 {
+    pub(super) fn table_set_version(&self) -> u64 {
         self.shared.status.lock().view.tables.number
     }
 
     /// Returns the bytes written to tables and the value log since the engine was opened.
-    pub(super) fn written(&self) -> u64 {
-        self.shared.status.lock().written + self.values().written()
+    pub(super) fn bytes_written(&self) -> u64 {
+        self.shared.status.lock().written + self.value_log().bytes_written()
     }
 
     /// Returns an upper bound on the temporary disk space, in bytes, that the next table merge needs. Returns 0 while a
     /// merge is running or if the engine has run out of space.
-    pub(in crate::storage) fn merge_bytes(&self) -> u64 {
+    pub(in crate::storage) fn space_needed_for_merge(&self) -> u64 {
         if self.shared.merging.is_locked() || self.ran_out_of_space() {
             0
         } else {
@@ -375,8 +379,8 @@ impl Engine {
     }
 
     /// Converts an engine error into a [`StateError`] with advice for the operator, and records a full disk.
-    pub(in crate::storage) fn error(&self, error: impl Into<lsm_tree::Error>) -> StateError {
-        self.shared.error(&error.into())
+    pub(in crate::storage) fn convert_error(&self, error: impl Into<lsm_tree::Error>) -> StateError {
+        self.shared.convert_error(&error.into())
     }
 
     pub(super) fn tree(&self) -> &AnyTree {
@@ -386,7 +390,7 @@ impl Engine {
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        self.end_merges();
+        self.stop_table_merges();
         self.shared.status.lock().closed = true;
         self.shared.changed.notify_all();
         for thread in self.threads.drain(..) {
@@ -398,7 +402,7 @@ impl Drop for Engine {
                 );
             }
         }
-        self.shared.marks.close();
+        self.shared.corruption_marks.stop_saving();
     }
 }
 
@@ -418,7 +422,7 @@ mod tests {
         const ROWS: u32 = 100_000;
         let dir = tempfile::tempdir().unwrap();
         let engine = Engine::open(dir.path(), 1 << 20).unwrap();
-        engine.ingest(|write| (0..ROWS).try_for_each(|row| write(&row.to_be_bytes(), &[7; 100]))).unwrap();
+        engine.ingest_sorted_rows(|write| (0..ROWS).try_for_each(|row| write(&row.to_be_bytes(), &[7; 100]))).unwrap();
         let before = bytes_read();
         for row in (0..ROWS).step_by(ROWS as usize / 100) {
             assert!(engine.get(&row.to_be_bytes()).unwrap().is_some());
@@ -426,6 +430,10 @@ mod tests {
         let each = (bytes_read() - before) / 100;
         assert!(each < 16 << 10, "{each} bytes for each lookup");
         let found = (0..ROWS + 9).filter(|row| engine.get(&row.to_be_bytes()).unwrap().is_some()).count();
-        assert_eq!((found, engine.snapshot().prefix(&[0, 0]).count()), (ROWS as usize, 1 << 16), "across all blocks");
+        assert_eq!(
+            (found, engine.snapshot().scan_prefix(&[0, 0]).count()),
+            (ROWS as usize, 1 << 16),
+            "across all blocks"
+        );
     }
 }

@@ -5,8 +5,8 @@
 //! ```
 //!
 //! An fsync of the Raft log waits for all of the disk's pending writes, so writing a 64 MiB table at once would delay
-//! it by hundreds of milliseconds. Each pause is as long as the preceding step, so the throttling adapts to a busy
-//! disk.
+//! that fsync by hundreds of milliseconds. Each pause is as long as the preceding step, so the throttling adapts to a
+//! busy disk.
 
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
@@ -30,31 +30,31 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The throttling state that all flushes and merges of an engine share.
 #[derive(Debug)]
-pub(super) struct Pace {
+pub(super) struct WriteThrottle {
     tables: PathBuf,
     /// Set when writers are about to stall, which disables the pauses.
-    pub(super) hurry: AtomicBool,
+    pub(super) skip_pauses: AtomicBool,
     /// Set when the engine is about to close. Merges are then aborted, and flushes no longer pause.
-    pub(super) ended: AtomicBool,
+    pub(super) is_closing: AtomicBool,
 }
 
 /// Throttles one flush or merge by splitting its writes into steps.
 #[derive(Debug)]
-pub(super) struct Steps {
-    pace: Arc<Pace>,
+pub(super) struct ThrottledWrite {
+    pace: Arc<WriteThrottle>,
     bytes: usize,
     began: Instant,
     /// The wall-clock time at which the step began, for comparison with file modification times.
     since: SystemTime,
 }
 
-impl Pace {
+impl WriteThrottle {
     pub(super) fn new(tables: PathBuf) -> Arc<Self> {
-        Arc::new(Self { tables, hurry: AtomicBool::new(false), ended: AtomicBool::new(false) })
+        Arc::new(Self { tables, skip_pauses: AtomicBool::new(false), is_closing: AtomicBool::new(false) })
     }
 
-    pub(super) fn steps(self: &Arc<Self>) -> Steps {
-        Steps { pace: self.clone(), bytes: 0, began: Instant::now(), since: SystemTime::now() }
+    pub(super) fn begin_step(self: &Arc<Self>) -> ThrottledWrite {
+        ThrottledWrite { pace: self.clone(), bytes: 0, began: Instant::now(), since: SystemTime::now() }
     }
 
     /// Fsyncs the tables that were modified at or after `since`.
@@ -75,18 +75,18 @@ impl Pace {
     }
 }
 
-impl Steps {
+impl ThrottledWrite {
     /// Counts a written row. After each full step, fsyncs the tables and pauses.
     pub(super) fn record_write_and_throttle(&mut self, bytes: usize) -> io::Result<()> {
         self.bytes += bytes;
-        let hurries = self.pace.hurry.load(Relaxed) || self.pace.ended.load(Relaxed);
+        let hurries = self.pace.skip_pauses.load(Relaxed) || self.pace.is_closing.load(Relaxed);
         let step = if hurries { HURRIED_STEP } else { STEP };
         if self.bytes >= step && cfg!(not(simulated)) {
             self.pace.sync_tables_modified_since(self.since)?;
             if !hurries {
                 std::thread::sleep(self.began.elapsed().min(MAX_PAUSE));
             }
-            *self = self.pace.steps();
+            *self = self.pace.begin_step();
         }
         Ok(())
     }
@@ -94,38 +94,38 @@ impl Steps {
 
 /// Creates a compaction filter for each merge, which `lsm-tree` calls for every merged row.
 #[derive(Debug)]
-pub(super) struct Merges {
-    pub(super) pace: Arc<Pace>,
-    /// The revision before which the event log may be deleted.
-    pub(super) retired: Arc<AtomicU64>,
+pub(super) struct MergeFilterFactory {
+    pub(super) pace: Arc<WriteThrottle>,
+    /// The revision before which the events in the event log may be deleted.
+    pub(super) deleted_before: Arc<AtomicU64>,
 }
 
 /// A compaction filter that throttles one merge, and removes the deletion rows that the history no longer needs.
-struct Merge {
-    steps: Steps,
-    retired: u64,
+struct MergeFilter {
+    steps: ThrottledWrite,
+    deleted_before: u64,
 }
 
-impl Factory for Merges {
+impl Factory for MergeFilterFactory {
     fn name(&self) -> &'static str {
         "pace"
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(Merge { steps: self.pace.steps(), retired: self.retired.load(SeqCst) })
+        Box::new(MergeFilter { steps: self.pace.begin_step(), deleted_before: self.deleted_before.load(SeqCst) })
     }
 }
 
-impl CompactionFilter for Merge {
+impl CompactionFilter for MergeFilter {
     fn filter_item(&mut self, row: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
-        if self.steps.pace.ended.load(Relaxed) {
+        if self.steps.pace.is_closing.load(Relaxed) {
             return Err(io::Error::from(ErrorKind::Interrupted).into());
         }
         let value = row.value()?;
         self.steps.record_write_and_throttle(row.key().len() + value.len())?;
         if row.key().first() == Some(&DELETED)
             && let Some(deletion) = Deletion::parse(&value)
-            && deletion.revision < self.retired
+            && deletion.revision < self.deleted_before
         {
             // Removing this row may expose an older deletion row of the same key. That is harmless, because the older
             // row also predates the history, so readers ignore it.

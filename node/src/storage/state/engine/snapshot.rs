@@ -10,8 +10,8 @@ use lsm_tree::range::prefix_to_range;
 use super::background::EngineShared;
 use super::view::{Range, View, ViewRows};
 use crate::storage::state::StateError;
-use crate::storage::state::rows::{APPLIED, Applied, encode_applied};
-use crate::storage::state::values::{self, Values};
+use crate::storage::state::rows::{APPLIED, AppliedState, encode_applied_state};
+use crate::storage::state::values::{self, ValueLogView};
 
 /// A point-in-time view of the engine. It returns rows as they are stored, so large rows are stubs.
 #[derive(Clone)]
@@ -19,30 +19,30 @@ pub(in crate::storage) struct Snapshot {
     pub(super) shared: Arc<EngineShared>,
     pub(super) view: View,
     /// The value log files that the stubs point into.
-    pub(in crate::storage) values: Values,
+    pub(in crate::storage) values: ValueLogView,
 }
 
 impl Snapshot {
     pub(in crate::storage) fn get(&self, row: &[u8]) -> Result<Option<Bytes>, StateError> {
-        self.view.get(row).map_err(|error| self.shared.read_error(&error))
+        self.view.get(row).map_err(|error| self.shared.convert_read_error(&error))
     }
 
     /// Hides the history up to the `applied` revision in this snapshot, without changing the engine. Returns the first
     /// revision of the remaining history.
-    pub(in crate::storage) fn hide_history(&mut self, mut applied: Applied) -> Result<u64, StateError> {
+    pub(in crate::storage) fn hide_history(&mut self, mut applied: AppliedState) -> Result<u64, StateError> {
         let next_revision = applied.revision + 1;
         if let Some(history) = &mut applied.history {
             history.complete_from = history.complete_from.max(next_revision);
         }
-        self.view.memtable.insert(APPLIED, Some(encode_applied(&applied)?));
+        self.view.memtable.insert(APPLIED, Some(encode_applied_state(&applied)?));
         Ok(next_revision)
     }
 
     /// Returns the end address of the value log as of this snapshot.
-    pub(in crate::storage) fn values_end(&self) -> Result<u64, StateError> {
+    pub(in crate::storage) fn value_log_end(&self) -> Result<u64, StateError> {
         let Some(row) = self.get(values::END)? else { return Ok(0) };
         let end = row.as_array().copied().map(u64::from_le_bytes).filter(|end| *end < 1 << 63);
-        end.ok_or_else(|| self.shared.error(&lsm_tree::Error::Unrecoverable))
+        end.ok_or_else(|| self.shared.convert_error(&lsm_tree::Error::Unrecoverable))
     }
 
     /// Iterates over the rows in a range. The iterator stays valid after the snapshot is dropped.
@@ -52,12 +52,12 @@ impl Snapshot {
     }
 
     /// Iterates over the rows in a half-open range.
-    pub(in crate::storage::state) fn within(&self, range: &std::ops::Range<Vec<u8>>) -> RowIter {
+    pub(in crate::storage::state) fn scan_range(&self, range: &std::ops::Range<Vec<u8>>) -> RowIter {
         self.range(&range.start[..]..&range.end[..])
     }
 
     /// Iterates over the rows whose names begin with `prefix`.
-    pub(in crate::storage) fn prefix(&self, prefix: &[u8]) -> RowIter {
+    pub(in crate::storage) fn scan_prefix(&self, prefix: &[u8]) -> RowIter {
         self.iter(prefix_to_range(prefix))
     }
 
@@ -76,6 +76,6 @@ impl Iterator for RowIter {
     type Item = Result<(Slice, Slice), StateError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        Some(self.rows.next()?.map_err(|error| self.shared.read_error(&error)))
+        Some(self.rows.next()?.map_err(|error| self.shared.convert_read_error(&error)))
     }
 }

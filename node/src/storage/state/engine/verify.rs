@@ -7,51 +7,51 @@ use lsm_tree::{AbstractTree, Table};
 use xxhash_rust::xxh3::Xxh3Default;
 
 use super::Engine;
-use crate::storage::corruption::{CorruptionMarks, Subject, Verdict, data_loss_reason};
+use crate::storage::corruption::{CorruptData, CorruptionMarks, RecheckResult, missing_or_truncated_reason};
 use crate::storage::state::values::Pointer;
 
 const BUFFER: usize = 256 << 10;
 
 impl Engine {
     /// Returns the corruption marks of the tables, the value log and the history.
-    pub(in crate::storage) fn marks(&self) -> &CorruptionMarks {
-        &self.shared.marks
+    pub(in crate::storage) fn corruption_marks(&self) -> &CorruptionMarks {
+        &self.shared.corruption_marks
     }
 
     /// Rereads the data that was found corrupt, and clears the corruption marks of files that are now intact or no
     /// longer in use. Blocks.
-    pub(in crate::storage) fn recheck_marks(&self) {
-        self.marks().recheck(|subject| match subject {
-            Subject::AnyTable => self.verify_tables(None),
-            Subject::Table { id } => self.verify_tables(Some(id)),
-            Subject::Value { address, length, checksum } => {
-                self.values().current().recheck(Pointer { address, length, checksum })
+    pub(in crate::storage) fn recheck_corrupt_files(&self) {
+        self.corruption_marks().recheck_all(|subject| match subject {
+            CorruptData::AnyTable => self.verify_tables(None),
+            CorruptData::Table { id } => self.verify_tables(Some(id)),
+            CorruptData::Value { address, length, checksum } => {
+                self.value_log().view().recheck_value(Pointer { address, length, checksum })
             }
-            Subject::HistorySegment { address } => self.events().contents().recheck(address),
-            Subject::LogRecord { .. } => Verdict::Clear,
+            CorruptData::HistorySegment { address } => self.event_log().view().recheck_segment(address),
+            CorruptData::LogRecord { .. } => RecheckResult::Clear,
         });
     }
 
-    /// Verifies the checksum of the table with the id `only`, or of all tables if that is `None`. Each corrupt table is
-    /// recorded individually, which replaces the unspecific [`Subject::AnyTable`] mark.
-    fn verify_tables(&self, only: Option<u64>) -> Verdict {
-        // Holding the version prevents its files from being deleted.
+    /// Verifies the checksum of the table with the id `only`, or of all tables if `only` is `None`. Each corrupt table
+    /// is recorded individually, which replaces the unspecific [`CorruptData::AnyTable`] mark.
+    fn verify_tables(&self, only: Option<u64>) -> RecheckResult {
+        // Hold the LSM tree's current version, so that its table files are not deleted during the check.
         let version = self.tree().current_version();
-        let mut verdict = Verdict::Clear;
+        let mut verdict = RecheckResult::Clear;
         for table in version.iter_tables().filter(|table| only.is_none_or(|id| id == table.id())) {
             if self.is_closing() {
-                return Verdict::Keep;
+                return RecheckResult::Keep;
             }
-            let reason = match matches_checksum(table) {
+            let reason = match table_matches_checksum(table) {
                 Ok(true) => continue,
                 Ok(false) => Some("the table does not match its checksum"),
-                Err(error) => data_loss_reason(&error),
+                Err(error) => missing_or_truncated_reason(&error),
             };
             if let Some(reason) = reason {
-                self.marks().report(Subject::Table { id: table.id() }, &table.path, reason);
+                self.corruption_marks().record_corruption(CorruptData::Table { id: table.id() }, &table.path, reason);
             }
             if only.is_some() || reason.is_none() {
-                verdict = Verdict::Keep;
+                verdict = RecheckResult::Keep;
             }
         }
         verdict
@@ -59,7 +59,7 @@ impl Engine {
 }
 
 /// Returns whether a table's file matches its checksum. Bypasses the block cache, which may still have an intact copy.
-fn matches_checksum(table: &Table) -> io::Result<bool> {
+fn table_matches_checksum(table: &Table) -> io::Result<bool> {
     let mut file = File::open(&*table.path)?;
     let mut hasher = Xxh3Default::new();
     let mut buffer = vec![0; BUFFER];

@@ -52,7 +52,7 @@ pub(super) struct Tables {
 }
 
 impl Tables {
-    pub(super) fn latest(tree: &AnyTree) -> Self {
+    pub(super) fn from_current_version(tree: &AnyTree) -> Self {
         let tables = tree.current_version();
         // Range scans use this version, which is at least as new as `tables`. It contains only tables, because
         // `lsm-tree`'s own memtable is never written to.

@@ -33,7 +33,7 @@ const LAST_LEVEL: u8 = 6;
 
 /// The amount of pending maintenance work for [`Generation::flush_and_collect_garbage`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(in crate::storage) struct Backlog {
+pub(in crate::storage) struct MaintenanceBacklog {
     /// Bytes written since the last idle flush.
     pub(in crate::storage) written: usize,
     /// Bytes of rows that were replaced or deleted.
@@ -49,9 +49,10 @@ struct Level {
     tombstones: u64,
 }
 
-/// Returns whether a merge would free enough: at least [`MIN_GARBAGE_BYTES`] and, unless the disk is full, a quarter of
-/// all tables. `replaced` is the size of the rows that this process has replaced or deleted since the last merge. To
-/// account for garbage from before a restart, each tombstone is assumed to hide an average row.
+/// Returns whether a table merge would free enough space: at least [`MIN_GARBAGE_BYTES`] and, unless the disk is full,
+/// a quarter of the size of all tables. `replaced` is the size of the rows that this process has replaced or deleted
+/// since the last merge. To account for garbage from before a restart, each tombstone is assumed to hide an average
+/// row.
 fn is_merge_worthwhile(levels: &[Level], replaced: u64, is_full: bool) -> bool {
     let sum = |of: fn(&Level) -> u64| levels.iter().map(of).sum::<u64>();
     let bytes = sum(|level| level.bytes);
@@ -72,19 +73,19 @@ impl Generation {
     /// the backlog that it has cleared. Blocks.
     pub(in crate::storage) fn flush_and_collect_garbage(
         &self,
-        backlog: Backlog,
+        backlog: MaintenanceBacklog,
         disk: DiskState,
-    ) -> Result<Backlog, StateError> {
-        let has_garbage = self.has_garbage(backlog.replaced, disk.is_full())?;
+    ) -> Result<MaintenanceBacklog, StateError> {
+        let has_garbage = self.has_enough_garbage(backlog.replaced, disk.is_full())?;
         if backlog.written < MIN_FLUSH_BYTES && !has_garbage {
-            return Ok(Backlog::default());
+            return Ok(MaintenanceBacklog::default());
         }
         self.engine()?.flush()?;
-        let collected = has_garbage && self.collect_garbage(disk.free_bytes)?;
-        Ok(if collected { backlog } else { Backlog { replaced: 0, ..backlog } })
+        let collected = has_garbage && self.merge_all_levels(disk.free_bytes)?;
+        Ok(if collected { backlog } else { MaintenanceBacklog { replaced: 0, ..backlog } })
     }
 
-    fn levels(&self) -> Result<Vec<Level>, StateError> {
+    fn level_statistics(&self) -> Result<Vec<Level>, StateError> {
         let version = self.engine()?.tree().current_version();
         let mut levels = Vec::new();
         for (number, tables) in (0..).zip(version.iter_levels()) {
@@ -100,12 +101,12 @@ impl Generation {
         Ok(levels)
     }
 
-    fn has_garbage(&self, replaced: u64, is_full: bool) -> Result<bool, StateError> {
-        Ok(is_merge_worthwhile(&self.levels()?, replaced, is_full))
+    fn has_enough_garbage(&self, replaced: u64, is_full: bool) -> Result<bool, StateError> {
+        Ok(is_merge_worthwhile(&self.level_statistics()?, replaced, is_full))
     }
 
     /// Returns whether the live rows need at most half of `free` bytes. If so, a merge fits on the disk however large
-    /// its input is, because it writes little besides live rows.
+    /// its input is, because a merge writes little besides live rows.
     fn live_rows_fit(&self, free: u64) -> Result<bool, StateError> {
         // Count only flushed data, because a merge does not see the deletes that are still in the memtable.
         let snapshot = self.engine()?.flushed_snapshot();
@@ -122,16 +123,16 @@ impl Generation {
 
     /// Merges each level into the next one. Returns false if it had to stop because a merge needs more than `free`
     /// bytes. Blocks.
-    pub(in crate::storage::state) fn collect_garbage(&self, free: u64) -> Result<bool, StateError> {
+    pub(in crate::storage::state) fn merge_all_levels(&self, free: u64) -> Result<bool, StateError> {
         let engine = self.engine()?;
-        for (from, to) in level_pairs_to_merge(&self.levels()?) {
-            let merged = self.levels()?.into_iter().filter(|level| [from, to].contains(&level.number));
+        for (from, to) in level_pairs_to_merge(&self.level_statistics()?) {
+            let merged = self.level_statistics()?.into_iter().filter(|level| [from, to].contains(&level.number));
             let bytes: u64 = merged.map(|level| level.bytes).sum();
             let room = free.min(MAX_MERGE_BYTES);
             if bytes > room && !self.live_rows_fit(room)? {
                 return Ok(false);
             }
-            engine.merge(Arc::new(PullDown(from, to)))?;
+            engine.merge_tables(Arc::new(PullDown(from, to)))?;
         }
         Ok(true)
     }

@@ -21,17 +21,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use muster_cluster::world;
 
-pub(in crate::storage) use self::garbage::Backlog;
+pub(in crate::storage) use self::garbage::MaintenanceBacklog;
 use super::StateError;
 use super::engine::Engine;
 use super::key_count::KeyCount;
 use super::reclaim::WAITING_FOR_SNAPSHOT;
 use super::rows::{APPLIED, DROPPED};
 use crate::model::ReadError;
-use crate::storage::log::{create_dir, sync_dir};
-use crate::storage::{OpenError, exists, lock};
+use crate::storage::log::{create_dir_durably, sync_dir};
+use crate::storage::{OpenError, lock_dir, path_exists};
 
-/// An engine and its directory.
+/// One copy of the state: a storage engine and its numbered directory.
 pub(in crate::storage) struct Generation {
     pub(super) number: u64,
     pub(in crate::storage) dir: PathBuf,
@@ -49,13 +49,13 @@ pub(in crate::storage) struct Generation {
 impl Generation {
     /// Opens the current generation, or creates the first one. Removes all other generations.
     pub(in crate::storage) fn open_current(state_dir: &Path, cache_bytes: u64) -> Result<Self, OpenError> {
-        create_dir(state_dir).map_err(|error| OpenError::io("create", state_dir, error))?;
+        create_dir_durably(state_dir).map_err(|error| OpenError::io("create", state_dir, error))?;
         let path = state_dir.join("current");
         let number = match std::fs::read_to_string(&path) {
             Ok(text) => Some(
                 text.trim()
                     .parse::<u64>()
-                    .map_err(|_| OpenError::corrupt(&path, 0, "the file does not hold a number"))?,
+                    .map_err(|_| OpenError::corrupt(&path, 0, "the file does not contain a generation number"))?,
             ),
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(error) => return Err(OpenError::io("read", &path, error)),
@@ -64,8 +64,13 @@ impl Generation {
             // The first start may have crashed before writing `current`, leaving an empty and possibly incomplete
             // generation. If any generation has data, however, `current` has been lost.
             for (other, dir) in list_generations(state_dir)? {
-                if exists(&dir.join("current"))? && !is_empty(&Self::open(dir, other, cache_bytes)?)? {
-                    return Err(OpenError::corrupt(&path, 0, "the file is missing, but a state exists"));
+                if path_exists(&dir.join("current"))? && !has_no_applied_entries(&Self::open(dir, other, cache_bytes)?)?
+                {
+                    return Err(OpenError::corrupt(
+                        &path,
+                        0,
+                        "the file is missing, but a state directory contains data",
+                    ));
                 }
             }
             remove_generations_except(state_dir, None)?;
@@ -74,17 +79,18 @@ impl Generation {
             return Ok(first);
         };
         let dir = state_dir.join(number.to_string());
-        if !exists(&dir)? {
+        if !path_exists(&dir)? {
             return Err(OpenError::corrupt(&dir, 0, "the directory is missing"));
         }
-        // Remove the other generations only after this one has opened, because `current` may be corrupt.
+        // Remove the other generations only after the current generation has opened successfully. If the file `current`
+        // is corrupt, one of the others may hold the real data.
         let current = Self::open(dir, number, cache_bytes)?;
         remove_generations_except(state_dir, Some(number))?;
         Ok(current)
     }
 
     /// Creates an empty generation, which is deleted when dropped unless it has been made current.
-    pub(super) fn stage(state_dir: &Path, number: u64, cache_bytes: u64) -> Result<Self, OpenError> {
+    pub(super) fn create_staged(state_dir: &Path, number: u64, cache_bytes: u64) -> Result<Self, OpenError> {
         let dir = state_dir.join(number.to_string());
         if dir.exists() {
             std::fs::remove_dir_all(&dir).map_err(|error| OpenError::io("remove", &dir, error))?;
@@ -95,16 +101,16 @@ impl Generation {
     }
 
     fn open(dir: PathBuf, number: u64, cache_bytes: u64) -> Result<Self, OpenError> {
-        create_dir(&dir).map_err(|error| OpenError::io("create", &dir, error))?;
-        let lock = lock(&dir)?;
+        create_dir_durably(&dir).map_err(|error| OpenError::io("create", &dir, error))?;
+        let lock = lock_dir(&dir)?;
         precheck::check_engine_files(&dir)?;
         // `lsm-tree` panics on some corrupt files.
         let engine = catch_panic_silently(|| Engine::open(&dir, cache_bytes)).map_err(|error| match error {
-            lsm_tree::Error::InvalidVersion(version) => OpenError::newer(&dir, version.into()),
+            lsm_tree::Error::InvalidVersion(version) => OpenError::newer_format(&dir, version.into()),
             lsm_tree::Error::Io(error) => OpenError::io("open", &dir, error),
-            other => OpenError::corrupt(&dir, 0, &format!("the state engine cannot read it ({other:?})")),
+            other => OpenError::corrupt(&dir, 0, &format!("failed to open the state engine ({other:?})")),
         })?;
-        engine.open_values()?;
+        engine.open_value_log()?;
         let is_dropped = engine.get(DROPPED).map_err(|error| OpenError::Corrupt(error.to_string()))?.is_some();
         Ok(Self {
             number,
@@ -119,10 +125,10 @@ impl Generation {
 
     /// Durably makes this the current generation.
     pub(super) fn make_current(&self, state_dir: &Path) -> std::io::Result<()> {
-        // Clear the flag first, because the directory that `current` names must never be deleted.
+        // Clear `delete_on_drop` first, because the directory that `current` names must never be deleted.
         self.delete_on_drop.store(false, Ordering::SeqCst);
-        // Even a failed write may have replaced the file, so the flag stays clear. The next start removes any
-        // leftovers.
+        // Even a failed write may have replaced `current`, so `delete_on_drop` stays false after an error. The next
+        // start removes any leftovers.
         write_current_file(state_dir, self.number)
     }
 
@@ -142,15 +148,15 @@ impl Generation {
     }
 
     /// Returns the error for a row that cannot be parsed.
-    pub(super) fn unreadable(&self, row: &[u8]) -> StateError {
+    pub(super) fn corrupt_row_error(&self, row: &[u8]) -> StateError {
         StateError::CorruptRow { dir: self.dir.clone(), row: row.to_vec() }
     }
 
-    /// Fsyncs the engine's directories. Some file systems free the space of deleted files only then.
+    /// Fsyncs the engine's directories. Some file systems free the space of deleted files only after such an fsync.
     pub(in crate::storage) fn sync_directories(&self) -> Result<(), StateError> {
         let engine = self.engine()?;
         let synced = sync_dir(&self.dir.join("tables")).and_then(|()| sync_dir(&self.dir));
-        synced.and_then(|()| engine.values().sync_directory()).map_err(|error| engine.error(error))
+        synced.and_then(|()| engine.value_log().sync_directory()).map_err(|error| engine.convert_error(error))
     }
 }
 
@@ -188,7 +194,7 @@ fn write_current_file(state_dir: &Path, number: u64) -> std::io::Result<()> {
 }
 
 /// Returns whether no entry was ever applied to an engine.
-fn is_empty(generation: &Generation) -> Result<bool, OpenError> {
+fn has_no_applied_entries(generation: &Generation) -> Result<bool, OpenError> {
     let applied = generation.engine().and_then(|engine| engine.get(APPLIED));
     applied.map(|applied| applied.is_none()).map_err(|error| OpenError::Io(error.to_string()))
 }
@@ -222,13 +228,14 @@ impl Drop for Generation {
         let engine = self.engine.take();
         if self.delete_on_drop.load(Ordering::SeqCst) {
             let dir = self.dir.clone();
-            // Close and delete in the background, because that is slow and a reader may be dropping the last reference.
+            // Close and delete in the background, because both are slow, and the thread that drops the last reference
+            // may be serving a read.
             world::detach(move || {
                 drop(engine);
                 if let Err(error) = remove_generation_dir(&dir) {
                     log::warn!(
                         path:% = dir.display(), error:%;
-                        "{}: cannot remove: {error}; will retry at the next start",
+                        "failed to remove {}: {error}; will retry at the next start",
                         dir.display()
                     );
                 }

@@ -1,9 +1,9 @@
 //! Validates the files that lsm-tree 3.1 would read without verifying their checksums.
 //!
 //! - `v<m>` lists the tables in use. `current` names that list and holds its XXH3-128, which the engine never verifies.
-//!   A single flipped bit can make it delete whole levels or mistake old rows for new ones.
+//!   A single flipped bit can make the engine delete whole levels or mistake old rows for new ones.
 //! - `tables/<m>` are the tables. The engine allocates memory for a table of contents before it verifies the checksum.
-//!   A single flipped bit can make it request 80 GiB, which aborts the process.
+//!   A single flipped bit can make the engine request 80 GiB, which aborts the process.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};

@@ -9,9 +9,11 @@
 //! A record's address is its offset from the start of the log, including deleted segments. Each row stores the address
 //! of its event, so the log needs no index.
 //!
-//! - The applier appends chunks of records to memory. They are written in groups, and an engine thread fsyncs them.
+//! - The applier appends chunks of records to memory. The chunks are written to disk in groups, and an engine thread
+//!   fsyncs them.
 //! - The engine fsyncs the event log before it writes a table, so after a crash the event log may be ahead of the state
-//!   but never behind it. [`EventLog::open`] truncates the excess, and the Raft log replays it.
+//!   but never behind it. [`EventLog::open`] truncates the excess, and replaying the Raft log writes those events
+//!   again.
 //! - A compaction deletes whole segments.
 //! - A record *pins* the large value that it replaced, which the value log must then keep. All sizes here include the
 //!   pinned bytes.
@@ -29,8 +31,8 @@ use parking_lot::Mutex;
 
 use super::record;
 use crate::storage::OpenError;
-use crate::storage::corruption::{self, CorruptionMarks, Subject, Verdict, data_loss_reason};
-use crate::storage::log::{create_dir, sync_dir};
+use crate::storage::corruption::{self, CorruptData, CorruptionMarks, RecheckResult, missing_or_truncated_reason};
+use crate::storage::log::{create_dir_durably, sync_dir};
 use crate::storage::state::StateError;
 use crate::storage::state::rows::History;
 use crate::storage::state::values::len_in_value_log;
@@ -50,7 +52,7 @@ const MAX_UNSYNCED_FILES: usize = 16;
 pub(in crate::storage) struct EventLog {
     dir: PathBuf,
     marks: Arc<CorruptionMarks>,
-    contents: Mutex<Contents>,
+    contents: Mutex<EventLogView>,
     /// The files that have not been fsynced, each with the address of its segment. The lock is held while chunks are
     /// written.
     writer: Mutex<Vec<(u64, File)>>,
@@ -59,14 +61,14 @@ pub(in crate::storage) struct EventLog {
     /// Set after a failed write or fsync. The kernel may have dropped the data, so the log never retries.
     failed: Mutex<Option<ErrorKind>>,
     /// Events before this revision may be deleted.
-    pub(in crate::storage::state) retired: Arc<AtomicU64>,
+    pub(in crate::storage::state) deleted_before: Arc<AtomicU64>,
 }
 
 /// A point-in-time view of the log's records. Its files are not deleted while it exists.
 #[derive(Debug, Clone, Default)]
-pub(in crate::storage) struct Contents {
+pub(in crate::storage) struct EventLogView {
     segments: VecDeque<Arc<Segment>>,
-    recent: VecDeque<(Start, Bytes)>,
+    recent: VecDeque<(EventLogPosition, Bytes)>,
     written: u64,
     end: u64,
     /// The total size of the large values that the records before `written` keep alive (pin) in the value log. The
@@ -78,18 +80,18 @@ pub(in crate::storage) struct Contents {
     last_with_stub: u64,
 }
 
-/// The start of a segment or a chunk.
+/// The position in the event log at which a segment or an in-memory chunk begins.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::storage) struct Start {
+pub(in crate::storage) struct EventLogPosition {
     pub(in crate::storage) address: u64,
-    /// The events of all revisions after this one are at `address` or later.
-    pub(in crate::storage) after: u64,
+    /// A revision such that the events of all later revisions are stored at or after `address`.
+    pub(in crate::storage) after_revision: u64,
 }
 
 /// A file of the event log. Its name encodes `start` and `pinned_before`.
 #[derive(Debug)]
 struct Segment {
-    start: Start,
+    start: EventLogPosition,
     /// The cumulative size of the large values that the records of all earlier segments have pinned in the value log.
     pinned_before: u64,
     path: PathBuf,
@@ -116,7 +118,7 @@ impl EventLog {
             writer: Mutex::default(),
             synced: Mutex::default(),
             failed: Mutex::default(),
-            retired: Arc::default(),
+            deleted_before: Arc::default(),
         }
     }
 
@@ -127,12 +129,12 @@ impl EventLog {
         // Split off the segments that are ahead of the state after a crash, and those that were already compacted.
         let mut segments = list_segments(self).map_err(io)?;
         let uncommitted = segments.split_off(segments.partition_point(|segment| segment.start.address < history.end));
-        let mut contents = Contents { segments, written: history.end, end: history.end, ..Contents::default() };
-        let compacted = contents.split_before(history.oldest_event());
-        if contents.find(history.oldest_event()).is_none() {
+        let mut contents = EventLogView { segments, written: history.end, end: history.end, ..EventLogView::default() };
+        let compacted = contents.take_segments_before(history.oldest_watchable_revision());
+        if contents.find_revision(history.oldest_watchable_revision()).is_none() {
             return Err(OpenError::corrupt(&self.dir, 0, "the oldest segment of the history is missing"));
         }
-        // Each remaining segment must reach the start of the next one. Truncate anything beyond that.
+        // Each remaining segment must reach the start of the next segment. Truncate any segment that is longer.
         for (at, segment) in contents.segments.iter().enumerate() {
             let length = fs::metadata(&segment.path).map_err(io)?.len();
             let expected = contents.segment_end_address(at) - segment.start.address;
@@ -151,22 +153,23 @@ impl EventLog {
             let removed = uncommitted.iter().try_for_each(|segment| fs::remove_file(&segment.path));
             removed.and_then(|()| sync_dir(&self.dir)).map_err(io)?;
         }
-        // File names give the pinned bytes before each segment, so only the last segment has to be read.
+        // Each segment's file name records how many bytes of the value log the earlier segments keep alive, so only the
+        // last segment has to be read to compute the total.
         if let Some(last) = contents.segments.back().cloned() {
             contents.pinned = last.pinned_before;
             contents.count_pinned_bytes(&fs::read(&last.path).map_err(io)?);
             contents.pinned_by_written = contents.pinned;
         }
-        delete_when_unreferenced(compacted);
+        delete_segments_when_unreferenced(compacted);
         *self.contents.lock() = contents;
         *self.synced.lock() = history.end;
-        self.retired.store(history.oldest_event(), Ordering::SeqCst);
+        self.deleted_before.store(history.oldest_watchable_revision(), Ordering::SeqCst);
         Ok(())
     }
 
-    /// Appends whole records. Blocks if [`Self::will_not_block`] was false.
-    pub(in crate::storage) fn append(&self, start: Start, records: Bytes) -> io::Result<()> {
-        if !self.will_not_block() {
+    /// Appends whole records. Blocks if [`Self::can_append_without_blocking`] was false.
+    pub(in crate::storage) fn append(&self, start: EventLogPosition, records: Bytes) -> io::Result<()> {
+        if !self.can_append_without_blocking() {
             self.write_pending_chunks()?;
         }
         let mut contents = self.contents.lock();
@@ -176,17 +179,17 @@ impl EventLog {
         }
         contents.end = start.address + records.len() as u64;
         contents.count_pinned_bytes(&records);
-        contents.recent.push_back((if start.address == 0 { Start::default() } else { start }, records));
+        contents.recent.push_back((if start.address == 0 { EventLogPosition::default() } else { start }, records));
         Ok(())
     }
 
     /// Returns whether [`Self::append`] will not touch the disk.
-    pub(in crate::storage::state) fn will_not_block(&self) -> bool {
+    pub(in crate::storage::state) fn can_append_without_blocking(&self) -> bool {
         let contents = self.contents.lock();
         (contents.end - contents.written) + (contents.pinned - contents.pinned_by_written) < WRITE_THRESHOLD
     }
 
-    /// Writes all chunks to the last segment, or to a new one.
+    /// Writes all buffered chunks to the last segment, or to a new segment if the last segment is full.
     fn write_pending_chunks(&self) -> io::Result<()> {
         let mut unsynced = self.writer.lock();
         // Collect the unwritten chunks, without holding the lock on the contents during I/O.
@@ -198,7 +201,7 @@ impl EventLog {
         let Some((start, _)) = chunks.first() else { return Ok(()) };
         let bytes = chunks.iter().map(|(_, records)| &records[..]).collect::<Vec<_>>().concat();
         // Append to the last segment, or start a new segment if it is full.
-        let last = last.filter(|last| last.size_until(start.address, pinned.start) < SEGMENT);
+        let last = last.filter(|last| last.history_bytes_up_to(start.address, pinned.start) < SEGMENT);
         let segment = last.unwrap_or_else(|| Segment::new(self, *start, pinned.start));
         self.run_unless_failed(|| {
             if unsynced.last().is_none_or(|(address, _)| *address != segment.start.address) {
@@ -206,14 +209,14 @@ impl EventLog {
                 if let Some(parent) = self.dir.parent() {
                     fs::metadata(parent)?;
                 }
-                create_dir(&self.dir)?;
+                create_dir_durably(&self.dir)?;
                 let file = File::options().write(true).create(true).truncate(false).open(&segment.path)?;
                 unsynced.push((segment.start.address, file));
             }
             unsynced.last().map_or(Ok(()), |(address, file)| file.write_all_at(&bytes, start.address - address))
         })?;
         let mut contents = self.contents.lock();
-        // Publish the result, and drop the chunks that no longer need to stay in memory.
+        // Make the written records visible to readers, and drop the chunks that no longer need to stay in memory.
         if segment.start == *start {
             contents.segments.push_back(segment);
         }
@@ -227,12 +230,12 @@ impl EventLog {
     /// Writes and fsyncs all records. Blocks.
     pub(in crate::storage) fn sync(&self) -> io::Result<()> {
         self.write_pending_chunks()?;
-        self.sync_beyond(0)
+        self.sync_if_unsynced_exceeds(0)
     }
 
     /// Fsyncs the files if more than `bytes` are unsynced or too many files are open. Frequent, short fsyncs avoid
     /// delaying the Raft log. Blocks.
-    pub(in crate::storage) fn sync_beyond(&self, bytes: u64) -> io::Result<()> {
+    pub(in crate::storage) fn sync_if_unsynced_exceeds(&self, bytes: u64) -> io::Result<()> {
         let mut synced = self.synced.lock();
         let (files, end) = {
             let mut unsynced = self.writer.lock();
@@ -255,7 +258,7 @@ impl EventLog {
         Ok(())
     }
 
-    /// Runs a write or an fsync, unless an earlier one has failed.
+    /// Runs a write or an fsync, unless an earlier write or fsync has failed.
     fn run_unless_failed(&self, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         if let Some(kind) = *self.failed.lock() {
             return Err(io::Error::new(kind, "an earlier write of the history has failed"));
@@ -266,85 +269,87 @@ impl EventLog {
     /// Reads about `bytes` of whole records from `address` on, but at least one record. Returns an empty buffer at the
     /// end of the log, and `None` if the records were deleted.
     pub(in crate::storage::state) fn read(&self, address: u64, bytes: usize) -> Result<Option<Bytes>, StateError> {
-        let location = self.contents.lock().locate(address);
+        let location = self.contents.lock().locate_address(address);
         location.read(address, bytes)
     }
 
     /// Returns the position from which to read in order to get all events of `revision` and later, or `None` if some of
     /// them were deleted.
-    pub(in crate::storage::state) fn find(&self, revision: u64) -> Option<Start> {
-        self.contents.lock().find(revision)
+    pub(in crate::storage::state) fn find_revision(&self, revision: u64) -> Option<EventLogPosition> {
+        self.contents.lock().find_revision(revision)
     }
 
     /// Returns whether the events of `revision` and later can be read without the disk.
-    pub(in crate::storage::state) fn is_in_memory(&self, revision: u64) -> bool {
+    pub(in crate::storage::state) fn has_events_in_memory(&self, revision: u64) -> bool {
         let contents = self.contents.lock();
-        contents.last_with_stub < revision && contents.recent.front().is_some_and(|(start, _)| start.after < revision)
+        contents.last_with_stub < revision
+            && contents.recent.front().is_some_and(|(start, _)| start.after_revision < revision)
     }
 
     /// Returns a point-in-time view of the records.
-    pub(in crate::storage::state) fn contents(&self) -> Contents {
+    pub(in crate::storage::state) fn view(&self) -> EventLogView {
         self.contents.lock().clone()
     }
 
     /// Returns whether [`Self::delete_segments_before`] would delete a segment.
     pub(in crate::storage::state) fn has_segments_before(&self, revision: u64) -> bool {
-        self.contents.lock().segments.get(1).is_some_and(|second| second.start.after < revision)
+        self.contents.lock().segments.get(1).is_some_and(|second| second.start.after_revision < revision)
     }
 
     /// Deletes the segments that only have events before `revision`. Blocks.
     pub(in crate::storage::state) fn delete_segments_before(&self, revision: u64) {
-        self.retired.fetch_max(revision, Ordering::SeqCst);
-        let compacted = self.contents.lock().split_before(revision);
-        delete_when_unreferenced(compacted);
+        self.deleted_before.fetch_max(revision, Ordering::SeqCst);
+        let compacted = self.contents.lock().take_segments_before(revision);
+        delete_segments_when_unreferenced(compacted);
     }
 
     /// Returns the revision before which events may have been deleted.
-    pub(in crate::storage::state) fn retired(&self) -> u64 {
-        self.retired.load(Ordering::SeqCst)
+    pub(in crate::storage::state) fn deleted_before_revision(&self) -> u64 {
+        self.deleted_before.load(Ordering::SeqCst)
     }
 
     /// Returns the oldest revision to keep in order to shrink the log to about `bytes`, or `None` if no segment needs
     /// to be deleted.
     pub(in crate::storage::state) fn oldest_revision_within_size(&self, bytes: u64) -> Option<u64> {
         let contents = self.contents.lock();
-        let too_old =
-            contents.segments.partition_point(|segment| segment.size_until(contents.end, contents.pinned) > bytes);
+        let too_old = contents
+            .segments
+            .partition_point(|segment| segment.history_bytes_up_to(contents.end, contents.pinned) > bytes);
         let first = too_old.min(contents.segments.len().saturating_sub(1));
-        (first > 0).then(|| contents.segments[first].start.after + 1)
+        (first > 0).then(|| contents.segments[first].start.after_revision + 1)
     }
 
-    /// Returns the size of all records and the values that they pin.
-    pub(in crate::storage::state) fn bytes(&self) -> u64 {
+    /// Returns the size of all records, plus the size of the large values that they keep alive in the value log.
+    pub(in crate::storage::state) fn total_bytes(&self) -> u64 {
         let contents = self.contents.lock();
-        contents.end - contents.start() + contents.pinned_bytes()
+        contents.end - contents.start_address() + contents.pinned_bytes()
     }
 
-    /// Returns the size of the values that the records pin.
+    /// Returns the size of the large values that the records keep alive in the value log.
     pub(in crate::storage::state) fn pinned_bytes(&self) -> u64 {
         self.contents.lock().pinned_bytes()
     }
 
     /// Returns the error for an invalid record.
-    pub(in crate::storage::state) fn corrupt(&self, address: u64) -> StateError {
-        corruption::error(&self.dir, &format!("there is no event at address {address}"))
+    pub(in crate::storage::state) fn corrupt_event_error(&self, address: u64) -> StateError {
+        corruption::corrupt_file_error(&self.dir, &format!("no valid event found at address {address}"))
     }
 }
 
-impl Contents {
-    /// See [`EventLog::find`].
-    pub(in crate::storage) fn find(&self, revision: u64) -> Option<Start> {
-        let chunks = self.recent.partition_point(|(start, _)| start.after < revision);
-        let segments = self.segments.partition_point(|segment| segment.start.after < revision);
+impl EventLogView {
+    /// Returns the position from which to read the events of `revision` and later. See [`EventLog::find_revision`].
+    pub(in crate::storage) fn find_revision(&self, revision: u64) -> Option<EventLogPosition> {
+        let chunks = self.recent.partition_point(|(start, _)| start.after_revision < revision);
+        let segments = self.segments.partition_point(|segment| segment.start.after_revision < revision);
         match (chunks, segments) {
             (1.., _) => Some(self.recent[chunks - 1].0),
             (0, 1..) => Some(self.segments[segments - 1].start),
-            (0, 0) => (self.end == 0).then(Start::default),
+            (0, 0) => (self.end == 0).then(EventLogPosition::default),
         }
     }
 
     /// Returns the address of the first record.
-    pub(in crate::storage::state) fn start(&self) -> u64 {
+    pub(in crate::storage::state) fn start_address(&self) -> u64 {
         self.segments.front().map_or(self.written, |first| first.start.address)
     }
 
@@ -353,48 +358,49 @@ impl Contents {
     }
 
     fn count_pinned_bytes(&mut self, records: &[u8]) {
-        for record in record::unchecked(records).filter(|record| record.len_in_value_log() > 0) {
+        for record in record::parse_records_unchecked(records).filter(|record| record.len_in_value_log() > 0) {
             self.pinned += len_in_value_log(record.previous) as u64;
             self.last_with_stub = record.at.revision;
         }
     }
 
-    /// Returns the size of the records and their pinned values, starting at the segment that contains `revision`.
-    pub(in crate::storage) fn bytes_from(&self, revision: u64) -> u64 {
-        let at = self.segments.partition_point(|segment| segment.start.after < revision).saturating_sub(1);
+    /// Returns the size of the records and of the large values that they keep alive, starting at the segment that
+    /// contains `revision`.
+    pub(in crate::storage) fn bytes_from_revision(&self, revision: u64) -> u64 {
+        let at = self.segments.partition_point(|segment| segment.start.after_revision < revision).saturating_sub(1);
         match self.segments.get(at) {
-            Some(segment) => segment.size_until(self.end, self.pinned),
+            Some(segment) => segment.history_bytes_up_to(self.end, self.pinned),
             None => self.end - self.written + self.pinned,
         }
     }
 
     /// Returns the address after the last record.
-    pub(in crate::storage) fn end(&self) -> u64 {
+    pub(in crate::storage) fn end_address(&self) -> u64 {
         self.end
     }
 
-    /// See [`EventLog::read`].
+    /// Reads about `bytes` of whole records from `address` on. See [`EventLog::read`].
     pub(in crate::storage) fn read(&self, address: u64, bytes: usize) -> Result<Option<Bytes>, StateError> {
-        self.locate(address).read(address, bytes)
+        self.locate_address(address).read(address, bytes)
     }
 
-    /// Rereads all records of the segment at `address`, which was found corrupt earlier, and returns whether it still
-    /// is. Blocks.
-    pub(in crate::storage::state) fn recheck(&self, mut address: u64) -> Verdict {
+    /// Rereads all records of the segment at `address`, which was found corrupt earlier, and returns whether the
+    /// segment is still corrupt. Blocks.
+    pub(in crate::storage::state) fn recheck_segment(&self, mut address: u64) -> RecheckResult {
         let Some(at) = self.segments.iter().position(|segment| segment.start.address == address) else {
-            return Verdict::Clear;
+            return RecheckResult::Clear;
         };
         let end = self.segment_end_address(at);
         while address < end {
             match self.segments[at].read(address, end, SEGMENT as usize) {
                 Ok(records) => address += records.len() as u64,
-                Err(_) => return Verdict::Keep,
+                Err(_) => return RecheckResult::Keep,
             }
         }
-        Verdict::Clear
+        RecheckResult::Clear
     }
 
-    fn locate(&self, address: u64) -> Location {
+    fn locate_address(&self, address: u64) -> Location {
         let chunks = self.recent.partition_point(|(start, _)| start.address <= address);
         let segments = self.segments.partition_point(|segment| segment.start.address <= address);
         match (chunks, segments) {
@@ -413,11 +419,11 @@ impl Contents {
     }
 
     /// Removes and returns the segments that contain only events before `revision`.
-    fn split_before(&mut self, revision: u64) -> Vec<Arc<Segment>> {
-        let needed = self.segments.partition_point(|segment| segment.start.after < revision).saturating_sub(1);
+    fn take_segments_before(&mut self, revision: u64) -> Vec<Arc<Segment>> {
+        let needed = self.segments.partition_point(|segment| segment.start.after_revision < revision).saturating_sub(1);
         let taken = self.segments.drain(..needed).collect();
-        // Also drop these records from memory, because the collector may now free their values.
-        let first = self.start();
+        // Also drop these records from memory, because the value log's garbage collector may now free their values.
+        let first = self.start_address();
         self.recent.retain(|(start, _)| start.address >= first);
         taken
     }
@@ -436,7 +442,8 @@ impl Location {
 /// Returns the length of the whole records at the start of `bytes`, stopping once it reaches `wanted`.
 fn whole_records_len(bytes: &[u8], wanted: usize) -> usize {
     let mut end = 0;
-    while let Some(length) = record::length(&bytes[end..]).filter(|length| end < wanted && end + length <= bytes.len())
+    while let Some(length) =
+        record::first_record_len(&bytes[end..]).filter(|length| end < wanted && end + length <= bytes.len())
     {
         end += length;
     }
@@ -444,10 +451,10 @@ fn whole_records_len(bytes: &[u8], wanted: usize) -> usize {
 }
 
 impl Segment {
-    fn new(log: &EventLog, start: Start, pinned_before: u64) -> Arc<Self> {
+    fn new(log: &EventLog, start: EventLogPosition, pinned_before: u64) -> Arc<Self> {
         let name = match pinned_before {
-            0 => format!("{:020}-{}", start.address, start.after),
-            _ => format!("{:020}-{}-{pinned_before}", start.address, start.after),
+            0 => format!("{:020}-{}", start.address, start.after_revision),
+            _ => format!("{:020}-{}-{pinned_before}", start.address, start.after_revision),
         };
         Arc::new(Self {
             start,
@@ -464,11 +471,11 @@ impl Segment {
         let offset = address - self.start.address;
         let left = (end - address) as usize;
         let mut bytes = self.read_bytes(offset, wanted.min(left))?;
-        if let Some(first) = record::length(&bytes).filter(|first| *first > bytes.len()) {
+        if let Some(first) = record::first_record_len(&bytes).filter(|first| *first > bytes.len()) {
             bytes = self.read_bytes(offset, first.min(left))?;
         }
         let whole = &bytes[..whole_records_len(&bytes, wanted)];
-        let verified = record::records(whole, address).flatten().map(|record| record.size()).sum();
+        let verified = record::parse_records(whole, address).flatten().map(|record| record.size()).sum();
         if verified == 0 {
             return Err(self.report_corruption(&format!("the event at byte {offset} does not match its checksum")));
         }
@@ -480,7 +487,7 @@ impl Segment {
         let mut bytes = vec![0; length];
         match File::open(&self.path).and_then(|file| file.read_exact_at(&mut bytes, offset)) {
             Ok(()) => Ok(bytes),
-            Err(error) => match data_loss_reason(&error) {
+            Err(error) => match missing_or_truncated_reason(&error) {
                 Some(reason) => Err(self.report_corruption(reason)),
                 None => Err(OpenError::io("read", &self.path, error).into()),
             },
@@ -488,12 +495,12 @@ impl Segment {
     }
 
     fn report_corruption(&self, reason: &str) -> StateError {
-        self.marks.report(Subject::HistorySegment { address: self.start.address }, &self.path, reason)
+        self.marks.record_corruption(CorruptData::HistorySegment { address: self.start.address }, &self.path, reason)
     }
 
     /// Returns the size of the history from this segment up to `address`, including the large values that it keeps
     /// alive. `pinned` is the cumulative size of such values before `address`.
-    fn size_until(&self, address: u64, pinned: u64) -> u64 {
+    fn history_bytes_up_to(&self, address: u64, pinned: u64) -> u64 {
         address - self.start.address + pinned.saturating_sub(self.pinned_before)
     }
 }
@@ -505,14 +512,14 @@ impl Drop for Segment {
         {
             log::warn!(
                 path:% = self.path.display(), error:%;
-                "{}: cannot remove: {error}; will retry at the next start",
+                "failed to remove {}: {error}; will retry at the next start",
                 self.path.display()
             );
         }
     }
 }
 
-fn delete_when_unreferenced(segments: Vec<Arc<Segment>>) {
+fn delete_segments_when_unreferenced(segments: Vec<Arc<Segment>>) {
     for segment in segments {
         segment.delete_on_drop.store(true, Ordering::SeqCst);
     }
@@ -528,7 +535,7 @@ fn list_segments(log: &EventLog) -> io::Result<VecDeque<Arc<Segment>>> {
         let name = entry.file_name();
         let (address, rest) = name.to_str()?.split_once('-')?;
         let (after, pinned) = rest.split_once('-').unwrap_or((rest, "0"));
-        let start = Start { address: address.parse().ok()?, after: after.parse().ok()? };
+        let start = EventLogPosition { address: address.parse().ok()?, after_revision: after.parse().ok()? };
         Some(Segment::new(log, start, pinned.parse().ok()?))
     };
     let mut segments: Vec<_> = entries.iter().filter_map(parse).collect();

@@ -18,8 +18,8 @@
 use bytes::Bytes;
 
 use crate::model::{Cursor, Event};
-use crate::storage::log::{u32_at, u64_at};
-use crate::storage::state::values::{Values, len_in_value_log};
+use crate::storage::log::{read_u32_le, read_u64_le};
+use crate::storage::state::values::{ValueLogView, len_in_value_log};
 use crate::storage::state::{StateError, rows};
 
 const HEAD: usize = 33;
@@ -47,14 +47,14 @@ impl<'a> Record<'a> {
         into.extend_from_slice(&(self.size() as u32).to_le_bytes());
         into.extend_from_slice(&[0; 4]);
         into.extend_from_slice(&self.at.revision.to_le_bytes());
-        into.extend_from_slice(&self.at.nth.to_le_bytes());
+        into.extend_from_slice(&self.at.index.to_le_bytes());
         into.push(self.is_delete.into());
         into.extend_from_slice(&(self.key.len() as u32).to_le_bytes());
         into.extend_from_slice(&(self.row.len() as u32).to_le_bytes());
         for part in [self.key, self.row, self.previous] {
             into.extend_from_slice(part);
         }
-        let checksum = checksum(address, &into[start + 8..]);
+        let checksum = record_checksum(address, &into[start + 8..]);
         into[start + 4..start + 8].copy_from_slice(&checksum.to_le_bytes());
     }
 
@@ -62,14 +62,15 @@ impl<'a> Record<'a> {
     /// another address.
     pub(in crate::storage::state) fn parse(bytes: &'a [u8], address: u64) -> Option<Self> {
         let record = Self::parse_unchecked(bytes)?;
-        (checksum(address, &bytes[8..record.size()]) == u32_at(bytes, 4) && bytes[24] <= 1).then_some(record)
+        (record_checksum(address, &bytes[8..record.size()]) == read_u32_le(bytes, 4) && bytes[24] <= 1)
+            .then_some(record)
     }
 
     fn parse_unchecked(bytes: &'a [u8]) -> Option<Self> {
-        let bytes = bytes.get(..length(bytes)?)?;
-        let (key, rest) = bytes[HEAD..].split_at_checked(u32_at(bytes, 25) as usize)?;
-        let (row, previous) = rest.split_at_checked(u32_at(bytes, 29) as usize)?;
-        let at = Cursor { revision: u64_at(bytes, 8), nth: u64_at(bytes, 16) };
+        let bytes = bytes.get(..first_record_len(bytes)?)?;
+        let (key, rest) = bytes[HEAD..].split_at_checked(read_u32_le(bytes, 25) as usize)?;
+        let (row, previous) = rest.split_at_checked(read_u32_le(bytes, 29) as usize)?;
+        let at = Cursor { revision: read_u64_le(bytes, 8), index: read_u64_le(bytes, 16) };
         Some(Self { at, is_delete: bytes[24] == 1, key, row, previous })
     }
 
@@ -80,8 +81,13 @@ impl<'a> Record<'a> {
 
     /// Decodes the event without copying `bytes`, the buffer that this record was parsed from. Blocks if a row is a
     /// stub.
-    pub(in crate::storage::state) fn event(&self, bytes: &Bytes, values: &Values) -> Result<Event, StateError> {
-        let parse = |row| rows::parse_row(&values.resolve(bytes.slice_ref(row))?).ok_or(StateError::CorruptHistory);
+    pub(in crate::storage::state) fn decode_event(
+        &self,
+        bytes: &Bytes,
+        values: &ValueLogView,
+    ) -> Result<Event, StateError> {
+        let parse =
+            |row| rows::parse_key_row(&values.resolve_stub(bytes.slice_ref(row))?).ok_or(StateError::CorruptHistory);
         Ok(Event {
             at: self.at,
             key: bytes.slice_ref(self.key),
@@ -95,7 +101,10 @@ impl<'a> Record<'a> {
 }
 
 /// Iterates over the records in `bytes`, which begin at `address`. Yields `None` and stops at an invalid record.
-pub(in crate::storage) fn records(mut bytes: &[u8], mut address: u64) -> impl Iterator<Item = Option<Record<'_>>> {
+pub(in crate::storage) fn parse_records(
+    mut bytes: &[u8],
+    mut address: u64,
+) -> impl Iterator<Item = Option<Record<'_>>> {
     std::iter::from_fn(move || {
         if bytes.is_empty() {
             return None;
@@ -109,16 +118,16 @@ pub(in crate::storage) fn records(mut bytes: &[u8], mut address: u64) -> impl It
 }
 
 /// Iterates over the records in `bytes` without verifying their checksums.
-pub(in crate::storage::state) fn unchecked(mut bytes: &[u8]) -> impl Iterator<Item = Record<'_>> {
+pub(in crate::storage::state) fn parse_records_unchecked(mut bytes: &[u8]) -> impl Iterator<Item = Record<'_>> {
     std::iter::from_fn(move || Record::parse_unchecked(bytes).inspect(|record| bytes = &bytes[record.size()..]))
 }
 
 /// Returns the length field of the first record, or `None` if it is missing or too small.
-pub(in crate::storage::state) fn length(bytes: &[u8]) -> Option<usize> {
+pub(in crate::storage::state) fn first_record_len(bytes: &[u8]) -> Option<usize> {
     Some(u32::from_le_bytes(*bytes.first_chunk()?) as usize).filter(|length| *length >= HEAD)
 }
 
-fn checksum(address: u64, bytes: &[u8]) -> u32 {
+fn record_checksum(address: u64, bytes: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new_with_initial(address as u32);
     hasher.update(bytes);
     hasher.finalize()
@@ -131,7 +140,7 @@ mod tests {
     #[test]
     fn no_flipped_bit_cut_or_other_address_passes() {
         let record =
-            Record { at: Cursor { revision: 7, nth: 1 }, is_delete: true, key: b"k", row: b"r", previous: b"p" };
+            Record { at: Cursor { revision: 7, index: 1 }, is_delete: true, key: b"k", row: b"r", previous: b"p" };
         let mut bytes = Vec::new();
         record.encode(500, &mut bytes);
         assert_eq!((Record::parse(&bytes, 500), Record::parse(&bytes, 501)), (Some(record), None));

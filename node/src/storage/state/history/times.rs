@@ -12,23 +12,23 @@ use crate::storage::state::{Snapshot, StateError};
 /// The first and last wall-clock times that leaders logged between the previous revision and this row's revision, in
 /// seconds since 1970.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(in crate::storage::state) struct NotedTimes {
+pub(in crate::storage::state) struct RevisionTimes {
     /// A time at which the store was already at the previous revision.
     pub(in crate::storage::state) first: u64,
-    /// The time of this revision, and of all revisions up to the next row.
+    /// The wall-clock time of this row's revision, and of all later revisions up to the next row.
     pub(in crate::storage::state) last: u64,
 }
 
 /// Returns the range of rows for `revision` and all earlier revisions.
-pub(in crate::storage::state) fn rows_until(revision: u64) -> Range<Vec<u8>> {
-    rows::row(TIME, (!revision).to_be_bytes())..vec![TIME + 1]
+pub(in crate::storage::state) fn time_rows_up_to_revision(revision: u64) -> Range<Vec<u8>> {
+    rows::row_name(TIME, (!revision).to_be_bytes())..vec![TIME + 1]
 }
 
 fn read_times_back_from(
     snapshot: &Snapshot,
     revision: u64,
-) -> impl Iterator<Item = Result<(u64, NotedTimes), StateError>> {
-    snapshot.within(&rows_until(revision)).map(|row| {
+) -> impl Iterator<Item = Result<(u64, RevisionTimes), StateError>> {
+    snapshot.scan_range(&time_rows_up_to_revision(revision)).map(|row| {
         let (name, value) = row?;
         let revision = name.last_chunk().map(|inverted| !u64::from_be_bytes(*inverted));
         revision.zip(postcard::from_bytes(&value).ok()).ok_or(StateError::CorruptHistory)
@@ -36,12 +36,15 @@ fn read_times_back_from(
 }
 
 /// Returns when a revision was written, if that is still known.
-pub(in crate::storage::state) fn time_of(snapshot: &Snapshot, revision: u64) -> Result<Option<u64>, StateError> {
+pub(in crate::storage::state) fn time_of_revision(
+    snapshot: &Snapshot,
+    revision: u64,
+) -> Result<Option<u64>, StateError> {
     Ok(read_times_back_from(snapshot, revision).next().transpose()?.map(|(_, times)| times.last))
 }
 
 /// Returns the store's revision at the start of `second`, within a history from `oldest` to `latest`.
-pub(in crate::storage::state) fn revision_at(
+pub(in crate::storage::state) fn revision_at_time(
     snapshot: &Snapshot,
     second: u64,
     oldest: u64,
@@ -51,12 +54,12 @@ pub(in crate::storage::state) fn revision_at(
     let mut reached = latest;
     for row in read_times_back_from(snapshot, u64::MAX) {
         let (revision, times) = row?;
-        search.note(times.last, reached);
+        search.record_revision_time(times.last, reached);
         if revision <= oldest {
             break;
         }
         reached = revision - 1;
-        search.note(times.first, reached);
+        search.record_revision_time(times.first, reached);
     }
     Ok(search.finish()?)
 }

@@ -6,10 +6,10 @@ use muster_api::users::{Access, KeyspaceKind, ROOT};
 
 use super::*;
 use crate::model::auth::users::{Permission, Secrets, UserChange};
-use crate::model::legacy::LegacyMark;
+use crate::model::legacy::LegacyRetryId;
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 use crate::model::retry::session::{MAX_SESSIONS, WriteId};
-use crate::model::{AccessError, Author, LeaseId, Lifetime, Origin, Rejection, RetryMark};
+use crate::model::{AccessError, Author, LeaseId, Lifetime, Origin, Rejection, RetryId};
 
 /// A state with the users root, ann and bob. Ann may write `a/` and `c/`.
 struct Replica {
@@ -45,7 +45,10 @@ impl Replica {
     }
 
     fn login(&self, name: &str) -> Author {
-        Author::Login { name: name.into(), fingerprint: self.state.users().borrow().fingerprint(name).unwrap() }
+        Author::Login {
+            name: name.into(),
+            fingerprint: self.state.subscribe_users().borrow().fingerprint(name).unwrap(),
+        }
     }
 
     fn restarted(self) -> Self {
@@ -72,7 +75,7 @@ fn by(origin: impl Into<Origin>, write: impl Into<Write>) -> Write {
 
 fn numbered(author: &Author, session: u128, number: u64, digest: u64) -> Origin {
     let id = WriteId { session, number, settled_below: number };
-    Origin { author: author.clone(), mark: Some(RetryMark::Session { id, digest }) }
+    Origin { author: author.clone(), mark: Some(RetryId::Session { id, digest }) }
 }
 
 fn denied(error: AccessError) -> Outcome {
@@ -135,7 +138,7 @@ fn a_session_survives_the_upgrade_and_gets_an_owner() {
     let [ann, root] = ["ann", ROOT].map(|name| replica.login(name));
     let new = |author, number, digest| by(numbered(author, 1, number, digest), put("a/k", ""));
     let old = |number: u64| {
-        let mark = LegacyMark::new(&format!("\u{1}{:032x}-{number:x}", 1), number);
+        let mark = LegacyRetryId::new(&format!("\u{1}{:032x}-{number:x}", 1), number);
         Write { envelope: Envelope::Legacy(mark), ..plain(put("a/k", "")) }
     };
     let first = replica.apply([old(1)]);
@@ -156,11 +159,11 @@ fn a_user_with_too_many_sessions_waits_for_their_expiry() {
     let write = |author, session, number| by(numbered(author, session, number, 0), Operation::Compact(1));
     let half = MAX_SESSIONS as u128 / 2;
     assert_eq!(replica.apply((0..=half).map(|session| write(&bob, session, 1))), Outcome::UnknownSession);
-    assert_eq!(replica.state.sessions(), MAX_SESSIONS / 2);
+    assert_eq!(replica.state.session_count(), MAX_SESSIONS / 2);
     assert_ne!(replica.apply([write(&ann, half + 1, 1)]), Outcome::UnknownSession);
 
     replica.now_ms = RETRY_WINDOW_MS;
     assert_ne!(replica.apply([write(&bob, half, 1)]), Outcome::UnknownSession);
     assert_eq!(replica.apply([write(&bob, 0, 2)]), Outcome::UnknownSession);
-    assert_eq!(replica.state.sessions(), 1);
+    assert_eq!(replica.state.session_count(), 1);
 }

@@ -63,7 +63,7 @@ fn nth(index: u64) -> StateEntry {
 /// All answers of a state, and all its rows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Said {
-    progress: Progress,
+    progress: ApplyProgress,
     page: Vec<(Bytes, Versioned)>,
     revision: u64,
     configuration: BTreeMap<String, String>,
@@ -73,8 +73,8 @@ struct Said {
 
 fn ask(state: &State) -> Result<Said, StateError> {
     let said = StateError::Read;
-    let progress = *state.progress().borrow();
-    let page = state.reader().and_then(|reader| reader.page(&Keys::ALL.into())).map_err(said)?;
+    let progress = *state.subscribe_progress().borrow();
+    let page = state.reader().and_then(|reader| reader.read_page(&Keys::ALL.into())).map_err(said)?;
     let revision = page.revision;
     // Single reads use filters and another index than a page. Missing keys are read as well.
     for n in 0..=ENTRIES {
@@ -84,12 +84,12 @@ fn ask(state: &State) -> Result<Said, StateError> {
         assert_eq!(found.as_ref(), listed, "{key}: alone and in the list");
     }
     let mut rows = Vec::new();
-    let mut reader: SnapshotReader = state.view()?.reader()?;
+    let mut reader: SnapshotReader = state.snapshot_view()?.start_reading()?;
     while let Some(frame) = reader.next_frame()? {
         rows.extend_from_slice(&frame);
     }
-    let configuration = (**state.configuration().borrow()).clone();
-    Ok(Said { progress, page: page.items, revision, configuration, membership: state.membership()?, rows })
+    let configuration = (**state.subscribe_configuration().borrow()).clone();
+    Ok(Said { progress, page: page.items, revision, configuration, membership: state.read_membership()?, rows })
 }
 
 /// The expected answers after each number of entries.
@@ -109,9 +109,9 @@ fn flush(state: &State) {
 }
 
 fn merge_all(state: &State) -> Result<(), StateError> {
-    let generation = state.generation();
+    let generation = state.current_generation();
     let engine = generation.engine()?;
-    engine.tree().major_compact(64 << 20, 0).map_err(|error| engine.error(error))
+    engine.tree().major_compact(64 << 20, 0).map_err(|error| engine.convert_error(error))
 }
 
 /// Several tables.
@@ -135,7 +135,7 @@ fn compacted(dir: &Path) {
         }
     }
     merge_all(&state).unwrap();
-    state.generation().engine().unwrap().collect_value_garbage(roomy_disk()).unwrap();
+    state.current_generation().engine().unwrap().collect_value_garbage(roomy_disk()).unwrap();
 }
 
 /// A state that began with a snapshot and has newer rows in another table.
@@ -148,11 +148,11 @@ fn received(dir: &Path) {
     let state = State::open(dir, 0).unwrap();
     state.apply(&[nth(1)]).unwrap();
     let mut writer = state.receive_snapshot().unwrap();
-    let mut reader = sender.view().unwrap().reader().unwrap();
+    let mut reader = sender.snapshot_view().unwrap().start_reading().unwrap();
     while let Some(frame) = reader.next_frame().unwrap() {
         writer.write_frame(&frame).unwrap();
     }
-    state.install(writer.finish().unwrap()).unwrap();
+    state.install_snapshot(writer.finish().unwrap()).unwrap();
     for index in ENTRIES / 2 + 1..=ENTRIES {
         state.apply(&[nth(index)]).unwrap();
     }

@@ -5,14 +5,14 @@ use std::slice;
 use super::values::{compact, fill, filled};
 use super::*;
 use crate::model::Cursor;
-use crate::storage::corruption::Subject;
+use crate::storage::corruption::CorruptData;
 
 fn marked(state: &State) -> Vec<PathBuf> {
     state.corrupt_files().into_iter().map(|(path, _)| path).collect()
 }
 
 fn marked_after_recheck(state: &State) -> Vec<PathBuf> {
-    state.recheck_marks();
+    state.recheck_corrupt_files();
     marked(state)
 }
 
@@ -35,21 +35,21 @@ fn flip(path: &Path, offset: usize) {
 }
 
 fn send_snapshot(from: &State, to: &State) -> Result<(), StateError> {
-    send_view(&from.view()?, to)
+    send_view(&from.snapshot_view()?, to)
 }
 
 pub(super) fn send_view(view: &SnapshotView, to: &State) -> Result<(), StateError> {
-    let mut reader = view.reader()?;
+    let mut reader = view.start_reading()?;
     let mut writer = to.receive_snapshot()?;
     while let Some(frame) = reader.next_frame()? {
         writer.write_frame(&frame)?;
     }
-    to.install(writer.finish()?)
+    to.install_snapshot(writer.finish()?)
 }
 
 /// Reads the tables, the values and the history.
 fn read_everything(state: &State) -> Result<(), StateError> {
-    let mut reader = state.view()?.reader()?;
+    let mut reader = state.snapshot_view()?.start_reading()?;
     while reader.next_frame()?.is_some() {}
     Ok(())
 }
@@ -90,7 +90,7 @@ fn truncated_and_missing_files_are_marked_but_other_io_errors_are_not() {
         let file = first_file(&dir, kind);
         let bytes = fs::read(&file).unwrap();
         let state = open(&dir);
-        let watch = || state.events(&Keys::ALL, Cursor::at(2).into());
+        let watch = || state.read_events(&Keys::ALL, Cursor::start_of_revision(2).into());
 
         fs::remove_file(&file).unwrap();
         fs::create_dir(&file).unwrap();
@@ -120,7 +120,7 @@ fn a_merge_marks_a_corrupt_table() {
     fill(&state, 0..1);
     state.persist().unwrap();
     flip(&file, 100);
-    assert!(state.generation().collect_garbage(u64::MAX).is_err());
+    assert!(state.current_generation().merge_all_levels(u64::MAX).is_err());
     assert_eq!(marked_after_recheck(&state), [file]);
 }
 
@@ -134,12 +134,16 @@ fn flushed_merged_and_received_tables_verify() {
         fill(&state, 0..10);
         state.persist().unwrap();
         if round == 1 {
-            assert!(state.generation().collect_garbage(u64::MAX).unwrap());
+            assert!(state.current_generation().merge_all_levels(u64::MAX).unwrap());
         }
     }
     for state in [&state, &other] {
-        let generation = state.generation();
-        generation.engine().unwrap().marks().report(Subject::AnyTable, &generation.dir, "a false alarm");
+        let generation = state.current_generation();
+        generation.engine().unwrap().corruption_marks().record_corruption(
+            CorruptData::AnyTable,
+            &generation.dir,
+            "a false alarm",
+        );
         assert!(marked_after_recheck(state).is_empty());
     }
 }
@@ -194,13 +198,13 @@ fn an_installed_snapshot_clears_all_marks() {
 fn a_reader_that_races_with_compaction_and_collection_sets_no_mark() {
     let (_dir, state) = filled();
     state.persist().unwrap();
-    let mut reader = state.view().unwrap().reader().unwrap();
+    let mut reader = state.snapshot_view().unwrap().start_reading().unwrap();
     for _ in 0..3 {
         fill(&state, 0..100);
         compact(&state);
     }
     state.collect_value_garbage(roomy_disk()).unwrap();
-    assert!(state.generation().collect_garbage(u64::MAX).unwrap());
+    assert!(state.current_generation().merge_all_levels(u64::MAX).unwrap());
     while reader.next_frame().unwrap().is_some() {}
     assert!(marked(&state).is_empty());
 }

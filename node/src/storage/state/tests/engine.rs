@@ -12,13 +12,13 @@ fn memory_is_flushed_at_rest() {
     let state = open(&dir);
     let writes: Vec<_> = (0..2000).map(|at| plain(put(&format!("{at:06}"), &"v".repeat(200)))).collect();
     state.apply(&[entry(0, 0, writes.clone())]).unwrap();
-    let tables = || state.bytes();
-    state.maintain_when_idle(DiskState::default()).unwrap();
+    let tables = || state.disk_usage_bytes();
+    state.reclaim_space_if_idle(DiskState::default()).unwrap();
     assert_eq!(tables(), 0, "it may go on any moment");
-    state.maintain_when_idle(DiskState::default()).unwrap();
+    state.reclaim_space_if_idle(DiskState::default()).unwrap();
     assert!(tables() > 2000, "nothing came since");
     let resting = tables();
-    state.maintain_when_idle(DiskState::default()).unwrap();
+    state.reclaim_space_if_idle(DiskState::default()).unwrap();
     assert_eq!(tables(), resting, "nothing to do");
     let before = page(&state, &everything());
     drop(state);
@@ -33,13 +33,13 @@ fn small_batches_are_applied_at_once_unless_the_engine_is_busy() {
     let state = open(&dir);
     let one = |index| entry(index, 0, vec![plain(put("k", "x"))]);
     assert!(state.try_apply_nonblocking(&[one(1)]).is_some());
-    let generation = state.generation();
+    let generation = state.current_generation();
     let engine = generation.engine().unwrap();
     // No flush can end before this is dropped.
     let syncing = engine.tree().get_version_history_lock();
     let large = "x".repeat(256 << 10);
     let mut index = 1;
-    while engine.will_not_block() {
+    while engine.can_commit_without_blocking() {
         index += 1;
         state.apply(&[entry(index, 0, vec![plain(put(&index.to_string(), &large))])]).unwrap();
     }
@@ -54,7 +54,7 @@ fn a_failed_flush_is_reported_with_its_cause_and_reads_go_on() {
     let dir = tempfile::tempdir().unwrap();
     let state = open(&dir);
     apply(&state, 1, 0, plain(put("k", "v")));
-    let generation = state.generation();
+    let generation = state.current_generation();
     let engine = generation.engine().unwrap();
     // Where the next table is to be.
     fs::create_dir(generation.dir.join("tables").join(engine.tree().next_table_id().to_string())).unwrap();
@@ -65,7 +65,7 @@ fn a_failed_flush_is_reported_with_its_cause_and_reads_go_on() {
     assert!(state.apply(&[entry(2, 0, vec![plain(put("k", "w"))])]).is_err());
     assert_eq!((state.persisted_position(), state.ran_out_of_space()), (None, false));
     assert_eq!(state.get(b"k").unwrap().0.unwrap().value, "v");
-    let said = |error: lsm_tree::Error| engine.error(error).to_string();
+    let said = |error: lsm_tree::Error| engine.convert_error(error).to_string();
     assert!(said(lsm_tree::Error::Unrecoverable).contains("muster doctor"));
     assert!(!state.ran_out_of_space());
     said(std::io::Error::from(std::io::ErrorKind::StorageFull).into());
@@ -78,7 +78,7 @@ fn nothing_waits_while_the_list_of_tables_is_synced() {
     let state = open(&dir);
     apply(&state, 1, 0, plain(put("old", "1")));
     state.persist().unwrap();
-    let generation = state.generation();
+    let generation = state.current_generation();
     let syncing = generation.engine().unwrap().tree().get_version_history_lock();
     apply(&state, 2, 0, plain(put("new", "2")));
     assert_eq!(state.get(b"old").unwrap().0.unwrap().value, "1");
@@ -90,16 +90,16 @@ fn nothing_waits_while_the_list_of_tables_is_synced() {
 fn merged_tables_are_deleted_after_the_last_reader() {
     let dir = tempfile::tempdir().unwrap();
     let state = open(&dir);
-    let generation = state.generation();
+    let generation = state.current_generation();
     let on_disk = || files(&generation.dir.join("tables")).len();
     let mut view = None;
     for index in 1..=20 {
         apply(&state, index, 0, plain(put("k", &index.to_string())));
-        view = view.or_else(|| Some(state.view().unwrap()));
+        view = view.or_else(|| Some(state.snapshot_view().unwrap()));
         state.persist().unwrap();
     }
     assert!(on_disk() > 1, "somebody reads");
-    let mut reader = view.unwrap().reader().unwrap();
+    let mut reader = view.unwrap().start_reading().unwrap();
     while reader.next_frame().unwrap().is_some() {}
     drop(reader);
     let deadline = Instant::now() + Duration::from_secs(30);
@@ -125,7 +125,7 @@ fn deleted_values_free_their_space_at_rest() {
         apply(&state, index, 1, plain(put(&format!("{index}"), &value)));
     }
     state.persist().unwrap();
-    let table_bytes = || state.bytes();
+    let table_bytes = || state.disk_usage_bytes();
     let before = table_bytes();
     for index in 0..99 {
         let delete = Operation::Delete(format!("{index}").into(), Condition::Always);
@@ -136,7 +136,7 @@ fn deleted_values_free_their_space_at_rest() {
     // The engine may be merging by itself, and then nothing is done.
     while table_bytes() > before / 10 {
         assert!(started.elapsed().as_secs() < 20, "{} of {before} bytes are left", table_bytes());
-        state.maintain_when_idle(disk).unwrap();
+        state.reclaim_space_if_idle(disk).unwrap();
     }
     assert_eq!(keys(&state, &everything()), ["99"]);
 }

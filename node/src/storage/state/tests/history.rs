@@ -43,19 +43,20 @@ fn a_delete_beyond_the_size_limit_drops_its_own_first_events() {
     let dir = tempfile::tempdir().unwrap();
     let state = with_history(&dir);
     fill(&state, 1, 40, &"v".repeat(20_000));
-    state.limit_history(100_000);
-    state.applier().unwrap().crash_after = Some(20);
+    state.set_history_size_limit(100_000);
+    state.lock_applier().unwrap().crash_after = Some(20);
     let delete = || [entry(2, 0, vec![plain(delete_prefix("p/"))])];
     state.apply(&delete()).unwrap_err();
     let copy = crashed_copy(&dir);
     let state = open(&copy);
     assert!(matches!(state.get(b"p/000000"), Err(ReadError::NotReady(_))), "half of the delete is visible");
-    state.limit_history(100_000);
+    state.set_history_size_limit(100_000);
     assert_eq!(state.apply(&delete()).unwrap(), [[Outcome::PrefixDeleted { revision: 42, deleted: 40 }]]);
     assert!(state.history_bytes() < 250_000, "{}", state.history_bytes());
     let old = PageQuery { revision: Some(41), ..everything() };
-    assert_eq!(state.reader().unwrap().page(&old), Err(Rejection::Compacted { oldest: 42 }.into()));
-    let events = |from| state.events(&Keys::ALL, Cursor::at(from).into()).map(|piece| piece.events.len());
+    assert_eq!(state.reader().unwrap().read_page(&old), Err(Rejection::Compacted { oldest: 42 }.into()));
+    let events =
+        |from| state.read_events(&Keys::ALL, Cursor::start_of_revision(from).into()).map(|piece| piece.events.len());
     apply(&state, 3, 0, plain(put("new", "v")));
     assert_eq!((events(42), events(43)), (Err(Rejection::Compacted { oldest: 43 }.into()), Ok(1)));
     assert_eq!(keys(&state, &everything()), ["new"]);
@@ -78,7 +79,9 @@ fn a_transaction_that_only_reads_may_not_scan_the_store_again_and_again() {
     let state = with_history(&dir);
     fill(&state, 1, 8, &"v".repeat(1 << 20));
     let all = Compare { keys: Keys::ALL, relation: Relation::Greater, field: Field::Value(Bytes::new()) };
-    let run = |count| state.reader().unwrap().run(&Txn { compares: vec![all.clone(); count], ..Txn::default() });
+    let run = |count| {
+        state.reader().unwrap().run_read_only_txn(&Txn { compares: vec![all.clone(); count], ..Txn::default() })
+    };
     assert_eq!(run(16).unwrap().path, [true]);
     assert!(matches!(run(17), Err(ReadError::TooLarge(_))));
 }
@@ -107,15 +110,15 @@ fn a_compaction_frees_files_and_deletions() {
     fill(&state, 3, 1, &"v".repeat(20_000));
     fill(&state, 4, 1, "v");
     state.persist().unwrap();
-    let sending = state.view().unwrap();
+    let sending = state.snapshot_view().unwrap();
     apply(&state, 5, 0, plain(Operation::Compact(504)));
-    state.delete_history(&state.progress().borrow()).unwrap();
+    state.delete_old_history(&state.subscribe_progress().borrow()).unwrap();
     assert!(segments(&dir).len() > 10, "a snapshot still reads them");
     drop(sending);
     assert!(segments(&dir).len() <= 2, "{:?}", segments(&dir));
-    let generation = state.generation();
-    assert!(generation.collect_garbage(u64::MAX).unwrap());
-    assert_eq!(generation.engine().unwrap().snapshot().prefix(&[rows::DELETED]).count(), 0);
+    let generation = state.current_generation();
+    assert!(generation.merge_all_levels(u64::MAX).unwrap());
+    assert_eq!(generation.engine().unwrap().snapshot().scan_prefix(&[rows::DELETED]).count(), 0);
 }
 
 #[test]
@@ -135,7 +138,7 @@ fn a_damaged_history_is_reported() {
     bytes[100] ^= 1;
     fs::write(&segments(&dir)[0], bytes).unwrap();
     let state = open(&dir);
-    assert!(matches!(state.events(&Keys::ALL, Cursor::at(2).into()), Err(ReadError::Storage(_))));
+    assert!(matches!(state.read_events(&Keys::ALL, Cursor::start_of_revision(2).into()), Err(ReadError::Storage(_))));
     assert_eq!(keys(&state, &everything()).len(), 300, "the latest keys need no history");
 }
 
@@ -147,10 +150,10 @@ async fn watches_of_the_same_keys_share_old_events() {
     let watches = Arc::new(Watches::new(state));
     let one = Keys::One("p/000000".into());
     let [mut narrow, mut first, mut later] =
-        [(one, 2), (Keys::ALL, 2), (Keys::ALL, 3)].map(|(keys, from)| watches.watch(keys, from));
-    assert_eq!(narrow.next().await.unwrap().len(), 1);
-    let first = first.next().await.unwrap();
-    let later = later.next().await.unwrap();
+        [(one, 2), (Keys::ALL, 2), (Keys::ALL, 3)].map(|(keys, from)| watches.start_watch(keys, from));
+    assert_eq!(narrow.next_events().await.unwrap().len(), 1);
+    let first = first.next_events().await.unwrap();
+    let later = later.next_events().await.unwrap();
     assert_eq!((first[0].at.revision, later[0].at.revision), (2, 3));
     assert!(Arc::ptr_eq(&first[1], &later[0]));
 }

@@ -69,7 +69,7 @@ fn apply(state: &State, index: u64, log_time_ms: u64, write: Write) -> Outcome {
 }
 
 fn page(state: &State, query: &PageQuery) -> Page {
-    state.reader().unwrap().page(query).unwrap()
+    state.reader().unwrap().read_page(query).unwrap()
 }
 
 fn keys(state: &State, query: &PageQuery) -> Vec<String> {
@@ -85,7 +85,7 @@ pub(super) fn crash(dir: &mut TempDir, state: &mut State, log: &[StateEntry]) {
     let copy = crashed_copy(dir);
     *state = open(&copy);
     *dir = copy;
-    let from = state.progress().borrow().applied.map_or(0, |applied| applied.index as usize + 1);
+    let from = state.subscribe_progress().borrow().applied.map_or(0, |applied| applied.index as usize + 1);
     state.apply(&log[from..]).unwrap();
 }
 

@@ -8,7 +8,7 @@ use muster_api::txn::Relation;
 use super::*;
 use crate::model::retry::idempotency::RETRY_WINDOW_MS;
 use crate::model::{
-    Compare, Cursor, Event, Field, LeaseId, Lifetime, Origin, Rejection, RetryMark, Step, StepResult, Txn,
+    Compare, Cursor, Event, Field, LeaseId, Lifetime, Origin, Rejection, RetryId, Step, StepResult, Txn,
 };
 
 pub(super) type Store = BTreeMap<Bytes, Versioned>;
@@ -122,7 +122,7 @@ impl Model {
 
     pub(super) fn apply(&mut self, write: &Write, position: Position, now: u64) -> Outcome {
         self.results.clear();
-        if let Envelope::Authored(Origin { mark: Some(RetryMark::Key(idempotency)), .. }) = &write.envelope
+        if let Envelope::Authored(Origin { mark: Some(RetryId::Key(idempotency)), .. }) = &write.envelope
             && let Some((digest, outcome, stamp)) = self.remembered.get(&idempotency.key)
             && now < stamp + RETRY_WINDOW_MS
         {
@@ -134,7 +134,7 @@ impl Model {
             Command::Cluster(operation) => self.administer(operation, position).map(|()| Outcome::Configured),
         };
         let outcome = outcome.unwrap_or_else(Outcome::Rejected);
-        if let Envelope::Authored(Origin { mark: Some(RetryMark::Key(idempotency)), .. }) = &write.envelope {
+        if let Envelope::Authored(Origin { mark: Some(RetryId::Key(idempotency)), .. }) = &write.envelope {
             self.remembered.insert(idempotency.key.clone(), (idempotency.digest, outcome.clone(), now));
         }
         outcome
@@ -169,7 +169,7 @@ impl Model {
         let current = |key: &Bytes| self.next.0.get(key).map(|found| found.modify_revision);
         Ok(match operation {
             Operation::Put(Put { key, .. }, condition) | Operation::Delete(key, condition)
-                if !condition.holds(current(key)) =>
+                if !condition.is_satisfied_by(current(key)) =>
             {
                 Outcome::ConditionFailed { current: current(key) }
             }
@@ -292,7 +292,7 @@ impl Model {
         let (store, events) = &mut self.next;
         let previous = store.remove(key);
         store.extend(current.clone().map(|current| (key.clone(), current)));
-        let at = Cursor { revision: self.revision + 1, nth: events.len() as u64 };
+        let at = Cursor { revision: self.revision + 1, index: events.len() as u64 };
         events.push(Event {
             at,
             key: key.clone(),

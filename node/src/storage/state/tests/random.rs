@@ -42,7 +42,7 @@ struct Watch {
 
 fn watches(state: &Arc<State>) -> (Arc<Watches>, AbortOnDropHandle<()>) {
     let watches = Arc::new(Watches::new(state.clone()));
-    (watches.clone(), AbortOnDropHandle::new(tokio::spawn(watches.dispatch())))
+    (watches.clone(), AbortOnDropHandle::new(tokio::spawn(watches.run_dispatcher())))
 }
 
 /// Replaces the id of a key's own lease by that of the model.
@@ -129,7 +129,7 @@ impl Run {
         let compares = (0..self.dice.random_range(0..3)).map(|_| compare(self)).collect();
         let [then, otherwise] = [(); 2].map(|()| (0..self.dice.random_range(0..6)).map(|_| step(self)).collect());
         let txn = Txn { compares, then, otherwise };
-        if txn.check(128).is_ok() { txn } else { self.txn(depth) }
+        if txn.validate(128).is_ok() { txn } else { self.txn(depth) }
     }
 
     fn write(&mut self) -> Write {
@@ -180,13 +180,13 @@ impl Run {
         }
         let next = [entry(position.index, now, writes.clone())];
         self.log.extend(next.clone());
-        self.state.applier().unwrap().crash_after = self.one_in(6).then(|| self.dice.random_range(1..3));
+        self.state.lock_applier().unwrap().crash_after = self.one_in(6).then(|| self.dice.random_range(1..3));
         let Ok(outcomes) = self.state.apply(&next) else {
             self.check_latest();
-            self.state.generation().engine().unwrap().flush().unwrap();
+            self.state.current_generation().engine().unwrap().flush().unwrap();
             return self.crash().await;
         };
-        self.state.applier().unwrap().crash_after = None;
+        self.state.lock_applier().unwrap().crash_after = None;
         assert_eq!(outcomes[0], expected, "{writes:#?}");
         for ((write, outcome), expected) in writes.iter().zip(&expected).zip(results) {
             let (Command::Kv(Operation::Txn(txn)), Outcome::Txn { revision, path, existed }) =
@@ -196,10 +196,10 @@ impl Run {
             };
             // A retry has no results in the model. Skipped revisions and the size limit end the history.
             let is_lost = |step: &Step| matches!(step, Step::Read(query) if query.revision.is_some_and(|old| old + 1 < self.model.complete_from));
-            if !expected.is_empty() && self.model.complete_from <= *revision && !txn.any(&is_lost) {
+            if !expected.is_empty() && self.model.complete_from <= *revision && !txn.any_step(&is_lost) {
                 let outcome =
                     crate::model::TxnOutcome { revision: *revision, path: path.clone(), existed: existed.clone() };
-                let results = self.state.reader().unwrap().results(txn, outcome).unwrap().results;
+                let results = self.state.reader().unwrap().read_txn_results(txn, outcome).unwrap().results;
                 let normal = |result| {
                     if let StepResult::Read(page) = result { StepResult::Read(normal_page(page)) } else { result }
                 };
@@ -220,8 +220,8 @@ impl Run {
         dispatcher.await.unwrap_err();
         self.state = Arc::new(open(&self.dir));
         self.watches = watches(&self.state);
-        let applied = self.state.applier().unwrap().applied.clone();
-        if applied.is_mid_write() {
+        let applied = self.state.lock_applier().unwrap().applied.clone();
+        if applied.is_write_partially_applied() {
             self.note("crash in the middle of a write");
         }
         self.check_latest();
@@ -234,12 +234,12 @@ impl Run {
         let dir = tempfile::tempdir().unwrap();
         let other = open(&dir);
         for (from, to) in [(&*self.state, &other), (&other, &*self.state)] {
-            let mut reader = from.view().unwrap().reader().unwrap();
+            let mut reader = from.snapshot_view().unwrap().start_reading().unwrap();
             let mut writer = to.receive_snapshot().unwrap();
             while let Some(frame) = reader.next_frame().unwrap() {
                 writer.write_frame(&frame).unwrap();
             }
-            to.install(writer.finish().unwrap()).unwrap();
+            to.install_snapshot(writer.finish().unwrap()).unwrap();
         }
     }
 
@@ -260,12 +260,20 @@ impl Run {
         let Some(floor) = self.model.floor.map(|_| self.model.oldest()) else { return };
         for _ in 0..4 {
             let query = self.query(true);
-            assert_eq!(reader.page(&query).map(normal_page), self.model.page(&query).map_err(Into::into), "{query:?}");
+            assert_eq!(
+                reader.read_page(&query).map(normal_page),
+                self.model.page(&query).map_err(Into::into),
+                "{query:?}"
+            );
         }
         let key = self.key();
         let changes = self.model.events_of(&Keys::One(key.clone()), floor + 1).into_iter().rev();
-        let versions =
-            reader.versions(&key, None, 1_000).unwrap().0.into_iter().filter(|(revision, _)| *revision > floor);
+        let versions = reader
+            .read_key_versions(&key, None, 1_000)
+            .unwrap()
+            .0
+            .into_iter()
+            .filter(|(revision, _)| *revision > floor);
         assert!(
             versions
                 .map(|(at, found)| (at, found.as_ref().map(normal)))
@@ -275,14 +283,19 @@ impl Run {
         let latest = self.model.at(self.model.revision);
         let with = |id| latest.iter().filter(move |(_, found)| found.lease == Some(id)).map(|(key, _)| key.clone());
         assert_eq!(
-            reader.leased(id, None, 100).unwrap(),
+            reader.list_lease_keys(id, None, 100).unwrap(),
             self.model.leases.contains_key(&id).then(|| with(id).collect())
         );
-        assert_eq!(self.state.lessor().count(), self.model.leases.len() + with(OF_A_KEY).count());
+        assert_eq!(self.state.lock_lessor().count(), self.model.leases.len() + with(OF_A_KEY).count());
     }
 
     fn watch(&mut self, keys: Keys, from: u64) {
-        self.watchers.push(Watch { watcher: self.watches.0.watch(keys.clone(), from), keys, from, events: Vec::new() });
+        self.watchers.push(Watch {
+            watcher: self.watches.0.start_watch(keys.clone(), from),
+            keys,
+            from,
+            events: Vec::new(),
+        });
     }
 
     /// Reads some events of a watch, or all that it has.
@@ -290,7 +303,7 @@ impl Run {
         let mut watch = self.watchers.swap_remove(self.dice.random_range(0..self.watchers.len()));
         let expected = self.model.events_of(&watch.keys, watch.from);
         loop {
-            match timeout(Duration::from_secs(1), watch.watcher.next()).await {
+            match timeout(Duration::from_secs(1), watch.watcher.next_events()).await {
                 Ok(Ok(events)) => watch.events.extend(events.iter().map(|event| Event {
                     current: event.current.as_ref().map(normal),
                     previous: event.previous.as_ref().map(normal),
@@ -299,19 +312,19 @@ impl Run {
                 Ok(Err(error)) => {
                     let oldest = self.model.complete_from.max(self.model.floor.unwrap());
                     assert_eq!(error, Rejection::Compacted { oldest }.into());
-                    assert!(watch.watcher.progress() < oldest - 1, "the history has its next events");
+                    assert!(watch.watcher.delivered_revision() < oldest - 1, "the history has its next events");
                     return self.note("watch behind the floor");
                 }
                 Err(_) => {
                     assert_eq!(
-                        (&watch.events, watch.watcher.progress()),
+                        (&watch.events, watch.watcher.delivered_revision()),
                         (&expected, self.model.revision.max(watch.from - 1))
                     );
                     break;
                 }
             }
             let count = watch.events.len();
-            let progress = watch.watcher.progress();
+            let progress = watch.watcher.delivered_revision();
             assert_eq!(Some(&watch.events[..]), expected.get(..count));
             assert!(expected.get(count).is_none_or(|next| next.at.revision > progress), "progress before its events");
             let last = watch.events[count - 1].at.revision;
@@ -336,13 +349,13 @@ impl Run {
             2 | 3 => drop(self.state.persist().unwrap()),
             4..8 => {
                 let before = self.state.history_bytes();
-                let now = *self.state.progress().borrow();
+                let now = *self.state.subscribe_progress().borrow();
                 let limit = if self.one_in(3) { 10_000 } else { u64::MAX };
-                self.state.limit_history(limit);
-                self.state.delete_history(&now).unwrap();
-                self.state.limit_history(u64::MAX);
+                self.state.set_history_size_limit(limit);
+                self.state.delete_old_history(&now).unwrap();
+                self.state.set_history_size_limit(u64::MAX);
                 // The node chooses how much it drops. It must still have the rest.
-                let kept_from = self.state.progress().borrow().history.unwrap_or_default().complete_from;
+                let kept_from = self.state.subscribe_progress().borrow().history.unwrap_or_default().complete_from;
                 if kept_from > std::mem::replace(&mut self.model.complete_from, kept_from) {
                     assert!(before > limit);
                     self.note("cut by size");
@@ -358,7 +371,7 @@ impl Run {
             }
             16..32 if !self.watchers.is_empty() => self.check_watch().await,
             32..36 => {
-                let value_bytes = |state: &State| state.generation().engine().unwrap().values().bytes();
+                let value_bytes = |state: &State| state.current_generation().engine().unwrap().value_log().bytes();
                 let before = value_bytes(&self.state);
                 self.state.collect_value_garbage(roomy_disk()).unwrap();
                 if value_bytes(&self.state) < before {

@@ -73,7 +73,7 @@ fn readers_never_see_half_a_batch() {
         });
         // Tables are written while entries are committed.
         scope.spawn(|| {
-            while state.progress().borrow().revision < 40 * LONG {
+            while state.subscribe_progress().borrow().revision < 40 * LONG {
                 state.persist().unwrap();
             }
         });

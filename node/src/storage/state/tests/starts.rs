@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::FileExt;
 
-use super::super::rows::Part;
+use super::super::rows::PartialEntry;
 use super::*;
 
 #[test]
@@ -10,17 +10,17 @@ fn the_applied_position_of_older_releases_is_read() {
     // Position, revision, stamp, and a part without its prefix.
     let old =
         postcard::to_stdvec(&(Some(Position { term: 1, index: 2 }), 3u64, 4u64, Some((5u64, 6u64, 7u64)))).unwrap();
-    let part = Part { index: 5, writes: 6, deleted: 7, events: 7, ..Part::default() };
-    let expected = Applied {
+    let part = PartialEntry { index: 5, writes: 6, deleted: 7, events: 7, ..PartialEntry::default() };
+    let expected = AppliedState {
         position: Some(Position { term: 1, index: 2 }),
         revision: 3,
         log_time_ms: 4,
         part: Some(part),
         history: None,
     };
-    assert_eq!(rows::parse_applied(&old), Some(expected.clone()));
-    assert_eq!(rows::parse_applied(&postcard::to_stdvec(&expected).unwrap()), Some(expected));
-    assert_eq!(rows::parse_applied(&[0xff; 3]), None);
+    assert_eq!(rows::parse_applied_state(&old), Some(expected.clone()));
+    assert_eq!(rows::parse_applied_state(&postcard::to_stdvec(&expected).unwrap()), Some(expected));
+    assert_eq!(rows::parse_applied_state(&[0xff; 3]), None);
 }
 
 #[test]
@@ -47,12 +47,12 @@ fn a_restart_applies_partly_applied_entries_again() {
     state.apply(&entries).unwrap_err();
     tables.iter().for_each(|(whole, path)| write(path, whole));
     for _ in 0..2 {
-        drop(state.maintain_when_idle(DiskState::default()));
+        drop(state.reclaim_space_if_idle(DiskState::default()));
     }
-    let refused = [state.view().is_err(), state.persist().is_err(), state.apply(&entries).is_err()];
+    let refused = [state.snapshot_view().is_err(), state.persist().is_err(), state.apply(&entries).is_err()];
     drop(state);
     let state = open(&dir);
-    assert_eq!(state.progress().borrow().applied, Some(Position { term: 1, index: 2 }));
+    assert_eq!(state.subscribe_progress().borrow().applied, Some(Position { term: 1, index: 2 }));
     assert_eq!(refused, [true; 3]);
     state.apply(&entries).unwrap();
     assert!(state.get(b"new").unwrap().0.is_some());

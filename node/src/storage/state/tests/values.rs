@@ -22,7 +22,7 @@ fn upgrade(state: &State) {
 
 pub(super) fn fill(state: &State, keys: impl Iterator<Item = u64>) {
     for key in keys {
-        let revision = state.progress().borrow().revision;
+        let revision = state.subscribe_progress().borrow().revision;
         write(state, put(&format!("k{key:03}"), &format!("{revision:SIZE$}")));
     }
 }
@@ -36,10 +36,10 @@ pub(super) fn filled() -> (TempDir, State) {
 }
 
 pub(super) fn compact(state: &State) {
-    let revision = state.progress().borrow().revision;
+    let revision = state.subscribe_progress().borrow().revision;
     write(state, Operation::Compact(revision));
-    let now = *state.progress().borrow();
-    state.delete_history(&now).unwrap();
+    let now = *state.subscribe_progress().borrow();
+    state.delete_old_history(&now).unwrap();
 }
 
 fn directory(dir: &TempDir) -> PathBuf {
@@ -56,7 +56,7 @@ fn stored(dir: &TempDir) -> u64 {
 fn listings_of_keys_and_writes_read_no_value() {
     let (dir, state) = filled();
     files(&directory(&dir)).iter().for_each(|file| fs::remove_file(file).unwrap());
-    assert!(state.reader().unwrap().page(&everything()).is_err());
+    assert!(state.reader().unwrap().read_page(&everything()).is_err());
     let compare = Compare { keys: Keys::ALL, relation: Relation::Equal, field: Field::Version(1) };
     let txn = Txn { compares: vec![compare], then: vec![Step::Put(Put::new("k000", "new"))], otherwise: Vec::new() };
     assert!(matches!(write(&state, Operation::Txn(txn.into())), Outcome::Txn { path, .. } if path == [true]));
@@ -78,10 +78,10 @@ fn a_value_is_stored_once_and_goes_with_its_history() {
     assert!(state.history_bytes() > 2 * KEYS * SIZE as u64, "the replaced values count for the history");
     assert_eq!(open(&crashed_copy(&dir)).history_bytes(), state.history_bytes());
 
-    state.limit_history(0);
+    state.set_history_size_limit(0);
     compact(&state);
     state.collect_value_garbage(roomy_disk()).unwrap();
-    assert_eq!(early_reader.page(&everything()).unwrap(), first);
+    assert_eq!(early_reader.read_page(&everything()).unwrap(), first);
     drop(early_reader);
     assert!(stored(&dir) < KEYS * 5 / 4, "{}", stored(&dir));
 }
@@ -165,7 +165,7 @@ async fn long_scans_let_short_ones_pass_and_end_with_their_clients() {
         let endless = move |reader: &Reader| -> Result<(), _> {
             running.send(()).unwrap();
             loop {
-                reader.moment(None)?.scan(&Keys::ALL, None, |_| Ok(Continue(())))?;
+                reader.view_at_revision(None)?.scan(&Keys::ALL, None, |_| Ok(Continue(())))?;
                 std::thread::yield_now();
             }
         };

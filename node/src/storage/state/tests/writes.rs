@@ -42,7 +42,7 @@ fn a_retry_is_recognised_for_ten_minutes() {
     }
     let state = open(&dir);
     assert_eq!(apply(&state, 2, 2_000, keyed(put("k", "other"), "retry", 8)), Outcome::IdempotencyMismatch);
-    assert_eq!(state.progress().borrow().revision, 1, "neither took a revision");
+    assert_eq!(state.subscribe_progress().borrow().revision, 1, "neither took a revision");
     // A leader with a slow clock does not turn time back.
     assert_eq!(apply(&state, 3, 0, keyed(put("k", "v"), "retry", 7)), first);
     assert_eq!(apply(&state, 4, 1_000 + RETRY_WINDOW_MS - 1, keyed(put("k", "v"), "retry", 7)), first);
@@ -60,9 +60,9 @@ fn expired_records_are_removed_a_few_at_a_time() {
     for index in 200..400 {
         apply(&state, index, RETRY_WINDOW_MS + 1_000, keyed(put("k", "v"), &format!("new {index}"), 0));
     }
-    let generation = state.generation();
+    let generation = state.current_generation();
     for family in [rows::IDEMPOTENCY, rows::EXPIRY] {
-        let left = generation.engine().unwrap().snapshot().prefix(&[family]).count();
+        let left = generation.engine().unwrap().snapshot().scan_prefix(&[family]).count();
         assert_eq!(left, 200, "family {family}");
     }
 }
@@ -75,11 +75,11 @@ fn no_write_gets_a_skipped_revision() {
         let state = open(&dir);
         assert_eq!(apply(&state, 0, 0, plain(put())), Outcome::Put { revision: 1, created: true });
         assert_eq!(apply(&state, 1, 0, plain(ClusterOperation::SkipRevisions { count: 1_000 })), Outcome::Configured);
-        assert_eq!(state.progress().borrow().revision, 1_001);
+        assert_eq!(state.subscribe_progress().borrow().revision, 1_001);
     }
     // The log replays lost entries with the same outcomes.
     let state = open(&dir);
-    let at = state.progress().borrow().applied.map_or(0, |applied| applied.index + 1);
+    let at = state.subscribe_progress().borrow().applied.map_or(0, |applied| applied.index + 1);
     for index in at..2 {
         let write = if index == 0 { plain(put()) } else { plain(ClusterOperation::SkipRevisions { count: 1_000 }) };
         apply(&state, index, 0, write);
@@ -92,7 +92,7 @@ fn configuration_and_membership_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     {
         let state = open(&dir);
-        let configuration = state.configuration();
+        let configuration = state.subscribe_configuration();
         let configure = ClusterOperation::Configure { name: "voters".into(), value: "3".into() };
         assert_eq!(apply(&state, 0, 0, plain(configure)), Outcome::Configured);
         assert!(configuration.has_changed().unwrap());
@@ -100,8 +100,8 @@ fn configuration_and_membership_are_kept() {
         state.apply(&[StateEntry { position: Position { term: 1, index: 1 }, change: membership }]).unwrap();
     }
     let state = open(&dir);
-    assert_eq!(state.configuration().borrow().get("voters").map(String::as_str), Some("3"));
-    assert_eq!(state.membership().unwrap().unwrap(), "who");
-    let progress = Progress { applied: Some(Position { term: 1, index: 1 }), ..Progress::default() };
-    assert_eq!(*state.progress().borrow(), progress);
+    assert_eq!(state.subscribe_configuration().borrow().get("voters").map(String::as_str), Some("3"));
+    assert_eq!(state.read_membership().unwrap().unwrap(), "who");
+    let progress = ApplyProgress { applied: Some(Position { term: 1, index: 1 }), ..ApplyProgress::default() };
+    assert_eq!(*state.subscribe_progress().borrow(), progress);
 }

@@ -14,56 +14,57 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use super::file::{Packer, ValueFile};
-use super::{FILE, LiveValues, Pointer, Search, ValueLog};
-use crate::storage::corruption::Subject;
+use super::file::{PackedFileWriter, ValueFile};
+use super::{FILE, LiveValues, Pointer, SearchStep, ValueLog};
+use crate::storage::corruption::CorruptData;
 use crate::storage::state::{Engine, StateError};
 use crate::storage::{DiskState, OpenError};
 
-/// The pause between two collections, as a multiple of the time that the last search for live values took. The pause is
-/// skipped if space is needed.
+/// The pause between two garbage collections, as a multiple of the time that the last search for live values took. The
+/// pause is skipped if space is needed.
 const PAUSE_FACTOR: u32 = 50;
 
-/// A record of the last collection, used to decide when the next one is due.
+/// Facts about the last garbage collection, used to decide when the next collection is due.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Collection {
-    inputs: Inputs,
+pub(super) struct LastCollection {
+    inputs: CollectionInputs,
     /// The size of the value log after the collection.
     bytes: u64,
     pause_until: Instant,
 }
 
-/// Everything that a collection depends on. If none of it has changed, another collection would find nothing new.
+/// Everything that the result of a garbage collection depends on. If nothing here has changed, another collection would
+/// find nothing new.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Inputs {
+struct CollectionInputs {
     tables: u64,
     history_start: u64,
     lingering_bytes: u64,
-    pressure: Pressure,
+    pressure: SpacePressure,
     corrupt_values: usize,
 }
 
 /// How urgently the disk needs space.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Pressure {
+enum SpacePressure {
     Low,
     High,
     Full,
 }
 
-impl Pressure {
-    fn of(disk: DiskState, value_bytes: u64) -> Self {
+impl SpacePressure {
+    fn from_disk_state(disk: DiskState, value_bytes: u64) -> Self {
         if disk.is_full() {
             Self::Full
-        } else if disk.spare_bytes() < value_bytes / 2 {
+        } else if disk.bytes_until_full() < value_bytes / 2 {
             Self::High
         } else {
             Self::Low
         }
     }
 
-    /// Returns whether a file has enough garbage to be packed. At a threshold of one half, the collector writes at most
-    /// one byte for each byte that it frees.
+    /// Returns whether a file has enough garbage to be worth rewriting. At a threshold of one half, the collector
+    /// writes at most one byte for each byte that it frees.
     fn has_enough_garbage(self, bytes: u64, live_bytes: u64) -> bool {
         let tolerated = match self {
             Self::Low => bytes / 2,
@@ -74,9 +75,9 @@ impl Pressure {
     }
 }
 
-/// Adjacent files that are packed into one.
+/// Adjacent value files whose live values are copied into a single packed file.
 #[derive(Default)]
-struct Group {
+struct FileGroup {
     files: Vec<Arc<ValueFile>>,
     live: Vec<Pointer>,
     /// Whether the files contain a dead value that was found corrupt. Packing drops that value, which clears its
@@ -89,14 +90,14 @@ fn total_value_bytes(pointers: &[Pointer]) -> u64 {
 }
 
 /// A cursor over the live values in address order, which the collector advances one file at a time.
-struct Marks<'a> {
+struct LiveValueCursor<'a> {
     engine: &'a Engine,
     search: LiveValues,
-    next: Search,
+    next: SearchStep,
     took: Duration,
 }
 
-impl Marks<'_> {
+impl LiveValueCursor<'_> {
     /// Returns the remaining live values before the address `end`, or `None` if the engine is closing.
     fn take_live_values_before(&mut self, end: u64) -> Result<Option<Vec<Pointer>>, StateError> {
         let began = Instant::now();
@@ -104,11 +105,11 @@ impl Marks<'_> {
         loop {
             match self.next {
                 _ if self.engine.is_closing() => return Ok(None),
-                Search::Found(pointer) if pointer.address < end => pointers.push(pointer),
-                Search::Found(_) | Search::Done => break,
-                Search::Continues => {}
+                SearchStep::Found(pointer) if pointer.address < end => pointers.push(pointer),
+                SearchStep::Found(_) | SearchStep::Done => break,
+                SearchStep::Continues => {}
             }
-            self.next = self.search.step()?;
+            self.next = self.search.advance_search()?;
         }
         self.took += began.elapsed();
         Ok(Some(pointers))
@@ -116,50 +117,51 @@ impl Marks<'_> {
 }
 
 impl Engine {
-    /// Frees the space of dead values if a collection is due. Blocks, but delays neither writes nor flushes.
+    /// Frees the space of values that are no longer referenced, if a garbage collection is due. Blocks, but delays
+    /// neither writes nor flushes.
     pub(in crate::storage) fn collect_value_garbage(&self, disk: DiskState) -> Result<(), StateError> {
-        let log = self.values();
-        let pressure = Pressure::of(disk, log.bytes());
-        let inputs = Inputs {
-            tables: self.tables_number(),
-            history_start: self.events().contents().start(),
+        let log = self.value_log();
+        let pressure = SpacePressure::from_disk_state(disk, log.bytes());
+        let inputs = CollectionInputs {
+            tables: self.table_set_version(),
+            history_start: self.event_log().view().start_address(),
             lingering_bytes: log.undeleted_replaced_bytes(),
             pressure,
-            corrupt_values: self.corrupt_addresses().len(),
+            corrupt_values: self.corrupt_value_addresses().len(),
         };
         let mut last = log.last_collection.lock();
         let is_due = last.is_none_or(|last| {
             let pause_is_over = cfg!(any(test, simulated)) || Instant::now() >= last.pause_until;
             let has_grown = log.bytes() > last.bytes + last.bytes / 4;
-            inputs != last.inputs && (pause_is_over || has_grown || pressure != Pressure::Low)
+            inputs != last.inputs && (pause_is_over || has_grown || pressure != SpacePressure::Low)
         });
         if !is_due || log.bytes() < FILE {
             return Ok(());
         }
-        let room = (disk.spare_bytes() / 2 + 2 * FILE).min(disk.free_bytes / 2);
-        let searched = self.pack_wasteful_files(pressure, room);
+        let room = (disk.bytes_until_full() / 2 + 2 * FILE).min(disk.free_bytes / 2);
+        let searched = self.rewrite_files_with_garbage(pressure, room);
         let pause = searched.as_ref().copied().unwrap_or(Duration::from_secs(1)) * PAUSE_FACTOR;
-        let inputs = Inputs { lingering_bytes: log.undeleted_replaced_bytes(), ..inputs };
-        *last = Some(Collection { inputs, bytes: log.bytes(), pause_until: Instant::now() + pause });
+        let inputs = CollectionInputs { lingering_bytes: log.undeleted_replaced_bytes(), ..inputs };
+        *last = Some(LastCollection { inputs, bytes: log.bytes(), pause_until: Instant::now() + pause });
         searched.map(drop)
     }
 
-    /// Packs wasteful and small files, using at most `room` bytes of extra disk space. Returns how long the search
-    /// took.
-    fn pack_wasteful_files(&self, pressure: Pressure, room: u64) -> Result<Duration, StateError> {
-        let log = self.values();
+    /// Rewrites the files that are small or contain too much garbage, using at most `room` bytes of extra disk space.
+    /// Returns how long the search for live values took.
+    fn rewrite_files_with_garbage(&self, pressure: SpacePressure, room: u64) -> Result<Duration, StateError> {
+        let log = self.value_log();
         // Search for the values that the tables or the history refer to. A file can be packed only if it is closed for
         // appends and the rows of all its values have been flushed.
         let flushed = self.flushed_snapshot();
-        let files = log.closed_files_before(flushed.values_end()?);
-        let events = self.events().contents();
-        let first_event = events.start();
+        let files = log.closed_files_before(flushed.value_log_end()?);
+        let events = self.event_log().view();
+        let first_event = events.start_address();
         let search = LiveValues::new(flushed, events, first_event)?;
-        let mut marks = Marks { engine: self, search, next: Search::Continues, took: Duration::ZERO };
+        let mut marks = LiveValueCursor { engine: self, search, next: SearchStep::Continues, took: Duration::ZERO };
         // Group adjacent files that need packing. A group ends at a file that needs no packing, or when the group's
         // live values would exceed the target file size.
-        let corrupt = self.corrupt_addresses();
-        let mut group = Group::default();
+        let corrupt = self.corrupt_value_addresses();
+        let mut group = FileGroup::default();
         for file in files {
             let Some(live) = marks.take_live_values_before(file.end())? else { return Ok(marks.took) };
             let has_corrupt_garbage = corrupt.iter().any(|address| {
@@ -169,7 +171,7 @@ impl Engine {
                 || pressure.has_enough_garbage(file.bytes(), total_value_bytes(&live))
                 || file.bytes() < FILE / 4;
             if !is_wanted || total_value_bytes(&group.live) + total_value_bytes(&live) > FILE {
-                log.pack_if_worthwhile(std::mem::take(&mut group), pressure, room)?;
+                log.rewrite_files_if_worthwhile(std::mem::take(&mut group), pressure, room)?;
             }
             if is_wanted {
                 group.files.push(file);
@@ -177,15 +179,15 @@ impl Engine {
                 group.has_corrupt_garbage |= has_corrupt_garbage;
             }
         }
-        log.pack_if_worthwhile(group, pressure, room)?;
+        log.rewrite_files_if_worthwhile(group, pressure, room)?;
         Ok(marks.took)
     }
 
     /// Returns the addresses of the values that are marked as corrupt.
-    fn corrupt_addresses(&self) -> Vec<u64> {
+    fn corrupt_value_addresses(&self) -> Vec<u64> {
         let mut addresses = Vec::new();
-        for subject in self.marks().subjects() {
-            if let Subject::Value { address, .. } = subject {
+        for subject in self.corruption_marks().corrupt_data() {
+            if let CorruptData::Value { address, .. } = subject {
                 addresses.push(address);
             }
         }
@@ -205,33 +207,39 @@ impl ValueLog {
     fn closed_files_before(&self, end: u64) -> Vec<Arc<ValueFile>> {
         let tail = self.tail.lock();
         let end = end.min(tail.open.as_ref().map_or(tail.end, |(file, _)| file.start));
-        self.current().files.values().take_while(|file| file.start < end && file.end() <= end).cloned().collect()
+        self.view().files.values().take_while(|file| file.start < end && file.end() <= end).cloned().collect()
     }
 
-    /// Packs a group if that frees space or merges files, and if its live values fit into `room`.
-    fn pack_if_worthwhile(&self, group: Group, pressure: Pressure, room: u64) -> Result<(), StateError> {
+    /// Rewrites a group of files as one packed file, if that would free space or reduce the number of files, and if the
+    /// live values fit into `room` bytes.
+    fn rewrite_files_if_worthwhile(
+        &self,
+        group: FileGroup,
+        pressure: SpacePressure,
+        room: u64,
+    ) -> Result<(), StateError> {
         let live_bytes = total_value_bytes(&group.live);
         let is_worthwhile = match &group.files[..] {
             [only] => group.has_corrupt_garbage || pressure.has_enough_garbage(only.bytes(), live_bytes),
             _ => true,
         };
         if is_worthwhile && live_bytes <= room.saturating_sub(self.undeleted_replaced_bytes()) {
-            self.pack(group)?;
+            self.rewrite_without_garbage(group)?;
         }
         Ok(())
     }
 
     /// Replaces a group of files with one file of their live values. A crash leaves the old files, the new file, or
     /// both.
-    fn pack(&self, Group { files, live, .. }: Group) -> Result<(), StateError> {
+    fn rewrite_without_garbage(&self, FileGroup { files, live, .. }: FileGroup) -> Result<(), StateError> {
         let Some((first, last)) = files.first().zip(files.last()) else { return Ok(()) };
         let failed = |error| StateError::from(OpenError::io("write to", &self.dir, error));
-        let mut reader = self.current().into_sequential_reader();
-        let mut packer = Packer::create(&self.dir, first.start).map_err(failed)?;
+        let mut reader = self.view().into_sequential_reader();
+        let mut packer = PackedFileWriter::create(&self.dir, first.start).map_err(failed)?;
         for pointer in live {
             // Copy corrupt values too, so that they cannot prevent freeing space. The corruption mark follows the value
             // into the new file.
-            packer.add(pointer.address, &reader.read_even_if_corrupt(pointer)?).map_err(failed)?;
+            packer.add_value(pointer.address, &reader.read_even_if_corrupt(pointer)?).map_err(failed)?;
         }
         let packed = packer.finish(last.end()).map_err(failed)?;
         self.sync_directory().inspect_err(|_| packed.delete_on_drop()).map_err(failed)?;

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use super::Pointer;
 use crate::storage::OpenError;
-use crate::storage::log::{u32_at, u64_at};
+use crate::storage::log::{read_u32_le, read_u64_le};
 
 /// The name of a packed file until it is complete.
 pub(super) const UNFINISHED: &str = "unfinished";
@@ -76,8 +76,10 @@ impl ValueFile {
             [start, end, bytes] => {
                 let mut index = vec![0; length.saturating_sub(bytes) as usize];
                 File::open(&path).and_then(|file| file.read_exact_at(&mut index, bytes)).map_err(failed)?;
-                let extents = parse_index(&index).filter(|extents| u64::from(total_extent_bytes(extents)) == bytes);
-                let extents = extents.ok_or_else(|| OpenError::corrupt(&path, bytes, "its index cannot be read"))?;
+                let extents =
+                    parse_extent_index(&index).filter(|extents| u64::from(total_extent_bytes(extents)) == bytes);
+                let extents =
+                    extents.ok_or_else(|| OpenError::corrupt(&path, bytes, "the value file's index is invalid"))?;
                 Ok(Some(Self::new(path, start, end, Some(extents))))
             }
             _ => Ok(None),
@@ -103,7 +105,7 @@ impl ValueFile {
     }
 
     /// Returns the offset of a value in the file, or `None` if the file does not contain the whole value.
-    pub(super) fn offset_of(&self, pointer: Pointer) -> Option<u64> {
+    pub(super) fn offset_of_value(&self, pointer: Pointer) -> Option<u64> {
         let end = pointer.address.checked_add(pointer.length.into())?;
         let Some(extents) = &self.extents else {
             return if end <= self.end() { pointer.address.checked_sub(self.start) } else { None };
@@ -126,36 +128,36 @@ impl Drop for ValueFile {
         {
             log::warn!(
                 path:% = self.path.display(), error:%;
-                "{}: cannot remove: {error}; will retry at the next start",
+                "failed to remove {}: {error}; will retry at the next start",
                 self.path.display()
             );
         }
     }
 }
 
-fn parse_index(index: &[u8]) -> Option<Box<[Extent]>> {
+fn parse_extent_index(index: &[u8]) -> Option<Box<[Extent]>> {
     let (entries, checksum) = index.split_last_chunk()?;
     let mut extents = Vec::new();
     for entry in entries.as_chunks::<12>().0 {
         extents.push(Extent {
-            address: u64_at(entry, 0),
+            address: read_u64_le(entry, 0),
             offset: total_extent_bytes(&extents),
-            length: u32_at(entry, 8),
+            length: read_u32_le(entry, 8),
         });
     }
     (crc32fast::hash(entries) == u32::from_le_bytes(*checksum)).then(|| extents.into())
 }
 
-/// Writes a packed file. Only one packer may use a directory at a time.
+/// Writes a packed file. Only one such writer may use a directory at a time.
 #[derive(Debug)]
-pub(super) struct Packer {
+pub(super) struct PackedFileWriter {
     dir: PathBuf,
     start: u64,
     writer: BufWriter<File>,
     extents: Vec<Extent>,
 }
 
-impl Packer {
+impl PackedFileWriter {
     pub(super) fn create(dir: &Path, start: u64) -> io::Result<Self> {
         let writer = BufWriter::with_capacity(BUFFER, File::create(dir.join(UNFINISHED))?);
         Ok(Self { dir: dir.to_owned(), start, writer, extents: Vec::new() })
@@ -171,7 +173,7 @@ impl Packer {
     }
 
     /// Adds a value at [`Self::end`] or later.
-    pub(super) fn add(&mut self, address: u64, value: &[u8]) -> io::Result<()> {
+    pub(super) fn add_value(&mut self, address: u64, value: &[u8]) -> io::Result<()> {
         let new = Extent { address, offset: total_extent_bytes(&self.extents), length: value.len() as u32 };
         match self.extents.last_mut() {
             Some(last) if last.end() == address => last.length += new.length,
@@ -197,7 +199,7 @@ impl Packer {
     }
 }
 
-impl Drop for Packer {
+impl Drop for PackedFileWriter {
     /// Removes the unfinished file, so that a failed attempt does not use up disk space.
     fn drop(&mut self) {
         let _: Result<_, _> = fs::remove_file(self.dir.join(UNFINISHED));

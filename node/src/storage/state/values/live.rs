@@ -5,7 +5,7 @@
 
 use super::{Pointer, Stub};
 use crate::memory;
-use crate::storage::state::{Contents, RowIter, Snapshot, StateError, records};
+use crate::storage::state::{EventLogView, RowIter, Snapshot, StateError, parse_records};
 
 /// The maximum number of pointers that one pass keeps in memory. Two million pointers use 32 MiB.
 const MAX_POINTERS: usize = if cfg!(test) { 16 } else { 2 << 20 };
@@ -16,7 +16,7 @@ const STEP_BYTES: usize = 256 << 10;
 
 /// The result of one step of the search for live values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::storage) enum Search {
+pub(in crate::storage) enum SearchStep {
     Found(Pointer),
     /// This step found no value, but the search is not finished.
     Continues,
@@ -26,15 +26,15 @@ pub(in crate::storage) enum Search {
 /// A search for the live values of a snapshot.
 pub(in crate::storage) struct LiveValues {
     snapshot: Snapshot,
-    events: Contents,
+    events: EventLogView,
     first_event: u64,
-    /// The addresses that no pass has covered.
+    /// The value log addresses that no pass of the search has covered yet.
     remaining: std::ops::Range<u64>,
-    pass: Option<Pass>,
+    pass: Option<SearchPass>,
     found: std::vec::IntoIter<Pointer>,
 }
 
-struct Pass {
+struct SearchPass {
     rows: Option<RowIter>,
     next_event: u64,
     lowest: LowestPointers,
@@ -52,14 +52,14 @@ impl LiveValues {
     /// `first_event` on. `events` must be at least as new as `snapshot`.
     pub(in crate::storage) fn new(
         mut snapshot: Snapshot,
-        events: Contents,
+        events: EventLogView,
         first_event: u64,
     ) -> Result<Self, StateError> {
         // Release the snapshot's value files. Otherwise files that the collector replaces would stay on disk until the
         // search ends.
         snapshot.values.files.clear();
         Ok(Self {
-            remaining: 0..snapshot.values_end()?,
+            remaining: 0..snapshot.value_log_end()?,
             snapshot,
             events,
             first_event,
@@ -69,32 +69,32 @@ impl LiveValues {
     }
 
     /// Advances the search by one step. Blocks briefly.
-    pub(in crate::storage) fn step(&mut self) -> Result<Search, StateError> {
+    pub(in crate::storage) fn advance_search(&mut self) -> Result<SearchStep, StateError> {
         if let Some(pointer) = self.found.next() {
-            return Ok(Search::Found(pointer));
+            return Ok(SearchStep::Found(pointer));
         }
         if self.remaining.is_empty() {
-            return Ok(Search::Done);
+            return Ok(SearchStep::Done);
         }
-        let pass = self.pass.get_or_insert_with(|| Pass {
+        let pass = self.pass.get_or_insert_with(|| SearchPass {
             rows: Some(self.snapshot.range(..)),
             next_event: self.first_event,
             lowest: LowestPointers { range: self.remaining.clone(), pointers: Vec::new() },
         });
         if pass.rows.is_some() {
             pass.read_rows()?;
-        } else if pass.next_event < self.events.end() {
+        } else if pass.next_event < self.events.end_address() {
             pass.read_events(&self.events)?;
-        } else if let Some(Pass { mut lowest, .. }) = self.pass.take() {
-            lowest.sort();
+        } else if let Some(SearchPass { mut lowest, .. }) = self.pass.take() {
+            lowest.sort_and_dedup();
             self.remaining.start = lowest.range.end;
             self.found = lowest.pointers.into_iter();
         }
-        Ok(Search::Continues)
+        Ok(SearchStep::Continues)
     }
 }
 
-impl Pass {
+impl SearchPass {
     fn read_rows(&mut self) -> Result<(), StateError> {
         for _ in 0..STEP_ROWS {
             let Some(row) = self.rows.as_mut().and_then(Iterator::next) else {
@@ -106,9 +106,9 @@ impl Pass {
         Ok(())
     }
 
-    fn read_events(&mut self, events: &Contents) -> Result<(), StateError> {
+    fn read_events(&mut self, events: &EventLogView) -> Result<(), StateError> {
         let bytes = events.read(self.next_event, STEP_BYTES)?.ok_or(StateError::CorruptHistory)?;
-        for record in records(&bytes, self.next_event) {
+        for record in parse_records(&bytes, self.next_event) {
             // Only the event's previous row matters. Its new row is found elsewhere: in the tree, or as the previous
             // row of a later event.
             self.lowest.add_if_stub_in_range(record.ok_or(StateError::CorruptHistory)?.previous);
@@ -122,16 +122,16 @@ impl LowestPointers {
     fn add_if_stub_in_range(&mut self, stored: &[u8]) {
         let Some(stub) = Stub::parse(stored).filter(|stub| self.range.contains(&stub.pointer.address)) else { return };
         self.pointers.push(stub.pointer);
-        let limit = memory::fit(MAX_POINTERS);
+        let limit = memory::scale_to_memory_limit(MAX_POINTERS);
         if self.pointers.len() >= limit {
-            self.sort();
+            self.sort_and_dedup();
             let kept = limit / 4 * 3;
             self.range.end = self.pointers.get(kept).map_or(self.range.end, |first_dropped| first_dropped.address);
             self.pointers.truncate(kept);
         }
     }
 
-    fn sort(&mut self) {
+    fn sort_and_dedup(&mut self) {
         self.pointers.sort_unstable_by_key(|pointer| pointer.address);
         self.pointers.dedup_by_key(|pointer| pointer.address);
     }

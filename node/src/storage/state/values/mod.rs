@@ -13,7 +13,7 @@
 //! - A value's address never changes, so the [collector] rewrites no rows and blocks no writes.
 //! - The files cover all addresses without a gap, so a missing file is detected at startup.
 //! - The engine fsyncs the value log before it writes a table. The row [`END`] records the durable end, and anything
-//!   beyond it is truncated at startup.
+//!   beyond that end is truncated at startup.
 //! - One writer at a time appends values and commits their stubs.
 //! - Readers must not assume that a large row is a stub. A row from before release 3.7 can stay in the tree until its
 //!   key is written again.
@@ -37,38 +37,39 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use self::collector::Collection;
-use self::file::{Packer, UNFINISHED, ValueFile};
-pub(in crate::storage) use self::live::{LiveValues, Search};
-pub(in crate::storage) use self::reader::{SequentialReader, Values};
+use self::collector::LastCollection;
+use self::file::{PackedFileWriter, UNFINISHED, ValueFile};
+pub(in crate::storage) use self::live::{LiveValues, SearchStep};
+pub(in crate::storage) use self::reader::{SequentialReader, ValueLogView};
 pub(in crate::storage) use self::stub::{Pointer, Stub, full_row_len, len_in_value_log};
 use crate::model::ClusterVersion;
 use crate::storage::OpenError;
 use crate::storage::corruption::CorruptionMarks;
-use crate::storage::log::{create_dir, sync_dir};
+use crate::storage::log::{create_dir_durably, sync_dir};
 
 /// The name of the row that stores the value log's end address.
 pub(super) const END: &[u8] = b"mvalues";
 
 /// The minimum size of a row that goes into the value log. Smaller rows stay in the tree, where they share a block with
 /// their neighbors. Tests use lower limits.
-const LARGE: usize = if cfg!(simulated) {
+const MIN_ROW_BYTES: usize = if cfg!(simulated) {
     48
 } else if cfg!(test) {
     256
 } else {
     2 << 10
 };
-/// The target size of a file. It is small enough for the collector to rewrite a file within the reserve of a full disk.
+/// The target size of a file. Files are small enough that the garbage collector can rewrite one within the disk reserve
+/// when the disk is full.
 const FILE: u64 = if cfg!(any(test, simulated)) { 8 << 10 } else { 8 << 20 };
 /// The amount of unsynced data that triggers a background fsync. A long fsync would delay the Raft log.
 const SYNC_THRESHOLD: u64 = 1 << 20;
 /// The amount of unsynced data at which backpressure begins. For each further MiB, the writer sleeps
 /// [`NANOS_PER_EXCESS_MIB`] per byte, so it gradually slows down to the speed of the disk.
-const MANY_UNSYNCED: u64 = 16 << 20;
+const BACKPRESSURE_THRESHOLD: u64 = 16 << 20;
 const NANOS_PER_EXCESS_MIB: u64 = 2;
-/// The amount of unsynced data at which the writer fsyncs instead of sleeping, because the backpressure would already
-/// limit it to 10 MB/s.
+/// The amount of unsynced data at which the writer fsyncs instead of sleeping, because the sleeps would already limit
+/// the writer to 10 MB/s.
 const MAX_UNSYNCED: u64 = 64 << 20;
 
 /// The value log of one engine.
@@ -79,7 +80,7 @@ pub(in crate::storage) struct ValueLog {
     /// node replays the start of an old log.
     is_enabled: AtomicBool,
     /// The current files. This lock is never held during disk I/O.
-    current: Mutex<Values>,
+    current: Mutex<ValueLogView>,
     tail: Mutex<Tail>,
     /// The error kind of a failed fsync, which is never retried because the data may be lost. The lock is held during
     /// an fsync.
@@ -87,16 +88,16 @@ pub(in crate::storage) struct ValueLog {
     unsynced_bytes: AtomicU64,
     bytes: AtomicU64,
     written: AtomicU64,
-    /// The files that the collector has replaced.
+    /// The files that the garbage collector has replaced. Readers may still keep them on disk.
     replaced: Mutex<Vec<Weak<ValueFile>>>,
-    last_collection: Mutex<Option<Collection>>,
+    last_collection: Mutex<Option<LastCollection>>,
 }
 
-/// The end of the log.
+/// The append state of the value log: its end address, and the files that are not fsynced yet.
 #[derive(Debug, Default)]
 struct Tail {
     end: u64,
-    /// The file for the next value.
+    /// The file that the next value is appended to.
     open: Option<(Arc<ValueFile>, Arc<File>)>,
     /// The files that were filled since the last sync.
     filled: Vec<Arc<File>>,
@@ -109,7 +110,7 @@ impl ValueLog {
         Self {
             dir: dir.into(),
             is_enabled: AtomicBool::new(false),
-            current: Mutex::new(Values { dir: dir.into(), files: Default::default(), marks }),
+            current: Mutex::new(ValueLogView { dir: dir.into(), files: Default::default(), marks }),
             tail: Mutex::default(),
             syncing: Mutex::default(),
             unsynced_bytes: AtomicU64::new(0),
@@ -125,7 +126,7 @@ impl ValueLog {
     pub(super) fn open(&self, end: u64) -> Result<(), OpenError> {
         let mut found = self.list_value_files()?;
         // Select files that cover the addresses without a gap. A packed file sorts before the files that it replaced,
-        // so it is selected and they are treated as leftovers.
+        // so the packed file is selected and the replaced files are treated as leftovers.
         found.sort_by_key(|file| (file.start, Reverse(file.end()), file.bytes()));
         let mut files = Vec::new();
         let mut remains = Vec::new();
@@ -146,7 +147,7 @@ impl ValueLog {
             return Err(OpenError::corrupt(path, offset, "the file is truncated, or the next value file is missing"));
         }
         self.truncate_and_remove_leftovers(last, end, &remains)
-            .map_err(|error| OpenError::io("shorten", &self.dir, error))?;
+            .map_err(|error| OpenError::io("truncate", &self.dir, error))?;
         self.bytes.store(files.iter().map(ValueFile::bytes).sum(), SeqCst);
         self.current.lock().files = files.into_iter().map(|file| (file.start, Arc::new(file))).collect();
         self.tail.lock().end = end;
@@ -162,8 +163,8 @@ impl ValueLog {
         entries.iter().filter_map(|entry| ValueFile::open(entry.path()).transpose()).collect()
     }
 
-    /// Removes the leftover files, and truncates the log at `end`. New files will begin at other addresses, so this
-    /// must survive a power failure.
+    /// Removes the leftover files, and truncates the log at `end`. New files will begin at other addresses, so the
+    /// removal and the truncation must survive a power failure.
     fn truncate_and_remove_leftovers(
         &self,
         last: Option<&ValueFile>,
@@ -189,8 +190,8 @@ impl ValueLog {
     }
 
     /// Returns whether a row of this length belongs in the value log.
-    pub(in crate::storage) fn should_store(&self, length: usize) -> bool {
-        length >= LARGE && self.is_enabled.load(SeqCst)
+    pub(in crate::storage) fn should_store_row_of_len(&self, length: usize) -> bool {
+        length >= MIN_ROW_BYTES && self.is_enabled.load(SeqCst)
     }
 
     /// Appends a row. Returns its stub, and the new value of the row [`END`]. Blocks.
@@ -199,7 +200,7 @@ impl ValueLog {
         let mut tail = self.tail.lock();
         let (file, handle) = match tail.open.clone() {
             Some(open) => open,
-            None => self.begin_file(&mut tail)?,
+            None => self.create_next_file(&mut tail)?,
         };
         let pointer = Pointer { address: tail.end, length: row.len() as u32, checksum: crc32fast::hash(row) };
         handle.write_all_at(row, pointer.address - file.start)?;
@@ -220,17 +221,17 @@ impl ValueLog {
         if unsynced > MAX_UNSYNCED {
             return self.sync();
         }
-        if let Some(excess) = unsynced.checked_sub(MANY_UNSYNCED) {
+        if let Some(excess) = unsynced.checked_sub(BACKPRESSURE_THRESHOLD) {
             std::thread::sleep(Duration::from_nanos(bytes * (excess >> 20) * NANOS_PER_EXCESS_MIB));
         }
         Ok(())
     }
 
-    fn begin_file(&self, tail: &mut Tail) -> io::Result<(Arc<ValueFile>, Arc<File>)> {
+    fn create_next_file(&self, tail: &mut Tail) -> io::Result<(Arc<ValueFile>, Arc<File>)> {
         if tail.end == 0 {
             // Fail instead of recreating part of a data directory that has been deleted.
             fs::metadata(self.dir.parent().unwrap_or(&self.dir))?;
-            create_dir(&self.dir)?;
+            create_dir_durably(&self.dir)?;
         }
         let (file, handle) = ValueFile::create(&self.dir, tail.end)?;
         let file = Arc::new(file);
@@ -276,7 +277,7 @@ impl ValueLog {
     }
 
     /// Returns a point-in-time view of the files.
-    pub(in crate::storage) fn current(&self) -> Values {
+    pub(in crate::storage) fn view(&self) -> ValueLogView {
         self.current.lock().clone()
     }
 
@@ -286,12 +287,12 @@ impl ValueLog {
     }
 
     /// Returns the bytes written since the log was opened.
-    pub(super) fn written(&self) -> u64 {
+    pub(super) fn bytes_written(&self) -> u64 {
         self.written.load(SeqCst)
     }
 
     /// Starts filling this empty log with the values of a snapshot.
-    pub(in crate::storage) fn receive(&self) -> ValueReceiver {
+    pub(in crate::storage) fn start_receiving_snapshot(&self) -> ValueReceiver {
         ValueReceiver { dir: self.dir.clone(), packer: None }
     }
 }
@@ -300,20 +301,20 @@ impl ValueLog {
 #[derive(Debug)]
 pub(in crate::storage) struct ValueReceiver {
     dir: Arc<Path>,
-    packer: Option<Packer>,
+    packer: Option<PackedFileWriter>,
 }
 
 impl ValueReceiver {
-    pub(in crate::storage) fn add(&mut self, address: u64, value: &[u8]) -> io::Result<()> {
+    pub(in crate::storage) fn add_value(&mut self, address: u64, value: &[u8]) -> io::Result<()> {
         let mut packer = self.take_packer_for_address(address)?;
         if packer.bytes() >= FILE {
             packer.finish(address)?;
-            packer = Packer::create(&self.dir, address)?;
+            packer = PackedFileWriter::create(&self.dir, address)?;
         }
-        self.packer.insert(packer).add(address, value)
+        self.packer.insert(packer).add_value(address, value)
     }
 
-    /// Completes the files for the addresses before `end`. They are on the disk when this returns.
+    /// Completes the files for the addresses before `end`. The files are durable when this returns.
     pub(in crate::storage) fn finish(&mut self, end: u64) -> io::Result<()> {
         if end > 0 {
             self.take_packer_for_address(end)?.finish(end)?;
@@ -322,11 +323,11 @@ impl ValueReceiver {
         Ok(())
     }
 
-    fn take_packer_for_address(&mut self, address: u64) -> io::Result<Packer> {
+    fn take_packer_for_address(&mut self, address: u64) -> io::Result<PackedFileWriter> {
         match self.packer.take() {
             Some(packer) if packer.end() <= address => Ok(packer),
-            Some(_) => Err(io::Error::other("its values are not in order")),
-            None => create_dir(&self.dir).and_then(|()| Packer::create(&self.dir, 0)),
+            Some(_) => Err(io::Error::other("received values out of order")),
+            None => create_dir_durably(&self.dir).and_then(|()| PackedFileWriter::create(&self.dir, 0)),
         }
     }
 }

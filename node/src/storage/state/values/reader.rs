@@ -12,36 +12,36 @@ use imbl::OrdMap;
 use super::file::{BUFFER, ValueFile};
 use super::{Pointer, Stub};
 use crate::storage::OpenError;
-use crate::storage::corruption::{self, CorruptionMarks, Subject, Verdict, data_loss_reason};
+use crate::storage::corruption::{self, CorruptData, CorruptionMarks, RecheckResult, missing_or_truncated_reason};
 use crate::storage::state::StateError;
 
 /// The files of the value log at one moment. They are not deleted while a clone exists.
 #[derive(Debug, Clone)]
-pub(in crate::storage) struct Values {
+pub(in crate::storage) struct ValueLogView {
     pub(super) dir: Arc<Path>,
     /// The files, keyed by their start addresses.
     pub(super) files: OrdMap<u64, Arc<ValueFile>>,
     pub(super) marks: Arc<CorruptionMarks>,
 }
 
-impl Values {
+impl ValueLogView {
     /// Returns the complete row, reading it from the value log if `stored` is a stub. Blocks in that case.
-    pub(in crate::storage) fn resolve(&self, stored: Bytes) -> Result<Bytes, StateError> {
+    pub(in crate::storage) fn resolve_stub(&self, stored: Bytes) -> Result<Bytes, StateError> {
         let Some(Stub { pointer, .. }) = Stub::parse(&stored) else { return Ok(stored) };
         self.read(pointer).map(Bytes::from)
     }
 
     /// Rereads a value that is marked as corrupt. Blocks.
-    pub(in crate::storage) fn recheck(&self, pointer: Pointer) -> Verdict {
-        match self.locate(pointer) {
-            Ok((file, _)) if self.read(pointer).is_err() => Verdict::KeepIn(file.path.clone()),
-            // If no file has the value, the collector has dropped it.
-            Ok(_) | Err(_) => Verdict::Clear,
+    pub(in crate::storage) fn recheck_value(&self, pointer: Pointer) -> RecheckResult {
+        match self.locate_value(pointer) {
+            Ok((file, _)) if self.read(pointer).is_err() => RecheckResult::KeepIn(file.path.clone()),
+            // If no file has the value, the garbage collector has dropped the value.
+            Ok(_) | Err(_) => RecheckResult::Clear,
         }
     }
 
     fn read(&self, pointer: Pointer) -> Result<Vec<u8>, StateError> {
-        let (file, offset) = self.locate(pointer)?;
+        let (file, offset) = self.locate_value(pointer)?;
         let mut value = vec![0; pointer.length as usize];
         let read = File::open(&file.path).and_then(|handle| handle.read_exact_at(&mut value, offset));
         read.map_err(|error| self.classify_read_error(file, pointer, error))?;
@@ -54,11 +54,14 @@ impl Values {
         SequentialReader { values: self, open: None }
     }
 
-    fn locate(&self, pointer: Pointer) -> Result<(&ValueFile, u64), StateError> {
+    fn locate_value(&self, pointer: Pointer) -> Result<(&ValueFile, u64), StateError> {
         let found =
-            self.files.get_prev(&pointer.address).and_then(|(_, file)| Some((&**file, file.offset_of(pointer)?)));
+            self.files.get_prev(&pointer.address).and_then(|(_, file)| Some((&**file, file.offset_of_value(pointer)?)));
         found.ok_or_else(|| {
-            corruption::error(&self.dir, &format!("no file has the value at address {}", pointer.address))
+            corruption::corrupt_file_error(
+                &self.dir,
+                &format!("value at address {} not found in the value log", pointer.address),
+            )
         })
     }
 
@@ -66,12 +69,12 @@ impl Values {
         if crc32fast::hash(value) == pointer.checksum {
             return Ok(());
         }
-        let (file, offset) = self.locate(pointer)?;
+        let (file, offset) = self.locate_value(pointer)?;
         Err(self.report_corruption(file, pointer, &format!("the value at byte {offset} does not match its checksum")))
     }
 
     fn classify_read_error(&self, file: &ValueFile, pointer: Pointer, error: io::Error) -> StateError {
-        match data_loss_reason(&error) {
+        match missing_or_truncated_reason(&error) {
             Some(reason) => self.report_corruption(file, pointer, reason),
             None => OpenError::io("read", &file.path, error).into(),
         }
@@ -79,13 +82,13 @@ impl Values {
 
     fn report_corruption(&self, file: &ValueFile, pointer: Pointer, reason: &str) -> StateError {
         let Pointer { address, length, checksum } = pointer;
-        self.marks.report(Subject::Value { address, length, checksum }, &file.path, reason)
+        self.marks.record_corruption(CorruptData::Value { address, length, checksum }, &file.path, reason)
     }
 }
 
 /// Reads values through a buffer.
 pub(in crate::storage) struct SequentialReader {
-    values: Values,
+    values: ValueLogView,
     open: Option<OpenFile>,
 }
 
@@ -111,7 +114,7 @@ impl SequentialReader {
     }
 
     fn read_unchecked(&mut self, pointer: Pointer) -> Result<Vec<u8>, StateError> {
-        let (file, offset) = self.values.locate(pointer)?;
+        let (file, offset) = self.values.locate_value(pointer)?;
         let failed = |error| self.values.classify_read_error(file, pointer, error);
         let mut open = match self.open.take() {
             Some(open) if open.start == file.start => open,

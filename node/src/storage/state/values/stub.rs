@@ -10,9 +10,9 @@
 
 use bytes::Bytes;
 
-use crate::storage::log::{u32_at, u64_at};
+use crate::storage::log::{read_u32_le, read_u64_le};
 
-const MARK: &[u8; 16] = b"\xff\xff\xff\xff\xff\xff\xff\xff\0\0\0\0\0\0\0\0";
+const STUB_MAGIC: &[u8; 16] = b"\xff\xff\xff\xff\xff\xff\xff\xff\0\0\0\0\0\0\0\0";
 
 /// The location of a value in the value log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,15 +32,20 @@ pub(in crate::storage) struct Stub<'a> {
 impl<'a> Stub<'a> {
     /// Parses a stub. Returns `None` if the row is stored inline.
     pub(in crate::storage) fn parse(stored: &'a [u8]) -> Option<Self> {
-        let (numbers, summary) = stored.strip_prefix(MARK)?.split_first_chunk::<16>()?;
-        let pointer =
-            Pointer { address: u64_at(numbers, 0), length: u32_at(numbers, 8), checksum: u32_at(numbers, 12) };
+        let (numbers, summary) = stored.strip_prefix(STUB_MAGIC)?.split_first_chunk::<16>()?;
+        let pointer = Pointer {
+            address: read_u64_le(numbers, 0),
+            length: read_u32_le(numbers, 8),
+            checksum: read_u32_le(numbers, 12),
+        };
         Some(Self { pointer, summary })
     }
 
     pub(super) fn encode(self) -> Bytes {
         let Pointer { address, length, checksum } = self.pointer;
-        [MARK, &address.to_le_bytes()[..], &length.to_le_bytes(), &checksum.to_le_bytes(), self.summary].concat().into()
+        [STUB_MAGIC, &address.to_le_bytes()[..], &length.to_le_bytes(), &checksum.to_le_bytes(), self.summary]
+            .concat()
+            .into()
     }
 }
 

@@ -21,8 +21,8 @@ fn joined(others: u32, seed: u64) -> (World, Vec<f64>) {
     let mut world = World::new(Parameters::LAN, others, seed);
     world.serve();
     world.samples.clear();
-    world.step(Input::Seeds(vec![Sim::<()>::address(1)]));
-    world.run(Duration::from_secs(120), |world| world.member.live() > others as usize);
+    world.step(Input::Seeds(vec![Sim::<()>::address_for_number(1)]));
+    world.run(Duration::from_secs(120), |world| world.member.live_member_count() > others as usize);
     let samples = std::mem::take(&mut world.samples);
     (world, samples)
 }

@@ -72,15 +72,15 @@ pub(crate) fn identities(count: u32, rng: &mut Xoshiro256PlusPlus) -> Vec<Identi
     let identity = |number| Identity {
         id: Uuid::from_u128(rng.random()),
         boot: rng.random(),
-        address: Sim::<()>::address(number),
+        address: Sim::<()>::address_for_number(number),
         metadata: Bytes::from_static(b"thirty-two bytes of description!"),
-        last_timestamp: HlcTimestamp::at(Wall::from_millis(EPOCH_MS)),
+        last_timestamp: HlcTimestamp::from_wall(Wall::from_millis(EPOCH_MS)),
     };
     (1..=count).map(identity).collect()
 }
 
 fn config(parameters: Parameters) -> Config {
-    Config::lan("scale").with(parameters)
+    Config::lan("scale").with_parameters(parameters)
 }
 
 impl World {
@@ -126,14 +126,17 @@ impl World {
     /// A new member, which still needs the core as a seed.
     pub(crate) fn newcomer(&mut self) -> Swim {
         let identity = identities(1, &mut self.rng).remove(0);
-        let identity =
-            Identity { last_timestamp: HlcTimestamp::ZERO, address: Sim::<()>::address(0xfff_fff), ..identity };
+        let identity = Identity {
+            last_timestamp: HlcTimestamp::ZERO,
+            address: Sim::<()>::address_for_number(0xfff_fff),
+            ..identity
+        };
         Swim::new(config(self.quiet()), identity, 7, at(self.time)).expect("sound")
     }
 
     /// One of the other members that has missed all updates since the start.
     pub(crate) fn straggler(&self) -> Swim {
-        let began = HlcTimestamp::at(Wall::from_millis(EPOCH_MS));
+        let began = HlcTimestamp::from_wall(Wall::from_millis(EPOCH_MS));
         let all: Vec<Identity> =
             self.others.iter().map(|other| Identity { last_timestamp: began, ..other.clone() }).collect();
         let parameters = Parameters { exchange_interval: STRAGGLES, ..self.quiet() };
@@ -167,13 +170,13 @@ impl World {
 
     /// Gives all other members a new incarnation, which the core does not know.
     pub(crate) fn renew(&mut self) {
-        let timestamp = HlcTimestamp::at(at(self.time).wall);
+        let timestamp = HlcTimestamp::from_wall(at(self.time).wall);
         self.others.iter_mut().for_each(|other| other.last_timestamp = timestamp);
     }
 
     fn put(&mut self, after: Duration, due: Due) {
         let at = self.time + after;
-        self.queue.put(u64::try_from(at.as_nanos()).expect("a short run"), due);
+        self.queue.schedule(u64::try_from(at.as_nanos()).expect("a short run"), due);
     }
 
     /// A random duration around the mean.
@@ -194,7 +197,7 @@ impl World {
         let end = self.time + length;
         while !done(self) {
             let wake = self.member.next_deadline().map_or(end, |at| at.since_origin());
-            let next = self.queue.pop_until(u64::try_from(wake.min(end).as_nanos()).expect("a short run"));
+            let next = self.queue.pop_due(u64::try_from(wake.min(end).as_nanos()).expect("a short run"));
             let due = match next {
                 Some((at, due)) => {
                     self.time = self.time.max(Duration::from_nanos(at));

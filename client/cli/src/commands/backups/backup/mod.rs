@@ -20,7 +20,7 @@ use muster_common::flags;
 use muster_common::progress::Progress;
 use serde_json::json;
 
-use crate::child::Signals;
+use crate::child::TerminationSignals;
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
@@ -43,7 +43,7 @@ pub(crate) struct Backup {
     /// With a directory: afterwards delete all but the newest N backups of this cluster
     ///
     /// Backups of other clusters are never deleted, and a partial or stale backup never displaces a full one.
-    #[arg(long, value_name = "N", value_parser = flags::count::<NonZeroUsize>)]
+    #[arg(long, value_name = "N", value_parser = flags::parse_positive_count::<NonZeroUsize>)]
     keep: Option<NonZeroUsize>,
 
     /// Save only /kv, for example while a part of the ring is unavailable
@@ -102,29 +102,30 @@ impl Backup {
             return self.write_to_stdout(client).await;
         }
         if self.file.exists() && !is_dir && !self.file.is_file() {
-            let message = format!("{} is not a regular file; - writes to standard output", self.file.display());
+            let message = format!("{} is not a regular file; use - to write to standard output", self.file.display());
             return Err(Failure::new(Status::Usage, message));
         }
         let dir =
             if is_dir { &self.file } else { self.file.parent().filter(|dir| *dir != "").unwrap_or(Path::new(".")) };
-        let mut signals = Signals::catch()?;
+        let mut signals = TerminationSignals::install_handlers()?;
         let (file, summary) = tokio::select! {
-            saved = self.save_to_file(client, dir) => saved.map_err(|error| backup_failure(error, dir))?,
-            signal = signals.next() => return Err(Failure::of_signal(signal, "the backup was interrupted")),
+            saved = self.save_to_file(client, dir) => saved.map_err(|error| failure_from_backup_error(error, dir))?,
+            signal = signals.recv() => return Err(Failure::from_signal(signal, "the backup was interrupted")),
         };
         let bytes = fs::metadata(&file)?.len();
-        let deleted = retention::delete_old_backups(dir, &file, &summary, self.keep)
-            .map_err(|error| Failure::of_file(dir, &error).with_context(&format!("{} is complete", file.display())))?;
+        let deleted = retention::delete_old_backups(dir, &file, &summary, self.keep).map_err(|error| {
+            Failure::from_file_error(dir, &error).with_context(&format!("{} is complete", file.display()))
+        })?;
         let file = file.to_string_lossy();
         let mut json = json!(summary);
         json["file"] = json!(file);
         json["bytes"] = json!(bytes);
         json["deleted"] = json!(deleted);
         Ok(match format {
-            Format::Json => output::json(&json),
-            Format::Plain => output::line(&file),
+            Format::Json => output::print_json(&json),
+            Format::Plain => output::print_line(&file),
             Format::Table => {
-                output::line(&format!("wrote and verified {file}, {}\n{summary}", output::format_size(bytes)))
+                output::print_line(&format!("wrote and verified {file}, {}\n{summary}", output::format_size(bytes)))
             }
         }?)
     }
@@ -135,8 +136,8 @@ impl Backup {
             return Err(Failure::new(Status::Usage, message));
         }
         let summary = self.download(client, io::stdout()).await;
-        let summary = summary.map_err(|error| backup_failure(error, Path::new("standard output")))?;
-        output::note_to_stderr(&format!("wrote a backup: {summary}"));
+        let summary = summary.map_err(|error| failure_from_backup_error(error, Path::new("standard output")))?;
+        output::print_to_stderr(&format!("wrote a backup: {summary}"));
         Ok(())
     }
 
@@ -153,27 +154,27 @@ impl Backup {
         };
         partial.as_file().sync_all()?;
         partial.rewind()?;
-        verify(&partial)?;
-        let file = if self.file.is_dir() { dir.join(retention::file_name(&summary)) } else { self.file.clone() };
+        verify_backup(&partial)?;
+        let file = if self.file.is_dir() { dir.join(retention::backup_file_name(&summary)) } else { self.file.clone() };
         partial.persist(&file).map_err(io::Error::from)?;
         File::open(dir)?.sync_all()?;
         Ok((file, summary))
     }
 
     async fn download(&self, client: &Client, to: impl Write) -> Result<Summary, BackupError> {
-        let to = Progress::of_bytes("backing up", None, to);
+        let to = Progress::wrap_stream("backing up", None, to);
         client.backup_with(BackupOptions::default().without_ring(self.without_ring).allow_stale(self.stale), to).await
     }
 }
 
-fn backup_failure(error: BackupError, place: &Path) -> Failure {
+fn failure_from_backup_error(error: BackupError, place: &Path) -> Failure {
     match error {
         BackupError::Cluster(error) if error.code() == Some(ErrorCode::NoLeader) => {
             Failure::from(error).with_context("a backup needs a quorum, unless you add --stale")
         }
         BackupError::Cluster(error) => error.into(),
         BackupError::Io(error) => {
-            let mut message = format!("cannot write a backup to {}: {error}", place.display());
+            let mut message = format!("failed to write the backup to {}: {error}", place.display());
             if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem) {
                 message += "\nFrom a container, write to standard output: docker exec NAME /muster backup - > FILE";
             }
@@ -185,25 +186,28 @@ fn backup_failure(error: BackupError, place: &Path) -> Failure {
 
 impl Verify {
     pub(crate) fn run(self, format: Format) -> Result<(), Failure> {
-        let summary =
-            if self.file == Path::new("-") { verify(io::stdin()) } else { File::open(&self.file).and_then(verify) };
-        let summary = summary.map_err(|error| Failure::of_file(&self.file, &error))?;
+        let summary = if self.file == Path::new("-") {
+            verify_backup(io::stdin())
+        } else {
+            File::open(&self.file).and_then(verify_backup)
+        };
+        let summary = summary.map_err(|error| Failure::from_file_error(&self.file, &error))?;
         Ok(match (format, summary) {
-            (Format::Json, summary) => output::json(&summary),
-            (_, None) => output::line("the backup is intact; a release before 3.8 made it, so it lacks the ring"),
+            (Format::Json, summary) => output::print_json(&summary),
+            (_, None) => output::print_line("the backup is intact; a release before 3.8 made it, so it lacks the ring"),
             (_, Some(summary)) => {
                 let cluster = summary.cluster.unwrap_or_default();
                 let made = Time::At(summary.made);
-                output::line(&format!("the backup is intact; cluster {cluster} made it at {made}\n{summary}"))
+                output::print_line(&format!("the backup is intact; cluster {cluster} made it at {made}\n{summary}"))
             }
         }?)
     }
 }
 
 /// Verifies a whole backup and returns its summary, or `None` if it predates release 3.8.
-pub(crate) fn verify(backup: impl Read) -> io::Result<Option<Summary>> {
-    let mut verifier = Verifier::new(Progress::of_bytes("verifying", None, backup));
-    let format = read_format(&mut verifier)?.ok_or_else(|| io::Error::other("it is not a backup of Muster"))?;
+pub(crate) fn verify_backup(backup: impl Read) -> io::Result<Option<Summary>> {
+    let mut verifier = Verifier::new(Progress::wrap_stream("verifying", None, backup));
+    let format = read_format(&mut verifier)?.ok_or_else(|| io::Error::other("not a Muster backup"))?;
     let last_block = verifier.finish()?.last_block;
     Ok((format == FORMAT).then(|| serde_json::from_slice(&last_block)).transpose()?)
 }
@@ -222,6 +226,6 @@ impl Restore {
             .arg("--")
             .arg(self.file)
             .exec();
-        Err(Failure::new(Status::NoProgram, format!("{} cannot be started: {error}", program.display())))
+        Err(Failure::new(Status::SpawnFailed, format!("failed to start {}: {error}", program.display())))
     }
 }

@@ -1,4 +1,4 @@
-//! The files in a directory of backups: their names, and which of them `--keep` deletes.
+//! Names the files in a backup directory, and decides which backups `--keep` deletes.
 //!
 //! A backup is deleted only if enough newer backups of the same cluster are at least as complete. A file whose summary
 //! cannot be read is never deleted.
@@ -22,8 +22,8 @@ const PARTIAL_SUFFIX: &str = ".partial";
 const LOCK_GRACE: Duration = Duration::from_secs(60);
 
 /// Generates the file name for a backup that is written to a directory.
-pub(super) fn file_name(summary: &Summary) -> String {
-    let cluster = node::short(summary.cluster.unwrap_or_default());
+pub(super) fn backup_file_name(summary: &Summary) -> String {
+    let cluster = node::format_short_id(summary.cluster.unwrap_or_default());
     let partial = if summary.ring_keys.is_none() { "-without-ring" } else { "" };
     let stale = if summary.stale { "-stale" } else { "" };
     format!("muster-{}-{}-{cluster}{partial}{stale}.backup", summary.revision, summary.made)
@@ -56,7 +56,7 @@ pub(super) fn delete_old_backups(
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
-        if name.starts_with(PARTIAL_PREFIX) && name.ends_with(PARTIAL_SUFFIX) && is_abandoned(&path) {
+        if name.starts_with(PARTIAL_PREFIX) && name.ends_with(PARTIAL_SUFFIX) && is_abandoned_partial_file(&path) {
             to_delete.push(path);
         } else if path != newest && is_generated_name(&name) {
             backups.extend(read_summary(&path).map(|summary| (summary, path)));
@@ -70,7 +70,7 @@ pub(super) fn delete_old_backups(
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             removed => removed?,
         }
-        output::note_to_stderr(&format!("deleted {}", path.display()));
+        output::print_to_stderr(&format!("deleted {}", path.display()));
         deleted.push(path.to_string_lossy().into_owned());
     }
     Ok(deleted)
@@ -79,7 +79,8 @@ pub(super) fn delete_old_backups(
 /// Returns the backups in `others` for which at least `keep` newer backups are at least as complete.
 fn select_outdated_backups(newest: &Summary, mut others: Vec<(Summary, PathBuf)>, keep: NonZeroUsize) -> Vec<PathBuf> {
     others.retain(|(summary, _)| summary.cluster == newest.cluster);
-    // Never delete a backup with a higher revision. It comes from a run that started after this one but finished first.
+    // Never delete a backup with a higher revision. It comes from a backup run that started later than the current run
+    // but finished first.
     others.retain(|(summary, _)| summary.revision <= newest.revision);
     // Sort oldest first. A backup dated after `newest` was made before the clock was set back, and is sorted as the
     // oldest. Otherwise it would displace all new backups until the clock caught up.
@@ -87,7 +88,7 @@ fn select_outdated_backups(newest: &Summary, mut others: Vec<(Summary, PathBuf)>
     let mut kept = vec![newest.clone()];
     let mut outdated = Vec::new();
     for (summary, path) in others.into_iter().rev() {
-        if kept.iter().filter(|newer| can_replace(newer, &summary)).count() >= keep.get() {
+        if kept.iter().filter(|newer| is_at_least_as_complete(newer, &summary)).count() >= keep.get() {
             outdated.push(path);
         } else {
             kept.push(summary);
@@ -97,7 +98,7 @@ fn select_outdated_backups(newest: &Summary, mut others: Vec<(Summary, PathBuf)>
 }
 
 /// Whether `newer` is at least as complete as `older`.
-fn can_replace(newer: &Summary, older: &Summary) -> bool {
+fn is_at_least_as_complete(newer: &Summary, older: &Summary) -> bool {
     if newer.ring_keys.is_none() && older.ring_keys.is_some() {
         return false;
     }
@@ -129,7 +130,7 @@ fn read_summary(path: &Path) -> Option<Summary> {
     serde_json::from_slice(&block).ok()
 }
 
-fn is_abandoned(path: &Path) -> bool {
+fn is_abandoned_partial_file(path: &Path) -> bool {
     let Ok(file) = File::options().write(true).open(path) else { return false };
     let Ok(metadata) = file.metadata() else { return false };
     let age = metadata.modified().ok().and_then(|time| time.elapsed().ok()).unwrap_or_default();
@@ -175,7 +176,7 @@ mod tests {
         let mut running = create_partial_file(dir.path()).unwrap();
         running.write_all(b"data").unwrap();
         let backup = format!("{:BLOCK$}{:LENGTH$}", serde_json::json!(full(1)).to_string(), "");
-        for name in [".muster-x.partial", "muster-1-1.backup", "muster-1-1-keep.backup", &file_name(&full(1))] {
+        for name in [".muster-x.partial", "muster-1-1.backup", "muster-1-1-keep.backup", &backup_file_name(&full(1))] {
             fs::write(dir.path().join(name), &backup).unwrap();
         }
         fs::write(dir.path().join("muster-2-2.backup"), "of release 3.7, without a summary").unwrap();

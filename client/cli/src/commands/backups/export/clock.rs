@@ -15,7 +15,7 @@ pub(crate) struct ClusterClock {
 impl ClusterClock {
     /// Asks a node for the current time. Falls back to this machine's clock for nodes before release 4.0, which do not
     /// report the time.
-    pub(crate) async fn read(client: &Client) -> Result<Self, Error> {
+    pub(crate) async fn fetch(client: &Client) -> Result<Self, Error> {
         let reported = client.status().await?.time_ms;
         let time_ms = reported.unwrap_or_else(|| UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64);
         Ok(Self { time_ms, read_at: Instant::now() })

@@ -26,13 +26,13 @@ const FORMAT: u32 = 1;
 const MAX_LINE: u64 = MAX_FRAME as u64 / 3 * 4;
 
 #[derive(Serialize, Deserialize)]
-struct FirstLine {
+struct HeaderLine {
     muster_export: u32,
     keyspace: KeyspaceKind,
 }
 
 #[derive(PartialEq, Serialize, Deserialize)]
-struct LastLine {
+struct TrailerLine {
     keys: u64,
     crc32: u32,
 }
@@ -43,15 +43,15 @@ struct LastLine {
 pub(crate) struct KeyLine {
     pub(crate) key: Key,
     #[serde(flatten)]
-    pub(crate) latest: Content,
+    pub(crate) latest: ExportedValue,
     /// The other concurrent values of a key of the ring, the oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub(crate) siblings: Vec<Content>,
+    pub(crate) siblings: Vec<ExportedValue>,
 }
 
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct Content {
+pub(crate) struct ExportedValue {
     /// The value, or `None` for a delete that is concurrent with another value.
     pub(crate) value: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -63,7 +63,7 @@ pub(crate) struct Content {
 
 impl KeyLine {
     /// Iterates over all values of the key, oldest first.
-    pub(crate) fn contents(&self) -> impl Iterator<Item = &Content> {
+    pub(crate) fn values(&self) -> impl Iterator<Item = &ExportedValue> {
         self.siblings.iter().chain([&self.latest])
     }
 
@@ -72,13 +72,13 @@ impl KeyLine {
     }
 }
 
-impl Content {
+impl ExportedValue {
     pub(crate) fn has_expired(&self, clock: ClusterClock) -> bool {
         self.expires_ms.is_some_and(|expires| expires <= clock.now_ms())
     }
 
     /// Returns the remaining TTL, clamped to what a write accepts. A lease from etcd's API may be longer.
-    pub(crate) fn ttl(&self, clock: ClusterClock) -> Option<Duration> {
+    pub(crate) fn remaining_ttl(&self, clock: ClusterClock) -> Option<Duration> {
         let left = Duration::from_millis(self.expires_ms?.saturating_sub(clock.now_ms()));
         Some(left.clamp(MIN_TTL, MAX_TTL))
     }
@@ -94,21 +94,21 @@ pub(super) struct LineWriter<W> {
 impl<W: Write> LineWriter<W> {
     pub(super) fn new(file: W, keyspace: KeyspaceKind) -> io::Result<Self> {
         let mut writer = Self { file, sum: crc32fast::Hasher::new(), keys: 0 };
-        writer.write(&FirstLine { muster_export: FORMAT, keyspace }).map(|()| writer)
+        writer.write_line(&HeaderLine { muster_export: FORMAT, keyspace }).map(|()| writer)
     }
 
-    pub(super) fn add(&mut self, line: &KeyLine) -> io::Result<()> {
+    pub(super) fn write_key(&mut self, line: &KeyLine) -> io::Result<()> {
         self.keys += 1;
-        self.write(line)
+        self.write_line(line)
     }
 
     /// Writes the trailer line with the checksum, flushes the file, and returns the number of keys written.
     pub(super) fn finish(mut self) -> io::Result<u64> {
-        self.write(&LastLine { keys: self.keys, crc32: self.sum.clone().finalize() })?;
+        self.write_line(&TrailerLine { keys: self.keys, crc32: self.sum.clone().finalize() })?;
         self.file.flush().map(|()| self.keys)
     }
 
-    fn write(&mut self, line: &impl Serialize) -> io::Result<()> {
+    fn write_line(&mut self, line: &impl Serialize) -> io::Result<()> {
         let line = serde_json::to_string(line)?;
         self.sum.update(line.as_bytes());
         writeln!(self.file, "{line}")
@@ -131,12 +131,14 @@ impl<R: BufRead> LineReader<R> {
         let mut reader = Self { file, keyspace: None, line: Vec::new(), number: 0, sum: crc32fast::Hasher::new() };
         reader.read_next_line()?;
         match serde_json::from_slice(&reader.line) {
-            Ok(FirstLine { muster_export: FORMAT, keyspace }) => {
+            Ok(HeaderLine { muster_export: FORMAT, keyspace }) => {
                 reader.keyspace = Some(keyspace);
                 reader.read_next_line()?;
             }
-            Ok(_) => return Err(io::Error::other("a newer release has written it; use that release")),
-            Err(_) if reader.line.is_empty() => return Err(io::Error::other("it is empty")),
+            Ok(_) => {
+                return Err(io::Error::other("unsupported export format; use the newer release that wrote the file"));
+            }
+            Err(_) if reader.line.is_empty() => return Err(io::Error::other("the file is empty")),
             Err(_) => {}
         }
         Ok(reader)
@@ -148,27 +150,27 @@ impl<R: BufRead> LineReader<R> {
         if parsed.is_err()
             && let Ok(last) = serde_json::from_slice(&self.line)
         {
-            return self.finish(&last).map(|()| None);
+            return self.verify_trailer(&last).map(|()| None);
         }
         match (parsed, self.line.is_empty(), self.keyspace) {
             (Ok(key), ..) => self.read_next_line().map(|()| Some(key)),
-            (Err(error), false, _) => Err(io::Error::other(format!("line {} is invalid ({error})", self.number))),
-            (Err(_), true, Some(_)) => Err(io::Error::other("it is incomplete, because its last line is missing")),
+            (Err(error), false, _) => Err(io::Error::other(format!("invalid line {}: {error}", self.number))),
+            (Err(_), true, Some(_)) => Err(io::Error::other("the export is truncated: its last line is missing")),
             (Err(_), true, None) => Ok(None),
         }
     }
 
-    fn finish(&mut self, last: &LastLine) -> io::Result<()> {
+    fn verify_trailer(&mut self, last: &TrailerLine) -> io::Result<()> {
         if self.keyspace.is_none() {
-            return Err(io::Error::other("its first line is missing; if you have edited it, remove its last line too"));
-        }
-        if *last != (LastLine { keys: self.number - 2, crc32: self.sum.clone().finalize() }) {
             return Err(io::Error::other(
-                "its checksum is wrong; if you have edited it, remove its first and last lines",
+                "the export has no header line; if you edited the file, remove its last line too",
             ));
         }
+        if *last != (TrailerLine { keys: self.number - 2, crc32: self.sum.clone().finalize() }) {
+            return Err(io::Error::other("checksum mismatch; if you edited the file, remove its first and last lines"));
+        }
         self.read_next_line()?;
-        if self.line.is_empty() { Ok(()) } else { Err(io::Error::other("it goes on after its checksum")) }
+        if self.line.is_empty() { Ok(()) } else { Err(io::Error::other("unexpected data after the checksum line")) }
     }
 
     fn read_next_line(&mut self) -> io::Result<()> {
@@ -190,11 +192,11 @@ mod tests {
 
     #[test]
     fn every_cut_and_every_flipped_bit_is_noticed() {
-        let latest = Content { value: Some(Value("blue".into())), ..Content::default() };
+        let latest = ExportedValue { value: Some(Value("blue".into())), ..ExportedValue::default() };
         let key = KeyLine { key: b"\xff".into(), latest, siblings: Vec::new() };
         let mut file = Vec::new();
         let mut writer = LineWriter::new(&mut file, KeyspaceKind::Kv).unwrap();
-        writer.add(&key).unwrap();
+        writer.write_key(&key).unwrap();
         writer.finish().unwrap();
         assert_eq!(read(&file).unwrap(), [key]);
         for at in 0..file.len() - 1 {

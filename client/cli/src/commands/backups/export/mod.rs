@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::Args;
 use clock::ClusterClock;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use lines::{Content, KeyLine, LineWriter};
+use lines::{ExportedValue, KeyLine, LineWriter};
 use muster_client::api::Key;
 use muster_client::api::kv::{MAX_PAGE, Value};
 use muster_client::api::lease::{LeaseId, lock_of};
@@ -19,7 +19,7 @@ use muster_client::http::{Entry, RingEntry};
 use muster_client::{Client, Error};
 use muster_common::progress::Progress;
 
-use crate::commands::data::history::AsOf;
+use crate::commands::data::history::ReadRevisionArgs;
 use crate::failure::{Failure, Status};
 use crate::output;
 
@@ -36,7 +36,7 @@ pub(crate) const MAX_CONCURRENT: usize = 16;
   muster export --ring carts/ | muster import - --endpoint http://other:8050")]
 pub(crate) struct Export {
     /// Export only keys that start with this prefix
-    #[arg(default_value = "", hide_default_value = true, value_parser = crate::key())]
+    #[arg(default_value = "", hide_default_value = true, value_parser = crate::key_parser())]
     prefix: Key,
 
     /// Export keys of the ring, instead of /kv
@@ -44,7 +44,7 @@ pub(crate) struct Export {
     ring: bool,
 
     #[command(flatten)]
-    as_of: AsOf,
+    as_of: ReadRevisionArgs,
 }
 
 type Output = LineWriter<BufWriter<Stdout>>;
@@ -67,32 +67,32 @@ impl Export {
         } else {
             skipped = self.export_kv_keys(client, &mut file).await?;
         }
-        let mut done = format!("exported {}", output::count(file.finish()? as usize, "key", "keys"));
+        let mut done = format!("exported {}", output::format_count(file.finish()? as usize, "key", "keys"));
         if skipped > 0 {
             done += &format!(", and skipped {skipped}");
         }
-        output::note_to_stderr(&done);
+        output::print_to_stderr(&done);
         Ok(())
     }
 
     /// Writes the matching keys of `/kv` to `file`. Returns the number of lock keys that were skipped.
     async fn export_kv_keys(&self, client: &Client, file: &mut Output) -> Result<usize, Failure> {
         let mut skipped = 0;
-        let clock = ClusterClock::read(client).await?;
+        let clock = ClusterClock::fetch(client).await?;
         let mut list = client.list(&self.prefix).linearizable().page_size(MAX_PAGE);
-        if let Some(revision) = self.as_of.revision(client).await? {
+        if let Some(revision) = self.as_of.resolve_revision(client).await? {
             list = list.revision(revision);
         }
         let mut pages = list.await?;
-        let mut progress = Progress::of_keys("exporting", None);
+        let mut progress = Progress::for_keys("exporting", None);
         while let Some(mut page) = pages.next_page().await? {
             progress.advance(page.len());
             // Skip lock keys, because no client could release an imported lock.
             for lock in page.extract_if(.., |entry| lock_of(entry.key.as_bytes(), entry.lease).is_some()) {
-                progress.erase();
-                let key = output::escaped(lock.key.as_bytes());
-                output::note_to_stderr(&format!(
-                    "skipped {key}: it ends in the id of its lease, as the key of a lock does"
+                progress.erase_line();
+                let key = output::escape_bytes(lock.key.as_bytes());
+                output::print_to_stderr(&format!(
+                    "skipped {key}: it looks like a lock key (its name ends with its lease id)"
                 ));
                 skipped += 1;
             }
@@ -101,8 +101,9 @@ impl Export {
                 stream::iter(leases).map(|lease| fetch_lease_expiry(client, lease, clock)).buffered(MAX_CONCURRENT);
             let ends: BTreeMap<LeaseId, u64> = ends.try_collect().await?;
             for Entry { key, value, content_type, lease, .. } in page {
-                let latest = Content { value: Some(Value(value)), content_type, expires_ms: lease.map(|id| ends[&id]) };
-                file.add(&KeyLine { key, latest, siblings: Vec::new() })?;
+                let latest =
+                    ExportedValue { value: Some(Value(value)), content_type, expires_ms: lease.map(|id| ends[&id]) };
+                file.write_key(&KeyLine { key, latest, siblings: Vec::new() })?;
             }
         }
         Ok(skipped)
@@ -110,21 +111,21 @@ impl Export {
 
     async fn export_ring_keys(&self, client: &Client, file: &mut Output) -> Result<(), Failure> {
         let prefix = self.prefix.to_str().map_err(Error::from)?;
-        let mut progress = Progress::of_keys("exporting", None);
-        let clock = ClusterClock::read(client).await?;
+        let mut progress = Progress::for_keys("exporting", None);
+        let clock = ClusterClock::fetch(client).await?;
         let mut after = None;
         loop {
             let page = client.ring().keys(prefix, after.as_deref()).await?;
             if !page.complete {
                 let message =
                     "the export is incomplete, because a part of the ring is unavailable; see `muster doctor`";
-                return Err(Failure::new(Status::NoNode, message));
+                return Err(Failure::new(Status::Unavailable, message));
             }
             let mut reads =
                 stream::iter(page.keys).map(|key| client.ring().get(key).siblings()).buffered(MAX_CONCURRENT);
             while let Some(siblings) = reads.try_next().await? {
                 if let Some(line) = line_from_siblings(siblings, clock) {
-                    file.add(&line)?;
+                    file.write_key(&line)?;
                 }
                 progress.advance(1);
             }
@@ -145,11 +146,11 @@ async fn fetch_lease_expiry(client: &Client, lease: LeaseId, clock: ClusterClock
 /// Converts the siblings of a ring key into an export line. Returns `None` if the key was deleted after it was listed.
 fn line_from_siblings(latest_first: Vec<RingEntry>, clock: ClusterClock) -> Option<KeyLine> {
     let key = Key::from(&latest_first.iter().find(|entry| entry.value.is_some())?.key);
-    let content = |RingEntry { value, content_type, ttl, .. }| Content {
+    let content = |RingEntry { value, content_type, ttl, .. }| ExportedValue {
         value: value.map(Value),
         content_type,
         expires_ms: ttl.map(|ttl| clock.expiry_in(ttl)),
     };
-    let mut siblings: Vec<Content> = latest_first.into_iter().rev().map(content).collect();
+    let mut siblings: Vec<ExportedValue> = latest_first.into_iter().rev().map(content).collect();
     Some(KeyLine { key, latest: siblings.pop()?, siblings })
 }

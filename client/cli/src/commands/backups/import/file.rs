@@ -25,42 +25,43 @@ use crate::batch::{Batch, KeyWrite};
 use crate::commands::backups::backup;
 use crate::commands::backups::export::MAX_CONCURRENT;
 use crate::commands::backups::export::clock::ClusterClock;
-use crate::commands::backups::export::lines::{Content, KeyLine, LineReader};
+use crate::commands::backups::export::lines::{ExportedValue, KeyLine, LineReader};
 use crate::failure::Failure;
 use crate::output::{self, Format};
 
 const INCOMPLETE: &str = "the import is incomplete, and can be repeated";
 
-type Lines = Box<dyn Iterator<Item = io::Result<KeyLine>>>;
+type KeyLines = Box<dyn Iterator<Item = io::Result<KeyLine>>>;
 
 /// An opened export or backup. The file is seekable, so its keys can be read several times.
-struct Source {
+struct ImportFile {
     file: File,
     is_backup: bool,
     keyspace: KeyspaceKind,
 }
 
 /// The contents of an import file that has passed validation.
-struct Checked {
+struct ValidatedImport {
     keyspace: KeyspaceKind,
     keys: u64,
     /// The line with the largest value.
     largest: Option<KeyLine>,
-    /// The remaining lines. They exclude `largest`, and any earlier lines for the same key, which would overwrite it.
-    rest: Lines,
+    /// The remaining lines. They exclude `largest`, and any earlier lines for the same key, which would otherwise
+    /// overwrite `largest`.
+    rest: KeyLines,
 }
 
 /// Imports the file at `path`. If `to_ring` is set, the keys go to the ring, whichever keyspace they were exported
 /// from.
-pub(super) async fn run(client: &Client, path: &Path, to_ring: bool, format: Format) -> Result<(), Failure> {
+pub(super) async fn import_file(client: &Client, path: &Path, to_ring: bool, format: Format) -> Result<(), Failure> {
     // Validate the whole file before writing anything.
-    let refused = |error| Failure::of_file(path, &error).with_context("nothing was written");
-    let source = open_source(path, to_ring).map_err(refused)?;
-    let clock = ClusterClock::read(client).await?;
-    let Checked { keyspace, keys, largest, rest } = source.validate(clock).map_err(refused)?;
+    let refused = |error| Failure::from_file_error(path, &error).with_context("nothing was written");
+    let source = open_import_file(path, to_ring).map_err(refused)?;
+    let clock = ClusterClock::fetch(client).await?;
+    let ValidatedImport { keyspace, keys, largest, rest } = source.validate(clock).map_err(refused)?;
 
     // Write the largest value first, so that a size limit stops the import early.
-    let mut progress = Progress::of_keys("importing", Some(keys));
+    let mut progress = Progress::for_keys("importing", Some(keys));
     progress.advance(usize::from(largest.is_some()));
     // Each sibling is a separate write, so the key may be partly written when one of them is rejected.
     let has_siblings = largest.as_ref().is_some_and(|line| !line.siblings.is_empty());
@@ -81,15 +82,15 @@ pub(super) async fn run(client: &Client, path: &Path, to_ring: bool, format: For
 
     let imported = (keys as usize).saturating_sub(expired);
     if format == Format::Json {
-        return Ok(output::json(&json!({ "imported": imported, "expired": expired, "keyspace": keyspace }))?);
+        return Ok(output::print_json(&json!({ "imported": imported, "expired": expired, "keyspace": keyspace }))?);
     }
-    let imported = output::count(imported, "key", "keys");
+    let imported = output::format_count(imported, "key", "keys");
     let name = if keyspace == KeyspaceKind::Ring { "the ring" } else { "/kv" };
     let remark = if expired > 0 { format!("; {expired} had expired") } else { String::new() };
-    Ok(output::line(&format!("imported {imported} into {name}{remark}"))?)
+    Ok(output::print_line(&format!("imported {imported} into {name}{remark}"))?)
 }
 
-fn open_source(path: &Path, to_ring: bool) -> io::Result<Source> {
+fn open_import_file(path: &Path, to_ring: bool) -> io::Result<ImportFile> {
     let mut file = if path == "-" { copy_to_temp_file(io::stdin()) } else { File::open(path) }?;
     if !file.metadata()?.is_file() {
         file = copy_to_temp_file(file)?;
@@ -101,37 +102,40 @@ fn open_source(path: &Path, to_ring: bool) -> io::Result<Source> {
         (false, true) => KeyspaceKind::Ring,
         (true, false) => {
             return Err(io::Error::other(
-                "it is a backup; use `muster restore`, or add --ring to import only its ring",
+                "the file is a backup, not an export; use `muster restore`, or add --ring to import only its ring",
             ));
         }
-        (true, true) => match backup::verify(&file)?.and_then(|summary| summary.ring_keys) {
+        (true, true) => match backup::verify_backup(&file)?.and_then(|summary| summary.ring_keys) {
             Some(_) => KeyspaceKind::Ring,
-            None => return Err(io::Error::other("this backup lacks the ring, and only `muster restore` reads /kv")),
+            None => {
+                return Err(io::Error::other("the backup contains no ring data; to restore /kv, use `muster restore`"));
+            }
         },
     };
-    Ok(Source { file, is_backup, keyspace })
+    Ok(ImportFile { file, is_backup, keyspace })
 }
 
 /// Copies a stream into a temporary file.
 fn copy_to_temp_file(stream: impl io::Read) -> io::Result<File> {
-    let no_file = |error| io::Error::other(format!("a stream needs a temporary file, so set TMPDIR ({error})"));
+    let no_file =
+        |error| io::Error::other(format!("failed to create a temporary file for the input: {error}; set TMPDIR"));
     let mut file = tempfile::tempfile().map_err(no_file)?;
-    io::copy(&mut Progress::of_bytes("receiving", None, stream), &mut file)?;
+    io::copy(&mut Progress::wrap_stream("receiving", None, stream), &mut file)?;
     file.rewind().map(|()| file)
 }
 
-impl Source {
-    fn validate(self, clock: ClusterClock) -> io::Result<Checked> {
-        let mut progress = Progress::of_keys("checking", None);
+impl ImportFile {
+    fn validate(self, clock: ClusterClock) -> io::Result<ValidatedImport> {
+        let mut progress = Progress::for_keys("checking", None);
         let mut keys = 0;
         let mut largest = None;
         let mut largest_number = 0;
-        for line in self.lines()? {
+        for line in self.read_lines_from_start()? {
             let line = line?;
             keys += 1;
             progress.advance(1);
-            let invalid = |why| io::Error::other(format!("its key number {keys} is invalid: {why}"));
-            check_line(&line, self.keyspace).map_err(invalid)?;
+            let invalid = |why| io::Error::other(format!("invalid key number {keys}: {why}"));
+            validate_key_line(&line, self.keyspace).map_err(invalid)?;
             if largest_value_size(&line, clock)
                 > largest.as_ref().map_or(0, |largest| largest_value_size(largest, clock))
             {
@@ -140,16 +144,16 @@ impl Source {
             }
         }
         let largest_key = largest.as_ref().map(|line| line.key.clone());
-        let rest = (1..).zip(self.lines()?).filter_map(move |(number, line)| match line {
+        let rest = (1..).zip(self.read_lines_from_start()?).filter_map(move |(number, line)| match line {
             Ok(line) if number <= largest_number && Some(&line.key) == largest_key.as_ref() => None,
             line => Some(line),
         });
-        Ok(Checked { keyspace: self.keyspace, keys, largest, rest: Box::new(rest) })
+        Ok(ValidatedImport { keyspace: self.keyspace, keys, largest, rest: Box::new(rest) })
     }
 
     /// Returns an iterator over the file's keys from the start. All iterators share one file position, so only the
     /// newest may be used.
-    fn lines(&self) -> io::Result<Lines> {
+    fn read_lines_from_start(&self) -> io::Result<KeyLines> {
         let mut file = BufReader::new(self.file.try_clone()?);
         file.rewind()?;
         if !self.is_backup {
@@ -168,17 +172,17 @@ impl Source {
 
 /// Returns the size in bytes of the largest unexpired value in `line`.
 fn largest_value_size(line: &KeyLine, clock: ClusterClock) -> usize {
-    let written = line.contents().filter(|content| !content.has_expired(clock));
+    let written = line.values().filter(|content| !content.has_expired(clock));
     written.filter_map(|content| Some(content.value.as_ref()?.0.len())).max().unwrap_or(0)
 }
 
-fn check_line(line: &KeyLine, keyspace: KeyspaceKind) -> Result<(), Box<dyn std::error::Error>> {
+fn validate_key_line(line: &KeyLine, keyspace: KeyspaceKind) -> Result<(), Box<dyn std::error::Error>> {
     let key = Key::stored(&line.key)?;
-    for content_type in line.contents().filter_map(|content| content.content_type.as_ref()) {
+    for content_type in line.values().filter_map(|content| content.content_type.as_ref()) {
         checked_content_type(content_type.as_bytes())?;
     }
     match keyspace {
-        _ if line.latest.value.is_none() && line.siblings.is_empty() => Err("it has no `value`".into()),
+        _ if line.latest.value.is_none() && line.siblings.is_empty() => Err("missing field `value`".into()),
         KeyspaceKind::Kv if !line.siblings.is_empty() => Err("only the ring has siblings; add --ring".into()),
         KeyspaceKind::Kv => Ok(()),
         KeyspaceKind::Ring => Ok(Key::new(key)?.to_str().map(drop)?),
@@ -186,9 +190,12 @@ fn check_line(line: &KeyLine, keyspace: KeyspaceKind) -> Result<(), Box<dyn std:
 }
 
 fn line_from_ring_record(RingRecord { key, siblings }: RingRecord) -> KeyLine {
-    let content =
-        |RingSibling { value, content_type, expires_ms }| Content { value: value.map(Value), content_type, expires_ms };
-    let mut siblings: Vec<Content> = siblings.into_iter().map(content).collect();
+    let content = |RingSibling { value, content_type, expires_ms }| ExportedValue {
+        value: value.map(Value),
+        content_type,
+        expires_ms,
+    };
+    let mut siblings: Vec<ExportedValue> = siblings.into_iter().map(content).collect();
     KeyLine { key: key.into(), latest: siblings.pop().unwrap_or_default(), siblings }
 }
 
@@ -212,7 +219,7 @@ async fn write_to_kv(
     let mut batch = Batch::default();
     for line in lines {
         let KeyLine { key, latest, .. } = line?;
-        let ttl = latest.ttl(clock).map(Span);
+        let ttl = latest.remaining_ttl(clock).map(Span);
         let put =
             Put { key: key.clone(), value: latest.value, content_type: latest.content_type, ttl, ..Put::default() };
         batch.push(KeyWrite { key, condition: None, put: Some(put) });
@@ -245,7 +252,7 @@ async fn write_to_ring(
         writes.push(async move {
             match write_siblings(client, line, clock).await {
                 Ok(()) => Ok(key),
-                Err(error) => Err(Failure::from(error).with_context(&format!("it stopped at the key {key:?}"))),
+                Err(error) => Err(Failure::from(error).with_context(&format!("failed to write key {key:?}"))),
             }
         });
     }
@@ -253,8 +260,8 @@ async fn write_to_ring(
     Ok(())
 }
 
-/// Writes the siblings of a key. The oldest replaces all existing values and the others replace none, which makes the
-/// import idempotent.
+/// Writes the siblings of a key. The oldest sibling replaces all existing values, and the other siblings are added next
+/// to it, which makes the import idempotent.
 async fn write_siblings(
     client: &Client,
     KeyLine { key, latest, siblings }: KeyLine,
@@ -267,7 +274,7 @@ async fn write_siblings(
             && !content.has_expired(clock)
         {
             write = client.ring().put(key, value);
-            if let Some(ttl) = content.ttl(clock) {
+            if let Some(ttl) = content.remaining_ttl(clock) {
                 write = write.ttl(ttl);
             }
             if let Some(content_type) = content.content_type {

@@ -1,10 +1,10 @@
-//! `muster import`. `file` imports a file, and the rest imports a running etcd:
+//! `muster import`. The `file` module imports a file. The other modules import from a running etcd cluster:
 //!
 //! ```text
 //! raise the revision ──> copy the keys at one revision ──> apply the events after it ──> compare both stores
 //! ```
 //!
-//! It uses etcd's API on both sides, because only that API lets it choose the ids of leases.
+//! The import uses etcd's API for both etcd and Muster, because only that API lets a client choose lease ids.
 
 mod file;
 mod leases;
@@ -19,33 +19,33 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::Args;
 use futures_util::FutureExt;
-use leases::Leases;
+use leases::LeaseCopier;
 use muster_client::http::{Credentials, Source};
 use muster_etcd_wire::messages::{
     DeleteRangeRequest, DeleteRangeResponse, Event, EventType, KeyValue, RangeRequest, RangeResponse, TxnRequest,
     TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
 };
 use muster_etcd_wire::{Method, Stream};
-use store::{MAX_OPERATIONS, Store};
+use store::{MAX_OPERATIONS, RetryingClient};
 use tokio::time::{Instant, timeout};
-use writes::{WriteKind, Writes};
+use writes::{WriteBuffer, WriteKind};
 
-use crate::child::Signals;
-use crate::connect::{self, Connect};
+use crate::child::TerminationSignals;
+use crate::connect::{self, ConnectOptions};
 use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
 /// In etcd's API, using this as both the key and the range end selects all keys.
-const ALL: Bytes = Bytes::from_static(&[0]);
+const ALL_KEYS: Bytes = Bytes::from_static(&[0]);
 /// The number of keys per page, which is up to 750 MiB with the largest values.
-const PAGE: i64 = 500;
-/// How far above etcd's revision Muster's revision starts. The gap keeps it above every revision that etcd's clients
-/// have seen.
+const PAGE_SIZE: i64 = 500;
+/// How far above etcd's revision Muster's revision starts. The gap keeps Muster's revision above every revision that
+/// etcd's clients have seen.
 const REVISION_OFFSET: u64 = 1_000_000_000;
 /// The watch reconnects after this long without an event, in case its etcd member is partitioned.
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The minimum interval between checks for leases that have ended in etcd.
-const LEASE_CHECK: Duration = Duration::from_secs(2);
+const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Import keys from a file or from a running etcd cluster
 ///
@@ -97,11 +97,11 @@ pub(crate) struct Import {
 }
 
 /// The state of a running import from etcd.
-struct Copier {
-    etcd: Store,
-    muster: Store,
-    leases: Leases,
-    writes: Writes,
+struct EtcdImporter {
+    etcd: RetryingClient,
+    muster: RetryingClient,
+    leases: LeaseCopier,
+    writes: WriteBuffer,
 }
 
 /// A key and a hash of its contents, used to compare etcd with Muster without keeping values in memory.
@@ -113,19 +113,19 @@ struct Fingerprint {
 }
 
 impl Import {
-    pub(crate) async fn run(self, connect: &Connect, format: Format) -> Result<(), Failure> {
+    pub(crate) async fn run(self, connect: &ConnectOptions, format: Format) -> Result<(), Failure> {
         if let Some(path) = &self.file {
-            return file::run(&connect.client()?, path, self.ring, format).await;
+            return file::import_file(&connect.build_client()?, path, self.ring, format).await;
         }
         let mut credentials = Credentials::default();
         credentials.login =
             self.etcd_user.as_deref().map(|user| connect::parse_login(user, "ETCDCTL_PASSWORD")).transpose()?;
         credentials.identity = connect::pair_cert_and_key(&self.etcd_cert, &self.etcd_key)?;
         credentials.ca = self.etcd_ca.map(Source::File);
-        let mut etcd = Store::etcd(self.from_etcd, credentials);
-        let client = connect.client()?;
+        let mut etcd = RetryingClient::for_etcd(self.from_etcd, credentials);
+        let client = connect.build_client()?;
         client.members().await?;
-        let mut muster = Store::muster(client.endpoints(), connect.credentials()?);
+        let mut muster = RetryingClient::for_muster(client.endpoints(), connect.load_credentials()?);
 
         // Check both sides before changing anything.
         let source = count_keys(&mut etcd).await?;
@@ -133,35 +133,38 @@ impl Import {
         if source.header.as_ref().map(|header| header.cluster_id)
             == target.header.as_ref().map(|header| header.cluster_id)
         {
-            return Err(Failure::new(Status::Usage, "--from-etcd names this cluster itself; nothing was changed"));
+            return Err(Failure::new(
+                Status::Usage,
+                "--from-etcd points to the target cluster itself; nothing was changed",
+            ));
         }
         let old_leases = Vec::from_iter(leases::list_lease_ids(&mut muster).await?);
         if (target.count > 0 || !old_leases.is_empty()) && !self.replace {
             return Err(Failure::new(
                 Status::Failed,
-                "Muster has keys or leases already; nothing was changed. --replace deletes them",
+                "the Muster cluster already has keys or leases; nothing was changed. Use --replace to delete them",
             ));
         }
 
         // Raise Muster's revision above etcd's, and delete its old keys and leases.
         let start = header_revision(&source);
         client.raise_revision(start as u64 + REVISION_OFFSET).await?;
-        let everything = DeleteRangeRequest { key: ALL, range_end: ALL, prev_kv: false };
+        let everything = DeleteRangeRequest { key: ALL_KEYS, range_end: ALL_KEYS, prev_kv: false };
         muster.call::<DeleteRangeResponse>(Method::DeleteRange, &everything).await?;
 
-        let mut leases = Leases::new(etcd.clone(), muster.clone());
+        let mut leases = LeaseCopier::new(etcd.clone(), muster.clone());
         leases.revoke(&old_leases).await?;
 
         // Copy, follow and verify, while renewing the copied leases concurrently.
         let renewals = leases.clone().renew_until_failure();
-        let mut copier = Copier { writes: Writes::new(muster.clone()), etcd, muster, leases };
+        let mut copier = EtcdImporter { writes: WriteBuffer::new(muster.clone()), etcd, muster, leases };
         let copy = async {
             print_status(&format!(
                 "copying {} at revision {start} of etcd",
-                output::count(source.count as usize, "key", "keys")
+                output::format_count(source.count as usize, "key", "keys")
             ));
-            copier.copy_keys_at(start).await?;
-            let end = if self.follow { copier.follow_events(start).await? } else { start };
+            copier.copy_keys_at_revision(start).await?;
+            let end = if self.follow { copier.apply_events_until_signal(start).await? } else { start };
             copier.verify_copy(end).await
         };
         tokio::select! {
@@ -171,9 +174,9 @@ impl Import {
     }
 }
 
-impl Copier {
-    async fn copy_keys_at(&mut self, revision: i64) -> Result<(), Failure> {
-        let keys = fingerprints_in_creation_order(
+impl EtcdImporter {
+    async fn copy_keys_at_revision(&mut self, revision: i64) -> Result<(), Failure> {
+        let keys = fetch_fingerprints_in_creation_order(
             &mut self.etcd,
             RangeRequest { keys_only: true, ..all_keys_request(revision) },
         )
@@ -190,15 +193,15 @@ impl Copier {
 
     /// Applies etcd's events until a signal arrives, and then catches up to the revision that etcd had at that moment.
     /// Returns the last applied revision.
-    async fn follow_events(&mut self, mut applied: i64) -> Result<i64, Failure> {
-        let mut signals = Signals::catch()?;
+    async fn apply_events_until_signal(&mut self, mut applied: i64) -> Result<i64, Failure> {
+        let mut signals = TerminationSignals::install_handlers()?;
         let mut end = None;
         let mut watch = None::<Stream>;
         print_status("following etcd; to switch over, stop its clients and then press ctrl-C");
         let mut leases_checked = Instant::now();
         while end.is_none_or(|end| applied < end) {
-            if leases_checked.elapsed() >= LEASE_CHECK {
-                self.leases.revoke_ended().await?;
+            if leases_checked.elapsed() >= LEASE_CHECK_INTERVAL {
+                self.leases.revoke_ended_leases().await?;
                 leases_checked = Instant::now();
             }
 
@@ -208,22 +211,28 @@ impl Copier {
                 None => {
                     // Start at the applied revision rather than the next one. If the next revision has been compacted,
                     // etcd 3.5 would silently omit its deletes.
-                    let create =
-                        WatchCreateRequest { key: ALL, range_end: ALL, start_revision: applied, ..Default::default() };
+                    let create = WatchCreateRequest {
+                        key: ALL_KEYS,
+                        range_end: ALL_KEYS,
+                        start_revision: applied,
+                        ..Default::default()
+                    };
                     watch.insert(
-                        self.etcd.watch(&WatchRequest { create_request: Some(create), ..Default::default() }).await?,
+                        self.etcd
+                            .open_watch(&WatchRequest { create_request: Some(create), ..Default::default() })
+                            .await?,
                     )
                 }
             };
 
             // Wait for events. The first signal fixes the revision to stop at, and a second signal aborts.
             let response = tokio::select! {
-                response = timeout(WATCH_IDLE_TIMEOUT, next_events(stream)) => response,
-                signal = signals.next() => match end.replace(header_revision(&count_keys(&mut self.etcd).await?)) {
+                response = timeout(WATCH_IDLE_TIMEOUT, receive_event_batch(stream)) => response,
+                signal = signals.recv() => match end.replace(header_revision(&count_keys(&mut self.etcd).await?)) {
                     None => continue,
                     Some(_) => {
                         let message = format!("stopped at revision {applied} of etcd; the copy is incomplete");
-                        return Err(Failure::of_signal(signal, message));
+                        return Err(Failure::from_signal(signal, message));
                     }
                 },
             };
@@ -232,17 +241,17 @@ impl Copier {
             match response {
                 Ok(Ok(Some(response))) if response.canceled => {
                     let why = if response.compact_revision > 0 {
-                        "it has compacted the next revision"
+                        "the next revision has been compacted"
                     } else {
                         &response.cancel_reason
                     };
                     return Err(Failure::new(
                         Status::Failed,
-                        format!("etcd has ended the watch: {why}; begin again with --replace"),
+                        format!("etcd canceled the watch: {why}; rerun the import with --replace"),
                     ));
                 }
                 Ok(Ok(Some(response))) => {
-                    let mut changes = Vec::from_iter(response.events.into_iter().filter_map(write_from_event));
+                    let mut changes = Vec::from_iter(response.events.into_iter().filter_map(event_to_write));
                     changes.retain(|(_, kv)| kv.mod_revision > applied);
                     // Sort by key within each revision. A large revision becomes several revisions in Muster, and the
                     // final comparison expects keys that were created together to be in key order.
@@ -252,7 +261,7 @@ impl Copier {
                 }
                 Ok(Ok(None) | Err(_)) | Err(_) => {
                     watch = None;
-                    self.etcd.reconnect().await;
+                    self.etcd.switch_to_next_address().await;
                 }
             }
         }
@@ -260,9 +269,9 @@ impl Copier {
     }
 
     async fn apply_changes(&mut self, changes: Vec<(WriteKind, KeyValue)>) -> Result<(), Failure> {
-        self.leases.copy_missing(changes.iter().map(|(_, kv)| kv.lease)).await?;
+        self.leases.copy_missing_leases(changes.iter().map(|(_, kv)| kv.lease)).await?;
         for (change, kv) in changes {
-            self.writes.add(change, kv).await?;
+            self.writes.buffer_write(change, kv).await?;
         }
         self.writes.flush().await
     }
@@ -270,17 +279,17 @@ impl Copier {
     /// Compares Muster with etcd at the revision `end`.
     async fn verify_copy(&mut self, end: i64) -> Result<(), Failure> {
         let (expected, found) = tokio::try_join!(
-            fingerprints_in_creation_order(&mut self.etcd, all_keys_request(end)),
-            fingerprints_in_creation_order(&mut self.muster, all_keys_request(0))
+            fetch_fingerprints_in_creation_order(&mut self.etcd, all_keys_request(end)),
+            fetch_fingerprints_in_creation_order(&mut self.muster, all_keys_request(0))
         )?;
         let same = expected.iter().zip(&found).take_while(|(expected, found)| expected == found).count();
         if let Some(first) = expected.get(same).or(found.get(same)) {
             return Err(mismatch_failure(&format!("the key {}", first.key.escape_ascii())));
         }
         let differing_lease = self.leases.reconcile().await?;
-        output::line(&format!(
+        output::print_line(&format!(
             "Muster has the {} that etcd had at revision {end}",
-            output::count(same, "key", "keys")
+            output::format_count(same, "key", "keys")
         ))?;
         let latest = header_revision(&count_keys(&mut self.etcd).await?);
         if latest > end {
@@ -301,7 +310,7 @@ fn mismatch_failure(place: &str) -> Failure {
     )
 }
 
-fn write_from_event(event: Event) -> Option<(WriteKind, KeyValue)> {
+fn event_to_write(event: Event) -> Option<(WriteKind, KeyValue)> {
     let kv = event.kv?;
     let change = match event.kind {
         EventType::PUT if kv.version == 1 => WriteKind::Create,
@@ -312,10 +321,10 @@ fn write_from_event(event: Event) -> Option<(WriteKind, KeyValue)> {
 }
 
 /// Waits for a response and merges any others that have already arrived, so that many revisions share one fsync.
-async fn next_events(stream: &mut Stream) -> Result<Option<WatchResponse>, muster_etcd_wire::Status> {
+async fn receive_event_batch(stream: &mut Stream) -> Result<Option<WatchResponse>, muster_etcd_wire::Status> {
     let Some(mut merged) = stream.next::<WatchResponse>().await? else { return Ok(None) };
     while !merged.canceled
-        && merged.events.len() < PAGE as usize
+        && merged.events.len() < PAGE_SIZE as usize
         && let Some(arrived) = stream.next::<WatchResponse>().now_or_never()
     {
         // The stream has ended. Dropping the merged events is safe, because the next watch delivers them again.
@@ -328,11 +337,11 @@ async fn next_events(stream: &mut Stream) -> Result<Option<WatchResponse>, muste
 
 /// Builds a range request for all keys at `revision`. Revision 0 means the latest.
 fn all_keys_request(revision: i64) -> RangeRequest {
-    RangeRequest { key: ALL, range_end: ALL, revision, ..Default::default() }
+    RangeRequest { key: ALL_KEYS, range_end: ALL_KEYS, revision, ..Default::default() }
 }
 
 /// Requests a store's number of keys. The response's header also has the store's current revision.
-async fn count_keys(store: &mut Store) -> Result<RangeResponse, Failure> {
+async fn count_keys(store: &mut RetryingClient) -> Result<RangeResponse, Failure> {
     store.call(Method::Range, &RangeRequest { count_only: true, ..all_keys_request(0) }).await
 }
 
@@ -341,12 +350,15 @@ fn header_revision(response: &RangeResponse) -> i64 {
 }
 
 /// Reads a range page by page, and returns its keys' fingerprints, sorted by create revision and then by key.
-async fn fingerprints_in_creation_order(store: &mut Store, range: RangeRequest) -> Result<Vec<Fingerprint>, Failure> {
-    let mut request = RangeRequest { limit: PAGE, ..range };
+async fn fetch_fingerprints_in_creation_order(
+    store: &mut RetryingClient,
+    range: RangeRequest,
+) -> Result<Vec<Fingerprint>, Failure> {
+    let mut request = RangeRequest { limit: PAGE_SIZE, ..range };
     let mut found = Vec::new();
     loop {
         let page: RangeResponse = store.call(Method::Range, &request).await?;
-        found.extend(page.kvs.iter().map(|kv| (kv.create_revision, fingerprint(kv))));
+        found.extend(page.kvs.iter().map(|kv| (kv.create_revision, compute_fingerprint(kv))));
         match page.kvs.last() {
             Some(last) if page.more => request.key = [&last.key, &[0][..]].concat().into(),
             _ => break,
@@ -356,7 +368,7 @@ async fn fingerprints_in_creation_order(store: &mut Store, range: RangeRequest) 
     Ok(found.into_iter().map(|(_, fingerprint)| fingerprint).collect())
 }
 
-fn fingerprint(kv: &KeyValue) -> Fingerprint {
+fn compute_fingerprint(kv: &KeyValue) -> Fingerprint {
     let mut hasher = DefaultHasher::new();
     (&kv.value, kv.lease).hash(&mut hasher);
     // Copy the key so that it does not keep the whole page alive.

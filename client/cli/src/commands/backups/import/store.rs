@@ -1,4 +1,4 @@
-//! A connection to one side of an import, which reconnects, logs in again and retries as needed.
+//! An etcd API client for the source or the target of an import, which reconnects, logs in again and retries as needed.
 
 use std::time::Duration;
 
@@ -12,39 +12,39 @@ use crate::failure::{Failure, Status};
 use crate::socket;
 
 /// The timeout of one attempt.
-const ATTEMPT: Duration = Duration::from_secs(30);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a call is retried. A store that has never responded gets only one attempt per address.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-const CONNECT: Duration = Duration::from_secs(3);
-const PAUSE: Duration = Duration::from_millis(100);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// The maximum number of concurrent calls to one store.
-pub(super) const MAX_CALLS: usize = 128;
+pub(super) const MAX_CONCURRENT_CALLS: usize = 128;
 /// The maximum number of operations per transaction, which is the default limit of both etcd and Muster.
 pub(super) const MAX_OPERATIONS: usize = 128;
 
 /// A reconnecting etcd API client, for either etcd or Muster.
 #[derive(Clone)]
-pub(super) struct Store {
+pub(super) struct RetryingClient {
     name: &'static str,
-    /// The store's addresses. The first is in use, and the list is rotated after a failure.
+    /// The store's addresses. The first address is in use, and the list is rotated after a failure.
     urls: Vec<String>,
     credentials: Credentials,
     connection: Option<Client>,
     has_responded: bool,
 }
 
-impl Store {
-    pub(super) fn etcd(urls: Vec<String>, credentials: Credentials) -> Self {
+impl RetryingClient {
+    pub(super) fn for_etcd(urls: Vec<String>, credentials: Credentials) -> Self {
         Self { name: "etcd", urls, credentials, connection: None, has_responded: false }
     }
 
-    pub(super) fn muster(urls: Vec<String>, credentials: Credentials) -> Self {
-        Self { name: "Muster", ..Self::etcd(urls, credentials) }
+    pub(super) fn for_muster(urls: Vec<String>, credentials: Credentials) -> Self {
+        Self { name: "Muster", ..Self::for_etcd(urls, credentials) }
     }
 
     /// Makes an idempotent call, with retries.
     pub(super) async fn call<R: Message>(&mut self, method: Method, request: &impl Message) -> Result<R, Failure> {
-        self.with_retries(async |client| client.call(method, request).await).await
+        self.with_retries(async |client| client.call_unary(method, request).await).await
     }
 
     /// Runs `call` for each item, concurrently and with retries. Returns the results in the order of the items.
@@ -54,7 +54,7 @@ impl Store {
         call: impl AsyncFn(&Client, I) -> Result<T, muster_etcd_wire::Status>,
     ) -> Result<Vec<T>, Failure> {
         let mut results = Vec::new();
-        for items in items.chunks(MAX_CALLS) {
+        for items in items.chunks(MAX_CONCURRENT_CALLS) {
             let call_all = async |client: &Client| {
                 join_all(items.iter().map(|item| call(client, *item))).await.into_iter().collect()
             };
@@ -64,9 +64,9 @@ impl Store {
     }
 
     /// Begins a watch.
-    pub(super) async fn watch(&mut self, request: &impl Message) -> Result<Stream, Failure> {
+    pub(super) async fn open_watch(&mut self, request: &impl Message) -> Result<Stream, Failure> {
         self.with_retries(async |client| {
-            let mut stream = client.open(Method::Watch).await?;
+            let mut stream = client.start_bidi_stream(Method::Watch).await?;
             stream.send(request);
             Ok(stream)
         })
@@ -74,10 +74,10 @@ impl Store {
     }
 
     /// Drops the connection and pauses briefly. The next call connects to the next address.
-    pub(super) async fn reconnect(&mut self) {
+    pub(super) async fn switch_to_next_address(&mut self) {
         self.connection = None;
         self.urls.rotate_left(1);
-        sleep(PAUSE).await;
+        sleep(RECONNECT_DELAY).await;
     }
 
     pub(super) async fn with_retries<T>(
@@ -88,7 +88,8 @@ impl Store {
         let mut untried = self.urls.len();
         loop {
             let attempt = async { call(&self.connect().await?).await };
-            let error = match timeout(ATTEMPT, attempt).await.unwrap_or(Err(muster_etcd_wire::Status::TIMEOUT)) {
+            let error = match timeout(ATTEMPT_TIMEOUT, attempt).await.unwrap_or(Err(muster_etcd_wire::Status::TIMEOUT))
+            {
                 Ok(result) => {
                     self.has_responded = true;
                     return Ok(result);
@@ -99,7 +100,7 @@ impl Store {
             let is_transient = error.code == Code::Unavailable
                 || [muster_etcd_wire::Status::INVALID_TOKEN, muster_etcd_wire::Status::OVERLOADED].contains(&error);
             if !is_transient || Instant::now() >= until || (untried == 0 && !self.has_responded) {
-                let status = if is_transient { Status::NoNode } else { Status::Failed };
+                let status = if is_transient { Status::Unavailable } else { Status::Failed };
                 let hint = if is_transient && !self.has_responded {
                     "; check the address, its scheme and the certificates"
                 } else {
@@ -110,7 +111,7 @@ impl Store {
                     format!("{} at {}: {}{hint}", self.name, self.urls[0], error.message),
                 ));
             }
-            self.reconnect().await;
+            self.switch_to_next_address().await;
         }
     }
 
@@ -120,16 +121,16 @@ impl Store {
         }
         let url = &self.urls[0];
         let unavailable = |why: String| muster_etcd_wire::Status::new(Code::Unavailable, why);
-        let socket = timeout(CONNECT, socket::open(url, &self.credentials, "h2")).await;
+        let socket = timeout(CONNECT_TIMEOUT, socket::connect(url, &self.credentials, "h2")).await;
         let socket = socket
-            .map_err(|_| unavailable("no connection in time".to_owned()))?
+            .map_err(|_| unavailable("connection timed out".to_owned()))?
             .map_err(|error| unavailable(error.to_string()))?;
-        let address = crate::survey::host_and_port(url).trim_end_matches('/');
+        let address = crate::survey::strip_scheme(url).trim_end_matches('/');
         let mut client = Client::new(socket, &format!("{}://{address}", self.credentials.scheme(Some(url)))).await?;
         let token = match self.credentials.login.clone() {
             Some(Login::Password(name, password)) => {
                 match client
-                    .call::<AuthenticateResponse>(Method::Authenticate, &AuthenticateRequest { name, password })
+                    .call_unary::<AuthenticateResponse>(Method::Authenticate, &AuthenticateRequest { name, password })
                     .await
                 {
                     Err(error) if error == muster_etcd_wire::Status::AUTH_DISABLED => None,

@@ -1,14 +1,15 @@
 //! Writes keys to Muster in the order in which etcd created them. Locks, elections and queues depend on that order.
 //!
-//! Each create revision in etcd needs its own transaction. Sent sequentially, each would wait for an fsync. So many are
-//! sent at once, and each is conditional on the key that the previous one creates:
+//! Each create revision in etcd needs its own transaction. If they were sent one by one, each transaction would wait
+//! for an fsync. So the import pipelines them, and makes each transaction conditional on a key that the previous
+//! transaction creates:
 //!
 //! ```text
 //! put z  |  if z exists: put y  |  if y exists: put x
 //! ```
 //!
-//! A transaction that overtakes an earlier one has no effect, and is sent again. No key occurs twice among the waiting
-//! transactions, so the order of the other changes does not matter, and neither does a repetition.
+//! A transaction that overtakes an earlier one has no effect, and is sent again. No key occurs twice among the pending
+//! transactions, so updates and deletes may be applied in any order, and retries are harmless.
 
 use std::collections::HashSet;
 
@@ -20,15 +21,15 @@ use muster_etcd_wire::messages::{
 };
 use muster_etcd_wire::{Client, Method};
 
-use super::store::{MAX_CALLS, MAX_OPERATIONS, Store};
+use super::store::{MAX_CONCURRENT_CALLS, MAX_OPERATIONS, RetryingClient};
 use crate::failure::{Failure, Status};
 
 /// The maximum size of a transaction, unless a single operation is larger. Nodes accept this size with any
 /// `--max-value-size`.
 const MAX_BYTES: usize = 256 << 10;
 /// The size above which a transaction must be the last in its batch. HTTP/2 interleaves requests in frames of 16 KiB,
-/// so later transactions would overtake a larger one.
-const LONG: usize = 15 << 10;
+/// so later transactions would overtake a transaction that spans several frames.
+const MAX_PIPELINED_BYTES: usize = 15 << 10;
 
 /// The kind of write that the import makes to a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,8 +40,8 @@ pub(super) enum WriteKind {
 }
 
 /// A buffer of writes that have not been sent to Muster yet.
-pub(super) struct Writes {
-    muster: Store,
+pub(super) struct WriteBuffer {
+    muster: RetryingClient,
     /// The transactions that are complete and waiting to be sent.
     closed: Vec<TxnRequest>,
     open: OpenTxn,
@@ -59,13 +60,13 @@ struct OpenTxn {
     create_revision: Option<i64>,
 }
 
-impl Writes {
-    pub(super) fn new(muster: Store) -> Self {
+impl WriteBuffer {
+    pub(super) fn new(muster: RetryingClient) -> Self {
         Self { muster, closed: Vec::new(), open: OpenTxn::default(), keys: HashSet::new(), last_created: None }
     }
 
     /// Buffers a write. Flushes the buffer first if it is full or already has a write to the same key.
-    pub(super) async fn add(&mut self, change: WriteKind, kv: KeyValue) -> Result<(), Failure> {
+    pub(super) async fn buffer_write(&mut self, change: WriteKind, kv: KeyValue) -> Result<(), Failure> {
         let KeyValue { key, value, lease, create_revision, .. } = kv;
         if key.len() > MAX_STORED_KEY {
             let why = format!("the key {}... is longer than {MAX_STORED_KEY} bytes", key[..60].escape_ascii());
@@ -75,7 +76,7 @@ impl Writes {
         let is_full = self.open.request.success.len() == MAX_OPERATIONS || self.open.bytes + bytes > MAX_BYTES;
         let is_newer =
             change == WriteKind::Create && self.open.create_revision.is_some_and(|open| open < create_revision);
-        let is_last = self.open.bytes > LONG || self.closed.len() + 1 == MAX_CALLS;
+        let is_last = self.open.bytes > MAX_PIPELINED_BYTES || self.closed.len() + 1 == MAX_CONCURRENT_CALLS;
         if self.keys.contains(&key) || is_full || (is_newer && is_last) {
             self.flush().await?;
         } else if is_newer {
@@ -109,7 +110,7 @@ impl Writes {
             if applied == 0 {
                 return Err(Failure::new(
                     Status::Failed,
-                    "a copied key is gone; has another client written to Muster?",
+                    "an imported key was deleted during the import; check that no other client writes to Muster",
                 ));
             }
             waiting.drain(..applied);
@@ -135,11 +136,11 @@ fn key_exists_condition(key: Bytes) -> Compare {
 async fn send_txn(client: &Client, txn: &TxnRequest) -> Result<TxnResponse, muster_etcd_wire::Status> {
     let puts = txn.success.iter().filter_map(|operation| operation.request_put.as_deref());
     let largest = puts.max_by_key(|put| put.value.len());
-    match (client.call(Method::Txn, txn).await, largest) {
+    match (client.call_unary(Method::Txn, txn).await, largest) {
         (Err(error), Some(PutRequest { key, value, .. })) if error == muster_etcd_wire::Status::TOO_LARGE => {
             let why = format!(
-                "the value of the key {} is too large, with {} bytes; start the nodes with a higher --max-value-size, \
-                 and begin again with --replace",
+                "the value of the key {} is too large ({} bytes); start the nodes with a higher --max-value-size, \
+                 and rerun the import with --replace",
                 key.escape_ascii(),
                 value.len()
             );

@@ -13,20 +13,20 @@ use muster_client::Client;
 use muster_client::api::quantity::{Size, Span};
 use muster_client::api::session::Session;
 use muster_client::http::Credentials;
-use muster_common::flags::count;
+use muster_common::flags::parse_positive_count;
 use muster_load::Load;
 use report::Report;
 use uuid::Uuid;
-use worker::{PREFIX, Plan};
+use worker::{BenchPlan, PREFIX};
 
 use crate::failure::{Failure, Status};
 use crate::output::Format;
-use crate::survey::survey;
+use crate::survey::query_all_nodes;
 
 /// 16 MiB: the largest value that a node can be set to accept.
 const MAX_VALUE_SIZE: u64 = 16 << 20;
 /// The number of connections that write the keys before a read benchmark.
-const FILLERS: usize = 32;
+const PRELOAD_CONNECTIONS: usize = 32;
 const BUILD_ADVICE: &str = "for meaningful results, use `cargo build --profile dist`";
 
 /// Measure the cluster's throughput and latency
@@ -46,7 +46,8 @@ Run it on a separate machine: on a node's machine, it takes processor time from 
 A latency is the time from sending a request to having read its whole response.")]
 pub(crate) struct Bench {
     /// Number of concurrent requests. 64 keep a small cluster busy
-    #[arg(long, env = "MUSTER_CONNECTIONS", value_name = "N", default_value = "64", value_parser = count::<NonZeroU32>)]
+    #[arg(long, env = "MUSTER_CONNECTIONS", value_name = "N", default_value = "64",
+          value_parser = parse_positive_count::<NonZeroU32>)]
     connections: NonZeroU32,
 
     /// Size of each value. 256 bytes hold a session or a setting
@@ -54,7 +55,8 @@ pub(crate) struct Bench {
     value_size: Size,
 
     /// Number of different keys. 10,000 fit into the nodes' caches
-    #[arg(long, env = "MUSTER_KEYS", value_name = "N", default_value = "10000", value_parser = count::<NonZeroUsize>)]
+    #[arg(long, env = "MUSTER_KEYS", value_name = "N", default_value = "10000",
+          value_parser = parse_positive_count::<NonZeroUsize>)]
     keys: NonZeroUsize,
 
     /// Kind of load. `mixed` is four reads for each write
@@ -102,7 +104,7 @@ impl Bench {
             ));
         }
         if self.duration.0.is_zero() {
-            return Err(Failure::new(Status::Usage, "invalid --duration 0s: write at least 1ms"));
+            return Err(Failure::new(Status::Usage, "invalid --duration 0s: the minimum is 1ms"));
         }
         let mut plan = self.build_plan(client, credentials).await?;
         if self.mix != Mix::Write {
@@ -110,37 +112,43 @@ impl Bench {
         }
         let mut report = Report::default();
         plan.session = Some(Session::new(Uuid::new_v4().as_u128()));
-        self.measure(&plan, &mut report, format).await;
+        self.run_load_and_record(&plan, &mut report, format).await;
         if self.mix == Mix::Write {
             plan.session = None;
-            self.measure(&plan, &mut report, format).await;
+            self.run_load_and_record(&plan, &mut report, format).await;
         }
-        report.show(format)?;
+        report.print(format)?;
         if report.is_empty() {
-            return Err(Failure::new(Status::NoNode, "no request succeeded; `muster doctor` says why"));
+            return Err(Failure::new(
+                Status::Unavailable,
+                "no request succeeded; run `muster doctor` to find the cause",
+            ));
         }
         client.delete_prefix(PREFIX).await.map(drop).map_err(|error| {
-            Failure::new(Status::Failed, format!("the keys below {} could not be deleted: {error}", PREFIX))
+            Failure::new(Status::Failed, format!("failed to delete the benchmark keys under {}: {error}", PREFIX))
         })
     }
 
-    async fn measure(&self, plan: &Plan, report: &mut Report, format: Format) {
-        let load = Load::start(plan.workers(self.connections.get() as usize), plan.keys);
-        show_progress_for(&load, self.duration.0, format).await;
-        report.add(plan.session.is_some(), load.stop().await);
+    async fn run_load_and_record(&self, plan: &BenchPlan, report: &mut Report, format: Format) {
+        let load = Load::start(plan.build_workers(self.connections.get() as usize), plan.keys);
+        show_progress_for_duration(&load, self.duration.0, format).await;
+        report.record_run(plan.session.is_some(), load.stop().await);
     }
 
     /// Builds the benchmark plan from the flags and the nodes that this machine can reach.
-    async fn build_plan(&self, client: &Client, credentials: &Credentials) -> Result<Plan, Failure> {
+    async fn build_plan(&self, client: &Client, credentials: &Credentials) -> Result<BenchPlan, Failure> {
         client.members().await?;
-        let views = survey(client, []).await;
+        let views = query_all_nodes(client, []).await;
         let scheme = credentials.scheme(client.endpoints().first().map(String::as_str));
         let login = credentials.login.as_ref().map(|login| format!("Authorization: {}\r\n", login.authorization()));
         let reached =
             views.iter().filter_map(|view| Some((format!("{scheme}://{}", view.address), view.status.as_ref().ok()?)));
         let reached: Vec<_> = reached.filter(|(_, status)| status.cluster_id.is_some()).collect();
         if reached.is_empty() {
-            return Err(Failure::new(Status::NoNode, "no node with a cluster can be reached; see `muster doctor`"));
+            return Err(Failure::new(
+                Status::Unavailable,
+                "failed to reach any node that has joined a cluster; see `muster doctor`",
+            ));
         }
         if reached.iter().any(|(_, status)| status.debug_build) {
             log::warn!("the nodes run an unoptimized build, which is about five times slower; {BUILD_ADVICE}");
@@ -148,7 +156,7 @@ impl Bench {
             log::warn!("this is an unoptimized build of muster, which may not keep the nodes busy; {BUILD_ADVICE}");
         }
         let leader = reached.iter().find(|(_, status)| status.leader == Some(status.id) && !self.spread);
-        Ok(Plan {
+        Ok(BenchPlan {
             leader: leader.map(|(address, _)| address.clone()),
             nodes: reached.iter().map(|(address, _)| address.clone()).collect(),
             credentials: credentials.clone(),
@@ -163,21 +171,23 @@ impl Bench {
 }
 
 /// Writes every key once, so that reads find values.
-async fn write_all_keys(plan: &Plan, format: Format) -> Result<(), Failure> {
+async fn write_all_keys(plan: &BenchPlan, format: Format) -> Result<(), Failure> {
     let bar = new_progress_bar(plan.keys, "writing the keys  {wide_bar} {pos}/{len}", format);
-    let writers = Plan { mix: Mix::Write, ..plan.clone() }.workers(FILLERS);
-    let result = muster_load::each_once(writers, plan.keys, |done| bar.set_position(done)).await;
+    let writers = BenchPlan { mix: Mix::Write, ..plan.clone() }.build_workers(PRELOAD_CONNECTIONS);
+    let result = muster_load::send_each_key_once(writers, plan.keys, |done| bar.set_position(done)).await;
     bar.finish_and_clear();
-    result.map(drop).map_err(|why| Failure::new(Status::NoNode, format!("the keys could not be written: {why}")))
+    result
+        .map(drop)
+        .map_err(|why| Failure::new(Status::Unavailable, format!("failed to write the benchmark keys: {why}")))
 }
 
-async fn show_progress_for(load: &Load, duration: Duration, format: Format) {
+async fn show_progress_for_duration(load: &Load, duration: Duration, format: Format) {
     let started = Instant::now();
     let bar = new_progress_bar(duration.as_millis() as u64, "measuring  {wide_bar} {msg}", format);
     let mut before = (0, started);
     while started.elapsed() < duration {
         tokio::time::sleep((duration.saturating_sub(started.elapsed())).min(Duration::from_millis(500))).await;
-        let (done, failed) = load.progress();
+        let (done, failed) = load.request_counts();
         let now = Instant::now();
         let rate = (done - before.0) as f64 / now.duration_since(before.1).as_secs_f64().max(1e-9);
         before = (done, now);

@@ -7,7 +7,7 @@ use muster_load::{Latencies, Tally};
 use serde_json::{Value, json};
 
 use crate::failure::Failure;
-use crate::output::{self, Cell, Format, Tone};
+use crate::output::{self, Cell, Format, TextStyle};
 
 /// The benchmark's results, summed over all connections.
 #[derive(Default)]
@@ -24,12 +24,12 @@ struct Row {
 }
 
 impl Row {
-    fn rate(&self) -> f64 {
+    fn requests_per_second(&self) -> f64 {
         self.latencies.len() as f64 / self.elapsed.as_secs_f64().max(1e-9)
     }
 
     /// Returns the p50, p90, p99, p99.9 and maximum latencies in microseconds.
-    fn percentiles(&self) -> [u64; 5] {
+    fn latency_percentiles_micros(&self) -> [u64; 5] {
         let at = |quantile| self.latencies.value_at_quantile(quantile);
         [at(0.5), at(0.9), at(0.99), at(0.999), self.latencies.max()]
     }
@@ -37,7 +37,7 @@ impl Row {
 
 impl Report {
     /// Adds the results of one run. `in_session` is set if its writes used a session, as the client library does.
-    pub(super) fn add(&mut self, in_session: bool, tally: Tally) {
+    pub(super) fn record_run(&mut self, in_session: bool, tally: Tally) {
         let writes = if in_session { "write" } else { "plain write" };
         for (name, latencies) in [(writes, tally.writes), ("read", tally.reads)] {
             if !latencies.is_empty() {
@@ -54,19 +54,19 @@ impl Report {
         self.rows.is_empty()
     }
 
-    pub(super) fn show(&self, format: Format) -> Result<(), Failure> {
+    pub(super) fn print(&self, format: Format) -> Result<(), Failure> {
         match format {
-            Format::Json => output::json(&self.to_json())?,
+            Format::Json => output::print_json(&self.to_json())?,
             Format::Plain => {
                 for row in &self.rows {
                     let name = row.name.to_owned();
                     let done = row.latencies.len().to_string();
-                    let rate = format!("{:.0}", row.rate());
-                    let [p50, p90, p99, p999, max] = row.percentiles().map(|micros| micros.to_string());
-                    output::tab_separated([name, done, rate, p50, p90, p99, p999, max])?;
+                    let rate = format!("{:.0}", row.requests_per_second());
+                    let [p50, p90, p99, p999, max] = row.latency_percentiles_micros().map(|micros| micros.to_string());
+                    output::print_tab_separated([name, done, rate, p50, p90, p99, p999, max])?;
                 }
                 for (kind, count) in &self.errors {
-                    output::tab_separated(["error".to_owned(), count.to_string(), kind.clone()])?;
+                    output::print_tab_separated(["error".to_owned(), count.to_string(), kind.clone()])?;
                 }
             }
             Format::Table => self.print_table()?,
@@ -76,31 +76,32 @@ impl Report {
 
     fn print_table(&self) -> Result<(), Failure> {
         let cells = |row: &Row| -> [Cell; 8] {
-            let rate = Cell::new(format!("{:.0}/s", row.rate()), Tone::Strong);
-            let [p50, p90, p99, p999, max] = row.percentiles().map(|micros| Cell::from(format_millis(micros)));
+            let rate = Cell::new(format!("{:.0}/s", row.requests_per_second()), TextStyle::Strong);
+            let [p50, p90, p99, p999, max] =
+                row.latency_percentiles_micros().map(|micros| Cell::from(format_millis(micros)));
             [row.name.into(), row.latencies.len().to_string().into(), rate, p50, p90, p99, p999, max]
         };
         if !self.is_empty() {
             let rows: Vec<_> = self.rows.iter().map(cells).collect();
-            output::table(["REQUEST", "DONE", "RATE", "P50", "P90", "P99", "P99.9", "MAX"], &rows, true)?;
+            output::print_table(["REQUEST", "DONE", "RATE", "P50", "P90", "P99", "P99.9", "MAX"], &rows, true)?;
         }
         if self.errors.is_empty() {
-            output::line("No request failed.")?;
+            output::print_line("No request failed.")?;
         } else {
-            let cells = |(kind, n): (&String, &u64)| [Cell::new(n.to_string(), Tone::Bad), kind.as_str().into()];
+            let cells = |(kind, n): (&String, &u64)| [Cell::new(n.to_string(), TextStyle::Bad), kind.as_str().into()];
             let rows: Vec<_> = self.errors.iter().map(cells).collect();
-            output::table(["FAILED", "ERROR"], &rows, true)?;
+            output::print_table(["FAILED", "ERROR"], &rows, true)?;
         }
         Ok(())
     }
 
     fn to_json(&self) -> Value {
         let rows = self.rows.iter().map(|row| {
-            let [p50, p90, p99, p999, max] = row.percentiles();
+            let [p50, p90, p99, p999, max] = row.latency_percentiles_micros();
             let micros = json!({ "p50": p50, "p90": p90, "p99": p99, "p99_9": p999, "max": max });
             let seconds = row.elapsed.as_secs_f64();
             let result =
-                json!({ "done": row.latencies.len(), "per_second": row.rate(), "seconds": seconds, "micros": micros });
+                json!({ "done": row.latencies.len(), "per_second": row.requests_per_second(), "seconds": seconds, "micros": micros });
             (row.name.replace(' ', "_"), result)
         });
         let mut object: serde_json::Map<String, Value> = rows.collect();
@@ -125,7 +126,7 @@ mod tests {
             let mut tally = Tally { elapsed: Duration::from_secs(2), ..Tally::default() };
             tally.writes.record(1000).unwrap();
             tally.errors.insert("503 no_leader".to_owned(), 3);
-            report.add(in_session, tally);
+            report.record_run(in_session, tally);
         }
         let json = report.to_json();
         assert_eq!((json["write"]["done"].as_u64(), json["write"]["per_second"].as_f64()), (Some(1), Some(0.5)));

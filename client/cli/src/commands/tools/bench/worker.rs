@@ -22,7 +22,7 @@ const WRITE_EVERY: u32 = 5;
 
 /// Describes which requests the benchmark sends, and to which nodes.
 #[derive(Debug, Clone)]
-pub(super) struct Plan {
+pub(super) struct BenchPlan {
     /// The address for writes and linearizable reads, if the leader can be reached.
     pub(super) leader: Option<String>,
     /// The URLs of all nodes that can be reached; never empty.
@@ -39,13 +39,13 @@ pub(super) struct Plan {
     pub(super) session: Option<Arc<Session>>,
 }
 
-impl Plan {
-    pub(super) fn workers(&self, count: usize) -> Vec<HttpWorker> {
+impl BenchPlan {
+    pub(super) fn build_workers(&self, count: usize) -> Vec<HttpWorker> {
         let plan = Arc::new(self.clone());
         let worker = |number| HttpWorker {
             plan: plan.clone(),
-            writes: Channel::new(true, number),
-            reads: Channel::new(self.consistency == Consistency::Linearizable, number),
+            writes: NodeConnection::new(true, number),
+            reads: NodeConnection::new(self.consistency == Consistency::Linearizable, number),
             request: Vec::new(),
         };
         (0..count).map(worker).collect()
@@ -65,7 +65,12 @@ impl Plan {
         let ticket = self.session.as_ref().map(Session::begin);
         let query = ticket.as_ref().map(|ticket| format!("?{PARAMETER}={}&timeout=1800ms", ticket.id()));
         let query = query.unwrap_or_default();
-        http::put(request, format_args!("/kv/muster-bench%2F{key:08}{query}"), &self.headers, &self.value);
+        http::encode_put_request(
+            request,
+            format_args!("/kv/muster-bench%2F{key:08}{query}"),
+            &self.headers,
+            &self.value,
+        );
         ticket
     }
 
@@ -74,20 +79,20 @@ impl Plan {
             Consistency::Local => "",
             Consistency::Linearizable => "?consistency=linearizable",
         };
-        http::get(request, format_args!("/kv/muster-bench%2F{key:08}{query}"), &self.headers);
+        http::encode_get_request(request, format_args!("/kv/muster-bench%2F{key:08}{query}"), &self.headers);
     }
 
     async fn connect(&self, url: &str) -> io::Result<Connection<Box<dyn Socket>>> {
-        let stream = timeout(CONNECT_TIMEOUT, socket::open(url, &self.credentials, "http/1.1")).await??;
-        Ok(Connection::new(stream, http::parse))
+        let stream = timeout(CONNECT_TIMEOUT, socket::connect(url, &self.credentials, "http/1.1")).await??;
+        Ok(Connection::new(stream, http::parse_response))
     }
 }
 
 /// Sends the requests of a plan. Writes and reads may go to different nodes.
 pub(super) struct HttpWorker {
-    plan: Arc<Plan>,
-    writes: Channel,
-    reads: Channel,
+    plan: Arc<BenchPlan>,
+    writes: NodeConnection,
+    reads: NodeConnection,
     request: Vec<u8>,
 }
 
@@ -100,30 +105,30 @@ impl Worker for HttpWorker {
         };
         if is_write {
             let _ticket = self.plan.encode_put(key, &mut self.request);
-            self.writes.exchange(&self.plan, &self.request).await.map_or_else(Outcome::Failed, Outcome::Written)
+            self.writes.send_request(&self.plan, &self.request).await.map_or_else(Outcome::Failed, Outcome::Written)
         } else {
             self.plan.encode_get(key, &mut self.request);
-            self.reads.exchange(&self.plan, &self.request).await.map_or_else(Outcome::Failed, Outcome::Read)
+            self.reads.send_request(&self.plan, &self.request).await.map_or_else(Outcome::Failed, Outcome::Read)
         }
     }
 }
 
 /// A worker's connection to one node. After a failure, it reconnects to another node.
-struct Channel {
+struct NodeConnection {
     connection: Option<Connection<Box<dyn Socket>>>,
     to_leader: bool,
     worker: usize,
     attempt: usize,
 }
 
-impl Channel {
+impl NodeConnection {
     fn new(to_leader: bool, worker: usize) -> Self {
         Self { connection: None, to_leader, worker, attempt: 0 }
     }
 
     /// Sends `request` and waits for the response. Returns the latency, or a short description of the error.
-    async fn exchange(&mut self, plan: &Plan, request: &[u8]) -> Result<Duration, String> {
-        let result = self.try_exchange(plan, request).await;
+    async fn send_request(&mut self, plan: &BenchPlan, request: &[u8]) -> Result<Duration, String> {
+        let result = self.connect_and_send(plan, request).await;
         if result.is_err() {
             self.connection = None;
             self.attempt += 1;
@@ -131,7 +136,7 @@ impl Channel {
         result
     }
 
-    async fn try_exchange(&mut self, plan: &Plan, request: &[u8]) -> Result<Duration, String> {
+    async fn connect_and_send(&mut self, plan: &BenchPlan, request: &[u8]) -> Result<Duration, String> {
         let connection = match &mut self.connection {
             Some(connection) => connection,
             None => {
@@ -142,7 +147,7 @@ impl Channel {
             }
         };
         let sent = Instant::now();
-        match connection.exchange(request).await {
+        match connection.send_request(request).await {
             Ok(response) if (200..300).contains(&response.status) => Ok(sent.elapsed()),
             Ok(response) => Err(describe_error_response(response.status, connection.body(response))),
             Err(error) => Err(describe_io_error(&error)),
@@ -172,8 +177,8 @@ fn describe_error_response(status: u16, body: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn plan() -> Plan {
-        Plan {
+    fn plan() -> BenchPlan {
+        BenchPlan {
             leader: Some("l:1".to_owned()),
             credentials: Credentials::default(),
             headers: "Host: localhost\r\n".to_owned(),
@@ -201,7 +206,7 @@ mod tests {
         plan().encode_put(7, &mut request);
         let expected = "PUT /kv/muster-bench%2F00000007 HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\nxy";
         assert_eq!(String::from_utf8_lossy(&request), expected);
-        Plan { session: Some(Session::new(1)), ..plan() }.encode_put(7, &mut request);
+        BenchPlan { session: Some(Session::new(1)), ..plan() }.encode_put(7, &mut request);
         let expected =
             "PUT /kv/muster-bench%2F00000007?session=00000000000000000000000000000001-1-1&timeout=1800ms HTTP/1.1\r\n";
         assert!(String::from_utf8_lossy(&request).starts_with(expected));

@@ -14,7 +14,7 @@ use crate::output::shell_quote;
 
 /// The configuration of all processes of the local cluster.
 #[derive(Debug)]
-pub(super) struct Layout {
+pub(super) struct ClusterSpec {
     /// The cluster's name.
     pub(super) cluster: String,
     pub(super) dir: PathBuf,
@@ -53,9 +53,9 @@ impl ProcessSpec {
     }
 }
 
-impl Layout {
+impl ClusterSpec {
     /// Finds the programs, checks the ports, and creates the directory. Starts nothing.
-    pub(super) async fn plan(
+    pub(super) async fn prepare(
         dir: &Path,
         nodes: u8,
         base_port: u16,
@@ -65,11 +65,11 @@ impl Layout {
         let registry_program = find_program("muster-registry")?;
         let node_program = find_program("muster-node")?;
         DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| {
-            Failure::new(Status::Failed, format!("{} cannot be created: {error}; choose another --dir", dir.display()))
+            Failure::new(Status::Failed, format!("failed to create {}: {error}; choose another --dir", dir.display()))
         })?;
         // Make the path absolute, so that the printed command lines work in any directory.
         let dir = dir.canonicalize()?;
-        let mut ports = Ports::default();
+        let mut ports = PortAllocator::default();
         let registry_http = ports.allocate(registry_port, "the registry", "--registry-port").await?;
         let path = |name: &str| dir.join(name).display().to_string();
         let address = |port: u16| format!("127.0.0.1:{port}");
@@ -90,7 +90,7 @@ impl Layout {
                 base => base.checked_add((number - 1) * 2 + offset),
             };
             let (Some(http), Some(peer)) = (wanted(0), wanted(1)) else {
-                let what = format!("{nodes} nodes do not fit above port {base_port}");
+                let what = format!("not enough ports above {base_port} for {nodes} nodes");
                 return Err(Failure::new(Status::Usage, format!("{what}; choose a lower --base-port")));
             };
             let http = ports.allocate(http, &name, "--base-port").await?;
@@ -112,8 +112,8 @@ impl Layout {
         Ok(Self { cluster: cluster.to_owned(), dir, secret: None, registry, nodes: specs })
     }
 
-    /// Configures all processes to use the secret in the directory. If there is none, creates it only if `is_wanted` is
-    /// set.
+    /// Configures all processes to use the secret in the directory. If the secret file does not exist, it is created
+    /// only if `is_wanted` is set.
     pub(super) fn configure_secret(&mut self, is_wanted: bool) -> Result<(), Failure> {
         let file = self.dir.join("secret");
         match (file.exists(), is_wanted) {
@@ -130,7 +130,7 @@ impl Layout {
     }
 
     /// All processes, the registry first.
-    pub(super) fn specs(&self) -> impl Iterator<Item = &ProcessSpec> {
+    pub(super) fn all_processes(&self) -> impl Iterator<Item = &ProcessSpec> {
         std::iter::once(&self.registry).chain(&self.nodes)
     }
 }
@@ -149,29 +149,29 @@ pub(crate) fn find_program(name: &str) -> Result<PathBuf, Failure> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let directories = beside.into_iter().chain(std::env::split_paths(&path));
     directories.map(|directory| directory.join(name)).find(|candidate| candidate.is_file()).ok_or_else(|| {
-        let what = format!("there is no {name} in this program's directory or on the PATH");
+        let what = format!("{name} not found in this program's directory or on the PATH");
         Failure::new(Status::Failed, format!("{what}\nBuild it with `cargo build`, or install it."))
     })
 }
 
 /// The maximum number of attempts to bind a port.
-const TRIES: usize = 50;
+const MAX_BIND_ATTEMPTS: usize = 50;
 /// The pause between attempts to bind a busy port. In total, a killed cluster gets five seconds to release its ports.
-const RELEASE: Duration = Duration::from_millis(100);
+const BIND_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Allocates free ports, without handing out a port twice.
 #[derive(Default)]
-struct Ports {
+struct PortAllocator {
     taken: BTreeSet<u16>,
 }
 
-impl Ports {
+impl PortAllocator {
     /// Waits until the port `wanted` is free for TCP and UDP, or picks a free port if `wanted` is 0. The port is
     /// released again so that the child process can bind it. If another program binds it first, the child logs the
     /// error.
     async fn allocate(&mut self, wanted: u16, whose: &str, flag: &str) -> Result<u16, Failure> {
         // Bind both protocols, because a port that is free for TCP may be in use for UDP.
-        for _ in 0..TRIES {
+        for _ in 0..MAX_BIND_ATTEMPTS {
             let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, wanted));
             let bound = tcp.and_then(|tcp| tcp.local_addr()).map(|address| address.port());
             let both = bound.and_then(|port| UdpSocket::bind((Ipv4Addr::LOCALHOST, port)).map(|_| port));
@@ -179,17 +179,17 @@ impl Ports {
                 Ok(port) if self.taken.insert(port) => return Ok(port),
                 Ok(_) => {}
                 Err(error) if wanted != 0 && error.kind() != std::io::ErrorKind::AddrInUse => {
-                    let what = format!("port {wanted} for {whose} cannot be used: {error}");
+                    let what = format!("failed to bind port {wanted} for {whose}: {error}");
                     return Err(Failure::new(Status::Failed, format!("{what}; choose another with {flag}")));
                 }
-                Err(_) if wanted != 0 => sleep(RELEASE).await,
+                Err(_) if wanted != 0 => sleep(BIND_RETRY_DELAY).await,
                 Err(_) => {}
             }
         }
         let what = format!("port {wanted} for {whose} is in use, perhaps by another `muster up`");
         Err(Failure::new(
             Status::Failed,
-            format!("{what}; stop that, or choose other ports with {flag} (0 for free ones)"),
+            format!("{what}; stop that process, or choose other ports with {flag} (0 for free ones)"),
         ))
     }
 }
@@ -202,9 +202,9 @@ mod tests {
     async fn a_port_in_use_is_awaited_and_then_reported() {
         let busy = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = busy.local_addr().unwrap().port();
-        let failure = Ports::default().allocate(port, "n1", "--base-port").await.unwrap_err();
+        let failure = PortAllocator::default().allocate(port, "n1", "--base-port").await.unwrap_err();
         assert!(failure.message().starts_with(&format!("port {port} for n1 is in use")), "{}", failure.message());
-        let mut ports = Ports::default();
+        let mut ports = PortAllocator::default();
         let released = async {
             sleep(Duration::from_secs(3)).await;
             drop(busy);
@@ -214,7 +214,7 @@ mod tests {
 
     #[tokio::test]
     async fn no_free_port_is_used_twice() {
-        let mut ports = Ports::default();
+        let mut ports = PortAllocator::default();
         for _ in 0..5 {
             ports.allocate(0, "n1", "--base-port").await.unwrap();
         }

@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use layout::Layout;
+use layout::ClusterSpec;
 pub(crate) use layout::find_program;
-use process::{Child, Ended};
+use process::{Child, ExitedProcess};
 use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -19,11 +19,11 @@ use crate::failure::{Failure, Status};
 use crate::output::{self, Format};
 
 /// The default number of nodes: the smallest cluster that tolerates a failure.
-const NODES: u8 = 3;
+const DEFAULT_NODES: u8 = 3;
 /// The maximum number of nodes. More would be of no use on one machine.
 const MAX_NODES: u8 = 15;
 /// How long a node gets to shut down. It first finishes the requests in flight and fsyncs its data.
-const STOP: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Start a cluster on this machine to try it out
 ///
@@ -63,41 +63,41 @@ pub(crate) struct Up {
 impl Up {
     pub(crate) async fn run(self, cluster: &str, format: Format) -> Result<(), Failure> {
         let held = layout::existing_node_count(&self.dir);
-        let nodes = self.nodes.unwrap_or(if held == 0 { NODES } else { held });
+        let nodes = self.nodes.unwrap_or(if held == 0 { DEFAULT_NODES } else { held });
         if nodes < held {
             let dir = self.dir.display();
-            let what = format!("{dir} holds {held} nodes, and {nodes} of them may not be a majority");
+            let what = format!("{dir} has data of {held} nodes; starting only {nodes} of them may not give a quorum");
             return Err(Failure::new(
                 Status::Usage,
                 format!("{what}\nStart all with --nodes {held}, or use another --dir."),
             ));
         }
-        let mut layout = Layout::plan(&self.dir, nodes, self.base_port, self.registry_port, cluster).await?;
+        let mut layout = ClusterSpec::prepare(&self.dir, nodes, self.base_port, self.registry_port, cluster).await?;
         layout.configure_secret(self.secure)?;
         // Listen for signals before the first process starts, so that none is missed.
-        let mut stop = Stop::new()?;
+        let mut stop = StopSignals::new()?;
         let mut children = Vec::new();
         let started = start_cluster(&layout, &mut children, &mut stop, format).await;
         let result = match started {
-            Ok(true) => report_exits(&mut children, &mut stop).await,
+            Ok(true) => report_child_exits(&mut children, &mut stop).await,
             Ok(false) => Ok(()),
             Err(failure) => Err(failure),
         };
         if result.is_ok() {
             print_status(&format!("stopping; the data stays in {}", layout.dir.display()));
         }
-        shut_down(children, &mut stop).await;
+        stop_all_processes(children, &mut stop).await;
         result
     }
 }
 
 /// Listens for Ctrl-C and SIGTERM.
-struct Stop {
+struct StopSignals {
     interrupt: tokio::signal::unix::Signal,
     terminate: tokio::signal::unix::Signal,
 }
 
-impl Stop {
+impl StopSignals {
     fn new() -> io::Result<Self> {
         Ok(Self { interrupt: signal(SignalKind::interrupt())?, terminate: signal(SignalKind::terminate())? })
     }
@@ -112,12 +112,12 @@ impl Stop {
 
 /// Starts all processes and waits until they are ready. Returns false if a signal came first.
 async fn start_cluster<'a>(
-    layout: &'a Layout,
+    layout: &'a ClusterSpec,
     children: &mut Vec<Child<'a>>,
-    stop: &mut Stop,
+    stop: &mut StopSignals,
     format: Format,
 ) -> Result<bool, Failure> {
-    for spec in layout.specs() {
+    for spec in layout.all_processes() {
         children.push(Child::start(spec)?);
     }
     let show = format == Format::Table && io::stderr().is_terminal();
@@ -139,17 +139,26 @@ async fn start_cluster<'a>(
 }
 
 /// Prints the addresses, and what to try next.
-fn print_cluster_info(layout: &Layout, children: &[Child<'_>], took: Duration, format: Format) -> Result<(), Failure> {
+fn print_cluster_info(
+    layout: &ClusterSpec,
+    children: &[Child<'_>],
+    took: Duration,
+    format: Format,
+) -> Result<(), Failure> {
     match format {
         Format::Json => {
-            let shown: Vec<_> = children.iter().map(Shown::of).collect();
-            output::json(&serde_json::json!({ "processes": shown, "ready_ms": took.as_millis() as u64 }))?;
+            let shown: Vec<_> = children.iter().map(ProcessJson::from_child).collect();
+            output::print_json(&serde_json::json!({ "processes": shown, "ready_ms": took.as_millis() as u64 }))?;
         }
-        Format::Plain => children.iter().try_for_each(|child| output::tab_separated(process_row(child)))?,
+        Format::Plain => children.iter().try_for_each(|child| output::print_tab_separated(process_row(child)))?,
         Format::Table => {
             let rows: Vec<_> = children.iter().map(|child| process_row(child).map(output::Cell::from)).collect();
-            output::table(["NAME", "ADDRESS", "PEER PORT", "PROCESS", "LOG"], &rows, true)?;
-            output::line(&format!("\nReady after {:.1} s. {}", took.as_secs_f64(), next_steps_hint(layout, children)))?;
+            output::print_table(["NAME", "ADDRESS", "PEER PORT", "PROCESS", "LOG"], &rows, true)?;
+            output::print_line(&format!(
+                "\nReady after {:.1} s. {}",
+                took.as_secs_f64(),
+                next_steps_hint(layout, children)
+            ))?;
         }
     }
     Ok(())
@@ -157,7 +166,7 @@ fn print_cluster_info(layout: &Layout, children: &[Child<'_>], took: Duration, f
 
 /// A process in the JSON output.
 #[derive(Serialize)]
-struct Shown<'a> {
+struct ProcessJson<'a> {
     name: &'a str,
     http: String,
     peer_port: Option<u16>,
@@ -165,8 +174,8 @@ struct Shown<'a> {
     log: &'a Path,
 }
 
-impl<'a> Shown<'a> {
-    fn of(child: &Child<'a>) -> Self {
+impl<'a> ProcessJson<'a> {
+    fn from_child(child: &Child<'a>) -> Self {
         let spec = child.spec;
         Self { name: &spec.name, http: spec.url(), peer_port: spec.peer, pid: child.pid, log: &spec.log }
     }
@@ -178,7 +187,7 @@ fn process_row(child: &Child<'_>) -> [String; 5] {
     [spec.name.clone(), spec.url(), peer, child.pid.to_string(), spec.log.display().to_string()]
 }
 
-fn next_steps_hint(layout: &Layout, children: &[Child<'_>]) -> String {
+fn next_steps_hint(layout: &ClusterSpec, children: &[Child<'_>]) -> String {
     // Use the second node in the example. Index 0 is the registry.
     let other = children.get(2).or(children.last()).map_or_else(String::new, |child| child.spec.url());
     let name = layout.cluster.as_str();
@@ -201,32 +210,32 @@ fn next_steps_hint(layout: &Layout, children: &[Child<'_>]) -> String {
 }
 
 /// Reports each child process that exits, until a signal arrives or all have exited.
-async fn report_exits(children: &mut [Child<'_>], stop: &mut Stop) -> Result<(), Failure> {
+async fn report_child_exits(children: &mut [Child<'_>], stop: &mut StopSignals) -> Result<(), Failure> {
     loop {
         let ended = tokio::select! {
             ended = process::wait_for_any_exit(children) => ended,
             () = stop.wait() => return Ok(()),
         };
         match ended {
-            Some(Ended { spec, how }) => print_status(&format!(
-                "{} has ended ({how}); the others continue. Its log is {}\n  To start it again: {}",
+            Some(ExitedProcess { spec, how }) => print_status(&format!(
+                "{} has exited ({how}); the other processes keep running. Its log is {}\n  To start it again: {}",
                 spec.name,
                 spec.log.display(),
                 spec.command_line()
             )),
-            None => return Err(Failure::new(Status::Failed, "all processes have ended; see their logs")),
+            None => return Err(Failure::new(Status::Failed, "all processes have exited; see their logs")),
         }
     }
 }
 
 /// Stops all nodes, and then the registry.
-async fn shut_down(mut children: Vec<Child<'_>>, stop: &mut Stop) {
+async fn stop_all_processes(mut children: Vec<Child<'_>>, stop: &mut StopSignals) {
     let nodes = children.split_off(1.min(children.len()));
     for group in [nodes, children] {
         group.iter().for_each(Child::terminate);
         let deadline = async {
             tokio::select! {
-                () = tokio::time::sleep(STOP) => {}
+                () = tokio::time::sleep(SHUTDOWN_TIMEOUT) => {}
                 () = stop.wait() => {}
             }
         };

@@ -25,7 +25,7 @@ pub(super) struct Child<'a> {
 
 /// A process that has exited, and how it exited.
 #[derive(Debug)]
-pub(super) struct Ended<'a> {
+pub(super) struct ExitedProcess<'a> {
     pub(super) spec: &'a ProcessSpec,
     pub(super) how: String,
 }
@@ -45,11 +45,11 @@ impl<'a> Child<'a> {
             .kill_on_drop(true)
             .spawn();
         let process = process.map_err(|error| {
-            Failure::new(Status::Failed, format!("{} cannot be started: {error}", spec.program.display()))
+            Failure::new(Status::Failed, format!("failed to start {}: {error}", spec.program.display()))
         })?;
         let pid =
             process.id().ok_or_else(|| Failure::new(Status::Failed, format!("{} has no process id", spec.name)))?;
-        watchdog.set_child(pid);
+        watchdog.set_child_pid(pid);
         Ok(Self { spec, pid, process, watchdog, ended: false })
     }
 
@@ -62,13 +62,13 @@ impl<'a> Child<'a> {
         }
     }
 
-    async fn wait_for_exit(&mut self) -> Ended<'a> {
+    async fn wait_for_exit(&mut self) -> ExitedProcess<'a> {
         let how = match self.process.wait().await {
             Ok(status) => describe_exit_status(status),
             Err(error) => error.to_string(),
         };
-        self.watchdog.dismiss();
-        Ended { spec: self.spec, how }
+        self.watchdog.disarm();
+        ExitedProcess { spec: self.spec, how }
     }
 }
 
@@ -83,7 +83,7 @@ fn describe_exit_status(status: ExitStatus) -> String {
 }
 
 /// Waits until one of `children` exits. Returns `None` if all have already exited.
-pub(super) async fn wait_for_any_exit<'a>(children: &mut [Child<'a>]) -> Option<Ended<'a>> {
+pub(super) async fn wait_for_any_exit<'a>(children: &mut [Child<'a>]) -> Option<ExitedProcess<'a>> {
     let (indices, running): (Vec<_>, Vec<_>) = children
         .iter_mut()
         .enumerate()
@@ -109,6 +109,6 @@ pub(super) async fn wait_for_all_or_kill(mut children: Vec<Child<'_>>, deadline:
     for child in &mut children {
         // Killing a node is safe, because every acknowledged write is already on disk.
         let _ = child.process.kill().await;
-        child.watchdog.dismiss();
+        child.watchdog.disarm();
     }
 }

@@ -6,7 +6,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use muster_client::Client;
 use muster_client::http::Registry;
 
-use super::layout::Layout;
+use super::layout::ClusterSpec;
 use super::process::{self, Child};
 use crate::failure::{Failure, Status};
 
@@ -20,7 +20,7 @@ const LAST_LINES: usize = 5;
 /// Waits until all processes are ready, and fails if one of them exits. There is no timeout, because a node may have
 /// much data to recover. Returns the elapsed time, and the names of the nodes that have left their cluster.
 pub(super) async fn wait_until_ready(
-    layout: &Layout,
+    layout: &ClusterSpec,
     children: &mut [Child<'_>],
     show: bool,
 ) -> Result<(Duration, Vec<String>), Failure> {
@@ -30,14 +30,14 @@ pub(super) async fn wait_until_ready(
         Some(ended) = process::wait_for_any_exit(children) => {
             let name = &ended.spec.name;
             let log = &ended.spec.log;
-            let what = format!("{name} ended before it was ready ({}); the others were stopped", ended.how);
+            let what = format!("{name} exited before it was ready ({}); the other processes were stopped", ended.how);
             return Err(Failure::new(Status::Failed, format!("{what}. The end of {}:\n{}", log.display(), last_log_lines(log))));
         }
     };
     Ok((started.elapsed(), left))
 }
 
-async fn poll_until_ready(layout: &Layout, show: bool) -> Result<Vec<String>, Failure> {
+async fn poll_until_ready(layout: &ClusterSpec, show: bool) -> Result<Vec<String>, Failure> {
     let registry = Registry::new(&layout.registry.probe_url())?;
     let nodes = layout.nodes.iter().map(|spec| {
         let client =
