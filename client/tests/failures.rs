@@ -455,7 +455,8 @@ async fn a_registry_suffices_to_find_nodes() {
         assert_eq!(request.target, "/nodes?cluster=prod");
         let node = id(1);
         let body = format!(
-            r#"{{"nodes":[{{"id":"{node}","name":"n1","cluster":"prod","http":"0.0.0.0:{port}","peer":"x:1","cluster_id":null,"observed_ip":"127.0.0.1","age_ms":5}}]}}"#
+            r#"{{"nodes":[{{"id":"{node}","name":"n1","cluster":"prod","http":"0.0.0.0:{port}","peer":"x:1",
+                "cluster_id":null,"observed_ip":"127.0.0.1","age_ms":5}}]}}"#
         );
         Action::Answer(200, Vec::new(), body)
     })
@@ -478,11 +479,15 @@ async fn writes_go_to_the_leader_once_it_is_discovered() {
     let address = leader.address.clone();
     let follower = StandIn::start(move |request| {
         let members = |id: String, http: &str| {
-            format!(r#"{{"id":"{id}","name":"n","http":"{http}","peer":"","state":"alive","incarnation":1,"role":null,"priority":0,"last_seen_ms":null,"suspected_by":[]}}"#)
+            format!(
+                r#"{{"id":"{id}","name":"n","http":"{http}","peer":"","state":"alive","incarnation":1,
+                    "role":null,"priority":0,"last_seen_ms":null,"suspected_by":[]}}"#
+            )
         };
         let body = match request.path() {
             "/cluster/members" => {
-                format!(r#"{{"cluster_id":null,"local":"{}","leader":"{}","members":[{}]}}"#, id(1), id(2), members(id(2), &address))
+                let member = members(id(2), &address);
+                format!(r#"{{"cluster_id":null,"local":"{}","leader":"{}","members":[{member}]}}"#, id(1), id(2))
             }
             _ => r#"{"key":"k","revision":1,"created":false}"#.to_owned(),
         };

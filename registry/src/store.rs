@@ -33,7 +33,10 @@ pub enum StoreError {
     #[error("{} is in use by another registry; stop that registry, or give this one its own --data-dir", .0.display())]
     Locked(PathBuf),
     /// A file has a newer format than this release can read.
-    #[error("{} was written by a newer version (format {found}); run that version, or a newer one, on this --data-dir", .path.display())]
+    #[error(
+        "{} was written by a newer version (format {found}); run that version, or a newer one, on this --data-dir",
+        .path.display()
+    )]
     Newer {
         /// The file.
         path: PathBuf,

@@ -389,7 +389,10 @@ fn members(request: &stand_in::Request, http: &str, name: &str) -> Action {
         serde_json::json!({"id": id, "name": name, "http": http, "peer": "p:1", "state": "alive", "incarnation": 1,
             "role": role, "priority": 0, "last_seen_ms": null, "suspected_by": []})
     };
-    let replica = |n: u128| serde_json::json!({"id": stand_in::id(n), "name": format!("n{n}"), "matched_index": 1, "lag": 0, "state": "alive"});
+    let replica = |n: u128| {
+        let name = format!("n{n}");
+        serde_json::json!({"id": stand_in::id(n), "name": name, "matched_index": 1, "lag": 0, "state": "alive"})
+    };
     let one = stand_in::id(1);
     let two = stand_in::id(2);
     let answer = match request.path() {

@@ -60,7 +60,8 @@ fn views_agree_with_more_seeds() {
     let median = times[times.len() / 2];
     let last = times[times.len() - 1];
     eprintln!(
-        "seeds {first} to {end}, {steps} steps; one view after {median:?} (median), {last:?} (last), bound {CONVERGES_WITHIN:?}"
+        "seeds {first} to {end}, {steps} steps; one view after {median:?} (median), {last:?} (last), \
+         bound {CONVERGES_WITHIN:?}"
     );
 }
 

@@ -65,7 +65,8 @@ messages! {
     TxnResponse { 1 header: Header, 2 succeeded: bool, 3 responses: [ResponseOp] }
     CompactionRequest { 1 revision: int64, 2 physical: bool }
 
-    WatchRequest { 1 create_request: WatchCreateRequest, 2 cancel_request: WatchCancelRequest, 3 progress_request: Empty }
+    WatchRequest { 1 create_request: WatchCreateRequest, 2 cancel_request: WatchCancelRequest,
+        3 progress_request: Empty }
     WatchCreateRequest {
         1 key: bytes, 2 range_end: bytes, 3 start_revision: int64, 4 progress_notify: bool, 5 filters: [enum Filter],
         6 prev_kv: bool, 7 watch_id: int64, 8 fragment: bool,
@@ -102,7 +103,8 @@ messages! {
     AlarmResponse { 1 header: Header, 2 alarms: [Alarm] }
     StatusResponse {
         1 header: Header, 2 version: string, 3 db_size "dbSize": int64, 4 leader: uint64,
-        5 raft_index "raftIndex": uint64, 6 raft_term "raftTerm": uint64, 7 raft_applied_index "raftAppliedIndex": uint64,
+        5 raft_index "raftIndex": uint64, 6 raft_term "raftTerm": uint64,
+        7 raft_applied_index "raftAppliedIndex": uint64,
         8 errors: [string], 9 db_size_in_use "dbSizeInUse": int64, 10 is_learner "isLearner": bool,
         11 storage_version "storageVersion": string, 12 db_size_quota "dbSizeQuota": int64,
         13 downgrade_info "downgradeInfo": Empty,
@@ -120,7 +122,8 @@ messages! {
     NameRequest { 1 name: string }
     /// The request to get or delete a role.
     RoleRequest { 1 role: string }
-    UserAddRequest { 1 name: string, 2 password: string, 3 options: UserOptions, 4 hashed_password "hashedPassword": string }
+    UserAddRequest { 1 name: string, 2 password: string, 3 options: UserOptions,
+        4 hashed_password "hashedPassword": string }
     UserOptions { 1 no_password: bool }
     UserChangePasswordRequest { 1 name: string, 2 password: string, 3 hashed_password "hashedPassword": string }
     UserGrantRoleRequest { 1 user: string, 2 role: string }
@@ -172,4 +175,5 @@ macro_rules! operations {
     )*};
 }
 
-operations!(request_range: RangeRequest, request_put: PutRequest, request_delete_range: DeleteRangeRequest, request_txn: TxnRequest);
+operations!(request_range: RangeRequest, request_put: PutRequest,
+    request_delete_range: DeleteRangeRequest, request_txn: TxnRequest);

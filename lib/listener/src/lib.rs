@@ -222,7 +222,9 @@ fn add_listener(
                         // For each connection, finish the TLS handshake and detect the HTTP version.
                         let (stream, is_http2) = tokio::select! {
                             biased;
-                            opened = Box::pin(handshake_and_detect_protocol(&worker.site, stream, &watched, worker.limits.header_timeout)) => opened?,
+                            opened = Box::pin(handshake_and_detect_protocol(
+                                &worker.site, stream, &watched, worker.limits.header_timeout,
+                            )) => opened?,
                             () = stopping.notified() => return Ok(()),
                         };
                         let peer = Rc::clone(&stream.peer);

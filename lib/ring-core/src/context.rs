@@ -147,7 +147,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_context_covers_exactly_the_known_values(writes in prop::collection::vec((0..9_u64, any::<bool>()), 0..12)) {
+        fn a_context_covers_exactly_the_known_values(
+            writes in prop::collection::vec((0..9_u64, any::<bool>()), 0..12)) {
             let mut record = Record::default();
             for (id, (actor, _)) in (0..).zip(&writes) {
                 put(&mut record, id, *actor, CausalContext::empty());

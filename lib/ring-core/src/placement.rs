@@ -361,7 +361,8 @@ mod tests {
                 let loads = loads(&slots);
                 for one in zones {
                     let of_zone = nodes.keys().copied().filter(|node| zone(*node) == one);
-                    let own: Vec<usize> = of_zone.map(|node| loads.get(&NodeNumber(node)).copied().unwrap_or(0)).collect();
+                    let own: Vec<usize> =
+                        of_zone.map(|node| loads.get(&NodeNumber(node)).copied().unwrap_or(0)).collect();
                     let least = own.iter().min().unwrap();
                     let most = own.iter().max().unwrap();
                     // Each node is within one replica of its share.

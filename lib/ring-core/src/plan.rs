@@ -387,12 +387,14 @@ mod tests {
         #![proptest_config(ProptestConfig { cases: 8, failure_persistence: None, ..ProptestConfig::default() })]
 
         #[test]
-        fn the_ring_follows_its_members(steps in prop::collection::vec(prop::collection::btree_set(0..12u128, 1..12), 1..5)) {
+        fn the_ring_follows_its_members(
+            steps in prop::collection::vec(prop::collection::btree_set(0..12u128, 1..12), 1..5)) {
             let mut layout = Layout::default();
             for step in steps {
                 let wanted: WantedMembers = step.iter().map(|id| (Uuid::from_u128(*id), String::new())).collect();
                 settle(&mut layout, &wanted);
-                let members: BTreeSet<NodeNumber> = layout.placement_candidates().iter().map(|member| member.node).collect();
+                let members: BTreeSet<NodeNumber> =
+                    layout.placement_candidates().iter().map(|member| member.node).collect();
                 prop_assert_eq!(members.len(), wanted.len());
                 let copies = members.len().min(3);
                 let share = layout.slots.len() * copies / members.len();

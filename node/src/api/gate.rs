@@ -6,8 +6,8 @@
 //!
 //! - Each check uses this node's current copy of the users, so a watch ends when its permission is revoked.
 //! - A request is checked again after each wait: for its body, for newer data, or for a lock.
-//! - A write to the log carries its [`Author`], and the replicas check it again when they [apply](crate::model::auth::access)
-//!   it.
+//! - A write to the log carries its [`Author`], and the replicas check it again when they
+//!   [apply](crate::model::auth::access) it.
 //! - A node that was down or partitioned may have outdated users, so it [contacts the
 //!   leader](Keyspace::wait_for_current_users) before it checks a write.
 

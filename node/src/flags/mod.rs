@@ -45,14 +45,16 @@ pub struct Flags {
     /// All interfaces by default, so that containers and other hosts can connect. Port 0 picks a free port and
     /// remembers it in the data directory. On a loopback address, the node accepts only requests for localhost, IP
     /// addresses, and the host names in this flag and in --advertise.
-    #[arg(long, env = "MUSTER_HTTP", value_name = "ADDR", default_value = "0.0.0.0:8050", value_parser = value::parse_listen_address)]
+    #[arg(long, env = "MUSTER_HTTP", value_name = "ADDR", default_value = "0.0.0.0:8050",
+          value_parser = value::parse_listen_address)]
     pub http: ListenAddress,
 
     /// Address to listen on for other nodes.
     ///
     /// Gossip uses UDP and replication uses TCP. By default port 8051 on all interfaces, even if --http is a loopback
     /// address. Port 0 works as for --http.
-    #[arg(long, env = "MUSTER_PEER", value_name = "ADDR", default_value = "0.0.0.0:8051", value_parser = value::parse_bind_address)]
+    #[arg(long, env = "MUSTER_PEER", value_name = "ADDR", default_value = "0.0.0.0:8051",
+          value_parser = value::parse_bind_address)]
     pub peer: SocketAddr,
 
     /// Peer addresses of members, to form or join a cluster without a registry.
@@ -60,7 +62,8 @@ pub struct Flags {
     /// Repeat the flag for several members; the list may include this node. Nodes with the same list bootstrap one
     /// cluster together. None by default: a node with no registry and no cluster in its data directory bootstraps a
     /// cluster of its own.
-    #[arg(long, env = "MUSTER_JOIN", value_name = "HOST:PORT", value_delimiter = ',', value_parser = value::parse_host_port)]
+    #[arg(long, env = "MUSTER_JOIN", value_name = "HOST:PORT", value_delimiter = ',',
+          value_parser = value::parse_host_port)]
     pub join: Vec<String>,
 
     /// URL of a registry, through which nodes find each other.
@@ -154,7 +157,8 @@ pub struct Flags {
     ///
     /// A node never joins a cluster with a different name. `muster` by default, because most networks have only one
     /// cluster.
-    #[arg(long, env = "MUSTER_CLUSTER", value_name = "NAME", default_value = "muster", value_parser = value::parse_name)]
+    #[arg(long, env = "MUSTER_CLUSTER", value_name = "NAME", default_value = "muster",
+          value_parser = value::parse_name)]
     #[arg(help_heading = "Cluster")]
     pub cluster: String,
 
@@ -229,7 +233,8 @@ pub struct Flags {
     ///
     /// At least 1MiB. 64MiB by default, which holds the hot data of a small cluster. In a container with less than 1GiB
     /// of memory, the default is a sixteenth of the memory limit.
-    #[arg(long, env = "MUSTER_CACHE_SIZE", value_name = "SIZE", default_value_t = Size(memory::scale_to_memory_limit(64 << 20) as u64),
+    #[arg(long, env = "MUSTER_CACHE_SIZE", value_name = "SIZE",
+          default_value_t = Size(memory::scale_to_memory_limit(64 << 20) as u64),
           value_parser = value::parse_size_at_least_1_mib)]
     #[arg(help_heading = "Limits and tuning")]
     pub cache_size: Size,
@@ -253,7 +258,8 @@ pub struct Flags {
     /// Bytes per second that this node may spend on moving and repairing ring data.
     ///
     /// At least 1MiB. 16MiB by default, which leaves most of a gigabit network for requests.
-    #[arg(long, env = "MUSTER_RING_RATE", value_name = "SIZE", default_value = "16MiB", value_parser = value::parse_size_at_least_1_mib)]
+    #[arg(long, env = "MUSTER_RING_RATE", value_name = "SIZE", default_value = "16MiB",
+          value_parser = value::parse_size_at_least_1_mib)]
     #[arg(help_heading = "Limits and tuning")]
     pub ring_rate: Size,
 

@@ -159,7 +159,7 @@ pub fn force_single_voter(storage: &Storage, how: &RecoveryEntries) -> io::Resul
         return Err(io::Error::other(format!("the log has changed since the recovery began; it ends at {last:?}")));
     }
     let vote = Vote::new(how.at.term, NodeId(how.node));
-    let vote = postcard::to_stdvec(&vote).map_err(decode_error)?;
+    let vote = postcard::to_stdvec(&vote).map_err(encode_error)?;
     wait_until_durable(|done| log.save_vote(vote.into(), done))?;
     // An earlier attempt may have crashed after writing some of the new entries.
     if log.bounds().last.is_some_and(|last| last.term == how.at.term) {
@@ -178,7 +178,7 @@ pub fn force_single_voter(storage: &Storage, how: &RecoveryEntries) -> io::Resul
     let payloads = [Payload::Membership(membership), Payload::Normal(Batch::new(0, writes.collect()))];
     let mut records = Vec::new();
     for (index, payload) in (how.at.index..).zip(&payloads) {
-        let payload = postcard::to_stdvec(payload).map_err(decode_error)?.into();
+        let payload = postcard::to_stdvec(payload).map_err(encode_error)?.into();
         records.push(Record { position: Position { index, ..how.at }, payload });
     }
     let mut accepted = Ok(());
@@ -194,6 +194,10 @@ fn wait_until_durable(ask: impl FnOnce(Callback)) -> io::Result<()> {
         Ok(result) => result.map_err(io::Error::other),
         Err(mpsc::RecvError) => Err(io::Error::other(LogError::Closed)),
     }
+}
+
+fn encode_error(error: postcard::Error) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("failed to encode a log entry or the vote: {error}"))
 }
 
 fn decode_error(error: postcard::Error) -> io::Error {

@@ -124,7 +124,11 @@ fn log_memory_limit(flags: &Flags) {
     let Some(limit) = memory::cgroup_limit() else { return };
     let known = format!("the memory is limited to {} MiB", limit >> 20);
     if limit < memory::MIN_MEMORY_BYTES {
-        warn!(bytes = limit; "{known}, but a node needs {} MiB: the system may kill it under load", memory::MIN_MEMORY_BYTES >> 20);
+        warn!(
+            bytes = limit;
+            "{known}, but a node needs {} MiB: the system may kill it under load",
+            memory::MIN_MEMORY_BYTES >> 20
+        );
     } else if flags.cache_size.0 > limit / 4 {
         warn!(
             bytes = limit;

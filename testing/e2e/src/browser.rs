@@ -93,7 +93,8 @@ impl Browser {
         ));
     }
 
-    /// Checks that the page fits the width of a phone and of a desktop, and that both show `selector` without scrolling.
+    /// Checks that the page fits the width of a phone and of a desktop, and that both show `selector` without
+    /// scrolling.
     pub fn fits(&mut self, name: &str, selector: &str) {
         for (screen, width, height) in SCREENS {
             let size = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// The pause between two checks is a twentieth of the time waited so far, within these limits. So a long wait leaves the
-/// processor to the servers, and the pause adds at most 5 ms or 5 % to a measured time or a deadline.
+/// The pause between two checks is a twentieth of the time waited so far, within these limits. So a long wait leaves
+/// the processor to the servers, and the pause adds at most 5 ms or 5 % to a measured time or a deadline.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
 const MAX_PAUSE: Duration = Duration::from_millis(100);
 

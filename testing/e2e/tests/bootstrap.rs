@@ -297,7 +297,8 @@ async fn of_two_registries_the_first_is_enough_to_bootstrap() {
     assert_eq!((members.cluster_id, members.members.len()), (Some(id), 4));
 }
 
-/// Adds a node that is given the peer ports of the first three nodes, from another one on each time, and its own among them.
+/// Adds a node that is given the peer ports of the first three nodes, from another one on each time, and its own among
+/// them.
 fn add_named(cluster: &mut Cluster, more: &[&str]) -> usize {
     let number = cluster.nodes.len();
     let peer = |number| SocketAddr::from((cluster.ip, 8061 + u16::try_from(number).unwrap())).to_string();

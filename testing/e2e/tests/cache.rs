@@ -286,7 +286,10 @@ async fn a_denied_permission_is_reported_until_it_is_granted_again() {
     let as_root =
         async |args: &[&str]| muster(&[&["-e", &endpoint, "-u", "root:secret"], args].concat()).await.exits(0);
     muster_reading(&["-e", &endpoint, "user", "add", "root"], b"secret\n").await.exits(0);
-    let is_denied = |error: &CacheError| matches!(error, CacheError::Request(error) if error.code() == Some(ErrorCode::Unauthenticated));
+    let is_denied = |error: &CacheError| match error {
+        CacheError::Request(error) => error.code() == Some(ErrorCode::Unauthenticated),
+        _ => false,
+    };
     assert!(matches!(next(&mut changes).await, Change::Failed(error) if is_denied(&error)));
     assert!(cache.snapshot().is_some_and(|kept| kept.is_stale() && kept.len() == 1));
     let never_listed = client.cache("c/").await;

@@ -88,7 +88,9 @@ async fn the_cluster() {
     let config = at(&cluster, 0, &["config", "-o", "json"]).await.exits(0).json();
     assert_eq!(
         config,
-        serde_json::json!({"voters": 5, "min_voters": 3, "replace_after": "5m", "history_keep": "1h", "history_size": "8GiB"})
+        serde_json::json!({
+            "voters": 5, "min_voters": 3, "replace_after": "5m", "history_keep": "1h", "history_size": "8GiB"
+        })
     );
     at(&cluster, 1, &["config", "replace-after", "7m"]).await.exits(0);
     eventually("all nodes have the new configuration", SOON, async || {

@@ -22,7 +22,8 @@ const LONG: usize = 1_000_000;
 const KEYS: usize = 5;
 
 /// The first start has a few hundred syncs. This tests every 11th of them, or all with `MUSTER_E2E_EVERY`.
-/// `testing/sim/tests/crash_points.rs` tests all of them in the simulator, and the fault `crash-at-sync` tests random ones.
+/// `testing/sim/tests/crash_points.rs` tests all of them in the simulator, and the fault `crash-at-sync` tests random
+/// ones.
 const STRIDE: usize = 11;
 
 /// Do not count the syncs with which a node checks its disk, because their number depends on timing.

@@ -106,8 +106,8 @@ async fn a_leader_with_a_full_disk_transfers_the_leadership() {
     let refused = cluster.http.post(cluster.nodes[led].url("/cluster/leader/transfer"), &json!({ "to": id }));
     let refused = refused.expect(409).await.text();
     assert!(refused.contains("has a full disk"), "{refused}");
-    // With no free space at all, the node applies no new entries but still serves its data. It could not read a write that
-    // it acknowledged, so it refuses writes.
+    // With no free space at all, the node applies no new entries but still serves its data. It could not read a write
+    // that it acknowledged, so it refuses writes.
     disks[full].fill(0);
     eventually("the node refuses writes", SOON, async || (put(&cluster, full, "probe").await == 507).then_some(()))
         .await;

@@ -1,5 +1,5 @@
-//! The ring grows from three nodes to many, loses some, restarts node by node, and shrinks to three again, while clients
-//! read and write. It needs the machine for itself, for some minutes:
+//! The ring grows from three nodes to many, loses some, restarts node by node, and shrinks to three again, while
+//! clients read and write. It needs the machine for itself, for some minutes:
 //!
 //! `MUSTER_E2E_NODES=24 cargo nextest run --workspace --run-ignored only ring_growth`
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]

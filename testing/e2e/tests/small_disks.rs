@@ -271,8 +271,8 @@ async fn overwrite(cluster: &Cluster, node: usize, keys: u64, round: u8) {
     }
 }
 
-/// Starts three nodes with 60 MB of data, and lets one follower fall so far behind that it needs a snapshot. That follower
-/// is paused, and its disk has `free` bytes left. Returns it after the leader.
+/// Starts three nodes with 60 MB of data, and lets one follower fall so far behind that it needs a snapshot. That
+/// follower is paused, and its disk has `free` bytes left. Returns it after the leader.
 async fn follower_behind(free: u64) -> (Disk, Cluster, usize, usize) {
     let disk = Disk::mount().expect("this test needs root and /dev/fuse");
     disk.fill(1 << 30);

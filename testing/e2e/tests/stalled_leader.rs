@@ -182,8 +182,9 @@ async fn a_leader_with_a_stalled_disk_is_replaced() {
     figure(
         "stalled disk of the leader",
         &format!(
-            "another node leads after {}, next write after {}, longest gap without a write {}; last claim to lead after {}; {} of {} \
-             requests answered; linearizable reads resumed {} after the stall ({waited} calls waited, {answered} reads answered)",
+            "another node leads after {}, next write after {}, longest gap without a write {}; last claim to lead \
+             after {}; {} of {} requests answered; linearizable reads resumed {} after the stall \
+             ({waited} calls waited, {answered} reads answered)",
             ms(Some(led)),
             ms(next),
             ms(gap),
@@ -234,8 +235,8 @@ async fn an_idle_leader_with_a_stalled_disk_transfers_leadership() {
     figure(
         "stalled disk of an idle leader",
         &format!(
-            "another node leads after {} ms, a write succeeds after {} ms, last claim to lead after {} ms, {} of {} requests answered; its linearizable \
-             reads meanwhile: {told:?}",
+            "another node leads after {} ms, a write succeeds after {} ms, last claim to lead after {} ms, {} of {} \
+             requests answered; its linearizable reads meanwhile: {told:?}",
             led.as_millis(),
             written.as_millis(),
             claimed.as_millis(),

@@ -1,4 +1,5 @@
-//! TLS and client certificates, for nodes, the registry, the command line and etcdctl. `openssl` makes the certificates.
+//! TLS and client certificates, for nodes, the registry, the command line and etcdctl. `openssl` makes the
+//! certificates.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is the verdict of a test")]
 
 use std::fs;
@@ -16,7 +17,8 @@ use muster_e2e::{Http, Plan, eventually};
 /// Makes `NAME.pem` and `NAME.key`. Without a signer, it is an authority.
 fn certificate(dir: &Path, name: &str, signer: Option<&str>, ip: &str) {
     let mut args = format!(
-        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /O=test/CN={name} -keyout {name}.key -out {name}.pem"
+        "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /O=test/CN={name} -keyout {name}.key \
+         -out {name}.pem"
     );
     if let Some(ca) = signer {
         args +=

@@ -357,7 +357,8 @@ async fn keys_are_used_unchanged_and_bad_requests_are_refused() {
     for (method, path, status, code) in refusals {
         let body = if method == "PUT" { r#"{"value":"1"}"# } else { "" };
         let request = format!(
-            "{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
+            "{method} {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
+             Content-Type: application/json\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
         );
         let answer = raw(at, request.as_bytes());

@@ -20,13 +20,15 @@ const STEP: Duration = Duration::from_millis(1);
 
 /// Allows one simulation per process at a time.
 ///
-/// tokio numbers the tasks of all threads together. A runtime that ends drops its tasks in an order that depends on the last bits of
-/// these numbers. For reproducible runs, the first task of each simulation has a multiple of [`TASK_LISTS`].
+/// tokio numbers the tasks of all threads together. A runtime that ends drops its tasks in an order that depends on the
+/// last bits of these numbers. For reproducible runs, the first task of each simulation has a multiple of
+/// [`TASK_LISTS`].
 static LOCK: Mutex<()> = Mutex::new(());
 /// A multiple of the number of task lists in a runtime with one thread, which is 4.
 const TASK_LISTS: u64 = 64;
 
-/// A simulation with its machines. Only one runs per process; [`Simulation::new`] waits for the end of the previous one.
+/// A simulation with its machines. Only one runs per process; [`Simulation::new`] waits for the end of the previous
+/// one.
 #[derive(Debug)]
 pub struct Simulation {
     _lock: MutexGuard<'static, ()>,
@@ -97,8 +99,8 @@ impl Simulation {
         }
     }
 
-    /// Continues a process after its whole machine was suspended. Timers and [`tokio::time::Instant`] did not advance. Returns the
-    /// duration.
+    /// Continues a process after its whole machine was suspended. Timers and [`tokio::time::Instant`] did not advance.
+    /// Returns the duration.
     pub fn wake(&mut self, machine: usize) -> Millis {
         let paused = self.programs[machine].as_mut().and_then(|program| program.paused.take());
         let missed = paused.map_or(0, |since| world::now() - since);
@@ -150,8 +152,8 @@ impl Simulation {
         with(|world| world.machines[machine].disk.sectors)
     }
 
-    /// Lets the power of a machine fail at its n-th sync since the beginning of the run. The process remains, but cannot send or
-    /// write anything. End it with [`Self::power_off`].
+    /// Lets the power of a machine fail at its n-th sync since the beginning of the run. The process remains, but
+    /// cannot send or write anything. End it with [`Self::power_off`].
     pub fn fail_power_at_sync(&mut self, machine: usize, number: u64, moment: Moment) {
         with(|world| world.machines[machine].disk.fails = Some((number, moment)));
     }

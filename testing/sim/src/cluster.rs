@@ -311,7 +311,8 @@ impl Cluster {
         Err(format!("leader {leader:?}, voters {voters:?}, running nodes {nodes:?}"))
     }
 
-    /// Checks that these nodes own equal parts of the ring, and that no slot moves. A ring that does not exist is at rest.
+    /// Checks that these nodes own equal parts of the ring, and that no slot moves. A ring that does not exist is at
+    /// rest.
     ///
     /// # Errors
     /// A description of the current state.

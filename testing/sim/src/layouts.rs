@@ -2,7 +2,7 @@
 //!
 //! | checker | property |
 //! |---|---|
-//! | `placed` | a slot has distinct owners, and never fewer than before; [at rest](is_at_rest), all nodes own equal parts |
+//! | `placed` | a slot has distinct owners, never fewer than before; [at rest](is_at_rest), nodes own equal parts |
 //! | `epochs` | a version names one layout, no node returns to an older one, and a slot takes only the allowed steps |
 
 use std::collections::{BTreeMap, BTreeSet};

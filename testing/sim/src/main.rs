@@ -1,5 +1,5 @@
-//! Runs many seeds (`--from 1 --count 1000`), or a single one with its log (`--from 17 --story`). Also records the scenes
-//! of the course (`--record course/scenes`). Start it with `testing/sim/cargo run --`.
+//! Runs many seeds (`--from 1 --count 1000`), or a single one with its log (`--from 17 --story`). Also records the
+//! scenes of the course (`--record course/scenes`). Start it with `testing/sim/cargo run --`.
 
 #[cfg(not(simulated))]
 fn main() -> std::process::ExitCode {

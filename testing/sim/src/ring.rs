@@ -180,8 +180,9 @@ const BEARABLE: [Fault; 11] = [
     Fault::Transfer,
 ];
 
-/// See [`served`](muster_test_support::checkers::served). Requests to the victim of a [bearable](BEARABLE) fault do not count.
-/// A fault is bearable only in a steady ring: its creation needs a leader, and a move needs majorities of two groups.
+/// See [`served`](muster_test_support::checkers::served). Requests to the victim of a [bearable](BEARABLE) fault do not
+/// count. A fault is bearable only in a steady ring: its creation needs a leader, and a move needs majorities of two
+/// groups.
 pub fn unserved(record: &record::Record, layouts: &Layouts) -> Vec<String> {
     served::unserved(record, |fault, done| {
         BEARABLE.iter().any(|bearable| format!("{bearable:?}") == fault.fault)

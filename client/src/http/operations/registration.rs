@@ -255,11 +255,11 @@ impl Registrar {
         let (found, revision) = self.read_keys().await?;
 
         let mut write = txn::Txn::default();
-        let mut claims = Vec::new();
-        for ((put, claim), found) in self.keys.iter().zip(found) {
+        let mut ownerships = Vec::new();
+        for ((put, ownership), found) in self.keys.iter().zip(found) {
             let mut put_with_lease = put.clone();
             put_with_lease.lease = Some(lease);
-            claims.push(match (claim, found) {
+            ownerships.push(match (ownership, found) {
                 (_, Some(item)) if item.lease == Some(lease) => KeyOwnership::Held,
                 (KeyOwnership::Unwritten, _) => {
                     write.then.push(Operation::Put(put_with_lease));
@@ -275,7 +275,7 @@ impl Registrar {
         }
 
         if write.then.is_empty() || self.client.txn().extend(write).await?.succeeded {
-            self.record_key_ownership(claims);
+            self.record_key_ownership(ownerships);
         } else {
             // Another process has created a key since the read. The watch will report that change and trigger another
             // attempt.
@@ -288,8 +288,8 @@ impl Registrar {
         if self.check_lease_cluster_not_replaced().is_err() {
             // The lease's id means nothing in the new cluster, and a restore may have brought back outdated values.
             self.lease = None;
-            for (_, claim) in self.keys.iter_mut().filter(|(_, claim)| *claim == KeyOwnership::Held) {
-                *claim = KeyOwnership::Unwritten;
+            for (_, ownership) in self.keys.iter_mut().filter(|(_, ownership)| *ownership == KeyOwnership::Held) {
+                *ownership = KeyOwnership::Unwritten;
             }
         }
         if let Some((lease, _)) = self.lease
@@ -316,16 +316,16 @@ impl Registrar {
         Ok((found.collect(), response.revision))
     }
 
-    fn record_key_ownership(&mut self, claims: Vec<KeyOwnership>) {
-        let is_superseded = claims.contains(&KeyOwnership::Superseded);
-        for ((put, claim), new) in self.keys.iter_mut().zip(claims) {
-            if new == KeyOwnership::Superseded && *claim != new {
+    fn record_key_ownership(&mut self, ownerships: Vec<KeyOwnership>) {
+        let is_superseded = ownerships.contains(&KeyOwnership::Superseded);
+        for ((put, ownership), new) in self.keys.iter_mut().zip(ownerships) {
+            if new == KeyOwnership::Superseded && *ownership != new {
                 log::warn!(
                     "key {} was overwritten by another client; will register it again once it is deleted",
                     put.key
                 );
             }
-            *claim = new;
+            *ownership = new;
         }
         let status = if is_superseded { RegistrationStatus::Superseded } else { RegistrationStatus::Registered };
         self.status.send_replace(status);
@@ -354,12 +354,13 @@ impl Registrar {
             self.check_lease_cluster_not_replaced()?;
             // Time out the renewal well before the TTL, so that the status changes to `Pending` before the lease can
             // expire.
-            let Ok(renewed) = timeout(interval, self.client.renew(lease)).await else {
-                self.status.send_replace(RegistrationStatus::Pending);
-                return Ok(());
-            };
-            if renewed?.is_none() {
-                return Ok(());
+            match timeout(interval, self.client.renew(lease)).await {
+                Ok(Ok(Some(_))) => {}
+                Ok(Err(error)) => return Err(error),
+                Ok(Ok(None)) | Err(_) => {
+                    self.status.send_replace(RegistrationStatus::Pending);
+                    return Ok(());
+                }
             }
         }
     }

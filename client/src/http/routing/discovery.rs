@@ -273,7 +273,8 @@ mod tests {
         let member = |(n, http, state): &(u128, &str, &str)| {
             let id = Uuid::from_u128(*n);
             format!(
-                r#"{{"id":"{id}","name":"","http":"{http}","peer":"","state":"{state}","incarnation":1,"role":null,"priority":0,"last_seen_ms":null,"suspected_by":[]}}"#
+                r#"{{"id":"{id}","name":"","http":"{http}","peer":"","state":"{state}","incarnation":1,
+                    "role":null,"priority":0,"last_seen_ms":null,"suspected_by":[]}}"#
             )
         };
         let leader = leader.map_or("null".to_owned(), |n| format!(r#""{}""#, Uuid::from_u128(n)));

@@ -197,7 +197,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn timestamps_only_rise(start: u64, steps in prop::collection::vec((any::<u64>(), any::<u64>(), any::<bool>()), 1..64)) {
+        fn timestamps_only_rise(start: u64,
+            steps in prop::collection::vec((any::<u64>(), any::<u64>(), any::<bool>()), 1..64)) {
             // Leaves room for a next timestamp in every step.
             let start = HlcTimestamp::from_bits(start >> 2);
             let mut clock = Hlc::new(start);

@@ -192,7 +192,8 @@ mod tests {
                     table.remove(&key);
                     map.remove(&key);
                 } else {
-                    let removal = Removal { timestamp: HlcTimestamp::from_bits(timestamp), reason: RemovalReason::Failed };
+                    let removal =
+                        Removal { timestamp: HlcTimestamp::from_bits(timestamp), reason: RemovalReason::Failed };
                     let changed = table.update_row(key, |row| row.merge_removal(removal));
                     prop_assert_eq!(changed, map.entry(key).or_default().merge_removal(removal));
                 }
@@ -200,8 +201,10 @@ mod tests {
                 prop_assert_eq!(table.iter().collect::<Vec<_>>(), all);
                 prop_assert_eq!(table.len(), map.len());
                 prop_assert_eq!(table.get(&key), map.get(&key));
-                prop_assert_eq!(table.slot_of(&key).and_then(|slot| table.get_by_slot(slot)), map.get(&key).map(|row| (key, row)));
-                prop_assert_eq!(table.slot_of(&key).and_then(|slot| table.id_at_slot(slot)), map.get(&key).map(|_| key));
+                prop_assert_eq!(table.slot_of(&key).and_then(|slot| table.get_by_slot(slot)),
+                    map.get(&key).map(|row| (key, row)));
+                prop_assert_eq!(table.slot_of(&key).and_then(|slot| table.id_at_slot(slot)),
+                    map.get(&key).map(|_| key));
                 prop_assert_eq!(table.digest(), &table.recompute_digest());
                 let above: Vec<_> = table.iter_after(key).map(|(id, _)| id).collect();
                 let wanted: Vec<_> = map.keys().copied().filter(|id| *id > key).collect();

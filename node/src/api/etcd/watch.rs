@@ -127,7 +127,9 @@ impl WatchStream {
             tokio::select! {
                 Some(request) = self.requests.next() => self.handle_request(self.call.codec.decode(request?)?).await?,
                 Some((id, batch)) = self.batches.next() => self.queue_batch(id, batch)?,
-                () = sleep_until(self.next_progress), if !self.open.is_empty() => self.notify_idle_watches_of_progress(),
+                () = sleep_until(self.next_progress), if !self.open.is_empty() => {
+                    self.notify_idle_watches_of_progress();
+                }
                 () = async { sleep(POLL_INTERVAL).await }, if self.progress_request.is_some() => {}
                 else => std::future::pending().await,
             }

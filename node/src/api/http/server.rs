@@ -141,8 +141,8 @@ impl RunningServer {
     /// Closes the socket and idle connections, and gives in-flight requests two seconds to finish. When this returns,
     /// no server thread keeps the data directory open.
     ///
-    /// Call [`Keyspace::begin_shutdown`](crate::service::kv::Keyspace::begin_shutdown) first, so that waiting requests end
-    /// in time.
+    /// Call [`Keyspace::begin_shutdown`](crate::service::kv::Keyspace::begin_shutdown) first, so that waiting requests
+    /// end in time.
     pub(crate) async fn stop(self) {
         let Self { app, handle, task, mut released } = self;
         app.stopping.store(true, Ordering::Relaxed);

@@ -340,7 +340,8 @@ mod tests {
             let one = longer(&[Vec::new()]);
             let all = [longer(&longer(&one)), longer(&one), one].concat();
             let expected = all.iter().all(|key| !wanted.contains(key) || given.iter().any(|keys| keys.contains(key)));
-            prop_assert_eq!(Span::from_keys(&wanted).is_covered_by(given.iter().map(Span::from_keys).collect()), expected);
+            prop_assert_eq!(Span::from_keys(&wanted).is_covered_by(given.iter().map(Span::from_keys).collect()),
+                expected);
         }
     }
 }

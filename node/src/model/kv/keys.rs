@@ -171,7 +171,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_set_has_each_of_its_keys_once(parts in prop::collection::vec(keys(), 0..5), bounds in keys(), key in key()) {
+        fn a_set_has_each_of_its_keys_once(parts in prop::collection::vec(keys(), 0..5),
+            bounds in keys(), key in key()) {
             let set = KeySet::union_of(&parts).intersect(&bounds);
             let expected = bounds.contains(&key) && parts.iter().any(|part| part.contains(&key));
             prop_assert_eq!(set.contains(&key), expected);

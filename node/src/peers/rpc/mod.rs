@@ -415,7 +415,9 @@ where
                 }
             }
             // Give up on a connection that makes no progress in either direction.
-            () = sleep_until(taken + SILENCE_TIMEOUT), if sending => return Err(frame::write_stalled_error(SILENCE_TIMEOUT)),
+            () = sleep_until(taken + SILENCE_TIMEOUT), if sending => {
+                return Err(frame::write_stalled_error(SILENCE_TIMEOUT));
+            }
             () = sleep_until(lateness.silent_since + SILENCE_TIMEOUT), if awaits_response => {
                 return Err(silence_timeout_error());
             }

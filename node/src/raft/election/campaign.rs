@@ -137,12 +137,16 @@ pub(in crate::raft) async fn run_election_driver(mut election: Election, mut con
             peer = view.contact.wait_for_broken_stream() => {
                 log::debug!(peer_id:% = peer; "a stream from {peer} broke");
                 if view.leadership.borrow().leader == Some(peer) && probed_leaders.insert(peer) {
-                    tokio::spawn(check_if_leader_dead(context.peers.clone(), peer, context.config.leader_silence_timeout(), results.clone()));
+                    let timeout = context.config.leader_silence_timeout();
+                    tokio::spawn(check_if_leader_dead(context.peers.clone(), peer, timeout, results.clone()));
                 }
             }
             refused = context.refusals.recv() => {
                 let Some(refused) = refused else { return };
-                log::debug!(peer_id:% = refused.voter; "{} did not grant its vote ({:?})", refused.voter, refused.round);
+                log::debug!(
+                    peer_id:% = refused.voter;
+                    "{} did not grant its vote ({:?})", refused.voter, refused.round
+                );
                 if tally.record_refusal(refused, &observed.electorate, observed.majority) {
                     observed.feed_election(&context, &mut election, clock());
                     election.handle(clock(), Input::CampaignFailed);

@@ -109,9 +109,8 @@ fn an_unhealthy_node_is_no_spare_and_is_the_only_one_that_may_stop() {
         for (voters, owners) in [(ALL, &[][..]), (FIVE, ALL)] {
             let health = cluster(voters, voters, owners).with(3, fault);
             assert_eq!(health.failures_tolerated(), 0);
-            assert!(
-                matches!(&health.fault_tolerance_blockers()[..], [Blocker::Unhealthy(nodes)] if nodes.keys().eq([&id(3)]))
-            );
+            assert!(matches!(&health.fault_tolerance_blockers()[..], [Blocker::Unhealthy(nodes)]
+                    if nodes.keys().eq([&id(3)])));
             assert_eq!(health.may_stop(), voters[2..]);
         }
         assert_eq!(cluster(FIVE, FIVE, &[]).with(3, fault).fault_tolerance_blockers(), []);
@@ -198,7 +197,8 @@ proptest! {
 
     /// Each node is down (5), has one of the faults, or is healthy.
     #[test]
-    fn the_signals_agree(states in [0..12_usize, 0..12, 0..12, 0..12, 0..12], voters in 1..=5_usize, owners in 0..=3_usize) {
+    fn the_signals_agree(states in [0..12_usize, 0..12, 0..12, 0..12, 0..12],
+        voters in 1..=5_usize, owners in 0..=3_usize) {
         let up: Vec<u32> = (1..).zip(states).filter(|(_, state)| *state != 5).map(|(number, _)| number).collect();
         let mut health = cluster(&up, &FIVE[..voters], &FIVE[5 - owners..]);
         for (number, state) in (1..).zip(states) {

@@ -224,7 +224,8 @@ fn a_steady_node_of_higher_priority_leads() {
 prop_compose! {
     /// Each absent node has been away for long. The nodes have zones among these.
     fn any_node(zones: &'static [&'static str])(
-        liveness in prop_oneof![6 => Just(Liveness::Alive), 1 => Just(Liveness::Silent(LONG)), 1 => Just(Liveness::Stopped(LONG))],
+        liveness in prop_oneof![6 => Just(Liveness::Alive), 1 => Just(Liveness::Silent(LONG)),
+            1 => Just(Liveness::Stopped(LONG))],
         eligible in prop::bool::weighted(0.95),
         caught_up_for in prop::option::weighted(0.9, Just(LONG)),
         faulty_for in prop::option::weighted(0.1, Just(LONG)),
@@ -271,7 +272,8 @@ proptest! {
         let available = after.nodes.iter().filter(|(id, _)| after.is_available(id));
         let zones: BTreeSet<&String> = available.map(|(_, node)| &node.zone).collect();
         for lost in zones.iter().filter(|_| zones.len() >= 3) {
-            let left = after.filter_live_nodes(&after.voters).iter().filter(|id| after.nodes[id].zone != **lost).count();
+            let left =
+                after.filter_live_nodes(&after.voters).iter().filter(|id| after.nodes[id].zone != **lost).count();
             prop_assert!(left * 2 > after.voters.len(), "{after:?}");
         }
     }

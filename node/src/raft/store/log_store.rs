@@ -165,6 +165,10 @@ fn decode_log_entry(record: Record) -> Result<Entry, LogError> {
     Ok(Entry::new(to_raft_log_id(record.position), payload))
 }
 
+fn encode_error(what: &str, error: &postcard::Error) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("failed to encode {what}: {error}"))
+}
+
 fn decode_error(what: &str, error: &postcard::Error) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("failed to decode {what}: {error}"))
 }
@@ -279,7 +283,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
-        let vote = postcard::to_stdvec(vote).map_err(|error| decode_error("the vote", &error))?;
+        let vote = postcard::to_stdvec(vote).map_err(|error| encode_error("the vote", &error))?;
         submit_and_wait(|done| self.log.save_vote(vote.into(), done)).await
     }
 
@@ -308,7 +312,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut records = Vec::new();
         let mut decoded = Vec::new();
         for entry in entries {
-            let payload = postcard::to_stdvec(&entry.payload).map_err(|error| decode_error("an entry", &error))?;
+            let payload = postcard::to_stdvec(&entry.payload).map_err(|error| encode_error("an entry", &error))?;
             records.push(Record { position: to_log_position(entry.log_id), payload: payload.into() });
             decoded.push(entry);
         }

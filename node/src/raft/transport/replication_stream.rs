@@ -287,7 +287,8 @@ pub(crate) async fn serve_append_stream(
             request = reader.next_frame::<AppendEntriesRequest<TypeConfig>>(), if has_capacity => {
                 let Some((number, request)) = request? else { return Ok(()) };
                 let commit = request.leader_commit.map_or(0, |commit| commit.index);
-                let mut append = Box::pin(maybe_done(intake.handle_append_entries(request).map(move |response| (response, commit))));
+                let mut append =
+                    Box::pin(maybe_done(intake.handle_append_entries(request).map(move |response| (response, commit))));
                 // The first poll enqueues the request in openraft. Polling here preserves the order.
                 let _ = append.as_mut().now_or_never();
                 pending.push_back((number, append));

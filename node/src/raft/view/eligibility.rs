@@ -8,8 +8,8 @@ use uuid::Uuid;
 use super::disqualification::Disqualification;
 
 /// Tells the operator how to restart a cluster from old copies of its disks.
-pub(in crate::raft) const RESTART_FROM_OLD_DISKS_HINT: &str = "stop all nodes, delete the file `witness` in each data directory, and \
-                                            start them: the cluster continues with the older data";
+pub(in crate::raft) const RESTART_FROM_OLD_DISKS_HINT: &str = "stop all nodes, delete the file `witness` in each \
+    data directory, and start them: the cluster continues with the older data";
 
 /// Whether this node may vote and campaign, and if not, why.
 #[derive(Debug, Clone, PartialEq, Eq)]

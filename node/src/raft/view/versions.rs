@@ -49,12 +49,12 @@ impl ClusterView {
     /// Explains why a node's release is too old for this cluster, if it is. Such a node may be unable to decode the
     /// log, so it cannot learn the cluster version from the log and has to be told directly.
     pub(crate) fn outdated_release_message(&self, id: Uuid, metadata: &NodeMetadata) -> Option<String> {
-        // Voters are exempt: the cluster version is only raised once all voters support it, so a lower version in a
-        // voter's gossip metadata is stale.
-        let is_behind = metadata.version < self.cluster_version() && !self.voters().contains(&id);
         if let Some(warning) = metadata.unsupported_release_warning() {
             return Some(warning);
         }
+        // Voters are exempt: the cluster version is only raised once all voters support it, so a lower version in a
+        // voter's gossip metadata is stale.
+        let is_behind = metadata.version < self.cluster_version() && !self.voters().contains(&id);
         if !is_behind {
             return None;
         }

@@ -57,8 +57,8 @@ impl Keyspace {
         self.read_with_freshness(query.revision, freshness, timeout, move |reader| reader.read_page(&query)).await
     }
 
-    /// Lists the changes of a key as [`Reader::list_key_versions`] does, each with its time. Waits up to `timeout` for the
-    /// requested freshness.
+    /// Lists the changes of a key as [`Reader::list_key_versions`] does, each with its time. Waits up to `timeout` for
+    /// the requested freshness.
     pub async fn list_key_versions(
         &self,
         key: Bytes,
@@ -91,8 +91,8 @@ impl Keyspace {
             .data)
     }
 
-    /// Watches keys starting at revision `from`, or at the next revision by default. Waits up to `timeout` for the
-    /// requested freshness.
+    /// Watches keys starting at revision `from`, or at the next revision by default. Waits up to `timeout` for
+    /// the requested freshness.
     pub async fn watch(
         &self,
         keys: Keys,

@@ -91,7 +91,10 @@ pub enum RecoveryError {
     )]
     MembersReachable(Vec<String>),
     /// An I/O error.
-    #[error("{path}: {cause}; {}, then run the same command again: it continues where it stopped", IoCause::classify(.cause))]
+    #[error(
+        "{path}: {cause}; {}, then run the same command again: it continues where it stopped",
+        IoCause::classify(.cause)
+    )]
     Io {
         /// The file or directory.
         path: PathBuf,

@@ -106,7 +106,10 @@ pub enum LogError {
     /// on disk.
     #[error("the log failed and accepts no more writes: {0}; check the disk and restart the node")]
     Poisoned(String),
-    /// A record on disk cannot be read.
+    /// A read from the disk failed. The data may be intact, so the file is not marked as corrupt.
+    #[error("{0}")]
+    Io(String),
+    /// A record on disk is truncated, does not match its checksum, or cannot be decoded.
     #[error("{0}")]
     Corrupt(String),
     /// The entries would leave a gap in the log, or an entry is too large. Nothing was written.
@@ -310,7 +313,7 @@ impl Log {
             match read_written_and_unwritten(&extents, waiting, limit) {
                 // A purge ran during the read and may have recycled the segment, so retry.
                 Err(_) if self.shared.state.lock().index.last_purged() != purged => {}
-                Err(ReadFailure::Io(message)) => return Err(LogError::Corrupt(message)),
+                Err(ReadFailure::Io(message)) => return Err(LogError::Io(message)),
                 Err(ReadFailure::Corrupt { path, reuse_count, offset }) => {
                     let reason = format!("the record at byte {offset} is truncated or does not match its checksum");
                     let error = self.corruption.record_corruption(

@@ -51,8 +51,8 @@ pub(super) struct EncodedMerge {
 }
 
 impl EncodedMerge {
-    /// Encodes `record` as the log entry number `index` and as engine rows. `before` holds the [`build_index_rows`] of the
-    /// key's previous record, so that outdated index rows can be removed.
+    /// Encodes `record` as the log entry number `index` and as engine rows. `before` holds the [`build_index_rows`] of
+    /// the key's previous record, so that outdated index rows can be removed.
     pub(super) fn encode(
         index: u64,
         key: RingKey,

@@ -1,8 +1,8 @@
 //! Membership without a store.
 //!
-//! Most experiments repeat published ones. They run the production core in the simulator of `muster-cluster`, in virtual
-//! time and from a seed, so their results do not depend on the machine. [`processes`] compares the simulator with real
-//! processes, and [`scale`] measures what a large cluster costs one member.
+//! Most experiments repeat published ones. They run the production core in the simulator of `muster-cluster`, in
+//! virtual time and from a seed, so their results do not depend on the machine. [`processes`] compares the simulator
+//! with real processes, and [`scale`] measures what a large cluster costs one member.
 
 pub(crate) mod convergence;
 pub(crate) mod exhaustion;

@@ -1,8 +1,8 @@
 //! Just enough HTTP/2 for one gRPC call at a time. With h2, the load generator would use a fifth of the machine's
 //! processor time.
 //!
-//! This client never waits for the server's flow control. It sends short messages, and servers reopen their windows long
-//! before these are used up. If a server disagrees, it closes the connection, and the call counts as failed.
+//! This client never waits for the server's flow control. It sends short messages, and servers reopen their windows
+//! long before these are used up. If a server disagrees, it closes the connection, and the call counts as failed.
 
 use std::io;
 

@@ -150,7 +150,8 @@ impl ApiClient {
 impl Worker for ApiClient {
     async fn send(&mut self, _: u64) -> Outcome {
         let name = format!("{:032x}", rand::random::<u128>());
-        let object = json!({ "metadata": { "name": name }, "binaryData": { "data": BASE64_STANDARD.encode(random_value(10_000)) } });
+        let data = BASE64_STANDARD.encode(random_value(10_000));
+        let object = json!({ "metadata": { "name": name }, "binaryData": { "data": data } });
         let request = self.request(Method::POST, CONFIG_MAPS).header("accept", "application/vnd.kubernetes.protobuf");
         let began = Instant::now();
         match async { request.json(&object).send().await?.error_for_status()?.bytes().await }.await {

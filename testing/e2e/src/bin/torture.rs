@@ -9,7 +9,8 @@
 //! needs `/dev/fuse`, and clock faults need Debian's `faketime`.
 //!
 //! Exit status 0 means no violation, 1 a violation, and 2 that the run was impossible. After a violation, the history
-//! and the logs are kept. With `--control`, the status is 0 if the checkers find the deliberate defect, and 1 otherwise.
+//! and the logs are kept. With `--control`, the status is 0 if the checkers find the deliberate defect, and 1
+//! otherwise.
 
 #![expect(clippy::print_stdout, reason = "a program that reports to a person")]
 

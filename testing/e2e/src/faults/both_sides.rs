@@ -1,6 +1,6 @@
-//! The network splits, and both sides write the same keys of the ring with `w=one`. Afterwards all owners must have both
-//! values, until a write with their context replaces them. Evidence: dropped packets, and an owner that had only the
-//! value of its own side.
+//! The network splits, and both sides write the same keys of the ring with `w=one`. Afterwards all owners must have
+//! both values, until a write with their context replaces them. Evidence: dropped packets, and an owner that had only
+//! the value of its own side.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
 //! A node is cut off and is replaced or removed, so all its slots of the ring move away. It takes writes with `w=one`,
-//! while the others delete keys that it has. When it returns, its writes must reach the owners, and the deleted keys must
-//! stay deleted. Evidence: it owned no slot, and each side still returned the values that the other one had replaced.
+//! while the others delete keys that it has. When it returns, its writes must reach the owners, and the deleted keys
+//! must stay deleted. Evidence: it owned no slot, and each side still returned the values that the other one had
+//! replaced.
 
 use std::time::Duration;
 

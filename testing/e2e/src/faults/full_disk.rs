@@ -2,8 +2,8 @@
 //! a part of the node's reserve or the last byte, before the node can notice.
 //!
 //! Evidence: the node reports that its disk is full, and later that it is not. While the disk is full, the node answers
-//! reads, writes succeed through the other nodes, and another node leads. Then the node is paused for a while, or many keys
-//! are written and the leader dies. The cluster must cope with both, and must recover without a restart as soon as
+//! reads, writes succeed through the other nodes, and another node leads. Then the node is paused for a while, or many
+//! keys are written and the leader dies. The cluster must cope with both, and must recover without a restart as soon as
 //! there is space.
 
 use std::io::Write;

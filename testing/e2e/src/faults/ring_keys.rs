@@ -1,4 +1,5 @@
-//! Keys of the ring that a fault writes and checks by itself. The checkers do not see them, because they expect majorities.
+//! Keys of the ring that a fault writes and checks by itself. The checkers do not see them, because they expect
+//! majorities.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -75,8 +76,8 @@ impl Key {
         Ok(answer.needs(header::CONTEXT).to_owned())
     }
 
-    /// Waits until all owners have exactly these values, and returns their context. The key is read only once the owners
-    /// agree, because a read would repair them.
+    /// Waits until all owners have exactly these values, and returns their context. The key is read only once the
+    /// owners agree, because a read would repair them.
     pub(super) async fn settles(&self, world: &World, node: usize, values: &[&str]) -> Result<String, String> {
         patiently(async || {
             let owners = self.owners(world, node).await?;

@@ -2,7 +2,7 @@
 //! `python_worker.py` performs them with `muster_client`:
 //!
 //! ```text
-//! Worker, RingWorker, PythonDoor ── a connection for each request ──> python_worker.py ── Client or AsyncClient ──> nodes
+//! Worker, RingWorker, PythonDoor ── a connection per call ──> python_worker.py ── Client or AsyncClient ──> nodes
 //! ```
 //!
 //! A request is one line of JSON. So is its result, and so is each message of a watch or a cache. Calls have the

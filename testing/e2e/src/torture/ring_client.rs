@@ -1,7 +1,7 @@
 //! The clients of the ring keyspace. Each uses plain HTTP with one node, or the client library with all nodes.
 //!
-//! Answers over HTTP show the values of a key, but do not name their versions. All values of a run differ, so the clients
-//! name each version after its value.
+//! Answers over HTTP show the values of a key, but do not name their versions. All values of a run differ, so the
+//! clients name each version after its value.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};

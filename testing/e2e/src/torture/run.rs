@@ -40,7 +40,8 @@ use crate::faults::{self, Context, Fault};
 use crate::process::BY_ITSELF;
 use crate::until;
 
-/// Number of clients that use the library. In addition, there is a plain client for each node. Each keyspace has its own.
+/// Number of clients that use the library. In addition, there is a plain client for each node. Each keyspace has its
+/// own.
 const LIBRARIES: usize = 2;
 /// Number of clients that use transactions, leases, locks and watches.
 const COORDINATORS: usize = 3;
@@ -461,7 +462,8 @@ mod tests {
 
     #[test]
     fn a_process_that_panics_or_ends_by_itself_is_found() {
-        let log = "0.1s ready\n1.0s thread 'main' panicked at node/src/main.rs:1:2:\n  1.2s --- it had ended by itself (exit status: 101)";
+        let log = "0.1s ready\n1.0s thread 'main' panicked at node/src/main.rs:1:2:\n  \
+                   1.2s --- it had ended by itself (exit status: 101)";
         let found: Vec<String> = accidents("n1", log).iter().map(ToString::to_string).collect();
         assert_eq!(found.len(), 2, "{found:?}");
         assert_eq!(found[1], "processes: n1: 1.2s --- it had ended by itself (exit status: 101)");

@@ -380,8 +380,8 @@ impl World {
         }
     }
 
-    /// Waits until the cluster has recovered from a fault: all running nodes see each other and vote, no voter is dead, and
-    /// all owners of the ring have their slots.
+    /// Waits until the cluster has recovered from a fault: all running nodes see each other and vote, no voter is dead,
+    /// and all owners of the ring have their slots.
     ///
     /// # Errors
     /// On a timeout, with the reason.

@@ -110,7 +110,8 @@ impl Trial {
             80..90 => both!(DeleteRange, dice.delete() => DeleteRangeResponse),
             90..170 => both!(Txn, dice.txn(2, true) => TxnResponse),
             170..176 => {
-                both!(LeaseGrant, LeaseGrantRequest { id, ttl: [100_000, 200_000, i64::MAX][dice.below(3) as usize] } => LeaseResponse)
+                let ttl = [100_000, 200_000, i64::MAX][dice.below(3) as usize];
+                both!(LeaseGrant, LeaseGrantRequest { id, ttl } => LeaseResponse)
             }
             176..178 => both!(LeaseRevoke, Lease { id } => Done),
             178..182 => {
@@ -119,7 +120,8 @@ impl Trial {
             182..184 => both!(LeaseKeepAlive, Lease { id } => LeaseResponse),
             184 => both!(LeaseLeases, Empty {} => LeaseLeasesResponse),
             185 => {
-                both!(UserAdd, UserAddRequest { name, options: Some(UserOptions { no_password: true }), ..Default::default() } => Done)
+                let options = Some(UserOptions { no_password: true });
+                both!(UserAdd, UserAddRequest { name, options, ..Default::default() } => Done)
             }
             186 => both!(UserDelete, NameRequest { name } => Done),
             187 => both!(UserGet, NameRequest { name } => RolesResponse),
@@ -168,7 +170,8 @@ impl Trial {
 
     fn compare(&mut self, method: Method, request: &impl Json, mut responses: [Value; 2]) -> Value {
         responses.iter_mut().for_each(|response| without_ids(method, response));
-        // Of several errors in a transaction, etcd 3.5 reports that of a put first. Muster reports the first, as 3.6 does.
+        // Of several errors in a transaction, etcd 3.5 reports that of a put first. Muster reports the first, as 3.6
+        // does.
         let is_of_a_put =
             [Status::NO_LEASE, Status::NO_KEY].iter().any(|status| responses[0]["message"] == *status.message);
         if method == Method::Txn && is_of_a_put && responses[1]["code"] == Code::OutOfRange as u8 {

@@ -71,7 +71,8 @@ async fn long_ranges_and_revisions_arrive_whole() {
     );
 }
 
-/// With `MUSTER_ETCD_DELETED_MB=300`, the revision also exceeds the node's whole budget for events. Use a release build.
+/// With `MUSTER_ETCD_DELETED_MB=300`, the revision also exceeds the node's whole budget for events. Use a release
+/// build.
 #[tokio::test]
 #[ignore = "runs before a release"]
 async fn a_revision_that_is_too_large_to_hold_arrives_whole() {

@@ -92,7 +92,7 @@ fn layout(cluster: &Cluster) -> Arc<Layout> {
 }
 
 fn slot<'a>(layout: &'a Layout, key: &str) -> &'a Slot {
-    &layout.slots[layout.slot_of(layout.hash(key.as_bytes()))]
+    &layout.slots[layout.slot_index_for_hash(layout.hash_key(key.as_bytes()))]
 }
 
 /// The owners of `key`. The first one carries out all writes. For a read, each one asks the next.

@@ -46,8 +46,8 @@ fn wait_for_step(cluster: &mut Cluster, step: Step) {
     until(cluster, &format!("{step:?}"), |cluster| cluster.layouts.at_step(step).next().map(drop));
 }
 
-/// Only n0 and n1 store some writes, and n1 loses its disk. Once its successor owns the first slots, n0 stops. Returns how
-/// many keys of these slots a read then misses.
+/// Only n0 and n1 store some writes, and n1 loses its disk. Once its successor owns the first slots, n0 stops. Returns
+/// how many keys of these slots a read then misses.
 fn missed_after_a_wiped_disk() -> usize {
     const KEYS: usize = 100;
     let cluster = &mut start(3, 3);

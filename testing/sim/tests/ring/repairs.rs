@@ -61,8 +61,8 @@ fn a_forgotten_owner_restores_no_deleted_value() {
     assert_eq!(delete_without_an_owner(4), [""; 0]);
 }
 
-/// The network delays the write-back of a read. Meanwhile, a client deletes the value, and the owners remove the tombstone.
-/// Returns the values that the receiver has in the end.
+/// The network delays the write-back of a read. Meanwhile, a client deletes the value, and the owners remove the
+/// tombstone. Returns the values that the receiver has in the end.
 fn late_write_back() -> Vec<String> {
     const LATE: Millis = 60_000;
     let cluster = &mut start(3, 3);
@@ -108,7 +108,7 @@ fn an_old_value_that_one_owner_loses_is_repaired() {
     perform(cluster, 0, "other", DELETE);
     settle(cluster);
     wait_for_records(cluster, 1, 1);
-    assert!(records(cluster, 1)["key"].vector().latest() < layout(cluster).horizon);
+    assert!(records(cluster, 1)["key"].version_vector().latest() < layout(cluster).horizon);
     let nodes = cluster.requests.clone();
     spawn(cluster, async move { nodes.lose_ring_record(1, "key").await }).wait(cluster);
     assert!(stored(cluster, 1).is_empty());

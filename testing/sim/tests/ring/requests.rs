@@ -30,8 +30,8 @@ fn a_read_stores_what_it_returns() {
     assert_eq!(BrokenRule::NoWriteBack.run_with_defect(two_reads_during_a_write), ["new", "old"]);
 }
 
-/// Each write adds a sibling, so a write that is applied twice shows. If another node has forwarded it, that node sends it
-/// again.
+/// Each write adds a sibling, so a write that is applied twice shows. If another node has forwarded it, that node sends
+/// it again.
 #[test]
 fn a_write_counts_once_if_its_coordinator_dies() {
     let cluster = &mut start(3, 3);
@@ -61,8 +61,8 @@ fn a_write_counts_once_if_its_coordinator_dies() {
     assert!(acked.iter().all(|value| found.contains(value)), "{acked:?}, {found:?}");
 }
 
-/// The second owner cannot hear the first one, so it repeats a write itself. Meanwhile the first owner gives the third one
-/// newer versions. Then it fails, so no further attempt could get its vote.
+/// The second owner cannot hear the first one, so it repeats a write itself. Meanwhile the first owner gives the third
+/// one newer versions. Then it fails, so no further attempt could get its vote.
 #[test]
 fn a_repeated_write_succeeds_while_the_silent_owner_writes_the_key() {
     /// Longer than the scene.

@@ -78,7 +78,8 @@ fn cleaned_up_by(faults: &[Injection], call: &Exchange) -> Option<Micros> {
         if !fault.fault.split(" and ").all(|name| HARMLESS.iter().any(|names| names.contains(&name))) {
             return None;
         }
-        // A fault in the second half of the time does not extend it. Otherwise a series of faults would excuse all keys.
+        // A fault in the second half of the time does not extend it. Otherwise a series of faults would excuse all
+        // keys.
         if fault.began < due - CLEANUP / 2 {
             due = due.max(fault.recovered? + CLEANUP);
         }

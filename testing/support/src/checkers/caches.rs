@@ -1,5 +1,5 @@
-//! A cache must equal the store at the revision that it reports, and that revision must never fall. Once the faults have
-//! ended, the cache must catch up.
+//! A cache must equal the store at the revision that it reports, and that revision must never fall. Once the faults
+//! have ended, the cache must catch up.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The ring keyspace: an acknowledged value stays until a write replaces it. A write replaces what its context covers, or
-//! everything if it has none.
+//! The ring keyspace: an acknowledged value stays until a write replaces it. A write replaces what its context covers,
+//! or everything if it has none.
 
 use crate::history::operation::Micros;
 use crate::history::record::Record;
@@ -11,7 +11,8 @@ pub fn check(record: &Record) -> Vec<String> {
     keys.flat_map(|(key, all)| all.iter().filter_map(|write| lost(key, write, &all)).collect::<Vec<_>>()).collect()
 }
 
-/// Looks for a read that began after the write, misses its value, and ended before any write that replaces the value began.
+/// Looks for a read that began after the write, misses its value, and ended before any write that replaces the value
+/// began.
 fn lost(key: &str, write: &RingOperation, all: &[&RingOperation]) -> Option<String> {
     let value = write.write.as_ref()?.value.as_ref()?;
     let is_it = |version: &&muster_ring_core::Version| text(version).as_ref() == Some(value);

@@ -62,7 +62,10 @@ pub fn check(record: &Record) -> Vec<String> {
             _ => continue,
         };
         let is_released = |at| {
-            exchanges.iter().any(|other| matches!((&other.ask, &done.reply), (Ask::Unlock(one), Reply::Locked(token, _)) if one == token && other.began < at))
+            exchanges.iter().any(|other| match (&other.ask, &done.reply) {
+                (Ask::Unlock(unlocked), Reply::Locked(token, _)) => unlocked == token && other.began < at,
+                _ => false,
+            })
         };
         let started = uses
             .iter()

@@ -1,7 +1,7 @@
 //! The ring keyspace: one faulty node fails no request through the others.
 //!
-//! This is not among [`CHECKERS`](super::CHECKERS), because a busy machine may delay an answer too long. Only simulated runs
-//! treat its findings as violations.
+//! This is not among [`CHECKERS`](super::CHECKERS), because a busy machine may delay an answer too long. Only simulated
+//! runs treat its findings as violations.
 
 use std::collections::BTreeMap;
 
@@ -34,8 +34,8 @@ pub fn unserved(record: &Record, is_bearable: impl Fn(&Injection, &RingOperation
         let answer = &first.answer;
         let through = first.asked.map_or("the library".to_owned(), |node| format!("node {node}"));
         Some(format!(
-            "{name}: {count} of {all} requests failed; the first: a {what} through {through} at {at} ms, after {took} ms: \
-             {answer:?}"
+            "{name}: {count} of {all} requests failed; the first: a {what} through {through} at {at} ms, after \
+             {took} ms: {answer:?}"
         ))
     };
     counts.into_iter().filter_map(line).collect()

@@ -1,5 +1,5 @@
-//! The ring keyspace: each value in an answer was written, is there once, and was not replaced by an acknowledged write.
-//! So a key has no more siblings than concurrent writes.
+//! The ring keyspace: each value in an answer was written, is there once, and was not replaced by an acknowledged
+//! write. So a key has no more siblings than concurrent writes.
 //!
 //! [`atomic`](super::atomic) looks only at the latest value, and [`gone`](super::gone) only at values that an earlier
 //! answer lacked.

@@ -6,8 +6,8 @@ use super::operation::{Call, Freshness, Micros};
 /// that the checkers must find, which shows that they work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Control {
-    /// Sends linearizable reads as local ones, like a server that skips the read index, and reads of the ring to a single
-    /// owner.
+    /// Sends linearizable reads as local ones, like a server that skips the read index, and reads of the ring to a
+    /// single owner.
     StaleReads,
     /// Sends each retry as a new write, like a server that applies retries again.
     TwiceApplied,

@@ -1,7 +1,7 @@
 //! A client that gives up its calls for locks. Each round has a new lock, and each call goes to a random node:
 //!
 //! ```text
-//! holder   gives up ── asks again, and holds ── repeats its call, and gives up ────────────── releases in the next round
+//! holder   gives up ── asks again, and holds ── repeats its call, and gives up ────────────── releases next round
 //! waiter                                                                       └─ gives up
 //! ```
 //!

@@ -164,7 +164,8 @@ impl Record {
         let unknown = count(|seen| matches!(seen, Seen::Unknown(_)));
         let read = self.operations.len() - acked - refused - failed - unknown;
         format!(
-            "{acked} writes acked, {refused} refused by their condition, {unknown} unknown, {read} reads, {failed} failed; {}",
+            "{acked} writes acked, {refused} refused by their condition, {unknown} unknown, {read} reads, {failed} \
+             failed; {}",
             self.coordination.counts()
         )
     }

@@ -44,6 +44,9 @@ pub(crate) struct Register {
 impl Register {
     pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
         let registering = self.build_registration(client)?;
+        // Each listener receives every signal: `signals` forwards it to the command, and `shutdown_signals` removes
+        // the keys.
+        let mut shutdown_signals = TerminationSignals::install_handlers()?;
         let mut signals = TerminationSignals::install_handlers()?;
         let registration = tokio::select! {
             registration = registering.into_future() => registration?,
@@ -52,11 +55,10 @@ impl Register {
 
         // Remove the keys when the command has ended, or as soon as a shutdown signal arrives, so that the command gets
         // no new clients while it drains its requests.
-        let mut early_signals = TerminationSignals::install_handlers()?;
         let has_ended = Notify::new();
         let mut deregistering = pin!(async {
             tokio::select! {
-                () = wait_for_shutdown_signal(&mut early_signals) => {}
+                () = wait_for_shutdown_signal(&mut shutdown_signals) => {}
                 () = has_ended.notified() => {}
             }
             if let Err(error) = registration.deregister().await {

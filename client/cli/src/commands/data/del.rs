@@ -75,7 +75,8 @@ async fn delete_prefix(
     let usage = |message: &str| Err(Failure::new(Status::Usage, message));
     let Some(prefix) = prefix else {
         return usage(
-            "--all needs an empty prefix; nothing was deleted\nTo delete every key, write `muster del --prefix '' --all`.",
+            "--all needs an empty prefix; nothing was deleted\n\
+             To delete every key, write `muster del --prefix '' --all`.",
         );
     };
     let delete = match (prefix.as_bytes().is_empty(), all) {

@@ -39,8 +39,8 @@ use crate::survey::query_all_nodes;
   muster ring list cart/
   muster ring owners cart/7
 
-A deleted key leaves a small tombstone until all nodes have received the delete. So while a node is down, the others keep \
-old tombstones. If it will never return: muster remove NODE, and then muster ring forget NODE")]
+A deleted key leaves a small tombstone until all nodes have received the delete. So while a node is down, the others \
+keep old tombstones. If it will never return: muster remove NODE, and then muster ring forget NODE")]
 pub(crate) struct Ring {
     #[command(subcommand)]
     action: Option<Action>,
@@ -78,7 +78,8 @@ If two nodes have lost their disks, the slots that both owned cannot move. To co
 These commands need a leader. If the lost nodes were a majority of the voters, see
 docs/operations/recovery.md.
 
-The cluster refuses (exit status 1) while the node is alive. Without --force, it also refuses while the node owns slots.")]
+The cluster refuses (exit status 1) while the node is alive. Without --force, it also refuses while the node \
+owns slots.")]
 struct Forget {
     #[arg(help = node::HELP)]
     node: String,

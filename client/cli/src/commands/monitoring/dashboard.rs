@@ -101,7 +101,8 @@ impl Dashboard {
         )?;
         output::print_line(&url)?;
         output::print_to_stderr(&format!(
-            "Open this address in a browser. If it cannot find the host, use {address} instead. Ctrl-C stops the dashboard."
+            "Open this address in a browser. If it cannot find the host, use {address} instead. Ctrl-C stops the \
+             dashboard."
         ));
         tokio::select! {
             ended = server => Ok(ended?),

@@ -33,7 +33,12 @@ pub(crate) struct Du {
     depth: u8,
 
     /// Show this many rows, up to 500
-    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=MAX_ROWS as i64))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 20,
+        value_parser = clap::value_parser!(u16).range(1..=MAX_ROWS as i64)
+    )]
     limit: u16,
 
     /// Count the ring instead of /kv. This reads the whole ring, as a backup does

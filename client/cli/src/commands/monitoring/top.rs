@@ -31,7 +31,12 @@ pub(crate) struct Top {
     depth: u8,
 
     /// Show this many prefixes and clients, up to 500
-    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=MAX_ROWS as i64))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 10,
+        value_parser = clap::value_parser!(u16).range(1..=MAX_ROWS as i64)
+    )]
     limit: u16,
 
     /// Print once, also on a terminal

@@ -1,10 +1,10 @@
 //! A local copy of the keys with a prefix, which a watch keeps current.
 //!
 //! ```text
-//! cluster ── list, watch ──> feeder ──> State ──> Cache, Changes
-//!                                        ▲ │
-//!                                   load │ ▼ save
-//!                                        file
+//! cluster ── list, watch ──> feeder ──> CacheState ──> Cache, Changes
+//!                                           ▲ │
+//!                                      load │ ▼ save
+//!                                           file
 //! ```
 //!
 //! - A snapshot has exactly the keys that the cluster had at one revision, so it never shows half of a transaction.

@@ -205,5 +205,8 @@ fn error_to_json(Status { code, message }: &Status, in_stream: bool) -> serde_js
         return json!({ "error": message, "code": *code as u8, "message": message });
     }
     let text = StatusCode::from_u16(code.http_status()).ok().and_then(|status| status.canonical_reason());
-    json!({ "error": { "grpc_code": *code as u8, "code": *code as u8, "http_code": code.http_status(), "message": message, "http_status": text } })
+    json!({ "error": {
+        "grpc_code": *code as u8, "code": *code as u8, "http_code": code.http_status(),
+        "message": message, "http_status": text,
+    } })
 }

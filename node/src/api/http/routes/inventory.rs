@@ -24,7 +24,8 @@ const MAX_DEPTH: usize = 32;
     method(get, head), path = "/usage", tag = "operation", operation_id = "usage",
     params(
         ("prefix" = Option<String>, Query, description = "Count only the keys with this prefix."),
-        ("depth" = Option<u64>, Query, minimum = 1, maximum = 32, description = "Directory levels below the prefix; 1 by default."),
+        ("depth" = Option<u64>, Query, minimum = 1, maximum = 32,
+         description = "Directory levels below the prefix; 1 by default."),
         ("keyspace" = inline(Option<KeyspaceKind>), Query, description = "`kv` by default."),
     ),
     responses(

@@ -216,7 +216,8 @@ pub(super) fn validate_content_type(given: &[u8]) -> Result<String, ApiError> {
     delete, path = "/kv/{key}", tag = "kv", operation_id = "deleteKey",
     params(params::KeyPath, params::Conditions, params::IdempotencyKey, params::Session, params::Timeout),
     responses(
-        (status = 200, body = DeleteResponse, description = "Deleted, or absent already.", headers(("Muster-Revision"))),
+        (status = 200, body = DeleteResponse, description = "Deleted, or absent already.",
+         headers(("Muster-Revision"))),
         BadRequest, Conflict, ConditionFailed, TooLarge, Overloaded, Internal, Unavailable, Timeout, DiskFull,
     ),
 ))]

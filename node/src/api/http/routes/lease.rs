@@ -52,7 +52,8 @@ pub(super) async fn grant_lease(
 #[cfg_attr(test, utoipa::path(
     post, path = "/leases/{id}/renew", tag = "leases", operation_id = "renewLease",
     params(("id" = String, Path, description = "The lease."), params::Timeout),
-    responses((status = 200, body = GrantResponse, description = "Renewed."), BadRequest, NotFound, Overloaded, Unavailable),
+    responses((status = 200, body = GrantResponse, description = "Renewed."),
+              BadRequest, NotFound, Overloaded, Unavailable),
 ))]
 pub(super) async fn renew_lease(app: &AppState, request: &HttpRequest, raw_id: &str) -> Result<HttpResponse, ApiError> {
     let id = parse_lease_id(raw_id)?;

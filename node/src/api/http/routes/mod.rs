@@ -39,7 +39,8 @@ macro_rules! routes {
     (
         |$app:ident, $request:ident, $payload:ident, $part:ident|
         $($route:ident $path:literal $(with $slashes:ident)? {
-            $($($method:ident)|+ by $level:ident as $class:ident => $module:ident::$handler:ident($($argument:ident),*),)+
+            $($($method:ident)|+ by $level:ident as $class:ident
+                => $module:ident::$handler:ident($($argument:ident),*),)+
         })+
     ) => {
         /// A route of the HTTP API. There is one variant for each path in the route table.

@@ -336,7 +336,8 @@ fn parse_consistency(name: &str, text: &str) -> Result<Consistency, ApiError> {
         (_, Ok(count)) if (1..=REPLICATION_FACTOR).contains(&count) => Ok(Consistency::Count(count)),
         _ => {
             let hint = format!(
-                "a key has {REPLICATION_FACTOR} owners; expected a number from 1 to {REPLICATION_FACTOR}, one, quorum or all"
+                "a key has {REPLICATION_FACTOR} owners; expected a number from 1 to {REPLICATION_FACTOR}, one, \
+                 quorum or all"
             );
             Err(invalid_parameter(name, text, &hint))
         }

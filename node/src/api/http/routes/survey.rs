@@ -66,7 +66,8 @@ pub(super) async fn get_cluster_health(app: &AppState, request: &HttpRequest) ->
 /// Count the recent requests by prefix and by client.
 #[cfg_attr(test, utoipa::path(
     method(get, head), path = "/cluster/traffic", tag = "cluster", operation_id = "traffic",
-    params(("depth" = Option<u64>, Query, minimum = 1, maximum = 3, description = "Directory levels per prefix; 2 by default.")),
+    params(("depth" = Option<u64>, Query, minimum = 1, maximum = 3,
+            description = "Directory levels per prefix; 2 by default.")),
     responses(
         (status = 200, body = muster_api::usage::Traffic, description = "The busiest prefixes and clients."),
         BadRequest, Overloaded, Unavailable,

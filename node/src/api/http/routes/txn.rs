@@ -118,7 +118,8 @@ fn translate_condition(condition: json::Condition) -> Result<Compare, ApiError> 
     match (fields.next(), fields.next()) {
         (Some(field), None) => Ok(Compare { keys, relation, field }),
         _ => Err(ApiError::bad_request(
-            "a condition needs exactly one of `exists`, `revision`, `create_revision`, `version`, `lease`, `value` and `text`",
+            "a condition needs exactly one of `exists`, `revision`, `create_revision`, `version`, `lease`, `value` \
+             and `text`",
         )),
     }
 }

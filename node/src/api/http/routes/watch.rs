@@ -277,7 +277,8 @@ impl SseStream {
             tokio::select! {
                 biased;
                 stopping = keyspace.wait_for_shutdown() => return Err(stopping.into()),
-                events = self.app.event_budget.run_when_capacity_allows(self.client, async || self.watcher.next_events().await) => Some(events?),
+                events = self.app.event_budget
+                    .run_when_capacity_allows(self.client, async || self.watcher.next_events().await) => Some(events?),
                 () = sleep_until(self.progress_at) => None,
             }
         };

@@ -306,7 +306,7 @@ impl Planner {
         let zone =
             |id: Uuid| match member_list.members.get(&id).filter(|entry| !entry.metadata.runs_unsupported_release()) {
                 Some(entry) => entry.metadata.zone.clone(),
-                // Gossip may have forgotten a node that is down. Use its last known zone, so that its slots do not move.
+                // Gossip may have forgotten a node that is down. Use its last known zone, so that its slots stay put.
                 None => layout.member(id).map(|member| member.zone.clone()).unwrap_or_default(),
             };
         let mut wanted = &view.voters() | &view.learners();

@@ -318,7 +318,8 @@ mod tests {
                             let waited_for = tickets.iter().any(|ticket| ticket.id() == id);
                             match applied.get(&id.number) {
                                 Some(first) if waited_for => prop_assert_eq!(first, &outcome),
-                                Some(first) => prop_assert!(*first == outcome || outcome == Outcome::IdempotencyMismatch),
+                                Some(first) =>
+                                    prop_assert!(*first == outcome || outcome == Outcome::IdempotencyMismatch),
                                 None if outcome == Outcome::IdempotencyMismatch => prop_assert!(!waited_for),
                                 None => drop(applied.insert(id.number, outcome)),
                             }
@@ -330,7 +331,8 @@ mod tests {
             }
             let sessions = Sessions::load(&state.current_generation()).unwrap();
             let low = sessions.by_id.values().map(|entry| entry.session.settled_below()).max().unwrap_or(1);
-            prop_assert!(rows_on_disk(&state) as u64 <= session.begin().id().number / WRITES_PER_ROW - low / WRITES_PER_ROW + 1);
+            prop_assert!(rows_on_disk(&state) as u64
+                <= session.begin().id().number / WRITES_PER_ROW - low / WRITES_PER_ROW + 1);
         }
     }
 }

@@ -195,7 +195,10 @@ impl Run {
                 continue;
             };
             // A retry has no results in the model. Skipped revisions and the size limit end the history.
-            let is_lost = |step: &Step| matches!(step, Step::Read(query) if query.revision.is_some_and(|old| old + 1 < self.model.complete_from));
+            let is_lost = |step: &Step| match step {
+                Step::Read(query) => query.revision.is_some_and(|old| old + 1 < self.model.complete_from),
+                _ => false,
+            };
             if !expected.is_empty() && self.model.complete_from <= *revision && !txn.any_step(&is_lost) {
                 let outcome =
                     crate::model::TxnOutcome { revision: *revision, path: path.clone(), existed: existed.clone() };

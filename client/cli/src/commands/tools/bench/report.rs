@@ -100,8 +100,12 @@ impl Report {
             let [p50, p90, p99, p999, max] = row.latency_percentiles_micros();
             let micros = json!({ "p50": p50, "p90": p90, "p99": p99, "p99_9": p999, "max": max });
             let seconds = row.elapsed.as_secs_f64();
-            let result =
-                json!({ "done": row.latencies.len(), "per_second": row.requests_per_second(), "seconds": seconds, "micros": micros });
+            let result = json!({
+                "done": row.latencies.len(),
+                "per_second": row.requests_per_second(),
+                "seconds": seconds,
+                "micros": micros,
+            });
             (row.name.replace(' ', "_"), result)
         });
         let mut object: serde_json::Map<String, Value> = rows.collect();

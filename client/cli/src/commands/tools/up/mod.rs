@@ -40,7 +40,12 @@ Node n1 has the client port 8050 and the peer port 8051, n2 has 8052 and 8053, a
 A node that dies is reported but not restarted. Kill one, and watch how the others react.")]
 pub(crate) struct Up {
     /// Number of nodes [default: as many as DIR holds, or 3]
-    #[arg(long, value_name = "N", env = "MUSTER_NODES", value_parser = clap::value_parser!(u8).range(1..=MAX_NODES as i64))]
+    #[arg(
+        long,
+        value_name = "N",
+        env = "MUSTER_NODES",
+        value_parser = clap::value_parser!(u8).range(1..=MAX_NODES as i64)
+    )]
     nodes: Option<u8>,
 
     /// The directory for data and logs
@@ -202,8 +207,9 @@ fn next_steps_hint(layout: &ClusterSpec, children: &[Child<'_>]) -> String {
     };
     // Suggest the registry's address rather than a node's, so that the commands still work after any node is killed.
     format!(
-        "In another terminal, try:\n\n  export MUSTER_REGISTRY_ADDRESS={}{cluster}{secret}\n  muster put greeting hello\n  {read}\n  \
-         muster status\n  muster leader\n\nand kill the leader to see what happens. Ctrl-C stops the cluster; the data stays in {}.",
+        "In another terminal, try:\n\n  export MUSTER_REGISTRY_ADDRESS={}{cluster}{secret}\n  \
+         muster put greeting hello\n  {read}\n  muster status\n  muster leader\n\n\
+         and kill the leader to see what happens. Ctrl-C stops the cluster; the data stays in {}.",
         layout.registry.url(),
         layout.dir.display()
     )

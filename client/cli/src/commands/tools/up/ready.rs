@@ -31,7 +31,8 @@ pub(super) async fn wait_until_ready(
             let name = &ended.spec.name;
             let log = &ended.spec.log;
             let what = format!("{name} exited before it was ready ({}); the other processes were stopped", ended.how);
-            return Err(Failure::new(Status::Failed, format!("{what}. The end of {}:\n{}", log.display(), last_log_lines(log))));
+            let message = format!("{what}. The end of {}:\n{}", log.display(), last_log_lines(log));
+            return Err(Failure::new(Status::Failed, message));
         }
     };
     Ok((started.elapsed(), left))
