@@ -2,12 +2,15 @@
 
 import asyncio
 import contextlib
+import socket
+import threading
 import time
+from typing import Any
 
 import pytest
 from harness import TIMEOUT, Proxy, Server, wait_until
 
-from muster_client import AsyncClient, Client, LockLostError, Operation
+from muster_client import AsyncClient, Client, ClosedError, LockLostError, Operation
 
 
 def test_the_whole_api(node: Server, key: str) -> None:
@@ -102,6 +105,34 @@ def test_a_cancelled_write_leaves_the_client_usable(proxy: Proxy, key: str) -> N
 
     asyncio.run(main())
     assert b"-3-3 HTTP" in proxy.requests, "the cancelled write is not settled"
+
+
+def test_closing_the_client_does_not_look_like_a_cancellation(node: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    is_resolving = threading.Event()
+    is_closed = threading.Event()
+    resolve = socket.getaddrinfo
+
+    def resolve_after_close(_: str, *arguments: Any, **options: Any) -> Any:
+        is_resolving.set()
+        is_closed.wait(TIMEOUT)
+        return resolve("127.0.0.1", *arguments, **options)
+
+    async def main() -> None:
+        client = AsyncClient(node.address.replace("127.0.0.1", "slow"), timeout=TIMEOUT, attempt_timeout=TIMEOUT)
+        reading = asyncio.ensure_future(client.get("k"))
+        await asyncio.to_thread(is_resolving.wait, TIMEOUT)
+        await client.close()
+        is_closed.set()
+        with pytest.raises(ClosedError):
+            await reading
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_after_close)
+    asyncio.run(main())
+
+
+def test_an_async_loss_callback_is_rejected_because_it_would_never_run() -> None:
+    with pytest.raises(TypeError, match="async function"):
+        AsyncClient().lock("l", on_lost=asyncio.Event().wait)
 
 
 def test_the_loss_callback_runs_in_the_event_loop(node: Server, key: str) -> None:

@@ -114,7 +114,7 @@ def test_an_unusable_file_is_ignored(text: str, tmp_path: Path, caplog: pytest.L
     file.write_text(text)
     with Client(free_address()) as lost, lost.cache("p/", file=file) as cache, pytest.raises(NotReadyError):
         cache.snapshot()
-    assert "ignores its file" in caplog.text
+    assert "ignoring the cache file" in caplog.text
 
 
 @pytest.mark.slow

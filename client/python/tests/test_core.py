@@ -27,8 +27,8 @@ def start_attempt(call: Call, now: float) -> Attempt:
     return attempt
 
 
-def refusal(attempt: Attempt, status: int, code: str) -> Response:
-    body = json.dumps({"error": {"code": code, "message": code, "outcome": "not_applied"}}).encode()
+def refusal(attempt: Attempt, status: int, code: str, outcome: str = "not_applied") -> Response:
+    body = json.dumps({"error": {"code": code, "message": code, "outcome": outcome}}).encode()
     return Response(attempt.endpoint, status, {"muster-node": "id"}, body)
 
 
@@ -46,6 +46,14 @@ def test_a_write_that_may_have_been_applied_never_changes_its_identity() -> None
     first = start_attempt(call, 0)
     hedge = start_attempt(call, 1)
     assert not call.handle_response(hedge, refusal(hedge, 409, "conflict"), 1)
+    assert start_attempt(call, 1).request.query["session"] == first.request.query["session"]
+
+
+def test_a_rejected_session_with_an_unknown_outcome_keeps_the_identity_of_the_write() -> None:
+    call = Call(kv.put("k", "v"), new_cluster(), 0)
+    first = start_attempt(call, 0)
+    assert not call.handle_response(first, refusal(first, 409, "conflict", outcome="unknown"), 1)
+    assert call.maybe_applied
     assert start_attempt(call, 1).request.query["session"] == first.request.query["session"]
 
 

@@ -51,6 +51,15 @@ def test_a_deleted_key_is_a_lost_lock(client: Client, key: str) -> None:
         pass
 
 
+@pytest.mark.slow
+def test_a_lost_lock_is_not_renewed(client: Client, proxied: Client, proxy: Proxy, key: str) -> None:
+    lock = proxied.lock(key, ttl=15)
+    client.delete(lock.key)
+    assert lock.lost.wait(TIMEOUT)
+    time.sleep(6)
+    assert b"/renew" not in proxy.requests
+
+
 def test_leaving_the_block_reports_a_loss_that_was_not_yet_noticed(client: Client, node: Server) -> None:
     with pytest.raises(LeaseLostError), client.lease(600) as lease:
         run_muster("-e", node.address, "lease", "revoke", lease.id)

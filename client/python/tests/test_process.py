@@ -126,3 +126,75 @@ def work():
 threading.Thread(target=work).start()
 """
     assert run_program(node, program) == "None\n"
+
+
+def test_a_process_ends_although_a_generator_is_suspended_in_a_with_block(node: Server, key: str) -> None:
+    program = f"""
+from muster_client import Client
+
+leaders = Client().election({key!r}).observe()
+print(next(leaders))
+"""
+    assert run_program(node, program) == "None\n"
+
+
+def test_the_garbage_collector_can_release_a_lock_on_the_io_thread(node: Server, key: str) -> None:
+    program = f"""
+import gc
+from muster_client import Client
+from muster_client._engine.thread import current_thread
+
+def hold():
+    with client.lock({key!r}, ttl=600):
+        yield
+
+gc.disable()
+client = Client()
+cycle = [hold()]
+next(cycle[0])
+cycle.append(cycle)
+del cycle
+current_thread().call_soon(gc.collect)
+client.lock({key!r}).release()
+"""
+    run_program(node, program)
+
+
+def test_a_forked_child_can_close_and_drop_its_caches(node: Server, key: str) -> None:
+    program = f"""
+import os, time
+from muster_client import Client, ClosedError
+
+client = Client()
+unused, dropped = client.cache({key!r}), client.cache({key!r})
+if (child := os.fork()) == 0:
+    dropped.ready()
+    del dropped
+    while client._engine.resources:
+        time.sleep(0.01)
+    client.close()
+    try:
+        unused.ready()
+    except ClosedError:
+        print("closed")
+    os._exit(0)
+os.waitpid(child, 0)
+"""
+    assert run_program(node, program) == "closed\n"
+
+
+def test_a_call_does_not_search_for_missing_modules(node: Server) -> None:
+    program = """
+import sys
+from muster_client import Client
+
+class Spy:
+    def find_spec(self, name, *_):
+        print(name)
+
+client = Client(discovery=False)
+client.get("absent")
+sys.meta_path.insert(0, Spy())
+client.get("absent")
+"""
+    assert run_program(node, program) == ""

@@ -47,7 +47,7 @@ class Opening(Generic[Handle]):
     async def __aenter__(self) -> Handle:
         resource = self._resource
         if resource is None:
-            raise RuntimeError("it was already started; call the client's method again for a new one")
+            raise RuntimeError("this object was already awaited or entered; call the client's method again")
         self._resource = None
         resource.run_callback = partial(call_in_loop, asyncio.get_running_loop())
         try:
@@ -246,7 +246,7 @@ class AsyncElection:
         return await self._client.holder(self._name)
 
     async def observe(self) -> AsyncGenerator[Holder | None, None]:
-        """Yields the current leader and each later one, or `None` while nobody leads. It may skip a brief leader."""
+        """Yields the current leader and each later one, or `None` if there is none. It may skip a brief leader."""
         async with self._client.cache(self._prefix) as queue:
             async for change in queue.changes():
                 if leases.is_leader_change(change):

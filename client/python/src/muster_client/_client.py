@@ -216,7 +216,7 @@ class Election:
         return self._client.holder(self._name)
 
     def observe(self) -> Iterator[Holder | None]:
-        """Yields the current leader and each later one, or `None` while nobody leads. It may skip a brief leader."""
+        """Yields the current leader and each later one, or `None` if there is none. It may skip a brief leader."""
         with self._client.cache(self._prefix) as queue:
             for change in queue.changes():
                 if leases.is_leader_change(change):
@@ -232,12 +232,12 @@ def _run(resource: Resource, coroutine: Coroutine[Any, Any, T]) -> T:
 
 def _close(resource: Resource) -> None:
     if not resource.is_closed:
-        resource.engine.thread.run(resource.close(), is_cancellable=False)
+        resource.engine.thread.run_cleanup(resource.close())
 
 
 def _close_quietly(resource: Resource) -> None:
     if not resource.is_closed:
-        resource.engine.thread.run(resource.close_quietly(), is_cancellable=False)
+        resource.engine.thread.run_cleanup(resource.close_quietly())
 
 
 def _start(resource: R) -> R:
@@ -337,4 +337,4 @@ class Client(_base.BaseClient):
 
     def close(self) -> None:
         """Releases the client's locks, leases and registrations, ends its watches and caches, and disconnects."""
-        self._engine.thread.run(self._engine.close(), is_cancellable=False)
+        self._engine.thread.run_cleanup(self._engine.close())

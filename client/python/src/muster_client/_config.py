@@ -119,7 +119,7 @@ def _resolve_certificates(
     if profile:
         return Path(profile, "ca.pem"), Path(profile, "cert.pem"), Path(profile, "key.pem")
     if bool(cert) != bool(key):
-        raise InvalidArgumentError("a client certificate requires its private key; give both cert and key")
+        raise InvalidArgumentError("a client certificate requires its private key; pass both cert and key")
     return ca, cert, key
 
 

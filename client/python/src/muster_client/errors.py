@@ -99,7 +99,7 @@ class ConflictError(RefusedError):
 
 
 class LeaseLostError(MusterError):
-    """The lease has ended, or is about to expire because it could not be renewed."""
+    """The lease has ended, or is about to expire because its renewals failed."""
 
 
 class LockLostError(LeaseLostError):

@@ -33,7 +33,7 @@ def encode_prefix(prefix: Key) -> bytes:
     except UnicodeEncodeError as error:
         raise InvalidArgumentError(f"the key {prefix!r} is not valid Unicode") from error
     if len(encoded) > MAX_STORED_KEY:
-        raise InvalidArgumentError(f"the key has {len(encoded)} bytes; a key has 1 to {MAX_KEY} bytes")
+        raise InvalidArgumentError(f"the key is {len(encoded)} bytes long; the limit is {MAX_KEY} bytes")
     return encoded
 
 
@@ -41,7 +41,7 @@ def encode_key(key: Key) -> bytes:
     """Returns the bytes of a key that is sent in a query or a body."""
     encoded = encode_prefix(key)
     if not encoded:
-        raise InvalidArgumentError(f"the key is empty; a key has 1 to {MAX_KEY} bytes")
+        raise InvalidArgumentError(f"the key is empty; it must be 1 to {MAX_KEY} bytes long")
     return encoded
 
 
@@ -49,7 +49,7 @@ def quote_key(key: Key) -> str:
     """Returns a key as one segment of a URL path. Slashes are escaped too, so that proxies do not normalize them."""
     encoded = encode_key(key)
     if len(encoded) > MAX_KEY:
-        raise InvalidArgumentError(f"the key has {len(encoded)} bytes; a key has 1 to {MAX_KEY} bytes")
+        raise InvalidArgumentError(f"the key is {len(encoded)} bytes long; the limit is {MAX_KEY} bytes")
     if encoded in (b".", b".."):
         raise InvalidArgumentError("`.` and `..` cannot be keys, because HTTP clients remove them from paths")
     return quote(encoded, safe="")

@@ -134,7 +134,7 @@ class Call:
         self._in_flight.remove(attempt)
         step = next_step(error, self._failures)
         if self._write_id and error.code == "conflict":
-            if not self.maybe_applied:
+            if not self.maybe_applied and not error.maybe_applied:
                 self._fall_back_to_idempotency_key(now)
                 return
             # A rejected session does not reveal the outcome of the other attempts, but another node may know it.

@@ -40,7 +40,7 @@ def get(
         if response.status == 404:
             return None
         if response.etag is None:
-            raise ValueError("a value without its revision")
+            raise ValueError("the ETag header is missing")
         return Entry(
             key=name,
             value=response.body,
@@ -207,7 +207,7 @@ def idempotency_headers(key: str | None) -> dict[str, str]:
 
 def _condition_headers(if_revision: int | None, if_absent: bool, if_exists: bool) -> dict[str, str]:
     if sum([if_revision is not None, if_absent, if_exists]) > 1:
-        raise InvalidArgumentError("give at most one of if_revision, if_absent and if_exists")
+        raise InvalidArgumentError("pass at most one of if_revision, if_absent and if_exists")
     if if_revision is not None and arguments.check_integer("if_revision", if_revision) > 0:
         return {"if-match": f'"{if_revision}"'}
     if if_absent or if_revision == 0:

@@ -47,7 +47,7 @@ class Validity:
         return self.requested_at + self.ttl * (1 - SAFETY_MARGIN)
 
 
-def grant(ttl: float, *, in_background: bool) -> Request[Grant]:
+def grant(ttl: float) -> Request[Grant]:
     """Grants a lease."""
     return Request(
         method="POST",
@@ -56,7 +56,6 @@ def grant(ttl: float, *, in_background: bool) -> Request[Grant]:
         body=json.dumps({"ttl": arguments.format_duration(ttl)}).encode(),
         kind=Kind.WRITE,
         to_leader=True,
-        in_background=in_background,
         decode=_decode_grant,
     )
 
@@ -147,7 +146,7 @@ def quote_lock_name(name: Key) -> str:
     """Returns the name of a lock as one segment of a URL path."""
     length = len(arguments.encode_prefix(name))
     if not 0 < length <= MAX_LOCK_NAME:
-        raise InvalidArgumentError(f"the name has {length} bytes; a lock's name has 1 to {MAX_LOCK_NAME} bytes")
+        raise InvalidArgumentError(f"the lock name is {length} bytes long, but must be 1 to {MAX_LOCK_NAME} bytes")
     return arguments.quote_key(name)
 
 
@@ -155,7 +154,7 @@ def check_lock_value(value: Value) -> bytes:
     """Returns the bytes that the holder of a lock publishes."""
     encoded = arguments.encode_value(value)
     if len(encoded) > MAX_LOCK_VALUE:
-        raise InvalidArgumentError(f"the value has {len(encoded)} bytes; a lock's value has up to {MAX_LOCK_VALUE}")
+        raise InvalidArgumentError(f"the lock value is {len(encoded)} bytes long; the limit is {MAX_LOCK_VALUE} bytes")
     return encoded
 
 

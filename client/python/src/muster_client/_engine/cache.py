@@ -57,12 +57,18 @@ class CacheFeeder(Resource):
         if engine is self.engine or self._closing:
             return self
         if engine not in self._successors:
-            latest = next(reversed(self._successors.values()), self)
+            latest = [self, *self._successors.values()][-1]
             successor = CacheFeeder(engine, self._prefix, self._file)
             successor.state = replace(latest.state.with_failure(None), has_listed=False)
             if self._successors.setdefault(engine, successor) is successor:
-                engine.thread.call_soon(lambda: spawn(successor.start()))
+                engine.thread.call_soon(lambda: spawn(successor._start_after_fork()))
         return self._successors[engine]
+
+    def close_soon(self) -> None:
+        """Closes this feeder, or after `fork()` its successor, without waiting. Any thread may call it."""
+        super().close_soon()
+        for successor in self._successors.values():
+            successor.close_soon()
 
     def snapshot(self) -> Snapshot:
         """Returns the current contents. Any thread may call it."""
@@ -141,6 +147,12 @@ class CacheFeeder(Resource):
         self.state = state
         self._changed.notify()
 
+    async def _start_after_fork(self) -> None:
+        try:
+            await self.start()
+        except ClosedError:
+            await self.close()
+
     async def _start(self) -> None:
         if self._file:
             if self.state.snapshot is None:
@@ -157,7 +169,7 @@ class CacheFeeder(Resource):
                 await self._list_and_follow()
             except MusterError as error:
                 if self.state.confirmed_at >= started_at or logged is not type(error):
-                    logger.warning("the cache of %r is not current, and will list again: %s", self._prefix, error)
+                    logger.warning("the cache of %r is stale, listing its keys again: %s", self._prefix, error)
                     logged = type(error)
                 self._publish(self.state.with_failure(error))
             pause = MIN_PAUSE if now() - started_at > MAX_PAUSE else min(pause * 2, MAX_PAUSE)
@@ -232,7 +244,7 @@ class CacheFeeder(Resource):
                     await run_in_thread(partial(file.save, snapshot, self.state.confirmed_at))
                 except OSError as error:
                     if not is_failing:
-                        logger.warning("the cache of %r cannot write %s: %s", self._prefix, file.path, error)
+                        logger.warning("failed to save the cache of %r to %s: %s", self._prefix, file.path, error)
                     is_failing = True
                 else:
                     saved = snapshot
@@ -262,7 +274,7 @@ def open_cache(engine: Engine, prefix: Key, *, file: str | os.PathLike[str] | No
         return CacheFeeder(engine, prefix, None)
     path = Path(file).absolute()
     if path.is_dir() or not path.parent.is_dir():
-        raise InvalidArgumentError(f"the cache's file {path} must be a file in an existing directory")
+        raise InvalidArgumentError(f"the cache file {path} must be a file in an existing directory")
     return CacheFeeder(engine, prefix, CacheFile(path, prefix))
 
 

@@ -32,7 +32,7 @@ class CacheFile:
         except FileNotFoundError:
             pass
         except (OSError, *codec.MALFORMED) as error:
-            logger.warning("the cache of %r ignores its file %s: %r", self.prefix, self.path, error)
+            logger.warning("ignoring the cache file %s: %r", self.path, error)
         return CacheState()
 
     def save(self, snapshot: Snapshot, confirmed_at: float) -> None:

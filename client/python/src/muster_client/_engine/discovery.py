@@ -159,7 +159,7 @@ class Discovery:
                 if (member["state"] in ("alive", "suspect") or not leader_id) and not _is_unspecified(member["http"])
             }
         except (MusterError, *MALFORMED) as error:
-            logger.debug("cannot list the members: %s", error)
+            logger.debug("failed to list the members: %s", error)
             return
 
         # An address inside Docker may be unreachable, and calls would time out on it although another address works.

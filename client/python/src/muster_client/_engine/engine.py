@@ -59,7 +59,7 @@ class Engine:
         if not self.thread.is_inherited:
             return self
         if current_thread() not in self._successors:
-            latest = next(reversed(self._successors.values()), self)
+            latest = [self, *self._successors.values()][-1]
             successor = Engine(self.cluster.settings, self._credentials)
             successor.cluster.inherit(latest.cluster)
             successor.is_closed = latest.is_closed
@@ -116,7 +116,7 @@ class Engine:
         try:
             await asyncio.wait([acquiring], timeout=request.timeout or self.cluster.settings.timeout)
             if not acquiring.done():
-                raise UnavailableError(f"the call timed out behind {MAX_CONCURRENT_CALLS} other calls of this client")
+                raise UnavailableError(f"timed out waiting for one of {MAX_CONCURRENT_CALLS} concurrent calls to end")
             yield
         finally:
             if not acquiring.cancel():
@@ -139,7 +139,8 @@ class Engine:
                     continue
                 timeout = None if pause == math.inf else pause
                 done, _ = await asyncio.wait(running, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
-                if not done:
+                # Closing the client breaks the attempts in arbitrary ways, which say nothing about the nodes.
+                if not done or self._is_disconnected:
                     continue
 
                 task = done.pop()

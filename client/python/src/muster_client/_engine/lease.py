@@ -1,6 +1,7 @@
 """Leases that renew themselves, and report their loss before they can expire."""
 
 import asyncio
+import inspect
 import logging
 import math
 from collections.abc import Callable
@@ -29,6 +30,8 @@ class LeaseKeeper(Resource):
         super().__init__(engine)
         if on_lost is not None and not callable(on_lost):
             raise TypeError(f"on_lost must be callable, not {type(on_lost).__name__}")
+        if inspect.iscoroutinefunction(on_lost):
+            raise TypeError("on_lost cannot be an async function; pass a plain function, or await lost.wait()")
         self._ttl = arguments.check_ttl(ttl)
         self._on_lost = on_lost
         self._grant: Grant | None = None
@@ -80,7 +83,7 @@ class LeaseKeeper(Resource):
 
     async def _grant_lease(self) -> None:
         requested_at = now()
-        self._grant = await self.engine.call(leases.grant(self._ttl, in_background=False))
+        self._grant = await self.engine.call(leases.grant(self._ttl))
         if now() >= Validity(self._grant.ttl, requested_at).renew_at:
             # The grant was slow, perhaps because of an election, so the lease would start with little time left.
             renewal_requested_at = now()
@@ -91,8 +94,7 @@ class LeaseKeeper(Resource):
         self._renewing = self._spawn(self._keep_renewing())
 
     async def _keep_renewing(self) -> None:
-        while self.remaining > 0:
-            await self._changed.wait_until(lambda: now() >= self._validity.renew_at, self._validity.renew_at - now())
+        while not await self.wait_until_lost(self._validity.renew_at - now()):
             requested_at = now()
             try:
                 exists = await self.engine.call(leases.renew(self.grant))
@@ -100,7 +102,7 @@ class LeaseKeeper(Resource):
                 # A restored cluster may still have the lease, but lacks what was attached to it after the backup.
                 self._mark_lost(str(error))
             except MusterError as error:
-                logger.warning("lease %s was not renewed: %s", self.grant.id, error)
+                logger.warning("failed to renew lease %s: %s", self.grant.id, error)
                 await asyncio.sleep(RETRY_PAUSE)
             else:
                 if not exists:
@@ -113,16 +115,17 @@ class LeaseKeeper(Resource):
         while self.remaining > 0:
             await self.wait_until_lost(self.remaining)
         self._mark_lost("no renewal succeeded in time")
-        logger.warning("%s", self._loss_error(str(self._loss_reason)))
-        if self._on_lost:
+        # The callback comes first, because a log handler may block.
+        if self._on_lost is not None:
             self.run_callback(self._on_lost)
+        logger.warning("%s", self._loss_error(str(self._loss_reason)))
 
     def _mark_lost(self, reason: str) -> None:
         self._loss_reason = self._loss_reason or reason
         self._changed.notify()
 
     def _loss_error(self, reason: str) -> LeaseLostError:
-        return LeaseLostError(f"lease {self.grant.id} is lost: {reason}")
+        return LeaseLostError(f"lease {self.grant.id} was lost: {reason}")
 
     async def _clean_up(self, timeout: float | None) -> None:
         await self._revoke_lease(timeout)

@@ -26,7 +26,7 @@ class LockKeeper(LeaseKeeper):
         self, engine: Engine, name: Key, ttl: Duration, wait: float, value: bytes, on_lost: Callable[[], object] | None
     ) -> None:
         super().__init__(engine, ttl, on_lost)
-        leases.quote_lock_name(name)
+        leases.quote_lock_name(name)  # Raises for an invalid name, before a lease is granted.
         self._name = name
         self._wait = wait
         self._value = value
@@ -53,7 +53,9 @@ class LockKeeper(LeaseKeeper):
                 self._mark_lost("its lease has ended")
             except ConflictError:
                 if now() >= deadline:
-                    raise LockTimeoutError(f"lock {self._name!r} is still taken after {self._wait:g} s") from None
+                    raise LockTimeoutError(
+                        f"timed out after {self._wait:g} s waiting for lock {self._name!r}"
+                    ) from None
             except MusterError as error:
                 if not is_temporary(error) or now() >= deadline:
                     raise
@@ -87,7 +89,7 @@ class LockKeeper(LeaseKeeper):
         return (await self.engine.call_in_background(check)).succeeded
 
     def _loss_error(self, reason: str) -> LockLostError:
-        return LockLostError(f"lock {self._name!r} is lost: {reason}")
+        return LockLostError(f"lock {self._name!r} was lost: {reason}")
 
     async def _clean_up(self, timeout: float | None) -> None:
         if await self._revoke_lease(timeout) == 0:

@@ -91,7 +91,7 @@ class Registrar(Resource):
                 await race(self._keep_renewing(grant), *changes)
             except MusterError as error:
                 if not is_failing:
-                    logger.warning("the registration of %s failed: %s", self._describe_keys(), error)
+                    logger.warning("failed to register %s: %s", self._describe_keys(), error)
                 is_failing = True
                 # `NotFoundError` means that the lease has just expired, and the next round replaces it.
                 if needs_intervention(error) and not isinstance(error, NotFoundError):
@@ -108,7 +108,7 @@ class Registrar(Resource):
             # A restore may have brought back outdated values, which must be overwritten.
             self._claims |= {key: Claim.UNWRITTEN for key, claim in self._claims.items() if claim is Claim.HELD}
         self._grant = None
-        self._grant = await self.engine.call(leases.grant(self._ttl, in_background=True))
+        self._grant = await self.engine.call_in_background(leases.grant(self._ttl))
         return self._grant
 
     async def _register_keys(self, grant: Grant) -> int:
@@ -196,5 +196,5 @@ def open_registration(
         arguments.quote_key(name)
         values[arguments.normalize_key(name)] = arguments.encode_value(content)
     if not values:
-        raise InvalidArgumentError("the mapping has no key to register")
+        raise InvalidArgumentError("the mapping is empty; pass at least one key to register")
     return Registrar(engine, values, arguments.check_ttl(ttl))

@@ -61,7 +61,7 @@ class Resource:
         try:
             await self.close(CLEANUP_TIMEOUT)
         except MusterError as error:
-            logger.warning("a lease could not be revoked, so it will expire: %s", error)
+            logger.warning("failed to revoke a lease, leaving it to expire: %s", error)
 
     def close_soon(self) -> None:
         """Closes the object without waiting. Any thread may call it."""

@@ -32,7 +32,7 @@ def now() -> float:
 
 
 def spawn(coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-    """Starts a task that keeps running even if nobody refers to it."""
+    """Starts a task that keeps running even if the caller drops its reference."""
     task = asyncio.create_task(coroutine)
     _running.add(task)
     task.add_done_callback(_running.discard)

@@ -41,11 +41,15 @@ class IoThread:
     def __init__(self) -> None:
         self.is_inherited = False
         self._loop: asyncio.AbstractEventLoop | None = None
+        self._thread_id: int | None = None
         self._starting = threading.Lock()
         self._busy = threading.RLock()
 
     def run(self, coroutine: Coroutine[Any, Any, T], *, is_cancellable: bool = True) -> T:
         """Runs a coroutine, and blocks until it ends. An interrupt such as Ctrl-C cancels it, if that is allowed."""
+        if sys.is_finalizing() or threading.get_ident() == self._thread_id:
+            coroutine.close()
+            raise RuntimeError("cannot call the client from its own I/O thread or during interpreter shutdown")
         # This queue is implemented in C, so an interrupt cannot leave its lock held.
         finished: SimpleQueue[asyncio.Task[T]] = SimpleQueue()
         job = _Job(coroutine, finished.put)
@@ -57,6 +61,19 @@ class IoThread:
                 self.call_soon(job.cancel)
             raise
         return task.result()
+
+    def run_cleanup(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Runs a coroutine that closes something, and waits for it unless that would deadlock.
+
+        Finalizers close things too, such as that of a generator that is suspended in a `with` block. They can run on
+        the I/O thread, or during interpreter shutdown, when that thread has already stopped.
+        """
+        if sys.is_finalizing():
+            coroutine.close()
+        elif threading.get_ident() == self._thread_id:
+            self.call_soon(_Job(coroutine, on_done=abandon).start)
+        else:
+            self.run(coroutine, is_cancellable=False)
 
     async def run_async(self, coroutine: Coroutine[Any, Any, T], *, is_cancellable: bool = True) -> T:
         """Like `run`, but waits in the caller's event loop, whose cancellation takes the place of the interrupt."""
@@ -77,7 +94,7 @@ class IoThread:
         loop.call_soon_threadsafe(callback, context=contextvars.Context())
 
     def pause(self) -> None:
-        """Waits until the thread is idle, and keeps it so."""
+        """Waits until the thread is idle, and blocks it until `resume`."""
         self._busy.acquire(timeout=FORK_PAUSE_TIMEOUT)
 
     def resume(self) -> None:
@@ -95,6 +112,7 @@ class IoThread:
             return self._loop
 
     def _run_loop(self, loop: asyncio.AbstractEventLoop) -> None:
+        self._thread_id = threading.get_ident()
         with self._busy:
             loop.run_forever()
 

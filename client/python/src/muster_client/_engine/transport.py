@@ -148,7 +148,7 @@ def _find_root_cause(error: BaseException) -> BaseException:
 
 def _describe_failure(cause: BaseException, *, was_sent: bool) -> str:
     if isinstance(cause, TimeLimitError | TimeoutError | httpx.TimeoutException):
-        return "no response in time" if was_sent else "no connection in time"
+        return "timed out waiting for a response" if was_sent else "timed out connecting"
     if isinstance(cause, ssl.SSLCertVerificationError):
         return f"the server's certificate is not trusted ({cause.verify_message}); check the profile or the CA"
     if isinstance(cause, ConnectionRefusedError):

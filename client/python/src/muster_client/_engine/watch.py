@@ -81,7 +81,7 @@ class EventStream:
             except MusterError as error:
                 if not is_temporary(error):
                     raise
-                logger.warning("watch cannot connect, retrying: %s", error)
+                logger.warning("failed to reconnect the watch, retrying: %s", error)
         self._has_connected = True
         return await self._engine.open_stream(self._cursor.connect_request(in_background=self._in_background))
 
@@ -120,12 +120,16 @@ class WatchBuffer(Resource):
     async def wait_for_message(self, deadline: float) -> bool:
         """Waits until the buffer has a message. Returns false after the deadline, or if the watch is closed."""
         self._changed.notify()
-        await self._changed.wait_until(lambda: self._messages or self._error or self.is_closed, deadline - now())
+        has_news = await self._changed.wait_until(self._has_news, deadline - now())
         if self._error and not self._messages and not self.is_closed:
             if isinstance(self._error, ClusterReplacedError):
                 self.engine.cluster.mark_replacement_reported()
             raise self._error
-        return bool(self._messages) and not self.is_closed
+        # Another thread may already have taken the message, which must not end this thread's iteration.
+        return has_news and not self.is_closed
+
+    def _has_news(self) -> bool:
+        return bool(self._messages or self._error or self.is_closed)
 
     async def _start(self) -> None:
         # The node's first message fixes the revision at which the watch begins.
