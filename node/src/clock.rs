@@ -70,8 +70,8 @@ impl Default for ClusterClock {
 
 impl ClusterClock {
     /// Records how many milliseconds this machine's clock is ahead of the majority's. Call this after every round of
-    /// probes. Pass `None` unless a majority of clocks is known to agree. Otherwise two nodes that disagree would each
-    /// adopt the other's time.
+    /// health probes. Pass `None` if no majority of the clocks is known to agree. With a measured offset in that case,
+    /// two nodes whose clocks disagree would each adopt the other's time.
     pub(crate) fn record_offset(&self, offset_ms: Option<i64>) {
         self.estimate.write().apply_measurement(ClockReading::now(), offset_ms);
     }

@@ -6,8 +6,8 @@
 //!      +--------- its lease ran out -----------+
 //! ```
 //!
-//! A *newcomer* is a registered node that has no cluster yet. A node restored from a backup gets the offer before empty
-//! nodes, even while its predecessor is still recorded.
+//! A *newcomer* is a registered node that has no cluster yet. A node restored from a backup is chosen before empty
+//! nodes, even if the registry still has a record of the cluster that the backup came from.
 //!
 //! A registry that has lost its data learns the cluster again from its registered members. If two clusters have the
 //! same name, the registry reports both and leaves the decision to an operator.
@@ -43,8 +43,8 @@ pub enum RecordCheck {
     Record,
     /// The same record is already stored, so the caller reports success without writing.
     AlreadyRecorded,
-    /// Another cluster has the name. The value is that cluster, or `None` if there are several or if a node restored
-    /// from a backup must bootstrap instead.
+    /// The record is refused. The value is the cluster that already has the name. It is `None` if several clusters have
+    /// the name, or if a node restored from a backup must bootstrap instead.
     Refused(Option<ExistingCluster>),
 }
 
@@ -169,11 +169,12 @@ impl KnownCluster {
         }
     }
 
-    /// Sets the bootstrap record, or deletes it if `recorded` is `None`. `by_operator` says whether an operator deleted
-    /// the record, as opposed to a bootstrap node that withdrew its own.
+    /// Sets the bootstrap record, or deletes it if `recorded` is `None`. For a deletion, `by_operator` is true if an
+    /// operator requested it, and false if the bootstrap node withdrew its own record.
     ///
     /// A record that an operator deleted is normally not recreated from the members' registrations. The exception is a
-    /// name shared by several clusters, where the operator wants to keep one of the others.
+    /// name that several clusters share. There, the operator deletes the record in order to keep one of the other
+    /// clusters, so that cluster may be recorded.
     pub fn set_bootstrap_record(&mut self, recorded: Option<BootstrapRecord>, by_operator: bool) {
         self.record_deleted = recorded.is_none() && by_operator && self.conflicting_ids().is_empty();
         self.recorded = recorded;
@@ -208,12 +209,12 @@ impl KnownCluster {
     }
 
     /// Returns the ids of the nodes that are registered under this cluster name.
-    pub fn members(&self) -> &BTreeSet<Uuid> {
+    pub fn registered_node_ids(&self) -> &BTreeSet<Uuid> {
         &self.members
     }
 
     /// Whether this cluster name has neither registered nodes nor a bootstrap record.
-    pub fn is_empty(&self) -> bool {
+    pub fn has_no_nodes_or_record(&self) -> bool {
         self.members.is_empty() && self.recorded.is_none()
     }
 }

@@ -44,7 +44,7 @@ pub struct Flags {
     /// How long a node stays registered without a renewal.
     ///
     /// Between 300ms and 24h. Nodes renew after a third of it, or sooner in a small cluster. With a longer lease there
-    /// are fewer requests. With a shorter one, newcomers are sent to fewer dead nodes.
+    /// are fewer requests. With a shorter lease, new nodes are given fewer addresses of dead nodes.
     #[arg(long, value_name = "DURATION", env = "MUSTER_LEASE", default_value = "5s", value_parser = parse_lease)]
     pub lease: Duration,
 
@@ -58,8 +58,8 @@ pub struct Flags {
     #[arg(long, value_name = "FILE", env = "MUSTER_REGISTRY_TOKEN")]
     pub registry_token: Option<PathBuf>,
 
-    /// Start without --secret, --registry-token or --tls-client-ca although the data directory was used with one of
-    /// them.
+    /// Allow starting without --secret, --registry-token or --tls-client-ca, even if the data directory was previously
+    /// used with one of them.
     ///
     /// Off by default, so that a forgotten flag cannot open a secured registry.
     #[arg(long, env = "MUSTER_ALLOW_INSECURE")]

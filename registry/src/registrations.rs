@@ -20,12 +20,13 @@ pub const MAX_NODES: usize = 65_536;
 /// The maximum number of bootstrap records. The whole file is rewritten for each bootstrap, so it must stay small.
 pub const MAX_CLUSTERS: usize = 4_096;
 /// The quiet period: how long a registry that started without saved data waits before it allows a bootstrap. If a
-/// cluster already exists, one of its members registers within that time (see `renewal_interval`). This is true even if
-/// the registry's host was unreachable: a member waits at most a second for a response, and 600 ms before it retries. A
-/// test in `node/src/members/discovery/schedule.rs` checks that these delays add up to less than the quiet period.
-pub const QUIET: Duration = Duration::from_secs(2);
+/// cluster already exists, one of its members registers within that time (see `renewal_interval`), which prevents a
+/// second bootstrap. This is true even if the registry's host was unreachable: a member's request times out after one
+/// second, and the member retries within 600 ms. A test in `node/src/members/discovery/schedule.rs` checks that these
+/// delays add up to less than the quiet period.
+pub const QUIET_PERIOD: Duration = Duration::from_secs(2);
 /// The interval at which the nodes of a small cluster renew their registrations. It is over a second shorter than
-/// [`QUIET`], so that a node has time to notice a broken connection and still register within the quiet period.
+/// [`QUIET_PERIOD`], so that a node has time to notice a broken connection and still register within the quiet period.
 const MIN_RENEWAL_INTERVAL: Duration = Duration::from_millis(700);
 /// How much each registered node adds to the renewal interval of a large cluster. This limits the cluster to 1,000
 /// renewals per second, until the interval reaches its maximum of a third of the lease.
@@ -85,7 +86,7 @@ pub struct Registrations {
 impl Registrations {
     /// Creates the state at startup. Every node in `saved` starts with a full lease.
     pub fn new(lease: Duration, saved: SavedState) -> Self {
-        let quiet_until = if saved.has_records_file { Duration::ZERO } else { QUIET };
+        let quiet_until = if saved.has_records_file { Duration::ZERO } else { QUIET_PERIOD };
         let clusters =
             saved.records.into_iter().map(|(name, record)| (name, KnownCluster::new(Some(record)))).collect();
         let mut registrations = Self { lease, quiet_until, nodes: BTreeMap::new(), by_age: BTreeSet::new(), clusters };
@@ -123,7 +124,8 @@ impl Registrations {
         };
         let seeds = self.pick_seeds(&cluster, SEEDS, Some(id), rng);
         let quiet = now < self.quiet_until;
-        let renewal = self.renewal_interval(self.clusters.get(&cluster).map_or(0, |cluster| cluster.members().len()));
+        let renewal =
+            self.renewal_interval(self.clusters.get(&cluster).map_or(0, |cluster| cluster.registered_node_ids().len()));
         let cluster = self.clusters.entry(cluster).or_default();
         let offered = if quiet { None } else { cluster.choose_bootstrap_node() };
         let response = RegistrationResponse {
@@ -167,13 +169,13 @@ impl Registrations {
 
     /// Returns up to `limit` seed nodes in random order, with cluster members before nodes that have no cluster yet.
     ///
-    /// If several clusters have the name, new nodes get no members as seeds, and members get no new nodes. Otherwise
+    /// If several clusters share the name, new nodes and cluster members are not given each other as seeds. Otherwise
     /// chance would decide which cluster a new node joins.
     pub fn pick_seeds(&self, cluster: &str, limit: usize, requester: Option<Uuid>, rng: &mut impl Rng) -> Vec<Seed> {
         let Some(cluster) = self.clusters.get(cluster) else { return Vec::new() };
         // Start at a random position in the sorted ids. Node ids are random too, so this spreads the choice of seeds.
         let pivot = Uuid::from_u128(rng.random());
-        let ring = || cluster.members().range(pivot..).chain(cluster.members().range(..pivot));
+        let ring = || cluster.registered_node_ids().range(pivot..).chain(cluster.registered_node_ids().range(..pivot));
         let asking = requester.and_then(|id| self.nodes.get(&id)).map(|entry| entry.member.cluster_id);
         let open = LazyCell::new(|| self.cluster_for_new_nodes(cluster));
         let may_meet = |other: &&Entry| match (asking, other.member.cluster_id) {
@@ -187,12 +189,13 @@ impl Registrations {
         settled.chain(newcomers).take(limit).map(|entry| Seed::from(&entry.member)).collect()
     }
 
-    /// Returns the cluster that new nodes should join: the only cluster, or the one that replaced all others.
+    /// Returns the id of the cluster that new nodes should join. If several clusters share the name, this is the
+    /// cluster that replaced all the others in a recovery or restore, if there is such a cluster.
     fn cluster_for_new_nodes(&self, cluster: &KnownCluster) -> Option<Uuid> {
         if let Some(id) = cluster.only_cluster_id() {
             return Some(id);
         }
-        let members = cluster.members().iter().filter_map(|id| self.nodes.get(id));
+        let members = cluster.registered_node_ids().iter().filter_map(|id| self.nodes.get(id));
         let replaced: BTreeSet<Uuid> = members.flat_map(|entry| &entry.member.replaces).copied().collect();
         let mut remaining = cluster.conflicting_ids();
         remaining.retain(|id| !replaced.contains(id));
@@ -228,8 +231,8 @@ impl Registrations {
         Clusters { clusters: shown.collect() }
     }
 
-    /// Returns how much longer bootstraps are refused after a start without saved data (see [`QUIET`]), or `None` if
-    /// they are allowed.
+    /// Returns how much longer bootstraps are refused after a start without saved data (see [`QUIET_PERIOD`]), or
+    /// `None` if they are allowed.
     pub fn bootstrap_delay_left(&self, now: Duration) -> Option<Duration> {
         self.quiet_until.checked_sub(now).filter(|left| !left.is_zero())
     }
@@ -251,8 +254,8 @@ impl Registrations {
         self.clusters.get(name).is_some_and(|cluster| cluster.is_node_without_cluster(id))
     }
 
-    /// Returns new records for the clusters that have members but no record. One of the members is named as the
-    /// bootstrap node.
+    /// Builds bootstrap records for the clusters that have registered members but no record. The real bootstrap node is
+    /// unknown, so each record names one of the members instead.
     pub fn build_missing_records(&self, now: Duration) -> Vec<(String, BootstrapRecord)> {
         if self.bootstrap_delay_left(now).is_some() {
             // Record nothing during the quiet period, because members of another cluster with the same name may still
@@ -270,8 +273,8 @@ impl Registrations {
         learned.collect()
     }
 
-    /// Returns a record for the cluster that replaced the recorded cluster, once no member of the old cluster is
-    /// registered.
+    /// Returns a new bootstrap record if a recovery or restore has replaced the recorded cluster, and no member of the
+    /// old cluster is still registered.
     fn record_for_successor_cluster(&self, cluster: &KnownCluster) -> Option<BootstrapRecord> {
         let recorded = cluster.bootstrap_record()?.cluster_id;
         let mut reported = cluster.reported_cluster_ids();
@@ -285,7 +288,7 @@ impl Registrations {
     }
 
     fn find_member(&self, cluster: &KnownCluster, matches: impl Fn(&Member) -> bool) -> Option<Uuid> {
-        let mut ids = cluster.members().iter().copied();
+        let mut ids = cluster.registered_node_ids().iter().copied();
         ids.find(|id| self.nodes.get(id).is_some_and(|entry| matches(&entry.member)))
     }
 
@@ -335,7 +338,7 @@ impl Registrations {
     }
 
     fn drop_cluster_if_empty(&mut self, name: &str) {
-        if self.clusters.get(name).is_some_and(KnownCluster::is_empty) {
+        if self.clusters.get(name).is_some_and(KnownCluster::has_no_nodes_or_record) {
             self.clusters.remove(name);
         }
     }
@@ -495,7 +498,7 @@ mod tests {
             [1, 700, 1_000, 60_000].map(|count| registrations.renewal_interval(count)),
             [at(700), at(700), at(1_000), LEASE / 3]
         );
-        assert!(MIN_RENEWAL_INTERVAL < QUIET);
+        assert!(MIN_RENEWAL_INTERVAL < QUIET_PERIOD);
         assert_eq!(
             Registrations::new(at(300), SavedState::default()).renewal_interval(1),
             at(100),

@@ -291,8 +291,9 @@ impl Registry {
     }
 
     /// Deletes the bootstrap record of the cluster `name`, and returns whether there was one. If `only` is a cluster
-    /// id, the record must belong to that cluster. If `only` is `None`, nodes that are waiting to join the cluster
-    /// start over, even if the registry had already lost the record.
+    /// id, the record must belong to that cluster. If `only` is `None`, the registry also tells waiting nodes that the
+    /// cluster was deleted, so that they can bootstrap a new cluster. It does so even if it had already lost the
+    /// record.
     pub fn delete_bootstrap_record(&self, name: &str, only: Option<Uuid>) -> Result<bool, RecordError> {
         let (_, mut inner) = self.lock_and_expire_leases();
         let mut records = inner.registrations.bootstrap_records();
@@ -413,7 +414,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
-    use crate::registrations::QUIET;
+    use crate::registrations::QUIET_PERIOD;
 
     const LEASE: Duration = Duration::from_secs(60);
 
@@ -456,7 +457,7 @@ mod tests {
             assert!(is_quiet(&registry));
         }
         let mut registry = Registry::open(dir.path(), LEASE).unwrap();
-        registry.started -= QUIET;
+        registry.started -= QUIET_PERIOD;
         registry.run_periodic_work();
         drop(registry);
         assert!(!is_quiet(&Registry::open(dir.path(), LEASE).unwrap()));

@@ -26,7 +26,8 @@ const LIMITS: Limits = Limits {
     connections_per_worker: 25_600,
     reserved_files: 64,
     header_timeout: Duration::from_secs(5),
-    // Longer than a third of a one-minute lease, so that a node can reuse its connection for renewals.
+    // Nodes renew at least every third of a lease, so with leases of up to a minute, a node can reuse its connection
+    // for renewals.
     keep_alive: Duration::from_secs(30),
     // Ten seconds is ample, because the slowest step of any request is one fsync.
     response_timeout: Duration::from_secs(10),
@@ -196,7 +197,8 @@ impl RunningRegistry {
     }
 }
 
-/// Runs the registry's periodic work forever. A hung disk only blocks this task.
+/// Runs the registry's periodic work forever. The work runs on a blocking thread, so that a slow disk does not block
+/// the async runtime.
 async fn run_periodic_work_forever(registry: &Arc<Registry>, tick: Duration) {
     let mut ticks = tokio::time::interval(tick);
     loop {

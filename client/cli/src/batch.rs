@@ -27,7 +27,8 @@ pub(crate) enum SkipReason {
     LeaseEnded,
     /// The key's lease has other keys that the user may not write.
     LeaseForbidden,
-    /// The key's lease was created internally for a TTL, and a write cannot attach a key to such a lease.
+    /// The key was written with a TTL. The node implements a TTL with an internal lease, to which a later write cannot
+    /// attach the key again.
     Ttl,
     /// The key may belong to a lock.
     Lock,

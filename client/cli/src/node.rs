@@ -65,7 +65,7 @@ fn matching_members<'a, T: NamedNode>(text: &str, members: &'a [T]) -> Vec<&'a T
         }
     }
 
-    // A name may have been reused, so prefer the members that the command is likely meant for.
+    // Several members may have the same name if it was reused. In that case, `is_preferred_match` selects among them.
     let mut by_name: Vec<&T> = members.iter().filter(|member| member.name() == text).collect();
     if by_name.iter().any(|member| member.is_preferred_match()) {
         by_name.retain(|member| member.is_preferred_match());

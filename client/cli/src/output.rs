@@ -53,14 +53,14 @@ impl<T: Into<String>> From<T> for Cell {
 
 /// Rewords an output error to say that the command itself succeeded. Commands print their result only after they have
 /// made their change.
-fn with_output_context(result: io::Result<()>) -> io::Result<()> {
+fn explain_stdout_error(result: io::Result<()>) -> io::Result<()> {
     let what = "the command succeeded, but failed to write its result to standard output";
     result.map_err(|error| io::Error::new(error.kind(), format!("{what}: {error}")))
 }
 
 /// Prints a line.
 pub(crate) fn print_line(text: &str) -> io::Result<()> {
-    with_output_context(writeln!(io::stdout().lock(), "{text}"))
+    explain_stdout_error(writeln!(io::stdout().lock(), "{text}"))
 }
 
 /// Prints a line to standard error, which keeps standard output free for data.
@@ -77,7 +77,7 @@ pub(crate) fn print_json(value: &impl Serialize) -> io::Result<()> {
 pub(crate) fn print_bytes(value: &[u8]) -> io::Result<()> {
     let mut out = io::stdout().lock();
     let end: &[u8] = if out.is_terminal() && !value.ends_with(b"\n") { b"\n" } else { b"" };
-    with_output_context(out.write_all(value).and_then(|()| out.write_all(end)).and_then(|()| out.flush()))
+    explain_stdout_error(out.write_all(value).and_then(|()| out.write_all(end)).and_then(|()| out.flush()))
 }
 
 /// Prints one page of a table. The heading is printed only if `first` is set.
@@ -92,7 +92,7 @@ pub(crate) fn print_table<const N: usize>(heading: [&str; N], rows: &[[Cell; N]]
     let heading = first.then(|| format_row(&heading.map(|text| Cell::new(text, TextStyle::Strong)), &widths, colour));
     let mut lines = heading.into_iter().chain(rows.iter().map(|row| format_row(row, &widths, colour)));
     let mut out = io::BufWriter::new(io::stdout().lock());
-    with_output_context(lines.try_for_each(|line| writeln!(out, "{line}")).and_then(|()| out.flush()))
+    explain_stdout_error(lines.try_for_each(|line| writeln!(out, "{line}")).and_then(|()| out.flush()))
 }
 
 /// Prints a page of a list in any format. JSON has one line for each item.

@@ -16,7 +16,7 @@ pub(crate) const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of rounds of queries. Each round queries the members discovered in the previous round, and two
 /// rounds normally find all of them.
 const ROUNDS: usize = 3;
-/// The maximum number of addresses that a survey queries.
+/// The maximum number of addresses that [`query_all_nodes`] queries.
 const MAX_ADDRESSES: usize = 256;
 
 /// Queries the client's endpoints, the addresses in `more`, and the members that those nodes list. Returns one view for
@@ -84,8 +84,8 @@ async fn query_node(client: &Client, address: &str) -> NodeView {
         Ok(node) => node,
         Err(error) => return NodeView::unreachable(address, format_error_without_address(&error)),
     };
-    // Give each request its own timeout, because a node without a cluster may fail some requests but still reports its
-    // health.
+    // Give each request its own timeout. A node that has not joined a cluster may not serve some of these requests, and
+    // that must not discard its response to the health check.
     let ring = async { with_node_timeout(node.ring().layout()).await.ok().filter(|ring| ring.version > 0) };
     let (status, members, health, ring) = tokio::join!(
         with_node_timeout(node.status()),

@@ -7,18 +7,19 @@ use super::credentials::Credentials;
 use super::error::Error;
 use super::transport::Transport;
 
-/// The default timeout of a call, including retries. This is enough for two leader elections of half a second each,
-/// plus a slow disk.
+/// The default timeout of a call, including retries. It is long enough for two leader elections of half a second each,
+/// plus the delay of a slow disk.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The default timeout of one attempt: six times the default election timeout. A node that takes longer is down or
-/// partitioned, because a node that is merely waiting for a leader responds earlier.
+/// The default timeout of one attempt: six times the default election timeout. A healthy node responds within this time
+/// even if it has to wait for an election, so a slower node is probably down or partitioned.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The default connect timeout: three round trips around the world.
+/// The default connect timeout. It allows for three round trips to a node on the other side of the world.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// The default delay before a request is hedged: one election timeout, or about a hundred normal calls.
+/// How long the client waits for a response by default before it also sends the request to a second node. It equals the
+/// default election timeout, and is about a hundred times the normal latency.
 const HEDGE_AFTER: Duration = Duration::from_millis(300);
-/// How long a write may be retried. The cluster deduplicates writes for ten minutes. The client stops two minutes
-/// earlier, because a node may need that long to receive a large value and wait for a leader.
+/// How long a write may be retried. The cluster deduplicates writes for ten minutes. The client stops retrying after
+/// eight, because its last attempt may spend two minutes uploading a large value and waiting for a leader.
 pub(crate) const DEDUP_WINDOW: Duration = Duration::from_secs(8 * 60);
 /// The default cluster name. Nodes and registries use the same default.
 const CLUSTER: &str = "muster";
@@ -148,8 +149,9 @@ impl Builder {
     /// [`Error::Invalid`] if there is no address, an address or the cluster name is malformed, there is a cluster name
     /// but no registry, or the credentials cannot be used.
     pub fn build(self) -> Result<Client, Error> {
-        // Choose the address whose scheme becomes the default. A registry counts only if it uses HTTPS, because a
-        // plaintext registry does not imply that the nodes use plaintext too.
+        // Addresses without a scheme get the scheme of the first endpoint, or else of the first registry. Use the
+        // registry's scheme only if it is HTTPS, because a plaintext registry does not imply that the nodes use
+        // plaintext too.
         let secure = self.registries.first().filter(|url| url.starts_with("https://"));
         let first = self.endpoints.first().or(secure).map(String::as_str);
         let Settings { connect_timeout, attempt_timeout, .. } = self.settings;

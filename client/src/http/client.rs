@@ -168,21 +168,24 @@ impl Client {
             attempts.latest_attempt_start = Some(deadline - time_reserved_for_response(timeout));
         }
         let mut cluster = None;
-        // Ask the registries which cluster to use. A client without endpoints gets the cluster id during discovery
-        // below.
-        if !self.shared.settings.registries.is_empty() && !self.lock_routes().is_empty() && self.cluster_id().is_none()
+        // Before the first request, look up the cluster id in the registries. A client that knows no node addresses
+        // skips this, because it gets the id along with the addresses in `discover_nodes` below.
+        if !self.shared.settings.registries.is_empty()
+            && !self.lock_routes().has_no_endpoints()
+            && self.cluster_id().is_none()
         {
             self.pin_cluster_from_registries(deadline).await;
         }
         loop {
-            // Stop once the cluster might no longer deduplicate the write.
+            // Stop retrying a write once it is so old that the cluster might not recognize the retry, and apply it
+            // twice.
             if !attempts.may_send(request, self.shared.settings.dedup_window) {
                 return Err(attempts.into_error(None));
             }
 
             // Pick a node, unless the cluster has been replaced during this call.
             let now = Instant::now();
-            if self.lock_routes().is_empty() {
+            if self.lock_routes().has_no_endpoints() {
                 self.discover_nodes(deadline).await?;
             }
             if let Err(replaced) = self.check_cluster_not_replaced(&mut cluster) {
@@ -222,8 +225,8 @@ impl Client {
             let Some(pause) = pause else { return Err(attempts.into_error(refusal)) };
             let latest =
                 if attempts.is_outcome_unknown { deadline } else { attempts.latest_attempt_start.unwrap_or(deadline) };
-            // Require a minimum of time for the next attempt. With less, the attempt would time out, and the timeout
-            // would hide the real error.
+            // Do not start another attempt just before the deadline. It would time out, and the caller would see that
+            // timeout instead of the real error.
             let least_time = (timeout / 10).min(Duration::from_millis(500));
             if is_wrong_address || Instant::now() + pause + least_time >= latest {
                 return Err(attempts.into_error(refusal));
@@ -239,7 +242,7 @@ impl Client {
     pub(crate) async fn send_once(&self, request: &Request) -> Result<Response, Error> {
         let Settings { timeout, attempt_timeout, .. } = self.shared.settings;
         let limit = if request.ignores_attempt_timeout { timeout.min(FOREVER) } else { attempt_timeout };
-        if self.lock_routes().is_empty() {
+        if self.lock_routes().has_no_endpoints() {
             self.discover_nodes(Instant::now() + limit).await?;
         }
         let none = || Error::NoResponse { outcome: Outcome::NotApplied, tried: Vec::new() };
@@ -283,8 +286,8 @@ impl Client {
                 );
                 self.observe_revision(response.header_number(header::REVISION));
                 if response.status == reqwest::StatusCode::PRECONDITION_FAILED && response.is_from_node() {
-                    // The ETag of a failed condition reveals a newer write. Remember its revision, so that later reads
-                    // do not show an older state.
+                    // When a conditional write fails, the ETag holds the key's current revision. Remember that
+                    // revision, so that later reads do not show an older state.
                     self.observe_revision(response.etag_revision());
                 }
                 self.refresh_members_when_due(node);
@@ -295,7 +298,7 @@ impl Client {
                 }
                 let error = response.into_error(request.is_write, ServerKind::Node);
                 if error.code() == Some(ErrorCode::TooStale) {
-                    self.spawn_seen_revision_check(node);
+                    self.spawn_revision_reset_check(node);
                 }
                 // `NoResponse` here means that the address belongs to a registry, so no node has seen the request.
                 let unsent = matches!(error, Error::NoResponse { .. });
@@ -401,14 +404,15 @@ pub(crate) struct RetryState {
     /// The last moment at which a write attempt may start. A later attempt would probably time out, and turn a clean
     /// failure into an unknown outcome. The limit no longer applies once the outcome is unknown anyway.
     pub(crate) latest_attempt_start: Option<Instant>,
-    /// When the first attempt started that may have been applied or is still in flight. The deduplication window is
-    /// measured from this moment.
+    /// The start of the deduplication window: the send time of the earliest attempt that may have been applied or is
+    /// still in flight.
     dedup_window_start: Option<ClockReading>,
     /// Whether every known address has failed to accept a connection.
     all_unreachable: bool,
     /// The last failure of each address.
     failures: Vec<FailedAttempt>,
-    /// The last error response from a node. It is reported in preference to a timeout, because it says more.
+    /// The last error response from a node. If a later attempt times out, the call returns this error instead, because
+    /// it is more informative.
     last_error_response: Option<Error>,
 }
 

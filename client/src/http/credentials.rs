@@ -118,8 +118,9 @@ impl Credentials {
         Ok(config)
     }
 
-    /// Returns the scheme for addresses that have none. With the cluster's secret it is always `https`. Otherwise it
-    /// follows the scheme of the `first` configured address, or is `https` if there is a CA or a client certificate.
+    /// Returns the scheme for addresses that have none. With the cluster's secret it is always `https`. Otherwise it is
+    /// the scheme of `first`, the first configured address. If that address has no scheme either, the result is `https`
+    /// only if a CA or a client certificate is set.
     pub fn scheme(&self, first: Option<&str>) -> &'static str {
         match first.and_then(|url| url.split_once("://")) {
             _ if self.issuer.is_some() => "https",

@@ -201,9 +201,9 @@ impl Error {
         }
     }
 
-    /// Marks the outcome as unknown, because an earlier attempt of the same call may have been applied. A failed
-    /// condition keeps its known outcome, because the cluster responds to a retry with the outcome of the first
-    /// attempt.
+    /// Marks the outcome as unknown, because an earlier attempt of the same call may have been applied.
+    /// `ConditionFailed` is left unchanged: the cluster gives a retry the result of the first attempt, so that error
+    /// proves that no attempt was applied.
     pub(crate) fn with_unknown_outcome(mut self) -> Self {
         match &mut self {
             Self::Invalid(_) | Self::ConditionFailed { .. } | Self::Compacted { .. } => {}
@@ -212,8 +212,8 @@ impl Error {
                 // in a message about the whole call.
                 if *outcome == Outcome::NotApplied {
                     *message = format!(
-                        "it is unknown whether the write was applied: one attempt may have succeeded without a \
-                         response, and only a different attempt was refused with \"{message}\""
+                        "it is unknown whether the write was applied: one attempt may have succeeded, although \
+                         another attempt was refused with \"{message}\""
                     );
                 }
                 *outcome = Outcome::Unknown;

@@ -28,9 +28,9 @@
 //! **Outcome of a write.** `Ok` means that a quorum has the write on disk. After an error, [`Error::outcome`] says
 //! whether the write was definitely not applied or its outcome is unknown.
 //!
-//! **One cluster.** A client never mixes the nodes of two clusters, and uses the cluster id in the registry's bootstrap
-//! record. If a restore replaces its cluster, one call fails with [`Error::ClusterReplaced`], and later calls use the
-//! new cluster.
+//! **One cluster.** A client never mixes the nodes of two clusters. If it has a registry, it uses the cluster whose id
+//! is in the registry's bootstrap record. If a restore replaces its cluster, one call fails with
+//! [`Error::ClusterReplaced`], and later calls use the new cluster.
 //!
 //! **Freshness of a read.** A read sees at least everything that this client and its clones wrote or read before,
 //! whichever node responds. [`Get::linearizable`] sees every write that was acknowledged to any client before.

@@ -47,9 +47,9 @@ pub enum RecordOutcome {
 }
 
 impl Registry {
-    /// The default timeout for connecting and for a response. A registry responds from memory or after one fsync. A
-    /// node renews its 5 s registration lease three times per TTL, so one request can time out without the lease
-    /// expiring.
+    /// The default timeout for connecting and for a response. One second is enough, because a registry responds from
+    /// memory or after one fsync. It is also short enough that a node's registration, which lasts 5 s, survives one
+    /// renewal that times out.
     pub const TIMEOUT: Duration = Duration::from_secs(1);
 
     /// Returns a client for the registry at `http://host:port`. Sends nothing.
@@ -91,7 +91,7 @@ impl Registry {
     /// [`ErrorCode::BadRequest`] for an invalid name or address, [`ErrorCode::Overloaded`] if the registry is full, and
     /// the [errors of every registry call](Registry#errors).
     pub async fn register(&self, id: Uuid, registration: &Registration) -> Result<RegistrationResponse, Error> {
-        self.request_json(Request::json_write(Method::PUT, format!("/nodes/{id}"), registration)?).await
+        self.request_json(Request::new_json_write(Method::PUT, format!("/nodes/{id}"), registration)?).await
     }
 
     /// Deletes a node's registration. Returns whether it existed.
@@ -141,7 +141,7 @@ impl Registry {
     /// - The [errors of every registry call](Registry#errors).
     pub async fn record(&self, cluster: &str, record: &BootstrapRecord) -> Result<RecordOutcome, Error> {
         let target = RequestTarget::new("/clusters").with_path_segment(cluster).into_string();
-        let response = self.send_once(&Request::json_write(Method::PUT, target, record)?).await?;
+        let response = self.send_once(&Request::new_json_write(Method::PUT, target, record)?).await?;
         if response.status == StatusCode::CONFLICT
             && let Ok(conflict) = response.parse_json::<BootstrapConflict>(true)
         {

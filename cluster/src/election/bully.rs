@@ -28,7 +28,7 @@ impl Election {
         }
     }
 
-    /// Handles an `Election` message, in which a leaderless peer asks which nodes outrank it.
+    /// Replies to an `Election` message, in which a peer that has no leader asks which nodes outrank it.
     fn handle_election_message(&mut self, now: Mono, round: u64, asker: Rank) {
         if !self.electorate.contains(asker.id) || !self.electorate.contains_self() || matches!(self.phase, Phase::Idle)
         {
@@ -54,8 +54,8 @@ impl Election {
                     self.suspect_leader(leader);
                 }
             }
-            // The asking peer outranks this node, so let that peer campaign. The `Deferring` phase is left out here, so
-            // that repeated messages cannot extend the wait.
+            // The asking peer outranks this node, so wait for that peer to campaign. If this node is already waiting
+            // (`Deferring`), the wait is not restarted, so that repeated messages cannot extend it.
             (Phase::Pausing { .. } | Phase::Asking { .. } | Phase::Campaigning { .. }, true) => {
                 self.wait_for_other_candidate(now, NextStep::Campaign);
             }
@@ -79,8 +79,8 @@ impl Election {
         if round != self.round || !self.electorate.contains(rank.id) {
             return;
         }
-        // Treat the peer as abstaining if the leader that it follows is known to be dead, or is this node, which no
-        // longer leads.
+        // The peer may still follow a leader that we know is gone: either a dead node, or this node, which no longer
+        // leads. In both cases, treat the peer as having no leader and not campaigning.
         let dead = self.dead_leader.map(|death| death.id);
         let stance = match stance {
             Stance::Follows { leader, .. } if Some(leader) == dead || leader == self.rank.id => Stance::Abstains,
@@ -91,7 +91,7 @@ impl Election {
             Stance::Contends if rank > self.rank => self.wait_for_other_candidate(now, NextStep::Campaign),
             // The peer follows a leader that this node has not heard from yet.
             Stance::Follows { term, .. } if term > self.term => self.wait_for_other_candidate(now, NextStep::Ask),
-            Stance::Contends | Stance::Abstains | Stance::Follows { .. } => self.decide_if_all_peers_replied(now),
+            Stance::Contends | Stance::Abstains | Stance::Follows { .. } => self.decide_once_all_peers_replied(now),
         }
     }
 
@@ -103,11 +103,11 @@ impl Election {
     }
 
     /// Whether a reachable peer has not yet answered this node's `Election` message.
-    fn is_awaiting_reply(&self) -> bool {
+    fn is_awaiting_peer_replies(&self) -> bool {
         let Phase::Asking { answers, .. } = &self.phase else { return false };
         let dead = self.dead_leader.map(|death| death.id);
-        // The old leader's silence triggered this election, so on the first attempt, don't wait for its reply once any
-        // other peer has replied.
+        // On the first attempt, stop waiting for the old leader's reply as soon as another peer has replied. The old
+        // leader is unlikely to reply, since its silence is what triggered this election.
         let silent = if self.attempts == 0 && !answers.is_empty() { self.last_leader } else { None };
         self.electorate
             .peers()
@@ -115,8 +115,8 @@ impl Election {
             .any(|id| !answers.contains_key(&id))
     }
 
-    pub(super) fn decide_if_all_peers_replied(&mut self, now: Mono) {
-        if matches!(self.phase, Phase::Asking { .. }) && !self.is_awaiting_reply() {
+    pub(super) fn decide_once_all_peers_replied(&mut self, now: Mono) {
+        if matches!(self.phase, Phase::Asking { .. }) && !self.is_awaiting_peer_replies() {
             self.decide_whether_to_campaign(now);
         }
     }
@@ -124,13 +124,14 @@ impl Election {
     /// Decides whether to campaign, after all peers have replied or the wait has timed out. At this point, no
     /// contending peer is known to outrank this node.
     pub(super) fn decide_whether_to_campaign(&mut self, now: Mono) {
-        let missing = self.is_awaiting_reply();
+        let missing = self.is_awaiting_peer_replies();
         let Phase::Asking { answers, .. } = &self.phase else { return };
         let unanswered = answers.is_empty() && missing;
         let following = answers.values().filter(|stance| matches!(stance, Stance::Follows { .. })).count();
         let cannot_win = self.electorate.len() - following < self.electorate.majority();
         if cannot_win {
-            // Voters that still follow a leader would refuse their vote, and too few others remain.
+            // This node cannot win: voters that still follow a leader would reject it, and the remaining voters are not
+            // a quorum.
             self.pause_with_backoff(now, Activity::OthersFollow);
         } else if unanswered && !self.waited_for_missing_replies {
             // No peer has answered although some are reachable. Wait longer once, then campaign anyway.

@@ -8,7 +8,8 @@ use std::time::Duration;
 /// The settings of an election state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Config {
-    /// How often the leader sends a heartbeat. Several may be lost within a lease.
+    /// How often the leader sends a heartbeat. A lease spans several heartbeats, so losing one does not cause an
+    /// election.
     pub heartbeat: Duration,
     /// How long a voter trusts a leader after the leader's last heartbeat. During this lease, the voter refuses to vote
     /// for other nodes, so an election starts sooner only if the leader is known to be dead.
@@ -77,14 +78,14 @@ impl Config {
         self.lease / 2
     }
 
-    /// Returns the minimum pause between two election attempts: 30 ms by default. This allows several attempts before
-    /// the last voter's lease on the old leader expires.
+    /// Returns the minimum pause between two election attempts: 30 ms by default. The pause is short so that a node can
+    /// retry several times while the other voters' leader leases are still running out.
     pub(super) fn min_retry_pause(&self) -> Duration {
         self.lease / 10
     }
 
     /// Returns the extra delay for each peer that outranks this node: 10 ms by default. This gives the peer's
-    /// `Election` message time to arrive first. The same duration is the maximum random jitter of a wait.
+    /// `Election` message time to arrive first. A random jitter of up to the same duration is added as well.
     pub(super) fn delay_per_rank(&self) -> Duration {
         self.heartbeat / 5
     }

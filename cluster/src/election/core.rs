@@ -97,15 +97,15 @@ pub struct Election {
     pub(super) dead_leader: Option<DeadLeader>,
     /// The number of failed election attempts since this node last had a leader.
     pub(super) attempts: u32,
-    /// The number of timeouts that have expired since a leader last sent a heartbeat. Each one doubles later timeouts,
-    /// because the other nodes may only be slow.
+    /// How often this node has timed out since it last received a leader's heartbeat. Each time, the length of its
+    /// timeouts doubles, because the other nodes may be slow rather than down.
     pub(super) timeouts: u32,
     /// The fsync latency of this node's disk.
     pub(super) fsync_latency: Duration,
     /// See [`Input::RoundTrip`].
     pub(super) round_trip: Duration,
-    /// Whether this node has already taken the extra pause for unanswered `Election` messages since it last had a
-    /// leader. The pause is taken only once.
+    /// When no peer replies to an `Election` message, this node pauses before it campaigns, but only once each time it
+    /// loses its leader. This flag records that it has already paused.
     pub(super) waited_for_missing_replies: bool,
     /// The round number of the last `Election` message that this node sent.
     pub(super) round: u64,
@@ -152,7 +152,7 @@ impl Election {
             Input::Electorate(members) => self.handle_electorate(now, members),
             Input::Majority(majority) => {
                 self.electorate.set_majority(majority);
-                self.resume_if_quorum_is_back(now);
+                self.resume_election_if_quorum_is_back(now);
             }
             Input::Rank { last_log: freshness, priority } => {
                 self.rank = Rank { last_log: freshness, priority, id: self.rank.id }
@@ -168,7 +168,7 @@ impl Election {
             Input::LeaderDead { leader } => self.handle_leader_death(now, leader),
             Input::Reachable { peer, reachable } => {
                 self.electorate.set_reachable(peer, reachable);
-                self.resume_if_quorum_is_back(now);
+                self.resume_election_if_quorum_is_back(now);
             }
             Input::Won { term } => self.handle_victory(term),
             Input::CampaignFailed => {
@@ -272,7 +272,7 @@ impl Election {
                 }
             }
         }
-        self.resume_if_quorum_is_back(now);
+        self.resume_election_if_quorum_is_back(now);
     }
 
     fn handle_tick(&mut self, now: Mono) {
@@ -322,7 +322,7 @@ impl Election {
             let message = Message::Election { round: self.round, term: self.term, rank: self.rank };
             self.send_to_peers(message, dead);
             // There may be no reply to wait for, if the only other voter is the dead leader.
-            self.decide_if_all_peers_replied(now);
+            self.decide_once_all_peers_replied(now);
         }
     }
 
@@ -409,7 +409,7 @@ impl Election {
                 self.pause_before_election(now, Duration::ZERO, Activity::Pausing);
             }
             Phase::Pausing { then: NextStep::Ask, .. } => self.shorten_pause(now),
-            Phase::Asking { .. } => self.decide_if_all_peers_replied(now),
+            Phase::Asking { .. } => self.decide_once_all_peers_replied(now),
             Phase::Idle
             | Phase::Leading
             | Phase::Pausing { then: NextStep::Campaign, .. }
@@ -418,7 +418,7 @@ impl Election {
         }
     }
 
-    fn resume_if_quorum_is_back(&mut self, now: Mono) {
+    fn resume_election_if_quorum_is_back(&mut self, now: Mono) {
         if matches!(self.phase, Phase::Pausing { why: Activity::NoMajority, .. }) && self.electorate.can_reach_quorum()
         {
             self.shorten_pause(now);

@@ -23,8 +23,8 @@ pub enum Input {
     /// The voters changed. A node that is not among them follows the leader and never campaigns.
     Electorate(BTreeSet<Uuid>),
     /// Sets the quorum size, which is the smallest number of voters that can win a vote. Each [`Input::Electorate`]
-    /// resets the size to a simple majority. Joint consensus needs this override, because a majority of the old voters
-    /// plus a majority of the new voters can be fewer than half of all voters.
+    /// resets the size to a simple majority. Joint consensus needs this override: the majorities of the old and the new
+    /// voters may overlap, so a vote can be won with fewer than half of all voters.
     Majority(usize),
     /// This node's log or priority changed. Report it before any input that may start an election.
     Rank {

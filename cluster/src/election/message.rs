@@ -19,7 +19,8 @@ use uuid::Uuid;
 
 use super::rank::{LastLogPosition, Rank};
 
-/// The highest term that is accepted from a peer. Without this limit, a corrupt term could exhaust the counter.
+/// The highest term that is accepted from a peer. Without this limit, a corrupt message could raise the term so high
+/// that it would overflow.
 pub const MAX_TERM: u64 = 1 << 62;
 
 const VERSION: u8 = 1;
@@ -95,7 +96,7 @@ pub enum DecodeError {
     #[error("unknown election message kind {0}")]
     UnknownKind(u8),
     /// The [`Stance`] field has an unknown value.
-    #[error("invalid election reply: unknown candidacy status {0}")]
+    #[error("invalid election reply: its `stance` field has the unknown value {0}")]
     UnknownStance(u8),
     /// A term above [`MAX_TERM`].
     #[error("term {0} is too high: the maximum is {MAX_TERM}")]
@@ -118,7 +119,7 @@ impl Message {
         }
     }
 
-    /// Encodes the message as the table above describes.
+    /// Encodes the message in the format that the module documentation describes.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(Self::MAX_LEN);
         let (kind, term, rank) = match *self {

@@ -8,8 +8,8 @@ use super::core::{Election, NextStep, Phase};
 use super::io::Activity;
 use crate::time::Mono;
 
-/// The maximum number of higher-ranked peers that each add a delay to this node's waits. With the default settings, the
-/// delays add up to at most 80 ms.
+/// A node waits a little longer for each peer that outranks it. This is the maximum number of such peers that count.
+/// With the default settings, the delays add up to at most 80 ms.
 const MAX_STAGGER_STEPS: u32 = 8;
 
 /// The maximum number of times that the pause between attempts doubles, from 30 ms to 480 ms by default. The pause is
@@ -20,19 +20,19 @@ const MAX_BACK_OFF_DOUBLINGS: u32 = 4;
 const MAX_WAIT_DOUBLINGS: u32 = 4;
 
 /// The upper limit for a doubled timeout, as a multiple of the lease: 2.4 s by default.
-const MAX_LEASES: u32 = 8;
+const MAX_TIMEOUT_IN_LEASES: u32 = 8;
 
 /// The number of sequential fsyncs that the vote timeout allows for. A vote has three steps of two fsyncs each: the
 /// candidate persists its vote, the voters persist theirs, and the candidate persists its victory. Two more fsyncs are
 /// a safety margin.
 pub const SYNCS_PER_VOTE: u32 = 8;
 
-/// The number of fsyncs that the leader timeout allows for. A healthy node may need this many to persist its vote and
-/// its log entries before it responds.
+/// The timeout for a silent leader lasts at least as long as this many fsyncs. A healthy node may need this many to
+/// persist its vote and its log entries before it responds.
 pub const SYNCS_OF_SILENCE: u32 = 4;
 
-/// The number of round trips that the leader timeout allows for. A new leader needs up to four to open its connections,
-/// and one more for its first heartbeat.
+/// The timeout for a silent leader lasts at least as long as this many round trips. A new leader needs up to four to
+/// open its connections, and one more for its first heartbeat.
 pub const ROUND_TRIPS_OF_SILENCE: u32 = 6;
 
 /// The number of round trips allowed for a vote: one each for the `Election` message, the pre-vote and the vote, plus
@@ -44,17 +44,17 @@ impl Election {
     /// might always expire before the response arrives.
     fn with_timeout_backoff(&self, wait: Duration) -> Duration {
         let doubled = wait * 2_u32.pow(self.timeouts.min(MAX_WAIT_DOUBLINGS));
-        doubled.min(self.config.lease * MAX_LEASES)
+        doubled.min(self.config.lease * MAX_TIMEOUT_IN_LEASES)
     }
 
-    /// Returns how long to wait for a vote to finish. This is `usual` as long as disks and network are fast and no wait
-    /// has timed out.
+    /// Returns how long to wait for a vote to finish. This is the base timeout `usual`, extended after earlier timeouts
+    /// and for slow disks or networks.
     pub(super) fn vote_timeout(&self, usual: Duration) -> Duration {
         self.with_timeout_backoff(usual).max(self.estimated_io_time(SYNCS_PER_VOTE, ROUND_TRIPS_PER_VOTE))
     }
 
-    /// Returns how long to wait for the leader's next heartbeat. This is `usual`, extended after earlier timeouts and
-    /// for slow disks or networks.
+    /// Returns how long to wait for the leader's next heartbeat. This is the base timeout `usual`, extended after
+    /// earlier timeouts and for slow disks or networks.
     pub(super) fn leader_timeout(&self, usual: Duration) -> Duration {
         self.with_timeout_backoff(usual).max(self.estimated_io_time(SYNCS_OF_SILENCE, ROUND_TRIPS_OF_SILENCE))
     }
@@ -68,7 +68,7 @@ impl Election {
         self.fsync_latency.saturating_mul(syncs).saturating_add(self.round_trip.saturating_mul(round_trips))
     }
 
-    /// Shortens the current pause so that it ends after only the rank-based delay.
+    /// Ends the current pause early, leaving only the short delay that lets higher-ranked peers act first.
     pub(super) fn shorten_pause(&mut self, now: Mono) {
         let soon = now + self.rank_based_delay();
         if let Phase::Pausing { until, .. } = &mut self.phase {

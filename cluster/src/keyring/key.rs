@@ -11,7 +11,8 @@ use zeroize::Zeroizing;
 /// The length of a key in bytes.
 pub const KEY_LEN: usize = 32;
 
-/// The name of a key: eight bytes of a keyed hash, shown as 16 hex digits. It does not reveal the key.
+/// The name of a key, which is its fingerprint: eight bytes of a keyed hash, shown as 16 hex digits. It does not reveal
+/// the key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyName(pub(crate) [u8; KeyName::LEN]);
 

@@ -47,7 +47,7 @@ impl Entry {
     }
 }
 
-/// The name of an entry. It does not reveal the key.
+/// The name of a keyring entry: either a key's fingerprint or `plain`. It does not reveal the key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EntryName {
     /// The name of a key.
@@ -80,10 +80,10 @@ pub enum Change {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChangeError {
-    /// The entry to use is missing.
+    /// The entry that was selected for encryption is not in the keyring.
     #[error("key {0} not found in the keyring; add it first")]
     Unknown(EntryName),
-    /// The entry to remove is in use.
+    /// The entry cannot be removed, because it is currently used for encryption.
     #[error("cannot remove key {0} while it is used for encryption; switch to another key first")]
     InUse(EntryName),
     /// There are too many entries.

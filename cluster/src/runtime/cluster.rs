@@ -286,7 +286,7 @@ impl Cluster {
         self.inner.address
     }
 
-    /// The current time on the clock of [`Member::last_heard`].
+    /// Returns the current monotonic time, which can be compared with [`Member::last_heard`].
     pub fn now(&self) -> Mono {
         self.inner.clock.now().mono
     }
@@ -318,7 +318,7 @@ impl Cluster {
         }
     }
 
-    /// Returns a copy of the replicated membership data.
+    /// Returns a copy of the replicated membership data: each member's latest incarnation and removal.
     ///
     /// # Errors
     /// If this member has stopped.
@@ -335,7 +335,8 @@ impl Cluster {
         Ok(self.inner.counters.snapshot(swim))
     }
 
-    /// Returns a snapshot of the queue lengths, round-trip times, accusation counts and estimates.
+    /// Returns a snapshot of the gossip protocol's gauges, such as queue lengths, round-trip times and the estimated
+    /// packet loss.
     ///
     /// # Errors
     /// If this member has stopped.

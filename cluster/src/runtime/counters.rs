@@ -45,11 +45,11 @@ counters! {
     datagrams_dropped,
     /// Datagrams that could not be sent or received, for example because there is no route.
     datagram_errors,
-    /// Exchange streams opened.
+    /// Outgoing streams opened for a membership state exchange.
     exchanges_dialled,
-    /// Exchange streams that could not be opened.
+    /// Outgoing state exchange streams that could not be opened.
     exchanges_failed,
-    /// Exchange streams accepted.
+    /// Incoming state exchange streams that were accepted.
     exchanges_accepted,
     /// Exchange and probe streams that timed out or had malformed frames.
     exchanges_broken,
@@ -73,7 +73,7 @@ counters! {
     connections_crowded_out,
     /// Connections that could not be accepted, probably for lack of file descriptors.
     accept_errors,
-    /// Connections that sent no preface in time.
+    /// Connections that did not send their first handshake message (the preface) in time.
     prefaces_late,
     /// Connections that sent a malformed or truncated preface.
     prefaces_malformed,
@@ -81,7 +81,7 @@ counters! {
     streams_unsealed,
     /// Connections closed because their key is unknown.
     streams_unknown_key,
-    /// Connections closed because they did not decrypt, or replayed an earlier one.
+    /// Connections closed because their handshake failed to decrypt, or was a replay of an earlier handshake.
     streams_bad_seal,
     /// Streams that ended because of a wrong checksum.
     streams_corrupt,

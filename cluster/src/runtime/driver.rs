@@ -40,19 +40,20 @@ const SEND_TIMEOUT: Duration = Duration::from_millis(10);
 /// The pause after a failed receive, so that a broken socket does not cause a busy loop.
 const RECEIVE_PAUSE: Duration = Duration::from_millis(10);
 
-/// How often the view is republished when no event has occurred, to keep its round-trip times and last-contact times
-/// current.
+/// How often the member list is republished when no event has occurred, to keep its round-trip times and last-contact
+/// times current.
 const VIEW_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The pause after publishing a view, as a multiple of the time that publishing took. Each view is a copy of all
-/// members, so publishing after every change would be too expensive in a large cluster.
+/// Limits how often the member list is published: after publishing it, the driver waits this many times as long as
+/// publishing took. The list is copied each time, so publishing after every change would be too expensive in a large
+/// cluster.
 const VIEW_PAUSE_FACTOR: u32 = 20;
 
 /// The upper limit for the pause after publishing a view.
 const MAX_VIEW_PAUSE: Duration = Duration::from_millis(100);
 
-/// Events are normally held back until the next view is published. Once this many events are pending, the view is
-/// published early.
+/// Events are normally held back until the member list is next published. Once this many events are pending, the list
+/// and the events are published early.
 const MAX_PENDING_EVENTS: usize = 1_024;
 
 /// The capacity of the queue of timestamps to persist. The state machine requests only one at a time.
@@ -168,8 +169,8 @@ impl Driver {
                     None => break,
                 },
                 Some(timestamp) = self.stored.recv() => {
-                    // Persisting a timestamp changes this member's entry in the view without an event, so flag the
-                    // change here.
+                    // The new timestamp changes this member's own entry in the member list. No event reports that
+                    // change, so mark the list for republishing here.
                     self.pending.view_changed = true;
                     self.handle_input(Input::TimestampPersisted { timestamp });
                 }
@@ -297,7 +298,8 @@ impl Driver {
         }
     }
 
-    /// Publishes the view before the events, so that a receiver of an event finds its member in the view.
+    /// Publishes the member list and then the pending events. In this order, a subscriber that receives an event about
+    /// a member finds that member in the list.
     fn publish_view_and_events(&mut self) {
         if std::mem::take(&mut self.pending.view_changed) {
             let begin = Instant::now();

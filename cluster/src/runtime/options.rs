@@ -71,7 +71,8 @@ pub struct Limits {
     pub handshakes: usize,
     /// The maximum number of pending handshakes from one IP address: 16 by default.
     pub handshakes_per_address: usize,
-    /// How long a preface or its response may take: 2 s by default. That is enough to retransmit one lost packet.
+    /// How long each message of the stream handshake may take to arrive: 2 s by default. That is enough to retransmit
+    /// one lost packet.
     pub handshake_timeout: Duration,
     /// The maximum number of concurrent full-state exchanges: 8 by default. This bounds memory use, since a frame may
     /// have 16 MiB. Further requests are refused as busy.

@@ -122,7 +122,9 @@ impl<W: SimObserver> Sim<W> {
             Fault::ClockJump => {
                 self.host_mut(chance.random_range(0..all)).clock.ahead_ms += chance.random_range(-60_000..60_000)
             }
-            Fault::ClockDrift => self.set_clock_rate(chance.random_range(0..all), chance.random_range(-50_000..50_000)),
+            Fault::ClockDrift => {
+                self.set_clock_drift(chance.random_range(0..all), chance.random_range(-50_000..50_000))
+            }
             Fault::Crash => {
                 let Some(host) = up else { return false };
                 self.crash(host);

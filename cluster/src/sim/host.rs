@@ -27,7 +27,7 @@ pub struct Clock {
     pub ahead_ms: i64,
     /// The drift of both clocks, in parts per million. Quartz clocks stay within 100, and -500,000 means half speed.
     ppm: i64,
-    /// The moment when the drift last changed, in nanoseconds: first in simulation time, then as shown by this clock.
+    /// When the drift last changed, as a pair of the simulation time and this clock's reading, both in nanoseconds.
     since: (u64, u64),
 }
 
@@ -54,12 +54,12 @@ impl Clock {
 
     /// Sets the drift in parts per million, clamped so that the clock runs at between a tenth and ten times the correct
     /// speed.
-    pub(super) fn set_rate(&mut self, time: u64, ppm: i64) {
+    pub(super) fn set_drift(&mut self, time: u64, ppm: i64) {
         self.since = (time, self.monotonic_nanos_at(time));
         self.ppm = ppm.clamp(-900_000, 9_000_000);
     }
 
-    pub(super) fn now(&self, time: u64) -> Now {
+    pub(super) fn reading_at(&self, time: u64) -> Now {
         let mono = self.monotonic_nanos_at(time);
         let wall = (EPOCH_MS + mono / 1_000_000).saturating_add_signed(self.ahead_ms);
         Now { mono: Mono::new(Duration::from_nanos(mono)), wall: Wall::from_millis(wall) }
@@ -96,10 +96,10 @@ pub struct Host {
     pub(super) process_state: ProcessState,
     /// Whether a timer expired while the process was suspended or busy.
     pub(super) missed_timer: bool,
-    /// The inputs that the process has not handled yet. The field `unread` counts the datagrams among them.
+    /// The queued inputs that the process has not handled yet. The field `unread` counts the datagrams among them.
     pub(super) inbox: VecDeque<Input>,
     pub(super) unread: usize,
-    /// The outputs that are held back while the process is muted.
+    /// The outputs that are held back while the simulation delays this process's packets.
     pub(super) outbox: Vec<Output>,
     pub(super) slices: Option<TimeSlices>,
     /// Incremented whenever the CPU schedule changes, so that events queued under an earlier schedule can be ignored.
@@ -138,7 +138,7 @@ impl Host {
 
     /// Returns the incarnation timestamp of the running member, or zero if there is none.
     #[must_use]
-    pub fn timestamp(&self) -> HlcTimestamp {
+    pub fn incarnation_timestamp(&self) -> HlcTimestamp {
         let own = self.swim.as_ref().and_then(|swim| swim.member(self.id));
         own.map_or(HlcTimestamp::ZERO, |own| own.incarnation)
     }
@@ -167,18 +167,18 @@ mod tests {
     fn a_clock_with_wrong_speed_rises_and_wakes_in_time() {
         for ppm in [-900_000, -200, 0, 37, 100_000, 9_000_000] {
             let mut clock = Clock::default();
-            clock.set_rate(3 * SECOND, ppm);
-            let mut last = clock.now(3 * SECOND).mono;
+            clock.set_drift(3 * SECOND, ppm);
+            let mut last = clock.reading_at(3 * SECOND).mono;
             assert_eq!(last, Mono::new(Duration::from_secs(3)), "the clock jumped");
             for step in 1..1_000 {
-                let now = clock.now(3 * SECOND + step * 7_777_777).mono;
+                let now = clock.reading_at(3 * SECOND + step * 7_777_777).mono;
                 assert!(now > last);
                 last = now;
             }
             let alarm = last + Duration::from_millis(1_234);
             let at = clock.to_simulation_time(alarm);
-            assert!(clock.now(at).mono >= alarm, "{ppm}: woken too early");
-            assert!(clock.now(at.saturating_sub(40)).mono < alarm, "{ppm}: woken too late");
+            assert!(clock.reading_at(at).mono >= alarm, "{ppm}: woken too early");
+            assert!(clock.reading_at(at.saturating_sub(40)).mono < alarm, "{ppm}: woken too late");
         }
     }
 }

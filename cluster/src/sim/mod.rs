@@ -178,7 +178,7 @@ impl<W: SimObserver> Sim<W> {
     /// Returns the current time as shown by a host's clocks.
     #[must_use]
     pub fn now(&self, host: usize) -> Now {
-        self.hosts[host].clock.now(self.time)
+        self.hosts[host].clock.reading_at(self.time)
     }
 
     /// Returns how many inputs the members have handled, including ticks. This measures the cost of a run.
@@ -358,9 +358,9 @@ impl<W: SimObserver> Sim<W> {
     }
 
     /// Sets the drift of a host's monotonic and wall clocks, in parts per million.
-    pub fn set_clock_rate(&mut self, host: usize, ppm: i64) {
+    pub fn set_clock_drift(&mut self, host: usize, ppm: i64) {
         let time = self.time;
-        self.hosts[host].clock.set_rate(time, ppm);
+        self.hosts[host].clock.set_drift(time, ppm);
         self.schedule_wakeup(host);
     }
 

@@ -62,7 +62,7 @@ pub struct Network {
     pub loss: f64,
     /// The share of datagrams that arrive twice, from 0 to 1.
     pub duplicates: f64,
-    /// The share of delayed datagrams, from 0 to 1, and their longest delay.
+    /// The fraction of datagrams that get an extra delay, from 0 to 1, and the upper limit for that delay.
     pub late: (f64, Duration),
     /// The group of each host. Hosts in different groups cannot reach each other. The default is group 0.
     groups: Vec<u32>,

@@ -21,7 +21,7 @@ pub(super) enum ScheduledEvent {
     Wake { host: usize },
     /// A datagram arrives at an address.
     Packet { from: usize, source: SocketAddr, to: SocketAddr, bytes: Bytes },
-    /// A frame or the end of a stream arrives at a process.
+    /// A process receives a frame on a stream or, if `frame` is `None`, learns that the stream was closed.
     Stream { to: StreamEnd, with: usize, frame: Option<Bytes> },
     /// A timestamp is on disk.
     TimestampPersisted { host: usize, start: u64, timestamp: HlcTimestamp },
@@ -255,7 +255,7 @@ impl<W: SimObserver> Sim<W> {
     /// Notifies one end of a stream, after the network latency, that the stream is closed.
     pub(super) fn schedule_close_notification(&mut self, end: StreamEnd) {
         let at = self.time + duration_to_nanos(self.network.latency.sample(&mut self.rng));
-        // Name the receiver as its own peer, so that a cut link cannot drop the notification.
+        // Set the sending host (`with`) to the receiving host, so that a cut link cannot drop the notification.
         self.queue.schedule(at, ScheduledEvent::Stream { to: end, with: end.host, frame: None });
     }
 }

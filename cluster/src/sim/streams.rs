@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use crate::swim::StreamId;
 
-/// One end of a stream: a process and its id for the stream.
+/// One end of a stream: the process at that end, and the id by which that process knows the stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct StreamEnd {
     pub(super) host: usize,

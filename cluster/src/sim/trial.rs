@@ -36,7 +36,7 @@ pub struct Outcome {
     pub steps: u64,
     /// How often each fault happened.
     pub faults: BTreeMap<Fault, u64>,
-    /// The time from the repair until all members agreed.
+    /// The time from the end of the last fault until all members agreed on the member list.
     pub converged_in: Duration,
 }
 
@@ -95,7 +95,7 @@ fn check_convergence(sim: &mut Net) -> Result<Duration, String> {
     Ok(converged_in)
 }
 
-/// Starts the members, injects the faults, and repairs them.
+/// Starts a cluster, injects random faults, and then ends those faults.
 fn start_cluster_and_inject_faults(
     seed: u64,
     chance: &mut Xoshiro256PlusPlus,
@@ -123,8 +123,9 @@ fn start_cluster_and_inject_faults(
     for host in sim.running_hosts() {
         sim.set_time_slices(host, None);
     }
-    // For even random seeds, clear the members' seed lists, so that they must reconnect by probing the members that
-    // they consider failed. Skip this if a member has moved or left, because probing cannot find such a member.
+    // In half of the runs, clear the members' lists of seed addresses, so that they must reconnect by probing the
+    // members that they consider failed. Skip this if a member has moved or left, because probing cannot find such a
+    // member.
     let needed = |fault: &Fault| matches!(fault, Fault::RestartElsewhere | Fault::Leave);
     if seed.is_multiple_of(2) && !faults.iter().any(|(_, fault)| needed(fault)) {
         for host in sim.running_hosts() {

@@ -15,7 +15,7 @@ impl<W: SimObserver> Sim<W> {
     pub fn check_views_agree(&self) -> Result<(), String> {
         let hosts = self.running_hosts();
         let live: BTreeMap<Uuid, HlcTimestamp> =
-            hosts.iter().map(|host| (self.host(*host).id, self.host(*host).timestamp())).collect();
+            hosts.iter().map(|host| (self.host(*host).id, self.host(*host).incarnation_timestamp())).collect();
         for host in &hosts {
             let Some(swim) = &self.host(*host).swim else { continue };
             let seen: BTreeMap<Uuid, HlcTimestamp> = swim

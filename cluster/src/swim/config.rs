@@ -86,7 +86,7 @@ pub struct Lifeguard {
     /// LHA-Suspicion: the suspicion timeout starts long and shrinks as other members confirm the suspicion. Without it,
     /// the minimum timeout always applies, as in plain SWIM.
     pub suspicion: bool,
-    /// Buddy System: every packet to a suspected member begins with the suspicion, so that the member can refute it
+    /// Buddy System: every packet to a suspected member tells that member about the suspicion, so that it can refute
     /// early.
     pub buddy: bool,
     /// Whether a timer that fires late counts as a sign that this member is slow. This is our extension of Lifeguard,
@@ -111,7 +111,7 @@ impl Parameters {
         probe_timeout: Duration::from_millis(400),
         // The minimum allows for the time that a busy machine may take to schedule a process.
         probe_timeout_min: Duration::from_millis(50),
-        // With 10 % packet loss, a live member misses all three relays in less than 1 of 100 periods.
+        // With 10 % packet loss, the direct probe and all three indirect probes fail in less than 1 % of periods.
         indirect_probes: 3,
         stream_probes: true,
         // Four periods are enough for the suspect to learn of the suspicion, and for gossip to spread its refutation.
@@ -128,7 +128,7 @@ impl Parameters {
         dead_probe_interval: Duration::from_secs(5),
         seed_interval: Duration::from_secs(15),
         leave_timeout: Duration::from_secs(3),
-        // A day is longer than any partition is likely to go unnoticed.
+        // Keep tombstones for a day, because a partition is unlikely to go unnoticed for longer.
         tombstone_ttl: Duration::from_secs(24 * 3600),
     };
 
@@ -155,7 +155,8 @@ pub(crate) const SUSPICION_CONFIRMATIONS: usize = 3;
 /// The timeout of an unconfirmed suspicion, as a multiple of the timeout of a fully confirmed one (β in Lifeguard).
 pub(crate) const SUSPICION_MAX_MULTIPLIER: u32 = 6;
 
-/// The highest health score (S in Lifeguard): at this score a member probes only every ninth period.
+/// The highest, and therefore worst, local health score (S in Lifeguard). At this score, a member's probe interval is
+/// nine times as long as usual.
 pub(crate) const HEALTH_MAX: u32 = 8;
 
 /// How far another member's timestamp may push our HLC ahead of the wall clock. Clocks synchronized by NTP drift much

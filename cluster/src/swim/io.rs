@@ -76,7 +76,7 @@ pub enum Output {
         bytes: Bytes,
     },
     /// Open a stream of kind [`super::wire::StreamKind::Exchange`] and send a frame on it, preceded by its
-    /// [length](super::wire::frame_head). Pass in the frames that come back as [`Input::Frame`].
+    /// [length](super::wire::encode_frame_length). Pass in the frames that come back as [`Input::Frame`].
     OpenStream {
         /// The new stream's id.
         stream: StreamId,
@@ -196,7 +196,7 @@ pub struct Stats {
     pub foreign_cluster: u64,
     /// Packets dropped because their checksum is wrong.
     pub corrupt: u64,
-    /// Packets dropped because they are not encrypted.
+    /// Packets dropped because they are not encrypted although this member requires encryption.
     pub unsealed: u64,
     /// Packets dropped because they are encrypted with an unknown key.
     pub unknown_keys: u64,
@@ -213,7 +213,7 @@ pub struct Stats {
     pub drifted_timestamps: u64,
     /// Probes and messages meant for another member that previously had this address.
     pub not_for_us: u64,
-    /// Statements ignored because the table is full.
+    /// Statements about new members that were ignored because the member table is full.
     pub members_refused: u64,
     /// User broadcasts dropped before they were sent often enough, because the queue was full or they expired.
     pub broadcasts_dropped: u64,
@@ -221,7 +221,7 @@ pub struct Stats {
     pub sync_bytes_sent: u64,
     /// Bytes of exchange frames received.
     pub sync_bytes_received: u64,
-    /// Probes started, except those of failed members.
+    /// Probes started, not counting the periodic pings to members that have already failed.
     pub probes: u64,
     /// Probes whose first ack came directly from the target.
     pub probes_direct: u64,

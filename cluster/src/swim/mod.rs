@@ -113,9 +113,11 @@ pub struct Swim {
 
     /// The replicated member list. The local member's row contains only statements that this member issued itself.
     table: Table,
-    /// Unreplicated statistics about the members that have contacted this member. Each of them has a row in `table`.
+    /// Local statistics, which are not gossiped, about the members that have contacted this member. Each of them has a
+    /// row in `table`.
     peers: BTreeMap<Slot, PeerStats>,
-    /// Unreplicated data about the members that were removed or restarted. Each of them has a row in `table`.
+    /// Local data, which is not gossiped, about the members that were removed or restarted. Each of them has a row in
+    /// `table`.
     records: BTreeMap<Uuid, MemberHistory>,
     /// The members in state [`MemberState::Failed`].
     failed: BTreeSet<Uuid>,
@@ -265,8 +267,9 @@ impl Swim {
         self.gossip_scheduled = true;
         let mut wait = self.add_jitter(self.parameters.gossip_interval);
         if std::mem::take(&mut self.gossip_idle) {
-            // Start at a random phase, as if the timer had been running. If every member waited a full interval, an
-            // update would take 50 % longer to spread (benchmark `gossip/convergence`).
+            // The gossip timer was idle, so wait only a random fraction of the interval, as if the timer had kept
+            // running. If every member waited a full interval, an update would take 50 % longer to spread (benchmark
+            // `gossip/convergence`).
             wait = wait.mul_f64(self.rng.random_range(0.0..1.0));
         }
         self.timers.set(now.mono + wait, Timer::Gossip);

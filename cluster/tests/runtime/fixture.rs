@@ -13,7 +13,7 @@ use tokio::sync::{broadcast, mpsc};
 use tokio::time::{sleep, timeout};
 use uuid::Uuid;
 
-/// The limit forevery wait. It is long enough for a busy machine.
+/// The limit for every wait. It is long enough for a busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(20);
 
 /// A member, its incoming streams, and the directory of its timestamp.

@@ -57,7 +57,8 @@ pub struct Summary {
     pub secured: bool,
 }
 
-/// A key of the ring and its values. Version vectors are left out, because they mean nothing in the restored cluster.
+/// A key of the ring and its values, as stored in a backup. Version vectors are left out, because they mean nothing in
+/// the restored cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingRecord {
     /// The key.
@@ -100,9 +101,9 @@ pub fn read_format(file: &mut impl Read) -> io::Result<Option<u16>> {
     let mut first = Vec::new();
     file.take(10).read_to_end(&mut first)?;
     match first.strip_prefix(MAGIC).and_then(<[u8]>::as_array).copied().map(u16::from_le_bytes) {
-        Some(format) if format > FORMAT => Err(io::Error::other("a newer release has written it; use that release")),
-        None if first.is_empty() => Err(io::Error::other("it is empty (Docker passes standard input only with -i)")),
-        None if first.starts_with(b"\x1f\x8b") => Err(io::Error::other("it is compressed; pass it through gunzip")),
+        Some(format) if format > FORMAT => Err(io::Error::other("the file is from a newer release; use that release")),
+        None if first.is_empty() => Err(io::Error::other("the file is empty (to pipe it into Docker, pass -i)")),
+        None if first.starts_with(b"\x1f\x8b") => Err(io::Error::other("the file is compressed; gunzip it first")),
         format => Ok(format),
     }
 }
@@ -115,7 +116,7 @@ pub fn read_frame(file: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut read = |length: usize| {
         let mut bytes = Vec::new();
         file.take(length.min(MAX_FRAME) as u64).read_to_end(&mut bytes)?;
-        if bytes.len() == length { Ok(bytes) } else { Err(io::Error::other("it is incomplete or corrupt")) }
+        if bytes.len() == length { Ok(bytes) } else { Err(io::Error::other("the file is incomplete or corrupt")) }
     };
     let length = read(4)?.as_array().copied().map_or(0, u32::from_le_bytes);
     read(length as usize)

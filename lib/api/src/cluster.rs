@@ -101,7 +101,7 @@ pub enum Role {
 pub struct State {
     /// The HLC timestamp of each member's latest incarnation.
     pub add_set: BTreeMap<String, u64>,
-    /// The HLC timestamps of the incarnations that have ended.
+    /// For each member that has failed or left, the HLC timestamp of the incarnation that ended.
     pub remove_set: BTreeMap<String, u64>,
 }
 
@@ -208,7 +208,7 @@ pub struct Status {
     pub health: Vec<MemberHealth>,
     /// Disk metrics.
     pub disk: Disk,
-    /// Metrics of the stream to each peer.
+    /// The state of the connection to each peer.
     pub network: Vec<Link>,
     /// How the node is secured. Releases before 3.8 leave it out.
     pub security: Option<Security>,
@@ -217,8 +217,8 @@ pub struct Status {
     /// The milliseconds since the cluster was bootstrapped or restored; `null` if the cluster was created by a release
     /// before 4.0.
     pub cluster_age_ms: Option<u64>,
-    /// The cluster version, which says which releases can read the data: 4 for release 3.8, and 5 for 4.0. `null` from
-    /// a node before 4.0.
+    /// The cluster version, which determines which releases can read the data. Version 4 is the format of release 3.8,
+    /// and version 5 is the format of release 4.0. Nodes before release 4.0 report `null`.
     pub cluster_version: Option<u16>,
     /// Whether this node runs with `--hold-version`, and the upgrade has not been finalized.
     #[serde(default)]
@@ -233,11 +233,11 @@ pub struct Status {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Security {
-    /// Whether clients need a user or a certificate.
+    /// Whether clients must authenticate, as a user or with a certificate.
     pub authenticates: bool,
     /// Whether clients need TLS.
     pub encrypts_clients: bool,
-    /// Whether other nodes need a key.
+    /// Whether traffic between nodes must be encrypted with a peer key.
     pub encrypts_peers: bool,
     /// The names of the secrets in the file of `--secret`. There are two during a rotation.
     pub secrets: Vec<String>,
@@ -320,14 +320,14 @@ pub struct Disk {
     pub stalled_ms: Option<u64>,
 }
 
-/// The stream from this node to a peer.
+/// The state of the connection from this node to a peer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Link {
     /// The peer.
     pub id: Uuid,
-    /// Whether the stream is open.
+    /// Whether the connection is open.
     pub connected: bool,
     /// The wire version that both ends use.
     #[cfg_attr(feature = "openapi", schema(required))]
@@ -335,7 +335,8 @@ pub struct Link {
     /// The round trip of gossip's probes, in milliseconds.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub round_trip_ms: Option<f64>,
-    /// Why the stream is not open. It also reports a peer that belongs to another cluster of the same name.
+    /// The reason why the connection to the peer is not open. One possible reason is that the peer belongs to another
+    /// cluster with the same name.
     #[cfg_attr(feature = "openapi", schema(required))]
     pub last_error: Option<String>,
 }
@@ -411,8 +412,8 @@ pub struct ActivitySample {
     /// On the leader, the number of log entries that the slowest replica lacks. On other nodes, the number of committed
     /// entries that are not yet applied.
     pub lag: u64,
-    /// The replication lag in milliseconds, ignoring replicas that are down. It includes the time since the last
-    /// heartbeat.
+    /// The replication lag in milliseconds, ignoring replicas that are down. It is an upper bound, because it includes
+    /// the time since the last heartbeat.
     #[serde(default)]
     pub lag_ms: u64,
 }

@@ -59,7 +59,8 @@ pub enum ErrorCode {
     UseKv,
     /// 401: the password, the token or the client certificate is missing or wrong.
     Unauthenticated,
-    /// 403: the user lacks the permission, the request comes from a page of another site, or the host name is wrong.
+    /// 403: the user lacks the permission, the request is a cross-origin write from a browser, or the `Host` header is
+    /// not allowed.
     Forbidden,
     /// 404: there is no such key, lease, member or path.
     NotFound,
@@ -93,7 +94,7 @@ pub enum ErrorCode {
     TooFewCopies,
     /// 503: the node is starting, stopping, or has no cluster yet.
     NotReady,
-    /// 503: the node did not reach the requested freshness in time.
+    /// 503: the node's data is staler than the request allows, and the node did not catch up in time.
     TooStale,
     /// 504: there was no response in time.
     Timeout,

@@ -22,8 +22,8 @@ pub const OLDEST_REVISION: &str = "muster-oldest-revision";
 pub const READ_REVISION: &str = "muster-read-revision";
 /// An upper bound of how stale the response is, in milliseconds, or [`UNKNOWN`].
 pub const STALENESS_MS: &str = "muster-staleness-ms";
-/// Identifies the versions of a key that a client has read, or is [`EMPTY_CONTEXT`]. The client sends it with its next
-/// write.
+/// The causal context of a ring key, which identifies the versions that a client has read. The client sends it with its
+/// next write in order to replace those versions, or sends [`EMPTY_CONTEXT`] to replace none.
 pub const CONTEXT: &str = "muster-context";
 /// How many values a key of the ring has, if there is more than one.
 pub const SIBLINGS: &str = "muster-siblings";
@@ -31,10 +31,10 @@ pub const SIBLINGS: &str = "muster-siblings";
 pub const COPIES: &str = "muster-copies";
 /// The version of the ring's layout that the responding node uses.
 pub const LAYOUT: &str = "muster-layout";
-/// Marks a delete among the parts of a `multipart/mixed` response.
+/// Marks a part of a `multipart/mixed` response as a tombstone instead of a value.
 pub const DELETED: &str = "muster-deleted";
-/// A key that the caller chooses for a write, so that a retry is applied once; up to [`MAX_IDEMPOTENCY_KEY`] bytes of
-/// text.
+/// An id that the caller chooses for a write, so that the write is applied only once even if it is retried. It is text
+/// of up to [`MAX_IDEMPOTENCY_KEY`] bytes.
 pub const IDEMPOTENCY_KEY: &str = "idempotency-key";
 
 /// The value of [`CONTEXT`] for a write that replaces no values.
@@ -42,7 +42,7 @@ pub const EMPTY_CONTEXT: &str = "none";
 /// The value of [`STALENESS_MS`] if the node cannot tell how stale its data is.
 pub const UNKNOWN: &str = "unknown";
 /// The maximum length of an idempotency key in bytes, enough for a UUID, a prefix and a counter. It is limited because
-/// every node stores each key for ten minutes.
+/// every node stores each idempotency key for ten minutes.
 pub const MAX_IDEMPOTENCY_KEY: usize = 128;
 
 /// Parses the revision from an `ETag`. Besides Muster's own form `"5"`, it accepts the forms that compressing proxies

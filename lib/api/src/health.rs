@@ -160,7 +160,7 @@ pub struct Finding {
     pub level: Level,
     /// A human-readable description of the finding.
     pub what: String,
-    /// The next step; empty if there is none.
+    /// What the operator should do; empty if there is no advice.
     pub advice: String,
 }
 
@@ -177,7 +177,7 @@ pub struct ClusterHealth {
     pub members: Vec<Member>,
     /// The status of each member that has responded.
     pub statuses: Vec<Status>,
-    /// Always empty since release 4.0. Release 3.8 lists the live members that it did not query because they run an
-    /// older release.
+    /// The live members that the responding node did not query because they run an older release. Only release 3.8
+    /// fills in this list; since release 4.0, it is always empty.
     pub unasked: Vec<uuid::Uuid>,
 }

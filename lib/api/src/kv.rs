@@ -167,12 +167,13 @@ pub struct CompactResponse {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct PauseRetentionRequest {
-    /// The prefix that the client wants to revert. The client needs permission to read and write these keys.
+    /// The prefix whose keys the client wants to revert to an earlier revision. The client needs permission to read and
+    /// write these keys.
     pub prefix: Key,
 }
 
 impl PauseRetentionRequest {
-    /// Creates a request for a revert of `prefix`.
+    /// Creates a request to keep old revisions in the history while the client reverts the keys under `prefix`.
     pub fn new(prefix: impl Into<Key>) -> Self {
         Self { prefix: prefix.into() }
     }

@@ -109,8 +109,8 @@ pub struct LeaseInfo {
     pub next: Option<Key>,
 }
 
-/// Response to `GET /leases`. A user without read access to the whole keyspace sees only leases that have keys, all of
-/// which the user may read.
+/// Response to `GET /leases`. A user without read access to the whole keyspace sees a lease only if it has at least one
+/// key and the user may read all its keys.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
@@ -171,8 +171,8 @@ pub struct AcquireRequest {
     /// The node grants a lease with this time to live, and renews it during the wait.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl: Option<Span>,
-    /// An existing lease, which the client renews itself. The lease keeps its position in the lock's queue after a 409,
-    /// so the client can repeat the request.
+    /// An existing lease, which the client renews itself. If the wait times out (status 409), the client keeps its
+    /// position in the lock's queue, and can repeat the request with the same lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseId>,
     /// How long to wait for other holders, up to a minute. By default, the node does not wait.
@@ -205,7 +205,7 @@ pub struct Holder {
     pub lease: LeaseId,
     /// The holder's key in `/kv`. Its create revision is the token, so a transaction can check that the lock is held.
     pub key: Key,
-    /// The value that the holder gave.
+    /// The value that the holder supplied when it acquired the lock.
     #[cfg_attr(feature = "openapi", schema(value_type = crate::openapi::Base64))]
     pub value: Value,
 }

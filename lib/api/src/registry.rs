@@ -35,7 +35,8 @@ pub struct Registration {
     /// The cluster's name.
     #[cfg_attr(feature = "openapi", schema(min_length = 1, max_length = 128, pattern = r"^[^/\x00-\x1f\x7f-\x9f]+$"))]
     pub cluster: String,
-    /// Client port, `host:port`. The registry replaces an unspecified host (`0.0.0.0`, `[::]`) by the observed address.
+    /// Client port, `host:port`. The registry replaces an unspecified host (`0.0.0.0`, `[::]`) by the request's source
+    /// address.
     #[cfg_attr(feature = "openapi", schema(pattern = r"^(\[[0-9a-fA-F:.]+\]|[A-Za-z0-9.-]+):[0-9]{1,5}$"))]
     pub http: String,
     /// The peer address, `host:port`. An unspecified host is replaced as for `http`.
@@ -44,8 +45,8 @@ pub struct Registration {
     /// The id of the node's cluster, once it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<Uuid>,
-    /// The host to tell other nodes instead of the observed address: a name, an IPv4 address, or an IPv6 address with
-    /// or without brackets.
+    /// The host that other nodes should connect to, instead of the source address of this request: a name, an IPv4
+    /// address, or an IPv6 address with or without brackets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(min_length = 1, max_length = 254, pattern = r"^[A-Za-z0-9._:\[\]-]+$"))]
     pub advertise: Option<String>,
@@ -53,14 +54,14 @@ pub struct Registration {
     #[serde(default = "default_bootstrap_expect")]
     #[cfg_attr(feature = "openapi", schema(minimum = 1, default = 1))]
     pub bootstrap_expect: u32,
-    /// The clusters that the node's cluster replaced in a recovery. The node's cluster takes over their bootstrap
-    /// record once none of their nodes is registered. Only the first 16 ids are used.
+    /// The ids of the old clusters that this node's cluster replaced in a recovery. Once no node of an old cluster is
+    /// registered, the registry reassigns the cluster name to this node's cluster. Only the first 16 ids are used.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(default = json!([])))]
     pub replaces: Vec<Uuid>,
-    /// Whether the node was restored from a backup. If such a node has no `cluster_id`, it is preferred as the
-    /// bootstrap node, and may take over the record of a cluster in `replaces` once none of that cluster's nodes is
-    /// registered.
+    /// Whether the node was restored from a backup. A restored node without a `cluster_id` is preferred as the
+    /// bootstrap node. It may also take over the name of a cluster listed in `replaces`, once no node of that cluster
+    /// is registered.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     #[cfg_attr(feature = "openapi", schema(default = false))]
     pub restored: bool,
@@ -100,7 +101,7 @@ pub struct RegistrationResponse {
     /// The address that the request came from.
     #[cfg_attr(feature = "openapi", schema(value_type = String))]
     pub observed_ip: IpAddr,
-    /// Some live nodes with the same cluster name to join through, without the caller.
+    /// Some live nodes with the same cluster name, through which the caller can join. The caller itself is not listed.
     pub seeds: Vec<Seed>,
     /// The cluster that has this name, according to its bootstrap record or its registered nodes.
     #[cfg_attr(feature = "openapi", schema(required))]
@@ -112,8 +113,8 @@ pub struct RegistrationResponse {
     /// the conflict.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub conflict: Vec<Uuid>,
-    /// Whether the name is unused because an operator deleted its record, as opposed to the registry having lost its
-    /// data.
+    /// Whether an operator has deleted the bootstrap record for this cluster name. This distinguishes a deliberate
+    /// deletion from a registry that has lost its data.
     pub forgotten: bool,
     /// While no cluster is known, a human-readable reason why none has been bootstrapped yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -38,7 +38,8 @@ pub struct Sibling {
 pub struct RingWriteResponse {
     /// The key.
     pub key: String,
-    /// Identifies the written value. A write with this context keeps the value's siblings.
+    /// The causal context of the written value. A later write with this context replaces only this value, and keeps any
+    /// concurrent values.
     pub context: String,
     /// How many owners had the write on disk when the response was sent.
     pub copies: usize,
@@ -56,8 +57,8 @@ pub struct RingKeys {
     pub next: Option<String>,
     /// Whether a quorum of each slot's owners responded. If so, the page reflects all earlier quorum writes.
     pub complete: bool,
-    /// The slots without such a quorum. The page may lack their keys, or list deleted ones. `/cluster/ring?key=K`
-    /// returns the slot of a key.
+    /// The slots for which no quorum of owners responded. The page may lack their keys, or list deleted ones.
+    /// `/cluster/ring?key=K` returns the slot of a key.
     pub missing_slots: Vec<usize>,
 }
 
@@ -102,8 +103,8 @@ pub struct Ring {
 #[serde(deny_unknown_fields)]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ForgetRequest {
-    /// Forget the member although it still owns slots. The other owners of those slots continue without the member. A
-    /// write is lost once all owners that had it are forgotten.
+    /// Forget the member even if it still owns slots. The other owners of those slots continue without the member. If
+    /// all owners that stored a write are forgotten, that write is lost.
     #[serde(default)]
     #[cfg_attr(feature = "openapi", schema(default = false))]
     pub force: bool,

@@ -23,7 +23,7 @@ pub enum Time {
 pub enum TimeError {
     #[error("a time without a date and an offset is ambiguous; write it like 2026-12-29T09:30:00Z, or with +01:00")]
     Ambiguous,
-    #[error("the history knows only whole seconds; leave out the fraction")]
+    #[error("a time must be in whole seconds; leave out the fractional part")]
     Fraction,
     #[error("write an age such as 10m, or a time such as 2026-12-29T09:30:00Z")]
     Invalid,

@@ -8,7 +8,8 @@ use crate::users::KeyspaceKind;
 /// A response has at most this many rows in each list.
 pub const MAX_ROWS: usize = 500;
 
-/// Nodes count requests by the first three directory levels of their keys.
+/// The maximum depth of a prefix in the traffic statistics: nodes group requests by the first three `/`-separated
+/// segments of their keys.
 pub const MAX_TRAFFIC_DEPTH: usize = 3;
 
 /// Response to `GET /usage`. It covers only the keys that the user may read.
@@ -27,7 +28,8 @@ pub struct Usage {
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KeyGroup {
-    /// The directory with its last slash, or the key.
+    /// The common prefix of the group's keys, including its trailing slash. For a group of a single key, this is the
+    /// key itself.
     pub prefix: Key,
     /// The number and size of the keys in the group.
     #[serde(flatten)]
@@ -66,7 +68,7 @@ pub struct Traffic {
 pub struct PrefixTraffic {
     /// The prefix's keyspace.
     pub keyspace: KeyspaceKind,
-    /// The directory. Its count includes any subdirectories with too little traffic for a row of their own.
+    /// The key prefix. Its rates include any subdirectories with too little traffic for a row of their own.
     pub prefix: Key,
     /// The prefix's requests.
     #[serde(flatten)]

@@ -17,7 +17,7 @@ pub const ROOT: &str = "root";
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
 #[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Users {
-    /// Whether requests need a user.
+    /// Whether authentication is enabled.
     pub enabled: bool,
     /// The users, by name.
     pub users: BTreeMap<String, User>,
@@ -34,8 +34,8 @@ pub struct User {
     pub roles: BTreeSet<String>,
     /// False if the user can log in only with a client certificate.
     pub has_password: bool,
-    /// The version of the user's credentials, which profiles embed. It changes with the password, and when the user is
-    /// logged out.
+    /// The version of the user's credentials, which is embedded in the client certificates from `muster user profile`.
+    /// It changes with the password, and when the user is logged out.
     #[serde(default)]
     pub generation: String,
 }
@@ -119,7 +119,7 @@ pub enum Change {
     AddUser { user: String, password: Option<String> },
     /// Deletes a user.
     DeleteUser { user: String },
-    /// Sets a user's password of 1 to 72 bytes, and ends that user's tokens.
+    /// Sets a user's password of 1 to 72 bytes, and revokes that user's tokens.
     SetPassword { user: String, password: String },
     /// Revokes all profiles and tokens of a user.
     LogOut { user: String },
@@ -141,7 +141,7 @@ pub enum Change {
         #[cfg_attr(feature = "openapi", schema(default = "kv"))]
         keyspace: KeyspaceKind,
     },
-    /// Sets whether requests need a user. Users and roles stay.
+    /// Enables or disables authentication. Existing users and roles are kept in either case.
     Enable(bool),
 }
 

@@ -17,7 +17,7 @@ pub struct Event {
     /// `create_revision` and `version` are 0.
     #[serde(flatten)]
     pub item: Item,
-    /// The key before the change, with `previous=true`; absent if the change created it.
+    /// The key as it was before the change. It is included only if the request has `previous=true` and the key existed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[cfg_attr(feature = "openapi", schema(nullable = false))]
     pub previous: Option<Item>,

@@ -14,7 +14,8 @@ pub const BLOCK: usize = 512;
 pub struct Verifier<R> {
     reader: R,
     sum: Context,
-    /// The most recent bytes. They are not hashed yet, because they may turn out to be the checksum itself.
+    /// The most recently read bytes. They are not hashed yet, because the file may end here, in which case they include
+    /// the checksum itself.
     tail: Vec<u8>,
 }
 

@@ -46,13 +46,14 @@ pub fn parse_positive_count<T: FromStr>(text: &str) -> Result<T, String> {
 /// Treats empty environment variables as unset, because Docker Compose expands `MUSTER_JOIN=${JOIN}` to an empty value
 /// when `JOIN` is not set.
 fn ignore_empty_env_vars(command: Command) -> Command {
-    let is_empty = |arg: &Arg| env_value_of(arg).is_some_and(|value| value.to_string_lossy().trim().is_empty());
+    let is_empty =
+        |arg: &Arg| read_env_var_for_flag(arg).is_some_and(|value| value.to_string_lossy().trim().is_empty());
     command
         .mut_args(|arg| if is_empty(&arg) { arg.env(Resettable::Reset) } else { arg })
         .mut_subcommands(ignore_empty_env_vars)
 }
 
-fn env_value_of(arg: &Arg) -> Option<OsString> {
+fn read_env_var_for_flag(arg: &Arg) -> Option<OsString> {
     std::env::var_os(arg.get_env()?)
 }
 
@@ -102,10 +103,10 @@ fn normalize_list_flags(
     Ok(normalized)
 }
 
-/// Turns list values from environment variables into the flags' defaults, replacing those from the file. The lists are
-/// split here because clap would not trim spaces or drop empty values.
+/// For each list flag whose environment variable is set, makes the variable's value the flag's default, overriding the
+/// configuration file. The list is split here because clap would not trim spaces or drop empty values.
 fn with_list_defaults_from_env(command: Command) -> Command {
-    command.mut_args(|arg| match env_value_of(&arg) {
+    command.mut_args(|arg| match read_env_var_for_flag(&arg) {
         Some(list) if arg.get_value_delimiter().is_some() => {
             let list: Vec<String> = split_comma_list(&list.to_string_lossy()).map(str::to_owned).collect();
             arg.env(Resettable::Reset).default_values(list)

@@ -23,8 +23,8 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Metric, Registry};
 
-/// The upper bounds of the latency histogram buckets, in seconds. They range from an in-memory read to the longest wait
-/// of a write.
+/// The upper bounds of the latency histogram buckets, in seconds. The smallest bucket fits an in-memory read, and the
+/// largest fits a write that waits until its timeout.
 const BUCKETS: [f64; 14] = [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
 
 /// The metrics of one scrape. Names are given in full, so the name of a counter ends with `_total`.

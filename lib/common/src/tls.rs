@@ -22,7 +22,7 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(5);
 /// a name under `.invalid`.
 pub const ANY_SERVER: &str = "server.muster.invalid";
 
-/// The prefix of the name of a CA that is derived from a cluster secret.
+/// If a CA is derived from a cluster secret, its common name starts with this prefix.
 pub const CA_PREFIX: &str = "Muster authority ";
 
 /// Issues client certificates on demand.

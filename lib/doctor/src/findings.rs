@@ -22,15 +22,15 @@ const STUCK_MOVE_MS: u64 = 120_000;
 /// The age at which a tombstone in the ring causes a warning. Tombstones are usually removed after a minute or two.
 const OLD_TOMBSTONE_MS: u64 = 86_400_000;
 
-/// The text in `no_leader_reason` that identifies a node whose disk was rolled back to an older state.
+/// A node's `no_leader_reason` contains this text if the node's disk was rolled back to an older state.
 const OLD_COPY: &str = " is an old copy";
 /// Precedes the names of the missing voters in the status message of a node without a leader.
 const NOT_SEEN: &str = "not seen: ";
 const NO_TOLERANCE_SUFFIX: &str = "; no further failure is tolerated";
 const NOTHING_LOST: &str =
     "No data is lost meanwhile. (If their disks are permanently lost, see docs/operations/recovery.md.)";
-/// The normal start of the message of the `cluster` check in `/readyz`. If the check passes with any other message, the
-/// node has seen another cluster with the same name.
+/// The `cluster` check in `/readyz` normally reports a message that starts with this text. If the check passes with any
+/// other message, the node has seen another cluster with the same name.
 const ONE_CLUSTER: &str = "part of cluster";
 
 /// Returns the findings, the worst first.
@@ -43,18 +43,18 @@ pub fn diagnose(evidence: &Evidence) -> Vec<Finding> {
     report.check_leadership(evidence);
     report.check_ring_outage(evidence);
     report.check_unreachable_nodes(evidence);
-    report.check_disks(evidence);
+    report.check_full_or_stalled_disks(evidence);
     report.check_faults(evidence);
     report.check_peer_connections(evidence);
-    report.check_gossip(evidence);
-    report.check_slow_disks(evidence);
+    report.check_gossip_disagreements(evidence);
+    report.check_slow_or_nearly_full_disks(evidence);
     report.check_nodes_without_leader(evidence);
     report.check_readiness(evidence);
-    report.check_ring(evidence);
+    report.check_ring_degradation(evidence);
     report.check_failure_tolerance(evidence);
     report.check_security(evidence);
     report.check_versions(evidence);
-    report.check_learners(evidence);
+    report.check_learner_progress(evidence);
     report.check_registries(evidence);
     report.findings.sort_by_key(|finding| std::cmp::Reverse(finding.level));
     report.findings
@@ -171,7 +171,7 @@ impl<'a> Report<'a> {
                  their data directories away, and start them again.",
             );
         } else {
-            self.check_other_clusters(evidence);
+            self.check_for_clusters_with_same_name(evidence);
         }
         if !waiting.is_empty() {
             let verb = if waiting.len() == 1 { "is" } else { "are" };
@@ -185,7 +185,7 @@ impl<'a> Report<'a> {
 
     /// Reports other clusters with the same name. A node that discovers such a cluster through gossip or a registry
     /// stays ready, but mentions the conflict in `/readyz`.
-    fn check_other_clusters(&mut self, evidence: &Evidence) {
+    fn check_for_clusters_with_same_name(&mut self, evidence: &Evidence) {
         let mut reporters: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for node in &evidence.nodes {
             let Ok(status) = &node.status else { continue };
@@ -252,7 +252,7 @@ impl<'a> Report<'a> {
         let others = all.iter().filter(|status| !self.old_disks.contains(&status.id));
         let mut reasons: BTreeSet<String> = others.filter_map(|status| status.no_leader_reason.clone()).collect();
         if !self.old_disks.is_empty() {
-            reasons.insert(format!("old copies of disks must not vote: {}", self.member_names(&self.old_disks)));
+            reasons.insert(format!("nodes with outdated disks must not vote: {}", self.member_names(&self.old_disks)));
         }
         let reasons = reasons.into_iter().collect::<Vec<_>>().join("; ");
         let why = if reasons.is_empty() { String::new() } else { format!(" ({reasons})") };
@@ -269,8 +269,8 @@ impl<'a> Report<'a> {
                 `witness` in every data directory, and start them (docs/internals/storage.md)."
                 .to_owned();
         }
-        // Counting the voters that are up is not enough, because a node that is down may have a newer voter set than
-        // any node that is up. So also check whether the most up-to-date node reports missing voters.
+        // Our count of live voters may be based on an outdated voter set, because a node that is down may have a newer
+        // one. So also check whether the most up-to-date node itself reports missing voters.
         let lacks_quorum =
             self.best.and_then(|best| best.no_leader_reason.as_ref()).is_some_and(|why| why.contains(NOT_SEEN));
         if voters.is_empty() || voters.len() - missing.len() - old >= needed {
@@ -409,9 +409,10 @@ impl<'a> Report<'a> {
         );
     }
 
-    fn check_ring(&mut self, evidence: &Evidence) {
+    fn check_ring_degradation(&mut self, evidence: &Evidence) {
         let Some(ring) = views::merge_ring_reports(&evidence.nodes) else { return };
-        // An owner that was replaced or removed is no longer a member, but keeps its slots until they have moved.
+        // Report slot owners that are down. The checks of members can miss them, because a node that was replaced or
+        // removed is no longer a member, but keeps its slots until they have moved.
         if ring.failures_tolerated == 0 {
             for owner in down_slot_owners(&ring) {
                 let what = format!(
@@ -464,8 +465,8 @@ impl<'a> Report<'a> {
             match &node.status {
                 // `check_cluster_ids` has already reported why this node has no cluster.
                 Ok(status) if status.cluster_id.is_none() => {}
-                // A new node is not ready until it has replaced the nodes that are down. Earlier findings already
-                // report those nodes.
+                // Skip a new node that is unready only because it is still taking over from nodes that are down.
+                // Earlier findings already report the nodes that are down.
                 Ok(_) if failed.starts_with("takeover") && self.explained.iter().any(|id| !self.is_up(*id)) => {}
                 Ok(status) => self.warn_unless_explained(
                     status.id,
@@ -499,7 +500,7 @@ impl<'a> Report<'a> {
         }
     }
 
-    fn check_learners(&mut self, evidence: &Evidence) {
+    fn check_learner_progress(&mut self, evidence: &Evidence) {
         let leader = node_statuses(evidence).filter(|s| s.role == Some(Role::Leader)).max_by_key(|s| s.term);
         for learner in leader.iter().flat_map(|leader| &leader.learners) {
             let name = self.member_name(learner.id);

@@ -25,7 +25,7 @@ const STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
 
-/// Returns the prefix for a message of `length` bytes.
+/// Returns the five-byte gRPC length prefix for a message of `length` bytes.
 pub fn encode_length_prefix(length: u32) -> [u8; PREFIX] {
     let [a, b, c, d] = length.to_be_bytes();
     [0, a, b, c, d]
@@ -83,7 +83,8 @@ impl Deframer {
         self.0.advance(PREFIX);
         let message = self.0.split_to(length).freeze();
         if self.0.len() < length {
-            // Copy the start of the next message, so that a few bytes don't keep the whole buffer alive.
+            // Move the remaining bytes, which start the next message, to a new buffer. Otherwise a few bytes would keep
+            // the allocation of this larger message alive.
             self.0 = BytesMut::from(&self.0[..]);
         }
         Ok(Some(message))

@@ -61,7 +61,7 @@ pub trait Json: Sized {
     }
 }
 
-/// Appends a field to an open object, unless it has its default value.
+/// Appends a field to the unfinished JSON object in `into`. A field that has its default value is omitted.
 pub fn write_field<T: Json + Default + PartialEq>(name: &str, value: &T, names: Names, into: &mut Vec<u8>) {
     if *value != T::default() {
         let comma = if into.last() == Some(&b'{') { "" } else { "," };

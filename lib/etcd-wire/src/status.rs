@@ -93,7 +93,8 @@ impl Status {
     }
 }
 
-/// Formats the status as Go's gRPC library does. A rejected watch sends this text as its `cancel_reason`.
+/// Formats the status as Go's gRPC library does. When the server rejects a watch, it sends this text as the
+/// `cancel_reason`.
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "rpc error: code = {:?} desc = {}", self.code, self.message)

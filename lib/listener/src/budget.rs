@@ -7,8 +7,8 @@
 //!                                 ends here         ends here
 //! ```
 //!
-//! - An IP address may hold at most as much of the reserve as remains free, and a single connection a third of that
-//!   amount.
+//! - The last part of the budget is a *reserve*, which is rationed. An IP address may take from the reserve only if it
+//!   leaves at least as much free as it then holds. A single connection must leave three times as much free.
 //! - Below 3/4 of the limit, acquiring a share costs one atomic operation. Consumers are tracked only for the reserve.
 
 use std::collections::HashMap;
@@ -32,7 +32,7 @@ pub struct Budget(Arc<BudgetState>);
 struct BudgetState {
     limit: usize,
     used: AtomicUsize,
-    /// How much of the reserve each consumer holds.
+    /// How much each consumer holds of the reserve, which is the part of the budget above 3/4 of the limit.
     reserve: Mutex<HashMap<Consumer, usize>>,
 }
 
@@ -51,7 +51,8 @@ pub struct BudgetShare {
     budget: Budget,
     client: RemoteAddr,
     amount: usize,
-    /// The part of `amount` that came from the reserve.
+    /// The part of `amount` that was taken while the budget was more than 3/4 full, and so counts against the client's
+    /// fairness limits.
     reserved: usize,
 }
 
@@ -100,13 +101,14 @@ impl Budget {
 
     /// Whether more than three quarters of the limit are in use, so that per-client fairness limits apply.
     pub fn is_nearly_exhausted(&self) -> bool {
-        self.used() > self.unreserved_limit()
+        self.used() > self.fairness_threshold()
     }
 
     /// Whether `client` could reserve `amount` now.
     pub fn has_capacity(&self, client: RemoteAddr, amount: usize) -> bool {
         let used = self.used().saturating_add(amount);
-        used <= self.unreserved_limit() || self.leaves_enough_reserve(&self.0.reserve.lock(), client, amount)
+        used <= self.fairness_threshold()
+            || self.leaves_enough_for_other_clients(&self.0.reserve.lock(), client, amount)
     }
 
     /// Creates an empty reservation for `client`, which can be enlarged with [`BudgetShare::try_grow`].
@@ -124,13 +126,19 @@ impl Budget {
         Ok(share)
     }
 
-    fn unreserved_limit(&self) -> usize {
+    fn fairness_threshold(&self) -> usize {
         self.0.limit - self.0.limit / 4
     }
 
-    /// Whether `client` can take `amount` and still leave enough of the budget's reserve for other clients.
-    fn leaves_enough_reserve(&self, reserve: &HashMap<Consumer, usize>, client: RemoteAddr, amount: usize) -> bool {
-        let beyond = self.used().saturating_add(amount).saturating_sub(self.unreserved_limit());
+    /// Whether `client` can take `amount` and still leave enough for other clients. `reserve` records how much each
+    /// consumer already holds of the part of the budget above 3/4 of the limit.
+    fn leaves_enough_for_other_clients(
+        &self,
+        reserve: &HashMap<Consumer, usize>,
+        client: RemoteAddr,
+        amount: usize,
+    ) -> bool {
+        let beyond = self.used().saturating_add(amount).saturating_sub(self.fairness_threshold());
         let Some(free) = (self.0.limit / 2).checked_sub(beyond) else { return false };
         let held = |consumer| reserve.get(&consumer).unwrap_or(&0) + amount.min(beyond);
         let [connection, address] = Consumer::for_client(client).map(held);
@@ -161,18 +169,18 @@ impl BudgetShare {
 
     fn add_to_share(&mut self, amount: usize, enforce_limit: bool) -> Result<(), BudgetExceeded> {
         let ledger = &self.budget.0;
-        let open_part = self.budget.unreserved_limit();
+        let open_part = self.budget.fairness_threshold();
         let within_open_part = |used: usize| used.checked_add(amount).filter(|used| *used <= open_part);
         // Try the unreserved part of the budget first, and fall back to the reserve. Relaxed ordering is enough,
         // because the counter guards no other data.
         if ledger.used.try_update(Ordering::Relaxed, Ordering::Relaxed, within_open_part).is_err() && amount > 0 {
             let mut reserve = ledger.reserve.lock();
-            if enforce_limit && !self.budget.leaves_enough_reserve(&reserve, self.client, amount) {
+            if enforce_limit && !self.budget.leaves_enough_for_other_clients(&reserve, self.client, amount) {
                 return Err(BudgetExceeded);
             }
             let used = ledger.used.fetch_add(amount, Ordering::Relaxed) + amount;
-            // Count at least 1 as taken from the reserve. `drop` skips its cleanup if `reserved` is 0, and would leak
-            // the map entries that are inserted below.
+            // Keep `reserved` at 1 or more. If it were 0, `drop` would skip its cleanup and leak the map entries that
+            // are inserted below.
             let reserved = used.saturating_sub(open_part).clamp(1, amount);
             for consumer in Consumer::for_client(self.client) {
                 *reserve.entry(consumer).or_default() += reserved;

@@ -1,8 +1,9 @@
 //! Endless responses, such as Server-Sent Events.
 //!
-//! actix keeps 20 KiB for each connection and does not notice when a client disconnects. So actix sends only the
-//! headers of such a response. The connection's task then drops actix's dispatcher, and writes the body to the socket
-//! itself. In HTTP/2, `bridge` sends the body.
+//! This module takes long-lived responses away from actix, which keeps 20 KiB for each connection and does not notice
+//! when a client disconnects. To avoid both problems, actix sends only the response headers. The connection's task then
+//! drops actix's dispatcher, and writes the body to the socket itself. In HTTP/2, the `http2::bridge` module sends the
+//! body instead.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -43,8 +44,8 @@ pub struct TooManyStreams;
 /// Builds a response that sends messages until the client disconnects. Call it from a handler. Messages must not be
 /// empty.
 ///
-/// In HTTP/1.1, each message is one chunk. Clients of etcd's JSON gateway parse chunk by chunk, and without chunking,
-/// Python's `requests` waits until its buffer is full.
+/// In HTTP/1.1, each message is sent as one chunk, for two reasons: clients of etcd's JSON gateway parse each chunk as
+/// one message, and Python's `requests` delays an unchunked body until its buffer is full.
 ///
 /// # Errors
 /// If endless responses already take three quarters of the worker's connections. The rest is reserved for other
@@ -81,12 +82,12 @@ fn frame_as_chunk(mut message: MessageParts) -> MessageParts {
 
 /// Limits this worker's endless responses to three quarters of `connections`, its connection limit. If the worker
 /// serves several sockets, the largest limit applies.
-pub(crate) fn set_stream_limit(connections: usize) {
+pub(crate) fn set_endless_response_limit(connections: usize) {
     FREE_STREAM_PERMITS.set(FREE_STREAM_PERMITS.get().max(connections - connections / 4));
 }
 
 /// Takes the endless body that actix has just started to send on this thread, if there is one.
-pub(crate) fn take_started_body() -> Option<EndlessBody> {
+pub(crate) fn take_started_endless_body() -> Option<EndlessBody> {
     STARTED_BODY.take()
 }
 

@@ -106,7 +106,7 @@ fn missing_credential_message(request: &HttpRequest, site: &SiteConfig) -> Optio
     if let Some(reason) = crate::request_peer(request).and_then(|peer| peer.missing_credential) {
         return Some(reason);
     }
-    if let Some(reason) = missing_secret_message(request, site) {
+    if let Some(reason) = missing_cluster_certificate_message(request, site) {
         return Some(reason);
     }
     if is_public_path(request.path()) {
@@ -120,15 +120,16 @@ fn missing_credential_message(request: &HttpRequest, site: &SiteConfig) -> Optio
     Some("missing or invalid registry token; pass the token file with --registry-token")
 }
 
-/// Returns an error message if the request lacks a certificate derived from the cluster secret. This applies only to a
-/// service without its own users, where any such certificate may read, but only a root certificate may write.
-fn missing_secret_message(request: &HttpRequest, site: &SiteConfig) -> Option<&'static str> {
+/// Returns an error message if the request lacks a certificate derived from the cluster secret. The check applies only
+/// to a service without its own users, such as the registry. There, a client with any such certificate may read, but a
+/// write needs the certificate of the user `root`.
+fn missing_cluster_certificate_message(request: &HttpRequest, site: &SiteConfig) -> Option<&'static str> {
     if site.has_users || is_public_path(request.path()) || !site.tls.as_ref().is_some_and(Tls::is_secret_enforced) {
         return None;
     }
     let peer = crate::request_peer(request).unwrap_or_default();
     if is_read_method(request.method()) {
-        peer.name.is_none().then_some("this call needs --profile or --secret")
+        peer.name.is_none().then_some("this call needs a client certificate; pass --profile or --secret")
     } else {
         (!peer.is_root()).then_some("this call needs the cluster's secret; pass its file with --secret")
     }

@@ -64,7 +64,8 @@ const SEND_BUFFER: usize = 256 * 1024;
 /// The idle time after which the kernel sends TCP keepalive probes.
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
-/// The connection limit per worker for `--metrics-http`. These connections also count against the client port's limit.
+/// The connection limit per worker for `--metrics-http`. The same workers serve the client port, so these connections
+/// also count against that port's limit.
 const METRICS_CONNECTIONS: usize = 32;
 
 /// The settings of a server, other than its routes.
@@ -80,7 +81,7 @@ pub struct SiteConfig {
     pub metrics_socket: Option<Arc<TcpListener>>,
     /// Adds headers to every response.
     pub add_headers: Option<AddHeaders>,
-    /// If this is set, clients must use TLS.
+    /// If this is set, the port serves TLS. Clients must use it, except while the cluster migrates to a secret.
     pub tls: Option<Tls>,
     /// The bearer token that all requests need, except health checks and `/metrics`.
     pub token: Option<Arc<Reloading<String>>>,
@@ -206,7 +207,7 @@ fn add_listener(
                     data.insert(Rc::clone(&stream.peer));
                 })
                 .finish(app());
-            endless::set_stream_limit(limits.connections_per_worker);
+            endless::set_endless_response_limit(limits.connections_per_worker);
             let monitor = Rc::new(IdleMonitor::new(&limits));
             async move {
                 let http = Rc::new(http.new_service(()).await?);
@@ -238,7 +239,7 @@ fn add_listener(
                         };
                         tokio::select! {
                             biased;
-                            () = tls::wait_until_revoked(worker.site.tls.as_ref(), &peer) => Ok(()),
+                            () = tls::wait_until_connection_is_disallowed(worker.site.tls.as_ref(), &peer) => Ok(()),
                             served = serving => served,
                         }
                     }
@@ -372,7 +373,7 @@ where
         if state.read_allowance.get() == 0 {
             cx.waker().wake_by_ref();
         }
-        endless = endless.take().or_else(endless::take_started_body);
+        endless = endless.take().or_else(endless::take_started_endless_body);
         // An endless body has started. If the socket is not blocked, actix has written the response headers, so stop
         // polling actix and take over the connection.
         if polled.is_pending() && endless.is_some() && !state.is_blocked() {

@@ -4,9 +4,9 @@
 //! read therefore holds the memory of its response plus one piece. The budget bounds this across all clients.
 //!
 //! - A single response that does not fit is rejected before it starts.
-//! - A stream is never rejected. It waits for capacity, and streams whose clients do not read are
+//! - A streaming response is never rejected, but waits for capacity instead. If its client stops reading, the stream is
 //!   [closed](ResponseBudget::wait_for_stall_timeout).
-//! - Bytes that many streams send are [shared](ResponseBudget::charge_shared) and counted only once.
+//! - Bytes that many streams send are [shared](ResponseBudget::charge_shared_buffer_once) and counted only once.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -114,17 +114,17 @@ impl ResponseBudget {
 
     /// Prepares a buffer that many streams will send. A large buffer is charged to the budget once, now, and
     /// [`Self::assemble_message`] later neither copies it nor charges it again.
-    pub fn charge_shared(&self, client: RemoteAddr, bytes: Bytes) -> Bytes {
+    pub fn charge_shared_buffer_once(&self, client: RemoteAddr, bytes: Bytes) -> Bytes {
         if Self::is_large_enough_to_share(&bytes) { self.force_charge(client, bytes) } else { bytes }
     }
 
-    /// Whether `bytes` is large enough for [`Self::charge_shared`] to charge it.
+    /// Whether `bytes` is large enough for [`Self::charge_shared_buffer_once`] to charge it.
     pub fn is_large_enough_to_share(bytes: &Bytes) -> bool {
         bytes.len() > PIECE_BYTES
     }
 
     /// Builds a message from `parts`. Adjacent small parts are concatenated and charged to the budget. Large parts are
-    /// used as they are, and must come from [`Self::charge_shared`].
+    /// used as they are, and must come from [`Self::charge_shared_buffer_once`].
     pub fn assemble_message(&self, client: RemoteAddr, parts: &[Bytes]) -> MessageParts {
         let runs =
             parts.chunk_by(|one, next| !Self::is_large_enough_to_share(one) && !Self::is_large_enough_to_share(next));
@@ -150,17 +150,17 @@ impl ResponseBudget {
             poll_with_backoff(|| has_room().then_some(())).await;
             tokio::select! {
                 biased;
-                // Cancel `next` if the capacity has run out. This needs no waker, because the check only matters when
-                // `next` wakes the task.
+                // Cancel `next` if the capacity has run out. This branch registers no waker: it only has to run before
+                // each poll of `next`, and `next` wakes the task itself.
                 () = poll_fn(|_| if has_room() { Poll::Pending } else { Poll::Ready(()) }) => {}
                 output = next() => return output,
             }
         }
     }
 
-    /// Waits until a stream may add to a message that it has partly built. Partial messages could fill the budget and
-    /// deadlock, so one stream at a time may exceed the budget. That stream gets a permit, which it must keep until its
-    /// message is complete.
+    /// Waits until a stream may allocate more memory for a message that it has partly built. If all streams simply
+    /// waited for capacity, their partial messages could fill the budget and deadlock. So one stream at a time may
+    /// exceed the budget. That stream gets an overdraft permit, which it must keep until its message is complete.
     pub async fn wait_for_capacity_or_overdraft(&self, client: RemoteAddr) -> Option<OwnedSemaphorePermit> {
         poll_with_backoff(|| {
             if self.budget.has_capacity(client, 0) {
@@ -262,7 +262,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_stream_waits_until_a_stalled_one_makes_way() {
         let outgoing = ResponseBudget::new(PIECE_BYTES * 4);
-        let event = outgoing.charge_shared(None, vec![0; PIECE_BYTES * 4].into());
+        let event = outgoing.charge_shared_buffer_once(None, vec![0; PIECE_BYTES * 4].into());
         let unread = [(); 100].map(|()| outgoing.assemble_message(None, &["head".into(), event.clone()]));
         assert_eq!(outgoing.budget.used(), event.len());
 

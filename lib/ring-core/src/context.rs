@@ -4,11 +4,12 @@
 //! form | actor, timestamp | actor, timestamp | ... | checksum        as URL-safe base64
 //! ```
 //!
-//! A context of one pair takes 28 characters, and the longest 2,738. It is opaque to clients.
+//! A context is opaque to clients. Its length ranges from 28 characters, for one (actor, timestamp) pair, to 2,738.
 //!
-//! - A context never covers a value that was omitted from the response it came with.
-//! - The checksum also covers the key. An actor writes many keys, so the context of another key could cover, and thus
-//!   replace, a value that the client has never read.
+//! - A context covers only values that were included in the same response, so a client never replaces a value that it
+//!   has not seen.
+//! - The checksum is computed over the key as well, so that a context cannot be used for another key. Actor ids are
+//!   shared between keys, so such a context could replace a value that the client has never read.
 
 use std::cmp::Reverse;
 
@@ -21,17 +22,19 @@ use crate::record::{Actor, Dot, MAX_SIBLINGS, Record, Version, VersionVector, ti
 /// The maximum number of (actor id, timestamp) pairs in a context. It is enough for [`MAX_SIBLINGS`] siblings on each
 /// side of a partition.
 pub(crate) const MAX_PAIRS: usize = 2 * MAX_SIBLINGS;
-/// The maximum number of former actors in a context. A former actor is an actor whose versions of the key have all been
-/// replaced. It is included because a lagging owner may still have those versions.
+/// The maximum number of former actors in a context. A former actor once wrote the key, but all its versions have since
+/// been replaced. A context still lists such actors, so that the next write also replaces their versions on a lagging
+/// owner.
 const FORMER_ACTORS: usize = 4;
 
 const FORM_VECTOR: u8 = 1;
 const FORM_DOT_LIST: u8 = 2;
 const PAIR_BYTES: usize = 16;
 const CHECKSUM_BYTES: usize = 4;
-/// How far ahead of the wall clock a context's timestamps may be: a century, to tolerate wrong clocks. The limit must
-/// advance with the clock, because each write gets a timestamp above those in its context. With a fixed limit, a forged
-/// context just below the limit would push the key's timestamps over it for good.
+/// How far ahead of the wall clock a context's timestamps may be: a century, to tolerate wrong clocks. The limit is
+/// relative to the clock because each write gets a timestamp above those in its context. If the limit were fixed, a
+/// write with a forged context just below it would push the key's timestamps over the limit, and all later contexts for
+/// that key would be rejected.
 const MAX_AHEAD_MS: u64 = 100 * 365 * 24 * 3_600 * 1_000;
 
 /// The versions that a write replaces.
@@ -39,7 +42,7 @@ const MAX_AHEAD_MS: u64 = 100 * 365 * 24 * 3_600 * 1_000;
 pub enum CausalContext {
     /// All current versions: the client has sent no context.
     All,
-    /// The versions that this vector covers.
+    /// All versions that this version vector covers.
     Through(VersionVector),
     /// Exactly the listed versions. A version vector cannot express this, because it would also cover earlier siblings
     /// written by the same actors.

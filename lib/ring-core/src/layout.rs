@@ -89,7 +89,8 @@ pub struct Member {
 /// A partition of the keyspace.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Slot {
-    /// The version of the layout in which the current step began.
+    /// The layout version at which this slot last changed, that is, when a move began, advanced to its next step, or
+    /// ended.
     pub epoch: u64,
     /// The nodes that own the slot. During a move, these are the old owners.
     pub owners: Vec<NodeNumber>,
@@ -109,9 +110,9 @@ pub struct Move {
 /// The step of a move.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
-    /// The next owners copy the slot.
+    /// The new owners are copying the slot's data, while the old owners still serve reads.
     Fill,
-    /// The next owners have the slot and serve reads.
+    /// The new owners have the slot's data and serve reads. Writes still go to both the old and the new owners.
     Switch,
 }
 
@@ -152,7 +153,8 @@ pub struct LayoutChange {
     pub slot_count: usize,
     /// New or changed members.
     pub members: Vec<(NodeNumber, Member)>,
-    /// Changed slots, by their number after the split.
+    /// The changed slots, each with its index. If this change also splits the slots, the indexes are those after the
+    /// split.
     pub slots: Vec<(usize, Slot)>,
 }
 
@@ -210,7 +212,7 @@ impl Layout {
     }
 
     /// Whether the slot that contains `hash` is currently in `epoch`.
-    pub fn is_in_epoch(&self, hash: u64, epoch: u64) -> bool {
+    pub fn is_slot_in_epoch(&self, hash: u64, epoch: u64) -> bool {
         self.slot_for_hash(hash).is_some_and(|slot| slot.epoch == epoch)
     }
 
@@ -264,7 +266,7 @@ impl Layout {
     /// The owners that each slot should have.
     pub fn compute_target_owners(&self) -> Vec<Vec<NodeNumber>> {
         // Treat moves in progress as complete.
-        let current: Vec<&[NodeNumber]> = self.slots.iter().map(Slot::latest_owners).collect();
+        let current: Vec<&[NodeNumber]> = self.slots.iter().map(Slot::owners_after_move).collect();
         placement::assign_slot_owners(&self.placement_candidates(), self.copies, &current)
     }
 }
@@ -283,7 +285,7 @@ impl Member {
 
 impl Slot {
     /// Returns the owners that the slot will have after its move, or the current owners if it is not moving.
-    pub fn latest_owners(&self) -> &[NodeNumber] {
+    pub fn owners_after_move(&self) -> &[NodeNumber] {
         self.next.as_ref().map_or(&self.owners, |next| &next.owners)
     }
 
@@ -309,7 +311,7 @@ impl Slot {
     }
 
     /// Whether the slot can move, which needs a live majority of its owners and of the nodes that serve its reads.
-    pub fn can_move(&self, is_alive: impl Fn(NodeNumber) -> bool) -> bool {
+    pub fn has_live_quorum_for_move(&self, is_alive: impl Fn(NodeNumber) -> bool) -> bool {
         let has_majority =
             |group: &[NodeNumber]| group.iter().filter(|node| is_alive(**node)).count() >= majority(group.len());
         has_majority(&self.owners) && has_majority(self.read_group())
@@ -328,9 +330,10 @@ impl Slot {
     /// Returns the nodes that must copy the slot's data before they may serve it.
     pub fn receiving_nodes(&self) -> impl Iterator<Item = NodeNumber> {
         let next = self.next.iter().flat_map(|next| &next.owners).copied();
-        // If the slot shrinks so much that the next owners could all have missed a quorum write, for example from three
-        // owners to one, then even existing owners have to copy it.
-        let are_too_few = self.latest_owners().len() + majority(self.owners.len()) <= self.owners.len();
+        // Normally, only nodes that are new to the slot have to copy it. But if the set of owners shrinks a lot, for
+        // example from three to one, all remaining owners may have missed a quorum write. They then have to copy the
+        // slot too.
+        let are_too_few = self.owners_after_move().len() + majority(self.owners.len()) <= self.owners.len();
         next.filter(move |node| are_too_few || !self.owners.contains(node))
     }
 }

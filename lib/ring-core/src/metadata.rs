@@ -12,8 +12,9 @@ pub struct Metadata {
     pub expires: Option<u64>,
 }
 
-/// The serialized form of [`Metadata`]. Releases before 3.6 stored an `Option` with the content type instead. Such a
-/// record stays until its key is written again, so the first two variants must encode exactly like `None` and `Some`.
+/// The serialized form of [`Metadata`]. The first two variants must encode exactly like `None` and `Some`, because
+/// releases before 3.6 stored only the content type, as an `Option`. Such old records remain on disk until their keys
+/// are written again.
 #[derive(Serialize, Deserialize)]
 enum Encoded<S> {
     Plain,

@@ -9,20 +9,21 @@
 //! ```
 //!
 //! This is the atomic register of Attiya, Bar-Noy and Dolev ("Sharing Memory Robustly in Message-Passing Systems",
-//! 1995) for several writers. An offer combines both rounds of a write into one. An owner accepts an offer only if the
-//! offered copy covers everything that the owner has. Together, the coordinator and that owner are a quorum of three
-//! replicas, so they cannot have missed a completed write.
+//! 1995) for several writers. An *offer* combines both rounds of a write into one: the coordinator adds the new version
+//! to its own copy, and asks another owner to store the result. That owner accepts only if the offered copy covers
+//! everything that it has. With three replicas, the coordinator and that owner form a quorum, so they cannot have
+//! missed a completed write.
 //!
 //! # Invariants
 //!
 //! - A read writes back what it returns (read repair), so that no later read returns anything older.
 //! - A write creates at most one version, even if several owners coordinate it. No owner stores the version before a
 //!   quorum has [voted](crate::recent) for this attempt. Accepting an offer also counts as a vote.
-//! - The new version's dot never changes while an owner may have accepted an offer with that dot.
+//! - The id of the new version (its [`Dot`]) never changes while an owner may have accepted an offer with that id.
 //!
 //! The caller sends the requests that [`Operation::poll_output`] returns, and passes in the replies. It must run one
-//! write per key at a time. Before it starts the next write, it must either have stored the previous one or switch to a
-//! new actor.
+//! write per key at a time. If a write ends without being stored on the coordinator, the caller must switch to a new
+//! actor id before it starts the next write.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -55,13 +56,14 @@ pub enum Output {
     Read(NodeNumber),
     /// Ask a node for its copy and its [vote](crate::RecentWrites::vote_for_attempt).
     Vote(NodeNumber),
-    /// Ask a node to store this copy, provided that the copy covers everything that the node has and the write is
-    /// [`DedupStatus::New`] there. Never retry an offer, because the retry could be accepted after the original was
-    /// rejected.
+    /// Ask a node to store this copy conditionally. The node accepts only if the copy covers every version that the
+    /// node has, and the node has seen no other attempt of the write ([`DedupStatus::New`]). Never resend an offer,
+    /// because the node could accept the duplicate after it has rejected the original.
     Offer(NodeNumber, Arc<Record>),
     /// Ask a node to merge this copy into its own.
     Store(NodeNumber, Arc<Record>),
-    /// The operation has ended. Copies that are still in flight should not be cancelled.
+    /// The operation has ended. The caller should not cancel store requests that are still in flight, so that the
+    /// remaining owners get the record too.
     End(Result<Success, Failure>),
 }
 
@@ -90,7 +92,7 @@ pub enum Failure {
 /// The owner that coordinates an operation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Coordinator {
-    /// The coordinator's own node number. The coordinator must be one of the slot's readers.
+    /// The coordinator's own node number. The coordinator must be in the slot's [read group](Slot::read_group).
     pub me: NodeNumber,
     /// The owners that seem to be down, which are asked last. After the read phase of a write, these are the owners
     /// that sent no copy.
@@ -99,7 +101,8 @@ pub struct Coordinator {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Phase {
-    /// Collect copies. A write uses this phase to detect an earlier attempt and to find responsive owners.
+    /// Collect the owners' copies of the key. A write uses this phase to detect an earlier attempt and to find
+    /// responsive owners.
     Read,
     /// Collect the owners' votes for this attempt of the write, starting with the coordinator's own vote.
     Vote,
@@ -146,7 +149,7 @@ pub struct Operation {
     slot: Slot,
     consistency: Consistency,
     write: Option<Write>,
-    /// The dot that the new version had when it was last offered to an owner.
+    /// The id that was assigned to the new version when it was last offered to an owner.
     dot: Option<Dot>,
     /// Whether an owner has reported that an earlier attempt already stored this write.
     is_already_stored: bool,
@@ -170,9 +173,9 @@ impl Operation {
         // failed vote or offer would leave the outcome of the write unknown.
         let quorum_seems_up =
             consistency.is_met([slot.read_group()].into_iter(), |node| !coordinator.suspected_down.contains(&node));
-        // A coordinator that is not the first owner also reads first, to find a responsive owner. A concurrent write by
-        // the first owner would force this write to choose a newer dot, which is impossible while an offer to an
-        // unresponsive owner is outstanding.
+        // A coordinator that is not the slot's first owner also starts with a read, so that it offers the write only to
+        // an owner that responds. Otherwise the write could get stuck: a concurrent write through the first owner would
+        // force it to take a newer timestamp, but the timestamp cannot change while an offer is unanswered.
         let is_first_owner = slot.read_group().first() == Some(&coordinator.me);
         let reads_first = write.as_ref().is_none_or(|write| write.is_repeated || !quorum_seems_up || !is_first_owner);
         let mut operation = Self {
@@ -195,8 +198,8 @@ impl Operation {
     }
 
     /// Resumes the store phase after [`Failure::SlotMoved`], with the new state of `slot`. Returns false if the
-    /// operation had not reached the store phase. The caller must then send the request again, because votes are valid
-    /// in one epoch only.
+    /// operation had not reached the store phase. The caller must then restart the request, because the votes that the
+    /// owners gave for this write are valid only in the old epoch.
     pub fn resume_in_new_epoch(&mut self, slot: Slot) -> bool {
         let Phase::Store(_) = self.phase else { return false };
         self.slot = slot;
@@ -316,8 +319,10 @@ impl Operation {
         self.phase = phase;
         self.round += 1;
         match self.phase {
-            Phase::Read => self.ask_more_owners(self.consistency.required_responses(readers.len()), Output::Read),
-            Phase::Vote => self.ask_more_owners(1, Output::Vote),
+            Phase::Read => {
+                self.send_to_unasked_owners(self.consistency.required_responses(readers.len()), Output::Read)
+            }
+            Phase::Vote => self.send_to_unasked_owners(1, Output::Vote),
             Phase::Offer | Phase::Store(_) => {}
         }
     }
@@ -325,10 +330,10 @@ impl Operation {
     /// Advances the current phase as far as the replies allow, and gives up once no further reply can help.
     fn advance_phase(&mut self) {
         match &self.phase {
-            Phase::Read => self.advance_read(),
-            Phase::Vote => self.advance_vote(),
-            Phase::Offer => self.advance_offer(),
-            Phase::Store(record) => self.advance_store(record.clone()),
+            Phase::Read => self.advance_read_phase(),
+            Phase::Vote => self.advance_vote_phase(),
+            Phase::Offer => self.advance_offer_phase(),
+            Phase::Store(record) => self.advance_store_phase(record.clone()),
         }
         let has_moved = self.is_late
             && self.any_owner_matches(OwnerState::reported_newer_epoch)
@@ -338,14 +343,15 @@ impl Operation {
         }
     }
 
-    /// Waits for a quorum of copies. A write then moves on to the vote, and a read to the write-back.
-    fn advance_read(&mut self) {
+    /// Waits until a quorum of owners has returned their copies. A write then enters the vote phase. A read enters the
+    /// store phase, which writes the merged copy back (read repair).
+    fn advance_read_phase(&mut self) {
         if !self.has_read_quorum() {
             // Only the minimum number of owners was asked. Ask the rest if one is slow or has failed.
             if self.is_late
                 || self.any_owner_matches(|it| matches!(it, OwnerState::Replied(_)) && it.dedup_status().is_none())
             {
-                self.ask_more_owners(usize::MAX, Output::Read);
+                self.send_to_unasked_owners(usize::MAX, Output::Read);
             }
         } else if self.write.is_some() && !self.is_already_stored {
             // Treat the owners that sent no copy as down, so that the write is offered first to an owner that
@@ -359,8 +365,9 @@ impl Operation {
         }
     }
 
-    /// Collects the votes for this attempt, either explicitly or by switching to offers.
-    fn advance_vote(&mut self) {
+    /// Collects a quorum of votes for this attempt of the write. If one other owner's vote is enough, switches to the
+    /// offer phase instead, where accepting the offer counts as a vote.
+    fn advance_vote_phase(&mut self) {
         // An earlier attempt already applied the write, so only make sure that a quorum has it.
         if self.is_already_stored {
             return if self.has_read_quorum() { self.begin_store_phase() } else { self.begin_phase(Phase::Read) };
@@ -372,19 +379,19 @@ impl Operation {
         // While the slot is in the switch step of a move, both the old and the new owners must vote, so that the quorum
         // overlaps the quorums of the previous and the next step.
         let switches = self.slot.next.as_ref().is_some_and(|next| next.step == Step::Switch);
-        // A retried write suggests that an owner is unresponsive. Avoid offers then: the outcome of an offer to that
-        // owner would stay unknown, which would prevent the write from choosing a newer dot.
+        // Don't use offers for a retried write, because a retry suggests that an owner is unresponsive. An unanswered
+        // offer would pin the new version's timestamp, and the write could not get past a concurrent write.
         let is_repeated = self.write.as_ref().is_some_and(|write| write.is_repeated);
         let readers = self.slot.read_group().len();
         // The fast path: the coordinator and one other owner are enough, so an offer can vote and store in one round.
         if !switches && !is_repeated && readers <= 3 && self.consistency.required_responses(readers) == 2 {
             self.phase = Phase::Offer;
-            return self.advance_offer();
+            return self.advance_offer_phase();
         }
         // The slow path: collect enough votes, and only then add the version and store it.
         if !self.consistency.is_met(self.slot.write_groups(), |node| self.owner_matches(node, OwnerState::has_voted)) {
             self.add_write_only_owners();
-            return self.ask_more_owners(usize::MAX, Output::Vote);
+            return self.send_to_unasked_owners(usize::MAX, Output::Vote);
         }
         if let Some(record) = self.try_add_write_to_record() {
             self.known = record;
@@ -393,7 +400,7 @@ impl Operation {
     }
 
     /// Offers the write to each owner that may still accept it.
-    fn advance_offer(&mut self) {
+    fn advance_offer_phase(&mut self) {
         if self.is_already_stored {
             return self.begin_store_phase();
         }
@@ -446,7 +453,8 @@ impl Operation {
     fn begin_store_phase(&mut self) {
         let record = Arc::new(std::mem::take(&mut self.known));
         for (_, state) in &mut self.owners {
-            // Only a read can skip owners with an equal copy. The copies returned for a write may not be durable yet.
+            // A read need not write back to an owner whose copy already equals the merged record. A write must send the
+            // record to every owner, because the copies that owners return to a write may not be fsynced yet.
             let has_it =
                 self.write.is_none() && matches!(state, OwnerState::Replied(Reply::Copy(copy, _)) if *copy == *record);
             *state = if has_it { OwnerState::Replied(Reply::Stored) } else { OwnerState::NotAsked };
@@ -454,17 +462,17 @@ impl Operation {
         self.outputs.clear();
         self.phase = Phase::Store(record.clone());
         self.round += 1;
-        self.advance_store(record);
+        self.advance_store_phase(record);
     }
 
     /// Ends the operation once enough owners have stored the copy. Until then, sends it to every owner not yet asked.
-    fn advance_store(&mut self, record: Arc<Record>) {
+    fn advance_store_phase(&mut self, record: Arc<Record>) {
         if self.consistency.is_met(self.slot.write_groups(), |node| self.owner_matches(node, OwnerState::has_stored)) {
             let copies = self.owners.iter().filter(|(_, state)| state.has_stored()).count();
             return self.end_with_result(Ok(Success { record, copies }));
         }
         self.add_write_only_owners();
-        self.ask_more_owners(usize::MAX, |node| Output::Store(node, record.clone()));
+        self.send_to_unasked_owners(usize::MAX, |node| Output::Store(node, record.clone()));
     }
 
     /// Adds the nodes that take part in writes but not in reads, which exist only while the slot moves.
@@ -477,7 +485,7 @@ impl Operation {
     }
 
     /// Queues the request built by `output` for up to `count` owners that have not been asked yet.
-    fn ask_more_owners(&mut self, count: usize, output: impl Fn(NodeNumber) -> Output) {
+    fn send_to_unasked_owners(&mut self, count: usize, output: impl Fn(NodeNumber) -> Output) {
         for (node, state) in self.owners.iter_mut().filter(|(_, it)| *it == OwnerState::NotAsked).take(count) {
             *state = OwnerState::Asked;
             self.outputs.push_back(output(*node));

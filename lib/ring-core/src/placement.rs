@@ -7,8 +7,8 @@
 //! 1. Compute each node's share.
 //! 2. Keep the replicas of nodes that are still candidates.
 //! 3. Take replicas from nodes above their share.
-//! 4. Fill the gaps with the nodes that are furthest below their share. If the last gaps are in slots that such a node
-//!    may not own, replace another node.
+//! 4. Give each unassigned replica to the eligible node that is furthest below its share.
+//! 5. If some nodes are still above their share, move their replicas to nodes that are below it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -111,8 +111,8 @@ impl<'a> Plan<'a> {
         for (node, zone) in &self.zones {
             zones.entry(*zone).or_default().push(*node);
         }
-        // A single zone may hold at most the replicas of a slot that remain after every other required zone has
-        // received one.
+        // Compute the maximum number of one slot's replicas in a single zone. Each of the other required zones needs
+        // one replica, and this zone may have all the rest.
         let most = self.copies - self.spread + usize::from(self.spread > 0);
         let few_zones = zones.len() == self.spread;
         let parts: Vec<WeightedPart> = zones
@@ -136,8 +136,9 @@ impl<'a> Plan<'a> {
         shares
     }
 
-    /// Removes replicas from nodes that have more than their share. Prefers slots that have lost no other replica.
-    /// Avoids slots already owned by a node that is below its share, because that node could not take over the replica.
+    /// Removes replicas from nodes that have more than their share. The replicas are preferably taken from slots that
+    /// have not lost another replica. A slot is also avoided if one of its owners is below its share, because that
+    /// owner cannot take a second replica of the same slot.
     fn remove_excess_replicas(&mut self) {
         let mut held: BTreeMap<NodeNumber, Vec<usize>> = BTreeMap::new();
         for (slot, owners) in self.slots.iter().enumerate() {

@@ -40,7 +40,8 @@ pub struct Report {
     pub settled: u64,
     /// The timestamp of the node's oldest tombstone.
     pub oldest_tombstone: Option<u64>,
-    /// The former member whose data this node inherited and has handed off to the owners.
+    /// The former member whose data this node found in its data directory, once the node has handed all that data off
+    /// to the current owners.
     pub succeeds: Option<NodeNumber>,
     /// The node's current time, as a timestamp.
     pub now: u64,
@@ -56,12 +57,12 @@ pub struct PlannerInput {
     pub cluster: Uuid,
     /// The leader.
     pub leader: Uuid,
-    /// The node number under which the leader stored its local data. After a recovery from one disk, only this node has
-    /// data.
+    /// The ring node number that the leader's local data belongs to. It matters after a recovery from one disk, when
+    /// the leader is the only node with data, and so gets all slots.
     pub survivor: Option<NodeNumber>,
     /// How many nodes should own a slot.
     pub copies: usize,
-    /// The nodes that should be members.
+    /// The nodes that should be members of the ring.
     pub wanted: WantedMembers,
     /// The nodes that are down. No slot moves to them.
     pub down_nodes: BTreeSet<Uuid>,
@@ -84,7 +85,7 @@ impl PlannerInput {
 
     /// Whether the clocks of all nodes agree that more than [`FORGET_AFTER`] has passed since `left`. Requiring all of
     /// them means that one wrong clock cannot cause a member to be forgotten early.
-    fn is_retention_over(&self, left: u64) -> bool {
+    fn has_been_gone_long_enough_to_forget(&self, left: u64) -> bool {
         self.reported_clock_times().all(|now| now > left.saturating_add(FORGET_AFTER))
     }
 }
@@ -126,7 +127,8 @@ pub fn plan_next_layout_change(layout: &Layout, input: &PlannerInput) -> Option<
 /// Plans the change after a recovery from one disk, which gives all slots to the surviving node. Other nodes may return
 /// with their data and hand it off.
 fn plan_change_after_recovery(layout: &Layout, input: &PlannerInput) -> LayoutChange {
-    // A forgotten member quarantines its data at every start, so it must not own anything again.
+    // Reuse the surviving node's number only if the ring has not forgotten that member. A node with a forgotten number
+    // quarantines its data at every start, so it needs a new number before it can own slots.
     let survivor = input.survivor.filter(|number| layout.members.get(number).is_some_and(Member::may_have_data));
     let survivor = survivor.unwrap_or_else(|| next_node_number(layout));
     // Mark all other members as having left.
@@ -151,12 +153,13 @@ fn next_node_number(layout: &Layout) -> NodeNumber {
 
 /// Returns the members that are new, or whose `name`, `zone`, `left` or `settled` field has changed.
 fn plan_member_changes(layout: &Layout, input: &PlannerInput) -> Vec<(NodeNumber, Member)> {
-    let settled = compute_settled_timestamps(layout, input);
+    let settled = compute_fully_replicated_timestamps(layout, input);
     let mut changed = Vec::new();
     let mut new = input.wanted.clone();
     for (number, member) in &layout.members {
-        // A node that has left and handed off its data, or was forgotten, rejoins under a new number. So an entry stays
-        // active (`zone` is `Some`) only if it is the node's latest entry and the node should still be a member.
+        // Decide whether this entry stays active, in which case `zone` is `Some`. It must be the node's latest entry,
+        // and the node must still be wanted. An entry that has left and has no data is never reactivated: if that node
+        // returns, it joins under a new number.
         let is_current = layout.node_number(member.id) == Some(*number) && member.is_active_or_has_data();
         let zone = if is_current { input.wanted.get(&member.id) } else { None };
         if zone.is_some() {
@@ -182,16 +185,17 @@ fn plan_member_changes(layout: &Layout, input: &PlannerInput) -> Vec<(NodeNumber
     changed
 }
 
-/// Computes the new values of [`Member::settled`]. To avoid needless layout changes, a higher value is returned only if
-/// it would let some node remove tombstones.
-fn compute_settled_timestamps(layout: &Layout, input: &PlannerInput) -> BTreeMap<NodeNumber, u64> {
+/// Computes, for each member, the timestamp up to which its data is fully replicated ([`Member::settled`]). To avoid
+/// needless layout changes, a higher value is returned only if it would let some node remove tombstones.
+fn compute_fully_replicated_timestamps(layout: &Layout, input: &PlannerInput) -> BTreeMap<NodeNumber, u64> {
     let succeeded: BTreeSet<NodeNumber> = input.reports.values().filter_map(|report| report.succeeds).collect();
     let mut settled = BTreeMap::new();
     for (number, member) in &layout.members {
         let reported = input.reports.get(number).map_or(0, |report| report.settled);
         let is_forgotten = member.left.is_some_and(|left| {
             succeeded.contains(number)
-                || input.is_retention_over(left) && !layout.slots.iter().any(|slot| slot.owners.contains(number))
+                || input.has_been_gone_long_enough_to_forget(left)
+                    && !layout.slots.iter().any(|slot| slot.owners.contains(number))
         });
         let now = if is_forgotten { NO_DATA } else { member.settled.max(reported) };
         settled.insert(*number, now);
@@ -217,11 +221,12 @@ pub enum ForgetError {
     Owner(usize),
 }
 
-/// Forgets the data of a member that is permanently gone, so that the horizon advances without it. If the node returns,
-/// it quarantines its data. Returns `None` if nothing has to change.
+/// Plans a layout change that gives up on the data of a permanently lost member, so that tombstones can be removed
+/// without waiting for that member. If the node returns, it quarantines its data. Returns `None` if nothing has to
+/// change.
 ///
-/// With `force`, the member loses its slots without a move, and their other owners continue alone. A write is lost once
-/// all owners that had it are forgotten.
+/// With `force`, the member loses its slots without a move, and their other owners continue alone. If all owners that
+/// stored a write are forgotten, that write is lost.
 ///
 /// # Errors
 /// When the data may still be needed.
@@ -268,7 +273,7 @@ fn assign_initial_owners(layout: &Layout) -> Vec<(usize, Slot)> {
 fn plan_slot_changes(layout: &Layout, input: &PlannerInput) -> Vec<(usize, Slot)> {
     let is_up = |node| layout.node_id(node).is_some_and(|id| !input.down_nodes.contains(&id));
     let has_left = |node: &NodeNumber| layout.members.get(node).is_none_or(|member| member.left.is_some());
-    let can_fill = |slot: &Slot| slot.can_move(is_up) && slot.receiving_nodes().all(is_up);
+    let can_fill = |slot: &Slot| slot.has_live_quorum_for_move(is_up) && slot.receiving_nodes().all(is_up);
     // Count the slots that each node is already receiving.
     let mut busy: BTreeMap<NodeNumber, usize> = BTreeMap::new();
     for node in layout.slots.iter().flat_map(Slot::receiving_nodes) {
@@ -323,7 +328,8 @@ fn advance_move(slot: &Slot, at: usize, next: &Move, reports: &BTreeMap<NodeNumb
             slot.receiving_nodes().all(is_filled).then(|| Slot { next: Some(switched), ..slot.clone() })
         }
         Step::Switch => {
-            // The old owners that have not seen the switch must not be able to form a quorum.
+            // Finish the move only when so many old owners have seen the layout with the switch step that the others
+            // cannot form a quorum under an older layout.
             let needed = slot.owners.len() - majority(slot.owners.len()) + 1;
             let owner_reports = slot.owners.iter().filter_map(|node| reports.get(node));
             let is_done = owner_reports.filter(|report| report.version >= slot.epoch).count() >= needed;

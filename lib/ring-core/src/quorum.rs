@@ -33,8 +33,8 @@ impl Consistency {
     }
 
     /// Whether the nodes for which `has_responded` is true satisfy this consistency level. `groups` has the slot's
-    /// owners, and during a move also its next owners. A level of at least a majority must be met in both groups, and a
-    /// lower level in either one.
+    /// owners, and during a move also its next owners. A level that requires a majority or more must be met in both
+    /// groups. For a weaker level, one group is enough.
     pub fn is_met<'a>(
         self,
         groups: impl Iterator<Item = &'a [NodeNumber]>,

@@ -33,7 +33,7 @@ pub struct Attempt {
     /// Distinguishes the attempts of one write. The first attempt has number 0, and the sender picks a new random
     /// number after each attempt whose outcome is unknown.
     pub number: u32,
-    /// How long ago the write was first sent. Attempts that certainly had no effect do not count.
+    /// The time since the write's first attempt was sent, ignoring attempts that are known to have had no effect.
     pub age: Duration,
 }
 
@@ -58,7 +58,7 @@ enum WriteState {
 /// The ids of the writes that an owner has voted for or stored in the last one to two minutes.
 #[derive(Debug)]
 pub struct RecentWrites {
-    /// The time since which every write is recorded in `older` or `newer`.
+    /// The start of the period that `older` and `newer` cover. Writes from before this time may have been forgotten.
     since: Duration,
     older: HashMap<u64, WriteState>,
     newer_since: Duration,
@@ -104,7 +104,7 @@ impl RecentWrites {
         recall
     }
 
-    /// Forgets old writes. Call this periodically, so that an idle owner frees their memory.
+    /// Forgets old writes. Call this periodically, so that the memory is freed even if no new writes arrive.
     pub fn expire_old_writes(&mut self, now: Duration) {
         if now.saturating_sub(self.newer_since) > MAX_REQUEST || self.newer.len() >= self.max_writes {
             let capacity = self.newer.len();

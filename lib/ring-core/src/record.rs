@@ -24,8 +24,8 @@ use smallvec::SmallVec;
 use crate::context::{CausalContext, MAX_PAIRS};
 use crate::metadata::Metadata;
 
-/// The maximum number of siblings (concurrent values) of a key. Only clients that write without reading reach this
-/// limit.
+/// The maximum number of siblings (concurrent values) of a key. A key reaches this limit only if clients keep adding
+/// values without replacing the existing ones.
 pub const MAX_SIBLINGS: usize = 64;
 
 /// The maximum total size of the siblings of a key. It keeps a record well below the 48 MiB that nodes can send each
@@ -286,8 +286,8 @@ impl Record {
         values.filter_map(|version| version.metadata.expires).min()
     }
 
-    /// Turns the values that expired before `now` into deletions. Each version keeps its dot, so the record's digest
-    /// does not change and the deletion cannot hide a concurrent write that renewed the value.
+    /// Turns the values that expired before `now` into deletions. Each version keeps its id (its dot). So the record's
+    /// anti-entropy digest does not change, and an expiry cannot override a concurrent write that renewed the value.
     pub fn expire_values(&mut self, now: u64) {
         for version in &mut self.versions {
             if version.metadata.expires.is_some_and(|expires| expires < now) {
@@ -297,17 +297,17 @@ impl Record {
         }
     }
 
-    /// Whether merging this record could resurrect a deleted value. That is possible if the garbage collection horizon
-    /// has advanced from `then` to `horizon` and the record has a value older than `horizon`, whose tombstone may be
-    /// gone.
+    /// Whether merging this record could resurrect a deleted value. Tombstones older than the garbage collection
+    /// horizon may have been removed. So if the horizon has advanced from `then` to `horizon`, any value older than
+    /// `horizon` may be one whose tombstone is gone.
     pub fn may_resurrect_deleted_value(&self, then: u64, horizon: u64) -> bool {
         let is_old = |version: &Version| version.value.is_some() && version.dot.timestamp < horizon;
         then < horizon && self.versions.iter().any(is_old)
     }
 
-    /// Removes tombstones older than `horizon`, so that a deleted key counts as never written. If the key also has a
-    /// value, old tombstones are kept as long as a tombstone is the latest version, because removing it would make the
-    /// older value visible again.
+    /// Removes tombstones older than `horizon`, so that a deleted key counts as never written. As an exception, if the
+    /// newest version is a tombstone and an older sibling still has a value, all tombstones are kept. Removing them
+    /// would make that value visible again.
     pub fn remove_old_tombstones(&mut self, horizon: u64) {
         let is_old = |version: &Version| version.deleted_at().is_some_and(|deleted| deleted < horizon);
         if self.has_live_value() {
@@ -318,8 +318,8 @@ impl Record {
         }
     }
 
-    /// Sorts the versions, latest first, and removes duplicates. Two owners may both apply a write whose consistency
-    /// level is below a quorum, in which case the later version is kept.
+    /// Sorts the versions, latest first, and keeps only the latest version of each write. Duplicates arise when two
+    /// owners both apply the same write, which is possible if its consistency level is below a quorum.
     fn sort_and_dedup_versions(&mut self) {
         if self.versions.len() > 1 {
             self.versions.sort_by_key(|version| Reverse(version.dot));

@@ -42,7 +42,7 @@ enum Broken {
     Recall,
     /// An owner takes an offer that does not cover its own copy.
     Offer,
-    /// An owner votes forevery attempt of a write.
+    /// An owner votes for every attempt of a write.
     Votes,
     /// The coordinator treats an unanswered offer as refused.
     Doubt,

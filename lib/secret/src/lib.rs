@@ -27,8 +27,8 @@ use rustls::sign::CertifiedKey;
 /// The line that records each rotation stage in the file. A file with two secrets needs such a line, because the order
 /// of the secrets does not show which one is new.
 const STAGE_LINES: [(Stage, &str); 2] = [(Stage::Added, "stage = added"), (Stage::Switched, "stage = switched")];
-/// Release 3.8 had no `stage` line. It wrote this comment into the file in the stage `Added`, and left it out in the
-/// stage `Switched`.
+/// The comment by which release 3.8 marked a secret file as being in the rotation stage `Added`. That release wrote no
+/// `stage` line, and did not mark the stage `Switched` at all.
 const OLD_ADDED_COMMENT: &str = "# The second secret is new. The next step of the rotation begins to use it.";
 
 /// The contents of a secret file.
@@ -40,8 +40,8 @@ pub struct Secrets {
     stage: Stage,
 }
 
-/// The stage of a secret rotation. Servers in consecutive stages can communicate, so they can get the new file one at a
-/// time.
+/// The stage of a secret rotation. Servers in consecutive stages can communicate, so an operator can update the secret
+/// file on one server at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     /// There is one secret.
@@ -129,7 +129,7 @@ impl Secrets {
     }
 
     /// Whether [`Self::to_text`] writes a `stage` line, which release 3.8 cannot parse.
-    pub fn needs_release_4(&self) -> bool {
+    pub fn is_unreadable_by_release_3_8(&self) -> bool {
         self.stage_line().is_some()
     }
 

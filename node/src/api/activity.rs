@@ -144,9 +144,9 @@ pub(super) async fn sample_periodically(app: Weak<AppState>) {
         let revision = app.keyspace.revision();
         let has_data = app.keyspace.check_has_data().is_ok();
         if let Some((then, before)) = last.replace((now, has_data.then_some(revision))) {
-            // Count writes by how far the revision has advanced since the last sample, with two exceptions. While the
-            // node is receiving its initial data, `before` is `None` and nothing is counted. When an operator raises
-            // the revision, the history is dropped, so counting from `oldest` ignores the jump.
+            // Count writes by how far the revision has advanced since the last sample. Two kinds of advance are not
+            // writes. A node that is receiving its initial data counts nothing (`before` is `None`). A jump from an
+            // operator raising the revision is skipped by counting from `oldest`, because the jump drops the history.
             let oldest = app.keyspace.history_range().map_or(0, |history| history.oldest_readable_revision());
             let writes = before.map_or(0, |before| revision.saturating_sub(before.max(oldest)));
             app.activity.take_sample(

@@ -17,7 +17,7 @@ use crate::model::WriteError;
 pub(super) enum CallClass {
     /// Exposes only the node's health, metrics or version.
     Health,
-    /// Is admitted even if this node's data is missing or outdated, because the call uses only local state or its
+    /// The call is admitted even if this node's data is missing or outdated. It either uses only local state, or its
     /// handler waits for a leader itself.
     Local,
     /// Like [`Self::Local`], but exposes the addresses of the members.
@@ -28,7 +28,7 @@ pub(super) enum CallClass {
     /// Accesses the ring keyspace. The ring works without a leader, so the call is authorized against this node's copy
     /// of the users, even if that copy is outdated.
     Ring,
-    /// Modifies state, so the node must have up-to-date users before it authorizes the call.
+    /// The call modifies state, so the node must have up-to-date users and roles before it authorizes the call.
     Write,
 }
 
@@ -51,7 +51,7 @@ enum AuthSetup {
     Complete,
 }
 
-/// How current this node's data is, including its users.
+/// How current this node's data is, including its copy of the user accounts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DataState {
     /// The node has no data, and no other node reports that authentication is enabled.
@@ -124,19 +124,19 @@ pub(super) async fn admit_call(
         Some(peer) if peer.is_root() => ConnectionSecurity::Root,
         Some(_) | None => ConnectionSecurity::Ordinary,
     };
-    let users = if app.gate.is_auth_pending() { AuthSetup::Pending } else { AuthSetup::Complete };
+    let users = if app.gate.is_waiting_to_enable_auth() { AuthSetup::Pending } else { AuthSetup::Complete };
     let has_data = app.keyspace.check_has_data();
     let data = match has_data {
-        Ok(()) if app.keyspace.has_current_users() => DataState::Current,
+        Ok(()) if app.keyspace.is_auth_data_current() => DataState::Current,
         Ok(()) => DataState::Outdated,
         Err(_) if app.admin.view.member_list().any_member_has_auth_enabled() => DataState::MissingWithUsers,
         Err(_) => DataState::Missing,
     };
 
     let decision = decide_admission(class, connection, users, data);
-    // Mark the connection as trusted before waiting, so that the listener does not close the connections of
-    // authenticated clients while there is no leader. Skip health checks: they need no credentials, so they must not
-    // reveal whether credentials are valid.
+    // The listener may close connections that it does not trust yet. If the credentials are valid, mark this connection
+    // as trusted now, so that it stays open while the call waits for a leader. Skip health checks: they need no
+    // credentials, so they must not reveal whether credentials are valid.
     if let (Decision::Serve | Decision::Wait, Some(peer)) = (decision, peer)
         && class != CallClass::Health
     {
@@ -145,8 +145,8 @@ pub(super) async fn admit_call(
     match decision {
         Decision::Serve => Ok(()),
         Decision::Wait => {
-            let _permit = app.load_limits.admit_unauthenticated_wait(peer).map_err(Refusal::Overloaded)?;
-            Box::pin(app.keyspace.wait_for_current_users(timeout())).await.map_err(Refusal::Unavailable)
+            let _permit = app.load_limits.acquire_unauthenticated_wait_permit(peer).map_err(Refusal::Overloaded)?;
+            Box::pin(app.keyspace.wait_for_current_auth_data(timeout())).await.map_err(Refusal::Unavailable)
         }
         Decision::Refuse(RefusalReason::Insecure) => {
             Err(Refusal::Unauthenticated(missing_credential.unwrap_or_default()))

@@ -20,8 +20,8 @@ use crate::model::Author;
 use crate::model::auth::users::UserChange;
 
 static FAILED_LOGINS: LogRateLimit = LogRateLimit::new();
-/// Known users have their own rate limit, so that a flood of unauthenticated requests cannot suppress the audit log
-/// entries about those users.
+/// Rate-limits the audit log entries for denied calls by authenticated users. Unauthenticated clients have a separate
+/// limit, so that flooding the node cannot suppress these entries.
 static DENIED_USERS: LogRateLimit = LogRateLimit::new();
 static DENIED_UNAUTHENTICATED: LogRateLimit = LogRateLimit::new();
 
@@ -34,7 +34,7 @@ pub(super) enum Action<'a> {
     Compact(u64),
     FinalizeUpgrade,
     ForgetRingData(Uuid),
-    /// Pauses the deletion of old history while this prefix is reverted.
+    /// Pauses automatic compaction while `muster revert` restores the keys under this prefix to an earlier revision.
     PauseRetention(&'a Key),
     RaiseRevision(u64),
     RemoveMember(Uuid),
@@ -47,7 +47,7 @@ pub(super) enum Action<'a> {
 }
 
 impl Action<'_> {
-    /// Returns the values of the fields `action` and `subject`.
+    /// Returns the values of the audit log fields `action` and `subject`.
     fn name_and_subject(&self) -> (&'static str, Option<String>) {
         match self {
             Self::Backup => ("backup", None),

@@ -9,7 +9,7 @@
 //! - A write to the log carries its [`Author`], and the replicas check it again when they
 //!   [apply](crate::model::auth::access) it.
 //! - A node that was down or partitioned may have outdated users, so it [contacts the
-//!   leader](Keyspace::wait_for_current_users) before it checks a write.
+//!   leader](Keyspace::wait_for_current_auth_data) before it checks a write.
 
 use std::fmt::{self, Display};
 use std::pin::pin;
@@ -36,8 +36,8 @@ use crate::service::kv::Keyspace;
 use crate::storage::state::Reader;
 use crate::trace::{self, Phase};
 
-/// How long a login waits for this node to apply the latest changes to users. After this timeout, the login is checked
-/// against this node's possibly outdated users.
+/// How long a login waits for this node to apply the latest changes to users and roles. After this timeout, the login
+/// is checked against this node's possibly outdated copy of them.
 const USERS_SYNC_TIMEOUT: Duration = Duration::from_millis(250);
 /// The request size limit for a user who has no permissions.
 const MAX_UNPRIVILEGED_REQUEST: usize = 64 << 10;
@@ -122,7 +122,7 @@ impl Caller {
 
     /// Returns the login if the client authenticated with a password.
     pub(super) fn password_login(&self) -> Option<&Login> {
-        self.login.as_ref().filter(|login| login.has_password())
+        self.login.as_ref().filter(|login| login.was_made_with_password())
     }
 }
 
@@ -164,7 +164,7 @@ impl AuthGate {
 
     /// Whether `--secret` requires authentication, but the change that enables authentication has not been applied on
     /// this node yet.
-    pub(super) fn is_auth_pending(&self) -> bool {
+    pub(super) fn is_waiting_to_enable_auth(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| !self.is_auth_enabled() && tls.is_secret_enforced())
     }
 
@@ -197,13 +197,13 @@ impl AuthGate {
             // yet, so catch up with the leader before checking the certificate.
             if matches!(author, Author::Login { .. }) && author.rights(&self.users()).is_err() {
                 let _permit = self.authenticator.acquire_login_permit(address)?;
-                Box::pin(self.wait_for_latest_users()).await;
+                Box::pin(self.wait_briefly_for_user_changes()).await;
             }
             return Ok(Caller { author, login: None, address });
         };
         // Try the login cache first, because verifying a password is expensive.
         let login = match self.authenticator.lookup_cached_login(credentials, &self.users()) {
-            Some(login) if login.has_password() && self.throttle.is_out_of_attempts(address, &login.name) => {
+            Some(login) if login.was_made_with_password() && self.throttle.is_out_of_attempts(address, &login.name) => {
                 return Err(Denial::TooManyGuesses);
             }
             Some(login) => Some(login),
@@ -218,15 +218,15 @@ impl AuthGate {
         Ok(Caller { author, login, address })
     }
 
-    /// Marks the connection as [trusted](Peer::trust) if authentication is disabled, or if the client's certificate,
-    /// token or cached password is valid. Never waits and never hashes a password.
+    /// Marks the connection as [trusted](Peer::mark_trusted) if authentication is disabled, or if the client's
+    /// certificate, token or cached password is valid. Never waits and never hashes a password.
     pub(super) fn trust_if_authenticated(&self, credentials: Option<&[u8]>, peer: &Peer) {
         if peer.is_trusted() {
             return;
         }
         let users = self.users();
         // A node without data does not know yet whether the cluster has users.
-        let is_open = !users.enabled && self.keyspace.check_has_data().is_ok() && !self.is_auth_pending();
+        let is_open = !users.enabled && self.keyspace.check_has_data().is_ok() && !self.is_waiting_to_enable_auth();
         let has_certificate = peer.is_root() || users.enabled && author_from_certificate(peer).rights(&users).is_ok();
         if is_open || has_certificate || self.has_cached_login_or_valid_token(credentials, &users) {
             peer.mark_trusted();
@@ -254,7 +254,7 @@ impl AuthGate {
         if login.is_none()
             && let Ok(_permit) = self.authenticator.acquire_login_permit(client)
         {
-            self.wait_for_latest_users().await;
+            self.wait_briefly_for_user_changes().await;
             login = self.authenticator.check_token(credentials, &self.users());
         }
         if login.is_none() {
@@ -263,7 +263,8 @@ impl AuthGate {
         Ok(login)
     }
 
-    /// Verifies a password against the latest users. Returns `None` if it is wrong or authentication is disabled.
+    /// Catches up on recent changes to users, and then verifies a password. Returns `None` if it is wrong or
+    /// authentication is disabled.
     pub(super) async fn log_in(&self, client: RemoteAddr, name: &str, password: &str) -> Result<Option<Login>, Denial> {
         if self.throttle.is_out_of_attempts(client, name) {
             return Err(Denial::TooManyGuesses);
@@ -275,7 +276,7 @@ impl AuthGate {
             self.throttle.record_attempt(client, name, password, self.users().users.contains_key(name));
         }
         let _permit = if is_known { None } else { Some(self.authenticator.acquire_login_permit(client)?) };
-        self.wait_for_latest_users().await;
+        self.wait_briefly_for_user_changes().await;
         if !self.is_auth_enabled() {
             return Ok(None);
         }
@@ -289,7 +290,7 @@ impl AuthGate {
 
     /// Waits briefly until this node has applied all committed writes, because a user may just have been added through
     /// another node.
-    pub(super) async fn wait_for_latest_users(&self) {
+    pub(super) async fn wait_briefly_for_user_changes(&self) {
         let _: Result<_, _> = self.keyspace.ensure_linearizable(Instant::now() + USERS_SYNC_TIMEOUT).await;
     }
 
@@ -368,7 +369,7 @@ impl AuthGate {
     /// replicas check those keys when they apply the operation.
     pub(super) fn check_operation_access(&self, caller: &Caller, operation: &Operation) -> Result<(), Denial> {
         trace::record_accessed_keys(|| {
-            operation.access_and_first_keys().map(|(access, keys)| (access, KeyspaceKind::Kv, keys))
+            operation.access_kind_and_first_key_range().map(|(access, keys)| (access, KeyspaceKind::Kv, keys))
         });
         let users = self.users();
         let Rights::OfUser(name) = caller.rights(&users)? else { return Ok(()) };
@@ -390,7 +391,8 @@ impl AuthGate {
         let author = caller.author.clone();
         let users = self.users.clone();
         let check = move |reader: &Reader| {
-            // Fetch the users again, because permissions may have changed while the linearizable read was waiting.
+            // Get the current users and roles again, because permissions may have changed while the linearizable read
+            // was waiting.
             let users = users.borrow().clone();
             for &lease in &leases {
                 let keys = reader.list_lease_keys(lease, None, usize::MAX)?.unwrap_or_default();
@@ -413,7 +415,8 @@ impl AuthGate {
         check_lease_permission(&self.users(), &caller.author, Access::Read, lease, keys)
     }
 
-    /// Awaits `wait`, but cancels it as soon as a change to the users makes `allow` fail.
+    /// Awaits `wait`. Runs the permission check `allow` again whenever users or roles change, and cancels the wait if
+    /// the check fails.
     pub(super) async fn run_while_authorized<T>(
         &self,
         allow: impl Fn() -> Result<(), Denial>,
@@ -467,7 +470,7 @@ fn check_permission(users: &Users, name: &str, mut wanted: Permission) -> Result
     if users.allows(name, &wanted) {
         return Ok(());
     }
-    Err(Denial::Forbidden(format!("{name:?} may not {:.300}", wanted.to_json().to_string())))
+    Err(Denial::Forbidden(format!("{name:?} may not {:.300}", wanted.to_api_permission().to_string())))
 }
 
 /// Checks access to the keys of a lease. The denial names no key, because the author may not be allowed to see it.

@@ -1,8 +1,9 @@
 //! Backpressure for all protocols: limits how much work clients can cause at a time.
 //!
-//! A request over a limit is rejected immediately rather than put in a queue that the client cannot see. Only real work
-//! counts, so a client that announces a large body or sends slowly does not displace other clients. Waiting requests
-//! and partial bodies can be held for a long time, so they draw on a [`Budget`] that no single client can exhaust.
+//! A request over a limit is rejected immediately rather than put in a queue that the client cannot see. Only work in
+//! progress counts toward the in-flight limit, so a client that announces a large body or sends slowly does not
+//! displace other clients. Waiting requests and partly received bodies can last a long time, so they have separate
+//! [`Budget`]s, which no single client can exhaust.
 //!
 //! The Raft queues for proposals and reads are longer than the limit on in-flight requests, so this node's own clients
 //! cannot fill them. Those queues bound the requests that other nodes forward.
@@ -19,8 +20,8 @@ const MAX_IN_FLIGHT: usize = 4_096;
 /// The limit on requests in a long wait, such as long polls and lock requests. They are cheap, but may wait for a
 /// minute.
 const MAX_WAITING: usize = 4_096;
-/// How many in-flight requests may wait for a leader before their clients are authenticated.
-const MAX_UNIDENTIFIED: usize = 1_024;
+/// The maximum number of requests from not yet authenticated clients that may wait for a leader at the same time.
+const MAX_UNAUTHENTICATED_WAITING: usize = 1_024;
 /// The memory budget for request bodies that are being received or whose writes are pending. It is raised if necessary,
 /// so that four maximum-size bodies always fit.
 const BODY_BUDGET: usize = 64 << 20;
@@ -62,7 +63,7 @@ impl LoadLimits {
         Self {
             in_flight: AtomicUsize::new(0),
             waiting: Budget::new(MAX_WAITING),
-            unauthenticated: Budget::new(MAX_UNIDENTIFIED),
+            unauthenticated: Budget::new(MAX_UNAUTHENTICATED_WAITING),
             bodies,
         }
     }
@@ -78,8 +79,11 @@ impl LoadLimits {
     }
 
     /// Takes a permit for a request that must wait for a leader before its client is authenticated. A
-    /// [trusted](Peer::trust) connection needs no permit.
-    pub(crate) fn admit_unauthenticated_wait(&self, peer: Option<&Peer>) -> Result<Option<BudgetShare>, Overloaded> {
+    /// [trusted](Peer::mark_trusted) connection needs no permit.
+    pub(crate) fn acquire_unauthenticated_wait_permit(
+        &self,
+        peer: Option<&Peer>,
+    ) -> Result<Option<BudgetShare>, Overloaded> {
         match peer {
             Some(peer) if !peer.is_trusted() => Ok(Some(self.unauthenticated.try_acquire(peer.address, 1)?)),
             Some(_) | None => Ok(None),
@@ -88,14 +92,18 @@ impl LoadLimits {
 
     /// Checks that a body of `bytes` bytes would fit the memory budget now, and returns an empty reservation. The
     /// caller adds the bytes with [`BudgetShare::try_grow`] as they arrive.
-    pub(crate) fn admit_body(&self, client: RemoteAddr, bytes: usize) -> Result<BudgetShare, Overloaded> {
+    pub(crate) fn start_body_memory_reservation(
+        &self,
+        client: RemoteAddr,
+        bytes: usize,
+    ) -> Result<BudgetShare, Overloaded> {
         let fits = bytes == 0 || self.bodies.has_capacity(client, bytes);
         if fits { Ok(self.bodies.empty_share(client)) } else { Err(Overloaded) }
     }
 
     /// Stops counting a request as in flight while its client is sending the body. This needs no limit of its own,
     /// because the connection limit bounds such requests.
-    pub(crate) fn begin_wait_for_client(&self) -> WaitPermit<'_> {
+    pub(crate) fn stop_counting_as_in_flight(&self) -> WaitPermit<'_> {
         self.in_flight.fetch_sub(1, Ordering::Relaxed);
         WaitPermit { in_flight: &self.in_flight, waiting: None }
     }
@@ -104,7 +112,7 @@ impl LoadLimits {
     /// many requests are already waiting.
     pub(crate) fn begin_long_wait(&self, client: RemoteAddr) -> Result<WaitPermit<'_>, Overloaded> {
         let waiting = self.waiting.try_acquire(client, 1)?;
-        let mut permit = self.begin_wait_for_client();
+        let mut permit = self.stop_counting_as_in_flight();
         permit.waiting = Some(waiting);
         Ok(permit)
     }
@@ -136,7 +144,7 @@ impl WaitPermit<'_> {
     ///
     /// # Errors
     /// If too many requests are in flight by now.
-    pub(crate) fn resume(mut self) -> Result<(), Overloaded> {
+    pub(crate) fn count_as_in_flight_again(mut self) -> Result<(), Overloaded> {
         let in_flight = self.in_flight;
         self.waiting = None;
         drop(self);
@@ -171,11 +179,11 @@ mod tests {
     fn four_of_the_largest_bodies_fit_the_budget() {
         let admission = LoadLimits::new(32 << 20);
         let four = [(); 4].map(|()| {
-            let mut share = admission.admit_body(None, 32 << 20).unwrap();
+            let mut share = admission.start_body_memory_reservation(None, 32 << 20).unwrap();
             share.try_grow(32 << 20).unwrap();
             share
         });
-        assert!(admission.admit_body(None, 32 << 20).is_err());
+        assert!(admission.start_body_memory_reservation(None, 32 << 20).is_err());
         drop(four);
         assert_eq!(admission.body_bytes(), 0);
     }
@@ -183,9 +191,9 @@ mod tests {
     #[test]
     fn announced_bodies_take_no_room_before_they_arrive() {
         let admission = LoadLimits::new(32 << 20);
-        let announced = [(); 100].map(|()| admission.admit_body(None, 32 << 20).unwrap());
+        let announced = [(); 100].map(|()| admission.start_body_memory_reservation(None, 32 << 20).unwrap());
         assert_eq!(admission.body_bytes(), 0);
-        let mut one = admission.admit_body(None, 1).unwrap();
+        let mut one = admission.start_body_memory_reservation(None, 1).unwrap();
         one.try_grow(1).unwrap();
         drop((announced, one));
         assert_eq!(admission.body_bytes(), 0);
@@ -195,13 +203,13 @@ mod tests {
     fn a_waiting_request_takes_no_place_and_returns_to_the_limit() {
         let admission = LoadLimits::new(1 << 20);
         let first = admission.admit_request(false).unwrap();
-        let permit = admission.begin_wait_for_client();
+        let permit = admission.stop_counting_as_in_flight();
         let mut others: Vec<_> = (0..MAX_IN_FLIGHT).map(|_| admission.admit_request(false).unwrap()).collect();
-        assert!(permit.resume().is_err());
+        assert!(permit.count_as_in_flight_again().is_err());
         others.truncate(MAX_IN_FLIGHT / 2);
         let permit = admission.begin_long_wait(None).unwrap();
         assert_eq!((admission.in_flight_count(), admission.waiting_request_count()), (MAX_IN_FLIGHT / 2, 1));
-        permit.resume().unwrap();
+        permit.count_as_in_flight_again().unwrap();
         // The client gave up while the request waited.
         drop(admission.begin_long_wait(None).unwrap());
         drop((first, others));

@@ -77,8 +77,8 @@ pub(super) struct Authenticator {
     threads: Arc<Semaphore>,
     thread_count: usize,
     waiting: Budget,
-    /// A password check passes through a queue for its connection and a queue for its address before it waits for a
-    /// thread. This shares the threads fairly among addresses, and among the connections of each address.
+    /// One queue per connection and one per client address. A password check waits in both before it gets a hashing
+    /// thread, which shares the threads fairly among addresses and among each address's connections.
     queues: Mutex<HashMap<Consumer, Weak<Semaphore>>>,
 }
 
@@ -91,7 +91,7 @@ impl Login {
     }
 
     /// Whether the client has sent a password.
-    pub(super) fn has_password(&self) -> bool {
+    pub(super) fn was_made_with_password(&self) -> bool {
         self.token.is_none()
     }
 
@@ -170,8 +170,8 @@ impl Authenticator {
         format!("{}.{}", URL_SAFE_NO_PAD.encode(&claim), URL_SAFE_NO_PAD.encode(signature))
     }
 
-    /// Returns the key that signs a user's tokens, followed during a secret rotation by a second key that is also
-    /// accepted.
+    /// Returns the HMAC keys for a user's tokens. The first key signs new tokens. While the cluster secret is being
+    /// rotated, there is a second key, whose signatures are also accepted.
     fn token_signing_keys(&self, signer: &[u8]) -> Vec<(EntryName, hmac::Key)> {
         let key = |entry: &Entry| match entry {
             Entry::Plain => (entry.name(), hmac::Key::new(HMAC_SHA256, signer)),

@@ -40,7 +40,7 @@ pub(super) async fn gossip_auth_status(mut users: watch::Receiver<Arc<Users>>, m
 
 /// Enables authentication if the secret requires it, and creates the user `root` without a password if necessary.
 pub(super) async fn enable_auth_if_required(app: &AppState) {
-    if !app.gate.is_auth_pending() {
+    if !app.gate.is_waiting_to_enable_auth() {
         return;
     }
     let root = || ROOT.to_owned();
@@ -63,7 +63,8 @@ pub(super) fn security_status(app: &AppState) -> Security {
     let keys = app.admin.gossip.keys();
     let expiry = tls.and_then(Tls::certificate_expiry).and_then(|expiry| expiry.duration_since(UNIX_EPOCH).ok());
     let file = app.admin.peer_keys.as_ref();
-    // Report the keys that gossip uses, because the file may have been reloaded but not yet applied.
+    // Report the encryption keys that gossip is actually using. The key file may have been reloaded with new keys that
+    // are not in use yet.
     let (secrets, peer_keys) = match file {
         Some(PeerKeys::Secret(_)) => (keys.entry_names(), Vec::new()),
         Some(PeerKeys::KeysFile(_)) => (Vec::new(), keys.entry_names()),
@@ -71,7 +72,7 @@ pub(super) fn security_status(app: &AppState) -> Security {
     };
     Security {
         authenticates: app.gate.is_auth_enabled()
-            || app.gate.is_auth_pending()
+            || app.gate.is_waiting_to_enable_auth()
             || tls.is_some_and(Tls::requires_client_certificate),
         encrypts_clients: tls.is_some_and(Tls::is_required),
         encrypts_peers: !keys.accepts_plaintext(),

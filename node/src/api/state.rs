@@ -25,7 +25,7 @@ const RESPONSE_BUDGET: usize = 256 << 20;
 
 /// How many summary scans (`/usage`, `/leases`, `/locks`) may run concurrently on each keyspace. Further requests wait
 /// for a permit.
-const MAX_OVERVIEWS: usize = 2;
+const MAX_CONCURRENT_SUMMARY_SCANS: usize = 2;
 
 /// The write limits of one API.
 #[derive(Debug, Clone, Copy)]
@@ -119,8 +119,8 @@ impl AppState {
             activity: ActivityRecorder::default(),
             slow_request: flags.slow_request.0,
             cluster_reports: ClusterReportCache::new(flags.cluster.clone()),
-            kv_scan_permits: Semaphore::new(MAX_OVERVIEWS),
-            ring_scan_permits: Semaphore::new(MAX_OVERVIEWS),
+            kv_scan_permits: Semaphore::new(MAX_CONCURRENT_SUMMARY_SCANS),
+            ring_scan_permits: Semaphore::new(MAX_CONCURRENT_SUMMARY_SCANS),
             stopping: AtomicBool::new(false),
             _in_use: None,
         }

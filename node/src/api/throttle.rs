@@ -40,8 +40,9 @@ impl PasswordThrottle {
         self.pairs.lock().get(&self.address_and_user_hash(client, name)).is_some_and(is_used_up)
     }
 
-    /// Records a password attempt. Call this before verifying the password, because even an "overloaded" error reveals
-    /// that the guess differs from the cached correct password.
+    /// Records a password attempt. Call this before verifying the password, so that attempts rejected as "overloaded"
+    /// count too. The correct password is usually cached and never gets that error, so the error tells an attacker that
+    /// the guess was wrong.
     pub(super) fn record_attempt(&self, client: RemoteAddr, name: &str, password: &str, is_user: bool) {
         let mut pairs = self.pairs.lock();
         if pairs.len() >= MAX_PAIRS {

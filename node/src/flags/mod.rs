@@ -125,8 +125,8 @@ pub struct Flags {
 
     /// File with the keys that encrypt and authenticate peer traffic.
     ///
-    /// It holds one key per line; `openssl rand -base64 32` creates a key. None by default, which suits a first try on
-    /// a private network. The node reloads the file when it changes. See docs/operations/peer-keys.md.
+    /// It holds one key per line; `openssl rand -base64 32` creates a key. None by default, which is fine for trying
+    /// Muster out on a private network. The node reloads the file when it changes. See docs/operations/peer-keys.md.
     #[arg(long, env = "MUSTER_KEYS_FILE", value_name = "FILE")]
     #[arg(help_heading = "Security")]
     pub keys_file: Option<PathBuf>,
@@ -172,8 +172,8 @@ pub struct Flags {
 
     /// Leadership priority of this node.
     ///
-    /// The healthy node with the highest priority leads. After a failure, it takes over again once it has kept up for
-    /// 10s. 0 by default, so all nodes are equal.
+    /// The healthy node with the highest priority leads. If that node fails and returns, it becomes the leader again
+    /// once it has kept up with the log for 10s. 0 by default, so all nodes are equal.
     #[arg(long, env = "MUSTER_PRIORITY", value_name = "N", default_value_t = 0, allow_negative_numbers = true)]
     #[arg(help_heading = "Cluster")]
     pub priority: i32,
@@ -308,7 +308,7 @@ pub struct Flags {
 /// Commands for the data directory of a stopped node.
 #[derive(Subcommand, Debug, Clone)]
 pub enum NodeCommand {
-    /// Recovers from one disk after a majority of the voters' disks is permanently lost. Writes may be lost
+    /// Rebuilds a cluster from one surviving disk after a majority of the voters lost their disks. Writes may be lost
     ///
     /// Stop the node first. Without --confirm, this command changes nothing: it shows what is on the disk and what
     /// would be lost, so that you can compare the surviving disks. With --confirm, the node becomes the only voter of a

@@ -40,8 +40,8 @@ pub struct ResolveError {
 pub(crate) struct OwnAddress {
     /// The advertised address.
     pub(crate) host: IpAddr,
-    /// The preferred address. The node switches back to it whenever the machine has that address again, even after a
-    /// restart. `None` while `host` is only a guess, because no node on another machine is known yet.
+    /// The address that this node advertises whenever the machine has it, even after a restart or after using another
+    /// address for a while. `None` while `host` is only a guess, because no node on another machine is known yet.
     pub(crate) preferred_host: Option<IpAddr>,
 }
 
@@ -53,7 +53,7 @@ impl NodeContext {
         let last = OwnAddress { host: home.unwrap_or(Ipv4Addr::LOCALHOST.into()), preferred_host: home };
         match (&self.flags.advertise, &self.discovery) {
             (Some(name), _) if home.is_none() => wait_until_name_resolves(name, bound).await?,
-            (None, Some(discovery)) if bound.is_unspecified() && !is_reachable_at(bound, last.host) => {
+            (None, Some(discovery)) if bound.is_unspecified() && !is_usable_local_address(bound, last.host) => {
                 let mut state = discovery.subscribe_state();
                 if timeout(NETWORK_TIMEOUT, state.wait_for(|state| state.responding_registries > 0)).await.is_err() {
                     warn!("no registry responded with this node's address; using the address that routes to its peers");
@@ -121,8 +121,8 @@ impl NodeContext {
 
     async fn recompute_own_address(&self, bound: IpAddr, before: OwnAddress) -> Result<OwnAddress, ResolveError> {
         let others = async {
-            // Try the registries first. A seed may be in a container network whose address range is routed elsewhere on
-            // this host.
+            // Collect the hosts whose routes may reveal this node's own address. Registries come before seed nodes,
+            // because a seed may be in a container network whose address range is routed elsewhere on this host.
             let mut others: Vec<String> = self.discovery.iter().flat_map(Discovery::registry_addresses).collect();
             others.extend(self.seed_addresses().await);
             others
@@ -154,7 +154,7 @@ async fn choose_advertised_address(
 
     // Keep the preferred or the current address while this machine still has it.
     if let Some(home) = before.preferred_host
-        && let Some(host) = [home, before.host].into_iter().find(|host| is_reachable_at(bound, *host))
+        && let Some(host) = [home, before.host].into_iter().find(|host| is_usable_local_address(bound, *host))
     {
         return Ok(OwnAddress { host, ..before });
     }
@@ -166,7 +166,7 @@ async fn choose_advertised_address(
     let found = others.await.into_iter().map(|other| timeout(NETWORK_TIMEOUT, lookup_host(other)));
     for targets in join_all(found).await.into_iter().flatten().flatten() {
         for target in targets {
-            match route::source_ip_towards(target).filter(|host| accepts_ip_family(bound, *host)) {
+            match route::source_ip_towards(target).filter(|host| bind_address_supports_family(bound, *host)) {
                 Some(host) if !host.is_loopback() && !route::is_local_ip(target.ip()) => {
                     return Ok(OwnAddress { host, preferred_host: before.preferred_host.or(Some(host)) });
                 }
@@ -177,7 +177,7 @@ async fn choose_advertised_address(
             }
         }
     }
-    if is_reachable_at(bound, before.host) {
+    if is_usable_local_address(bound, before.host) {
         return Ok(before);
     }
     // Without a network, the former address is the best guess.
@@ -188,12 +188,12 @@ async fn choose_advertised_address(
 }
 
 /// Whether other machines can reach a socket bound to `bound` through the local address `host`.
-fn is_reachable_at(bound: IpAddr, host: IpAddr) -> bool {
-    !host.is_loopback() && accepts_ip_family(bound, host) && route::is_local_ip(host)
+fn is_usable_local_address(bound: IpAddr, host: IpAddr) -> bool {
+    !host.is_loopback() && bind_address_supports_family(bound, host) && route::is_local_ip(host)
 }
 
 /// Whether a socket that is bound to all addresses of one family receives packets for `host`.
-fn accepts_ip_family(bound: IpAddr, host: IpAddr) -> bool {
+fn bind_address_supports_family(bound: IpAddr, host: IpAddr) -> bool {
     bound.is_ipv6() || host.is_ipv4()
 }
 
@@ -210,12 +210,12 @@ async fn wait_until_name_resolves(name: &str, bound: IpAddr) -> Result<(), Resol
 }
 
 /// Resolves a name to addresses that other nodes can reach. Skips loopback addresses, because many systems resolve
-/// their own name to 127.0.1.1.
+/// their own host name to 127.0.1.1.
 async fn resolve_advertised_name(name: &str, bound: IpAddr) -> Result<Vec<IpAddr>, ResolveError> {
     let found = lookup_host((name, 0)).await.map_err(|source| ResolveError { name: name.to_owned(), source })?;
     let is_address = name.parse::<IpAddr>().is_ok();
     let found = found.map(|address| address.ip()).filter(|host| is_address || !host.is_loopback());
-    let (fitting, others): (Vec<_>, Vec<_>) = found.partition(|host| accepts_ip_family(bound, *host));
+    let (fitting, others): (Vec<_>, Vec<_>) = found.partition(|host| bind_address_supports_family(bound, *host));
     // A proxy may translate between IPv4 and IPv6, so an address of the other family is better than none.
     Ok(if fitting.is_empty() { others } else { fitting })
 }
@@ -233,8 +233,12 @@ mod tests {
     #[test]
     fn an_address_of_the_other_family_does_not_fit() {
         let six = "::".parse().unwrap();
-        assert!(accepts_ip_family(ANY, HERE) && !accepts_ip_family(ANY, "fd00::1".parse().unwrap()));
-        assert!(accepts_ip_family(six, HERE) && accepts_ip_family(six, "fd00::1".parse().unwrap()));
+        assert!(
+            bind_address_supports_family(ANY, HERE) && !bind_address_supports_family(ANY, "fd00::1".parse().unwrap())
+        );
+        assert!(
+            bind_address_supports_family(six, HERE) && bind_address_supports_family(six, "fd00::1".parse().unwrap())
+        );
     }
 
     #[tokio::test]

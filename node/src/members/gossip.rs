@@ -42,7 +42,8 @@ pub struct Gossip {
     pub members: watch::Receiver<Arc<MemberList>>,
     /// The metadata of this node, see [`Self::publish_metadata_changes`].
     pub(crate) own_metadata: watch::Sender<NodeMetadata>,
-    /// A receiver that has only seen the initial metadata, so that `publish_metadata_changes` misses no change.
+    /// A receiver for `own_metadata` that is created at startup and never marked as read. `publish_metadata_changes`
+    /// clones it, and so also sees the changes that were made before that method was called.
     published: watch::Receiver<NodeMetadata>,
     own_address: OwnAddress,
     peer_at: SocketAddr,
@@ -64,7 +65,7 @@ impl Gossip {
         let own_address = context.determine_own_address(peer_at.ip()).await?;
         context.publish_and_save_address(own_address).await;
         let flags = &context.flags;
-        let is_new = context.with_identity(|identity| identity.is_new()).await;
+        let is_new = context.with_identity(|identity| identity.has_never_been_ready()).await;
         let own = NodeMetadata {
             name: flags.name.clone(),
             http: context.advertised_client_address(http_at, own_address.host),
@@ -76,8 +77,9 @@ impl Gossip {
             holds_version: flags.hold_version,
             restore: match &context.restored {
                 Some(restored) => Some(restored.id),
-                // Read the restore id from the identity file, because the other restored nodes need the id before the
-                // new cluster has applied its first log entry.
+                // If this node has bootstrapped its cluster from a backup, publish the restore id from the identity
+                // file. Other restored nodes need that id to join, even before the new cluster has applied its first
+                // log entry.
                 None => context.with_identity(|identity| identity.restored_from()).await,
             },
             bootstrap_vote: None,
@@ -269,8 +271,9 @@ pub(crate) fn collect_gossip_report_metrics(report: &Report, into: &mut MetricsP
     collect_suspicion_metrics(report, into);
 }
 
-/// Adds the suspicion counters for each pair of members. Older pairs are folded into one sample with empty labels, so
-/// that sums never decrease.
+/// Adds the counters of how often one member has suspected another, labeled with both members. Gossip only tracks
+/// recent pairs of members. The counts of older pairs are folded into one sample with empty labels, so that the sum
+/// over all samples never decreases.
 fn collect_suspicion_metrics(report: &Report, into: &mut MetricsPage) {
     let mut add = |name, help, count: fn(swim::AccusationCounts) -> u64| {
         let named =

@@ -48,7 +48,8 @@ struct IdentityFile {
     /// Whether the data is a copy for inspection, in which case the node must not contact the original cluster.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_isolated: bool,
-    /// The restore from which this node bootstrapped its cluster.
+    /// Identifies the backup restore that provided this node's data, if the node bootstrapped its cluster from a
+    /// backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     restored_from: Option<RestoreId>,
     /// Whether this node has never been ready.
@@ -275,7 +276,8 @@ impl Identity {
         self.update_and_save(|content| content.is_isolated = true)
     }
 
-    /// The restore with which this node has bootstrapped its cluster, if any.
+    /// Returns the id of the backup restore that provided this node's data, if the node bootstrapped its cluster from a
+    /// backup.
     pub fn restored_from(&self) -> Option<RestoreId> {
         self.content.restored_from
     }
@@ -286,11 +288,11 @@ impl Identity {
     }
 
     /// Whether this node has never been ready.
-    pub fn is_new(&self) -> bool {
+    pub fn has_never_been_ready(&self) -> bool {
         self.content.is_new
     }
 
-    /// Records that this node has been ready.
+    /// Records that this node has finished joining, which means that it has passed its readiness check at least once.
     pub fn mark_as_joined(&mut self) -> Result<(), IdentityError> {
         self.update_and_save(|content| content.is_new = false)
     }

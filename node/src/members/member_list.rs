@@ -13,8 +13,9 @@ use uuid::Uuid;
 use crate::model::ClusterVersion;
 use crate::model::backup::RestoreId;
 
-/// The maximum time between the restore on the bootstrap node and the restore on a node that joins it. After a later
-/// restore, the operator probably wants to roll back to the backup again, so that node does not join.
+/// How much later than the bootstrap node another node may restore the same backup and still join the restored cluster.
+/// If a node restores the backup later than that, the operator probably wants to roll back to the backup a second time,
+/// so the node does not join.
 const RESTORE_WINDOW_SECS: u64 = 3_600;
 
 /// The metadata that a node publishes through gossip.
@@ -75,11 +76,12 @@ pub struct BootstrapVote {
     pub supports: Option<Uuid>,
 }
 
-/// Former feature flags, encoded before the bootstrap vote and before the version. Their values no longer matter, but
-/// release 3.8 expects these bytes to precede the later fields.
+/// Placeholder bytes that are encoded in front of the `bootstrap_vote` and `version` fields. They used to be feature
+/// flags. Their values no longer matter, but release 3.8 expects them at these positions.
 const BEFORE_VOTE: [u8; 1] = [2];
 const BEFORE_VERSION: [u8; 2] = [1, 1];
-/// Encoded instead of a [`BootstrapVote`]. No release can decode these bytes as a vote.
+/// The bytes that are encoded in place of a [`BootstrapVote`] when the node has no vote. No release can mistake them
+/// for a vote.
 const NO_VOTE: [u8; 2] = [0, 2];
 
 impl NodeMetadata {
@@ -98,8 +100,8 @@ impl NodeMetadata {
         bytes.into()
     }
 
-    /// Returns the id of the node's restore, if the node has restored data and no cluster yet.
-    pub fn pending_restore(&self) -> Option<RestoreId> {
+    /// Returns the id of the backup restore that wrote the node's data, as long as the node has no cluster yet.
+    pub fn restore_id_if_not_joined(&self) -> Option<RestoreId> {
         if self.cluster_id.is_none() { self.restore } else { None }
     }
 
@@ -135,8 +137,8 @@ impl NodeMetadata {
         })
     }
 
-    /// Decodes metadata, or returns `None` if it is malformed. Outdated nodes send fewer fields, and their metadata
-    /// is decoded so that the refusal can name them.
+    /// Decodes metadata, or returns `None` if it is malformed. Also accepts the shorter metadata of unsupported old
+    /// releases, so that this node can name such a peer in the warning when it refuses to connect.
     pub fn decode(metadata: &[u8]) -> Option<Self> {
         let (metadata, rest) = postcard::take_from_bytes::<Self>(metadata).ok()?;
         Some(metadata.clone().decode_trailing_fields(rest).unwrap_or(metadata))
@@ -218,11 +220,12 @@ impl MemberList {
                 .all(|((a, x), (b, y))| a == b && without_probes(x) == without_probes(y))
     }
 
-    /// Whether node `id` may join `cluster`. A restored node discards its data when it joins, so the cluster must have
-    /// been bootstrapped recently from the same backup, and the node must not have been a member before.
+    /// Whether node `id` may join `cluster`. Any known node may join, unless it holds data restored from a backup,
+    /// which joining would discard. Such a node may only join if `cluster` was recently bootstrapped from the same
+    /// backup, and no member of `cluster` has used the node's address.
     pub fn may_join_cluster(&self, id: Uuid, cluster: Uuid) -> bool {
         let Some(node) = self.members.get(&id) else { return false };
-        let Some(own) = node.metadata.pending_restore() else { return true };
+        let Some(own) = node.metadata.restore_id_if_not_joined() else { return true };
         let was_member = self.members_of_cluster(cluster).any(|member| member.peer == node.peer);
         let is_same_restore =
             |first: RestoreId| own.has_same_data(first) && own.time <= first.time.saturating_add(RESTORE_WINDOW_SECS);
@@ -235,7 +238,7 @@ impl MemberList {
         live.find_map(|member| member.metadata.unsupported_release_warning())
     }
 
-    /// The restore that a cluster was bootstrapped from, if a member has announced one.
+    /// Returns the id of the backup restore from which `cluster` was bootstrapped, if a member has announced that id.
     pub fn restore_id_of_cluster(&self, cluster: Uuid) -> Option<RestoreId> {
         self.members_of_cluster(cluster).find_map(|member| member.metadata.restore)
     }

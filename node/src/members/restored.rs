@@ -32,7 +32,7 @@ const ENTRIES: [&str; 4] = ["log", "state", "ring", "format"];
 /// Describes the restored data in a data directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoredData {
-    /// The restore that has written the data.
+    /// Identifies the run of `muster restore` that wrote the data.
     pub id: RestoreId,
     /// The cluster that made the backup, followed by the clusters that it had replaced.
     pub predecessors: Vec<Uuid>,
@@ -56,9 +56,10 @@ impl RestoredData {
         json_file::write_atomically(&dir.join(MARKER), self)
     }
 
-    /// Returns the description of the restored data in `dir`, if no cluster has been bootstrapped from it yet.
-    /// Otherwise moves the data into place or deletes it, and returns `None`. Call this before opening the storage.
-    pub(crate) fn load_or_finish_move(dir: &Path, options: &StorageOptions) -> io::Result<Option<Self>> {
+    /// Checks `dir` for data from `muster restore`. Call this before opening the storage. If the data is still waiting
+    /// for a cluster, returns its description. If this node has bootstrapped a cluster from the data, moves the data
+    /// into place. If this node has joined a cluster instead, deletes the data. The last two cases return `None`.
+    pub(crate) fn load_pending_or_finish_restore(dir: &Path, options: &StorageOptions) -> io::Result<Option<Self>> {
         let text = match fs::read(dir.join(MARKER)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             text => text?,
@@ -88,7 +89,8 @@ impl RestoredData {
     }
 }
 
-/// Replaces the files of the empty node with the restored files. This is safe to repeat after a crash.
+/// Moves the restored files from the staging directory into `dir`, replacing the empty storage that the node has used
+/// so far. This is safe to repeat after a crash.
 fn move_restored_files_into_place(dir: &Path) -> io::Result<()> {
     let staging = RestoredData::staging_dir(dir);
     for name in ENTRIES {

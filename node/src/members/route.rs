@@ -4,14 +4,15 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
 /// Whether `ip` belongs to one of this machine's interfaces. Sends nothing.
 ///
-/// A successful `bind` does not prove that: hosts with a floating address allow any (`ip_nonlocal_bind`).
+/// A successful `bind` alone does not prove that `ip` is local, because hosts that use a floating address allow binding
+/// to any address (`ip_nonlocal_bind`).
 pub(crate) fn is_local_ip(ip: IpAddr) -> bool {
     let itself = SocketAddr::new(ip, 9);
     match ip {
         // Connecting from `ip` to `ip` fails for lack of a route unless the address is local.
         IpAddr::V4(_) => UdpSocket::bind(SocketAddr::new(ip, 0)).is_ok_and(|socket| socket.connect(itself).is_ok()),
-        // That test passes for any IPv6 address. Instead, check that the route to `ip` has `ip` as its source, which is
-        // only true for a local address.
+        // With IPv6, connecting from `ip` to `ip` succeeds for any address. Instead, check that the route to `ip` has
+        // `ip` as its source, which is only true for a local address.
         IpAddr::V6(_) => source_ip_towards(itself) == Some(ip),
     }
 }

@@ -158,10 +158,10 @@ impl From<ClusterOperation> for Write {
 }
 
 impl Command {
-    /// Returns the stored data that applying the command reads; see [`Operation::stored_reads`].
-    pub fn stored_reads(&self) -> StoredReads<'_> {
+    /// Returns the stored data that applying the command reads; see [`Operation::data_read_when_applied`].
+    pub fn data_read_when_applied(&self) -> StoredReads<'_> {
         match self {
-            Self::Kv(operation) => operation.stored_reads(),
+            Self::Kv(operation) => operation.data_read_when_applied(),
             Self::Cluster(_) => StoredReads::default(),
         }
     }

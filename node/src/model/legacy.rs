@@ -1,4 +1,5 @@
-//! Decodes the ids with which releases up to 3.4 identify retried writes at cluster version 0.
+//! Decodes the retry ids (idempotency keys and session sequence numbers) in log entries that releases up to 3.4 wrote
+//! at cluster version 0.
 //!
 //! ```text
 //! key "retry"                    digest 7   an idempotency key
@@ -13,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use super::Idempotency;
 use super::retry::session::WriteId;
 
-/// The first character of a session write's key. It cannot clash with the keys that callers choose, which are
-/// printable.
+/// The character that marks a legacy idempotency key as an encoded session sequence number. Real idempotency keys are
+/// printable, so they never start with it.
 const SESSION_PREFIX: char = '\u{1}';
 
 /// The id that identifies the retries of a write, in the format of releases up to 3.4.
@@ -39,10 +40,10 @@ impl LegacyRetryId {
 
     /// Decodes the id as either a session's sequence number or an idempotency key.
     pub fn decode(&self) -> LegacyRetry<'_> {
-        self.write_id().map_or(LegacyRetry::Key(&self.0), LegacyRetry::Session)
+        self.as_session_write_id().map_or(LegacyRetry::Key(&self.0), LegacyRetry::Session)
     }
 
-    fn write_id(&self) -> Option<WriteId> {
+    fn as_session_write_id(&self) -> Option<WriteId> {
         let (session, number) = self.0.key.strip_prefix(SESSION_PREFIX)?.split_once('-')?;
         let session = u128::from_str_radix(session, 16).ok()?;
         let number = u64::from_str_radix(number, 16).ok()?;

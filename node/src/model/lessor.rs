@@ -73,9 +73,9 @@ impl Timer {
         }
     }
 
-    /// Extends the deadline by the length of an outage that has just ended. If the deadline was already extended since
-    /// the last renewal, the extension is reduced by [`MAX_GAP`]. Otherwise an abandoned lease would never expire in a
-    /// cluster that is always slow.
+    /// Extends the deadline by the length of an outage that has just ended. A second extension since the last renewal
+    /// is shortened by [`MAX_GAP`]. Otherwise, in a cluster so slow that every check looks like an outage, an abandoned
+    /// lease would never expire.
     fn extend_deadline(&mut self, outage: Duration, now: Instant) {
         let credit = if self.was_extended { outage - MAX_GAP } else { outage };
         self.deadline = (self.deadline + credit).min(now + self.ttl);

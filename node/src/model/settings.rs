@@ -18,11 +18,12 @@ pub const REPLACE_AFTER: &str = "replace_after";
 pub const HISTORY_KEEP: &str = "history_keep";
 /// The size limit of the history. Beyond it, the oldest revisions are dropped early.
 pub const HISTORY_SIZE: &str = "history_size";
-/// The log time until which `history_keep` is suspended and `history_size` is quadrupled.
+/// The setting that pauses automatic compaction. Its value is the log time at which the pause ends. Until then,
+/// `history_keep` is ignored and `history_size` is quadrupled.
 pub const RETENTION_PAUSED: &str = "retention_paused";
 /// When the cluster was bootstrapped, in seconds since 1970. Clusters from before release 4.0 lack it.
 pub const CREATED: &str = "created";
-/// The [`RestoreId`] of the restore that the cluster began with, in JSON.
+/// If the cluster was restored from a backup, this setting holds the [`RestoreId`] as JSON.
 pub const RESTORED_FROM: &str = "restored_from";
 /// The prefix of the setting that records a node's removal. The node's id follows the prefix.
 const REMOVED: &str = "removed/";
@@ -30,8 +31,8 @@ const REMOVED: &str = "removed/";
 /// prefix.
 const REPLACED: &str = "replaced/";
 
-/// The target number of voters until the bootstrap node's flags are applied. Five voters tolerate two failures, and
-/// more would make every write wait for more disks.
+/// The default of `voters`, which applies until the bootstrap node has stored its `--voters` flag. Five voters tolerate
+/// two failures, and more would make every write wait for more disks.
 const DEFAULT_VOTERS: usize = 5;
 /// The default of `min_voters`: the smallest number of voters that tolerates a failure.
 const DEFAULT_MIN_VOTERS: usize = 3;
@@ -108,7 +109,7 @@ pub fn cluster_creation_time(configuration: &BTreeMap<String, String>) -> Option
     configuration.get(CREATED)?.parse().ok().map(Duration::from_secs)
 }
 
-/// Returns the restore that the cluster began with, if any.
+/// Returns the id of the restore that created this cluster, or `None` if the cluster was not restored from a backup.
 pub fn restored_from(configuration: &BTreeMap<String, String>) -> Option<RestoreId> {
     serde_json::from_str(configuration.get(RESTORED_FROM)?).ok()
 }
@@ -134,7 +135,7 @@ pub(crate) fn removed_node_setting_name(id: Uuid) -> String {
 
 /// Returns when this cluster replaced `cluster`, in seconds since 1970, or `None` if it did not.
 pub(crate) fn cluster_replacement_time(configuration: &BTreeMap<String, String>, cluster: Uuid) -> Option<u64> {
-    // The entry holds three numbers: when the recovery began, a revision, and an index.
+    // The setting's value consists of three numbers: when the recovery began, a revision, and an index.
     let note = configuration.get(&replaced_cluster_setting_name(cluster))?;
     Some(note.split(' ').next().and_then(|began| began.parse().ok()).unwrap_or(u64::MAX))
 }

@@ -52,8 +52,8 @@ impl<G: Group, A: Amount> Tally<G, A> {
             let mut rows = Vec::from_iter(self.0.drain());
             rows.select_nth_unstable_by(MAX_ROWS, Self::compare_by_weight_descending);
             for (rank, (group, amount)) in rows.into_iter().enumerate() {
-                // Leave `MAX_ROWS + 1` rows unmerged, because one of them may be a merged parent group, which must not
-                // displace one of the top `MAX_ROWS` real groups.
+                // Keep the `MAX_ROWS + 1` largest groups as they are. The extra row is needed because one of them may
+                // be the result of earlier merges, and the `MAX_ROWS` largest original groups must stay exact.
                 let group = if rank <= MAX_ROWS { group } else { group.into_parent() };
                 self.0.entry(group).or_default().add(amount);
             }

@@ -24,7 +24,7 @@ use tokio::time::timeout;
 /// entries, and a log may still contain one.
 pub(crate) const MAX_BODY: usize = 48 * 1024 * 1024;
 /// The maximum size of a handshake frame, which holds an id or a short message.
-const MAX_GREETING: usize = 4 * 1024;
+const MAX_HANDSHAKE_FRAME_BYTES: usize = 4 * 1024;
 const HEADER_BYTES: usize = 12;
 /// How much the buffer initially grows for a large frame.
 const FIRST_CHUNK: usize = 64 * 1024;
@@ -46,8 +46,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
     /// Creates a reader for the handshake. It only accepts small frames, so that a peer cannot make this node allocate
     /// much memory before the connection is accepted.
-    pub(crate) fn for_greeting(stream: R) -> Self {
-        Self { stream, buffer: BytesMut::new(), limit: MAX_GREETING }
+    pub(crate) fn for_handshake(stream: R) -> Self {
+        Self { stream, buffer: BytesMut::new(), limit: MAX_HANDSHAKE_FRAME_BYTES }
     }
 
     /// Returns the number and the body of the next frame, or `None` if the peer closed the connection between two
@@ -162,8 +162,9 @@ fn invalid_data_error(why: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why)
 }
 
-/// The most bytes per write call. On an encrypted connection, a write completes entirely or not at all, so a whole
-/// chunk must be sent within each `stall` timeout. With a timeout of 4 s, that requires 16 kbit/s.
+/// The maximum number of bytes per write call. On an encrypted connection, a write completes entirely or not at all, so
+/// the link must carry a whole chunk within the stall timeout. With a timeout of 4 s, this size needs a link of at
+/// least 16 kbit/s.
 const WRITE_CHUNK: usize = 8 * 1024;
 
 /// Writes a frame. Fails if the peer accepts less than [`WRITE_CHUNK`] bytes within the timeout `stall`. The operating
@@ -321,8 +322,8 @@ mod tests {
         let cut = FrameReader::new(&wire[..wire.len() - 1]).next_frame::<String>().await;
         assert_eq!(cut.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
         let mut greeting = BytesMut::new();
-        encode_frame(&mut greeting, 1, &"x".repeat(MAX_GREETING)).unwrap();
-        let greeted = FrameReader::for_greeting(&greeting[..HEADER_BYTES]).next_frame::<String>().await;
+        encode_frame(&mut greeting, 1, &"x".repeat(MAX_HANDSHAKE_FRAME_BYTES)).unwrap();
+        let greeted = FrameReader::for_handshake(&greeting[..HEADER_BYTES]).next_frame::<String>().await;
         assert_eq!(greeted.unwrap_err().kind(), io::ErrorKind::InvalidData);
         let long = [0xff; 64];
         assert_eq!(

@@ -45,7 +45,7 @@ pub(super) async fn perform_handshake(stream: &mut PeerStream, hello: &Hello) ->
     let mut buffer = BytesMut::new();
     frame::encode_frame(&mut buffer, 0, hello)?;
     stream.write_all(&buffer).await?;
-    Ok(FrameReader::for_greeting(stream).next_frame::<Welcome>().await?.map(|(_, welcome)| welcome))
+    Ok(FrameReader::for_handshake(stream).next_frame::<Welcome>().await?.map(|(_, welcome)| welcome))
 }
 
 /// Waits for a peer's [`Hello`]. Returns `None` if the peer closed the connection.
@@ -53,7 +53,7 @@ pub(crate) async fn read_hello(stream: &mut PeerStream) -> io::Result<Option<Hel
     let silent = |_| io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the peer's handshake");
     // It is safe to drop this reader and its buffer afterwards, because the peer sends nothing after its `Hello` until
     // it gets a response.
-    let mut reader = FrameReader::for_greeting(stream);
+    let mut reader = FrameReader::for_handshake(stream);
     Ok(timeout(HELLO_TIMEOUT, reader.next_frame()).await.map_err(silent)??.map(|(_, hello)| hello))
 }
 

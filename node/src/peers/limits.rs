@@ -10,8 +10,8 @@ use std::net::IpAddr;
 use tokio::task::AbortHandle;
 use uuid::Uuid;
 
-/// The most connections per member and stream kind. A node may have four dials in flight for small requests and four
-/// for large requests, while its previous connections are still open.
+/// The maximum number of connections per member and stream kind. It leaves room for a node that opens eight connections
+/// at once (four attempts each for small and for large requests) while its previous connections are still open.
 const MAX_PER_MEMBER: usize = 16;
 /// The most connections per IP address, which is enough for several hundred members on one machine. This second limit
 /// exists because an attacker can choose its member id, but not its address.
@@ -34,9 +34,13 @@ impl ConnectionLimits {
         if self.added.is_multiple_of(SWEEP_EVERY) {
             self.remove_finished_tasks();
         }
-        let of_member =
-            push_evicting_oldest(self.members.entry((from, kind)).or_default(), serving.clone(), MAX_PER_MEMBER);
-        let from_address = push_evicting_oldest(self.addresses.entry(address).or_default(), serving, MAX_PER_ADDRESS);
+        let of_member = push_and_abort_oldest_if_full(
+            self.members.entry((from, kind)).or_default(),
+            serving.clone(),
+            MAX_PER_MEMBER,
+        );
+        let from_address =
+            push_and_abort_oldest_if_full(self.addresses.entry(address).or_default(), serving, MAX_PER_ADDRESS);
         if of_member || from_address {
             log::debug!(
                 peer_id:% = from;
@@ -56,7 +60,7 @@ impl ConnectionLimits {
 }
 
 /// Adds the task `next`, and aborts the oldest task if `limit` is reached. Returns whether a task was aborted.
-fn push_evicting_oldest(tasks: &mut VecDeque<AbortHandle>, next: AbortHandle, limit: usize) -> bool {
+fn push_and_abort_oldest_if_full(tasks: &mut VecDeque<AbortHandle>, next: AbortHandle, limit: usize) -> bool {
     if tasks.len() >= limit {
         tasks.retain(|task| !task.is_finished());
     }

@@ -29,7 +29,7 @@ pub(crate) fn fuzz_peer_frames(bytes: &[u8]) {
 }
 
 fn decode_frames_as<T: DeserializeOwned + Serialize>(bytes: &[u8]) {
-    for mut reader in [FrameReader::new(bytes), FrameReader::for_greeting(bytes)] {
+    for mut reader in [FrameReader::new(bytes), FrameReader::for_handshake(bytes)] {
         while let Some(Ok(Some((number, message)))) = reader.next_frame::<T>().now_or_never() {
             let mut again = BytesMut::new();
             frame::encode_frame(&mut again, number, &message).expect("a decoded message can be encoded");

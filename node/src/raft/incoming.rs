@@ -23,7 +23,7 @@ impl Replication {
         };
         if hello.cluster_id != Some(own) {
             if let Some(theirs) = hello.cluster_id
-                && let Some(replaced_at) = self.view.time_of_replacing_cluster(theirs)
+                && let Some(replaced_at) = self.view.unix_time_when_cluster_was_replaced(theirs)
             {
                 return Welcome::Replaced { by: own, ago: self.view.clock.now().as_secs().saturating_sub(replaced_at) };
             }
@@ -125,7 +125,7 @@ async fn handle_call(this: &Replication, from: Uuid, call: Call) -> Response {
                 return Response::Write(Err(Refusal::NotLeader(this.view.leader())), None);
             }
             let outcomes = this.proposer.propose_forwarded(writes).await;
-            Response::Write(outcomes, this.log_store.last_applied_commit())
+            Response::Write(outcomes, this.log_store.last_applied_entry_and_vote())
         }
         Call::Admin(AdminCall::YouHaveLeft) => {
             this.guard.verify_removal_notice(from).await;

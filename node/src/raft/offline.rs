@@ -62,7 +62,8 @@ pub struct RecoveryEntries {
     pub at: Position,
     /// How many revision numbers the recovery skips, so that none is issued twice.
     pub skipped: u64,
-    /// The entries to add to the replicated configuration, such as the note about the replaced cluster.
+    /// The settings to add to the replicated configuration, such as the setting that records which cluster this
+    /// recovery replaces.
     pub settings: Vec<(String, String)>,
 }
 
@@ -124,7 +125,7 @@ pub fn read_disk_contents(storage: &Storage) -> io::Result<DiskContents> {
 ///
 /// # Errors
 /// Fails if the log cannot be read.
-pub fn replay_user_changes(storage: &Storage) -> io::Result<Users> {
+pub fn users_after_replaying_log(storage: &Storage) -> io::Result<Users> {
     let mut users = Users::clone(&storage.state().subscribe_users().borrow());
     let mut next = storage.state().applied().map_or(0, |applied| applied.index + 1);
     loop {

@@ -84,9 +84,10 @@ pub(super) fn build_openraft_config(options: &Options) -> Result<Config, StartEr
         max_in_snapshot_log_to_keep: u64::MAX,
         // An entry may be a megabyte; the log reader also bounds a batch by bytes.
         max_payload_entries: 64,
-        // openraft sends the state machine one message per commit. When this queue is full, openraft blocks, and stops
-        // voting and responding. On a full disk nothing is applied, but the log can still accept 48 MiB, or 700,000 of
-        // the smallest entries (72 bytes each). Each message takes about 300 bytes of memory.
+        // Make the queue to the state machine large enough that it never fills up, because openraft would then block
+        // and stop voting and responding. The queue holds one message (about 300 bytes) per commit. The worst case is a
+        // full disk: nothing is applied, but the log still accepts 48 MiB, or 700,000 of the smallest entries (72 bytes
+        // each).
         state_machine_channel_size: Some(1 << 20),
         ..Config::default()
     };

@@ -113,7 +113,8 @@ impl Admin {
                 suspected_by: entry.suspected_by.clone(),
             }
         });
-        // Replicas that gossip has forgotten still count in Raft's membership, so list them to allow their removal.
+        // Gossip eventually drops dead nodes, but they remain in Raft's membership. List them too, so that an operator
+        // can remove them.
         let forgotten = self.view.voters_unknown_to_gossip().into_iter().map(|id| Member {
             id,
             name: self.view.name(id),
@@ -160,7 +161,7 @@ impl Admin {
     /// Returns a human-readable reason why this node has no leader.
     pub(crate) fn no_leader_reason(&self) -> String {
         match (self.not_participating_reason(), self.view.cluster_id(), self.registries.as_ref()) {
-            _ if self.view.is_too_full_to_join() => self.view.disk_full_message(),
+            _ if self.view.is_disk_too_full_to_join() => self.view.disk_full_message(),
             (Some(trouble), ..) => trouble,
             (None, None, Some(picture)) => {
                 let picture = picture.borrow();

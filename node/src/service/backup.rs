@@ -56,7 +56,8 @@ pub(crate) struct BackupHeader {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BackupOptions {
     pub(crate) with_ring: bool,
-    /// Include the ring even if some slots lack a quorum of live owners. A stale backup implies this option.
+    /// Include the ring even if some slots lack a quorum of live owners. A backup that is made without a Raft quorum
+    /// always behaves this way.
     pub(crate) allow_partial_ring: bool,
     /// Without a quorum, save the data that is available and mark the backup as stale, instead of failing.
     pub(crate) allow_stale: bool,
@@ -219,9 +220,9 @@ impl BackupWriter {
     }
 }
 
-/// Converts a record for the backup, or returns `None` if the key is deleted. If the record has both a tombstone and a
-/// concurrent value, the tombstone is kept, because it may hide the value from reads. Expired values are kept too, so
-/// that a wrong clock cannot drop data from a backup.
+/// Converts a record for the backup, or returns `None` if the key is deleted. A tombstone that is concurrent with a
+/// value is kept, because reads may report the key as deleted when that tombstone is the newer version. Expired values
+/// are kept too, so that a wrong clock cannot drop data from a backup.
 fn to_backup_record(key: Bytes, record: Record) -> Option<RingRecord> {
     let sibling = |Version { value, metadata, .. }| RingSibling {
         value,

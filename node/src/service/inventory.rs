@@ -165,7 +165,8 @@ fn read_lease_if_visible(
 ) -> Result<Option<(LeaseId, Vec<Key>)>, ReadError> {
     let first = reader.list_lease_keys(id, None, SHOWN_KEYS + 1)?.unwrap_or_default();
     if *readable != KeySet::union_of([&Keys::ALL]) {
-        // Hide leases without keys from restricted users, because anyone who knows the id can revoke such a lease.
+        // Hide a lease without keys from users who may not read all keys, because anyone who learns its id can revoke
+        // it.
         if first.is_empty() {
             return Ok(None);
         }

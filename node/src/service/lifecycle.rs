@@ -104,9 +104,9 @@ impl Lifecycle {
         }
     }
 
-    /// On a new node, waits until live nodes have taken over the votes and slots of nodes that are down, and then marks
-    /// the node as ready. There is no timeout: if slots have lost their quorum, the wait lasts until their owners
-    /// return or an operator intervenes.
+    /// Marks a new node as ready, after waiting until the votes and ring slots of all dead nodes have moved to live
+    /// nodes. There is no timeout: if slots have lost their quorum, the wait lasts until their owners return or an
+    /// operator intervenes.
     pub(crate) async fn finish_joining(&self) {
         if self.join_readiness_check().ok {
             return;

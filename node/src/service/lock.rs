@@ -74,8 +74,9 @@ pub struct LockRequest {
     pub lease: LockLease,
     /// The value to store in the client's key. With `None`, a new key is empty and an existing key keeps its value.
     pub value: Option<Bytes>,
-    /// How long the call waits, or `None` to wait until it is dropped. A client that sets a limit is expected to retry,
-    /// so a [`LockLease::Given`] keeps its position in the queue when the wait times out or the node stops.
+    /// How long the call waits for the lock, or `None` to wait until the future is dropped. A client that sets a limit
+    /// is expected to retry. If that client supplied its own lease, it therefore keeps its position in the queue when
+    /// the wait times out or the node stops.
     pub wait: Option<Duration>,
     /// How long each read or write may take.
     pub timeout: Duration,
@@ -166,7 +167,8 @@ impl Keyspace {
             self.renew_lease(lease, timeout).await?;
             revoke.cancel();
         } else if self.write(Operation::Revoke(lease), Origin::NODE, timeout.min(ttl)).await.is_ok() {
-            // The lease was revoked before responding, so the client's next request does not queue behind its old key.
+            // Revoke the lease before responding, so that the client's next request does not queue behind its old key.
+            // That has succeeded here, so the background cleanup is no longer needed.
             revoke.cancel();
         }
         Ok(locked)
@@ -228,8 +230,8 @@ impl Keyspace {
             // a holder that overwrites its key would silently lose the lock.
             queue.extend(page.items.into_iter().filter_map(|(key, found)| {
                 let named = str::from_utf8(&key[prefix.len()..]).ok().and_then(|id| id.parse().ok());
-                // In etcd, any key under the prefix is a contender, even if its name is not a lease id. A placeholder
-                // id is safe, because only the caller's own lease is ever returned.
+                // In etcd, any key under the prefix is a contender, even if its name is not a lease id. Such a key gets
+                // a placeholder id, which no client sees, because etcd's lock calls return only the caller's own lease.
                 let lease = named.or(name.is_etcd.then_some(LeaseId(NonZeroU64::MAX)))?;
                 Some(Contender {
                     token: found.create_revision,
@@ -269,10 +271,10 @@ impl<'a> LockWaiter<'a> {
             let (queue, revision) = self.keyspace.read_lock_queue(&self.request.name, self.request.timeout).await?;
             let position = queue.iter().position(|waiter| waiter.key == self.key);
             match (position, written) {
-                // This call's key was deleted. The client may have acquired and released the lock through another call,
-                // so fail instead of acquiring it again.
+                // This call's key was deleted from the queue. Another call with the same lease may have acquired and
+                // released the lock, so fail instead of queuing the key again.
                 (None, Some(written)) if queue.first().is_none_or(|holder| holder.token > written) => {
-                    return Err(self.explain_deleted_key().await);
+                    return Err(self.error_for_deleted_queue_key().await);
                 }
                 // The key is not in the queue, so create it.
                 (None, _) => written = self.take_key_ownership(self.build_create_key_txn()).await?,
@@ -290,7 +292,7 @@ impl<'a> LockWaiter<'a> {
                     let rewrite = self.build_rewrite_key_txn(&queue[position - 1..=position]);
                     written = self.take_key_ownership(rewrite).await?;
                 }
-                // This call owns a waiting key. Wait for the contender just ahead.
+                // This call's key is queued but does not hold the lock yet. Wait for the contender just ahead of it.
                 (Some(position), Some(_)) => {
                     if !self.wait_for_queue_change(&queue[position - 1], revision, until).await? {
                         return Ok(None);
@@ -327,8 +329,8 @@ impl<'a> LockWaiter<'a> {
         Txn { compares, then: vec![Step::Put(put)], otherwise: Vec::new() }
     }
 
-    /// Writes the key to take ownership of it, and returns the revision. Returns `None` if the queue has changed, in
-    /// which case nothing was written.
+    /// Writes the client's queue key, which makes this call responsible for deleting the key if it gives up. Returns
+    /// the write's revision, or `None` if the queue has changed and nothing was written.
     ///
     /// The write runs in the cleanup task, because the write may commit long after this call has ended, and must then
     /// be undone.
@@ -349,8 +351,8 @@ impl<'a> LockWaiter<'a> {
         }
     }
 
-    /// Rewrites the key that holds the lock, so that the cleanup of the key's previous owner can no longer delete it.
-    /// Returns false if the key is gone.
+    /// Rewrites the key that holds the lock, which changes its modify revision. This prevents an earlier call with the
+    /// same lease from deleting the key when that call gives up. Returns false if the key is gone.
     async fn rewrite_holder_key(&self, own: &Contender) -> Result<bool, WriteError> {
         let txn = self.build_rewrite_key_txn(std::slice::from_ref(own));
         Ok(run_conditional_txn(self.keyspace, txn, &self.request.author, self.request.timeout).await?.is_some())
@@ -367,7 +369,7 @@ impl<'a> LockWaiter<'a> {
     }
 
     /// Returns the error for a call whose key is gone. The usual cause is that the lease has expired or was revoked.
-    async fn explain_deleted_key(&self) -> WriteError {
+    async fn error_for_deleted_queue_key(&self) -> WriteError {
         match self.keyspace.fetch_lease_with_keys(self.lease, None, 0, self.request.timeout).await {
             Ok(_) => WriteError::NotReady("another request removed this lease from the lock's queue; retry".to_owned()),
             Err(error) => error.into(),

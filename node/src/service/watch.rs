@@ -64,7 +64,7 @@ struct WatchTable {
     watches: BTreeMap<u64, WatchState>,
     last_id: u64,
     idle: IdleWatches,
-    /// The number of watches on [arbitrary ranges](Keys::is_arbitrary_range).
+    /// The number of watches on [non-prefix ranges](Keys::is_non_prefix_range).
     arbitrary_ranges: usize,
     position: HistoryPosition,
     /// The batches of events that the dispatcher has read most recently. The last batch ends at `position`.
@@ -75,7 +75,7 @@ struct WatchTable {
     older: VecDeque<(Keys, Arc<EventBatch>)>,
 }
 
-/// An index of the idle watches. An event is checked only against matching watches, and against watches on arbitrary
+/// An index of the idle watches. An event is checked only against matching watches, and against watches on non-prefix
 /// ranges near its key.
 #[derive(Debug, Default)]
 struct IdleWatches {
@@ -91,8 +91,8 @@ type IdleWatch = (Bytes, Cursor, u64);
 #[derive(Debug)]
 struct WatchState {
     keys: Keys,
-    /// The watch has consumed all of its events before this position. An idle watch has also consumed all events before
-    /// the dispatcher's position.
+    /// The watch's cursor: all matching events before this position have been consumed. The cursor of an idle watch is
+    /// not updated, so its effective position is the later of this and the dispatcher's position.
     next: HistoryPosition,
     is_idle: bool,
     waker: Option<Waker>,
@@ -107,7 +107,8 @@ pub struct Watcher {
     /// The end of the history when the watch started. The watch reads up to here without waiting for the dispatcher, so
     /// that past events arrive in one batch, as etcd clients expect.
     history_end_at_start: Cursor,
-    /// The latest event of a revision that may have more events, held back until the next batch.
+    /// An event that is held back until the next batch, because it is not yet known whether it is the last event of its
+    /// revision.
     held_back_event: Option<Arc<Event>>,
     group: Option<WatchGroup>,
 }
@@ -145,7 +146,7 @@ impl Watches {
         table.last_id += 1;
         let id = table.last_id;
         let next = Cursor::start_of_revision(from).into();
-        table.arbitrary_ranges += usize::from(keys.is_arbitrary_range());
+        table.arbitrary_ranges += usize::from(keys.is_non_prefix_range());
         table.watches.insert(id, WatchState { keys: keys.clone(), next, is_idle: false, waker: None });
         table.advance_watch_cursor(id, next, next.at >= past);
         Watcher { watches: self.clone(), id, keys, history_end_at_start: past, held_back_event: None, group: None }
@@ -156,9 +157,9 @@ impl Watches {
         self.table.lock().watches.len()
     }
 
-    /// Returns the number of watches on [arbitrary ranges](Keys::is_arbitrary_range). They are expensive, because each
-    /// may have to be checked against every event.
-    pub fn arbitrary_range_watch_count(&self) -> usize {
+    /// Returns the number of watches on [non-prefix ranges](Keys::is_non_prefix_range). They are expensive, because
+    /// each may have to be checked against every event.
+    pub fn non_prefix_range_watch_count(&self) -> usize {
         self.table.lock().arbitrary_ranges
     }
 
@@ -229,8 +230,8 @@ impl Watches {
             return Ok(piece);
         }
         let piece = Arc::new(self.read_events(&keys, next).await?);
-        // Don't cache a batch that was cut short, because another watch would then receive its past events in several
-        // batches.
+        // Don't cache a batch that stopped at the end of the history. The history may have grown since, so a later
+        // watch would get its past events in several batches instead of one.
         if !piece.is_at_end_of_history() && piece.bytes <= OLDER_BYTES {
             let older = &mut self.table.lock().older;
             older.push_front((keys, piece.clone()));
@@ -476,7 +477,7 @@ impl Watcher {
 impl Drop for Watcher {
     fn drop(&mut self) {
         let mut table = self.watches.table.lock();
-        table.arbitrary_ranges -= usize::from(self.keys.is_arbitrary_range());
+        table.arbitrary_ranges -= usize::from(self.keys.is_non_prefix_range());
         if let Some(slot) = table.watches.remove(&self.id) {
             table.idle.remove(self.id, &slot);
         }
@@ -503,13 +504,13 @@ mod tests {
         ];
         let mut idle = IdleWatches::default();
         for (id, (keys, from)) in (0..).zip(watches) {
-            assert!(!keys.is_arbitrary_range());
+            assert!(!keys.is_non_prefix_range());
             idle.insert(
                 id,
                 &WatchState { keys, next: Cursor::start_of_revision(from).into(), is_idle: true, waker: None },
             );
         }
         assert_eq!(idle.find_candidate_watches(&"a/1".into(), Cursor::start_of_revision(5)), [0, 2, 1]);
-        assert!(range("a", "c").is_arbitrary_range());
+        assert!(range("a", "c").is_non_prefix_range());
     }
 }

@@ -24,7 +24,7 @@ const CHECK_DISK_ADVICE: &str =
 /// Why the node cannot run. Each message is one line that says what to do.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// Another program uses the port.
+    /// Another program is already listening on the address.
     #[error("{address} is in use by another program; stop that program, or choose another address with {flag}")]
     AddressInUse {
         /// The address.
@@ -91,7 +91,7 @@ pub enum StartError {
         /// The error.
         cause: io::Error,
     },
-    /// The data of a replaced node cannot be quarantined.
+    /// The node must start over as a new node, but cannot move its old data into quarantine.
     #[error(
         "failed to quarantine the old data in {dir}: {cause}; {}, then start the node again",
         IoCause::classify(.cause)
@@ -114,7 +114,7 @@ pub enum StartError {
          single-node cluster"
     )]
     NoDiscovery(NonZeroU32),
-    /// All of these `--join` addresses lead to this node.
+    /// Every address in `--join` leads to this node itself.
     #[error(
         "--join {} refers only to this node; omit it to bootstrap a single-node cluster, or add \
          --bootstrap-expect with the number of nodes to wait for",

@@ -72,10 +72,10 @@ pub fn run_node(mut flags: Flags) -> Result<(), StartError> {
     if RestoredData::is_restore_unfinished(&flags.data_dir) {
         return Err(StartError::RestoreUnfinished(flags.data_dir));
     }
-    // Refuse the data of an unsupported release before the next steps change it.
+    // Check the data format first, so that the steps below never modify a data directory of an unsupported release.
     storage::check_format(&flags.data_dir)?;
     if quarantine::is_quarantine_unfinished(&flags.data_dir) {
-        run_quarantine_step(&flags, quarantine::finish_quarantine)?;
+        run_quarantine_with_dir_locked(&flags, quarantine::finish_quarantine)?;
     }
     if recovery::is_recovery_unfinished(&flags.data_dir) {
         recovery::finish_interrupted_recovery(&flags.data_dir)?;
@@ -85,7 +85,7 @@ pub fn run_node(mut flags: Flags) -> Result<(), StartError> {
         logging::set_node_id(identity.id());
         if flags.leave_on_stop && identity.has_left_cluster() {
             info!("this node has left its cluster; rejoining as a new node");
-            run_quarantine_step(&flags, quarantine::quarantine_data_dir)?;
+            run_quarantine_with_dir_locked(&flags, quarantine::quarantine_data_dir)?;
         }
         if identity.is_isolated() {
             info!("this node serves an isolated copy of a backup, and ignores --registry-address and --join");
@@ -108,11 +108,11 @@ pub fn run_node(mut flags: Flags) -> Result<(), StartError> {
         });
         match end? {
             StopReason::Stopped => return Ok(()),
-            // The next iteration reports that the node has left.
+            // Restart in-process. The restarted node only tells clients that it has left the cluster.
             StopReason::Left => {}
-            // The next iteration moves the restored data into place.
+            // Restart in-process. The restart moves the restored data into place and opens it.
             StopReason::Restored => {}
-            StopReason::RolledBack => run_quarantine_step(&flags, quarantine::quarantine_data_dir)?,
+            StopReason::RolledBack => run_quarantine_with_dir_locked(&flags, quarantine::quarantine_data_dir)?,
             StopReason::Reopen => {
                 info!(event = "disk_recovered"; "the disk has space again, reopening the data directory")
             }
@@ -146,7 +146,10 @@ fn warn_about_etcd_variables() {
     let mut ignored: Vec<String> = names.filter(|name| name.starts_with("ETCD_")).collect();
     ignored.sort();
     if !ignored.is_empty() {
-        warn!("ignoring etcd's environment variables: {}; `muster-node --help` lists Muster's", ignored.join(", "));
+        warn!(
+            "ignoring etcd's environment variables: {}; `muster-node --help` lists the variables that Muster reads",
+            ignored.join(", ")
+        );
     }
 }
 
@@ -164,7 +167,8 @@ fn refuse_etcd_data_dir(dir: &Path) -> Result<(), StartError> {
     if !Identity::exists(dir) {
         return Err(StartError::EtcdData(etcd_dir.to_owned()));
     }
-    // Releases before 3.4 did start in such a directory, and the node must keep serving the data written since then.
+    // The directory holds both etcd's data and Muster's, which releases before 3.4 allowed. Only warn, because the node
+    // must keep serving its own data.
     warn!(
         path:% = dir.display();
         "{} also holds etcd data, which this node does not serve. {}",
@@ -175,7 +179,7 @@ fn refuse_etcd_data_dir(dir: &Path) -> Result<(), StartError> {
 }
 
 /// Locks the data directory and runs `how`, which starts or finishes a quarantine.
-fn run_quarantine_step(flags: &Flags, how: fn(&Path) -> io::Result<()>) -> Result<(), StartError> {
+fn run_quarantine_with_dir_locked(flags: &Flags, how: fn(&Path) -> io::Result<()>) -> Result<(), StartError> {
     let dir = &flags.data_dir;
     let _lock = storage::lock_dir(dir)?;
     how(dir).map_err(|cause| StartError::Quarantine { dir: dir.clone(), cause })
@@ -183,7 +187,7 @@ fn run_quarantine_step(flags: &Flags, how: fn(&Path) -> io::Result<()>) -> Resul
 
 /// Runs the node once, from opening its data directory to shutting down, and returns why it stopped.
 async fn run_node_once(flags: &Flags, tls: Option<Tls>, peer_keys: Option<PeerKeys>) -> Result<StopReason, StartError> {
-    // Install the signal handlers first, because a supervisor may send a signal as soon as it reads `ready`.
+    // Install the signal handlers first, because a supervisor may send a signal as soon as the node logs `ready`.
     let mut stop = [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?];
 
     // Open the data directory, and refuse to expose previously secured data without credentials.
@@ -315,8 +319,8 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>, peer_keys: Option<PeerKe
                 discovery.stop().await
             }
         }
-        // Don't announce a leave before restarting with restored data. The other nodes would conclude that their
-        // bootstrap node is gone.
+        // If this node is only restarting to open its restored data, stop gossip without a leave message. The other
+        // nodes would otherwise conclude that their bootstrap node is gone.
         if matches!(end, Ok(StopReason::Restored)) {
             parts.gossip.stop().await;
         } else {
@@ -334,16 +338,17 @@ async fn run_node_once(flags: &Flags, tls: Option<Tls>, peer_keys: Option<PeerKe
 /// Whether release 3.8 may have served this data with `--secret`. That release wrote no marker file for secured data
 /// directories, so the only sign is that authentication is enabled and root has no password.
 fn was_secured_by_release_3_8(storage: &Storage) -> bool {
-    // If the data format is newer than 3.8, this release has already run here and would have written the marker file.
+    // A data format newer than 3.8 means that a later release has run here. If the data were secured, that release
+    // would already have marked the directory as secured.
     if !storage.is_readable_by_version(ClusterVersion::V3_8) {
         return false;
     }
     // Ignore an unreadable log here, because a later step of the startup reports that error.
-    let Ok(users) = offline::replay_user_changes(storage) else { return false };
+    let Ok(users) = offline::users_after_replaying_log(storage) else { return false };
     users.enabled && users.users.get(muster_api::users::ROOT).is_some_and(|root| root.secrets.hash.is_none())
 }
 
-/// Refuses to serve a secured data directory without keys.
+/// Fails if the data directory was previously served with `--secret` or `--keys-file`, but the node now has neither.
 fn refuse_security_downgrade(flags: &Flags, keys: &Keyring, storage: &Storage) -> Result<(), StartError> {
     if keys.has_no_keys()
         && flags.tls.tls_client_ca.is_none()

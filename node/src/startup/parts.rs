@@ -43,11 +43,12 @@ pub enum StopReason {
     Stopped,
     /// The node has permanently left its cluster.
     Left,
-    /// The disk was rolled back, and the cluster has moved on without it.
+    /// The data directory is an old copy, for example from a VM snapshot. The node must quarantine it and rejoin as a
+    /// new node.
     RolledBack,
     /// The storage engine ran out of disk space, and space is available again. The data directory must be reopened.
     Reopen,
-    /// This node bootstraps the cluster with its restored data, which the next start moves into place.
+    /// This node will bootstrap the cluster from a backup, and must restart to move the restored data into place.
     Restored,
 }
 
@@ -68,7 +69,7 @@ impl DataDir {
     /// # Errors
     /// Fails if the directory is unusable or belongs to another cluster, or if the flags can never lead to a cluster.
     pub fn open(flags: &Flags, options: &StorageOptions) -> Result<Self, StartError> {
-        let restored = RestoredData::load_or_finish_move(&flags.data_dir, options)
+        let restored = RestoredData::load_pending_or_finish_restore(&flags.data_dir, options)
             .map_err(|cause| StartError::Restored { dir: flags.data_dir.clone(), cause })?;
         let storage = Arc::new(Storage::open(&flags.data_dir, options)?);
         storage.purge_log_if_disk_full();

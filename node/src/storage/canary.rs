@@ -33,7 +33,8 @@ const INTERVAL: Duration = Duration::from_millis(250);
 #[cfg(any(test, not(simulated)))]
 const CHECKS_BEFORE_REPORT: u32 = 2;
 
-/// A handle to the canary thread, which stops when the handle is dropped.
+/// A handle to the canary thread, which periodically writes to the disk to check that it responds. The thread stops
+/// when the handle is dropped.
 #[derive(Debug)]
 pub(super) struct Canary {
     shared: Arc<CanaryShared>,
@@ -55,7 +56,8 @@ impl Canary {
         Ok(Self { shared: Arc::default(), disk, thread: None })
     }
 
-    /// Starts writing to the file `canary` in `dir`. `kept` names a file that every data directory contains.
+    /// Starts writing to the file `canary` in `dir`. `kept` names a file that every data directory contains. If that
+    /// file disappears, the directory counts as removed.
     #[cfg(not(simulated))]
     pub(super) fn start(dir: &Path, kept: &str, disk: Arc<DiskMonitor>) -> io::Result<Self> {
         let file = File::options().create(true).truncate(false).write(true).open(dir.join("canary"))?;

@@ -24,11 +24,11 @@ use serde::{Deserialize, Serialize};
 use super::json_file;
 use super::state::StateError;
 
-/// The advice for a running node with corrupt data.
+/// The advice to the operator in errors about corrupt data that a running node has found.
 pub(super) const ASK_DOCTOR: &str =
     "keep this node's data directory, and run `muster doctor`, which says when this node can be replaced";
 
-/// The advice for a node that cannot start with its data directory.
+/// The advice to the operator in errors that prevent a node from opening its data directory.
 pub const KEEP_DATA_DIR: &str = "keep the data directory (move it, never delete it), because it may have the only copy \
      of some writes. Replace this node only while the other nodes have a leader and `muster doctor` allows it";
 
@@ -41,8 +41,8 @@ const MAX_MARKS_PER_FILE: usize = 8;
 /// A file that a read has found corrupt, truncated or missing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CorruptFile {
-    /// The file's path relative to the data directory. Until a corrupt table has been identified, this is the path of
-    /// the `tables` directory.
+    /// The file's path relative to the data directory. If an LSM table is corrupt but it is not yet known which, this
+    /// is the path of the `tables` directory.
     pub path: String,
     /// Whether the file belongs to the ring keyspace rather than to `/kv`.
     pub in_ring: bool,
@@ -54,7 +54,8 @@ pub struct CorruptFile {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum CorruptData {
-    /// An unidentified table of the engine. The errors of `lsm-tree` do not name the corrupt table.
+    /// One of the LSM tree's tables is corrupt, but it is not yet known which, because the errors of `lsm-tree` do not
+    /// name the table.
     AnyTable,
     Table {
         id: u64,

@@ -26,8 +26,8 @@ use tokio::sync::watch;
 /// A disk counts as stalled after this long without a response. Even on a busy disk, an fsync takes far less.
 pub(super) const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// How much of the disk reserve (a quarter, by default) may be used by writes that are already in flight when the disk
-/// fills up. The limit leaves enough for deletes, which need half of the reserve.
+/// How many bytes of the reserved disk space may be used by writes that are already in flight when the disk fills up.
+/// This is a quarter of the default reserve, which leaves the half that deletes need.
 pub(crate) const IN_FLIGHT_BYTES: u64 = 16 << 20;
 
 /// A level of free space.
@@ -38,7 +38,8 @@ pub enum DiskSpace {
     Ok,
     /// The node refuses new values, but accepts deletes, votes and membership changes.
     Low,
-    /// No entries are applied, because the state engine could not be reopened after running out of space.
+    /// Less than half of the reserve is free. The node stops applying log entries, because the storage engine cannot be
+    /// reopened once the disk has no space left at all.
     Critical,
 }
 
@@ -105,7 +106,7 @@ pub(super) struct DiskMeasurements {
     pub(super) sync_time: Duration,
 }
 
-/// A keyspace, which has a log and an engine on disk.
+/// Identifies a keyspace in the accounting of disk space. Each keyspace has its own log and storage engine.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum DiskUser {
     Kv,

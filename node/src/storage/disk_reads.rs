@@ -18,11 +18,11 @@ use crate::trace::{self, Phase};
 
 /// The number of threads for point reads, and also for scans. Further reads queue, bounded by admission control.
 const THREADS: usize = 8;
-/// The byte budget of a scan that borrows a point-read thread. A scan that exceeds the budget restarts on a scan
-/// thread.
+/// How many bytes a scan may read on a point-read thread, which it borrows when all scan threads are busy. A scan that
+/// needs more starts over on a scan thread.
 const SHORT_SCAN: i64 = 64 << 10;
-/// A thread stops serving a batch of point reads after about this many bytes. Its semaphore permit is released only
-/// when the last caller has received its value, which bounds the memory used by results.
+/// The approximate number of bytes that a thread reads for one batch of point reads. This bounds the memory used by
+/// results, because the thread's permit is held until the last caller in the batch has received its value.
 const BATCH_BYTES: usize = 1 << 20;
 /// The minimum timeout for a read, even if its request has less time left.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -152,8 +152,8 @@ impl<S: DiskReadable> DiskReads<S> {
 }
 
 impl DiskReads<State> {
-    /// Runs `read` on a snapshot, without a timeout. `read` may be interrupted and called again. Dropping the future
-    /// cancels the scan.
+    /// Runs `read` on a snapshot, without a timeout. `read` may be called twice, because a scan that turns out to be
+    /// long is restarted on another thread. Dropping the future cancels the scan.
     pub(crate) async fn scan<T: Send + 'static>(
         &self,
         read: impl Fn(&Reader) -> Result<T, ReadError> + Send + Sync + 'static,

@@ -13,8 +13,8 @@ use crate::model::ClusterVersion;
 /// The name of the format file, which is created on a node's first start.
 pub(super) const FORMAT_FILE: &str = "format";
 
-/// The format at cluster version 0. Each cluster version raises the format by one, so that older releases refuse data
-/// that they cannot read.
+/// The data directory's format version at cluster version 0. Each cluster version raises the format by one, so that
+/// older releases refuse data that they cannot read.
 const FIRST_FORMAT: u16 = 4;
 /// The format of a new data directory, and the oldest one in which this release accepts data.
 pub(super) const OLDEST_FORMAT: u16 = format_for_version(ClusterVersion::OLDEST);
@@ -77,8 +77,8 @@ pub(super) fn read_format(dir: &Path) -> Result<Option<FormatFile>, OpenError> {
         return Err(OpenError::newer_format(&path, version.format));
     }
     let FormatFile { format, cluster_id, .. } = serde_json::from_value(object).map_err(corrupt)?;
-    // Release 3.8 creates a directory in the first format. Such a directory holds no data until its node joins a
-    // cluster, so it is safe to accept.
+    // Accept a directory in `FIRST_FORMAT` if it has no cluster id. Release 3.8 creates new directories in that format,
+    // and they hold no data until the node joins a cluster.
     let is_unused = format == FIRST_FORMAT && cluster_id.is_none();
     if format < OLDEST_FORMAT && !is_unused {
         return Err(OpenError::Older { dir: dir.to_owned(), format });

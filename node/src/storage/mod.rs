@@ -62,7 +62,7 @@ const DISK_RESERVE_BYTES: u64 = 64 << 20;
 /// How often the files that are marked as corrupt are read again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The directory of the ring keyspace.
+/// The name of the subdirectory that holds the ring keyspace.
 const RING: &str = "ring";
 
 /// Everything in a data directory except the node's identity. The directory stays locked until this is dropped.
@@ -260,7 +260,8 @@ impl Storage {
         self.format.file.lock().format <= format_for_version(version)
     }
 
-    /// Returns the ring member that the ring records on this disk belong to, or `None` if the disk has no such records.
+    /// Reads this node's identity in the ring, which is stored next to its ring data. Returns `None` if the node has no
+    /// ring data.
     ///
     /// # Errors
     /// When the ring's `member.json` cannot be read.
@@ -537,7 +538,7 @@ pub(crate) fn lock_dir(dir: &Path) -> Result<File, OpenError> {
     }
 }
 
-/// Like [`Path::path_exists`], but reports I/O errors instead of treating them as a missing file.
+/// Like [`Path::exists`], but reports I/O errors instead of treating them as a missing file.
 fn path_exists(path: &Path) -> Result<bool, OpenError> {
     path.try_exists().map_err(|error| OpenError::io("look for", path, error))
 }

@@ -13,7 +13,7 @@ use crate::registry::Registry;
 #[cfg_attr(test, derive(utoipa::IntoParams), into_params(parameter_in = Query))]
 #[serde(deny_unknown_fields)]
 pub(super) struct DeleteRecordQuery {
-    /// Only if this cluster is the recorded one.
+    /// Delete the record only if it has this cluster id.
     cluster_id: Option<Uuid>,
 }
 

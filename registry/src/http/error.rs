@@ -60,7 +60,7 @@ impl ApiError {
 
 impl From<TooMuchUnread> for ApiError {
     fn from(_: TooMuchUnread) -> Self {
-        let message = "clients have left too many responses unread; retry a little later";
+        let message = "too many responses are still waiting to be read by clients; retry a little later";
         Self::new(ErrorCode::Overloaded, message, None).with_retry_after(1)
     }
 }

@@ -1,7 +1,7 @@
 //! The HTTP API: the routing table, and one file per group of endpoints.
 //!
-//! A new call needs a handler with a `utoipa::path` attribute, and a row in the table. Then
-//! `UPDATE=1 cargo test --lib openapi` generates `registry/openapi.json`.
+//! A new endpoint needs a handler with a `utoipa::path` attribute, and a row in the table. Then `UPDATE=1 cargo test
+//! --lib openapi` generates `registry/openapi.json`.
 
 mod clusters;
 mod error;

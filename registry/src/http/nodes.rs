@@ -39,7 +39,7 @@ fn node_id_from_path(request: &HttpRequest) -> Result<Uuid, ApiError> {
     Uuid::try_parse(&text).map_err(|_| ApiError::bad_request(format!("invalid node id `{text}`: expected a UUID")))
 }
 
-/// Register, or renew the lease.
+/// Register a node, or renew its lease.
 #[cfg_attr(test, utoipa::path(
     put, path = "/nodes/{id}", operation_id = "register",
     params(("id" = Uuid, Path, description = "The node's id.")),
@@ -61,7 +61,7 @@ pub(super) async fn register_node(
     Ok(web::Json(registry.register(id, registration.into_inner(), from.ip())?))
 }
 
-/// End the registration.
+/// Deregister a node.
 #[cfg_attr(test, utoipa::path(
     delete, path = "/nodes/{id}", operation_id = "deregister",
     params(("id" = Uuid, Path, description = "The node's id.")),
@@ -94,7 +94,8 @@ pub(super) async fn list_nodes(
     if let Some(name) = &query.cluster {
         check_name(name).map_err(ApiError::bad_request)?;
     }
-    // The list can be 20 MB, so `outgoing` charges it to the memory budget for unread responses.
+    // The node list can be as large as 20 MB, so count it against the memory budget for responses that clients have not
+    // read yet.
     let nodes =
         serde_json::to_vec(&registry.list_nodes(query.cluster.as_deref())).map_err(|_| ApiError::interrupted())?;
     Ok(HttpResponse::Ok()
@@ -102,11 +103,11 @@ pub(super) async fn list_nodes(
         .body(outgoing.try_build_body(request.peer_addr(), nodes.into())?))
 }
 
-/// Some live nodes that a new node can contact first.
+/// List some live nodes that a new node can contact first.
 #[cfg_attr(test, utoipa::path(
     method(get, head), path = "/seeds", operation_id = "seeds",
     params(SeedsQuery),
-    responses((status = 200, body = Seeds, description = "Some nodes, members of a cluster first.")),
+    responses((status = 200, body = Seeds, description = "The seeds. Nodes in a cluster come first.")),
 ))]
 pub(super) async fn list_seeds(
     registry: web::Data<Registry>,

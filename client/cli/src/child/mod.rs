@@ -2,8 +2,8 @@
 //!
 //! The command stays in this program's process group, because only the foreground group may read a terminal. So signals
 //! are sent to each descendant individually instead of to a process group. On Linux, this program is a subreaper, so it
-//! still finds a descendant whose parent has exited. macOS has no subreapers, so there this program finds an orphan
-//! only if it has signalled that process before.
+//! still finds a descendant whose parent has exited. macOS has no subreapers, so on macOS this program can find an
+//! orphan only if it remembers the process from an earlier signal.
 
 mod processes;
 mod watchdog;
@@ -74,7 +74,8 @@ pub(crate) struct SupervisedCommand {
     pub(crate) signal: Option<Signal>,
     /// The children of this program that existed before the command started.
     unrelated: Vec<Pid>,
-    /// The processes that were last sent a signal. They are remembered so that they can be found again as orphans.
+    /// The processes that received the most recent signal. They are remembered so that they can still be found if their
+    /// parent exits and init adopts them.
     signalled: Vec<Process>,
     exits: unix::Signal,
     watchdog: Watchdog,
@@ -101,8 +102,8 @@ impl SupervisedCommand {
                 biased;
                 signal = signals.recv() => {
                     self.signal = Some(signal);
-                    // Do not forward SIGINT or SIGQUIT in the foreground, where the terminal has already sent them to
-                    // the command.
+                    // Do not forward SIGINT or SIGQUIT if this program runs in the foreground, because the terminal has
+                    // already sent the signal to the command too.
                     if !([Signal::INT, Signal::QUIT].contains(&signal) && processes::is_in_foreground()) {
                         self.signal_descendants(signal);
                     }
@@ -124,7 +125,8 @@ impl SupervisedCommand {
         if self.signal != Some(Signal::TERM) {
             self.signal_descendants(Signal::TERM);
         }
-        // Bound the wait, because this program cannot kill a process of another user.
+        // Stop waiting shortly after SIGKILL, because a descendant that runs as another user cannot be killed and might
+        // never exit.
         while !self.list_descendants().is_empty() && Instant::now() < kill_at + KILL_GRACE_PERIOD {
             if Instant::now() >= kill_at {
                 self.signal_descendants(Signal::KILL);

@@ -28,7 +28,8 @@ pub(crate) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Starts the watchdog. Call this before the child starts, so that the child can be guarded at once.
+    /// Starts the watchdog. Call this before starting the child, to minimize the time in which the child runs without a
+    /// watchdog.
     pub(crate) fn start() -> Self {
         let shell = spawn_detached(Command::new("/bin/sh").args(["-c", SCRIPT]));
         let process = shell.or_else(|_| spawn_detached(Command::new(std::env::current_exe()?).arg(FLAG)));

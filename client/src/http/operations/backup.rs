@@ -106,7 +106,7 @@ impl Client {
         let verified = verifier.finish().map_err(|error| incomplete(&error.to_string()))?;
         serde_json::from_slice(&verified.last_block).map_err(|_| {
             incomplete(
-                "the node is too old to back up the ring; upgrade it to 3.8, or use a client of the same release",
+                "the node is too old to back up the ring; upgrade it to 3.8, or use a client of the node's release",
             )
         })
     }

@@ -23,7 +23,8 @@ impl Client {
         self.get_json("/cluster/members").await
     }
 
-    /// Returns gossip's internal state: the add set and the remove set, with their HLC timestamps.
+    /// Returns the internal state of gossip's member list: the set of added members and the set of removed members,
+    /// with their hybrid logical clock timestamps.
     ///
     /// # Errors
     /// Only the [common errors](Error#common-errors).
@@ -105,7 +106,7 @@ impl Client {
     pub async fn set_config(&self, name: &str, value: impl Into<String>) -> Result<(), Error> {
         let target = RequestTarget::new("/cluster/config").with_path_segment(name);
         let value = ConfigValue::new(value);
-        let request = Request::json_write(Method::PUT, target.into_string(), &value)?;
+        let request = Request::new_json_write(Method::PUT, target.into_string(), &value)?;
         // Setting a value is idempotent, so the request can be retried.
         self.send_with_retries(
             &Request { is_idempotent: true, may_wait_on_node: true, ..request },
@@ -172,12 +173,12 @@ impl Client {
     }
 
     pub(crate) async fn post_admin_request(&self, target: String, body: &impl serde::Serialize) -> Result<(), Error> {
-        // Mark the request as slow, so that the client keeps waiting for one node. Trying another node in the meantime
-        // would request the same change twice.
+        // Ignore the attempt timeout, so that the client keeps waiting for the first node. Administrative changes are
+        // not deduplicated, so trying another node in the meantime could apply the change twice.
         let request = Request {
             ignores_attempt_timeout: true,
             may_wait_on_node: true,
-            ..Request::json_write(Method::POST, target, body)?
+            ..Request::new_json_write(Method::POST, target, body)?
         };
         self.send_with_retries(&request, Destination::Leader, None).await.map(drop)
     }

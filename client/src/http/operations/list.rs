@@ -42,7 +42,8 @@ pub struct List {
     revision: u64,
     /// The entries of the last fetched page that have not been returned yet.
     rest: VecDeque<Entry>,
-    /// Whether the caller has not read anything yet. The first page is returned even if it is empty.
+    /// True until the caller first reads from the listing. It makes `next_page` return the first page even if that page
+    /// is empty.
     is_at_start: bool,
     /// The request for the following page; `None` after the last page.
     next_request: Option<ListBuilder>,

@@ -152,7 +152,7 @@ impl LockBuilder {
             },
             cancelled = cancel => Ok(Err(cancelled)),
         };
-        // Leave the queue. If that fails, the lease expires on its own.
+        // Revoke the lease to leave the lock's queue. If that fails, the lease expires on its own.
         let _: Result<_, _> = timeout(LEAVE_TIMEOUT, lease.revoke_best_effort()).await;
         failed
     }
@@ -161,8 +161,8 @@ impl LockBuilder {
     /// replaced with a new lease.
     async fn poll_until_acquired(&self, path: &str, until: Instant, lease: &mut Lease) -> Result<Holder, Error> {
         loop {
-            // Join the queue, or keep waiting in it. Accept the lock only if the lease cannot have expired in the
-            // meantime.
+            // Join the lock's queue, or keep waiting in it. If the node grants the lock, accept it only if this
+            // client's lease is certain to be still alive.
             let wait = until.saturating_duration_since(Instant::now()).min(LONG_POLL_DURATION);
             let mut body = AcquireRequest::with_lease(lease.id());
             body.wait = Some(Span(wait));
@@ -171,7 +171,7 @@ impl LockBuilder {
                 is_idempotent: true,
                 ignores_attempt_timeout: true,
                 may_wait_on_node: true,
-                ..Request::json_write(Method::POST, path.to_owned(), &body)?
+                ..Request::new_json_write(Method::POST, path.to_owned(), &body)?
             };
             let error = match self
                 .client
@@ -191,8 +191,8 @@ impl LockBuilder {
                 }
             }
 
-            // Pause before retrying, except after `Conflict`, which the node returns only after its long poll has
-            // ended.
+            // Pause before retrying. `Conflict` needs no pause, because the node has already waited for a whole long
+            // poll before returning it.
             if code != Some(ErrorCode::Conflict) {
                 sleep(RETRY_DELAY).await;
             }
@@ -240,7 +240,7 @@ impl Lock {
         Condition::create_revision(&self.holder.key, self.holder.token)
     }
 
-    /// The lease of the lock. Other keys may use it too.
+    /// Returns the lock's lease. The caller may attach other keys to it.
     pub fn lease(&self) -> &Lease {
         &self.lease
     }

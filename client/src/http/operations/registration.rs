@@ -4,8 +4,8 @@
 //! are missing or that it has not written yet. The task then only renews the lease, until a renewal fails or a watch
 //! reports a change of a key.
 //!
-//! - A registration overwrites a key only once in each cluster. After that it writes the key only if it is absent, so
-//!   two processes never fight over a key.
+//! - Only a registration's first write of a key in a cluster may overwrite an existing value. After that it writes the
+//!   key only if it is absent, so two processes never fight over a key.
 //! - It removes keys only by revoking its own lease, so it never deletes a key that another process has taken over.
 
 use std::convert::Infallible;
@@ -32,9 +32,9 @@ use crate::http::routing::pin::check_same_cluster;
 /// The default TTL. It is long enough to survive several leader elections, and short enough to remove the address of a
 /// dead process soon.
 const DEFAULT_TTL: Duration = Duration::from_secs(10);
-/// The minimum interval between two attempts to register the keys, before jitter shortens it by up to half. It limits
-/// the load if another client keeps deleting the keys, and is short enough to renew a lease with the minimum TTL in
-/// time.
+/// The minimum interval between two attempts to register the keys. Jitter shortens it by up to half. The interval
+/// limits the load if another client keeps deleting the keys. Each attempt also renews the lease, so the interval must
+/// stay below the minimum TTL.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The keys and options of a registration; await it. See [`Client::register`].
@@ -191,8 +191,9 @@ fn task_ended_error() -> Error {
 
 /// The background task of a [`Registration`].
 ///
-/// It does not use a [`Lease`](super::lease::Lease), which gives up after one TTL without a response. The cluster
-/// pauses leases during an outage, so the same lease usually continues afterwards, and the keys need no new write.
+/// The task renews its lease itself, because a [`Lease`](super::lease::Lease) gives up after one TTL without a
+/// response. The cluster pauses leases during an outage, so the lease usually survives, and the task can keep using it
+/// without writing the keys again.
 struct Registrar {
     client: Client,
     ttl: Duration,
@@ -239,7 +240,8 @@ impl Registrar {
                     log::warn!("failed to register key {}, retrying: {error}", self.first_key());
                 }
                 is_failing = true;
-                // `NotFound` means that the lease has just expired, and the next round replaces it.
+                // `NotFound` is not a permanent failure: the lease has just expired, and the next attempt grants a new
+                // lease.
                 let is_refused = error.needs_intervention() && error.code() != Some(ErrorCode::NotFound);
                 let status = if is_refused { RegistrationStatus::Failed(error) } else { RegistrationStatus::Pending };
                 self.status.send_replace(status);
@@ -286,7 +288,8 @@ impl Registrar {
 
     async fn renew_or_grant_lease(&mut self) -> Result<LeaseId, Error> {
         if self.check_lease_cluster_not_replaced().is_err() {
-            // The lease's id means nothing in the new cluster, and a restore may have brought back outdated values.
+            // The cluster was replaced. Drop the lease, because its id means nothing in the new cluster. Also write the
+            // keys again, because a restore may have brought back outdated values.
             self.lease = None;
             for (_, ownership) in self.keys.iter_mut().filter(|(_, ownership)| *ownership == KeyOwnership::Held) {
                 *ownership = KeyOwnership::Unwritten;

@@ -370,8 +370,9 @@ impl RingGet {
             change = change.ttl(ttl);
         }
         let stored = change.context(&context).consistency(consistency).await?;
-        // If the write left siblings, keep the read's context. The context that a release 3.5 node returns would also
-        // cover those unseen values, so the next write would overwrite them.
+        // If another client wrote concurrently, return the context from the read instead of the context from the write.
+        // On release 3.5, the write's context also covers the other client's values, so the caller's next write would
+        // overwrite values that it has never seen.
         let context = if stored.siblings == 1 { stored.context } else { context };
         Ok(RingEntry { key, value, content_type, ttl, siblings: stored.siblings, context })
     }
@@ -385,7 +386,8 @@ impl RingGet {
         let request = Request { may_wait_on_node: true, ..Request::get(target.into_string()) };
         let response = self.client.send_to_ring_owner(key.to_str()?, &request, self.timeout).await?;
         let Some(context) = RingContext::from_response(&response) else {
-            // A 404 without a context, for example from a proxy, says nothing about the key.
+            // A node sends a context even for an absent key. So a 404 without a context, for example from a proxy, is
+            // an error and does not mean that the key is absent.
             return Err(response.into_error(false, ServerKind::Node));
         };
         let siblings = sibling_count(&response);

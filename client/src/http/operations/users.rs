@@ -41,7 +41,7 @@ impl Client {
     /// - [`ErrorCode::Conflict`] if authentication is disabled.
     /// - The [common errors](Error#common-errors).
     pub async fn login(&self, ttl: Option<Duration>) -> Result<Token, Error> {
-        let request = Request::json_write(Method::POST, "/login".to_owned(), &TokenRequest::new(ttl))?;
+        let request = Request::new_json_write(Method::POST, "/login".to_owned(), &TokenRequest::new(ttl))?;
         self.send_with_retries(&Request { is_write: false, is_idempotent: true, ..request }, Destination::Any, None)
             .await?
             .into_json()

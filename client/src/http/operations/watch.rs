@@ -61,7 +61,7 @@ pub struct WatchBuilder {
 /// # }
 /// ```
 ///
-/// A running watch has no options, so this mistake does not compile:
+/// Options must be set before the watch is awaited. Setting an option afterwards does not compile:
 ///
 /// ```compile_fail
 /// # async fn example(client: muster_client::Client) -> Result<(), muster_client::Error> {
@@ -132,7 +132,7 @@ impl Client {
     /// - [`ErrorCode::BadRequest`] if that revision is beyond the next one, or the prefix is longer than a key.
     /// - The [common errors](Error#common-errors).
     pub fn watch(&self, prefix: impl Into<Key>) -> WatchBuilder {
-        self.watch_keys(vec![("prefix", prefix.into())])
+        self.new_watch_builder(vec![("prefix", prefix.into())])
     }
 
     /// Watches one key.
@@ -140,7 +140,7 @@ impl Client {
     /// # Errors
     /// As for [`Self::watch`], and [`ErrorCode::BadRequest`] or [`ErrorCode::TooLarge`] for an invalid key.
     pub fn watch_key(&self, key: impl Into<Key>) -> WatchBuilder {
-        self.watch_keys(vec![("key", key.into())])
+        self.new_watch_builder(vec![("key", key.into())])
     }
 
     /// Watches the keys from `start` (inclusive) to `end` (exclusive).
@@ -148,10 +148,10 @@ impl Client {
     /// # Errors
     /// As for [`Self::watch`], and [`ErrorCode::BadRequest`] unless `end` is after `start`.
     pub fn watch_range(&self, start: impl Into<Key>, end: Option<Key>) -> WatchBuilder {
-        self.watch_keys([("start", start.into())].into_iter().chain(end.map(|end| ("end", end))).collect())
+        self.new_watch_builder([("start", start.into())].into_iter().chain(end.map(|end| ("end", end))).collect())
     }
 
-    fn watch_keys(&self, keys: Vec<(&'static str, Key)>) -> WatchBuilder {
+    fn new_watch_builder(&self, keys: Vec<(&'static str, Key)>) -> WatchBuilder {
         WatchBuilder { client: self.clone(), keys, previous: false, from: None }
     }
 }
@@ -345,8 +345,9 @@ impl ReconnectingWatch {
             }
             _ => None,
         };
-        // Advance the resume point. Only an event resets the counts of delivered events, because a progress
-        // notification does not complete a partly delivered revision.
+        // The message's id is the last complete revision, so resume after it on a reconnect. Keep the event counters if
+        // the message is a progress notification, because some events of the following revision may already have been
+        // delivered, and must still be skipped.
         if let Some(id) = id
             && connection.received == self.yielded
         {

@@ -291,7 +291,7 @@ impl Client {
     /// [`ErrorCode::BadRequest`] for a future revision, [`ErrorCode::Forbidden`] without the role `root`, and the
     /// [common errors](Error#common-errors).
     pub async fn compact(&self, revision: u64) -> Result<u64, Error> {
-        let request = Request::json_write(Method::POST, "/compact".to_owned(), &CompactRequest::new(revision))?;
+        let request = Request::new_json_write(Method::POST, "/compact".to_owned(), &CompactRequest::new(revision))?;
         let response = self
             .send_with_retries(
                 &Request { is_idempotent: true, may_wait_on_node: true, ..request },

@@ -62,7 +62,7 @@ impl Client {
         // The timeout also covers waiting for another call's search, because that call may have a later deadline.
         let search = async {
             let _searching = self.shared.discovery.initial_search.lock().await;
-            if !self.lock_routes().is_empty() {
+            if !self.lock_routes().has_no_endpoints() {
                 return Ok(());
             }
             self.add_nodes_from_registries().await
@@ -101,8 +101,8 @@ impl Client {
                         .collect();
                     listed.splice(..0, self.find_node_on_docker_port(url, &listed).await);
                     if !listed.is_empty() {
-                        // With discovery on, treat the registry's list as incomplete, so that it removes no addresses.
-                        // The registry may be partitioned from some nodes.
+                        // With discovery on, keep known addresses that the registry does not list, because the registry
+                        // may be partitioned from those nodes.
                         self.lock_routes().merge_discovered_endpoints(&listed, None, !self.shared.settings.discovery);
                         return Ok(());
                     }
@@ -119,9 +119,9 @@ impl Client {
         Err(Error::NoResponse { outcome: Outcome::NotApplied, tried })
     }
 
-    /// Looks for one of the `listed` nodes behind a published Docker port on this machine. A registry on loopback that
-    /// lists non-local addresses probably runs in a container, and Docker Desktop lets the host reach only published
-    /// ports.
+    /// Looks for one of the `listed` nodes on localhost, in case its port is published by Docker. If the registry is on
+    /// localhost but lists non-local addresses, the cluster probably runs in containers. With Docker Desktop, the host
+    /// cannot reach those addresses, only the published ports.
     async fn find_node_on_docker_port(&self, registry: &str, listed: &[(Uuid, Endpoint)]) -> Option<(Uuid, Endpoint)> {
         let is_local = |url: &Url| matches!(url.host_str(), Some("localhost" | "127.0.0.1" | "[::1]"));
         let registry = Url::parse(registry).ok().filter(is_local)?;
@@ -187,15 +187,15 @@ impl Client {
         // and a node that has just started knows no others yet.
         let complete = members.leader.is_some_and(|leader| listed.iter().any(|(id, _)| *id == leader));
         let reachable = stream::iter(listed)
-            .map(|(id, endpoint)| self.verify_member_address(id, endpoint))
+            .map(|(id, endpoint)| self.keep_member_if_reachable(id, endpoint))
             .buffer_unordered(CONCURRENT_PROBES);
         let reachable: Vec<_> = reachable.filter_map(future::ready).collect().await;
         self.lock_routes().merge_discovered_endpoints(&reachable, members.leader, complete);
     }
 
-    /// Returns `id` and `endpoint` only if this client can reach that member at that address. An address inside Docker
-    /// may be unreachable, and calls would then time out on it although a configured endpoint works.
-    async fn verify_member_address(&self, id: Uuid, endpoint: Endpoint) -> Option<(Uuid, Endpoint)> {
+    /// Returns `id` and `endpoint` only if this client can reach that member at that address. A member may advertise an
+    /// address that works only inside Docker, and adding that address would make calls time out.
+    async fn keep_member_if_reachable(&self, id: Uuid, endpoint: Endpoint) -> Option<(Uuid, Endpoint)> {
         let is_usable = self.lock_routes().is_usable(&endpoint, Instant::now());
         (is_usable || self.probe_node_id(&endpoint).await == Some(id)).then_some((id, endpoint))
     }

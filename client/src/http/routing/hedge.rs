@@ -22,9 +22,10 @@ use crate::http::transport::{Request, Response};
 /// The maximum number of concurrent attempts of one request. Three attempts are enough to reach a live node when two of
 /// five nodes are down.
 const MAX_IN_FLIGHT: usize = 3;
-/// The tokens that one hedge costs. Each unhedged response earns one token.
+/// How many tokens one hedged request takes from the budget. Each response that needed no hedging adds one token.
 const HEDGE_COST: u32 = 10;
-/// The initial and maximum budget: ten hedges, because losing the leader can stall several calls at once.
+/// The initial and maximum number of tokens. It allows a burst of ten hedged requests, because losing the leader can
+/// stall several calls at once.
 const MAX_BUDGET: u32 = 10 * HEDGE_COST;
 
 /// A token bucket that limits how many requests are hedged.

@@ -5,7 +5,8 @@
 //! a response names another version of the layout ──> the client fetches the table in the background
 //! ```
 //!
-//! No request waits for the table. With a missing or outdated table, a request only takes an extra hop.
+//! No request waits for the slot table. If the table is missing or outdated, the receiving node forwards the request to
+//! an owner, which costs only an extra hop.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -55,8 +56,8 @@ impl Client {
         if !self.discovers() || !owners.is_used.swap(true, Ordering::Relaxed) {
             return;
         }
-        // Refresh occasionally even if the version matches, since a newly bootstrapped cluster may have the same
-        // version.
+        // Refresh the slot table occasionally even if its version matches the response's, because a newly bootstrapped
+        // cluster may use the same version number for a different layout.
         let interval =
             if version == owners.lock_table().version { 10 * REFRESH_INTERVAL } else { URGENT_REFRESH_INTERVAL };
         if let Some(running) = owners.search.try_start_search(interval) {

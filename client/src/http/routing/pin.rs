@@ -98,8 +98,8 @@ impl Client {
         match self.find_bootstrap_record().await {
             Some(record) if record.has_nodes => self.switch_to_cluster(record.id),
             _ if is_replacement => self.switch_to_cluster(theirs),
-            // Switch only if no registry is configured. A registry that is merely down may still record the client's
-            // current cluster.
+            // All reachable nodes belong to the other cluster. Switch to it only if no registry is configured, because
+            // a registry that is temporarily down may still name the client's current cluster as the right one.
             _ if is_the_only_one && self.shared.settings.registries.is_empty() => self.switch_to_cluster(theirs),
             _ => {}
         }

@@ -1,16 +1,17 @@
 //! The retry policy: whether to retry a failed attempt, and how long to back off. It does no I/O.
 //!
 //! Reads can always be retried, and so can key writes, because the cluster deduplicates them. Administrative changes
-//! are retried only if no node has acted on them.
+//! are not deduplicated, so they are retried only if no node has acted on them.
 
 use std::time::Duration;
 
 use crate::api::{ErrorCode, Outcome};
 use crate::http::error::Error;
 
-/// The initial backoff, which is shorter than an election.
+/// The backoff before the first retry. It is much shorter than an election, so a brief failure adds little latency.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(10);
-/// The maximum backoff, which is short compared to a call's timeout and long compared to a normal response.
+/// The maximum backoff. It is short enough to allow many retries within a call's timeout, and long enough not to flood
+/// the nodes.
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
 /// How many times to retry after a disk error, in case another node takes over meanwhile.
 const DISK_RETRIES: u32 = 3;

@@ -54,8 +54,8 @@ struct KnownEndpoint {
     failures: u32,
     /// The end of the backoff after a failure. The address is avoided until then.
     backoff_until: Option<Instant>,
-    /// Whether the node has failed since the cluster last listed it. It is then not preferred as an owner, because
-    /// letting another node forward the request costs much less than another timeout.
+    /// Whether a request to this node has failed since it last appeared in a member list. If so, the client sends
+    /// requests for the node's ring keys to other nodes, because an extra hop costs much less than another timeout.
     is_suspect: bool,
     /// The id of the node's cluster, if its last response came from a cluster other than the client's.
     foreign_cluster: Option<Uuid>,
@@ -69,7 +69,7 @@ impl Routes {
     }
 
     /// Whether no address is known.
-    pub(crate) fn is_empty(&self) -> bool {
+    pub(crate) fn has_no_endpoints(&self) -> bool {
         self.known.is_empty()
     }
 
@@ -150,9 +150,9 @@ impl Routes {
         }
     }
 
-    /// Returns `destination` without the owner at `endpoint`, so that the rest of the call avoids that owner. Marking
-    /// the owner as suspect is not enough: the registry still lists an owner that is partitioned from the other owners,
-    /// and the next refresh from the registry would clear `is_suspect`.
+    /// Returns `destination` without the ring owner at `endpoint`, so that the call's remaining attempts avoid that
+    /// owner. Setting `is_suspect` is not enough, because a refresh from the registry clears that flag for every
+    /// registered node, even for a node that is partitioned from the other owners.
     pub(crate) fn exclude_owner(&self, destination: Destination, endpoint: &str) -> Destination {
         let Destination::Owners(owners) = destination else { return destination };
         let failed = self.index_of(endpoint).and_then(|index| self.known[index].id);
@@ -198,8 +198,9 @@ impl Routes {
         self.leader = leader.or(self.leader);
     }
 
-    /// Records that the node at `endpoint` belongs to another `cluster`. Returns true if all configured endpoints
-    /// belong to that cluster, and every other known node does too or has failed.
+    /// Records that the node at `endpoint` belongs to another `cluster`. Returns true if no usable node of the client's
+    /// own cluster is left: all configured endpoints belong to `cluster`, and each discovered node either belongs to it
+    /// or has failed.
     pub(crate) fn record_foreign_cluster(&mut self, endpoint: &str, cluster: Uuid) -> bool {
         if let Some(index) = self.index_of(endpoint) {
             self.known[index].foreign_cluster = Some(cluster);

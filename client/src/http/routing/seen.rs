@@ -39,9 +39,10 @@ impl SeenRevision {
 }
 
 impl Client {
-    /// Checks the latest revision in the background, after `node` failed to reach the seen revision in time. Lowers the
-    /// seen revision if the cluster turns out to be new.
-    pub(crate) fn spawn_seen_revision_check(&self, node: &Endpoint) {
+    /// Checks in the background whether the cluster was bootstrapped again, after `node` failed to catch up to the
+    /// highest revision that this client has seen. If the cluster's latest revision is lower, the client continues from
+    /// that revision.
+    pub(crate) fn spawn_revision_reset_check(&self, node: &Endpoint) {
         let seen = self.revision();
         if seen == 0 || self.shared.seen.is_verifying.swap(true, Ordering::Acquire) {
             return;
@@ -59,8 +60,8 @@ impl Client {
             let mine = &client.shared.seen;
             if let Some(last) = last.filter(|last| *last < seen) {
                 log::info!("the cluster was bootstrapped again: it is at revision {last}, but this client saw {seen}");
-                // Lower the seen revision only if it has not changed meanwhile. If it has, a later read starts another
-                // check.
+                // Lower the client's highest seen revision only if no other call has changed it during this check.
+                // Otherwise a later read starts another check.
                 let _: Result<_, _> = mine.revision.compare_exchange(seen, last, Ordering::Relaxed, Ordering::Relaxed);
             }
             mine.is_verifying.store(false, Ordering::Release);

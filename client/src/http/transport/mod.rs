@@ -21,7 +21,7 @@ use crate::http::credentials::{Credentials, Login};
 use crate::http::error::{Error, FailedAttempt};
 use crate::http::routing::routes::Endpoint;
 
-/// The longest `timeout` that a node accepts.
+/// The largest value that a node accepts for the `timeout` query parameter.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
 /// The maximum size of a response body: four times the largest value that a node can be configured to accept.
@@ -92,16 +92,16 @@ impl Request {
     }
 
     /// Creates a non-idempotent write request with a JSON body.
-    pub(crate) fn json_write(method: Method, target: String, body: &impl Serialize) -> Result<Self, Error> {
+    pub(crate) fn new_json_write(method: Method, target: String, body: &impl Serialize) -> Result<Self, Error> {
         let body = serde_json::to_vec(body).map_err(|error| Error::Invalid(error.to_string()))?;
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static("application/json"))]);
         Ok(Self { method, headers, body: body.into(), is_write: true, is_idempotent: false, ..Self::get(target) })
     }
 }
 
-/// Returns the part of a timeout that is reserved for the response to arrive: a tenth of the timeout, but at least 100
-/// ms (or half of the timeout, if that is less). The minimum is needed because on a busy machine, a response can be
-/// tens of milliseconds late.
+/// Returns how much of `timeout` is reserved for the response to travel back to the client. This is normally a tenth of
+/// the timeout. It is at least 100 ms, because a busy machine can delay a response by tens of milliseconds, but never
+/// more than half of the timeout.
 pub(crate) fn time_reserved_for_response(timeout: Duration) -> Duration {
     (timeout / 10).max(Duration::from_millis(100).min(timeout / 2))
 }
@@ -226,8 +226,8 @@ impl Transport {
         url.push_str(endpoint);
         url.push_str(&request.target);
         if request.may_wait_on_node {
-            // Tell the node to time out before the client does, so that the client still receives the outcome, which
-            // only the node knows.
+            // Tell the node to time out slightly before the client does. The client then gets an error response that
+            // says whether the write was applied, instead of no response at all.
             let wait = (limits.first_byte - time_reserved_for_response(limits.first_byte)).min(MAX_WAIT);
             append_query_param(&mut url, "timeout", format_args!("{}ms", wait.as_millis().max(1)));
         }
@@ -243,7 +243,8 @@ impl Transport {
             call = call.body(body_to_send);
         }
 
-        // Wait for the response headers. On a timeout, `cancel_if_unsent` reports whether the request was still unsent.
+        // Wait for the response headers. After a timeout, check whether the request was ever sent, because an unsent
+        // write was certainly not applied.
         let mut raw = match timeout_at(started + limits.first_byte, call.send()).await {
             Ok(Ok(raw)) => raw,
             Ok(Err(error)) => return Err(to_send_error(&error)),

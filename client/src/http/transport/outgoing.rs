@@ -33,7 +33,8 @@ impl SendState {
         (send_state, body)
     }
 
-    /// Cancels the request. Returns true if no server has received it or ever will.
+    /// Cancels the request unless sending has already begun. Returns true if it was cancelled, in which case no server
+    /// will ever receive it.
     pub(crate) fn cancel_if_unsent(&self) -> bool {
         self.0.compare_exchange(WAITING, CANCELLED, Ordering::AcqRel, Ordering::Acquire).is_ok()
     }

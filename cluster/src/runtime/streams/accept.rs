@@ -33,9 +33,9 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// The maximum number of concurrent incoming TCP probes. Further ones are refused as busy.
 pub(in crate::runtime) const MAX_INCOMING_PROBES: usize = 64;
 
-/// Multiplies the limit on pending handshakes for the second stage, in which a connection proves that it has the
-/// cluster key. The factor is high because after an election, a hundred members behind one address may connect to the
-/// new leader at once.
+/// After sending its preface, an encrypted connection must prove that it has the cluster key. The limit on connections
+/// at that stage is this factor times the limit on connections that have not sent a preface. The factor is high because
+/// after an election, a hundred members behind one address may connect to the new leader at once.
 pub(in crate::runtime) const KEY_PROOF_LIMIT_FACTOR: usize = 16;
 
 /// A stream that another member opened for the application.
@@ -64,7 +64,8 @@ pub(in crate::runtime) struct Acceptor {
     pub(in crate::runtime) stopping: Arc<AtomicBool>,
     pub(in crate::runtime) counters: Arc<Counters>,
     pub(in crate::runtime) awaiting_preface: PendingHandshakes,
-    /// Encrypted connections that have sent a preface, but have not yet proved that it is not a replay.
+    /// Encrypted connections that have sent a preface, which could be a replay, but have not yet proved that they have
+    /// the cluster key.
     pub(in crate::runtime) awaiting_proof: PendingHandshakes,
     pub(in crate::runtime) keys: Arc<SharedKeyring>,
 }
@@ -123,7 +124,7 @@ impl PendingHandshakes {
         message: impl Future<Output = T>,
     ) -> Option<T> {
         let received = select! {
-            // A message that has already arrived counts, even if the connection was replaced.
+            // Check for the message first, so that a connection whose message has already arrived is not evicted.
             biased;
             received = message => Some(received),
             _ = replaced => None,
@@ -257,9 +258,10 @@ impl Acceptor {
         counter.add(1);
     }
 
-    /// Responds to the preface and acquires a concurrency permit for the stream. `permit` is the result of a
-    /// non-blocking attempt to acquire the permit. An encrypted stream releases that permit during its handshake, and
-    /// afterwards awaits the future `later` to get a new permit.
+    /// Completes the handshake, and returns the stream together with a concurrency permit. `permit` is the result of
+    /// the caller's non-blocking attempt to acquire a permit; if that failed, the stream is refused. An encrypted
+    /// stream must not hold a permit until it is authenticated, so it releases `permit`, and acquires a new permit from
+    /// the future `later` after the handshake.
     async fn admit_stream<P, E>(
         &self,
         number: u64,

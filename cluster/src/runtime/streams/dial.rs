@@ -154,7 +154,8 @@ pub(in crate::runtime) struct Dialler {
 }
 
 impl Dialler {
-    /// Connects and exchanges prefaces. If there is a `target`, only that member may accept the stream.
+    /// Connects to `address` and performs the stream handshake. If there is a `target`, only that member may accept the
+    /// stream.
     pub(in crate::runtime) async fn open(
         &self,
         address: SocketAddr,

@@ -221,8 +221,8 @@ pub(super) struct RecordWriter {
     written: usize,
     /// How many of the caller's bytes are encoded in `out` but have not been reported as written yet.
     accepted: usize,
-    /// A copy of the `accepted` bytes, saved when the socket is full. The caller may cancel the write, so the next
-    /// write is compared with this copy.
+    /// A copy of the caller's bytes from a write that was encoded but returned `Pending`. The caller may cancel that
+    /// write, so this copy is used to check that the next write offers the same bytes.
     unreported: Vec<u8>,
     ended: bool,
 }
@@ -278,7 +278,8 @@ impl RecordWriter {
         let offered: usize = slices.iter().map(|slice| slice.len()).sum();
         // Finish sending the previous record first.
         ready!(self.poll_send_buffered(tcp, context))?;
-        // The common case: no write is outstanding, so seal a new record. A single slice needs no copy.
+        // The common case: no earlier write is outstanding, so encode the bytes as a new record. Several slices are
+        // concatenated first, while a single slice is used directly.
         if self.accepted == 0 && offered > 0 {
             if self.ended {
                 return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
@@ -348,7 +349,8 @@ impl RecordWriter {
         Ok(())
     }
 
-    /// Returns the record that ends this direction, unless it was already sent or another record is partly written.
+    /// Returns the empty record that marks the end of the stream, for the caller to send. Returns `None` if that record
+    /// was already sent, or if another record is only partly written.
     pub(super) fn take_final_record(&mut self) -> Option<&[u8]> {
         let unfinished = self.written < self.out.len();
         (!unfinished && !self.ended && self.queue_final_record().is_ok()).then_some(&self.out)

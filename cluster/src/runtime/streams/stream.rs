@@ -1,4 +1,4 @@
-//! A stream to another member, after both have exchanged their prefaces.
+//! A stream to another member, after the handshake has completed.
 //!
 //! If the cluster has keys, `sealed` encrypts the bytes, and the stream ends when its key is removed. Otherwise each
 //! record has a checksum.

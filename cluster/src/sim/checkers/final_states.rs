@@ -1,4 +1,5 @@
-//! After a long fault-free period, the events that each application received match the members' real states.
+//! Checks that after a long fault-free period, the events that each application received match the members' real
+//! states.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

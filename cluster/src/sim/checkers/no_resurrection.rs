@@ -12,7 +12,8 @@ use super::Checker;
 use crate::sim::Observation;
 use crate::swim::{Event, HlcTimestamp, Member};
 
-/// Checks that no host sees a member alive under an ended or invented incarnation.
+/// Checks that no host sees a member as alive with an incarnation that has already failed or left, or that the member
+/// never issued.
 #[derive(Debug, Default)]
 pub struct NoResurrection {
     /// The latest incarnation that each host saw fail or leave, keyed by host and member id.

@@ -24,7 +24,8 @@ impl SuspicionEnds {
     #[must_use]
     pub const fn new(parameters: Parameters) -> Self {
         let periods = parameters.suspicion_multiplier.saturating_mul(SUSPICION_MAX_MULTIPLIER);
-        // One factor of 2 is log10(100 members), and the other is the allowance for slow clocks.
+        // Multiply by 2 because the timeout scales with log10 of the cluster size (up to 100), and by 2 again to allow
+        // for slow clocks.
         Self {
             within: parameters.probe_interval.saturating_mul(periods).saturating_mul(2 * 2),
             running: BTreeMap::new(),

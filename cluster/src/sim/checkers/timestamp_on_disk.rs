@@ -1,4 +1,4 @@
-//! No member uses a timestamp that is not on its disk, and the invariants of the state machine hold.
+//! Checks that members persist each timestamp before they use it, and that the state machine's invariants hold.
 
 use super::Checker;
 use crate::swim::{HlcTimestamp, Swim};

@@ -27,9 +27,9 @@ use crate::swim::membership::digest::{BUCKETS, MIN_BUCKETS, bucket_count_for_row
 use crate::swim::wire::{Message, encode_header};
 use crate::time::{Mono, Now};
 
-/// The maximum number of row hashes in one frame, and of ids in one `Want` message. Comparing this many hashes takes
-/// well under a millisecond. A higher limit would not help, because the statements about this many members already fill
-/// a frame.
+/// The maximum number of member table rows that one exchange compares. It limits both the row hashes in a frame and the
+/// ids in a `Want` message. Comparing this many hashes takes well under a millisecond. A higher limit would not help,
+/// because the data of this many members already fills a frame.
 pub(crate) const MAX_HASHES: usize = 2_048;
 
 /// Tracks for how long the digests of other members have differed from ours, to decide when to exchange differences.
@@ -51,16 +51,17 @@ impl DigestTracker {
         self.different_since = None;
     }
 
-    /// Records a mismatching digest, and returns whether an exchange should start. An exchange is due once digests have
-    /// differed for the duration `settled` with no change to our view, or for the duration `max` regardless of changes.
+    /// Records that a peer's digest differed from ours, and returns whether an anti-entropy exchange should start. If
+    /// our view is stable, an exchange starts once digests have differed for the duration `settled`. If our view keeps
+    /// changing, it starts after the duration `max`.
     fn record_digest_mismatch(&mut self, now: Mono, settled: Duration, max: Duration) -> bool {
         let since = *self.different_since.get_or_insert(now);
         let first = *self.first_different.get_or_insert(now);
         now >= self.next_exchange && (now.saturating_since(since) >= settled || now.saturating_since(first) >= max)
     }
 
-    /// Records that a peer's digest matched ours. A recent mismatch is not cleared, because it may have come from
-    /// another member.
+    /// Records that a peer's digest matched ours. A mismatch seen within the duration `settled` stays recorded, because
+    /// our view may still differ from that of another peer.
     fn record_digest_match(&mut self, now: Mono, settled: Duration) {
         self.last_equal = Some(now);
         if self.different_since.is_none_or(|since| now.saturating_since(since) > settled) {
@@ -84,13 +85,13 @@ impl Swim {
 
     /// Returns how long an update may take to reach all members: twice the expected number of gossip rounds, plus two
     /// protocol periods for a refutation.
-    fn max_propagation_time(&self) -> Duration {
+    fn max_gossip_propagation_time(&self) -> Duration {
         let rounds = 2 * retransmit_limit(1, self.live_member_count());
         self.parameters.gossip_interval.saturating_mul(rounds) + self.parameters.probe_interval.saturating_mul(2)
     }
 
     pub(crate) fn handle_digest(&mut self, now: Now, sender: Uuid, sum: u64) {
-        let settled = self.max_propagation_time();
+        let settled = self.max_gossip_propagation_time();
         if sum == self.table.digest().total() {
             return self.digest_tracker.record_digest_match(now.mono, settled);
         }
@@ -110,7 +111,7 @@ impl Swim {
     }
 
     pub(crate) fn exchange_differences(&mut self, now: Now, id: Uuid, address: SocketAddr) {
-        let pause = self.max_propagation_time();
+        let pause = self.max_gossip_propagation_time();
         let pause = self.add_jitter(pause);
         self.digest_tracker.reset_after_exchange(now.mono + pause);
         let sums = self.table.digest().bucket_sums(bucket_count_for_rows(self.table.len()));
@@ -118,8 +119,9 @@ impl Swim {
         self.try_start_exchange(now, address, Some(id), frame);
     }
 
-    /// Responds to the dialler's bucket sums with the hashes of all rows in the buckets that differ.
-    pub(crate) fn handle_buckets(&mut self, stream: StreamId, theirs: &[u64]) {
+    /// Compares the peer's per-bucket digest sums, `theirs`, with ours. For each bucket that differs, responds with the
+    /// hash of every member table row in that bucket.
+    pub(crate) fn handle_digest_buckets(&mut self, stream: StreamId, theirs: &[u64]) {
         let count = theirs.len();
         if !count.is_power_of_two() || !(MIN_BUCKETS..=BUCKETS).contains(&count) {
             self.stats.malformed += 1;
@@ -164,10 +166,10 @@ impl Swim {
         self.send_frame(stream, frame, false);
     }
 
-    /// Responds to the acceptor's hashes with the ids that we want statements about, followed by the statements that
-    /// the acceptor lacks.
-    pub(crate) fn handle_hashes(&mut self, now: Now, number: u64, messages: &[Message]) {
-        // All messages have the same number of buckets.
+    /// Compares the peer's row hashes with our member table. The response requests the members that we lack or that
+    /// differ, and includes our own statements about the members that the peer lacks or that differ.
+    pub(crate) fn handle_row_hashes(&mut self, now: Now, number: u64, messages: &[Message]) {
+        // All `Hashes` messages of a frame state the same bucket count, so take it from the first.
         let Some(Message::Hashes { buckets, .. }) = messages.first() else { return };
         let count = usize::from(*buckets);
         // Collect the acceptor's hashes, and note which buckets they cover.
@@ -346,7 +348,7 @@ mod tests {
         };
         let peer = identity(2).id;
         let ours = swim.table.digest().total();
-        let settled = swim.max_propagation_time().as_secs() + 1;
+        let settled = swim.max_gossip_propagation_time().as_secs() + 1;
         swim.handle_digest(now(1), peer, ours ^ 1);
         swim.handle_digest(now(2), peer, ours ^ 1);
         assert_eq!(dialled(&mut swim), 0, "an update may be on its way");

@@ -42,7 +42,7 @@ const MAX_ROW_BYTES: usize = 1_024;
 struct Exchange {
     to: SocketAddr,
     target: Option<Uuid>,
-    /// Whether we have responded to the peer's hashes. Each exchange does that at most once.
+    /// Whether we have responded to the peer's row hashes. Each exchange does that at most once.
     hashes_handled: bool,
     /// How much of our full state has been sent, or `None` if this exchange only covers differences.
     sent: Option<SendProgress>,
@@ -92,7 +92,8 @@ impl Swim {
         let Some(slot) = self.probe_order.random_slot(&mut self.rng) else { return };
         let Some(id) = self.table.id_at_slot(slot) else { return };
         let Some(address) = self.address_of(id) else { return };
-        // Digests travel in datagrams. If none has matched recently, the views differ or UDP is blocked.
+        // Exchange state only if no peer has recently sent a digest that matches ours. That means either that our views
+        // differ, or that UDP, which carries the digests, is blocked.
         if !self.had_recent_digest_match(now.mono) {
             self.exchange_state_with(now, id, address);
         }
@@ -107,7 +108,8 @@ impl Swim {
         self.exchange_state_with(now, id, address);
     }
 
-    /// Exchanges the differences with a member if possible, and the full state otherwise.
+    /// Starts a state exchange with a member. It covers only the differences if we have already synced once and know
+    /// that member, and the full state otherwise.
     pub(crate) fn exchange_state_with(&mut self, now: Now, id: Uuid, address: SocketAddr) {
         // A member that has just started needs the full state, including the statements about its own earlier
         // incarnations.
@@ -122,7 +124,7 @@ impl Swim {
         if !self.admit_exchange(to, target) {
             return;
         }
-        let (page, sent) = self.encode_page_after(now, Uuid::nil());
+        let (page, sent) = self.encode_state_page_after(now, Uuid::nil());
         let frame = self.encode_frame([Message::Page { after: Uuid::nil(), complete: sent.complete }], &page);
         self.start_exchange(now, to, target, frame, Some(sent));
     }
@@ -187,7 +189,7 @@ impl Swim {
     }
 
     /// Encodes one page of the full state, starting after the member id `after`. Also returns where the page ends.
-    fn encode_page_after(&self, now: Now, after: Uuid) -> (Vec<u8>, SendProgress) {
+    fn encode_state_page_after(&self, now: Now, after: Uuid) -> (Vec<u8>, SendProgress) {
         let mut out = Vec::with_capacity(PAGE_BYTES.min(self.table.len() * 96) + MAX_ROW_BYTES);
         // Every page begins with its sender's own incarnation, which contains its address.
         if let Some(incarnation) = self.own.announced_incarnation() {
@@ -218,21 +220,21 @@ impl Swim {
 
     /// Responds to the dialler's request for a page of our state.
     fn handle_page_request(&mut self, now: Now, stream: StreamId, after: Uuid, complete: bool) -> AfterMerge {
-        let (page, sent) = self.encode_page_after(now, after);
+        let (page, sent) = self.encode_state_page_after(now, after);
         let frame = self.encode_frame([Message::Page { after: sent.last, complete: sent.complete }], &page);
         self.send_frame(stream, frame, complete && sent.complete);
         if complete { AfterMerge::Finish { full: true } } else { AfterMerge::Wait }
     }
 
     /// Handles the response to a page request. Returns `None` if no page was requested.
-    fn handle_page(&mut self, number: u64, after: Uuid, complete: bool) -> Option<AfterMerge> {
+    fn handle_page_response(&mut self, number: u64, after: Uuid, complete: bool) -> Option<AfterMerge> {
         let sent = self.exchanges.running.get(&number)?.sent?;
         if complete && sent.complete {
             self.exchanges.running.remove(&number);
             return Some(AfterMerge::Finish { full: true });
         }
-        // If the peer has sent everything but we have not, ask for the page after the highest possible id. That page is
-        // empty, and the request carries our next page.
+        // Each of our pages is sent along with a page request. So if the peer has sent all of its pages but we have
+        // not, keep going by requesting the empty page after the highest possible id.
         Some(AfterMerge::RequestPage { number, after: if complete { Uuid::max() } else { after } })
     }
 
@@ -242,7 +244,8 @@ impl Swim {
             // The exchange has timed out.
             return;
         };
-        let (page, sent) = if sent.complete { (Vec::new(), sent) } else { self.encode_page_after(now, sent.last) };
+        let (page, sent) =
+            if sent.complete { (Vec::new(), sent) } else { self.encode_state_page_after(now, sent.last) };
         if let Some(exchange) = self.exchanges.running.get_mut(&number) {
             exchange.sent = Some(sent);
         }
@@ -277,8 +280,9 @@ impl Swim {
             return;
         }
         self.stats.implausible_timestamps += envelope.implausible;
-        // An accepted stream comes from an ephemeral port, so take the sender's address from its own incarnation in the
-        // frame, or else from the table.
+        // Find the address on which the sender listens. If we opened the stream, we know it. An incoming stream comes
+        // from an ephemeral port, so use the address that the sender states in the frame, or else the address in our
+        // member table.
         let sender = envelope.sender;
         let sender_address = dialled.or_else(|| sender_address_in_frame(&envelope)).or_else(|| self.address_of(sender));
         if !self.queue_frame_for_merge(now, Frame::new(sender, sender_address, envelope.messages, then)) {
@@ -311,7 +315,7 @@ impl Swim {
                 Some(self.handle_page_request(now, stream, *after, *complete))
             }
             (StreamId::Accepted(_), Message::Buckets { sums }) => {
-                self.handle_buckets(stream, sums);
+                self.handle_digest_buckets(stream, sums);
                 Some(AfterMerge::Skip)
             }
             (StreamId::Accepted(_), Message::Want { ids }) => {
@@ -320,14 +324,14 @@ impl Swim {
                 Some(AfterMerge::Finish { full: false })
             }
             (StreamId::Dialled(number), Message::Page { after, complete }) => {
-                self.handle_page(number, *after, *complete)
+                self.handle_page_response(number, *after, *complete)
             }
             (StreamId::Dialled(number), Message::Hashes { .. }) => {
                 let exchange = self.exchanges.running.get_mut(&number)?;
                 if std::mem::replace(&mut exchange.hashes_handled, true) {
                     return None;
                 }
-                self.handle_hashes(now, number, &envelope.messages);
+                self.handle_row_hashes(now, number, &envelope.messages);
                 Some(AfterMerge::Skip)
             }
             (_, Message::Sync) => {

@@ -27,8 +27,9 @@ const MAX_QUEUED_FRAMES: usize = 4 * MAX_EXCHANGES;
 /// first.
 const BATCH_DELAY: Duration = Duration::from_micros(1);
 
-/// The maximum number of accused members that are notified directly after a merge, so that they can refute immediately.
-/// The limit matters when a partition heals, because each side then accuses every member of the other.
+/// When a received frame reports members as suspected or failed, we notify them directly, so that they can refute at
+/// once. This is the maximum number of members notified per frame. The limit matters when a partition heals, because
+/// each side then accuses every member of the other.
 const MAX_NOTIFIED: usize = 32;
 
 /// What to do after a frame has been merged.
@@ -50,7 +51,7 @@ pub(crate) struct Frame {
     sender: Uuid,
     sender_address: Option<SocketAddr>,
     messages: vec::IntoIter<Message>,
-    /// Members that we considered alive until this frame accused them.
+    /// Members that we considered alive until this frame reported them as suspected, failed or departed.
     accused: Vec<Uuid>,
     then: AfterMerge,
 }
@@ -78,7 +79,7 @@ impl Swim {
             self.stats.overloaded += 1;
             return false;
         }
-        // Defer a long frame, because decoding it has already used up the time budget of this input.
+        // Merge a long frame in a later step, because decoding it has already taken long enough to delay other inputs.
         let long = frame.messages.len() > STATEMENTS_PER_BATCH;
         let first = self.merge_queue.is_empty();
         self.merge_queue.push_back(frame);

@@ -25,7 +25,7 @@ use crate::swim::wire::{Message, Statement};
 use crate::swim::{HlcTimestamp, Swim};
 use crate::time::{Mono, Now};
 
-/// A period that starts more than `probe_timeout / LATENESS_DIVISOR` late is a sign that this machine is slow.
+/// A probe period that starts more than `probe_timeout / LATENESS_DIVISOR` late is a sign that this machine is slow.
 const LATENESS_DIVISOR: u32 = 2;
 
 /// How an ack arrived.
@@ -36,7 +36,7 @@ pub(crate) enum AckPath {
     Stream,
 }
 
-/// A member that was asked to probe the target.
+/// A member that we asked to probe the target on our behalf (an indirect probe).
 #[derive(Debug)]
 struct Relay {
     id: Uuid,

@@ -62,8 +62,8 @@ impl ProbeOrder {
         self.swap(index, self.live);
         self.live += 1;
         if rng.random_range(0..self.live) < self.next {
-            // The new member's random position is in the part that was already probed in this round. Grow that part by
-            // one, so that no other member is probed twice in the round.
+            // The new member drew a position among the members that were already probed in this round, so it waits for
+            // the next round. Advance `next` past it, so that no other member is probed twice in this round.
             self.swap(self.live - 1, self.next);
             self.next += 1;
         }

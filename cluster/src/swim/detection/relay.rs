@@ -72,7 +72,7 @@ impl Swim {
         self.relayed_probes.0.insert(seq, RelayedProbe { target, requester, requester_address, requester_seq });
         self.timers.set(now.mono + self.nack_timeout(target), Timer::RelayNack { seq });
         self.timers.set(now.mono + self.parameters.probe_interval, Timer::RelayEnds { seq });
-        // Prefer the address in our own table, unless we don't consider the target live.
+        // If we consider the target live, use the address from our own table. Otherwise use the address in the request.
         let address = if self.is_live(target) { self.address_of(target).unwrap_or(address) } else { address };
         self.send_packet(now, Some(target), address, Some(&Message::Ping { seq, target }));
     }

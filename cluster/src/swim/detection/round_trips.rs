@@ -15,7 +15,8 @@ const MIN_SAMPLES: u8 = 8;
 /// The number of samples needed before probe timeouts are derived from the round trips of all members.
 const MIN_SAMPLES_OVERALL: u32 = 32;
 
-/// The number of samples after which all counts are halved, so that recent round trips weigh more.
+/// The number of samples after which all counts in the round-trip time distribution are halved, so that recent round
+/// trips weigh more.
 const DECAY_AT: u32 = 2_048;
 
 /// The upper bounds of the buckets in [`Histogram`](crate::swim::Histogram).

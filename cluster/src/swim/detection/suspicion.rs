@@ -28,8 +28,9 @@ use crate::swim::wire::Statement;
 use crate::swim::{HlcTimestamp, Swim};
 use crate::time::{Mono, Now};
 
-/// When few members remain to confirm suspicions, a new suspicion shortens the timeouts of the others. That is skipped
-/// if more than this many suspicions are running, because the local member has then probably been cut off itself.
+/// The maximum number of running suspicions whose timeouts are recomputed when another member becomes a suspect.
+/// Recomputing can shorten them, because one member fewer is left to confirm them. With more suspicions than this, the
+/// local member has probably been cut off itself, so the timeouts are left alone.
 const MAX_RESCHEDULED: usize = 64;
 
 /// Returns the minimum suspicion timeout, `multiplier * max(1, log10(members + 1)) * interval`. It grows with the
@@ -200,7 +201,7 @@ impl Swim {
         self.apply_statement(now, Statement::Removed { id, removal, age_secs: 0 }, None);
     }
 
-    /// Ends a suspicion and records whether its accusers were right.
+    /// Ends the suspicion of the member `id`, and records in the metrics whether the member refuted it.
     pub(crate) fn end_suspicion(&mut self, id: Uuid, refuted: bool) {
         let Some(suspicion) = self.suspicions.0.remove(&id) else { return };
         let note = if refuted { AccusationEvent::Refuted } else { AccusationEvent::Upheld };

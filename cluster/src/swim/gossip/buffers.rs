@@ -32,8 +32,8 @@ impl Buffers {
         (std::mem::take(&mut self.decrypted), std::mem::take(&mut self.messages))
     }
 
-    /// Copies `packet` into the shared block and returns the copy. The vector is kept for reuse by
-    /// [`Buffers::take_outgoing`].
+    /// Copies `packet` into a buffer that several outgoing packets share, and returns the copy. The vector is kept for
+    /// reuse by [`Buffers::take_outgoing`].
     pub(crate) fn freeze_packet(&mut self, packet: Vec<u8>) -> Bytes {
         if self.block.capacity() < packet.len() {
             self.block.reserve(BLOCK_BYTES.max(packet.len()));

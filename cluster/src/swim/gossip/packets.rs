@@ -19,8 +19,8 @@ use crate::swim::{HlcTimestamp, Swim};
 use crate::time::{Mono, Now};
 
 impl Swim {
-    /// Sends a datagram that contains the message `first`, any accusation that the receiver has to refute, and as many
-    /// queued updates and broadcasts as fit.
+    /// Sends a datagram that contains the message `first`, any suspicion or failure report about the receiver (so that
+    /// the receiver can refute it), and as many queued updates and broadcasts as fit.
     pub(crate) fn send_packet(&mut self, now: Now, to: Option<Uuid>, address: SocketAddr, first: Option<&Message>) {
         let row = to.and_then(|id| self.table.get(&id).map(|row| (id, row)));
         let incarnation = row.and_then(|(_, row)| row.incarnation.as_ref());
@@ -131,7 +131,8 @@ impl Swim {
                 }
                 Message::Ack { seq, subject } => {
                     self.handle_ack(now, sender, seq, subject);
-                    // The ack may have confirmed our leave. After that, the rest of the packet is ignored.
+                    // If we are leaving the cluster, this ack may have been the last confirmation that we needed. In
+                    // that case, ignore the rest of the packet.
                     if self.leaving.is_finished() {
                         break;
                     }
@@ -165,10 +166,11 @@ impl Swim {
             return messages;
         }
         if refuted {
-            // The sender missed our refutation, and gossip no longer carries it, so send our incarnation directly.
+            // The sender reported an old incarnation of ours as suspected or removed, so it has missed our refutation.
+            // Gossip may no longer carry that refutation, so send our current incarnation directly.
             self.send_own_incarnation(now, sender, from);
         }
-        self.handle_contact(now, sender, from);
+        self.record_contact_and_maybe_sync(now, sender, from);
         // Compare digests last, because the statements in this packet may have resolved the difference.
         if let Some(sum) = digest {
             self.handle_digest(now, sender, sum);
@@ -217,7 +219,7 @@ impl Swim {
 
     /// Records contact with `sender`. Starts a state exchange if we consider the sender unknown or failed, or if we
     /// have not synced yet.
-    fn handle_contact(&mut self, now: Now, sender: Uuid, from: SocketAddr) {
+    fn record_contact_and_maybe_sync(&mut self, now: Now, sender: Uuid, from: SocketAddr) {
         self.record_last_heard(now.mono, sender);
         let exchange = match self.table.get(&sender).and_then(|row| row.state()) {
             None | Some(MemberState::Failed) => true,

@@ -28,8 +28,9 @@ use super::seen::DuplicateFilter;
 use crate::keyring::{KeyName, Keyring};
 use crate::swim::wire::{FLAG_BOUND, FLAG_SEALED, PACKET_HEAD, SEAL_OVERHEAD, packet_has_user_data, sum};
 
-/// The number of replay windows: twice the largest cluster that the protocol is meant for. Beyond that, the least
-/// recently used window is evicted, and its sender's packets could be replayed.
+/// The maximum number of replay detection windows, one for each sending process. This is twice the largest cluster that
+/// the protocol is meant for. Beyond that, the least recently used window is evicted, and its sender's packets could be
+/// replayed.
 const MAX_REPLAY_WINDOWS: usize = 32_768;
 
 const NONCE_LEN: usize = 24;
@@ -108,8 +109,9 @@ impl PacketCrypto {
     }
 
     /// Decrypts `packet` into the empty buffer `out`, whose content is meaningless after an error. Returns whether the
-    /// packet's user messages may be delivered. For an encrypted packet, that requires the sender to have authenticated
-    /// it with `boot`, this member's boot number, which rules out a replay from before a restart.
+    /// application messages in the packet may be delivered. In an encrypted packet, they may be delivered only if the
+    /// sender included `boot`, our current boot number, in the authenticated data. That proves that the packet is not a
+    /// replay from before our last restart.
     pub(crate) fn open_packet(&mut self, packet: &[u8], boot: u64, out: &mut Vec<u8>) -> Result<bool, OpenError> {
         // A plaintext packet is accepted only if the keyring allows it and its checksum is valid.
         let flags = packet.get(3).copied().unwrap_or_default();
@@ -141,7 +143,7 @@ impl PacketCrypto {
             .decrypt_in_place_detached(XNonce::from_slice(&nonce), associated.bytes(), &mut out[PACKET_HEAD..], tag)
             .map_err(|_| OpenError::AuthenticationFailed)?;
         out[3] &= !(FLAG_SEALED | FLAG_BOUND);
-        // Check for a replay only now, so that forged packets cannot move the window.
+        // Check for a replay only after authentication, so that forged packets cannot advance the replay window.
         let mut start = [0; 16];
         let mut number = [0; 8];
         start.copy_from_slice(&nonce[..16]);

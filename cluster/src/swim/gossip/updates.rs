@@ -25,8 +25,8 @@ const IDLE_CAPACITY: usize = 64;
 /// An entry of the update heap. The entry with the highest `rank` is sent first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct QueuedUpdate {
-    /// The priority. The upper 16 bits are the bitwise complement of the send count, and the lower 48 bits are the
-    /// update's sequence number.
+    /// The priority, which favors updates that were sent less often, and then newer updates. The upper 16 bits are the
+    /// bitwise complement of the send count, and the lower 48 bits are the update's sequence number.
     rank: u64,
     slot: Slot,
 }

@@ -17,7 +17,7 @@ use crate::swim::event::Event;
 use crate::swim::wire::Statement;
 use crate::time::{Mono, Now};
 
-/// How many earlier boot numbers are kept per member, to detect duplicates.
+/// How many earlier boot numbers are kept per member, to detect two processes that run under the same id.
 const MAX_OLD_BOOTS: usize = 4;
 
 /// How long a duplicate id is still reported after the last conflict between the two processes that share it.
@@ -71,8 +71,8 @@ impl Swim {
             Statement::Alive { .. } | Statement::Suspect { .. } => Duration::ZERO,
         };
         if age >= self.tombstone_gossip_duration() {
-            // Every member has seen this removal, and some have already forgotten it. Applying it again would make it
-            // circulate forever.
+            // This removal is so old that every member has seen it, and some may have already deleted its tombstone.
+            // Applying it again would make it circulate forever.
             return false;
         }
         let before = self.table.get(&id);
@@ -124,8 +124,8 @@ impl Swim {
         }
     }
 
-    /// Reports a duplicate when an earlier boot number returns with a newer timestamp. A restart draws a new boot
-    /// number, so two processes must be running.
+    /// Detects and reports two processes that run under the same member id. Each start picks a new random boot number,
+    /// so if an earlier boot number reappears with a newer timestamp, that earlier process is still running.
     fn detect_duplicate_process(
         &mut self,
         now: Mono,
@@ -254,7 +254,7 @@ impl Swim {
         accusation.or_else(|| Some(Statement::Alive { id, incarnation: Arc::clone(row.incarnation.as_ref()?) }))
     }
 
-    /// Returns all statements about a member, for an exchange.
+    /// Returns all statements about a member, to be sent in a state exchange.
     ///
     /// The statements include removals of earlier incarnations, which are part of the replicated data. The order
     /// matters: the removal comes before the incarnation, so that a dead member never briefly appears alive to the
@@ -283,8 +283,9 @@ impl Swim {
         self.parameters.tombstone_ttl / 4 * 3
     }
 
-    /// Returns the statement to put first in a packet for the member `id`: any accusation against that member, so that
-    /// it can refute it. Lifeguard calls this the Buddy System (section IV-C).
+    /// Returns the statement about the member `id` to include in a packet to that same member. If the member is
+    /// suspected or removed, the statement says so, which lets the member refute it. Lifeguard calls this the Buddy
+    /// System (section IV-C).
     ///
     /// If there is no accusation, but `address` differs from the address in the table, returns the member's incarnation
     /// as we know it. The member then either corrects an outdated incarnation, or learns that another process is using
@@ -332,7 +333,7 @@ impl Swim {
         MAX_SWEEP_INTERVAL.min(BROADCAST_AGE).min(self.parameters.tombstone_ttl / 4)
     }
 
-    /// Deletes expired broadcasts, tombstones and reports of duplicates.
+    /// Deletes expired broadcasts, tombstones and reports of duplicate member ids.
     pub(crate) fn delete_expired_records(&mut self, now: Now) {
         self.stats.broadcasts_dropped += self.dissemination.drop_expired_broadcasts(now.mono);
         self.own.expire_duplicate_report(now.mono);

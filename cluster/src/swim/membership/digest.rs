@@ -15,8 +15,8 @@ pub(crate) const BUCKETS: usize = 1_024;
 /// The smallest number of buckets that is sent.
 pub(crate) const MIN_BUCKETS: usize = 16;
 
-/// The target number of rows per bucket when a digest is sent. It balances the 8 bytes sent for every bucket against
-/// the 24 bytes sent for each row of a bucket that differs.
+/// The target number of rows per bucket when a digest is sent. It is a trade-off: every bucket costs 8 bytes, but when
+/// a bucket differs, each of its rows costs another 24 bytes.
 const ROWS_PER_BUCKET: usize = 8;
 
 /// The finalizer of `SplitMix64` (G. Steele, D. Lea, C. Flood, "Fast Splittable Pseudorandom Number Generators", 2014).

@@ -77,8 +77,8 @@ impl HlcTimestamp {
         Self(self.0.saturating_add(1))
     }
 
-    /// Returns the highest timestamp that is accepted from the network. Without a limit, a member accused at the
-    /// maximum timestamp could never refute.
+    /// Returns the highest timestamp that is accepted from the network. A member refutes a suspicion by issuing a
+    /// higher timestamp, so without a limit, a suspicion with the maximum timestamp could never be refuted.
     #[must_use]
     pub(crate) fn max_plausible(wall: Wall) -> Self {
         let from = wall.as_millis().max(MIN_WALL_MS);

@@ -15,7 +15,7 @@ use crate::time::Now;
 /// gossip the removal onward.
 const CONFIRMATIONS: usize = 3;
 
-/// How far this member's departure from the cluster has progressed.
+/// Whether this member is staying in the cluster, is leaving it, or has left.
 #[derive(Debug)]
 pub(crate) enum LeaveState {
     No,

@@ -56,8 +56,8 @@ pub(crate) struct Removal {
     pub(crate) reason: RemovalReason,
 }
 
-/// Everything that is known about one member. Accusations are boxed to keep a row at 16 bytes, because most members
-/// have none.
+/// Everything that is known about one member. The suspicion and removal data is boxed to keep a row at 16 bytes,
+/// because most members have neither.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Row {
     /// The latest incarnation.
@@ -114,21 +114,21 @@ impl Row {
     /// Whether a statement would change the row.
     pub(crate) fn is_new_information(&self, statement: &Statement) -> bool {
         match statement {
-            Statement::Alive { incarnation, .. } => self.lacks_incarnation(incarnation),
-            Statement::Suspect { timestamp, .. } => self.lacks_suspicion(*timestamp),
-            Statement::Removed { removal, .. } => self.lacks_removal(*removal),
+            Statement::Alive { incarnation, .. } => self.is_newer_incarnation(incarnation),
+            Statement::Suspect { timestamp, .. } => self.is_newer_suspicion(*timestamp),
+            Statement::Removed { removal, .. } => self.is_newer_removal(*removal),
         }
     }
 
-    fn lacks_incarnation(&self, incarnation: &Incarnation) -> bool {
+    fn is_newer_incarnation(&self, incarnation: &Incarnation) -> bool {
         self.incarnation.as_ref().is_none_or(|mine| *incarnation > **mine)
     }
 
-    fn lacks_suspicion(&self, timestamp: HlcTimestamp) -> bool {
+    fn is_newer_suspicion(&self, timestamp: HlcTimestamp) -> bool {
         self.last_suspected_timestamp().is_none_or(|mine| timestamp > mine)
     }
 
-    fn lacks_removal(&self, removal: Removal) -> bool {
+    fn is_newer_removal(&self, removal: Removal) -> bool {
         self.removal().is_none_or(|mine| {
             removal.timestamp > mine.timestamp
                 || (removal.timestamp == mine.timestamp
@@ -138,7 +138,7 @@ impl Row {
 
     /// Adds an incarnation. Returns whether the row changed.
     pub(crate) fn merge_incarnation(&mut self, incarnation: Arc<Incarnation>) -> bool {
-        let newer = self.lacks_incarnation(&incarnation);
+        let newer = self.is_newer_incarnation(&incarnation);
         if newer {
             self.incarnation = Some(incarnation);
         }
@@ -147,7 +147,7 @@ impl Row {
 
     /// Adds a suspicion. Returns whether the row changed.
     pub(crate) fn merge_suspicion(&mut self, timestamp: HlcTimestamp) -> bool {
-        let newer = self.lacks_suspicion(timestamp);
+        let newer = self.is_newer_suspicion(timestamp);
         if newer {
             self.accusations.get_or_insert_default().suspected = Some(timestamp);
         }
@@ -156,7 +156,7 @@ impl Row {
 
     /// Adds a removal. Returns whether the row changed.
     pub(crate) fn merge_removal(&mut self, removal: Removal) -> bool {
-        let newer = self.lacks_removal(removal);
+        let newer = self.is_newer_removal(removal);
         if newer {
             self.accusations.get_or_insert_default().removal = Some(removal);
         }

@@ -48,7 +48,8 @@ pub(crate) struct LocalMember {
     pending: Option<HlcTimestamp>,
     /// The first timestamp that this process persisted after it started.
     first: Option<HlcTimestamp>,
-    /// The highest timestamp at which this member was accused. The next timestamp must be above it.
+    /// The highest timestamp in any statement that this member has to refute. Its next incarnation timestamp must be
+    /// higher.
     highest_accused: HlcTimestamp,
     /// The highest timestamp at which other members have suspected or removed this member. An `Alive` statement for our
     /// id up to this timestamp may be stale, so it does not prove that a duplicate process is running.
@@ -58,7 +59,7 @@ pub(crate) struct LocalMember {
     removal: Option<Removal>,
     /// The members to which the refutation is sent directly.
     accusers: Vec<Source>,
-    /// Whether another process has used this member's id with a timestamp that is not below ours.
+    /// Whether another process has announced itself under this member's id, with a timestamp at least as high as ours.
     contested: bool,
     /// The timestamp that this member last issued to override another process with the same id.
     countered_with: Option<HlcTimestamp>,
@@ -153,7 +154,7 @@ impl Swim {
             return false;
         }
         self.own.announced = true;
-        self.table.include_hidden_row_in_digest();
+        self.table.include_own_row_in_digest();
         self.gossip_own_incarnation(now);
         true
     }
@@ -184,7 +185,8 @@ impl Swim {
             && statement.timestamp() < self.own.timestamp()
     }
 
-    /// Applies a statement about this member. The member never accepts such a statement, and refutes it if necessary.
+    /// Handles a gossiped statement about this member itself. The statement is never merged as it is. If it contradicts
+    /// our current incarnation, this member refutes it.
     pub(crate) fn handle_statement_about_self(&mut self, now: Now, statement: &Statement, source: Option<Source>) {
         let timestamp = statement.timestamp();
         let ours = self.own.timestamp();
@@ -224,8 +226,9 @@ impl Swim {
                     self.own.removal = Some(*removal);
                     self.record_own_removal(now.mono);
                 }
-                // If the accusation names a timestamp that this process never issued, and that is newer than the
-                // timestamp loaded at startup, our disk must have been rolled back.
+                // Check for a rolled-back disk. If this process never issued the accused timestamp, an earlier process
+                // did. If that timestamp is also newer than the timestamp that we loaded at startup, our disk has lost
+                // it.
                 let unknown = self.own.first.is_none_or(|first| timestamp < first || timestamp > ours);
                 if newer_than_disk && unknown {
                     self.report_rollback(timestamp);
@@ -284,8 +287,9 @@ impl Swim {
             self.emit_event(Event::Duplicate { id: self.identity.id, boots: [self.identity.boot, boot] });
         }
         self.own.duplicate_until = Some(now.mono + DUPLICATE_REPORT_DURATION);
-        // Delay the next refutation by the minimum suspicion timeout, so the others may suspect this member for a while
-        // but do not remove it.
+        // Delay the next refutation, so that the two processes do not override each other with every packet. The delay
+        // is only the minimum suspicion timeout, so other members may suspect this member for a while but do not remove
+        // it.
         let wait =
             suspicion::min_suspicion_timeout(self.parameters.suspicion_multiplier, self.parameters.probe_interval, 1);
         self.own.wait_until = Some(now.mono + wait);

@@ -25,8 +25,8 @@ pub(crate) struct Table {
     order: Vec<Slot>,
     free: Vec<Slot>,
     digest: Digest,
-    /// The id of the row that is left out of the digest. This is the local member's id until the member has announced
-    /// itself.
+    /// The local member's id, for as long as it has not announced itself. Its row is left out of the digest during that
+    /// time.
     hidden: Option<Uuid>,
     /// The members whose tombstones are too old to be sent to other members.
     old_tombstones: BTreeSet<Uuid>,
@@ -134,12 +134,12 @@ impl Table {
         self.digest.replace_row_hash(id, before, after);
     }
 
-    /// Leaves the member `id` out of the digest until [`Table::include_hidden_row_in_digest`] is called.
+    /// Leaves the member `id` out of the digest until [`Table::include_own_row_in_digest`] is called.
     pub(crate) fn exclude_from_digest(&mut self, id: Uuid) {
         self.change_and_update_digest(id, |table| table.hidden = Some(id));
     }
 
-    pub(crate) fn include_hidden_row_in_digest(&mut self) {
+    pub(crate) fn include_own_row_in_digest(&mut self) {
         if let Some(id) = self.hidden {
             self.change_and_update_digest(id, |table| table.hidden = None);
         }

@@ -1,5 +1,5 @@
-//! Counts accusations by accuser and accused, along with their outcomes. This helps to find a member that wrongly
-//! suspects all others, or a bad link.
+//! Counts how often each member has suspected each other member (an *accusation*), and how those suspicions ended. This
+//! helps to find a member that wrongly suspects all others, or a bad link.
 //!
 //! Only the most recently used pairs are kept. The counts of evicted pairs are added to one total, so the sums never
 //! decrease.
@@ -48,7 +48,7 @@ pub(crate) struct AccusationLog {
     others: AccusationCounts,
 }
 
-/// A step in the life of an accusation: it was made, refuted or upheld.
+/// What happened to a suspicion: it was raised, the suspect refuted it, or the suspect failed or left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AccusationEvent {
     Accused,

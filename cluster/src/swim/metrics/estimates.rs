@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-/// The number of probes after which the counts are halved, so that recent probes weigh more.
+/// The number of probes after which the counters of the loss estimate are halved, so that recent probes weigh more.
 const DECAY_AT: u32 = 1_024;
 
 /// An update counts as fully spread once the expected number of members that lack it falls below this value.

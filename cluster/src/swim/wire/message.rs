@@ -18,13 +18,13 @@ pub(crate) const MESSAGE_HEAD: usize = 3;
 /// The length of a ping or ack.
 pub(crate) const PROBE_LEN: usize = MESSAGE_HEAD + 4 + 16;
 
-/// The maximum number of accusers in a statement.
+/// The maximum number of suspecting members that one `Suspect` statement lists.
 pub(crate) const MAX_ACCUSERS: usize = 8;
 
-/// The length of the longest suspicion.
+/// The maximum encoded length of a `Suspect` statement, in bytes.
 pub(crate) const ACCUSATION_LEN: usize = MESSAGE_HEAD + 16 + 8 + 16 * MAX_ACCUSERS;
 
-/// The length of the shortest statement, a removal.
+/// The encoded length of the shortest kind of statement, `Removed`, in bytes.
 pub(crate) const MIN_STATEMENT: usize = MESSAGE_HEAD + 16 + 8 + 1 + 4;
 
 /// The length of a digest.
@@ -275,7 +275,7 @@ impl Message {
                 WANT
             }
             Self::Sync => {
-                // No flag is defined, but release 3.8 expects this byte.
+                // Write an empty flags byte. No flags are defined, but release 3.8 expects the byte.
                 out.write_u8(0);
                 SYNC
             }
@@ -287,8 +287,9 @@ impl Message {
         }
     }
 
-    /// Decodes one message, or returns `None` for an unknown type. Extra bytes after the known fields are from a later
-    /// version and are skipped, unless the body ends in a payload.
+    /// Decodes one message, or returns `None` for an unknown type. Bytes after the known fields are skipped, so that
+    /// later versions can add fields. In a message whose last field is a variable-length payload, all remaining bytes
+    /// belong to that payload.
     pub(super) fn decode(reader: &mut Reader<'_>, max_plausible: HlcTimestamp) -> Result<Option<Self>, WireError> {
         let kind = reader.read_u8()?;
         let len = reader.read_u16()?;
@@ -369,7 +370,7 @@ fn read_removed(body: &mut Reader<'_>) -> Result<Statement, WireError> {
     let reason = match body.read_u8()? {
         REASON_FAILED => RemovalReason::Failed,
         REASON_LEFT => RemovalReason::Left,
-        _ => return Err(WireError::Malformed("reason of a removal")),
+        _ => return Err(WireError::Malformed("unknown removal reason")),
     };
     Ok(Statement::Removed { id, removal: Removal { timestamp, reason }, age_secs: body.read_u32()? })
 }

@@ -52,8 +52,8 @@ pub(crate) fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, fold)
 }
 
-/// The hash of a cluster's name. It keeps clusters on the same network from merging by accident. Only keys protect
-/// against an attacker.
+/// The hash of a cluster's name. It keeps clusters on the same network from merging by accident. It does not protect
+/// against an attacker; that requires encryption keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterHash(u64);
 
@@ -126,7 +126,8 @@ pub struct FrameTooLong {
 /// reserved in every packet, so encryption never pushes a packet over the size limit.
 pub const SEAL_OVERHEAD: usize = 48;
 
-// The longest broadcast fits alongside a ping, a digest and an accusation.
+// Check at compile time that the longest broadcast fits into one packet together with a ping, a digest and a `Suspect`
+// statement.
 const _: () = assert!(BROADCAST_LEN + PROBE_LEN + DIGEST_LEN + ACCUSATION_LEN <= MAX_MESSAGE_BYTES_PER_PACKET);
 
 /// Why a packet or frame cannot be decoded.

@@ -193,8 +193,8 @@ impl PrefaceResponse {
             (_, _) => return Err(PrefaceError::Malformed),
         };
         let versions = VersionRange { min: *min, max: *max };
-        // The version must be the highest one in both ranges. Otherwise a flipped bit would let the two sides speak
-        // different versions.
+        // The negotiated version must be the highest version that both sides support. Otherwise a flipped bit would let
+        // the two sides speak different versions.
         if verdict.is_ok_and(|version| VERSIONS.highest_common_version(versions) != Some(version)) {
             return Err(PrefaceError::Malformed);
         }

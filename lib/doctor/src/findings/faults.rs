@@ -18,7 +18,7 @@ const DISK_FULL_ADVICE: &str =
     "Delete keys or free some space. For the ring, more nodes also help. Writes then resume by themselves.";
 
 impl Report<'_> {
-    pub(super) fn check_disks(&mut self, evidence: &Evidence) {
+    pub(super) fn check_full_or_stalled_disks(&mut self, evidence: &Evidence) {
         for status in node_statuses(evidence) {
             let node = self.name_and_id(status.id);
             if let Some(ms) = status.disk.stalled_ms {
@@ -61,7 +61,7 @@ impl Report<'_> {
     }
 
     /// Reports the disks that are likely to cause a fault soon.
-    pub(super) fn check_slow_disks(&mut self, evidence: &Evidence) {
+    pub(super) fn check_slow_or_nearly_full_disks(&mut self, evidence: &Evidence) {
         for status in node_statuses(evidence) {
             let node = self.name_and_id(status.id);
             let disk = &status.disk;

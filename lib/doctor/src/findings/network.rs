@@ -60,7 +60,8 @@ impl Report<'_> {
     fn report_down_member(&mut self, member: &Member, failure: Option<&str>, evidence: &Evidence) {
         let has_address = |other: &&Member| other.http == member.http && self.reached.contains(&other.id);
         let successor = self.members.iter().find(has_address);
-        // A node that is starting or has left only serves `/readyz`, and `check_readiness` reports such a node.
+        // Don't report a node as down if it still serves `/readyz`. Such a node is starting or has left the cluster,
+        // and `check_readiness` reports it.
         let is_unready =
             evidence.nodes.iter().any(|node| node.address == member.http && serves_only_failing_readyz(node));
         let why = match (successor, failure) {
@@ -88,8 +89,9 @@ impl Report<'_> {
                 // tried.
                 let Some(to) = here.get(&link.id) else { continue };
                 let Some(why) = &link.last_error else { continue };
-                // Two failures are expected: nodes of different clusters never connect, and a peer without a leader may
-                // decline the connection, which another finding explains.
+                // Ignore two kinds of connection failure. Nodes of different clusters never connect to each other. And
+                // a peer without a leader may decline the connection, but another finding already reports the missing
+                // leader.
                 let is_explained = why.starts_with(DECLINED) && to.leader.is_none();
                 if from.cluster_id == to.cluster_id && !is_explained {
                     cut.insert((from.id, to.id), why);
@@ -130,7 +132,7 @@ impl Report<'_> {
         }
     }
 
-    pub(super) fn check_gossip(&mut self, evidence: &Evidence) {
+    pub(super) fn check_gossip_disagreements(&mut self, evidence: &Evidence) {
         // For each member, lists the gossip states that were reported for it, each with the nodes that reported it.
         let mut views: BTreeMap<Uuid, Vec<(MemberState, Vec<Uuid>)>> = BTreeMap::new();
         for list in evidence.nodes.iter().filter_map(|node| node.members.as_ref().ok()) {

@@ -62,7 +62,8 @@ pub(crate) struct ConnectionState {
     pub(crate) peer: OnceCell<Rc<Peer>>,
     /// How many bytes may still be read before the task yields to other connections.
     pub(crate) read_allowance: Cell<u64>,
-    /// The estimated memory use of the connection. It is charged only until the client authenticates.
+    /// The estimated memory use of the connection. It counts against the budget for untrusted connections until the
+    /// client authenticates.
     charge: MemoryCharge,
     monitor: Weak<IdleMonitor>,
     phase: Cell<Phase>,
@@ -195,7 +196,8 @@ impl ConnectionState {
         }
     }
 
-    /// Takes the socket for an endless body.
+    /// Takes the socket that was kept after actix dropped its stream, so that the caller can write a streaming response
+    /// body to it.
     pub(crate) fn take_socket(&self) -> Option<Socket> {
         self.stream.take()
     }
@@ -347,9 +349,9 @@ impl IdleMonitor {
     /// Evicts connections if the worker is nearly full. A sixteenth of the connections are evicted at once, so that
     /// this scan is rarely needed.
     ///
-    /// Every connection starts out untrusted, so an eighth of the capacity is reserved for the newest untrusted
-    /// connections, shared evenly among their addresses. Other untrusted connections are evicted first, whatever they
-    /// are doing.
+    /// Untrusted connections are evicted first, even if they are busy. But every client starts out untrusted and needs
+    /// time to authenticate, so the newest untrusted connections are protected. They may take an eighth of the
+    /// capacity, which is shared evenly among their IP addresses.
     fn evict_if_full(&self) {
         let connections = self.connections.borrow();
         let open = || connections.values().filter(|state| !state.evicted.get());
@@ -368,10 +370,11 @@ impl IdleMonitor {
         }
         untrusted.sort_by_key(|(newer, _)| *newer);
         let surplus = untrusted.iter().skip(self.eviction_threshold / 8).rev().map(|(_, state)| *state);
-        // After the surplus untrusted connections, evict idle trusted connections, longest idle first.
+        // After the unprotected untrusted connections, evict idle trusted connections, longest idle first.
         let mut idle: Vec<_> = open().filter(|state| state.is_trusted() && state.is_idle()).collect();
         idle.sort_by_key(|state| Reverse(state.ticks.get()));
-        // If the worker is about to stop accepting, even a protected connection may be evicted.
+        // If the worker is about to reach its connection limit, evict one untrusted connection as a last resort, even
+        // if it is among the newest.
         let last_resort = if count + 1 >= self.capacity { untrusted.last().map(|(_, state)| *state) } else { None };
         for state in surplus.chain(idle).chain(last_resort).take(self.eviction_threshold / 16 + 1) {
             state.evict();

@@ -18,7 +18,7 @@ use crate::http2::authority::AuthorityRenamer;
 pub(crate) struct WatchedStream {
     /// The socket. It is `None` only during `drop`, which hands it to `state`.
     stream: Option<Socket>,
-    /// The first bytes, which were read to detect the protocol.
+    /// The bytes that were read ahead to detect the HTTP version. The next read returns them first.
     first: Vec<u8>,
     /// Rewrites the `:authority` header in incoming bytes. It is set only for HTTP/2 connections.
     renamer: Option<AuthorityRenamer>,
@@ -133,9 +133,9 @@ impl AsyncWrite for WatchedStream {
         self.record_write_result(written)
     }
 
-    /// Enables vectored writes after the first write, so that h2 sends a large frame's header and data in one system
-    /// call. h2's first call, at startup, must get false. Otherwise h2 would stop batching responses over 256 bytes,
-    /// and each would need its own system call.
+    /// Returns false until the first write, and true afterwards. h2 calls this method once at startup, and if it got
+    /// true, it would stop batching responses over 256 bytes, so each would need its own system call. Later calls
+    /// return true, so that h2 sends a large frame's header and data in one system call.
     fn is_write_vectored(&self) -> bool {
         self.has_written
     }

@@ -323,9 +323,9 @@ pub(crate) async fn accept_with_optional_tls(tls: Option<&Tls>, stream: TcpStrea
     Ok((Either::Right(Box::new(stream)), peer))
 }
 
-/// Completes when the secret that signed the client's certificate is rotated out, or when TLS becomes mandatory for
-/// a plaintext connection.
-pub(crate) async fn wait_until_revoked(tls: Option<&Tls>, peer: &Peer) {
+/// Waits until the connection is no longer allowed: either a secret rotation has removed the CA that signed the
+/// client's certificate, or the connection is plaintext and TLS has become mandatory.
+pub(crate) async fn wait_until_connection_is_disallowed(tls: Option<&Tls>, peer: &Peer) {
     let issuer = peer.issuer.as_deref().filter(|issuer| issuer.starts_with(CA_PREFIX));
     let is_served_plain = !peer.has_tls && peer.missing_credential.is_none();
     let Some(tls) = tls.filter(|tls| tls.secret.is_some() && (issuer.is_some() || is_served_plain)) else {

@@ -5,7 +5,8 @@
 //! exceeds the budget, the server closes the oldest expensive connections, and stops reading from untrusted connections
 //! until they are gone.
 //!
-//! - A connection stops counting as soon as it is [trusted](crate::Peer::mark_trusted), usually with its first request.
+//! - A connection stops counting against the budget as soon as it is [trusted](crate::Peer::mark_trusted), usually with
+//!   its first request.
 //! - An untrusted connection is read in small steps, so the budget is exceeded by at most one step.
 
 use std::cell::Cell;
@@ -99,7 +100,8 @@ impl MemoryCharge {
         }
     }
 
-    /// Records that all requests have been served, so later requests will reuse their buffers.
+    /// Resets the cost of the current request once all requests have been served. The next request reuses the same
+    /// buffers, so it raises the charge only if it needs more memory.
     pub(crate) fn finish_request(&self) {
         self.exchange.set(0);
     }

@@ -3,9 +3,10 @@
 //! That client sends `:authority: #initially=[...]`. The value is invalid, so h2 resets the stream and has no option to
 //! allow it. gRPC does not need the field, so the server renames it to `host` before h2 reads it.
 //!
-//! In HPACK (RFC 7541), this changes a single byte. The field is renamed only if the headers are in Go's order, where
-//! no other pseudo-header follows it. The shorter name makes the server's dynamic table keep old entries longer than
-//! the client's does, but that changes no index.
+//! In the HPACK encoding (RFC 7541), the renaming changes a single byte. A regular header must not precede a
+//! pseudo-header, so the field is renamed only if the headers are in Go's order, where `:authority` is the last
+//! pseudo-header. Because `host` is a shorter name, the server's dynamic table evicts old entries later than the
+//! client's does. That is harmless, since every entry keeps the same index on both sides.
 
 use crate::connection::untrusted;
 

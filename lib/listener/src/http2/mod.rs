@@ -40,8 +40,9 @@ const PLAIN_WEIGHT: usize = 4;
 /// The maximum number of bytes read from a connection in one poll. Without a limit, h2 would read everything available
 /// before it returns the first call.
 const READ_AHEAD: u64 = 64 << 10;
-/// How many streams a client may reset before the server has accepted them, beyond which h2 assumes an attack. A call
-/// and its reset take at least 25 bytes, so one read of [`READ_AHEAD`] bytes cannot reach this limit.
+/// How many streams a client may reset before the server has accepted them, beyond which h2 assumes an attack. A
+/// legitimate client cannot reach this limit: a call and its reset take at least 25 bytes, and the server accepts
+/// pending calls after every [`READ_AHEAD`] bytes.
 const MAX_EARLY_RESETS: usize = READ_AHEAD as usize / 8;
 /// Responses are sent in pieces of this size, and the stall timeout restarts after each piece.
 const SEND_PIECE_BYTES: usize = 64 << 10;

@@ -23,7 +23,7 @@ pub(crate) fn connection_limit_per_worker(max_connections: usize, workers: usize
     let open = getrlimit(Resource::Nofile).current;
     // `None` means that the number of open files is unlimited.
     let Some(open) = open.map(|open| usize::try_from(open).unwrap_or(usize::MAX)) else { return max_connections };
-    let each = files_per_worker(open, workers, reserved);
+    let each = file_descriptors_per_worker(open, workers, reserved);
     if each < max_connections / 2 {
         log::warn!(
             count = each * workers;
@@ -49,7 +49,7 @@ pub fn check_file_limit(threads: usize) -> io::Result<()> {
 
 /// Divides the open file limit `open` among `workers`, after reserving `reserved` descriptors for the service itself.
 /// At most half of the limit is reserved.
-fn files_per_worker(open: usize, workers: usize, reserved: usize) -> usize {
+fn file_descriptors_per_worker(open: usize, workers: usize, reserved: usize) -> usize {
     ((open - reserved.min(open / 2)) / workers.max(1)).max(1)
 }
 
@@ -59,8 +59,8 @@ mod tests {
 
     #[test]
     fn the_service_keeps_its_own_files_or_half_of_all() {
-        assert_eq!(files_per_worker(20_000, 2, 1_000), 9_500);
-        assert_eq!(files_per_worker(1_024, 2, 1_000), 256);
-        assert_eq!(files_per_worker(0, 2, 1_000), 1);
+        assert_eq!(file_descriptors_per_worker(20_000, 2, 1_000), 9_500);
+        assert_eq!(file_descriptors_per_worker(1_024, 2, 1_000), 256);
+        assert_eq!(file_descriptors_per_worker(0, 2, 1_000), 1);
     }
 }

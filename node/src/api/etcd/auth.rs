@@ -18,13 +18,13 @@ use crate::model::Keys;
 use crate::model::auth::users::{Permission, Secrets, UserChange};
 use crate::model::kv::keys::Span;
 
-/// The minimum lifetime of a token. An hour leaves room for clock skew between nodes. After that hour, a token stays
-/// valid as long as the client keeps using it.
+/// The minimum lifetime of an auth token. After this time, the token stays valid as long as the client keeps using it.
+/// An hour leaves room for clock skew between nodes.
 const TOKEN_TTL: Duration = Duration::from_secs(3_600);
 
 /// Handles `AuthStatus`.
 pub(super) async fn handle_auth_status(call: &Call, _: Empty) -> Result<AuthStatusResponse, Status> {
-    call.app.gate.wait_for_latest_users().await;
+    call.app.gate.wait_briefly_for_user_changes().await;
     let users = call.app.gate.users();
     Ok(AuthStatusResponse { header: call.current_header(), enabled: users.enabled, auth_revision: users.changes + 1 })
 }
@@ -45,7 +45,7 @@ pub(super) async fn authenticate(call: &Call, request: AuthenticateRequest) -> R
 
 /// Handles `UserGet`. A user without the root role may query only their own account.
 pub(super) async fn get_user(call: &Call, request: NameRequest) -> Result<RolesResponse, Status> {
-    call.app.gate.wait_for_latest_users().await;
+    call.app.gate.wait_briefly_for_user_changes().await;
     let is_own = call.caller.name() == Some(&request.name);
     call.app.gate.check_privilege_and_audit(
         &call.caller,
@@ -58,14 +58,14 @@ pub(super) async fn get_user(call: &Call, request: NameRequest) -> Result<RolesR
 
 /// Handles `UserList`.
 pub(super) async fn list_users(call: &Call, _: Empty) -> Result<UsersResponse, Status> {
-    call.app.gate.wait_for_latest_users().await;
+    call.app.gate.wait_briefly_for_user_changes().await;
     call.app.gate.check_privilege(&call.caller, PrivilegeLevel::Root)?;
     Ok(UsersResponse { header: call.current_header(), users: call.app.gate.users().users.keys().cloned().collect() })
 }
 
 /// Handles `RoleGet`. A user without the root role may query only the roles that they have.
 pub(super) async fn get_role(call: &Call, RoleRequest { role }: RoleRequest) -> Result<RoleGetResponse, Status> {
-    call.app.gate.wait_for_latest_users().await;
+    call.app.gate.wait_briefly_for_user_changes().await;
     let users = call.app.gate.users();
     let is_own =
         call.caller.name().and_then(|name| users.users.get(name)).is_some_and(|user| user.roles.contains(&role));
@@ -87,7 +87,7 @@ pub(super) async fn get_role(call: &Call, RoleRequest { role }: RoleRequest) -> 
 
 /// Handles `RoleList`.
 pub(super) async fn list_roles(call: &Call, _: Empty) -> Result<RolesResponse, Status> {
-    call.app.gate.wait_for_latest_users().await;
+    call.app.gate.wait_briefly_for_user_changes().await;
     call.app.gate.check_privilege(&call.caller, PrivilegeLevel::Root)?;
     Ok(RolesResponse { header: call.current_header(), roles: call.app.gate.users().roles.keys().cloned().collect() })
 }

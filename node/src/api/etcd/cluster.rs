@@ -176,8 +176,8 @@ pub(super) async fn handle_snapshot(call: &Call, _: Empty) -> Result<Reply, Stat
     let options = BackupOptions { with_ring: true, allow_partial_ring: false, allow_stale: true };
     let backup = call.caller.audit(Action::Backup, call.app.admin.start_backup(options, call.timeout)).await;
     let (revision, pieces) = backup.map_err(|error| match error {
-        // Pass the reason on instead of mapping it to one of etcd's fixed messages. The operator needs to see it, for
-        // example when the limit on concurrent backups is reached.
+        // Send the actual reason instead of one of etcd's fixed error messages, because the operator needs to know why
+        // the backup failed (for example, too many concurrent backups).
         ReadError::NotReady(why) => Status::new(Code::Unavailable, why),
         error => error.into(),
     })?;

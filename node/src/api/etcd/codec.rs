@@ -112,9 +112,9 @@ impl Codec {
         parts
     }
 
-    /// Encodes the opening bytes of a response that is sent in pieces. `head` has all fields except the keys, and
-    /// `first` has the first keys. `rest` is the protobuf size of all later keys, which gRPC's length prefix must
-    /// include.
+    /// Encodes the start of a range or delete response that is too large to send at once. `head` is the response
+    /// without its keys, and `first` is the first batch of keys. `rest` is the protobuf size of all remaining keys,
+    /// which is needed because gRPC sends the total length first.
     pub(super) fn encode_key_list_start<R: WithKeys>(
         self,
         head: R,

@@ -35,7 +35,8 @@ pub(super) struct EventBatch {
     /// A revision whose events are too large to buffer. It must be sent before `events`.
     pub(super) large: Option<Box<LargeRevision>>,
     pub(super) events: Events,
-    /// Whether the watch is still catching up, and has more past events that etcd would have sent in the same response.
+    /// Whether this batch was cut short while the watch was catching up. If so, more past events follow that etcd would
+    /// have sent in the same response.
     pub(super) has_more_catch_up_events: bool,
 }
 
@@ -44,7 +45,7 @@ pub(super) struct WatchEventReader {
     call: Call,
     watcher: Watcher,
     options: WatchOptions,
-    /// The store's revision when the watch began.
+    /// The store's revision when the watch was created.
     created_revision: u64,
     /// Buffered events that have not been returned in a batch yet.
     buffered: Events,
@@ -68,8 +69,8 @@ struct WatchOptions {
     puts: bool,
     deletes: bool,
     fragments: bool,
-    /// Set if the client asked for previous values. Only events after this revision include the previous value, because
-    /// older previous values are treated as compacted.
+    /// `Some(revision)` if the client asked for `prev_kv`. Events up to that revision are sent without their previous
+    /// value, because that value counts as compacted.
     previous_after: Option<u64>,
 }
 
@@ -94,7 +95,7 @@ impl WatchEventReader {
         let mut bytes = 0;
         let mut counted = 0;
         let large = loop {
-            // Read more events. Whether this waits for the memory budget depends on what is already buffered.
+            // Read more events. If nothing is buffered yet, first wait until the memory budget has room.
             let events = if self.buffered.is_empty() {
                 app.event_budget.run_when_capacity_allows(client, async || self.watcher.next_events().await).await?
             } else if self.has_complete_revision() {
@@ -102,8 +103,9 @@ impl WatchEventReader {
                 // this watch.
                 self.watcher.next_batch_or_empty().await?
             } else {
-                // Only part of a revision is buffered, and it cannot be sent until it is complete. If watches in this
-                // state filled the memory budget, they would deadlock, so one watch at a time may exceed the budget.
+                // Only part of a revision is buffered, and it cannot be sent until the rest is read. If all watches
+                // waited for memory at this point, none could ever release any. To avoid that deadlock, one watch at a
+                // time may exceed the memory budget.
                 if overdraft.is_none() {
                     overdraft = app.event_budget.wait_for_capacity_or_overdraft(client).await;
                 }
@@ -112,7 +114,7 @@ impl WatchEventReader {
             // Encode the new events and charge them to the budget.
             self.buffered.extend(self.options.filter_and_encode_events(&self.call, &events));
             let new = &self.buffered[counted..];
-            share.force_grow(unshared_event_bytes(new));
+            share.force_grow(memory_size_excluding_shared_buffers(new));
             bytes += new.iter().map(|(_, event)| EVENT_OVERHEAD + event.len()).sum::<usize>();
             counted = self.buffered.len();
             let has_room = bytes < MAX_CATCH_UP_BYTES && app.event_budget.budget().has_capacity(client, 0);
@@ -126,7 +128,7 @@ impl WatchEventReader {
                     drop(overdraft);
                     share = app.event_budget.budget().empty_share(client);
                     let large = Box::pin(self.measure_large_revision(revision)).await?;
-                    share.force_grow(unshared_event_bytes(&self.buffered));
+                    share.force_grow(memory_size_excluding_shared_buffers(&self.buffered));
                     break Some(Box::new(large));
                 }
                 _ => {}
@@ -150,7 +152,7 @@ impl WatchEventReader {
         self.buffered.first().is_some_and(|(revision, _)| *revision <= self.watcher.delivered_revision())
     }
 
-    /// Returns whether the watch is still catching up, and the current response may take more past revisions. See
+    /// Returns whether past revisions remain to be read, and etcd would still add them to the current response. See
     /// [`EventBatch::has_more_catch_up_events`].
     fn has_more_catch_up_events(&self) -> bool {
         self.watcher.delivered_revision() < self.created_revision
@@ -182,8 +184,8 @@ impl WatchEventReader {
 }
 
 impl LargeRevision {
-    /// Returns the next fragment, or the next piece of an unfragmented response. Returns `None` when all events are
-    /// sent.
+    /// Returns the next bytes to send for this revision: a fragment if the client enabled `fragment`, and otherwise the
+    /// next part of one long response. Returns `None` when all events are sent.
     ///
     /// This method does not wait for the memory budget. Waiting could deadlock, because other watches on the same
     /// stream cannot release their memory until this response is complete.
@@ -228,7 +230,7 @@ impl WatchOptions {
     }
 }
 
-fn unshared_event_bytes(events: &[(u64, Bytes)]) -> usize {
+fn memory_size_excluding_shared_buffers(events: &[(u64, Bytes)]) -> usize {
     events
         .iter()
         .map(|(_, event)| {
@@ -246,7 +248,7 @@ fn encode_event_cached(call: &Call, event: &model::Event, previous: bool) -> Byt
     let encode = || {
         call.app
             .event_budget
-            .charge_shared(call.caller.address, call.codec.encode_event(event_to_proto(event, previous)))
+            .charge_shared_buffer_once(call.caller.address, call.codec.encode_event(event_to_proto(event, previous)))
     };
     forms[usize::from(previous)].get_or_init(encode).clone()
 }

@@ -14,7 +14,7 @@ use crate::model::auth::users::{Secrets, UserChange, Users};
 
 const LIMITS: WriteLimits = WriteLimits { value_size: 64, txn_operations: 128 };
 
-/// The data of a stream, in pieces, and the same bytes as JSON.
+/// Fuzzes request decoding. `bytes` is parsed as a gRPC stream that arrives in small chunks, and again as JSON.
 pub(crate) fn request(bytes: &[u8]) {
     let mut deframer = Deframer::default();
     for piece in bytes.chunks(7) {
@@ -61,7 +61,8 @@ pub(crate) fn request_samples() -> Vec<Vec<u8>> {
     ]
 }
 
-/// The header `Authorization`. No mutation of a token is valid without the secret that signed it.
+/// Fuzzes the parsing of the `Authorization` header. No input may pass as a valid token, because the fuzzer does not
+/// know the signing key.
 pub(crate) fn credentials(bytes: &[u8]) {
     let user = UserChange::AddUser("alice".to_owned(), Secrets { hash: None, signer: [7; 32] });
     assert!(

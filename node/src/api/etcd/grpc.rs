@@ -93,7 +93,7 @@ async fn start_call(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &
             });
             return Ok((Requests::Many(requests.boxed_local()), None));
         }
-        let mut share = app.load_limits.admit_body(peer.address, 0)?;
+        let mut share = app.load_limits.start_body_memory_reservation(peer.address, 0)?;
         let only = async {
             let mut admit = |bytes| share.try_grow(bytes).map_err(|_| Status::OVERLOADED);
             match (inbox.next(&mut admit).await?, inbox.next(&mut admit).await?) {
@@ -118,7 +118,7 @@ async fn start_call(app: &Arc<AppState>, head: &Parts, body: RecvStream, peer: &
 
 /// Reads the next request of a stream. The client may be idle indefinitely, but not in the middle of a request.
 async fn next_request(app: &AppState, client: RemoteAddr, inbox: &mut MessageReader) -> Result<Option<Bytes>, Status> {
-    let mut share = app.load_limits.admit_body(client, 0)?;
+    let mut share = app.load_limits.start_body_memory_reservation(client, 0)?;
     share.try_grow(inbox.buffered_len()).map_err(|_| Status::OVERLOADED)?;
     loop {
         let has_begun = inbox.buffered_len() > 0;

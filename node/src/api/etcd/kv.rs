@@ -22,7 +22,8 @@ use crate::model::{
 };
 use crate::storage::state::Reader;
 
-/// The reads that a transaction's steps need, in a tree with the same shape as the transaction.
+/// Describes which keys to read for the response to each step of a transaction. It is nested in the same way as the
+/// transaction.
 #[derive(Debug, Default)]
 pub(super) struct TxnReads {
     branches: [Vec<StepRead>; 2],
@@ -35,7 +36,7 @@ enum StepRead {
     Txn(TxnReads),
 }
 
-/// The error for a transaction response that cannot be built without a [`Reader`], because a step returns keys.
+/// Signals that a step of the transaction returns keys, so building the response requires a [`Reader`].
 struct NeedsReader;
 
 /// Handles `Put`.
@@ -92,8 +93,8 @@ pub(super) async fn handle_compact(call: &Call, request: CompactionRequest) -> R
     let revision = request.revision.max(0) as u64;
     let compacted = call.app.keyspace.compact(revision, &call.caller.author, call.timeout);
     match call.caller.audit(Action::Compact(revision), compacted).await {
-        // An empty store starts at revision 1, so `oldest: 1` does not mean that an earlier compaction happened. Treat
-        // it as success.
+        // An empty store starts at revision 1, so `Compacted { oldest: 1 }` does not mean that the revision was already
+        // compacted. There is simply nothing to compact, so report success.
         Ok(()) | Err(WriteError::Rejected(Rejection::Compacted { oldest: 1 })) => Ok(call.header_only_response()),
         Err(error) => Err(error.into()),
     }
@@ -119,7 +120,7 @@ pub(super) async fn handle_txn(call: &Call, request: TxnRequest) -> Result<TxnRe
     let txn = Arc::new(txn);
     let keyspace = &call.app.keyspace;
     if linearizable || !txn.is_read_only() {
-        keyspace.wait_for_current_users(call.timeout).await?;
+        keyspace.wait_for_current_auth_data(call.timeout).await?;
     }
     // Check the permissions for the operations, and for the previous values that they return.
     let operation = Operation::Txn(txn.clone());
@@ -130,7 +131,7 @@ pub(super) async fn handle_txn(call: &Call, request: TxnRequest) -> Result<TxnRe
     let (response, revision) = if txn.is_read_only() {
         // A read-only transaction bypasses the log and runs on a snapshot.
         let read = move |reader: &Reader| reads.build_response(&txn, &reader.choose_txn_branches(&txn)?, reader);
-        let reading = Box::pin(call.read_from_snapshot(None, call.read_freshness(!linearizable), read)).await?;
+        let reading = Box::pin(call.read_from_snapshot(None, call.freshness_for_read(!linearizable), read)).await?;
         call.app.gate.check_operation_access(&call.caller, &operation)?;
         (reading.data, reading.revision)
     } else {
@@ -146,8 +147,8 @@ pub(super) async fn handle_txn(call: &Call, request: TxnRequest) -> Result<TxnRe
             Err(NeedsReader) => {
                 let read = move |reader: &Reader| reads.build_response(&txn, &outcome, reader);
                 let response = Box::pin(keyspace.read_txn_results(revision, deadline, read)).await?;
-                // Check the read permissions again. The replicas could not check them when they applied the
-                // transaction, because the log entry does not say which previous values are returned.
+                // Check the read permissions again, because they may have been revoked in the meantime. Applying the
+                // transaction did not check them for `prev_kv`, because that flag is not in the log entry.
                 allow_reads()
                     .map_err(|_| WriteError::NoResults(revision, Rejection::Denied(AccessError::Keys).into()))?;
                 (response, revision)
@@ -208,7 +209,7 @@ fn translate_operation(
     })
 }
 
-/// Returns the read for the previous values of a put or delete, if the client `wanted` them.
+/// Returns the query that fetches the previous values of a put or delete. `wanted` is the request's `prev_kv` flag.
 fn plan_prev_kv_read(wanted: bool, key: Bytes, range_end: Bytes) -> Result<StepRead, Status> {
     if !wanted {
         return Ok(StepRead::Step(None));
@@ -251,7 +252,8 @@ fn translate_compare(compare: pb::Compare) -> Result<Compare, Status> {
         CompareTarget::LEASE => return Ok(Compare { keys, relation, field: Field::Lease(compare.lease as u64) }),
         _ => return Err(invalid()),
     };
-    // Stored numbers are never negative. As a `u64`, a negative operand is larger than all of them, so swap < and >.
+    // A negative operand is smaller than every stored revision or version, but casting it to `u64` makes it larger than
+    // all of them. Swap < and > to get the correct result.
     let relation = match relation {
         Relation::Greater if number < 0 => Relation::Less,
         Relation::Less if number < 0 => Relation::Greater,

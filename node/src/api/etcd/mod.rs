@@ -60,9 +60,9 @@ const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_STREAMED_REQUEST_BYTES: usize = 64 << 10;
 /// The request size limit for an unauthenticated client.
 const MAX_UNAUTHENTICATED_REQUEST_BYTES: usize = 4 << 10;
-/// The limit on concurrent unauthenticated `Health/Watch` calls, the only call that can stay open without credentials.
-/// Limiting unauthenticated connections is not enough, because a proxy may send such calls over a connection that
-/// another client has authenticated.
+/// The maximum number of concurrent `Health/Watch` calls without credentials. No other call can stay open without them.
+/// The limit on unauthenticated connections does not cover these calls, because a proxy may send them over a connection
+/// that another client has authenticated.
 const MAX_HEALTH_WATCHES: usize = 4_096;
 
 /// The per-node state of the etcd API: caches, limits and metrics.
@@ -138,8 +138,8 @@ pub(super) fn is_client_streaming(method: Method) -> bool {
     matches!(method, Method::Watch | Method::LeaseKeepAlive)
 }
 
-/// Returns a method's admission class and required privilege. Handlers check keys separately, and a transaction that
-/// writes waits for a leader in its handler.
+/// Returns a method's admission class and required privilege. Permissions for individual keys are checked by the
+/// handlers. `Txn` is classed as a read, and its handler waits for a leader if the transaction writes.
 fn access_policy(method: Method) -> (CallClass, PrivilegeLevel) {
     use Method::*;
     match method {
@@ -200,7 +200,7 @@ async fn authorize_and_run_call<R>(
         || if needs_leader && app.keyspace.leader().is_none() { timeout.min(NO_LEADER_TIMEOUT) } else { timeout };
     admission::admit_call(app, class, peer, credentials, wait).await?;
     if needs_leader && app.keyspace.leader().is_none() {
-        let _permit = app.load_limits.admit_unauthenticated_wait(peer)?;
+        let _permit = app.load_limits.acquire_unauthenticated_wait_permit(peer)?;
         Box::pin(wait_for_leader(app)).await?;
     }
     if !is_health_check(method) && app.keyspace.history_range().is_none() {
@@ -255,8 +255,8 @@ async fn authorize_and_run_call<R>(
         // The client is unauthenticated, so any watch that it creates is rejected. Send the first rejection and close
         // the stream, which makes the client log in and open a new stream.
         (Reply::Many(mut responses), Some(denial)) if method == Method::Watch => {
-            // With JSON, all requests arrived in the body, so don't wait for more. A waiting call would needlessly
-            // count against the limit on in-flight requests.
+            // A JSON call has already delivered all its watch requests in the HTTP body, so don't wait for more.
+            // Waiting would needlessly count against the limit on in-flight requests.
             let wait = if codec == Codec::Json { Duration::ZERO } else { MAX_WAIT };
             match Box::pin(tokio::time::timeout(wait, responses.next())).await {
                 Ok(Some(rejection)) => Reply::One(rejection?.concat().into()),
@@ -398,7 +398,7 @@ impl Call {
         self.response_header(self.app.keyspace.revision())
     }
 
-    fn read_freshness(&self, serializable: bool) -> Freshness {
+    fn freshness_for_read(&self, serializable: bool) -> Freshness {
         if serializable { Freshness::default() } else { Freshness::LINEARIZABLE }
     }
 

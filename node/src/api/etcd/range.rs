@@ -2,10 +2,10 @@
 //!
 //! Keys are filtered by revision, then sorted, then limited. `count` covers the whole range.
 //!
-//! A large response in key order needs memory for only one piece. gRPC sends the length first, so a first pass measures
-//! the response without reading large values. A second pass then reads it piece by piece at the same revision. Once a
-//! response has started, neither a compaction nor other clients can abort it, because the response pins its revision in
-//! the history and reserves the memory for one piece.
+//! A large response in key order is streamed in pieces, so that only one piece is in memory at a time. gRPC sends the
+//! length first, so the range is scanned twice at the same revision: once to measure it without reading large values,
+//! and once to send it. The response pins that revision and reserves memory for one piece up front. Once it has
+//! started, neither a compaction nor other clients' memory use can abort it.
 
 use std::cmp::Ordering;
 use std::collections::VecDeque;
@@ -78,7 +78,7 @@ pub(super) async fn handle_range(call: &Call, request: RangeRequest) -> Result<R
     {
         call.app.gate.check_read_access(&call.caller, &query.keys)?;
         let reading =
-            call.app.keyspace.get(key, None, call.read_freshness(query.request.serializable), call.timeout).await?;
+            call.app.keyspace.get(key, None, call.freshness_for_read(query.request.serializable), call.timeout).await?;
         call.app.gate.check_read_access(&call.caller, &query.keys)?;
         let count = reading.data.is_some().into();
         let kvs = reading
@@ -169,7 +169,7 @@ async fn read_first_piece(call: &Call, query: &RangeQuery) -> Result<(RangeRespo
     let counts = call.app.etcd.key_counts.clone();
     let read =
         move |reader: &Reader| own.read_range(&reader.view_at_revision(own.revision())?, Some(&counts), PIECE_BYTES);
-    let freshness = call.read_freshness(query.request.serializable);
+    let freshness = call.freshness_for_read(query.request.serializable);
     let reading = call.read_from_snapshot(query.revision(), freshness, read).await?;
     call.app.gate.check_read_access(&call.caller, &query.keys)?;
     let (response, rest) = reading.data;
@@ -320,10 +320,11 @@ impl RangeQuery {
         // If the limit cut the scan short, the count must still cover the whole range.
         let Some(first_omitted) = first_omitted else { return Ok((response, rest)) };
         response.more = true;
-        response.count = match counts.map(|counts| counts.lookup(moment, &self.keys)).transpose()?.flatten() {
-            Some(known) => known,
-            None => response.count + moment.count_keys(&self.keys, Some(&first_omitted))? as i64,
-        };
+        response.count =
+            match counts.map(|counts| counts.derive_count_from_cache(moment, &self.keys)).transpose()?.flatten() {
+                Some(known) => known,
+                None => response.count + moment.count_keys(&self.keys, Some(&first_omitted))? as i64,
+            };
         if let Some(counts) = counts
             && let Some(revision) = moment.revision()
         {
@@ -368,9 +369,10 @@ impl RangeQuery {
 }
 
 impl KeyCountCache {
-    /// Derives the number of keys in `keys` from a cached count. This needs a cached range at the same revision, with
-    /// the same end and the same or an earlier start. Returns `None` if there is none.
-    fn lookup(&self, moment: &RevisionView<'_>, keys: &Keys) -> Result<Option<i64>, ReadError> {
+    /// Computes the number of keys in `keys` from the cached count of an earlier page of the same listing. The cached
+    /// range must have the same revision and the same end, and must not start after `keys`. Returns `None` if no such
+    /// range is cached.
+    fn derive_count_from_cache(&self, moment: &RevisionView<'_>, keys: &Keys) -> Result<Option<i64>, ReadError> {
         let Span { start, end } = Span::from_keys(keys);
         let fits = |old: &&CachedKeyCount| {
             Some(old.revision) == moment.revision() && old.span.end == end && old.span.start <= start

@@ -31,7 +31,8 @@ use crate::service::watch::WatchGroup;
 /// How often idle watches with `progress_notify` get a notification. This is much shorter than etcd's default of ten
 /// minutes, because Kubernetes relies on these notifications.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// A progress request is dropped if the watches do not reach a common revision within this time.
+/// How long a client's progress request may wait for all watches on the stream to catch up. After that, the request is
+/// dropped without a response.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The maximum size of a fragment, as in etcd.
@@ -73,7 +74,7 @@ struct OpenWatch {
     keys: Keys,
     /// The revision that the client has asked to start at, or 0.
     start_revision: u64,
-    /// The store's revision when the watch began.
+    /// The store's revision when the watch was created.
     created_revision: u64,
     fragments: bool,
     /// Whether the watch has had no event since the last progress notification. `None` if the client did not ask for
@@ -133,7 +134,7 @@ impl WatchStream {
                 () = async { sleep(POLL_INTERVAL).await }, if self.progress_request.is_some() => {}
                 else => std::future::pending().await,
             }
-            self.poll_progress_request();
+            self.respond_to_progress_request_if_ready();
         }
     }
 
@@ -230,7 +231,7 @@ impl WatchStream {
         if self.call.app.keyspace.watch_count() >= MAX_WATCHES / (1 + keys.size() / 1024) {
             return Err(Status::OVERLOADED.to_string());
         }
-        if keys.is_arbitrary_range() && self.call.app.keyspace.arbitrary_range_watch_count() >= MAX_ARBITRARY_RANGES {
+        if keys.is_non_prefix_range() && self.call.app.keyspace.non_prefix_range_watch_count() >= MAX_ARBITRARY_RANGES {
             return Err(format!("too many watches on non-prefix ranges: the limit is {MAX_ARBITRARY_RANGES} per node"));
         }
         let id = match request.watch_id {
@@ -327,7 +328,7 @@ impl WatchStream {
         }
     }
 
-    fn poll_progress_request(&mut self) {
+    fn respond_to_progress_request_if_ready(&mut self) {
         let Some((wanted, until)) = self.progress_request else { return };
         let now = Instant::now();
         if now < self.next_check {

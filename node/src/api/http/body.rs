@@ -28,8 +28,8 @@ const TIMEOUT_PER_MIB: Duration = Duration::from_secs(2);
 /// read buffer, which would force the connection to allocate a new 32 KiB buffer.
 const MAX_COPIED_BYTES: usize = 4 * 1024;
 
-/// The buffer for the declared `Content-Length` is allocated only once 1/`PREALLOCATION_DIVISOR` of the body has
-/// arrived, so that a client cannot cause a large allocation just by declaring a large body.
+/// Protects against clients that declare a large body but never send it. The buffer for the whole `Content-Length` is
+/// allocated only after 1/`PREALLOCATION_DIVISOR` of the body has arrived.
 const PREALLOCATION_DIVISOR: usize = 8;
 
 /// Reads a body of up to `limit` bytes. Also returns the body's reservation in the memory budget, which the caller must
@@ -51,14 +51,14 @@ pub(super) async fn read_request_body(
     if length > limit {
         return Err(ApiError::body_too_large(limit));
     }
-    let mut share = app.load_limits.admit_body(request.peer_addr(), length)?;
+    let mut share = app.load_limits.start_body_memory_reservation(request.peer_addr(), length)?;
     if length == 0 {
         return Ok((Bytes::new(), share));
     }
     let _phase = trace::enter_phase(Phase::Receiving);
-    let permit = app.load_limits.begin_wait_for_client();
+    let permit = app.load_limits.stop_counting_as_in_flight();
     let body = with_body_timeout(length, collect_chunks(payload, declared, limit, &mut share)).await?;
-    permit.resume()?;
+    permit.count_as_in_flight_again()?;
     app.metrics.record_received_bytes(body.len());
     super::recheck_privilege(app, request)?;
     Ok((body, share))
@@ -159,7 +159,7 @@ mod tests {
         let payload = Payload::from_request(&TestRequest::default().to_http_request(), &mut payload).await.unwrap();
         let admission = LoadLimits::new(16 << 20);
         let length = mib << 20;
-        let mut share = admission.admit_body(None, length).unwrap();
+        let mut share = admission.start_body_memory_reservation(None, length).unwrap();
         let since = tokio::time::Instant::now();
         let body = with_body_timeout(length, collect_chunks(payload, Some(length as u64), length, &mut share)).await;
         (body.is_ok_and(|body| body.len() == length), since.elapsed())

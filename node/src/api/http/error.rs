@@ -106,8 +106,8 @@ impl ApiError {
     /// Creates the error for a body with an unsupported `Content-Encoding`.
     pub(super) fn unsupported_encoding(given: &str) -> Self {
         let message = format!(
-            "`Content-Encoding: {given}` is not supported; leave it out, and name the format of compressed data in \
-             Content-Type. Nothing was written"
+            "`Content-Encoding: {given}` is not supported; to store compressed data, omit this header and put the \
+             format in Content-Type. Nothing was written"
         );
         Self::new(ErrorCode::UnsupportedEncoding, message)
     }

@@ -10,7 +10,7 @@ use crate::model::{Condition, Operation};
 
 const LIMITS: WriteLimits = WriteLimits { value_size: 64, txn_operations: 128 };
 
-/// A query, and values of the headers that we read.
+/// Fuzzes the parsing of a query string, and of the request headers that handlers read.
 pub(crate) fn request<'a>(query: &str, values: impl Iterator<Item = &'a str>) {
     let _ = Route::match_path(query);
     if let Ok(mut query) = Query::parse(query) {
@@ -35,7 +35,8 @@ pub(crate) fn request<'a>(query: &str, values: impl Iterator<Item = &'a str>) {
     }
 }
 
-/// The body of a transaction. If the node accepts it, every replica must decode the same one from the log.
+/// Fuzzes the JSON body of a transaction. If the node accepts the transaction, it must survive a round trip through the
+/// Raft log encoding unchanged.
 pub(crate) fn transaction(body: &[u8]) {
     let Some(Ok(txn)) = serde_json::from_slice(body).ok().map(|given| txn::validate_txn(given, LIMITS)) else { return };
     let logged = postcard::to_stdvec(&txn).expect("it can be encoded");

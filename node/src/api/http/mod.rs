@@ -132,8 +132,9 @@ async fn admit_and_handle(
         Route::Key if is_read_request(request) => kv::get_key(app, request, at.variable_part).await,
         route => route.call(app, request, payload, at.variable_part).await,
     };
-    // A node without data serves status reads without authentication, because it does not know the users yet. If it
-    // learned during this request that authentication is enabled, discard the unauthorized response.
+    // A new node serves status reads without authentication, because it has not replicated the users and roles yet. If
+    // they arrived during this request and authentication turns out to be enabled, discard the response, because the
+    // client's permissions were never checked.
     if lacked_users && is_read_request(request) && app.gate.is_auth_enabled() {
         app.keyspace.check_has_data()?;
         return Err(ReadError::NotReady(

@@ -221,7 +221,7 @@ pub(super) fn validate_key_bound(name: &str, key: Key) -> Result<Key, ApiError> 
 
 /// Returns the error for an invalid parameter value.
 pub(super) fn invalid_parameter(name: &str, value: &str, hint: &str) -> ApiError {
-    ApiError::bad_request(format!("invalid query parameter `{name}`, `{}`: {hint}", truncate_for_error(value)))
+    ApiError::bad_request(format!("invalid value `{}` for query parameter `{name}`: {hint}", truncate_for_error(value)))
 }
 
 /// Truncates a client's text for use in an error message.

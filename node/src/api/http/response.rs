@@ -88,7 +88,7 @@ pub(super) fn set_version_headers(headers: &mut HeaderMap, found: &Versioned) {
 }
 
 /// Converts a key and its value to the JSON type.
-pub(super) fn item_to_json(key: &Bytes, found: &Versioned) -> Item {
+pub(super) fn to_api_item(key: &Bytes, found: &Versioned) -> Item {
     Item {
         key: key.clone().into(),
         value: Some(Value(found.value.clone())),
@@ -101,24 +101,24 @@ pub(super) fn item_to_json(key: &Bytes, found: &Versioned) -> Item {
 }
 
 /// Converts a page to the JSON type.
-pub(super) fn page_to_json(page: &Page, keys_only: bool) -> kv::Page {
-    let items = page.items.iter().map(|(key, found)| item_to_json(key, found));
+pub(super) fn to_api_page(page: &Page, keys_only: bool) -> kv::Page {
+    let items = page.items.iter().map(|(key, found)| to_api_item(key, found));
     let items = items.map(|item| if keys_only { Item { value: None, ..item } } else { item });
     kv::Page { revision: page.revision, items: items.collect(), next: page.next_start_after().map(Into::into) }
 }
 
 /// Builds the JSON event for a change to a key. `current` is `None` for a delete.
-pub(super) fn event_to_json(
+pub(super) fn to_api_event(
     key: &Bytes,
     revision: u64,
     current: Option<&Versioned>,
     previous: Option<&Versioned>,
 ) -> Event {
     let (kind, now) = match current {
-        Some(found) => (EventKind::Put, item_to_json(key, found)),
+        Some(found) => (EventKind::Put, to_api_item(key, found)),
         None => (EventKind::Delete, Item { key: key.clone().into(), modify_revision: revision, ..Item::default() }),
     };
-    Event { kind, item: now, previous: previous.map(|found| item_to_json(key, found)), time: None }
+    Event { kind, item: now, previous: previous.map(|found| to_api_item(key, found)), time: None }
 }
 
 /// Sets `Muster-Revision`.

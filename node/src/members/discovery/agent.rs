@@ -32,7 +32,8 @@ pub struct DiscoveryState {
     pub status: ClusterStatus,
     /// Whether a reachable registry reports that an operator deleted the cluster's bootstrap record.
     pub is_record_deleted: bool,
-    /// Seed nodes, with cluster members first. They are kept when all registries become unreachable.
+    /// The seed nodes that the registries list, with cluster members first. If all registries become unreachable, the
+    /// last known seeds are kept.
     pub seeds: Vec<Seed>,
     /// The number of registries that responded to the latest request.
     pub responding_registries: usize,
@@ -48,8 +49,8 @@ pub struct DiscoveryState {
 }
 
 impl DiscoveryState {
-    /// Returns a problem that needs an operator, for `/readyz`: the registries know several clusters, or a cluster
-    /// other than this node's.
+    /// Returns an error message for `/readyz` if the registries know several clusters of this name, or a cluster other
+    /// than this node's. An operator must resolve such a conflict.
     ///
     /// An unreachable registry is not a problem, because a running cluster does not need it. Neither is a leftover
     /// record of a cluster that this cluster replaced.

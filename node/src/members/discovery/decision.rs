@@ -20,8 +20,8 @@ use super::status::ClusterStatus;
 
 /// The delay before asking a registry again to record a bootstrap.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// How long to wait for the published state to reflect a registry's response. A node without a cluster polls each
-/// registry several times within this period.
+/// How long to wait for [`DiscoveryState`] to show a cluster that a registry has just named in a response. A node
+/// without a cluster polls each registry several times within this period.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Persists the bootstrap claim: the id of the cluster that this node has started to bootstrap. Every change is fsynced
@@ -180,8 +180,8 @@ impl Discovery {
             ClusterStatus::Pending | ClusterStatus::Unreachable(_) | ClusterStatus::Conflict(_) => false,
         };
         let mut states = self.subscribe_state();
-        // The caller may have learned the cluster id when a registry refused this node's bootstrap. Give the published
-        // state a moment to show that cluster too.
+        // The caller may have learned `cluster_id` directly from a registry that refused this node's bootstrap, so
+        // `DiscoveryState` may not show that cluster yet. Wait briefly until it does.
         let is_known = |state: &DiscoveryState| state.status == ClusterStatus::Cluster(cluster_id);
         let _ = tokio::time::timeout(CATCH_UP_TIMEOUT, states.wait_for(is_known)).await;
         let mut warned = false;

@@ -9,9 +9,9 @@ const NEWCOMER_SPEEDUP: u32 = 3;
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 /// The delay before the first retry, which is about as long as a registry takes to restart.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// The maximum retry delay, including jitter. A registry that starts without saved data waits two seconds before it
-/// offers a bootstrap. Every existing member must register within those two seconds, even a member that first has to
-/// wait for a failed request to time out.
+/// The maximum delay between retries, including jitter. It is short because a registry that has lost its data waits
+/// only two seconds before it lets a node bootstrap a new cluster. The members of the existing cluster must register
+/// again within that time, even if they first have to wait for a failed request to time out.
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(600);
 
 /// The request schedule for one registry.
@@ -59,7 +59,9 @@ mod tests {
 
     #[test]
     fn members_reach_a_wiped_registry_before_it_offers_a_bootstrap() {
-        assert!(muster_client::http::Registry::TIMEOUT + MAX_RETRY_DELAY < muster_registry::registrations::QUIET);
+        assert!(
+            muster_client::http::Registry::TIMEOUT + MAX_RETRY_DELAY < muster_registry::registrations::QUIET_PERIOD
+        );
     }
 
     #[test]

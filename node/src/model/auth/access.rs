@@ -27,7 +27,8 @@ pub enum Author {
     Anonymous,
     /// A client with invalid credentials.
     Unproven,
-    /// A client with the password, a token or a profile of a user.
+    /// A client that authenticated as a user, with a password, a token or a profile (a TLS certificate issued for that
+    /// user).
     Login {
         /// The user.
         name: String,

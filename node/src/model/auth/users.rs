@@ -193,7 +193,7 @@ impl Users {
             Allow(_, Permission { keys, .. }) if Span::from_keys(&keys).is_empty() => return Err(UserError::NoKeys),
             Allow(role, permission) => {
                 let all = self.roles.get_mut(&role).ok_or(UserError::NoRole)?;
-                match all.iter_mut().find(|old| old.has_scope(permission.space, &permission.keys)) {
+                match all.iter_mut().find(|old| old.applies_to_same_keys(permission.space, &permission.keys)) {
                     Some(old) => old.access = permission.access,
                     None => all.push(permission),
                 }
@@ -202,7 +202,9 @@ impl Users {
             Disallow(role, space, keys) => {
                 let all = self.roles.get_mut(&role).ok_or(UserError::NoRole)?;
                 all.remove(
-                    all.iter().position(|old| old.has_scope(space, &keys)).ok_or(UserError::PermissionNotGranted)?,
+                    all.iter()
+                        .position(|old| old.applies_to_same_keys(space, &keys))
+                        .ok_or(UserError::PermissionNotGranted)?,
                 );
             }
         }
@@ -223,7 +225,7 @@ impl Users {
         self.users.get(user).map(|user| fingerprint(&user.secrets.signer))
     }
 
-    /// Returns the keys of each permission that gives a user this access.
+    /// Returns the key ranges in `space` to which the user's roles grant `access`.
     pub fn granted_key_ranges(&self, user: &str, access: Access, space: KeyspaceKind) -> impl Iterator<Item = &Keys> {
         let roles = self.users.get(user).into_iter().flat_map(|user| &user.roles);
         let all = roles.filter_map(|role| self.roles.get(role)).flatten().filter(move |given| given.space == space);
@@ -245,12 +247,12 @@ impl Users {
 }
 
 impl Permission {
-    fn has_scope(&self, space: KeyspaceKind, keys: &Keys) -> bool {
+    fn applies_to_same_keys(&self, space: KeyspaceKind, keys: &Keys) -> bool {
         self.space == space && Span::from_keys(&self.keys) == Span::from_keys(keys)
     }
 
     /// Returns the permission as Muster's API shows it.
-    pub fn to_json(&self) -> json::Permission {
+    pub fn to_api_permission(&self) -> json::Permission {
         let keys = match (&self.keys, Span::from_keys(&self.keys)) {
             (Keys::One(key), _) => Scope::Key(key.clone().into()),
             (_, all) if all == Span::from_keys(&Keys::ALL) => Scope::Prefix(Bytes::new().into()),
@@ -304,10 +306,10 @@ impl fmt::Display for UserChange {
             Self::LogOut(user, _) => write!(f, "revoke the profiles and tokens of {user:?}"),
             Self::AddRole(role) => write!(f, "add the role {role:?}"),
             Self::DeleteRole(role) => write!(f, "delete the role {role:?}"),
-            Self::Allow(role, permission) => write!(f, "allow the role {role:?} to {}", permission.to_json()),
+            Self::Allow(role, permission) => write!(f, "allow the role {role:?} to {}", permission.to_api_permission()),
             Self::Disallow(role, space, keys) => {
                 let all = Permission { access: Access::ReadWrite, space: *space, keys: keys.clone() };
-                write!(f, "take from the role {role:?} the right to {}", all.to_json())
+                write!(f, "take from the role {role:?} the right to {}", all.to_api_permission())
             }
         }
     }

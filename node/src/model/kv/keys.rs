@@ -56,7 +56,7 @@ impl Keys {
     }
 
     /// Returns whether the set is a range that cannot be expressed as a prefix.
-    pub fn is_arbitrary_range(&self) -> bool {
+    pub fn is_non_prefix_range(&self) -> bool {
         matches!(self, Self::Range { .. })
             && Span::from_keys(self) != Span::from_keys(&Self::Prefix(self.common_prefix()))
     }

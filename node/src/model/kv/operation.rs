@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::model::auth::users::UserError;
 use crate::model::{AccessError, Keys, LeaseId, Step, Txn};
 
-/// Limits how many bytes of stored values a replica may read while applying one write, because applying a write blocks
-/// all other writes. Key ranges scanned by the write's conditions have a separate limit of the same size. Nodes reserve
-/// enough disk space to copy this many bytes.
+/// The maximum number of bytes of existing values that applying one write may read. The limit exists because applying a
+/// write blocks all other writes. A separate limit of the same size covers the key ranges that a transaction's
+/// conditions scan. Nodes reserve enough disk space to copy this many bytes.
 pub const MAX_STORED_BYTES: usize = 16 << 20;
 
 /// The stored data that applying an operation may read, in either branch of a transaction. Even a small operation can
@@ -34,7 +34,7 @@ impl<'a> StoredReads<'a> {
     }
 
     /// Returns the keys whose values count against [`MAX_STORED_BYTES`].
-    pub fn value_keys(&self) -> impl Iterator<Item = &'a Bytes> {
+    pub fn keys_whose_values_are_read(&self) -> impl Iterator<Item = &'a Bytes> {
         self.copied.iter().chain(&self.compared).copied()
     }
 
@@ -134,11 +134,11 @@ impl From<Put> for Operation {
 impl Operation {
     /// Returns whether the operation reads or writes, and its first key or range. Used to label the request in
     /// statistics and in the slow request log.
-    pub fn access_and_first_keys(&self) -> Option<(Access, Keys)> {
+    pub fn access_kind_and_first_key_range(&self) -> Option<(Access, Keys)> {
         Some(match self {
             Self::Put(Put { key, .. }, _) | Self::Delete(key, _) => (Access::Write, Keys::One(key.clone())),
             Self::DeletePrefix(prefix) => (Access::Write, Keys::Prefix(prefix.clone())),
-            Self::Txn(txn) => (if txn.is_read_only() { Access::Read } else { Access::Write }, txn.first_keys()?),
+            Self::Txn(txn) => (if txn.is_read_only() { Access::Read } else { Access::Write }, txn.first_key_range()?),
             Self::Grant { .. } | Self::Revoke(_) | Self::Compact(_) => return None,
         })
     }
@@ -154,7 +154,7 @@ impl Operation {
     }
 
     /// Returns the stored data that applying the operation reads, apart from the keys that it deletes.
-    pub fn stored_reads(&self) -> StoredReads<'_> {
+    pub fn data_read_when_applied(&self) -> StoredReads<'_> {
         let mut reads = StoredReads::default();
         match self {
             Self::Put(put, _) => reads.add_put(put),
@@ -169,7 +169,7 @@ impl Operation {
         let deletes_a_range = |step: &Step| matches!(step, Step::Delete(keys) if !matches!(keys, Keys::One(_)));
         match self {
             Self::DeletePrefix(_) | Self::Revoke(_) | Self::Compact(_) => true,
-            Self::Txn(txn) => txn.any_step(&deletes_a_range) || !self.stored_reads().is_empty(),
+            Self::Txn(txn) => txn.any_step(&deletes_a_range) || !self.data_read_when_applied().is_empty(),
             // A put without a value copies the stored value, which may be large.
             Self::Put(put, _) => put.value.is_none(),
             Self::Delete(..) | Self::Grant { .. } => false,
@@ -253,7 +253,8 @@ pub enum Outcome {
     /// The idempotency key or sequence number was already used by a different request, or the client has already
     /// declared that it will not retry this write; nothing changed.
     IdempotencyMismatch,
-    /// A transaction was applied. The results of its reads are obtained from the history.
+    /// A transaction was applied. The outcome does not contain the results of the transaction's reads. The node that
+    /// serves the client reads those from the history afterwards.
     Txn {
         /// The revision of this write.
         revision: u64,
@@ -296,8 +297,9 @@ pub enum Rejection {
     },
     /// The write would read more than [`MAX_STORED_BYTES`].
     #[error(
-        "transaction reads too much stored data: the limit is 16 MiB for range conditions, and 16 MiB for \
-         `ignore_value` puts and < or > value comparisons; split it, or use longer prefixes"
+        "transaction reads too much stored data; split it into smaller transactions, or use narrower key ranges. Its \
+         conditions may scan at most 16 MiB of key ranges. It may also load at most 16 MiB of existing values, which \
+         happens for puts with `ignore_value` and for comparing values with < or >"
     )]
     TooManyKeys,
     /// The lease was created for the TTL of a single key.

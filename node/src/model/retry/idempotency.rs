@@ -27,7 +27,7 @@ impl IdempotencyRecord {
 
     /// Returns the outcome for a later write with the same idempotency key: the recorded outcome if `digest` shows that
     /// it is the same request, and otherwise a mismatch.
-    pub fn outcome_for(&self, digest: u64) -> Outcome {
+    pub fn outcome_for_retry(&self, digest: u64) -> Outcome {
         if self.digest == digest { self.outcome.clone() } else { Outcome::IdempotencyMismatch }
     }
 }
@@ -40,8 +40,8 @@ mod tests {
     fn a_retry_gets_the_same_outcome_for_ten_minutes() {
         let outcome = Outcome::PrefixDeleted { revision: 7, deleted: 2 };
         let remembered = IdempotencyRecord { digest: 1, outcome: outcome.clone(), log_time_ms: 1_000 };
-        assert_eq!(remembered.outcome_for(1), outcome);
-        assert_eq!(remembered.outcome_for(2), Outcome::IdempotencyMismatch);
+        assert_eq!(remembered.outcome_for_retry(1), outcome);
+        assert_eq!(remembered.outcome_for_retry(2), Outcome::IdempotencyMismatch);
         assert!(!remembered.is_expired(0), "an older stamp expires nothing");
         assert!(!remembered.is_expired(1_000 + RETRY_WINDOW_MS - 1));
         assert!(remembered.is_expired(1_000 + RETRY_WINDOW_MS));

@@ -33,8 +33,8 @@ pub enum SessionOwner {
 
 impl SessionOwner {
     /// Returns whether this owner may open another session. `own` is the number of sessions that the owner has, and
-    /// `all` is the total. A user may open a session only while more sessions are free than the user already has. So
-    /// one user gets at most half of [`MAX_SESSIONS`], and the next user half of the remainder.
+    /// `all` is the total. A user may open a session only if the number of free sessions exceeds `own`. The first user
+    /// can thus take at most half of [`MAX_SESSIONS`], the next user half of the remainder, and so on.
     pub fn can_open_session(&self, own: usize, all: usize) -> bool {
         let free = MAX_SESSIONS.saturating_sub(all);
         match self {

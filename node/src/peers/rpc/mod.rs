@@ -97,8 +97,8 @@ type Queues<Q> = BTreeMap<(Uuid, bool), mpsc::Sender<Job<Q>>>;
 struct Job<Q: Request> {
     request: Q,
     responder: Responder<Q>,
-    /// Set by the connection's task when it starts to send the request, or by a caller that gives up before then.
-    /// Whoever sets the flag first decides whether the request is sent.
+    /// Resolves the race between sending and cancelling the request. The connection's task sets the flag before it
+    /// sends, and a caller sets it to cancel. Whoever sets it first wins.
     claimed: Arc<AtomicBool>,
 }
 
@@ -151,8 +151,8 @@ impl<Q: Request> RpcClient<Q> {
         PendingResponse::new(&queue, request)
     }
 
-    /// Pings `peer` on each open connection, to detect connections that are dead. Called when the peer has connected to
-    /// this node: it may have restarted, and a connection to its former process looks open until a request fails.
+    /// Pings `peer` on each open connection, to detect dead connections. Call this when `peer` opens a connection to
+    /// this node. The peer may have restarted, and a connection to its former process looks open until a request fails.
     pub(crate) fn ping_open_connections(&self, peer: Uuid) {
         for (_, queue) in self.queues.lock().range((peer, false)..=(peer, true)) {
             tokio::spawn(PendingResponse::new(queue, Q::ping()).wait_with_timeout(PING_TIMEOUT));

@@ -71,15 +71,16 @@ pub(in crate::raft) async fn run_election_driver(mut election: Election, mut con
     let clock = move || Mono::new(started.elapsed());
     let (results, mut probe_results) = mpsc::channel(MESSAGE_QUEUE_CAPACITY);
     let mut tally = RefusalTally::default();
-    // The leaders that are being probed. A leader has several connections, but one probe is enough.
+    // The leaders for which a check whether their process is dead is running. Several connections from one leader may
+    // break at once, but one check is enough.
     let mut probed_leaders = BTreeSet::new();
     let mut observed = ElectionInputs::default();
     let mut campaign = None;
-    observed.feed_election(&context, &mut election, clock());
+    observed.send_observations_to_election(&context, &mut election, clock());
     election.handle(clock(), Input::Start);
     loop {
         // Pass the latest observations to the election state machine, and execute its decisions.
-        observed.feed_election(&context, &mut election, clock());
+        observed.send_observations_to_election(&context, &mut election, clock());
         while let Some(output) = election.poll() {
             if output == Output::Campaign {
                 tally.start_campaign(Instant::now(), &observed.unreachable);
@@ -102,13 +103,13 @@ pub(in crate::raft) async fn run_election_driver(mut election: Election, mut con
         tokio::select! {
             () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                 // This tick may start an election, so bring the election state machine up to date first.
-                observed.feed_election(&context, &mut election, clock());
+                observed.send_observations_to_election(&context, &mut election, clock());
                 election.handle(clock(), Input::Tick);
             }
             mail = context.messages.recv() => {
                 let Some((from, bytes)) = mail else { return };
                 if let Ok(message) = Message::decode(&bytes) {
-                    observed.feed_election(&context, &mut election, clock());
+                    observed.send_observations_to_election(&context, &mut election, clock());
                     election.handle(clock(), Input::Message { from, message });
                 }
             }
@@ -125,7 +126,7 @@ pub(in crate::raft) async fn run_election_driver(mut election: Election, mut con
                 Some(ProbeResult::LeaderStreamBroke { leader, dead }) => {
                     probed_leaders.remove(&leader);
                     if dead {
-                        observed.feed_election(&context, &mut election, clock());
+                        observed.send_observations_to_election(&context, &mut election, clock());
                         election.handle(clock(), Input::LeaderDead { leader });
                     }
                 }
@@ -148,7 +149,7 @@ pub(in crate::raft) async fn run_election_driver(mut election: Election, mut con
                     "{} did not grant its vote ({:?})", refused.voter, refused.round
                 );
                 if tally.record_refusal(refused, &observed.electorate, observed.majority) {
-                    observed.feed_election(&context, &mut election, clock());
+                    observed.send_observations_to_election(&context, &mut election, clock());
                     election.handle(clock(), Input::CampaignFailed);
                 }
             }
@@ -176,15 +177,15 @@ struct ElectionInputs {
 
 impl ElectionInputs {
     /// Passes the current voters, log position, timings and leader to the election state machine.
-    fn feed_election(&mut self, context: &Context, election: &mut Election, now: Mono) {
+    fn send_observations_to_election(&mut self, context: &Context, election: &mut Election, now: Mono) {
         let view = &context.view;
-        self.feed_voter_changes(view, election, now);
+        self.send_voter_changes_to_election(view, election, now);
         let last = view.raft.data_metrics().borrow_watched().last_log;
         let freshness = last.map(|last| LastLogPosition { term: last.committed_leader_id().term, index: last.index });
         election.handle(now, Input::Rank { last_log: freshness.unwrap_or_default(), priority: context.priority });
         election.handle(now, Input::FsyncLatency(view.fsync_latency()));
         election.handle(now, Input::RoundTrip(view.round_trips.longest()));
-        self.feed_leader_changes(view, election, now);
+        self.send_leader_changes_to_election(view, election, now);
         // Tell the election state machine when gossip suspects the leader, but only once per incarnation of the leader.
         if let Some(leader) = self.leadership.0
             && leader != view.me()
@@ -196,7 +197,7 @@ impl ElectionInputs {
         }
     }
 
-    fn feed_voter_changes(&mut self, view: &ClusterView, election: &mut Election, now: Mono) {
+    fn send_voter_changes_to_election(&mut self, view: &ClusterView, election: &mut Election, now: Mono) {
         let metrics = view.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();
@@ -217,7 +218,7 @@ impl ElectionInputs {
     }
 
     /// Tells the election state machine about heartbeats and changes of leader.
-    fn feed_leader_changes(&mut self, view: &ClusterView, election: &mut Election, now: Mono) {
+    fn send_leader_changes_to_election(&mut self, view: &ClusterView, election: &mut Election, now: Mono) {
         let Leadership { leader, term, .. } = *view.leadership.borrow();
         let (old_leader, old_term) = std::mem::replace(&mut self.leadership, (leader, term));
         // Heartbeats don't wake this driver, so report the last heartbeat with the time at which it actually arrived.
@@ -239,8 +240,8 @@ impl ElectionInputs {
         if old_leader == Some(view.me()) {
             election.handle(now, Input::SteppedDown);
         }
-        // The heartbeat that was reported for the old leader above may have come from the new leader, so report it for
-        // the new leader too.
+        // The time of the last heartbeat is recorded without its sender. The code above attributed that heartbeat to
+        // the old leader, but it may have come from the new leader, so report it for the new leader too.
         if heard.is_some()
             && let Some(leader) = leader
         {
@@ -273,7 +274,7 @@ impl ElectionInputs {
         self.pinged = Some(now);
         // Count a peer as unreachable if its response takes longer than `limit`, because its vote would come too late
         // as well.
-        let limit = context.view.round_trips.adjust_timeout_for_distance(context.config.lease);
+        let limit = context.view.round_trips.extend_timeout_to_cover_round_trips(context.config.lease);
         for peer in self.electorate.iter().copied().filter(|peer| *peer != view.me()) {
             if !self.pings_in_flight.insert(peer) {
                 continue;
@@ -315,7 +316,7 @@ fn handle_election_output(
         Output::Send { to, message } => {
             let calls = context.calls.clone();
             let results = results.clone();
-            let limit = context.view.round_trips.adjust_timeout_for_distance(context.config.lease);
+            let limit = context.view.round_trips.extend_timeout_to_cover_round_trips(context.config.lease);
             tokio::spawn(async move {
                 if let Err(RpcError::Unsent(_)) = calls.call(to, Call::Election(message.encode()), limit).await {
                     let _: Result<_, _> = results.send(ProbeResult::Reachability(to, false)).await;

@@ -23,8 +23,8 @@ use crate::raft::wire::{Call, RaftRpcClient};
 
 /// How often the leader checks its quorum.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a leader stays the leader while a quorum responds to pings, but not to heartbeats. After that, the voters'
-/// disks are considered stalled rather than slow.
+/// How long a leader waits before it steps down if a quorum responds to pings, but not to heartbeats. This happens when
+/// the voters' disks are slow. After this time, the leader assumes that their disks have stalled.
 const MAX_TIME_WITHOUT_HEARTBEAT_ACKS: Duration = Duration::from_secs(3);
 
 /// Makes this node step down whenever it is the leader and loses its quorum. Runs until the future is dropped.

@@ -8,9 +8,9 @@ use uuid::Uuid;
 use crate::peers::{ConnectError, Peers};
 use crate::raft::wire::CALL_STREAM;
 
-/// The delay between two attempts to connect to the leader. Retries are needed because a killed process often closes
-/// its listening socket last, and until then its host resets connections instead of refusing them. The delay is short
-/// compared to an election, and long compared to a refused connection.
+/// The delay between two attempts to connect to the leader. It is much shorter than an election, and much longer than a
+/// refused attempt takes. Retries are needed because a killed process often closes its listening socket last, and until
+/// then its host resets connections instead of refusing them.
 const RETRY_DELAY: Duration = Duration::from_millis(3);
 
 /// Dials the leader until its host refuses the connection, the leader responds, or `limit` has passed. Returns true if

@@ -31,8 +31,8 @@ pub(in crate::raft) async fn handle_vote_request(
     let VoteRequest { vote, last_log_id, leadership_transfer } = request;
     let mut request = openraft::raft::VoteRequest::new(vote, last_log_id);
     if leadership_transfer {
-        // The lease doesn't apply to a successor that the leader has chosen. openraft needs that leader's vote in the
-        // request.
+        // The leader lease doesn't block a candidate that the leader has chosen as its successor. To skip its lease
+        // check, openraft needs the current leader's `Vote` in the request.
         request.leadership_transfer_from = Some(view.raft.with_raft_state(|state| *state.vote_ref()).await?);
     } else if let LeaseStatus::Valid { refusal } = end_lease_if_expired(view, round, vote.leader_id.voted_for).await? {
         return Ok(refusal);
@@ -40,7 +40,8 @@ pub(in crate::raft) async fn handle_vote_request(
     if round == VoteRound::PreVote {
         return view.raft.pre_vote(request).await;
     }
-    // Start the candidate's grace period before the vote is fsynced, and restart it afterwards.
+    // After granting its vote, this node briefly refuses the pre-votes of rival candidates. Start that grace period
+    // before the vote is fsynced, and restart it afterwards, because the fsync may be slow.
     view.contact.record_vote_request(vote);
     let response = view.raft.vote(request).await;
     view.contact.record_vote_request(vote);
@@ -89,15 +90,15 @@ async fn end_lease_if_expired(
     if let Some(since_response) = view.contact.time_since_last_contact()
         && !view.contact.has_ended_leader_lease(vote.leader_id.term)
     {
-        // On a slow disk, the response to a heartbeat is sent long after the heartbeat arrived. Both events renew the
-        // lease.
+        // Measure the leader's silence from the arrival of its last heartbeat or from this node's last response,
+        // whichever is later. On a slow disk, the response is sent long after the heartbeat arrived.
         let silence = received.map_or(since_response, |received| received.elapsed().min(since_response));
         if view.is_silence_tolerable(silence, view.election_timeout) {
             return Ok(holds);
         }
     }
-    // openraft drops its lease when the leader requests a transfer. This request names the leader as its own successor,
-    // so it does not make any node campaign.
+    // End openraft's own leader lease with a synthetic leadership transfer request, which is the only way to end it
+    // early. The request names the leader as its own successor, so it does not make any node campaign.
     let _: Result<_, _> =
         view.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, leader, last_entry)).await?;
     Ok(LeaseStatus::Expired)

@@ -61,7 +61,7 @@ impl LeadershipTransfer {
             Some(to) => self.wait_until_successor_eligible(to, &voters, deadline).await?,
             None => self
                 .choose_best_successor(&voters)
-                .ok_or_else(|| AdminRefusal::Conflict("no other live voter has free disk space".to_owned()))?,
+                .ok_or_else(|| AdminRefusal::Conflict("no other voter is up and has free disk space".to_owned()))?,
         };
         let name = self.view.name(successor);
         // Spawn a task, because a transfer that has started must be completed even if the caller gives up.

@@ -16,8 +16,8 @@ pub(crate) enum Blocker {
     VotersLeaving(BTreeSet<Uuid>),
     /// The voters are changing, or are about to change.
     VotersChanging,
-    /// The given nodes are down or leaving, and still store the given number of slots, which can be moved to other
-    /// nodes.
+    /// Some ring slots have not yet moved away from nodes that are down or leaving. Contains those nodes and the number
+    /// of slots.
     SlotsNotMoved(BTreeSet<Uuid>, usize),
     /// The given number of ring slots do not have a third owner yet.
     UnderReplicatedSlots(usize),
@@ -25,14 +25,15 @@ pub(crate) enum Blocker {
     TooFewNodes(usize),
     /// The configured number of voters, which the variant contains, is too low to tolerate a failure.
     TooFewVoters(usize),
-    /// These nodes are down, and this many slots have no quorum without them.
+    /// Some ring slots have lost their quorum. Contains the owners that are down, and the number of slots.
     LostSlots(BTreeSet<Uuid>, usize),
     /// A quorum would depend on these unhealthy nodes. Each string describes the fault, and completes a sentence that
     /// begins with the node's name.
     Unhealthy(BTreeMap<Uuid, String>),
     /// These nodes would receive the ring data of the leaving node, but are down.
     DownReceivers(BTreeSet<Uuid>),
-    /// These voters are down, and the others do not form a quorum before or after a removal.
+    /// The live voters would not form a quorum, either before or after the requested removal. Contains the voters that
+    /// are down.
     NoMajority(BTreeSet<Uuid>),
 }
 

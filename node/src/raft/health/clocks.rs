@@ -16,8 +16,8 @@ use uuid::Uuid;
 use crate::clock::MAX_CLOCK_SKEW;
 use crate::uptime::Uptime;
 
-/// The last reading of each voter's clock. A reading advances with this node's monotonic clock, so it stays useful
-/// while the voter is down.
+/// The last wall-clock time that each voter reported, and when it did. This node extrapolates the voter's current time
+/// with its own monotonic clock, so a reading stays useful while the voter is down.
 #[derive(Debug, Default)]
 pub(super) struct VoterClocks(BTreeMap<Uuid, (Duration, Uptime)>);
 
@@ -64,7 +64,7 @@ impl VoterClocks {
         None
     }
 
-    /// Returns the offsets from all known voter clocks, smallest first.
+    /// Returns how many milliseconds `wall_clock` is ahead of each known voter clock, sorted by absolute value.
     fn offsets_from_voters_ms(&self, me: Uuid, voters: &BTreeSet<Uuid>, wall_clock: Duration, now: Uptime) -> Vec<i64> {
         let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
         let mut offsets = Vec::new();

@@ -66,7 +66,8 @@ impl ClusterHealth {
         self.node_report(id).is_some_and(|report| report.can_serve) && !self.has_healthier_node_than(id)
     }
 
-    /// Whether another node can serve clients better than node `id`. Only then do the faults of `id` make it unready.
+    /// Whether another node can serve clients and has less severe faults than node `id`. A faulty node only reports
+    /// itself unready if such a node exists.
     pub(crate) fn has_healthier_node_than(&self, id: Uuid) -> bool {
         let own = self.node_report(id).map(NodeReport::fault_severity).unwrap_or_default();
         // On a slow link, the leader's heartbeats may arrive while probes to the leader time out. So if the leader is
@@ -128,17 +129,17 @@ impl ClusterHealth {
     /// loss of any one node and its disk.
     pub(crate) fn fault_tolerance_blockers(&self) -> Vec<Blocker> {
         let mut blockers = Vec::new();
-        let nodes = self.staying_node_count();
+        let nodes = self.count_nodes_up_and_not_leaving();
         if nodes < MIN_VOTERS {
             blockers.push(Blocker::TooFewNodes(nodes));
         } else {
             blockers.extend(self.find_voter_blocker());
             blockers.extend(self.find_slot_move_blocker());
         }
-        blockers.extend(self.lost_slots_blocker(|slot| self.is_slot_lost(slot)));
+        blockers.extend(self.lost_slots_blocker(|slot| self.has_too_few_owners_to_move(slot)));
 
-        // The blockers above cover the nodes that are down. Now add each unhealthy node whose fault leaves a quorum
-        // unable to tolerate another failure.
+        // So far, `blockers` only covers nodes that are down. Now add each node that is up but has a fault, if `/kv` or
+        // a ring slot cannot tolerate another failure because of that fault.
         let mut unhealthy = BTreeSet::new();
         if self.kv_failures_tolerated() == 0 {
             unhealthy.extend(self.voters().into_iter().filter(|id| !self.counts_toward_kv_quorum(*id)));
@@ -180,8 +181,8 @@ impl ClusterHealth {
         }
 
         // All other nodes are healthy, so the node can only be needed because the data has too few copies.
-        Some(if self.staying_node_count() < MIN_VOTERS {
-            Blocker::TooFewNodes(self.staying_node_count())
+        Some(if self.count_nodes_up_and_not_leaving() < MIN_VOTERS {
+            Blocker::TooFewNodes(self.count_nodes_up_and_not_leaving())
         } else if !breaks_kv {
             Blocker::UnderReplicatedSlots(broken_slots.len())
         } else if self.wanted_voters < MIN_VOTERS {
@@ -200,7 +201,7 @@ impl ClusterHealth {
             let mut remaining = &voters - &self.departing;
             remaining.remove(&id);
             for voters in [&voters, &remaining] {
-                let down = self.filter_down_nodes(voters);
+                let down = self.down_nodes_among(voters);
                 if down.len() * 2 >= voters.len() {
                     return Some(Blocker::NoMajority(down));
                 }
@@ -216,18 +217,21 @@ impl ClusterHealth {
         if !self.layout.may_have_data(id) {
             return None;
         }
-        // Lost slots block the removal if the member holds them. For a live member, any lost slot blocks it, because
-        // the member must also hand off leftover records of slots that it no longer holds.
-        let lost =
-            self.lost_slots_blocker(|slot| (slot.is_held_by(number) || self.is_up(id)) && self.is_slot_lost(slot));
+        // A slot is lost if too few of its owners are up to move it. A dead member cannot be removed while it holds a
+        // lost slot. A live member cannot be removed while any slot is lost, because it must also hand off leftover
+        // records of slots that it no longer holds.
+        let lost = self.lost_slots_blocker(|slot| {
+            (slot.is_held_by(number) || self.is_up(id)) && self.has_too_few_owners_to_move(slot)
+        });
         if lost.is_some() || !self.is_up(id) {
             return lost;
         }
-        // The member hands off its records to all their next owners, so all possible owners must be up and healthy.
+        // A leaving member hands off its ring records to their new owners. Any node that can own slots may be chosen,
+        // so all such nodes must be up and healthy.
         let mut receivers = &self.resolve_node_ids(self.layout.placement_candidates().iter().map(|member| member.node))
             - &self.departing;
         receivers.remove(&id);
-        let down = self.filter_down_nodes(&receivers);
+        let down = self.down_nodes_among(&receivers);
         if !down.is_empty() {
             return Some(Blocker::DownReceivers(down));
         }
@@ -238,8 +242,9 @@ impl ClusterHealth {
     /// Lists the reasons why the new node `id` must not report ready yet. This matters because an orchestrator stops
     /// the next node as soon as the new node is ready.
     ///
-    /// The fault of another node counts only if it leaves a slot without a healthy quorum, because the new node may be
-    /// that node's replacement. A cluster that is too small to tolerate a failure is no reason to wait either.
+    /// A fault on another node normally doesn't delay readiness, because the new node may be that node's replacement.
+    /// The exception is a fault that leaves a slot without a healthy quorum. The new node also doesn't wait just
+    /// because the cluster is too small to tolerate a failure.
     pub(crate) fn new_node_readiness_blockers(&self, id: Uuid) -> Vec<Blocker> {
         let mut blockers = Vec::new();
         for blocker in self.fault_tolerance_blockers() {
@@ -253,7 +258,7 @@ impl ClusterHealth {
                 // The new node need not wait if the cluster really is too small. But the cluster may only look small
                 // because a node has missed its probe, so wait for such nodes.
                 Blocker::TooFewNodes(_) => blockers
-                    .extend(self.unhealthy_nodes_blocker(self.filter_down_nodes(&(&self.voters() | &self.alive)))),
+                    .extend(self.unhealthy_nodes_blocker(self.down_nodes_among(&(&self.voters() | &self.alive)))),
                 Blocker::LostSlots(..)
                 | Blocker::VotersLeaving(_)
                 | Blocker::TooFewVoters(_)
@@ -278,12 +283,12 @@ impl ClusterHealth {
 
     fn find_voter_blocker(&self) -> Option<Blocker> {
         let voters = self.voters();
-        let down = self.filter_down_nodes(&voters);
+        let down = self.down_nodes_among(&voters);
         let leaving = &voters & &self.departing;
         let are_few = voters.len() < MIN_VOTERS;
-        // If fewer than `min_voters` nodes remain, a voter that is down keeps its vote permanently. That voter then
-        // only reduces the number of tolerated failures, and there is no change to wait for.
-        let votes_will_move = self.staying_node_count() >= self.min_voters;
+        // A voter that is down is only demoted if at least `min_voters` nodes remain. Otherwise it stays a voter, so
+        // there is no demotion to wait for, and it only counts as a blocker if `/kv` tolerates no further failure.
+        let votes_will_move = self.count_nodes_up_and_not_leaving() >= self.min_voters;
         if !down.is_empty() && (votes_will_move || self.kv_failures_tolerated() == 0) {
             Some(Blocker::VotersDown(down))
         } else if are_few && self.wanted_voters < MIN_VOTERS {
@@ -304,7 +309,7 @@ impl ClusterHealth {
             return None;
         }
         let mut gone = self.resolve_node_ids(exposed.iter().flat_map(|slot| slot.data_holders()));
-        gone.retain(|id| !self.is_up_and_staying(*id));
+        gone.retain(|id| !self.is_up_and_not_leaving(*id));
         Some(if gone.is_empty() {
             Blocker::UnderReplicatedSlots(exposed.len())
         } else {
@@ -319,21 +324,24 @@ impl ClusterHealth {
         held.filter(|slot| self.spare_owner_count(slot, Some(id)).is_none()).collect()
     }
 
-    /// Returns the slots that can be moved, and that would tolerate no further failure without the nodes that are down
-    /// or leaving.
+    /// Returns the slots that have no owner to spare, counting only the owners that are up and not leaving. Skips slots
+    /// with so few live owners that they cannot be moved.
     fn slots_without_spare_owner(&self) -> impl Iterator<Item = &Slot> {
-        let stays = |node| self.layout.node_id(node).is_some_and(|id| self.is_up_and_staying(id));
-        self.layout
-            .slots
-            .iter()
-            .filter(move |slot| !self.is_slot_lost(slot) && slot.tolerated_failures(stays).unwrap_or(0) == 0)
+        let stays = |node| self.layout.node_id(node).is_some_and(|id| self.is_up_and_not_leaving(id));
+        self.layout.slots.iter().filter(move |slot| {
+            !self.has_too_few_owners_to_move(slot) && slot.tolerated_failures(stays).unwrap_or(0) == 0
+        })
     }
 
     /// Whether every slot move in progress waits for a node with a full disk. The planner starts only a few moves per
     /// node at a time, so the moves that have not started are then stuck too.
     fn are_slot_moves_stuck(&self) -> bool {
-        let mut moving =
-            self.layout.slots.iter().filter(|slot| slot.next.is_some() && !self.is_slot_lost(slot)).peekable();
+        let mut moving = self
+            .layout
+            .slots
+            .iter()
+            .filter(|slot| slot.next.is_some() && !self.has_too_few_owners_to_move(slot))
+            .peekable();
         let is_full = |id| self.node_report(id).is_some_and(|report| report.is_full);
         moving.peek().is_some()
             && moving.all(|slot| self.resolve_node_ids(slot.receiving_nodes()).into_iter().any(is_full))
@@ -345,7 +353,7 @@ impl ClusterHealth {
             return None;
         }
         let holders = self.resolve_node_ids(lost.iter().flat_map(|slot| slot.data_holders()));
-        Some(Blocker::LostSlots(self.filter_down_nodes(&holders), lost.len()))
+        Some(Blocker::LostSlots(self.down_nodes_among(&holders), lost.len()))
     }
 
     /// Returns a blocker that names the first fault of each of these nodes.
@@ -400,27 +408,27 @@ impl ClusterHealth {
     }
 
     /// Whether too few of the slot's owners are up to move the slot to other nodes.
-    fn is_slot_lost(&self, slot: &Slot) -> bool {
-        !slot.can_move(|node| self.is_owner_up(node))
+    fn has_too_few_owners_to_move(&self, slot: &Slot) -> bool {
+        !slot.has_live_quorum_for_move(|node| self.is_owner_up(node))
     }
 
     fn is_owner_up(&self, node: NodeNumber) -> bool {
         self.layout.node_id(node).is_some_and(|id| self.is_up(id))
     }
 
-    fn is_up_and_staying(&self, id: Uuid) -> bool {
+    fn is_up_and_not_leaving(&self, id: Uuid) -> bool {
         self.is_up(id) && !self.departing.contains(&id)
     }
 
-    fn staying_node_count(&self) -> usize {
-        self.reports.keys().filter(|id| self.is_up_and_staying(**id)).count()
+    fn count_nodes_up_and_not_leaving(&self) -> usize {
+        self.reports.keys().filter(|id| self.is_up_and_not_leaving(**id)).count()
     }
 
     fn voters(&self) -> BTreeSet<Uuid> {
         self.voter_sets.iter().flatten().copied().collect()
     }
 
-    fn filter_down_nodes(&self, ids: &BTreeSet<Uuid>) -> BTreeSet<Uuid> {
+    fn down_nodes_among(&self, ids: &BTreeSet<Uuid>) -> BTreeSet<Uuid> {
         ids.iter().copied().filter(|id| !self.is_up(*id)).collect()
     }
 

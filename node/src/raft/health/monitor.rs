@@ -35,7 +35,8 @@ const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that does not respond within this time is down. The timeout allows for a new connection to a distant node.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a probed node may take to apply the entry that the probe asks for.
+/// A probe may name a log index that the probed node should have applied. This is how long the node waits to reach that
+/// index before it responds.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// If a lagging node's fsyncs take at least this long, its disk is reported as the cause of the lag.
 const SLOW_SYNC: Duration = Duration::from_millis(100);
@@ -54,7 +55,8 @@ pub(crate) struct HealthMonitor {
     /// without a report.
     responses: Mutex<Responses>,
     clocks: Mutex<VoterClocks>,
-    /// The value of [`NodeReport::joined_cluster_of`], and the last time at which this node was still joining.
+    /// The number of replicas that the cluster had before this node joined ([`NodeReport::joined_cluster_of`]), and the
+    /// last time at which this node was still joining.
     joined: Mutex<Option<(usize, Instant)>>,
 }
 
@@ -83,12 +85,15 @@ impl HealthMonitor {
         }
         // Ignore the responses of nodes that heartbeats or gossip show to be down, because heartbeats and gossip may
         // notice a failure before the next probe does.
-        responses.retain(|id, _| if voters.contains(id) { self.view.appears_alive(*id) } else { self.is_alive(*id) });
+        responses.retain(
+            |id, _| if voters.contains(id) { self.view.appears_alive(*id) } else { self.is_alive_in_gossip(*id) },
+        );
         self.build_cluster_health(responses)
     }
 
-    /// Probes all members now, and returns the health. A node counts toward the quorum of `/kv` only if it has every
-    /// write that this node has applied. A silent node delays the result by about two seconds.
+    /// Probes all members now, and returns the cluster's health. In the result, a node counts toward the quorum of
+    /// `/kv` only if it has every write that this node has applied. An unresponsive node delays the result by about two
+    /// seconds.
     pub(crate) async fn probe_all_members(&self) -> ClusterHealth {
         let applied = self.applied_index();
         let responses = self
@@ -169,8 +174,9 @@ impl HealthMonitor {
             return;
         }
         let mut others = &self.view.voters() | &self.view.learners();
-        others
-            .retain(|id| *id != self.view.me() && (self.lifecycle_phase(*id) != Phase::Joining || !self.is_alive(*id)));
+        others.retain(|id| {
+            *id != self.view.me() && (self.lifecycle_phase(*id) != Phase::Joining || !self.is_alive_in_gossip(*id))
+        });
         let mut joined = self.joined.lock();
         let size = joined.map_or(others.len(), |(size, _)| size);
         if size >= MIN_VOTERS {
@@ -190,8 +196,8 @@ impl HealthMonitor {
         );
         self.view.clock.record_offset(agreed);
         self.view.clock.set_clocks_disagree(agreed.is_none() && self.clock_offset_ms().is_some());
-        // Followers normally probe only the voters and the members that the leader suspects. A leader of release 3.8
-        // reports no suspects, so followers then probe all members.
+        // Followers normally probe only the voters, and the members that the leader reports as down or unhealthy. A
+        // leader of release 3.8 doesn't report such members, so followers then probe all members.
         let probes_all = self.view.is_active_leader() || self.view.cluster_version() < ClusterVersion::V4_0;
         let mut targets = if probes_all { self.replicas_and_live_members() } else { voters };
         let mut responses = self.responses.lock();
@@ -311,7 +317,9 @@ impl HealthMonitor {
         let joined = self.joined.lock().filter(|(_, at)| at.elapsed() < replace_after);
         let is_full = view.disk.borrow().is_full();
         NodeReport {
-            can_serve: is_in_sync && !view.is_too_full_to_apply() && self.lifecycle_phase(view.me()) != Phase::Joining,
+            can_serve: is_in_sync
+                && !view.is_disk_too_full_to_apply()
+                && self.lifecycle_phase(view.me()) != Phase::Joining,
             is_departing: view.is_departing(view.me()),
             is_full,
             is_catching_up: !is_in_sync || applied < wanted,
@@ -375,7 +383,7 @@ impl HealthMonitor {
         live.map(|(id, _)| *id).collect()
     }
 
-    fn is_alive(&self, id: Uuid) -> bool {
+    fn is_alive_in_gossip(&self, id: Uuid) -> bool {
         let state = self.view.member_list.borrow().members.get(&id).map(|entry| entry.state);
         id == self.view.me() || state == Some(MemberState::Alive)
     }

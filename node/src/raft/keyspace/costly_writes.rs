@@ -58,9 +58,9 @@ struct Cost {
     ranges: usize,
 }
 
-/// Returns whether a command needs an [`Admission`].
+/// Returns whether a command needs admission control, because it is very large or reads stored data when it is applied.
 pub(super) fn is_costly_write(command: &Command) -> bool {
-    command.size() > LARGE_WRITE_BYTES || !command.stored_reads().is_empty()
+    command.size() > LARGE_WRITE_BYTES || !command.data_read_when_applied().is_empty()
 }
 
 impl CostlyWrites {
@@ -71,7 +71,7 @@ impl CostlyWrites {
     /// Waits for the budget, and decides whether to admit a command. Only the leader refuses commands.
     pub(super) async fn wait_for_admission(&self, command: &Command, is_leader: bool) -> Result<Admission, ReadError> {
         let _head = self.admission_lock.lock().await;
-        let reads_values = command.stored_reads().value_keys().next().is_some();
+        let reads_values = command.data_read_when_applied().keys_whose_values_are_read().next().is_some();
         let mut permit = self.acquire_budget(if reads_values { PERMITS } else { 1 }).await?;
         let cost = self.measure_cost(command).await?;
         // A follower's state may be stale, so it leaves the decision to the leader.
@@ -102,7 +102,7 @@ impl CostlyWrites {
     async fn measure_cost(&self, command: &Command) -> Result<Cost, ReadError> {
         let storage = self.storage.clone();
         let command = command.clone();
-        world::spawn_blocking(move || measure_stored_reads(&storage, &command.stored_reads()))
+        world::spawn_blocking(move || measure_stored_reads(&storage, &command.data_read_when_applied()))
             .await
             .map_err(storage_error)?
     }
@@ -112,7 +112,7 @@ impl CostlyWrites {
 fn measure_stored_reads(storage: &Storage, reads: &StoredReads<'_>) -> Result<Cost, ReadError> {
     let reader = storage.state().reader()?;
     let mut cost = Cost::default();
-    for key in reads.value_keys() {
+    for key in reads.keys_whose_values_are_read() {
         cost.values += reader.value_len(key)?;
     }
     for keys in &reads.ranges {

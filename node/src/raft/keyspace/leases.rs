@@ -29,10 +29,10 @@ const MIN_EXPIRY_INTERVAL: Duration = Duration::from_millis(100);
 /// The most leases that one entry expires. Other writes wait while the entry is applied: with 500 leases per entry,
 /// their 99th percentile latency exceeded 100 ms.
 const MAX_EXPIRIES_PER_ENTRY: usize = 200;
-/// While there are leases, the leader proposes an expiry entry at least this often, even if no lease is due. The
-/// entry's log time tells a restarted node how much time has passed.
+/// While there are leases, the leader proposes an `Expire` entry at least this often, even if no lease is due. From the
+/// timestamps of these entries, a restarted node can tell how much of each lease's TTL has passed.
 const LOG_TIME_INTERVAL: Duration = Duration::from_secs(10);
-/// The timeout of one attempt. Callers with a later deadline retry.
+/// The timeout for one attempt to renew, query or expire a lease. Callers with a later deadline retry.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends lease requests to the leader, and handles them on the leader. Cheap to clone.
@@ -67,7 +67,7 @@ impl Leases {
             let timer = if renew { lessor.renew(id, now) } else { lessor.unexpired_timer(id, now) };
             (timer, now)
         };
-        let (timer, now) = self.with_lessor_as_leader(decide).await?;
+        let (timer, now) = self.confirm_leadership_and_use_lessor(decide).await?;
         if renew && timer.is_some_and(|timer| timer.is_logged) {
             let outcomes = self
                 .proposer
@@ -82,7 +82,7 @@ impl Leases {
 
     /// Confirms the leadership with a quorum, and then calls `decide` with the current time and the last applied entry.
     /// That entry is from this leader's term, so the lessor reflects everything that earlier leaders did.
-    async fn with_lessor_as_leader<T>(
+    async fn confirm_leadership_and_use_lessor<T>(
         &self,
         decide: impl FnOnce(&mut Lessor, Instant, Position) -> T,
     ) -> Result<T, Refusal> {
@@ -105,8 +105,8 @@ impl Leases {
         Ok(decide(&mut lessor, now, applied))
     }
 
-    /// Tells the lessor regularly that the cluster has a leader, so that the lease timers are not paused. On the
-    /// leader, also expires the leases that are due. Runs until the future is dropped.
+    /// Keeps the lease timers running by regularly telling the lessor that the cluster has a leader. The lessor pauses
+    /// the timers otherwise. On the leader, also expires the leases that are due. Runs until the future is dropped.
     pub(in crate::raft) async fn run(self) {
         let mut last_expiry = Instant::now();
         loop {
@@ -131,7 +131,7 @@ impl Leases {
         let due = |lessor: &mut Lessor, now, applied| {
             (Vec::from_iter(lessor.expired_leases(now).take(MAX_EXPIRIES_PER_ENTRY)), applied)
         };
-        let (leases, applied) = self.with_lessor_as_leader(due).await?;
+        let (leases, applied) = self.confirm_leadership_and_use_lessor(due).await?;
         let has_more = leases.len() == MAX_EXPIRIES_PER_ENTRY;
         if !leases.is_empty() || last_expiry.elapsed() >= LOG_TIME_INTERVAL {
             *last_expiry = Instant::now();

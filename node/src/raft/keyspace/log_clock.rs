@@ -17,7 +17,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// One node's clock for log time. It never goes back within a term.
+/// Generates the timestamps (log time) that this node puts into log entries while it is the leader. They never decrease
+/// within a term.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct LogClock {
     last: Option<ReferencePoint>,
@@ -39,7 +40,8 @@ impl LogClock {
         let counted = self.last.filter(|last| last.term == term);
         let counted = counted.map(|last| last.log_time.saturating_add(millis(now.saturating_duration_since(last.at))));
         let log_time = match counted {
-            // Don't update `last`, so that fractions of a millisecond are not lost.
+            // Keep the reference point `self.last`. Moving it on every call would round away a fraction of a
+            // millisecond each time, and the clock would run slow.
             Some(counted) if counted >= applied => return counted,
             None if applied == 0 => millis(wall),
             Some(_) | None => applied,

@@ -41,18 +41,18 @@ use crate::storage::state::ApplyProgress;
 /// How many requests may wait for a batch. Additional requests are refused as overloaded.
 const QUEUE_CAPACITY: usize = 16 * 1024;
 /// The number of permits that limit concurrent proposals. A single write takes one permit, so that two writers don't
-/// wait for each other. A batch takes all permits, because most of the cost is per batch rather than per write, and two
-/// concurrent batches would each be half as large.
+/// wait for each other. A batch of several writes takes all permits, so that such batches run one at a time. This is
+/// faster, because most of the cost is per batch, and two concurrent batches would each be half as large.
 const IN_FLIGHT_PERMITS: u32 = 2;
 /// If a round trip plus an fsync take this long, commits are limited by latency rather than by the CPU.
 const SLOW_COMMIT: Duration = Duration::from_millis(2);
-/// How long a batch waits for in-flight permits before it proceeds without them: `SHORT_WAIT` when commits are slow, so
-/// that batches are pipelined, and `LONG_WAIT` when they are fast, so that batches grow.
+/// How long a new batch waits for the batches in flight before it is proposed anyway. `SHORT_WAIT` applies when commits
+/// are slow, so that batches are pipelined. `LONG_WAIT` applies when commits are fast, so that more writes accumulate
+/// in each batch.
 const SHORT_WAIT: Duration = Duration::from_micros(500);
 const LONG_WAIT: Duration = Duration::from_millis(20);
-/// The size of the window that limits the bytes of all batches in flight, in units of 64 KiB (16 MiB in total). The
-/// window also limits the batches that stopped waiting for in-flight permits. When the window is full, requests wait in
-/// the queue.
+/// Limits the total size of all batches in flight, in units of 64 KiB (16 MiB in total). Unlike [`IN_FLIGHT_PERMITS`],
+/// a batch cannot bypass this limit after a timeout. When the limit is reached, requests wait in the queue.
 const WINDOW_UNITS: u32 = 256;
 const WINDOW_UNIT_BYTES: usize = 64 << 10;
 /// The most writes and bytes in a batch, not counting its first request, which may be of any size. A batch is applied
@@ -70,8 +70,8 @@ struct Job {
     writes: Vec<Write>,
     /// Whether the writes must be proposed on this node, usually because another node has already forwarded them.
     forwarded: bool,
-    /// Set either by the batcher when it proposes the job, or by a caller that times out first. Whoever sets the flag
-    /// first decides whether the job is proposed.
+    /// Resolves the race between proposing and cancelling the job. The batcher sets the flag before it proposes, and a
+    /// caller sets it when it times out. Whoever sets it first wins.
     claimed: Arc<AtomicBool>,
     response: oneshot::Sender<Result<Vec<Outcome>, Refusal>>,
 }
@@ -97,7 +97,8 @@ struct Context {
     progress: watch::Receiver<ApplyProgress>,
     costly_writes: CostlyWrites,
     log_clock: Mutex<LogClock>,
-    /// The term and the wall-clock second of the last `NoteTime` that this node has committed.
+    /// The term and the Unix time in seconds at which this node last recorded the wall-clock time in the log, with a
+    /// `NoteTime` command.
     noted_time: Mutex<(u64, u64)>,
 }
 
@@ -118,8 +119,8 @@ impl Proposer {
     }
 
     /// Proposes writes, forwarding them to the leader if necessary, and returns one outcome for each. Does not retry.
-    /// Of all errors, only [`Refusal::Unknown`] means that the writes may have been applied: a write that is still
-    /// queued at the deadline is withdrawn.
+    /// After [`Refusal::Unknown`], the writes may have been applied. After any other error they were not, because
+    /// writes that are still queued at the deadline are withdrawn.
     pub(crate) async fn propose(&self, writes: Vec<Write>, deadline: Instant) -> Result<Vec<Outcome>, Refusal> {
         self.propose_without_retry(writes, false, deadline).await
     }
@@ -224,10 +225,11 @@ impl Proposer {
         deadline: Instant,
     ) -> Result<Vec<Outcome>, Refusal> {
         let leader = self.context.view.leadership.borrow().leader;
-        // Fast path: propose directly. A follower always uses the queue, whose task runs on the same runtime as Raft,
-        // which saves two thread switches.
+        // Fast path: if nothing is queued, propose from this task instead of through the batcher. A follower always
+        // uses the batcher, which is faster for forwarding: it runs on the same runtime as Raft, which saves two thread
+        // switches.
         let is_forwarding = !forwarded && leader.is_some_and(|leader| leader != self.context.view.me());
-        if !is_forwarding && let Some(permit) = self.try_acquire_direct_permit(&writes) {
+        if !is_forwarding && let Some(permit) = self.try_acquire_permit_to_bypass_queue(&writes) {
             if forwarded && leader != Some(self.context.view.me()) {
                 return Err(Refusal::NotLeader(leader));
             }
@@ -248,7 +250,7 @@ impl Proposer {
 
     /// Returns a permit to propose directly if nothing is queued. Going through the queue's task would add 10 % to the
     /// latency of a single writer.
-    fn try_acquire_direct_permit(&self, writes: &[Write]) -> Option<SemaphorePermit<'_>> {
+    fn try_acquire_permit_to_bypass_queue(&self, writes: &[Write]) -> Option<SemaphorePermit<'_>> {
         if self.queue.capacity() < QUEUE_CAPACITY {
             return None;
         }
@@ -275,7 +277,7 @@ async fn run_batcher(context: Arc<Context>, in_flight: Arc<Semaphore>, mut jobs:
         let (batch, leftover) = collect_batch(first, &mut jobs);
         next = leftover;
 
-        // Apply backpressure: wait until the batch fits into the window.
+        // Apply backpressure: wait until the batch fits within the limit on the total bytes in flight.
         let bytes: usize = batch.iter().map(Job::size).sum();
         let units = WINDOW_UNITS.min(1 + (bytes / memory::scale_to_memory_limit(WINDOW_UNIT_BYTES)) as u32);
         let Ok(window_permit) = window.clone().acquire_many_owned(units).await else { return };
@@ -427,7 +429,7 @@ fn prepend_setup_commands(context: &Context, writes: &mut Vec<Write>) -> usize {
 /// Appends the writes to the leader's log as one entry, and waits until it is applied.
 async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<Vec<Outcome>, Refusal> {
     let view = &context.view;
-    if view.is_too_full_to_apply()
+    if view.is_disk_too_full_to_apply()
         || (context.view.is_leader_out_of_space(view.me()) && writes.iter().any(needs_disk_space))
     {
         return Err(Refusal::DiskFull);
@@ -467,16 +469,16 @@ async fn append_as_leader(context: &Context, mut writes: Vec<Write>) -> Result<V
     }
 }
 
-/// Sends the writes to the leader. Returns their outcomes, and a committed log entry at or after the entry that
-/// contains them.
+/// Sends the writes to the leader. Returns their outcomes, and a committed log entry. Once this node has applied the
+/// log up to that entry, it has applied the writes.
 async fn forward_to_leader(
     context: &Context,
     leader: Uuid,
     mut writes: Vec<Write>,
     deadline: Instant,
 ) -> Result<(Vec<Outcome>, Commit), Refusal> {
-    // Add the setup commands on the follower too, because a leader that runs release 3.8 would only raise the cluster
-    // version to 1 by itself.
+    // In a new cluster, the first write must raise the cluster version. Prepend the setup commands here instead of
+    // relying on the leader, because a leader of release 3.8 would only raise the version to 1.
     let prepended = prepend_setup_commands(context, &mut writes);
     let left = deadline.saturating_duration_since(Instant::now());
     let response = tokio::select! {

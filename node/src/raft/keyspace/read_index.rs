@@ -29,7 +29,8 @@ use crate::raft::wire::{Call, FollowerState, RaftRpcClient, Refusal, Response};
 use crate::storage::state::ApplyProgress;
 use crate::uptime::Uptime;
 
-/// The timeout for a quorum to confirm a round. Readers with a later deadline retry.
+/// The timeout for one attempt to get a read index, including the round of heartbeats that confirms the leadership.
+/// Readers with a later deadline retry.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often this node confirms that its data is fresh, as long as readers keep asking how stale the data is. Each
 /// confirmation costs one round trip to the leader.
@@ -60,8 +61,8 @@ struct FreshnessTracker {
     fresh_at: AtomicU64,
     /// Whether a reader has asked for `fresh_at` since it was last updated.
     refresh_requested: AtomicBool,
-    /// Wakes the [`ReadIndex::run_freshness_checks`] task. Only the first reader after an update notifies, so that
-    /// readers do not contend.
+    /// Wakes the [`ReadIndex::run_freshness_checks`] task. To avoid contention, only the reader that sets
+    /// `refresh_requested` sends a notification.
     wake_refresher: Notify,
 }
 
@@ -95,7 +96,7 @@ impl ReadIndex {
     ) -> Result<u64, Refusal> {
         if let Some(follower) = follower
             && let Ok(Some(index)) =
-                timeout(ROUND_TIMEOUT, read_index_if_pair_is_quorum(view, NodeId(from), follower.term)).await
+                timeout(ROUND_TIMEOUT, read_index_if_quorum_with_follower(view, NodeId(from), follower.term)).await
         {
             if follower.applied < index {
                 // The follower's readers must wait until the follower learns the commit index. Start a round of
@@ -114,9 +115,10 @@ impl ReadIndex {
         self.freshness.fresh_at.fetch_max(u64::try_from(asked).unwrap_or(u64::MAX - 1) + 1, Ordering::Release);
     }
 
-    /// Returns a time such that this node has applied all writes acknowledged before it, or `None` if freshness was
-    /// never confirmed. Also triggers a new confirmation in the background. Call this before reading the data, because
-    /// a later confirmation says nothing about what was read.
+    /// Returns the time as of which this node's data is known to be fresh: the node has applied every write that was
+    /// acknowledged before then. Returns `None` if freshness was never confirmed. Also triggers a new confirmation in
+    /// the background. Call this before reading the data, because a later confirmation says nothing about what was
+    /// read.
     pub(crate) fn fresh_as_of(&self) -> Option<Uptime> {
         if !self.freshness.refresh_requested.load(Ordering::Relaxed)
             && !self.freshness.refresh_requested.swap(true, Ordering::Relaxed)
@@ -197,7 +199,7 @@ async fn run_leadership_checks(raft: Raft, mut rounds: CoalescingReceiver<u64>) 
 
 /// Returns the read index if this node is the leader of `term`, and this node and `follower` together form a quorum.
 /// `term` is the term that the follower reported.
-async fn read_index_if_pair_is_quorum(view: &ClusterView, follower: NodeId, term: u64) -> Option<u64> {
+async fn read_index_if_quorum_with_follower(view: &ClusterView, follower: NodeId, term: u64) -> Option<u64> {
     let me = NodeId(view.me());
     let pair = BTreeSet::from([me, follower]);
     let confirmed = view.raft.with_raft_state(move |state| {

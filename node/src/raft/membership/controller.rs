@@ -25,7 +25,8 @@ use crate::raft::wire::{AdminCall, Call, RaftRpcClient};
 /// How often the leader re-evaluates the membership rules. Polling is needed because no event signals that a replica
 /// has caught up or that a timeout has expired.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long to wait for a change to be committed. The next evaluation shows whether it succeeded later.
+/// How long to wait for a membership change to be committed. If it commits after this timeout, the controller notices
+/// that the next time it evaluates the rules.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Adds, promotes, demotes and removes members while this node is the leader.
@@ -56,7 +57,7 @@ struct ConditionTimers(BTreeMap<Uuid, Instant>);
 impl ConditionTimers {
     /// Records whether the condition is true for node `id` now. Returns how long it has been true, or `None` if it is
     /// false.
-    fn update_and_get_duration(&mut self, id: Uuid, holds: bool) -> Option<Duration> {
+    fn update_and_get_time_true(&mut self, id: Uuid, holds: bool) -> Option<Duration> {
         if !holds {
             self.0.remove(&id);
             return None;
@@ -118,8 +119,8 @@ impl MembershipController {
         }
     }
 
-    /// Records, for flap damping, which nodes were demoted from voter, and which leader was replaced by a node of lower
-    /// priority.
+    /// Records which nodes have lost a role, so that a flapping node must wait before it gets the role back. This
+    /// covers voters that were demoted, and a leader that was replaced by a node of lower priority.
     fn record_lost_roles(&mut self) {
         let member_list = self.cluster.member_list();
         let priority = |id: Option<Uuid>| Some(member_list.members.get(&id?)?.metadata.priority);
@@ -169,7 +170,7 @@ impl MembershipController {
             // For a voter, only Raft acknowledgements count, because a node with a stalled disk still responds to
             // gossip.
             let is_alive = id == cluster.me() || responds || !voters.contains(&id) && state == MemberState::Alive;
-            let liveness = match self.absent.update_and_get_duration(id, !is_alive) {
+            let liveness = match self.absent.update_and_get_time_true(id, !is_alive) {
                 None => Liveness::Alive,
                 Some(time) if has_stopped => Liveness::Stopped(time),
                 Some(time) => Liveness::Silent(time),
@@ -178,32 +179,34 @@ impl MembershipController {
                 self.probations.record_node_down(id, now);
             }
 
-            // Decide whether the node is fit to vote. Leaving nodes are unfit. So are nodes with an outdated release,
-            // because they stop as soon as they apply the entry that raised the cluster version.
+            // Decide whether the node is fit to vote. A node is unfit if it is leaving, or if its release doesn't
+            // support the cluster version. In the second case, it would stop as soon as it applied the entry that
+            // raised the version.
             let stays = !cluster.is_departing(id) && metadata.version >= cluster.cluster_version();
             let keeps_up = responds && self.health.replica_lag(id).is_some_and(|lag| lag.is_caught_up()) && stays;
 
             // Decide whether the node may be a replica at all. A removed node that is still alive stays a member until
             // it has handed off its ring data.
             let removed = if id == cluster.me() || state.is_live() {
-                cluster.is_removed_and_drained(id)
+                cluster.is_removed_and_has_no_ring_data(id)
             } else {
                 cluster.is_removed(id)
             };
-            // If two nodes run with the same id, neither is added while both are running. The checks in `may_join` only
-            // apply to new members, so they never remove an existing learner or demote a voter.
+            // Don't add a node if it shares its id with another running node, runs an unsupported release, or would
+            // lose restored data by joining. These checks only apply to new members, so they never remove an existing
+            // learner or demote a voter.
             let may_join = entry.is_none_or(|entry| !entry.duplicate && !metadata.runs_unsupported_release())
-                && (metadata.pending_restore().is_none()
+                && (metadata.restore_id_if_not_joined().is_none()
                     || cluster.cluster_id().is_some_and(|own| cluster.member_list().may_join_cluster(id, own)));
             let may_learn = !metadata.is_in_other_cluster(cluster.cluster_id()) && (learners.contains(&id) || may_join);
             let node = rules::Node {
                 liveness,
                 eligible: !removed && (voters.contains(&id) || may_learn),
-                caught_up_for: self.caught_up.update_and_get_duration(id, keeps_up),
+                caught_up_for: self.caught_up.update_and_get_time_true(id, keeps_up),
                 probation: self.probations.probation_period(id, now),
                 faulty_for: self
                     .faulty
-                    .update_and_get_duration(id, !health.node_report(id).is_some_and(NodeReport::is_healthy)),
+                    .update_and_get_time_true(id, !health.node_report(id).is_some_and(NodeReport::is_healthy)),
                 zone: metadata.zone,
                 priority: metadata.priority,
             };
@@ -235,7 +238,7 @@ impl MembershipController {
             MembershipChange::SetVoters(voters) => {
                 // A node that has just died still appears alive, and making it a voter could cost the quorum. Probe the
                 // new voters first.
-                let expected = view.filter_live_nodes(voters);
+                let expected = view.live_nodes_among(voters);
                 let up = self.health.find_responsive_nodes(&expected, Duration::MAX).await;
                 if let Some(silent) = expected.difference(&up).next() {
                     return Err(format!("{} is not responding", member_list.display_name(*silent)));
@@ -258,7 +261,7 @@ impl MembershipController {
         let result = self.transfer.transfer_leadership(Some(to), Instant::now() + CHANGE_TIMEOUT).await;
         if result.is_err() {
             // Each attempt pauses writes, so back off before trying this node again.
-            self.caught_up.update_and_get_duration(to, false);
+            self.caught_up.update_and_get_time_true(to, false);
             self.probations.record_lost_role(to, Instant::now());
         }
         result.map_err(|refusal| refusal.to_string())
@@ -314,7 +317,7 @@ fn notify_removed_nodes(cluster: &ClusterView, calls: &RaftRpcClient) {
         if entry.state == MemberState::Alive
             && id != cluster.me()
             && !replicates(id)
-            && cluster.is_removed_and_drained(id)
+            && cluster.is_removed_and_has_no_ring_data(id)
         {
             let calls = calls.clone();
             tokio::spawn(async move { calls.call(id, Call::Admin(AdminCall::YouHaveLeft), CHANGE_TIMEOUT).await });

@@ -25,8 +25,9 @@ use uuid::Uuid;
 
 use crate::raft::health::MIN_VOTERS;
 
-/// How long a learner's promotion waits for a second learner if the promotion would make the number of voters even. Two
-/// voters tolerate no more failures than one, so learners are promoted in pairs if possible.
+/// How long the promotion of a single learner is delayed if it would make the number of voters even. An even number of
+/// voters tolerates no more failures than one voter fewer, so the leader waits for a second learner and promotes both
+/// together.
 pub(super) const PAIR_WAIT: Duration = Duration::from_secs(2);
 /// How long a voter that is down or faulty keeps its vote. This is longer than a process restart.
 pub(super) const VOTER_GRACE_PERIOD: Duration = Duration::from_secs(10);
@@ -46,7 +47,8 @@ pub(super) struct LeaderView {
     /// All voters and learners, and the other nodes that gossip knows.
     pub(super) nodes: BTreeMap<Uuid, Node>,
     pub(super) wanted_voters: usize,
-    /// Voters that are down are not demoted if fewer than this many voters would remain. At most `wanted_voters`.
+    /// The minimum number of voters. A voter that is down is not demoted if that would leave fewer. Never exceeds
+    /// `wanted_voters`.
     pub(super) min_voters: usize,
     /// Whether a new node is waiting to replace the next node that goes down.
     pub(super) has_replacement: bool,
@@ -103,7 +105,7 @@ type Candidate<'a> = (&'a Uuid, &'a Node);
 
 impl LeaderView {
     /// Returns the live nodes among `ids`.
-    pub(super) fn filter_live_nodes(&self, ids: &BTreeSet<Uuid>) -> BTreeSet<Uuid> {
+    pub(super) fn live_nodes_among(&self, ids: &BTreeSet<Uuid>) -> BTreeSet<Uuid> {
         self.lookup_nodes(ids).filter(|(_, node)| node.liveness == Liveness::Alive).map(|(id, _)| *id).collect()
     }
 
@@ -159,10 +161,10 @@ fn plan_adding_learners(view: &LeaderView) -> Option<MembershipChange> {
 /// Rule 3: changes the voters if better ones are available and the change is safe.
 fn plan_voter_change(view: &LeaderView) -> Option<MembershipChange> {
     let mut next = choose_best_voters(view);
-    if let Some(learner) = find_unpaired_new_voter(view, &next) {
+    if let Some(learner) = find_learner_making_voter_count_even(view, &next) {
         next.remove(&learner);
     }
-    let has_quorum = |voters| view.filter_live_nodes(voters).len() * 2 > voters.len();
+    let has_quorum = |voters| view.live_nodes_among(voters).len() * 2 > voters.len();
     let is_due = next != view.voters
         && !should_wait_for_absent_voter(view, &next)
         && has_quorum(&view.voters)
@@ -197,7 +199,8 @@ fn choose_best_voters(view: &LeaderView) -> BTreeSet<Uuid> {
     });
     let fit: Vec<Candidate<'_>> = live.iter().copied().filter(is_fit).collect();
 
-    // Choose as many fit nodes as the zones allow. If there are too few, fall back to all live candidates.
+    // Choose as many voters as possible from `fit` (the current voters and the healthy learners), without giving any
+    // zone half of the votes. If that yields too few voters, choose from all live candidates instead.
     let by_zone =
         live.iter().any(|(_, node)| !node.zone.is_empty()) && fill_voter_seats(&live, MIN_VOTERS, true).is_some();
     let fewest = if by_zone { MIN_VOTERS } else { view.wanted_voters.clamp(1, MIN_VOTERS) };
@@ -236,7 +239,7 @@ fn fill_voter_seats(candidates: &[Candidate<'_>], seats: usize, by_zone: bool) -
 
 /// Returns a learner in `next` whose promotion should wait for a second learner, so that the number of voters stays odd
 /// (see [`PAIR_WAIT`]).
-fn find_unpaired_new_voter(view: &LeaderView, next: &BTreeSet<Uuid>) -> Option<Uuid> {
+fn find_learner_making_voter_count_even(view: &LeaderView, next: &BTreeSet<Uuid>) -> Option<Uuid> {
     let needs_pair = next.len().is_multiple_of(2) && view.voters.len() < next.len() && next.len() < view.wanted_voters;
     if !needs_pair {
         return None;
@@ -270,7 +273,8 @@ fn plan_removing_learners(view: &LeaderView) -> Option<MembershipChange> {
     if !view.has_replacement {
         return None;
     }
-    // Remove only one learner, because each new node replaces only one old node.
+    // A new node has joined as a replacement, so remove a learner that is down without waiting for `replace_after`.
+    // Remove only one, because each new node replaces only one old node.
     let is_down =
         |node: &Node| matches!(node.liveness, Liveness::Stopped(_)) || node.downtime() >= Some(VOTER_GRACE_PERIOD);
     let (replaced, _) = view.lookup_nodes(&view.learners).find(|(_, node)| is_down(node))?;
@@ -283,8 +287,9 @@ fn plan_leadership_transfer(view: &LeaderView) -> Option<MembershipChange> {
         || view.lookup_nodes(&view.voters).filter(|(id, node)| node.is_fit_to_lead() && **id != view.leader);
     let best =
         steady_voters().max_by_key(|(_, node)| node.priority).filter(|(_, node)| view.is_preferred_over_leader(node));
-    // A learner with a higher priority may only be able to become a voter in place of the leader, because they share a
-    // zone. The leader cannot demote itself, so it first transfers the leadership to another voter.
+    // A learner with a higher priority may be unable to become a voter, because the leader occupies the only seat of
+    // their shared zone. The leader cannot demote itself, so it first transfers the leadership to another voter, which
+    // can then swap the two nodes.
     let seats_better_learner = |leader: Uuid| {
         let voters = choose_best_voters(&LeaderView { leader, ..view.clone() });
         view.lookup_nodes(&view.learners).any(|(id, node)| view.is_preferred_over_leader(node) && voters.contains(id))

@@ -87,7 +87,7 @@ impl LeaderView {
     }
 
     fn has_quorum(&self, voters: &BTreeSet<Uuid>) -> bool {
-        self.filter_live_nodes(voters).len() * 2 > voters.len()
+        self.live_nodes_among(voters).len() * 2 > voters.len()
     }
 
     fn is_available(&self, id: &Uuid) -> bool {
@@ -257,7 +257,7 @@ proptest! {
     fn votes_follow_the_live_nodes(before in any_cluster(&[""])) {
         let after = before.clone().settled();
         let available = || after.nodes.iter().filter(|(id, _)| after.is_available(id));
-        let live_voters = after.filter_live_nodes(&after.voters).len();
+        let live_voters = after.live_nodes_among(&after.voters).len();
         let staying = before.voters.iter().filter(|id| before.nodes[id].eligible).count();
         let wanted = after.wanted_voters;
         prop_assert!((staying.min(MIN_VOTERS).min(wanted)..=wanted).contains(&after.voters.len()));
@@ -273,7 +273,7 @@ proptest! {
         let zones: BTreeSet<&String> = available.map(|(_, node)| &node.zone).collect();
         for lost in zones.iter().filter(|_| zones.len() >= 3) {
             let left =
-                after.filter_live_nodes(&after.voters).iter().filter(|id| after.nodes[id].zone != **lost).count();
+                after.live_nodes_among(&after.voters).iter().filter(|id| after.nodes[id].zone != **lost).count();
             prop_assert!(left * 2 > after.voters.len(), "{after:?}");
         }
     }

@@ -26,9 +26,9 @@ use crate::raft::view::{Disqualification, Eligibility};
 use crate::raft::wire::DurableState;
 use crate::raft::wire::PeerRecord;
 
-/// How long a duplicate must be silent before it counts as gone. A duplicate is another process with this node's id.
-/// While it runs, it contradicts this node's gossip every few seconds. Gossip then reports the conflict while both
-/// nodes run, and for another minute.
+/// How long another process with this node's id must be silent before it counts as stopped. While such a duplicate
+/// runs, it contradicts this node's gossip every few seconds. Gossip also keeps reporting the conflict for a minute
+/// after the duplicate has stopped.
 const DUPLICATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An event for the rollback guard.
@@ -38,7 +38,7 @@ pub(super) enum Input<'a> {
     Bootstrapped,
     /// The join procedure has learned whether there are other members.
     MemberHints(MemberHints),
-    /// Peers have responded to a round of `Recall` requests.
+    /// Peers have responded to a round of `Recall` requests, which ask what they have recorded about this node's disk.
     Responses(&'a RecallRound),
     /// This node has started to vote and campaign. `incarnation` is its current gossip incarnation.
     StartedVoting { incarnation: u64 },
@@ -102,16 +102,18 @@ impl GuardState {
             Input::MemberHints(others) => self.others = Some(others),
             Input::Responses(round) => self.handle_recall_responses(now, round),
             Input::StartedVoting { incarnation } => {
-                // Record the incarnation if it is still missing. That is the case on a bootstrap node, which needs no
-                // confirmation by peers, and if gossip only started after the confirmation.
+                // `confirmed_incarnation` is normally set when peers confirm that the disk was not rolled back. Set it
+                // here in the two remaining cases: this is the bootstrap node, which needs no confirmation, or gossip
+                // did not know the incarnation yet at the time of the confirmation.
                 if self.confirmed_incarnation.is_none_or(|confirmed| confirmed == 0) {
                     self.confirmed_incarnation = Some(incarnation);
                 }
             }
             Input::LateResponses(responses) => {
-                // Ignore `acknowledged`, because this process may have acknowledged entries since it started, so a
-                // higher index is no evidence of a rollback. The reported state is still valid evidence, because this
-                // process has not reported to these peers yet.
+                // Check these late responses for a rollback too, but ignore their `acknowledged` index. This node is
+                // already voting, so it may have acknowledged entries beyond what its disk held at startup. The rest of
+                // each record still describes the previous run, because this process has not reported to these peers
+                // yet.
                 for (id, record) in responses {
                     let record = PeerRecord { acknowledged: 0, ..record.clone() };
                     if let Some(why) = find_rollback_evidence(self.on_disk, *id, &record) {
@@ -177,8 +179,8 @@ impl GuardState {
         }
     }
 
-    /// Restarts the check once a duplicate is gone, because peers may have records of what the duplicate did under this
-    /// node's id.
+    /// Restarts the rollback check once the other process with this node's id has stopped. Peers may have recorded
+    /// votes or log entries of that process which this node's disk lacks.
     fn handle_duplicate_gone(&mut self, now: Instant, on_disk: DurableState) {
         if !self.eligibility.has_duplicate_id() || now.duration_since(self.duplicate_heard) < DUPLICATE_TIMEOUT {
             return;
@@ -207,14 +209,15 @@ impl GuardState {
             self.handle_input(now, Input::Duplicate(format!("the other node has incarnation {heard}")));
         } else {
             self.disqualify(Disqualification::RolledBack(format!(
-                "the cluster has seen incarnation {heard} of this node, but its disk only knows {on_disk}"
+                "the cluster has seen incarnation {heard} of this node, but its disk only has incarnation {on_disk}"
             )));
         }
     }
 
-    /// Handles the claim of cluster `by` to have replaced this node's cluster. The node stops voting if it started
-    /// after the recovery, or if its peers have not confirmed its disk yet. If the node was running the whole time, its
-    /// cluster was never lost and the recovery was a mistake, so it only logs an error.
+    /// Handles the claim of cluster `by` to have replaced this node's cluster in a recovery or a restore. The node
+    /// stops voting if it started after the replacement, or if its peers have not yet ruled out a rollback of its disk.
+    /// Otherwise the node only logs an error: it was running the whole time, so its cluster was never lost and the
+    /// replacement was a mistake.
     fn handle_replacement_claim(&mut self, now: Instant, own: Uuid, by: Uuid, ago: Duration) {
         let what = format!("cluster {by} has replaced this node's cluster {own} in a restore or a recovery");
         if self.confirmed_incarnation.is_none() || now.duration_since(self.started) < ago {

@@ -141,12 +141,12 @@ impl RollbackGuard {
     /// the task is aborted.
     pub(in crate::raft) async fn run(self: Arc<Self>) {
         let view = &self.context.view;
-        // Clone these receivers only once. The view never reads the originals, so each new clone would immediately
-        // report a change.
+        // Clone these watch receivers once, outside the loop. The receivers in `view` are never marked as seen, so
+        // `changed()` on a new clone would return immediately.
         let mut member_list = view.member_list.clone();
         let mut cluster_id = view.cluster_id.clone();
         let mut asked = BTreeSet::new();
-        let mut foreign_nodes = ForeignNodes::default();
+        let mut foreign_nodes = ForeignQueryLimiter::default();
         let mut written = Instant::now();
         let mut disk = self.context.storage.subscribe_disk_state();
         loop {
@@ -157,7 +157,7 @@ impl RollbackGuard {
             if view.cluster_id().is_some() {
                 self.check_if_cluster_replaced(&mut foreign_nodes).await;
                 if self.eligibility.borrow().may_campaign {
-                    self.run_report_round(&mut asked).await;
+                    self.check_new_peers_and_report_durable_state(&mut asked).await;
                 } else {
                     self.query_peers_before_voting(&mut asked).await;
                 }
@@ -196,25 +196,28 @@ impl RollbackGuard {
         }
     }
 
-    /// Runs one round of `Recall` requests while this node may not campaign yet.
+    /// Asks the peers once what they have recorded about this node, and checks their responses for a disk rollback.
+    /// Called while this node may not campaign.
     async fn query_peers_before_voting(&self, asked: &mut BTreeSet<Uuid>) {
-        let round = self.query_members().await;
+        let round = self.query_members_for_own_records().await;
         asked.extend(round.responses.keys());
         match self.apply_input(Input::Responses(&round)).disqualification {
             Some(Disqualification::RolledBack(_)) => self.give_up_leadership().await,
             Some(Disqualification::Duplicate(_)) => {
                 self.give_up_leadership().await;
-                // Both duplicates keep reporting their durable state, so that the surviving node later learns from its
-                // peers whether its disk lacks what the other duplicate stored.
+                // Keep reporting the durable state, as the other process with this id does too. After one of the two
+                // has stopped, the survivor can then learn from its peers whether its disk lacks anything that the
+                // other had stored.
                 self.report_durable_state_to_replicas(asked).await;
             }
             Some(Disqualification::Replaced(_)) | None => {}
         }
     }
 
-    /// Reports this voter's durable state to the replicas. A replica that is not in `asked` yet is queried first, so
-    /// that its record still describes this node's previous run.
-    async fn run_report_round(&self, asked: &mut BTreeSet<Uuid>) {
+    /// Reports this voter's durable state to the replicas. A report overwrites the replica's record of this node's
+    /// previous run, so first fetches that record from each replica that is not in `asked` yet, and checks it for a
+    /// rollback.
+    async fn check_new_peers_and_report_durable_state(&self, asked: &mut BTreeSet<Uuid>) {
         let view = &self.context.view;
         self.apply_input(Input::StartedVoting { incarnation: self.incarnation() });
         self.count_full_disks();
@@ -229,7 +232,7 @@ impl RollbackGuard {
         if view.leader().is_none() {
             // Find out whether other voters are disqualified or know a later membership, so that `/readyz` can explain
             // why there is no leader.
-            let round = self.query_members().await;
+            let round = self.query_members_for_own_records().await;
             self.apply_input(Input::Responses(&round));
         }
     }
@@ -285,7 +288,7 @@ impl RollbackGuard {
             leads: view.is_active_leader(),
             membership_index: view.membership_index(),
             voters: voters.into_iter().collect(),
-            removed: view.is_removed_and_drained(id),
+            removed: view.is_removed_and_has_no_ring_data(id),
         }
     }
 
@@ -294,7 +297,7 @@ impl RollbackGuard {
     pub(in crate::raft) async fn verify_removal_notice(&self, says: Uuid) {
         let Ok(_alone) = self.removal_check_lock.try_lock() else { return };
         let view = &self.context.view;
-        if view.is_removed(view.me()) || majority_confirms_removal(&self.query_members().await) {
+        if view.is_removed(view.me()) || majority_confirms_removal(&self.query_members_for_own_records().await) {
             self.apply_input(Input::Removed);
         } else {
             log::warn!(
@@ -307,7 +310,7 @@ impl RollbackGuard {
     }
 
     /// Queries the other voters, and the live nodes that belong to this cluster.
-    async fn query_members(&self) -> RecallRound {
+    async fn query_members_for_own_records(&self) -> RecallRound {
         let view = &self.context.view;
         let me = view.me();
         let voters = view.voters();
@@ -352,7 +355,7 @@ impl RollbackGuard {
     /// [recovery](crate::startup::recovery) from one disk, the abandoned nodes may return, and must not keep running
     /// next to the new cluster. A single response is trusted, because a false claim only stops this node from voting
     /// until it restarts, and loses no data.
-    async fn check_if_cluster_replaced(&self, foreign_nodes: &mut ForeignNodes) {
+    async fn check_if_cluster_replaced(&self, foreign_nodes: &mut ForeignQueryLimiter) {
         let Context { view, peers, .. } = &self.context;
         let Some(own) = view.cluster_id() else { return };
         let ids = {
@@ -362,7 +365,7 @@ impl RollbackGuard {
             });
             foreign.map(|(id, _)| *id).take(MAX_FOREIGN_NODES).collect()
         };
-        if !foreign_nodes.start_query_if_due(&ids) {
+        if !foreign_nodes.record_query_if_due(&ids) {
             return;
         }
         let ask = |id: Uuid| timeout(CONNECT_TIMEOUT, peers.connect(id, CALL_STREAM));
@@ -373,8 +376,9 @@ impl RollbackGuard {
         }
     }
 
-    /// Transfers the leadership, because a node that must not vote must not lead either. Its vote will be missing in
-    /// the next election, so it stays the leader until the other voters form a quorum without it.
+    /// Transfers the leadership away from this node, which is disqualified from voting and therefore must not lead
+    /// either. Does nothing until the other voters form a quorum without this node, because they could not elect a
+    /// successor before then.
     async fn give_up_leadership(&self) {
         let Context { view, transfer, .. } = &self.context;
         let voters = view.voters();
@@ -426,11 +430,11 @@ impl RollbackGuard {
 
 /// The nodes of other clusters that were last queried, and when. Used to limit the rate of these queries.
 #[derive(Default)]
-struct ForeignNodes(Option<(Instant, BTreeSet<Uuid>)>);
+struct ForeignQueryLimiter(Option<(Instant, BTreeSet<Uuid>)>);
 
-impl ForeignNodes {
+impl ForeignQueryLimiter {
     /// Returns whether to query these nodes now: once per second, and immediately when the set changes.
-    fn start_query_if_due(&mut self, ids: &BTreeSet<Uuid>) -> bool {
+    fn record_query_if_due(&mut self, ids: &BTreeSet<Uuid>) -> bool {
         if ids.is_empty() {
             return false;
         }

@@ -23,8 +23,7 @@ use crate::raft::wire::DurableState;
 use crate::raft::wire::PeerRecord;
 
 /// How long a node that is the only voter tries to reach the members from its previous run before it votes without
-/// them. This is much longer than a registration's lease, so the registry has responded by then, and longer than a
-/// restart of the other nodes.
+/// them. This is long enough for the registries to report which members are alive, and for the other nodes to restart.
 pub(crate) const SINGLE_VOTER_WAIT: Duration = Duration::from_secs(20);
 
 /// What the join procedure knows about other members, apart from gossip.
@@ -49,7 +48,7 @@ pub enum RegistryListing {
     HasOtherMembers,
 }
 
-/// What this node knows after one round of `Recall` requests to the other members.
+/// The result of asking the other members once, with `Recall` requests, what they have recorded about this node's disk.
 #[derive(Debug)]
 pub(super) struct RecallRound {
     pub(super) me: Uuid,
@@ -106,12 +105,12 @@ pub(super) fn decide_if_node_may_vote(
         return Verdict::Vote(None);
     }
 
-    // Rules 3 and 4: only a single voter may continue without other voters.
+    // Rules 3 and 4: too few voters have responded, so wait, unless this node is the only voter according to its disk.
     if round.voters.len() != 1 || !round.voters.contains(&round.me) {
         let text = "this node has just started and has not heard from enough of the other voters of its cluster yet";
         return Verdict::Wait(text.to_owned());
     }
-    decide_for_single_voter(round, others, waited)
+    decide_if_sole_voter_may_vote(round, others, waited)
 }
 
 /// Returns the evidence of a rollback if a member has recorded a later incarnation, term or log index for this node
@@ -134,7 +133,7 @@ pub(super) fn find_rollback_evidence(on_disk: DurableState, id: Uuid, record: &P
     Some(format!("peer {id} has seen {what}"))
 }
 
-fn decide_for_single_voter(round: &RecallRound, others: Option<&MemberHints>, waited: Duration) -> Verdict {
+fn decide_if_sole_voter_may_vote(round: &RecallRound, others: Option<&MemberHints>, waited: Duration) -> Verdict {
     let wait = |why: &str| Verdict::Wait(format!("this node is the only voter according to its disk, but {why}"));
     let Some(others) = others else {
         return wait("it has not checked for other members yet");
@@ -164,7 +163,7 @@ fn decide_for_single_voter(round: &RecallRound, others: Option<&MemberHints>, wa
     )))
 }
 
-/// Whether a member knows a later membership than this node, with other voters.
+/// Whether any peer knows a newer membership than this node does, and that membership has a voter other than this node.
 pub(super) fn peer_knows_newer_voters(round: &RecallRound) -> bool {
     let later = |record: &PeerRecord| {
         record.membership_index > round.membership_index && record.voters.iter().any(|id| *id != round.me)

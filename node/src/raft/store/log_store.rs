@@ -99,8 +99,8 @@ impl LogStore {
         Box::pin(stream::try_unfold(chunks, next))
     }
 
-    /// Returns this node's state for a read index request. The saved vote is sufficient, because openraft saves a vote
-    /// before it grants it or acknowledges a leader.
+    /// Returns the term and the applied index that this follower sends with a read index request. The term of the saved
+    /// vote is recent enough, because openraft saves a vote before it grants that vote or acknowledges a leader.
     pub(in crate::raft) fn follower_state(&self) -> Option<FollowerState> {
         Some(FollowerState {
             term: self.saved_vote().ok()??.leader_id.term,
@@ -110,7 +110,7 @@ impl LogStore {
 
     /// Returns this node's last applied entry and its vote. The leader includes them in its response to forwarded
     /// writes, so that the follower can advance its commit index immediately.
-    pub(in crate::raft) fn last_applied_commit(&self) -> Option<Commit> {
+    pub(in crate::raft) fn last_applied_entry_and_vote(&self) -> Option<Commit> {
         let entry = to_raft_log_id(self.state.as_ref()?.applied()?);
         let vote = self.saved_vote().ok()??;
         Some(Commit { entry, vote })
@@ -348,7 +348,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         // (where `state` is `None`) expect a synchronous purge.
         let keeps_entries = self.log.bounds().last.is_some_and(|last| last.index > log_id.index);
         if keeps_entries && self.state.is_some() {
-            // The result can be ignored, because after a failure the log rejects the next request.
+            // The result of the purge can be ignored. If the purge fails, the log rejects its next request, which
+            // reports the error.
             self.log.purge(to_log_position(log_id), Box::new(drop));
             return Ok(());
         }

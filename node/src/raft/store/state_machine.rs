@@ -56,19 +56,19 @@ impl SnapshotData {
 #[derive(Debug, Clone)]
 pub(crate) struct StateMachine {
     state: Arc<State>,
-    disk: Option<DiskGuard>,
+    disk: Option<DiskSpaceWaiter>,
 }
 
 /// Delays applying entries while the disk has no space for them.
 #[derive(Debug, Clone)]
-pub(crate) struct DiskGuard {
+pub(crate) struct DiskSpaceWaiter {
     /// The write-ahead log, which measures the free space of the disk that the log and the state share.
     pub(crate) log: Arc<Log>,
     /// Whether to wait for disk space. False while Raft starts or shuts down, which must not block on a full disk.
     pub(crate) waits: Arc<AtomicBool>,
 }
 
-impl DiskGuard {
+impl DiskSpaceWaiter {
     async fn wait_for_disk_space(&self, must_wait: impl Fn(DiskSpace) -> bool) {
         let disk = self.log.subscribe_disk_state();
         while self.waits.load(Ordering::Relaxed) && must_wait(disk.borrow().space) {
@@ -80,7 +80,7 @@ impl DiskGuard {
 impl StateMachine {
     /// Creates a state machine that applies nothing while the disk is at [`DiskSpace::Critical`]. The log keeps the
     /// entries, and reads see the state as last applied.
-    pub(crate) fn new(state: Arc<State>, disk: DiskGuard) -> Self {
+    pub(crate) fn new(state: Arc<State>, disk: DiskSpaceWaiter) -> Self {
         Self { state, disk: Some(disk) }
     }
 
@@ -89,9 +89,10 @@ impl StateMachine {
         Self { state, disk: None }
     }
 
-    /// Delays an out-of-space error until space is available again, because any error stops Raft. The node keeps
-    /// serving reads in the meantime, and the restart that follows can then apply the remaining entries.
-    async fn delay_error_while_full<T>(&self, result: io::Result<T>) -> io::Result<T> {
+    /// If `result` is an out-of-space error, waits until the disk has space again before returning it. Any error stops
+    /// Raft, so the delay lets the node keep serving reads. When Raft then stops and the node restarts, there is space
+    /// to apply the remaining entries.
+    async fn delay_error_while_disk_full<T>(&self, result: io::Result<T>) -> io::Result<T> {
         if let Some(disk) = &self.disk
             && result.is_err()
             && self.state.ran_out_of_space()
@@ -108,7 +109,8 @@ impl StateMachine {
 
     async fn snapshot_current_state(&self) -> io::Result<Snapshot> {
         let state = self.state.clone();
-        let view = self.delay_error_while_full(run_on_blocking_thread(move || state.snapshot_view()).await).await?;
+        let view =
+            self.delay_error_while_disk_full(run_on_blocking_thread(move || state.snapshot_view()).await).await?;
         let meta = SnapshotMeta {
             last_log_id: view.applied().map(to_raft_log_id),
             last_membership: decode_membership(view.membership().map(|bytes| &bytes[..]))?,
@@ -140,10 +142,11 @@ impl StateMachine {
 impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     type SnapshotData = SnapshotData;
 
-    /// Persists the state. openraft purges the log up to this point next, and that purge then doesn't have to wait.
+    /// Persists the state, and returns a snapshot of it. openraft purges the log next, and persisting now means that
+    /// the purge doesn't have to wait for a flush.
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let state = self.state.clone();
-        self.delay_error_while_full(run_on_blocking_thread(move || state.persist()).await).await?;
+        self.delay_error_while_disk_full(run_on_blocking_thread(move || state.persist()).await).await?;
         self.snapshot_current_state().await
     }
 }
@@ -183,7 +186,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 disk.wait_for_disk_space(|space| space == DiskSpace::Critical).await;
             }
             let applied = self.apply_batch(&batch, bytes, responders);
-            self.delay_error_while_full(applied).await?;
+            self.delay_error_while_disk_full(applied).await?;
             // Measure the free space after each full batch, because a follower that is catching up can fill the disk
             // between two periodic measurements.
             if let Some(disk) = &self.disk
@@ -215,7 +218,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             };
             state.install_snapshot(staged)
         });
-        self.delay_error_while_full(installed.await).await
+        self.delay_error_while_disk_full(installed.await).await
     }
 
     /// Returns a snapshot of the current state, or `None` if nothing has been applied yet. It writes nothing, because
@@ -257,7 +260,7 @@ fn may_apply_slowly(change: &StateChange) -> bool {
 /// Whether a change contains a put that copies the key's stored value.
 fn copies_stored_values(change: &StateChange) -> bool {
     let StateChange::Writes { writes, .. } = change else { return false };
-    writes.iter().any(|write| !write.command.stored_reads().copied.is_empty())
+    writes.iter().any(|write| !write.command.data_read_when_applied().copied.is_empty())
 }
 
 /// Runs blocking disk I/O on the blocking thread pool.
@@ -280,7 +283,7 @@ mod tests {
         // No disk has that much free.
         let options = StorageOptions { cache_bytes: 1 << 20, reserve_bytes: 1 << 60, ..StorageOptions::default() };
         let storage = Storage::open(dir.path(), &options).unwrap();
-        let disk = DiskGuard { log: storage.log().clone(), waits: Arc::new(AtomicBool::new(true)) };
+        let disk = DiskSpaceWaiter { log: storage.log().clone(), waits: Arc::new(AtomicBool::new(true)) };
         let mut machine = StateMachine::new(storage.state().clone(), disk.clone());
         let entry =
             Entry { log_id: to_raft_log_id(crate::storage::Position { term: 1, index: 0 }), payload: Payload::Blank };

@@ -21,13 +21,14 @@ pub(super) struct Absences(BTreeMap<Uuid, Absence>);
 struct Absence {
     since: Instant,
     returned: Option<Instant>,
-    /// The last purged entry when the node went down. After another purge, the node needs a snapshot anyway.
+    /// The index of the last purged log entry at the time the node went down. If the log is purged any further, the
+    /// node needs a snapshot anyway, so the log is no longer retained for it.
     purged: u64,
 }
 
 impl Absences {
-    /// Updates the absences. `members` says whether each member that gossip knows is alive. A node that gossip has
-    /// forgotten still counts as down.
+    /// Records which nodes have gone down or returned. `members` says whether each member that gossip knows is alive. A
+    /// node that was down and that gossip has since forgotten still counts as down.
     pub(super) fn update_from_gossip(&mut self, members: &BTreeMap<Uuid, bool>, purged: u64, now: Instant) {
         for (id, is_alive) in members {
             if !is_alive {

@@ -31,7 +31,7 @@ pub(super) struct CommitDelay {
 impl CommitDelay {
     /// Returns `request` if it has entries and must be sent now. Otherwise stores it to be sent later. In both cases a
     /// previously delayed request is discarded, because `request` carries a later commit index.
-    pub(super) fn delay_if_empty(&mut self, request: Request, now: Instant) -> Option<Request> {
+    pub(super) fn delay_if_no_entries(&mut self, request: Request, now: Instant) -> Option<Request> {
         let earlier = self.request.take();
         if !request.entries.is_empty() {
             return Some(request);
@@ -85,17 +85,17 @@ mod tests {
         let mut held = CommitDelay::default();
         let start = Instant::now();
         assert!(held.deadline().is_none() && held.take_delayed().is_none());
-        assert_eq!(seen(held.delay_if_empty(request(1, 1), start)), Some((1, Some(1))));
+        assert_eq!(seen(held.delay_if_no_entries(request(1, 1), start)), Some((1, Some(1))));
         assert_eq!(held.deadline(), None);
 
-        assert_eq!(seen(held.delay_if_empty(request(0, 2), start)), None);
-        assert_eq!(seen(held.delay_if_empty(request(0, 3), start + DELAY / 2)), None);
+        assert_eq!(seen(held.delay_if_no_entries(request(0, 2), start)), None);
+        assert_eq!(seen(held.delay_if_no_entries(request(0, 3), start + DELAY / 2)), None);
         assert_eq!(held.deadline(), Some(start + DELAY), "the deadline of the first one stays");
         assert_eq!(seen(held.take_delayed()), Some((0, Some(3))), "the last commit index is sent");
         assert_eq!(held.deadline(), None);
 
-        assert_eq!(seen(held.delay_if_empty(request(0, 4), start)), None);
-        assert_eq!(seen(held.delay_if_empty(request(2, 4), start)), Some((2, Some(4))));
+        assert_eq!(seen(held.delay_if_no_entries(request(0, 4), start)), None);
+        assert_eq!(seen(held.delay_if_no_entries(request(2, 4), start)), Some((2, Some(4))));
         assert!(
             held.deadline().is_none() && held.take_delayed().is_none(),
             "the commit index was sent with the entries"

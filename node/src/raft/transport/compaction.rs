@@ -48,13 +48,17 @@ impl Compaction {
     }
 
     /// Lowers the sizes on a small disk, so that the log uses at most half of the space that is available to it.
-    fn limited_by_disk(self, log: u64, disk: &DiskState) -> Self {
+    fn scaled_down_to_fit_disk(self, log: u64, disk: &DiskState) -> Self {
         let most = log.saturating_add(disk.free_bytes).saturating_sub(disk.needed_bytes) / 2;
-        if most >= self.trigger_bytes() { self } else { Self { every: most - most / 2, keep: most / 2, ..self } }
+        if most >= self.log_size_threshold_bytes() {
+            self
+        } else {
+            Self { every: most - most / 2, keep: most / 2, ..self }
+        }
     }
 
     /// Returns the log size in bytes that triggers a compaction.
-    fn trigger_bytes(self) -> u64 {
+    fn log_size_threshold_bytes(self) -> u64 {
         self.every.saturating_add(self.keep)
     }
 
@@ -109,28 +113,28 @@ pub(crate) async fn run_log_compaction(
 
         // By default, purge everything except the last `keep` bytes.
         let disk = *disk.borrow();
-        let compaction = compaction.limited_by_disk(log.live_bytes(), &disk);
+        let compaction = compaction.scaled_down_to_fit_disk(log.live_bytes(), &disk);
         let purged = log.bounds().purged.map_or(0, |purged| purged.index);
         let upto = log.last_purgeable_index(compaction.keep).unwrap_or(purged);
 
         // For each node that still needs the log, collect in `claims` the last index that can be purged without forcing
-        // a snapshot on that node. Do this on every pass, even if no purge is due, so that the record of a snapshot
-        // transfer is dropped as soon as its follower has caught up.
+        // a snapshot on that node. Do this even if no purge is due, because `purge_limit_for_snapshots` also removes
+        // the followers that have caught up from `snapshots`.
         let mut claims = vec![purge_limit_for_snapshots(raft, &snapshots, purged..upto)];
         let mut snapshot_bytes = snapshots.lock().values().map(|sent| sent.bytes).max().unwrap_or(0);
         if compaction.waits_for_nodes {
             claims.extend(purge_limits_for_lagging_nodes(&view, &mut absences, purged));
             snapshot_bytes = snapshot_bytes.max(storage.state().disk_usage_bytes() + storage.state().history_bytes());
         }
-        if log.live_bytes() < compaction.trigger_bytes() {
+        if log.live_bytes() < compaction.log_size_threshold_bytes() {
             continue;
         }
         let longest = compaction.max_retained_bytes(snapshot_bytes, &disk);
         let is_long = log.live_bytes() >= longest || disk.is_full();
         if is_long {
-            // The log is too long to retain entries for every node. Only stop retaining entries for the nodes that are
-            // furthest behind. A new node that is catching up from a snapshot then keeps its entries, even while the
-            // dead node that it replaces has made the log too long.
+            // The log is too long to retain entries for every node, so give up on the nodes that are furthest behind,
+            // but only on those. For example, a dead node may have made the log too long, while its replacement is
+            // catching up from a snapshot and still needs the recent entries.
             let oldest = log.last_purgeable_index(longest - longest / 4).unwrap_or(purged);
             claims.retain(|claim| *claim > oldest);
         }
@@ -204,12 +208,14 @@ mod tests {
 
     #[test]
     fn a_small_disk_has_a_short_log() {
-        let length = |log, free, needed| DEFAULT.limited_by_disk(log * MIB, &disk(free, needed)).trigger_bytes() / MIB;
+        let length = |log, free, needed| {
+            DEFAULT.scaled_down_to_fit_disk(log * MIB, &disk(free, needed)).log_size_threshold_bytes() / MIB
+        };
         assert_eq!(length(0, 10_000, 64), 128, "as set");
         assert_eq!(length(16, 240, 64), 96, "256 MB, new");
         assert_eq!(length(112, 75, 90), 48, "256 MB, nearly full: a snapshot is due");
         assert_eq!(length(16, 10, 90), 0, "the log keeps nothing that it can purge");
-        let kept = DEFAULT.limited_by_disk(112 * MIB, &disk(75, 90)).keep;
+        let kept = DEFAULT.scaled_down_to_fit_disk(112 * MIB, &disk(75, 90)).keep;
         assert_eq!(kept / MIB, 24, "half of that stays");
     }
 

@@ -22,8 +22,9 @@ use crate::raft::wire::AppendResponse;
 use crate::storage::log::Log;
 use crate::storage::state::State;
 
-/// The delay before a partial success is sent, because the leader resends the entries immediately. It is well below the
-/// leader's response timeout.
+/// How long a follower delays its response after it has dropped entries that it cannot store. The leader resends the
+/// entries as soon as it gets the response, so without the delay the two nodes would loop rapidly. The delay is well
+/// below the leader's response timeout.
 const PARTIAL_SUCCESS_DELAY: Duration = Duration::from_secs(1);
 const DISK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 

@@ -151,7 +151,7 @@ impl NetVote<TypeConfig> for Connection {
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         // A pre-vote needs no fsync, and a late response would say nothing about the voter's current lease.
-        let timeout = self.network.round_trips.adjust_timeout_for_distance(self.network.election_timeout);
+        let timeout = self.network.round_trips.extend_timeout_to_cover_round_trips(self.network.election_timeout);
         self.request_vote(VoteRound::PreVote, Call::PreVote(request.into()), timeout).await
     }
 }

@@ -31,7 +31,8 @@ use crate::raft::types::{LogId, NodeId, TypeConfig};
 use crate::raft::view::leadership::LeaderContact;
 use crate::raft::wire::{APPEND_STREAM, AppendResponse};
 
-/// The most requests in flight: enough to keep a disk busy, and few enough that a conflict wastes little.
+/// The maximum number of append requests in flight. It is high enough to keep the follower's disk busy, and low enough
+/// that little is resent after a log conflict.
 const MAX_IN_FLIGHT_REQUESTS: usize = 64;
 /// The most bytes in flight, all of which a follower with a slow disk holds in memory. A single request may exceed
 /// this.
@@ -42,8 +43,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// If the follower cannot respond for this long, it closes the connection, because the leader has given up on it by
 /// then. The follower needs its own timeout, because it cannot see the connection close while it isn't reading.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(4);
-/// The leader also reconnects if a write makes no progress for this long. TCP may need a while on a lossy link, but
-/// openraft cannot purge its log in the meantime.
+/// The leader reconnects if a socket write makes no progress for this long. The value is a compromise: TCP may need a
+/// while on a lossy link, but openraft cannot purge its log while the write is pending.
 const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The leader's end of the connection to one peer.
@@ -194,7 +195,7 @@ where
                     None => return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the peer closed the stream")),
                 },
                 request = next_request => match request {
-                    Some(request) => if let Some(request) = self.commit_delay.delay_if_empty(request, Instant::now()) {
+                    Some(request) => if let Some(request) = self.commit_delay.delay_if_no_entries(request, Instant::now()) {
                         self.send_request(&request).await?;
                     },
                     None => {
@@ -221,8 +222,9 @@ where
     async fn send_request(&mut self, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
         let Some(connection) = self.connection.as_mut() else { return Ok(()) };
         let has = self.pending.front().map_or(request.prev_log_id, |first| first.before);
-        // Fail if the follower needs entries that compaction wants to purge. openraft does not purge entries that are
-        // in flight, so this error lets it purge them and send a snapshot instead.
+        // Fail the request if the follower needs entries that compaction wants to purge. openraft does not purge
+        // entries while they are being sent. After this error, it can purge them and send the follower a snapshot
+        // instead.
         if let StreamPurpose::Entries(min_log_index) = self.purpose
             && !request.entries.is_empty()
             && has.map_or(0, |has| has.index) < min_log_index.load(Ordering::Relaxed)
@@ -253,15 +255,18 @@ where
         let Some(asked) = self.pending.pop_front_if(|first| first.number == number) else { return Ok(None) };
         let partial = matches!(&response, AppendResponse::PartialSuccess(reached) if *reached != asked.last);
         if partial {
-            // The later requests in the pipeline cannot match. End the session, so that openraft resumes from the last
-            // entry that the follower has.
+            // The follower stored only some of the entries, so it will reject the requests that were pipelined after
+            // this one. End the session, so that openraft resumes from the last entry that the follower has.
             self.input = None;
             self.commit_delay.take_delayed();
             self.pending.clear();
         }
         match response.into_append_result(asked.before, asked.last) {
             Some(result) => Ok(Some(result)),
-            None => Err(io::Error::new(io::ErrorKind::InvalidData, "peer reported a conflict at the log start")),
+            None => Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the follower reported a log conflict for an append request that has no previous entry",
+            )),
         }
     }
 }
@@ -277,8 +282,9 @@ pub(crate) async fn serve_append_stream(
     let mut reader = FrameReader::new(reader);
     let mut pending = VecDeque::new();
     let mut buffer = BytesMut::new();
-    // While this node's disk hangs, the leader reconnects and sends the same entries again, although openraft's queue
-    // still holds the first copy. Wait here until the queue is empty, or the copies would fill the memory.
+    // Before reading any request, wait until openraft has worked off its queue. While this node's disk hangs, the
+    // leader keeps reconnecting and resending entries that are still in that queue, and the copies would fill the
+    // memory.
     timeout(FOLLOWER_TIMEOUT, intake.raft.with_raft_state(|_| ())).await?.map_err(io::Error::other)?;
     loop {
         let has_capacity =

@@ -30,8 +30,8 @@ use crate::raft::view::{ClusterView, SnapshotShortage};
 use crate::storage::snapshot::SnapshotSize;
 use crate::storage::{DiskSpace, Position, Storage};
 
-/// Each time a transfer runs out of space, the safety margin that is added to the announced size of the next snapshot
-/// grows by at least this many bytes.
+/// The minimum step by which the safety margin for snapshots grows. A follower adds that margin to a snapshot's
+/// announced size when it checks for free space, and increases the margin each time a transfer runs out of space.
 const MIN_MARGIN: u64 = 16 << 20;
 
 /// The response to the offer of a snapshot.
@@ -61,7 +61,7 @@ struct SpaceEstimate {
     /// dropped.
     available_without_state: Option<u64>,
     can_drop_history: bool,
-    /// How many bytes a snapshot is expected to exceed the size that the leader announced.
+    /// The safety margin in bytes that is added to the snapshot size that the leader announced.
     margin: u64,
 }
 
@@ -87,7 +87,7 @@ pub(in crate::raft) struct SnapshotSpace {
     view: Arc<ClusterView>,
     storage: Arc<Storage>,
     health: Arc<HealthMonitor>,
-    /// The steps that were already tried. Locked while disk space is being freed.
+    /// What this node has already tried in order to free disk space. Locked while disk space is being freed.
     attempts: Mutex<ReclaimAttempts>,
 }
 
@@ -106,7 +106,11 @@ impl SnapshotSpace {
 
     /// Decides whether to accept a snapshot that ends at `last`. After [`OfferResponse::NoRoom`], call
     /// [`Self::free_disk_space`].
-    pub(in crate::raft) async fn handle_offer(&self, last: Option<Position>, size: SnapshotSize) -> OfferResponse {
+    pub(in crate::raft) async fn handle_snapshot_offer(
+        &self,
+        last: Option<Position>,
+        size: SnapshotSize,
+    ) -> OfferResponse {
         let Ok(mut attempts) = self.attempts.try_lock() else { return OfferResponse::NoRoom };
         let (room, free_bytes) = self.measure_free_space(&mut attempts).await;
         let response = match choose_next_step(size, room) {
@@ -114,11 +118,11 @@ impl SnapshotSpace {
             Step::AcceptWithoutHistory => OfferResponse::AcceptWithoutHistory,
             Step::DropHistory => {
                 let bytes = size.state_bytes.saturating_add(size.history_bytes).saturating_add(room.margin);
-                self.record_shortage(last, bytes, free_bytes);
+                self.record_disk_space_shortage(last, bytes, free_bytes);
                 return OfferResponse::NoRoom;
             }
             Step::DropState | Step::Wait => {
-                self.record_shortage(last, size.state_bytes.saturating_add(room.margin), free_bytes);
+                self.record_disk_space_shortage(last, size.state_bytes.saturating_add(room.margin), free_bytes);
                 return OfferResponse::NoRoom;
             }
         };
@@ -148,7 +152,7 @@ impl SnapshotSpace {
         let Ok(mut attempts) = self.attempts.try_lock() else { return };
         // The partial snapshot is deleted in the background, so the measurement may or may not include its space.
         let (room, free_bytes) = self.measure_free_space(&mut attempts).await;
-        self.record_shortage(last, received, free_bytes);
+        self.record_disk_space_shortage(last, received, free_bytes);
         if was_offered {
             attempts.margin += (received / 4).max(MIN_MARGIN);
         }
@@ -182,7 +186,7 @@ impl SnapshotSpace {
         (room, free)
     }
 
-    fn record_shortage(&self, last: Option<Position>, snapshot_bytes: u64, free_bytes: u64) {
+    fn record_disk_space_shortage(&self, last: Option<Position>, snapshot_bytes: u64, free_bytes: u64) {
         let needed_bytes =
             snapshot_bytes.saturating_add(SnapshotSize::required_free_bytes(self.storage.state().is_dropped()));
         let shortage = SnapshotShortage { needed_bytes, free_bytes };

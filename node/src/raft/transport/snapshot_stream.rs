@@ -69,9 +69,9 @@ pub(crate) struct SnapshotProgress {
     pub(crate) percent: Option<u8>,
     /// The index of the last log entry that the snapshot covers. The receiver needs all later entries.
     pub(crate) last: u64,
-    /// The snapshot's size: the compressed size of the state when the transfer started, or the bytes sent so far if
-    /// that is more. The current size of the state would be too high, because overwritten data stays on disk until the
-    /// snapshot has been sent.
+    /// An estimate of the snapshot's size in bytes: the compressed size of the state when the transfer started, or the
+    /// bytes sent so far if that is more. The state's current size on disk would be an overestimate, because data that
+    /// is overwritten during the transfer stays on disk until the transfer ends.
     pub(crate) bytes: u64,
 }
 
@@ -240,7 +240,7 @@ pub(crate) async fn receive_and_install_snapshot(
 
     // Respond to an offer. If the snapshot doesn't fit, free disk space before the sender repeats the offer.
     if let Some(size) = size {
-        let response = room.handle_offer(last, size).await;
+        let response = room.handle_snapshot_offer(last, size).await;
         let mut buffer = BytesMut::new();
         frame::encode_frame(&mut buffer, 0, &response)?;
         frame::write_with_stall_timeout(&mut writer, &buffer, STALL_TIMEOUT).await?;

@@ -17,7 +17,8 @@ const MAX_SAMPLES: usize = 256;
 /// The leader's commit index over time, as this node has seen it.
 #[derive(Debug, Default)]
 pub(super) struct CommitTimeline {
-    /// Pairs of the time at which a commit index was last seen and that commit index, oldest first.
+    /// The samples, oldest first. Each is `(time, index)`, where `time` is when `index` was last seen as the commit
+    /// index.
     samples: Vec<(Instant, u64)>,
     began: Option<Instant>,
 }

@@ -36,12 +36,12 @@ impl ClusterView {
     }
 
     /// Whether this node has not joined a cluster yet, and its disk is too full to do so.
-    pub fn is_too_full_to_join(&self) -> bool {
+    pub fn is_disk_too_full_to_join(&self) -> bool {
         self.voters().is_empty() && self.disk.borrow().is_full()
     }
 
     /// Whether this node's disk is so full that it applies no entries.
-    pub(crate) fn is_too_full_to_apply(&self) -> bool {
+    pub(crate) fn is_disk_too_full_to_apply(&self) -> bool {
         self.disk.borrow().space == DiskSpace::Critical
     }
 

@@ -102,10 +102,10 @@ impl ClusterView {
         self.is_removed(id) || self.member_list.borrow().members.get(&id).is_some_and(leaves)
     }
 
-    /// Whether a node was removed and has nothing left to hand off. A live member only leaves once other nodes have its
-    /// ring data. A node that was removed while it was down rejoins as a learner, because it needs the ring layout to
-    /// hand off its data.
-    pub(in crate::raft) fn is_removed_and_drained(&self, id: Uuid) -> bool {
+    /// Whether a node was removed and has no ring data left to hand off. Until then, a removed node that is alive stays
+    /// a replica, because it needs the ring layout from the log to hand off its data. If the node was removed while it
+    /// was down, it rejoins as a learner for that purpose.
+    pub(in crate::raft) fn is_removed_and_has_no_ring_data(&self, id: Uuid) -> bool {
         self.is_removed(id) && !self.ring.borrow().may_have_data(id)
     }
 

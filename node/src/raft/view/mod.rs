@@ -67,9 +67,10 @@ pub struct ClusterView {
     pub(in crate::raft) round_trips: RoundTrips,
     /// How long a voter waits for a silent leader.
     pub(in crate::raft) election_timeout: Duration,
-    /// A leader that no quorum has acknowledged for this long stops reporting itself as the leader, and rejects writes.
+    /// How long a leader may go without acknowledgements from a quorum before it stops reporting itself as the leader
+    /// and rejects writes.
     pub(in crate::raft) quorum_timeout: Duration,
-    /// A replica that acknowledged a heartbeat this recently is alive.
+    /// How long a replica counts as alive after it has acknowledged a heartbeat.
     pub(in crate::raft) liveness_window: Duration,
 }
 
@@ -106,7 +107,7 @@ impl ClusterView {
     }
 
     /// Returns when this cluster replaced `other`, in seconds since the Unix epoch, or `None` if it did not.
-    pub(crate) fn time_of_replacing_cluster(&self, other: Uuid) -> Option<u64> {
+    pub(crate) fn unix_time_when_cluster_was_replaced(&self, other: Uuid) -> Option<u64> {
         let configuration = self.configuration.borrow().clone();
         if let Some(time) = settings::cluster_replacement_time(&configuration, other) {
             return Some(time);

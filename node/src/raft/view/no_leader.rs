@@ -26,7 +26,7 @@ impl ClusterView {
         if let Some(why) = self.raft_metrics().stopped {
             return format!("Raft has stopped on this node: {why}");
         }
-        if self.is_too_full_to_join() {
+        if self.is_disk_too_full_to_join() {
             return self.disk_full_message();
         }
         if self.cluster_id().is_none() {
@@ -46,8 +46,8 @@ impl ClusterView {
             Some(later) if eligibility.membership_index == self.membership_index() => vec![later],
             Some(_) | None => self.with_membership(|stored| voter_sets(stored.membership())),
         };
-        // During a membership change, the new set of voters is checked last, so its count ends up in the message.
-        // Operators expect to see the new number of voters.
+        // During a membership change, there are two sets of voters. The new set comes last, so `count` ends up
+        // describing the new voters, which is what operators expect to see.
         for voters in &electorates {
             let (live, dead): (Vec<Uuid>, Vec<Uuid>) = voters.iter().partition(|id| self.appears_alive(**id));
             let needed = voters.len() / 2 + 1;

@@ -36,7 +36,7 @@ impl RoundTrips {
     }
 
     /// Returns the timeout for a call that doesn't touch the disk: `usual`, or longer if the voters are far apart.
-    pub(in crate::raft) fn adjust_timeout_for_distance(&self, usual: Duration) -> Duration {
+    pub(in crate::raft) fn extend_timeout_to_cover_round_trips(&self, usual: Duration) -> Duration {
         usual.max(self.longest() * 2)
     }
 }

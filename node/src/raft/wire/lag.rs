@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// A replica within this lag may vote or lead. The limit allows for two slow fsyncs, and for all writes in flight.
+/// The maximum lag at which a replica counts as caught up, so that it may be promoted to voter or take over the
+/// leadership. The limit allows for two slow fsyncs, and for all writes in flight.
 const CAUGHT_UP: Lag = Lag { time: Duration::from_secs(2), bytes: 64 << 20 };
-/// A replica beyond this lag is unhealthy. If a quorum depended on it, writes would run into their default timeout.
+/// The lag beyond which a replica counts as unhealthy. If a quorum depended on such a replica, writes would run into
+/// their default timeout.
 const FAR_BEHIND: Lag = Lag { time: Duration::from_secs(5), bytes: 256 << 20 };
 
 /// How far a replica is behind the leader.

@@ -49,8 +49,8 @@ pub(crate) enum Call {
     Recall,
     /// Reports the incarnation, term and log index that the caller has fsynced.
     Report(DiskReport),
-    /// Asks the leader to renew a lease, or for its remaining time. Only sent once the cluster has started to record
-    /// the key history.
+    /// Asks the leader to renew a lease, or to return the lease's remaining time. Only sent once the cluster has
+    /// started to record the key history.
     Lease(LeaseCall),
     /// A membership request for the leader, with the user on whose behalf it is made.
     AuthoredAdmin(AdminCall, Author),
@@ -96,7 +96,8 @@ impl Request for Call {
     }
 }
 
-/// A candidate's request for a vote or a pre-vote. openraft's own type has changed its encoding since release 3.8.
+/// A candidate's request for a vote or a pre-vote. This type is sent instead of openraft's `VoteRequest`, whose
+/// encoding is no longer compatible with release 3.8.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct VoteRequest {
     pub(crate) vote: Vote,
@@ -143,8 +144,9 @@ impl AppendResponse {
     }
 }
 
-/// The term and applied index that a follower sends with a read index request. The follower captures them after the
-/// waiting reads have started, so the term can help confirm the leadership for those reads.
+/// The term and applied index that a follower sends with a read index request. One request serves a batch of reads. The
+/// follower samples its term after all of them have arrived, so if the term matches the leader's, the request counts as
+/// this follower's acknowledgement in the leader's quorum check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FollowerState {
     /// The term of the follower's saved vote. The follower has not voted or acknowledged entries in a later term.
@@ -159,8 +161,8 @@ pub(crate) struct FollowerState {
 pub(crate) struct Commit {
     /// The entry.
     pub(crate) entry: LogId,
-    /// The sender's vote, read after the sender applied `entry`. So every leader of this term or a later term has
-    /// `entry`.
+    /// The sender's vote, which it read after it had applied `entry`. This order guarantees that the leader of the
+    /// vote's term, and every later leader, has `entry` in its log.
     pub(crate) vote: Vote,
 }
 
@@ -217,8 +219,8 @@ pub(crate) struct DiskReport {
 pub(crate) struct PeerRecord {
     /// The highest incarnation, term and log index that the caller has reported to the member.
     pub(crate) mark: DurableState,
-    /// The last committed entry that the caller has acknowledged, or 0 if the member is not the leader. The
-    /// acknowledgement may come from the caller's current incarnation.
+    /// The index of the last committed entry that the caller has acknowledged to the responding member, or 0 if that
+    /// member is not the leader. Unlike `mark`, this value may describe what the caller did after its latest restart.
     pub(crate) acknowledged: u64,
     /// Whether the member is a voter and is not disqualified.
     pub(crate) votes: bool,

@@ -94,8 +94,8 @@ impl NodeReport {
         self.can_count_toward_quorum() && self.ring_corruption.is_none()
     }
 
-    /// Ranks the faults that take a node out of the load balancer. A full disk is not such a fault: all replicas fill
-    /// up together, and they must still get the deletes that free the space.
+    /// Returns the severity of the faults that can make a node unready, and so take it out of the load balancer. A full
+    /// disk is deliberately ignored: all replicas fill up together, and clients must still reach them to delete keys.
     pub(in crate::raft) fn fault_severity(&self) -> FaultSeverity {
         FaultSeverity {
             lags: self.lag.is_far_behind(),

@@ -66,8 +66,8 @@ pub struct Keyspace {
     /// the client port.
     cleanups: TaskTracker,
     runtime: Handle,
-    /// The session in which this node numbers the writes that arrive without a session or an idempotency key, so that
-    /// it can retry those writes without applying them twice.
+    /// This node's own retry session. A client write that has neither a session nor an idempotency key gets a sequence
+    /// number from it, so that the node can retry the write without applying it twice.
     session: Arc<Session>,
     revision_waiters: RevisionWaiters,
     /// The number of requests that are waiting to retry.
@@ -141,9 +141,9 @@ impl Keyspace {
         self.watches.count()
     }
 
-    /// Returns the number of open watches on [arbitrary ranges](crate::model::Keys::is_arbitrary_range).
-    pub fn arbitrary_range_watch_count(&self) -> usize {
-        self.watches.arbitrary_range_watch_count()
+    /// Returns the number of open watches on [non-prefix ranges](crate::model::Keys::is_non_prefix_range).
+    pub fn non_prefix_range_watch_count(&self) -> usize {
+        self.watches.non_prefix_range_watch_count()
     }
 
     /// Returns an error if this node has never caught up with the cluster, because every key would appear to be
@@ -157,16 +157,16 @@ impl Keyspace {
         Err(ReadError::NotReady("this node has not received the cluster's data yet; use another node".to_owned()))
     }
 
-    /// Returns false if this node may have missed changes to the users, because it was down or partitioned, or its disk
-    /// is completely full.
+    /// Returns whether this node's copy of the users and roles is up to date. It may be outdated if the node was down
+    /// or partitioned, or if its disk is completely full.
     ///
-    /// Full disks can prevent a node from catching up. While that is so and authentication is disabled, this method
-    /// returns true, so that clients can still delete keys or find out why their writes fail.
-    pub fn has_current_users(&self) -> bool {
+    /// As an exception, this returns true if authentication is disabled and a full disk prevents the node from catching
+    /// up. Clients can then still delete keys, or find out why their writes fail.
+    pub fn is_auth_data_current(&self) -> bool {
         if self.state.is_dropped() {
             return false;
         }
-        let is_stuck = self.view.is_too_full_to_apply();
+        let is_stuck = self.view.is_disk_too_full_to_apply();
         if !is_stuck && self.reads.is_in_sync_with_leader(&self.view) {
             return true;
         }
@@ -174,10 +174,10 @@ impl Keyspace {
         is_full && !self.subscribe_users().borrow().enabled
     }
 
-    /// Catches up with the leader, unless [`Self::has_current_users`] shows that this node's list of users is already
-    /// current.
-    pub async fn wait_for_current_users(&self, timeout: Duration) -> Result<(), WriteError> {
-        if self.has_current_users() {
+    /// Catches up with the leader, unless [`Self::is_auth_data_current`] shows that this node's copy of the users and
+    /// roles is already current.
+    pub async fn wait_for_current_auth_data(&self, timeout: Duration) -> Result<(), WriteError> {
+        if self.is_auth_data_current() {
             return Ok(());
         }
         Box::pin(self.ensure_linearizable(Instant::now() + timeout)).await.map_err(|error| match error {
@@ -315,14 +315,14 @@ async fn raise_cluster_version_when_ready(view: Arc<ClusterView>, proposer: Prop
         if view.cluster_version() >= ClusterVersion::NEWEST {
             return;
         }
-        // An upgraded node announces its new version and `--hold-version` together. Read the versions first, so that
-        // `target_cluster_version` sees the flag of every node that counts as upgraded.
+        // Check the nodes' versions before computing the target, which depends on their `--hold-version` flags. A node
+        // announces its version and that flag together, so this order cannot see a node as upgraded but miss its flag.
         let all_know_newest = view.all_nodes_support_version(ClusterVersion::NEWEST);
         let target = view.target_cluster_version();
         if all_know_newest && view.cluster_version() < target {
             let raise = ClusterOperation::RaiseVersion(target);
-            // Also record the current time. Otherwise no timestamp would precede the first write after an idle period,
-            // and a revert to a point in time could not undo that write.
+            // Also record the current time in the log. Otherwise the first write after an idle period would have no
+            // earlier timestamp, so `muster revert` could not select a time just before that write.
             let time = ClusterOperation::NoteTime(view.clock.now().as_secs());
             // The next iteration retries if this fails.
             let _: Result<_, _> =

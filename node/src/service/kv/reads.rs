@@ -40,7 +40,7 @@ impl Keyspace {
             Box::pin(self.wait_for_freshness(freshness, deadline)).await?;
         }
         let fresh_at = self.reads.fresh_as_of();
-        let (data, revision) = match self.state.get_cached(key)? {
+        let (data, revision) = match self.state.get_if_cached(key)? {
             Some((found, revision)) => (Some(found), revision),
             None => Box::pin(self.disk.get(key, deadline)).await?,
         };
@@ -179,8 +179,8 @@ impl Keyspace {
         }
     }
 
-    /// Waits until this node has applied `revision`, or has caught up with the leader and so knows that `revision` does
-    /// not exist yet.
+    /// Catches up with the leader if this node has not applied `revision` yet. If the node is still below `revision`
+    /// afterwards, that revision does not exist yet.
     pub async fn catch_up_to_revision(&self, revision: u64, deadline: Instant) -> Result<(), ReadError> {
         if self.revision() < revision { self.ensure_linearizable(deadline).await } else { Ok(()) }
     }

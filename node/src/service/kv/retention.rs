@@ -22,9 +22,9 @@ const DELETION_DELAY_TICKS: usize = 2;
 /// Age-based compaction advances in steps of `history_keep / COMPACTION_STEPS`, so that it needs few Raft log entries.
 const COMPACTION_STEPS: u32 = 100;
 
-/// The factor by which the history may exceed its size limit while retention is paused for a revert. A revert writes
-/// about as much as the changes that it undoes. The factor is bounded because any user with write access can start a
-/// revert.
+/// The factor by which the history may exceed its size limit while `muster revert` has paused compaction. A revert
+/// needs the extra space because it writes about as much as the changes that it undoes. The growth must be bounded,
+/// because any user with write access can start a revert.
 const PAUSED_SIZE_FACTOR: u64 = 4;
 
 /// Samples of when this node reached each revision. The samples are lost on restart, which only delays compaction.
@@ -33,7 +33,7 @@ struct RevisionSamples(VecDeque<(Instant, u64)>);
 
 impl RevisionSamples {
     /// Records the current revision, and returns a revision that was current at least `keep` ago.
-    fn sample_and_find_expired_revision(&mut self, now: Instant, revision: u64, keep: Duration) -> Option<u64> {
+    fn record_sample_and_find_compaction_target(&mut self, now: Instant, revision: u64, keep: Duration) -> Option<u64> {
         if self.0.back().is_none_or(|(at, last)| *last != revision && now - *at >= keep / COMPACTION_STEPS) {
             self.0.push_back((now, revision));
         }
@@ -73,7 +73,7 @@ pub(super) async fn enforce_history_limits(
         let size =
             settings::history_size_limit(&configuration).saturating_mul(if is_paused { PAUSED_SIZE_FACTOR } else { 1 });
         state.set_history_size_limit(history_size_limit(size, state.history_bytes(), &disk));
-        let by_age = ages.sample_and_find_expired_revision(
+        let by_age = ages.record_sample_and_find_compaction_target(
             Instant::now(),
             now.revision,
             settings::history_retention_period(&configuration),
@@ -113,13 +113,16 @@ mod tests {
         let mut ages = RevisionSamples::default();
         for second in 0..10_000 {
             // One write a second, for 5,000 s.
-            let floor =
-                ages.sample_and_find_expired_revision(start + Duration::from_secs(second), second.min(5_000), hour);
+            let floor = ages.record_sample_and_find_compaction_target(
+                start + Duration::from_secs(second),
+                second.min(5_000),
+                hour,
+            );
             let an_hour_ago = second.checked_sub(3_600).map(|then| then.min(5_000));
             assert!(floor <= an_hour_ago && floor.map(|floor| floor + 36) >= an_hour_ago, "{floor:?} at {second}");
             assert!(ages.0.len() <= 102);
         }
-        assert_eq!(ages.sample_and_find_expired_revision(start + 9 * hour, 5_000, hour), Some(5_000));
+        assert_eq!(ages.record_sample_and_find_compaction_target(start + 9 * hour, 5_000, hour), Some(5_000));
     }
 
     #[test]

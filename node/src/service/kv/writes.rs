@@ -30,7 +30,7 @@ impl Keyspace {
         }
     }
 
-    /// Runs a [checked](Txn::check) transaction, waiting up to `timeout` for the result. Its reads are always
+    /// Runs a [validated](Txn::validate) transaction, waiting up to `timeout` for the result. Its reads are always
     /// linearizable.
     pub async fn run_txn(&self, txn: Arc<Txn>, origin: Origin, timeout: Duration) -> Result<TxnResult, WriteError> {
         let deadline = Instant::now() + timeout;
@@ -159,7 +159,7 @@ impl Keyspace {
     ) -> Result<Outcome, WriteError> {
         // Refuse the write if this node's disk is too full to apply the log. The leader would commit the write, but
         // this node could not apply it and so could not acknowledge it.
-        if self.view.is_too_full_to_apply() {
+        if self.view.is_disk_too_full_to_apply() {
             return Err(WriteError::DiskFull(self.view.disk_full_message()));
         }
         match self.propose_with_retries(Command::Kv(operation), origin, deadline).await? {
@@ -205,8 +205,8 @@ impl Keyspace {
             let leader = leadership.borrow_and_update().leader;
             let write = Write { command: command.clone(), envelope: Envelope::Authored(origin.clone()) };
             let refusal = match self.proposer.propose(vec![write], deadline).await {
-                // An earlier attempt may have been applied despite these rejections, because they bypass deduplication.
-                // Report an unknown outcome.
+                // These two rejections can be returned without checking for a duplicate, so an earlier attempt may
+                // still have been applied. Report an unknown outcome.
                 Ok(outcomes)
                     if uncertain
                         && matches!(

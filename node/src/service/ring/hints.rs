@@ -42,7 +42,7 @@ impl Hints {
     }
 
     /// Drops the hints for members that have left. Returns the owners for which hints remain.
-    pub(super) fn prune_and_list_owners(&self, layout: &Layout) -> Vec<NodeNumber> {
+    pub(super) fn prune_and_list_owners_with_hints(&self, layout: &Layout) -> Vec<NodeNumber> {
         let mut hints = self.0.lock();
         let is_member = |owner: &NodeNumber| layout.members.get(owner).is_some_and(|member| member.left.is_none());
         hints.retain(|owner, keys| !keys.is_empty() && is_member(owner));

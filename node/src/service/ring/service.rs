@@ -143,7 +143,7 @@ impl Ring {
     /// Waits until this node has compared its clock with the other nodes' clocks, for at most a quarter of `timeout`.
     /// This only waits right after startup.
     async fn wait_for_clock_check(&self, timeout: Duration) {
-        if self.shared.is_clock_unchecked() {
+        if self.shared.is_awaiting_first_clock_check() {
             Box::pin(self.shared.view.clock.wait_for_first_measurement(timeout / 4)).await;
         }
     }
@@ -163,8 +163,7 @@ impl Ring {
     /// Starts a scan of all records. Unless `allow_stale` is set, fails immediately if a slot is known to lack a
     /// quorum.
     pub(crate) async fn start_scan(&self, allow_stale: bool) -> Result<RingScan, RingError> {
-        // Checking whether the ring exists needs a leader, so a stale scan skips the check if the cluster has no
-        // leader.
+        // Checking whether the ring exists needs a leader. With `allow_stale`, skip the check if there is no leader.
         if !allow_stale || self.shared.view.leader().is_some() {
             self.planner.fetch_layout_if_unknown().await?;
         }
@@ -209,7 +208,9 @@ impl Ring {
             RingCall::Report { settled } => self.planner.build_progress_report(settled).await.map(RingResponse::Report),
             // A wrong clock could push all later timestamps of this node into the future, so refuse the write until the
             // clock is checked. The sender then tries the next owner.
-            RingCall::Forward(request, _) if request.change.is_some() && self.shared.is_clock_unchecked() => {
+            RingCall::Forward(request, _)
+                if request.change.is_some() && self.shared.is_awaiting_first_clock_check() =>
+            {
                 let name = self.shared.view.name(self.shared.me);
                 Ok(RingResponse::Done(Err(RingError::NotReady(format!("node {name} has not yet checked its clock")))))
             }

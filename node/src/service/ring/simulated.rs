@@ -45,7 +45,7 @@ impl BrokenRule {
     }
 
     /// Returns `wrong` if the nodes have this defect, and `right` otherwise.
-    pub(super) fn select_value<T>(self, right: T, wrong: T) -> T {
+    pub(super) fn pick_right_or_wrong<T>(self, right: T, wrong: T) -> T {
         if self.is_active() { wrong } else { right }
     }
 }
@@ -87,7 +87,7 @@ impl SimulatedRing {
     /// # Errors
     /// Fails on a disk error.
     pub async fn records(&self) -> Result<Vec<(String, Record)>, String> {
-        if !self.0.shared.replica.has_store() {
+        if !self.0.shared.replica.may_have_records() {
             return Ok(Vec::new());
         }
         let store = self.0.shared.replica.get_or_open_store().await.map_err(|error| error.to_string())?;

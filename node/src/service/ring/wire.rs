@@ -17,13 +17,15 @@ pub(crate) const RING_STREAM: u8 = 19;
 /// Sends [`RingCall`]s to other nodes.
 pub(super) type RingCalls = RpcClient<RingCall>;
 
-/// A request to another node. `epoch` is the layout version in which the slot's current step began.
+/// A request to another node. `epoch` is the layout version at which the slot last changed, for example by entering the
+/// next step of a move.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum RingCall {
     /// Checks that the connection is alive.
     Ping,
     /// Asks an owner for its copy of a key. If `attempt` is set, the owner also reports whether it has seen that write
-    /// before. If `votes` is set, the owner is also asked to vote for this attempt as the one that may apply the write.
+    /// before. If `votes` is set, the owner is also asked to vote for this attempt. Each owner votes for only one
+    /// attempt of a write, so that retries cannot apply the write twice.
     Read {
         epoch: u64,
         key: Bytes,

@@ -37,7 +37,7 @@ impl ClusterJoiner {
     pub(super) async fn bootstrap_or_join(&self) -> Result<(), StartError> {
         let dir = self.context.flags.data_dir.clone();
         let failed = |cause| StartError::Restored { dir: dir.clone(), cause };
-        match (self.decide_bootstrap_unless_conflict().await?, &self.context.restored) {
+        match (self.decide_bootstrap_unless_restore_conflicts().await?, &self.context.restored) {
             (Some(id), Some(restored)) => {
                 info!(
                     event = "bootstrap", cluster:% = id;
@@ -61,7 +61,7 @@ impl ClusterJoiner {
 
     /// Like [`Self::decide_cluster_to_bootstrap`], but a node with restored data stops taking part in the bootstrap
     /// while another cluster or backup conflicts with its data.
-    async fn decide_bootstrap_unless_conflict(&self) -> Result<Option<Uuid>, StartError> {
+    async fn decide_bootstrap_unless_restore_conflicts(&self) -> Result<Option<Uuid>, StartError> {
         let mut joined = self.storage.subscribe_cluster_id();
         loop {
             let conflict = tokio::select! {
@@ -69,8 +69,8 @@ impl ClusterJoiner {
                 conflict = self.wait_for_restore_conflict() => conflict,
                 cluster = self.decide_cluster_to_bootstrap() => {
                     let Some(id) = cluster? else { return Ok(None) };
-                    // Check for a conflict again, because a bootstrap that resumes after a crash has skipped the
-                    // earlier checks.
+                    // Check once more that no other cluster or backup conflicts with the restored data. A node that
+                    // resumes its bootstrap after a crash gets here without having checked.
                     let Some(conflict) = self.find_restore_conflict().await else { return Ok(Some(id)) };
                     conflict
                 }
@@ -80,7 +80,7 @@ impl ClusterJoiner {
             self.gossip.own_metadata.send_modify(|own| own.bootstrap_vote = None);
             tokio::select! {
                 _ = joined.wait_for(Option::is_some) => return Ok(None),
-                () = self.wait_until_conflict_changes(conflict) => self.join_wait_reason.send_replace(None),
+                () = self.wait_until_restore_conflict_changes(conflict) => self.join_wait_reason.send_replace(None),
             };
         }
     }
@@ -89,7 +89,8 @@ impl ClusterJoiner {
     async fn decide_cluster_to_bootstrap(&self) -> Result<Option<Uuid>, StartError> {
         let claimed = self.load_claim().await;
         if let Some(id) = self.storage.cluster_id() {
-            // Resume a bootstrap that was interrupted halfway.
+            // The node already has a cluster id. If that id is still saved as its bootstrap claim, a crash interrupted
+            // the bootstrap, which must now be resumed.
             return Ok(if claimed == Some(id) { claimed } else { None });
         }
         let was_member = self.context.with_identity(|identity| identity.must_rejoin_cluster()).await;
@@ -124,12 +125,13 @@ impl ClusterJoiner {
             };
             info!(peer_cluster:% = cluster_id; "waiting for cluster {cluster_id} to admit this node");
 
-            // That cluster may never admit this node: its bootstrap node can lose its disk before any other node has
-            // joined. An operator then deletes the bootstrap record, and this node starts over.
+            // The cluster that the registries named may never admit this node, because its bootstrap node can lose its
+            // disk before any other node has joined. An operator then deletes the cluster's record from the registries,
+            // and this node starts over.
             discovery.wait_until_cluster_is_gone(cluster_id).await;
 
-            // Keep waiting while gossip sees live members. The registries may have lost their data and be unreachable
-            // for those members.
+            // Even if the registries no longer know the cluster, keep waiting while gossip sees live members of it. The
+            // registries may have lost their data, and the members may be unable to register again.
             wait_until_no_live_cluster_member(&mut member_list, Some(cluster_id)).await;
             info!(
                 peer_cluster:% = cluster_id;
@@ -146,7 +148,7 @@ impl ClusterJoiner {
     ) -> Result<Option<Uuid>, StartError> {
         let names_peers = !self.context.flags.join.is_empty();
         let supports = self.context.with_identity(|identity| identity.bootstrap_vote()).await;
-        // True if this node won the election before it restarted.
+        // True if this node had already been elected as the bootstrap node before it restarted.
         let was_chosen = claimed.is_some() && supports == Some(self.gossip.cluster.id());
         let may_bootstrap = async {
             // A former member never bootstraps. It waits until its cluster admits it again.
@@ -208,7 +210,7 @@ impl ClusterJoiner {
                     ElectionStep::Support(bootstrap_node)
                         if self.may_proceed_else_report_obstacle(self.find_reason_not_to_bootstrap().await) =>
                     {
-                        // Persist the vote before the next iteration publishes it.
+                        // Save the vote to disk first. The next iteration of the loop then publishes it through gossip.
                         self.context.with_identity(move |identity| identity.set_bootstrap_vote(bootstrap_node)).await?;
                         supports = Some(bootstrap_node);
                         continue;
@@ -274,8 +276,9 @@ impl ClusterJoiner {
         let alone = found.iter().filter(|contacts| contacts.len() == 1);
         let named_alone: BTreeSet<Uuid> = alone.map(|contacts| contacts[0].id).collect();
         for (id, contacts) in named.iter_mut().zip(&found) {
-            // The name of a headless Kubernetes Service resolves to many nodes, and every node must pick the same node
-            // among them.
+            // One address can resolve to many nodes, as a headless Kubernetes Service does. All nodes must agree on
+            // which node the address stands for, so prefer a node that is the only node at some address, and then the
+            // lowest id.
             let best = contacts.iter().map(|contact| contact.id).min_by_key(|id| (!named_alone.contains(id), *id));
             *id = best.or(id.filter(|id| lives(*id)));
         }
@@ -309,7 +312,8 @@ impl ClusterJoiner {
         self.replication.bootstrap_cluster().await?;
         self.write_initial_configuration().await;
         self.join_wait_reason.send_replace(None);
-        // Clear the saved bootstrap claim last, so that a crash makes the node repeat the steps above.
+        // Clear the bootstrap claim last. As long as the claim is on disk, a node that restarts after a crash repeats
+        // the bootstrap.
         self.save_bootstrap_claim(None).await
     }
 
@@ -321,7 +325,8 @@ impl ClusterJoiner {
             (settings::CREATED, self.replication.view.clock.now().as_secs().to_string()),
         ];
         for (name, value) in values {
-            // The setting was written before a crash and may have been changed since, so don't overwrite it.
+            // Don't overwrite an existing setting. A bootstrap that was interrupted by a crash wrote it, and an
+            // operator may have changed it since.
             if self.replication.view.has_setting(name) {
                 continue;
             }
@@ -387,8 +392,8 @@ impl BootstrapClaimStore for ClusterJoiner {
 }
 
 impl ClusterJoiner {
-    /// Saves or clears the bootstrap claim. Retries while the disk is full, because exiting would only cause a restart
-    /// loop.
+    /// Saves or clears the bootstrap claim, which is the id of the cluster that this node is about to bootstrap.
+    /// Retries while the disk is full, because exiting would only cause a restart loop.
     async fn save_bootstrap_claim(&self, bootstrap_claim: Option<Uuid>) -> Result<(), StartError> {
         let mut warned = false;
         loop {

@@ -22,7 +22,7 @@ use uuid::Uuid;
 
 use crate::members::member_list::BootstrapVote;
 
-/// This node's view of the nodes that have no cluster yet.
+/// The state of the election of the bootstrap node, as this node sees it. Only nodes without a cluster take part.
 #[derive(Debug)]
 pub(super) struct BootstrapElection {
     pub(super) me: Uuid,
@@ -40,7 +40,7 @@ pub(super) struct BootstrapElection {
 /// The next step of this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ElectionStep {
-    /// Wait for gossip to change.
+    /// Wait until gossip brings new nodes or new votes.
     Wait,
     /// Vote for the given node as the bootstrap node.
     Support(Uuid),
@@ -58,7 +58,8 @@ impl BootstrapElection {
         match self.vote.supports {
             // Cast the first vote only once enough nodes are up.
             None if self.is_enough_to_bootstrap(&nodes.keys().copied().collect()) => ElectionStep::Support(first),
-            // An empty node always moves its vote to a restored node, even if it has enough votes to win itself.
+            // A node without data always moves its vote to a node that was restored from a backup, even if it has
+            // enough votes to win itself.
             Some(own) if own == self.me && self.restored.contains(&first) && !self.restored.contains(&own) => {
                 ElectionStep::Support(first)
             }

@@ -1,4 +1,5 @@
-//! Handles gossip events. Most are only logged, but a rollback or a duplicate id stops this node from voting.
+//! Handles gossip events. Most are only logged. This node stops voting if an event shows that its disk is an old copy,
+//! or that another node has the same id.
 
 use log::{Level, log, warn};
 use muster_cluster::swim::{self, Event};

@@ -72,7 +72,8 @@ async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut
         _ => Ok(()),
     };
     let welcome = match joined {
-        // Treat inspection streams like RPC streams, which a node accepts even while it is not allowed to vote.
+        // Inspection streams, through which other nodes fetch diagnostics, follow the rules for RPC streams: a node
+        // accepts them even while it is not allowed to vote.
         Ok(()) => replication.handle_hello(if kind == INSPECT_STREAM { CALL_STREAM } else { kind }, &hello),
         Err(error) => Welcome::NotReady(error.to_string()),
     };
@@ -85,7 +86,8 @@ async fn serve_peer_connection(services: PeerServices, from: Uuid, kind: u8, mut
             _ => Ok(()),
         }
     };
-    // A peer may connect before its metadata has arrived, so close the stream if the peer turns out to be too old.
+    // A peer may connect before gossip has told this node which release the peer runs. Close the stream later if that
+    // release turns out to be too old.
     let is_refused = async { members.wait_for(|member_list| why_refused(member_list).is_some()).await.is_ok() };
     tokio::select! {
         biased;

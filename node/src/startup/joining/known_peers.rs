@@ -1,4 +1,5 @@
-//! Tracks the addresses of other nodes, and tells the rollback guard which nodes may exist.
+//! Tracks the addresses of other nodes. Also passes them to the rollback guard, which asks those nodes whether this
+//! node's disk is an old copy.
 
 use std::fmt::Display;
 use std::net::SocketAddr;
@@ -87,7 +88,8 @@ impl ClusterJoiner {
         join_all(named).await.concat()
     }
 
-    /// Tells the rollback guard which other nodes may exist.
+    /// Tells the rollback guard which other nodes may exist, so that it can ask them whether this node's disk is an old
+    /// copy.
     pub(super) async fn report_peers_to_rollback_guard(&self) {
         let mut remembered = self.context.saved_peer_addresses().await;
         remembered.extend(self.resolve_join_addresses().await);
@@ -111,7 +113,7 @@ fn live_peer_addresses(view: &Arc<View>) -> Vec<String> {
     live.map(|member| member.address.to_string()).take(MAX_SAVED_PEERS).collect()
 }
 
-/// Saves the peers whenever the view changes, and retries after a failure.
+/// Saves the peer addresses whenever gossip's member list changes, and retries after a failure.
 async fn save_peers_on_change<V, E: Display, F: Future<Output = Result<(), E>>>(
     mut views: watch::Receiver<V>,
     peers: impl Fn(&V) -> Vec<String>,

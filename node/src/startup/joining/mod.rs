@@ -88,8 +88,8 @@ impl ClusterJoiner {
         }
     }
 
-    /// Announces through gossip which restore the cluster was bootstrapped from, so that nodes restored from the same
-    /// backup join this cluster.
+    /// If the cluster was bootstrapped from a backup, announces the id of that restore through gossip. Other nodes that
+    /// were restored from the same backup then know that they may join this cluster.
     async fn announce_restore_id(&self) {
         let mut configuration = self.replication.view.subscribe_configuration();
         let restored = configuration.wait_for(|now| settings::restored_from(now).is_some());

@@ -90,15 +90,15 @@ impl ClusterJoiner {
         None
     }
 
-    /// If this node is empty and a live peer has restored data, returns the message that says this node is waiting for
-    /// that peer to bootstrap.
+    /// Returns a message that says this node is waiting for a peer to bootstrap the cluster from a backup. Returns
+    /// `None` if no live peer has restored data, or if this node has restored data itself.
     pub(super) fn describe_wait_for_restored_peer(&self) -> Option<String> {
         if self.context.restored.is_some() {
             return None;
         }
         let member_list = self.gossip.members.borrow();
         let mut live = member_list.members.values().filter(|member| member.state.is_live());
-        let restored = live.find(|member| member.metadata.pending_restore().is_some())?;
+        let restored = live.find(|member| member.metadata.restore_id_if_not_joined().is_some())?;
         Some(format!(
             "waiting for {}, which was restored from a backup, to bootstrap the cluster. If this node has no \
              --join, restore the backup here too",
@@ -120,8 +120,9 @@ impl ClusterJoiner {
         }
     }
 
-    /// Waits until a conflict has ended or changed.
-    pub(super) async fn wait_until_conflict_changes(&self, conflict: RestoreConflict) {
+    /// Waits until `conflict` no longer blocks this node's restored data, or a different conflict has replaced it.
+    /// Never returns if the conflict is with the cluster that the restore replaces.
+    pub(super) async fn wait_until_restore_conflict_changes(&self, conflict: RestoreConflict) {
         if let RestoreConflict::Predecessor { .. } = conflict {
             return std::future::pending().await;
         }
@@ -165,8 +166,9 @@ fn detect_restore_conflict(
     contacts: &[ProbedNode],
 ) -> Option<RestoreConflict> {
     let own_entry = list.members.get(&me);
-    // Look for the cluster that this node replaces. Finding that cluster blocks this node until it restarts, so trust
-    // only direct responses. Gossip still reports a dead node as alive for a few seconds.
+    // Check whether the old cluster, which the restore is meant to replace, is still running. If it is, this node stays
+    // blocked until it restarts. So trust only direct responses and not gossip, which reports a dead node as alive for
+    // a few more seconds.
     for contact in contacts {
         let ReportedCluster::Member(cluster) = contact.cluster else { continue };
         let has_same_data = list.restore_id_of_cluster(cluster).is_some_and(|theirs| theirs.has_same_data(own.id));

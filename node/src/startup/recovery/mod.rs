@@ -38,7 +38,7 @@ use crate::storage::{OpenError, Storage, StorageOptions};
 /// The timeout for connecting to another member. A running machine accepts immediately.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why nothing was recovered. Unless a variant says otherwise, the data is unchanged.
+/// Why `muster-node recover` failed. Unless a variant says otherwise, the data is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
     /// The data directory was never used by a node.
@@ -51,7 +51,7 @@ pub enum RecoveryError {
     /// recovery.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The data was rolled back, and is being quarantined.
+    /// The data directory is an old copy, and the node has not finished moving its contents into quarantine.
     #[error(
         "{0} holds an old copy of the data, which is being quarantined; start the node once, or pass its \
          set-aside-... subdirectory to --data-dir"
@@ -74,9 +74,9 @@ pub enum RecoveryError {
     OtherCluster {
         /// The data directory.
         dir: PathBuf,
-        /// The id that was given.
+        /// The cluster id that was passed to `--confirm`.
         given: Uuid,
-        /// The id on the disk.
+        /// The cluster id in the data directory.
         found: Uuid,
     },
     /// The node is the only voter already.
@@ -103,7 +103,7 @@ pub enum RecoveryError {
     },
 }
 
-/// The data of a stopped node.
+/// What `muster-node recover` has found in the data directory of the surviving node.
 #[derive(Debug)]
 struct Survivor {
     node: Uuid,
@@ -258,9 +258,10 @@ impl Survivor {
 fn execute_recovery_plan(dir: &Path, storage: &Storage, plan: &Plan) -> Result<(), RecoveryError> {
     let failed = |path: PathBuf| move |cause| RecoveryError::Io { path, cause };
     if storage.cluster_id() != Some(plan.to) {
-        offline::force_single_voter(storage, &plan.to_log_continuation()).map_err(failed(dir.join("log")))?;
+        offline::force_single_voter(storage, &plan.to_recovery_entries()).map_err(failed(dir.join("log")))?;
         Identity::open(dir, true)?.reset_for_recovery(plan.node)?;
-        // Delete what the rollback guard remembers about the old cluster's nodes.
+        // Delete the `witness` file, in which this node recorded the state of the old cluster's nodes in order to
+        // detect rolled-back disks.
         match fs::remove_file(dir.join("witness")) {
             Err(cause) if cause.kind() != io::ErrorKind::NotFound => return Err(failed(dir.join("witness"))(cause)),
             Ok(()) | Err(_) => {}

@@ -20,7 +20,7 @@ pub(super) const VERSION: u32 = 1;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Plan {
     pub(super) version: u32,
-    /// The old cluster.
+    /// The id of the cluster that has lost its quorum.
     pub(super) from: Uuid,
     /// The id of the new cluster, which replaces `from`.
     pub(super) to: Uuid,
@@ -72,7 +72,7 @@ impl Plan {
     }
 
     /// Describes the log entries that make this node the only voter of the new cluster.
-    pub(super) fn to_log_continuation(&self) -> RecoveryEntries {
+    pub(super) fn to_recovery_entries(&self) -> RecoveryEntries {
         let plan = format!("{} {} {}", self.began, self.revision, self.index);
         RecoveryEntries {
             node: self.node,

@@ -85,8 +85,8 @@ pub(super) fn format_recovery_advice(dir: &Path, survivor: &Survivor) -> String 
     );
     point("Everything in this log is kept, including writes that were never acknowledged.");
     point(&format!(
-        "New revisions are {SKIPPED_REVISIONS} higher, so that no revision stands for two writes. A condition on the \
-         revision of a lost write does not hold."
+        "New revisions are {SKIPPED_REVISIONS} higher, so that the revision of a lost write is never reused. A write \
+         that is conditional on such a revision fails."
     ));
     point(
         "The cluster gets a new id, and old disks cannot take part in it. Start the other machines with empty data \

@@ -144,7 +144,7 @@ fn wherever_a_crash_stops_it_the_next_start_does_the_rest() {
             let survivor = inspect_survivor(dir.path(), &storage, None).unwrap();
             let plan = make_recovery_plan(dir.path(), &survivor, OLD, false).unwrap();
             plan.write(dir.path()).unwrap();
-            let how = plan.to_log_continuation();
+            let how = plan.to_recovery_entries();
             match steps {
                 0 => {}
                 1 => {

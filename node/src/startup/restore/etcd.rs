@@ -23,8 +23,8 @@ use crate::model::auth::users::{Secrets, User, Users};
 use crate::model::backup::Item;
 use crate::service::backup::BackupHeader;
 
-/// Finds the snapshot's revision. Also checks the compacted revision, because the last change may be a delete that was
-/// compacted away.
+/// Builds a backup header with the etcd snapshot's revision. That is the highest revision of any key, or the revision
+/// of the last compaction if it is higher, because a compaction may have removed a final delete.
 pub(super) fn read_header(file: &mut Bolt<impl Read + Seek>) -> io::Result<BackupHeader> {
     let mut revision = 1;
     let mut note = |bytes: &[u8]| {

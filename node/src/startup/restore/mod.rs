@@ -50,7 +50,7 @@ const REVISIONS_PER_SECOND: u64 = 100_000;
 /// The Raft log position at which the items loaded from the backup count as applied.
 const LOADED_POSITION: Position = Position { term: 1, index: 1 };
 
-/// Why nothing was restored.
+/// Why a restore failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
     /// The file cannot be read, or is not a backup. The data directory is unchanged.
@@ -121,16 +121,16 @@ pub fn run_restore_command(how: &Restore, flags: &Flags) -> Result<String, Resto
     drop(lock);
     let next = match how.isolated {
         true => format!("Start a node with --data-dir {} and free ports. It contacts no other node.", dir.display()),
-        false => "Start all nodes with their usual flags, after the old cluster has stopped. Each needs this file \
-                  restored, or an empty data directory."
+        false => "Start all nodes with their usual flags, after the old cluster has stopped. On each node, either \
+                  restore this file first or use an empty data directory."
             .to_owned(),
     };
     Ok(format!("Restored {}: {content}.\nThe store continues at revision {revision}.\n{next}\n", file.display()))
 }
 
-/// Returns the first revision of the restored store. The revision is derived from wall-clock time, at a rate that no
-/// cluster's writes can reach. It is therefore above every revision that clients may have seen, even after earlier
-/// restores.
+/// Returns the first revision of the restored store, which must be higher than any revision that clients have seen,
+/// even after earlier restores. To ensure that, the revision is computed from the wall-clock time, assuming more writes
+/// per second than any cluster can sustain.
 fn first_revision_after_restore(head: &BackupHeader, now: u64) -> u64 {
     let skipped = match head.made {
         // Add a minute to allow for clock skew.
@@ -180,8 +180,9 @@ fn open_backup_stream(stream: impl Read + 'static, size: Option<u64>) -> io::Res
     Ok((backup::decode_next_frame(&mut file)?, Source::Backup { file, has_ring }))
 }
 
-/// Locks the data directory, and clears it except for an empty `restoring` marker file. Returns `None` if the directory
-/// holds anything but an earlier restore whose node has not yet bootstrapped or joined a cluster.
+/// Locks the data directory, and clears it except for an empty `restoring` marker file. Returns `None` and changes
+/// nothing if the directory holds data. The exception is data from an earlier restore, which is deleted if its node has
+/// not yet bootstrapped or joined a cluster.
 fn lock_and_clear_data_dir(dir: &Path) -> io::Result<Option<File>> {
     storage::log::create_dir_durably(dir)?;
     let mut contents = Vec::new();
@@ -233,15 +234,15 @@ fn load_into_staging_dir(
         let mut records = std::iter::from_fn(|| backup::decode_next_frame(file).transpose()).peekable();
         has_ring = records.peek().is_some();
         if has_ring {
-            // Timestamp the records with the backup's time, but no later than now, because a future timestamp would
-            // remain in the data after the clock is corrected.
+            // Timestamp the records with the time of the backup, capped at the current time. If the backup was made
+            // with a clock that ran ahead, its future timestamp would otherwise stay in the data.
             ring::restore_ring_records(&storage, node, &flags.name, head.made.min(now.as_secs()), records)?;
         }
     }
     let BackupSummary { description, checksum, is_secured } = source.verify_and_summarize(head, how.without_ring)?;
     let id = RestoreId { checksum, has_ring, time: now.as_secs() };
 
-    // Make this node the only voter of a cluster that replaces the cluster that made the backup.
+    // Make this node the only voter of the new cluster, and record which cluster the new one replaces.
     let loaded = storage.state().applied().unwrap_or(LOADED_POSITION);
     let at = Position { term: loaded.term + 1, index: loaded.index + 1 };
     let mut notes = vec![(settings::RESTORED_FROM.to_owned(), serde_json::to_string(&id)?)];
@@ -259,7 +260,8 @@ fn load_into_staging_dir(
         &RecoveryEntries { node, name: flags.name.clone(), at, skipped, settings: notes },
     )?;
 
-    // An isolated copy needs no bootstrap, so it gets its cluster id now.
+    // Write the marker file that completes the restore. With `--isolated` there is no later bootstrap, so the cluster
+    // id is chosen now.
     let mut predecessors = Vec::from_iter(head.cluster);
     predecessors.extend(settings::replaced_clusters(&storage.state().subscribe_configuration().borrow()));
     if how.isolated {

@@ -34,7 +34,8 @@ pub(super) fn restore_ring_records(
     records: impl Iterator<Item = io::Result<RingRecord>>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let planner_input = PlannerInput {
-        // The cluster has no id yet. Its first leader adopts the ring, as it does after a recovery.
+        // Use a nil cluster id, because the cluster has none yet. Its first leader writes the real id into the ring's
+        // layout, as it does after a recovery.
         cluster: Uuid::nil(),
         leader: node,
         copies: REPLICATION_FACTOR,

@@ -50,7 +50,7 @@ pub(super) struct LogWatermarks {
     pub(super) committed: Option<Position>,
     /// The last entry purged.
     pub(super) purged: Option<Position>,
-    /// The reuse count of the oldest segment in use.
+    /// The reuse count (the sequence number within the log) of the oldest segment in use.
     pub(super) first_reuse_count: u64,
     /// How far the log has been fsynced, as the reuse count of a segment and a byte offset in that segment.
     pub(super) flushed: (u64, u64),
@@ -62,11 +62,12 @@ pub(super) struct ControlFile {
     pub(super) file: LogFile,
     vote_sequence: u64,
     watermarks_sequence: u64,
-    /// The newest vote slot and watermarks slot that were read at startup. [`Self::rewrite_slots`] consumes them.
+    /// The newest copy of the vote and the newest copy of the watermarks, as read at startup.
+    /// [`Self::rewrite_vote_and_watermarks`] writes them back to the file.
     found: Vec<NewestSlot>,
 }
 
-/// The valid slot with the higher sequence number, out of the two slots that store the same item.
+/// The newer valid copy of the vote or of the watermarks. The `control` file stores each of them in two slots.
 #[derive(Debug)]
 struct NewestSlot {
     slot: u64,
@@ -122,7 +123,7 @@ impl ControlFile {
 
     /// Rewrites the vote and the watermarks to both of their slots. A killed process may have left the latest version
     /// in only one slot, and only in the page cache. Call this before the node acts on the vote or the watermarks.
-    pub(super) fn rewrite_slots(&mut self) -> Result<(), OpenError> {
+    pub(super) fn rewrite_vote_and_watermarks(&mut self) -> Result<(), OpenError> {
         let found = std::mem::take(&mut self.found);
         // Write the older slot of each pair first, so that a crash always leaves one valid slot.
         let written = [1, 0].into_iter().try_for_each(|other| {
@@ -332,7 +333,7 @@ mod tests {
             std::fs::write(&path, bytes).unwrap();
             assert_eq!(slots(&path)[slot], None);
             let (mut control, found) = ControlFile::open(&path).unwrap();
-            control.rewrite_slots().unwrap();
+            control.rewrite_vote_and_watermarks().unwrap();
             let [vote, other_vote, watermarks, other_watermarks] = slots(&path);
             assert!(vote.is_some() && vote == other_vote, "slot {slot}");
             assert!(watermarks.is_some() && watermarks == other_watermarks, "slot {slot}");
@@ -350,7 +351,7 @@ mod tests {
         control.write_vote(b"old", &Err).unwrap();
         control.write_slot(0, 3, b"new", &Err).unwrap();
         drop(control);
-        ControlFile::open(&path).unwrap().0.rewrite_slots().unwrap();
+        ControlFile::open(&path).unwrap().0.rewrite_vote_and_watermarks().unwrap();
         assert_eq!(slots(&path)[..2], [Some((3, b"new".to_vec())), Some((3, b"new".to_vec()))]);
     }
 
@@ -359,9 +360,9 @@ mod tests {
         let (_dir, path, _) = fresh();
         let (mut full, _) = ControlFile::open(&path).unwrap();
         full.file.faults.overwrites.store(1, Ordering::SeqCst);
-        full.rewrite_slots().unwrap();
+        full.rewrite_vote_and_watermarks().unwrap();
         let (mut failing, _) = ControlFile::open(&path).unwrap();
         failing.file.faults.sync.store(true, Ordering::SeqCst);
-        assert!(matches!(failing.rewrite_slots(), Err(OpenError::Io(line)) if line.contains("control")));
+        assert!(matches!(failing.rewrite_vote_and_watermarks(), Err(OpenError::Io(line)) if line.contains("control")));
     }
 }

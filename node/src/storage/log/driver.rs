@@ -1,4 +1,5 @@
-//! The log's two threads. The simulation replaces this module with `simulated`.
+//! Runs the log's two threads: the writer, and the thread that preallocates segments. The simulation replaces this
+//! module with `simulated`.
 
 use std::io;
 use std::path::Path;

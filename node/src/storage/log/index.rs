@@ -7,7 +7,7 @@ use super::super::Position;
 use super::file::LogFile;
 use super::record::{ALIGN, SegmentTag};
 
-/// A segment file that is part of the log, as opposed to a spare.
+/// A segment file that is in use by the log, as opposed to an empty file that is kept for later use.
 #[derive(Debug)]
 pub(super) struct Segment {
     pub(super) file: Arc<LogFile>,
@@ -74,7 +74,7 @@ impl Index {
         self.segments.back()
     }
 
-    /// Returns the reuse count of the oldest segment.
+    /// Returns the reuse count of the oldest segment, which is its sequence number within the log.
     pub(super) fn first_reuse_count(&self) -> Option<u64> {
         self.segments.front().map(|segment| segment.tag.reuse_count)
     }
@@ -89,7 +89,7 @@ impl Index {
         self.segments.push_back(Segment { file, tag, size, end, first: 0, offsets: VecDeque::new() });
     }
 
-    /// Sets the end of the records in the newest segment.
+    /// Sets the file offset at which the records of the newest segment end.
     pub(super) fn set_newest_segment_end(&mut self, end: u64) {
         if let Some(segment) = self.segments.back_mut() {
             segment.end = end;

@@ -186,7 +186,7 @@ impl Log {
         let watermarks = contents.watermarks;
         let recovered = recovery::recover_log(dir, &watermarks, segment_bytes)?;
         // This is the first write to existing files. All checks have passed by now, so a corrupt log is never modified.
-        control.rewrite_slots()?;
+        control.rewrite_vote_and_watermarks()?;
         for path in &recovered.wrong_size_spares {
             std::fs::remove_file(path).map_err(|error| OpenError::io("remove", path, error))?;
         }
@@ -261,7 +261,7 @@ impl Log {
         self.enqueue_job(Job::Vote(vote, done));
     }
 
-    /// Calls `done` when all earlier jobs are on disk.
+    /// Calls `done` once every change that was queued before this call is on disk.
     pub fn notify_when_durable(&self, done: Callback) {
         self.enqueue_job(Job::Append(Vec::new(), done));
     }
@@ -310,7 +310,7 @@ impl Log {
             let in_range = |record: &&Record| (from..to).contains(&record.position.index);
             let waiting: Vec<Record> = state.unwritten.iter().filter(in_range).cloned().collect();
             drop(state);
-            match read_written_and_unwritten(&extents, waiting, limit) {
+            match read_entries_from_disk_and_queue(&extents, waiting, limit) {
                 // A purge ran during the read and may have recycled the segment, so retry.
                 Err(_) if self.shared.state.lock().index.last_purged() != purged => {}
                 Err(ReadFailure::Io(message)) => return Err(LogError::Io(message)),
@@ -332,9 +332,9 @@ impl Log {
         &self.corruption
     }
 
-    /// Rereads the records that were found corrupt, and clears the corruption marks of the records that are now intact
-    /// or whose segment was recycled. A purged record stays marked while its segment is in use, because recovery would
-    /// reject that segment. Blocks.
+    /// Rereads the records that were found corrupt. A record stops counting as corrupt if it is now intact, or if its
+    /// segment was recycled. Purging the record is not enough, because the next start would still reject its segment.
+    /// Blocks.
     pub(super) fn recheck_corrupt_files(&self) {
         self.corruption.recheck_all(|subject| {
             let CorruptData::LogRecord { reuse_count, offset } = subject else { return RecheckResult::Clear };
@@ -351,9 +351,10 @@ impl Log {
         });
     }
 
-    /// Returns how many bytes can be appended without making votes, truncations and purges wait behind them for disk
-    /// space. On a full disk, the limit is half of the preallocated space, capped at half a segment. Otherwise the
-    /// limit is half a segment, because the disk could fill up at any moment.
+    /// Returns how many bytes can be appended without having to wait for disk space. Callers should stay below this
+    /// limit, because a waiting append also blocks the votes, truncations and purges that are queued after it. The
+    /// limit is half a segment, since the disk could fill up at any moment. On a full disk, it is also at most half of
+    /// the remaining preallocated space.
     pub fn appendable_bytes(&self) -> u64 {
         let spares = &self.shared.spares;
         let is_full = spares.disk.state().space != DiskSpace::Ok;
@@ -361,7 +362,7 @@ impl Log {
         let ready = if is_full {
             let left = state.index.newest_segment().map_or(0, |segment| segment.size - segment.end);
             // Some space stays free for truncations, and for the entries that this node appends as a new leader.
-            (left + spares.ready_count() * spares.size).min(spares.size).saturating_sub(spares.size / 16)
+            (left + spares.spare_segment_count() * spares.size).min(spares.size).saturating_sub(spares.size / 16)
         } else {
             spares.size
         };
@@ -417,7 +418,7 @@ impl Log {
     /// Returns the total size of the log's files.
     pub fn disk_usage_bytes(&self) -> u64 {
         let used: u64 = self.shared.state.lock().index.segments().map(|segment| segment.size).sum();
-        used + self.shared.spares.ready_count() * self.shared.spares.size
+        used + self.shared.spares.spare_segment_count() * self.shared.spares.size
     }
 
     /// Returns the bytes that the log has written since it was opened.
@@ -461,7 +462,7 @@ impl State {
 }
 
 impl Drop for Log {
-    /// Finishes the waiting jobs, unless the disk is full, and ends the threads.
+    /// Finishes the queued writes, unless the disk is full, and stops the log's threads.
     fn drop(&mut self) {
         self.shared.state.lock().closed = true;
         self.shared.spares.stop_waiting_for_space();
@@ -479,7 +480,7 @@ impl Drop for Log {
 
 /// Reads the written entries from disk and appends the entries that are still waiting to be written. Stops at `limit`
 /// bytes or at the first gap in the indices.
-fn read_written_and_unwritten(
+fn read_entries_from_disk_and_queue(
     extents: &[index::Extent],
     waiting: Vec<Record>,
     limit: u64,

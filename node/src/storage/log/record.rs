@@ -33,7 +33,8 @@ pub(super) enum Kind {
     Truncate,
 }
 
-/// Identifies one use of a segment file. Every record that is written during that use carries the tag.
+/// Distinguishes a segment's records from old records that remain in the same recycled file. A file gets a new tag each
+/// time it is reused, and every record carries the current tag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SegmentTag {
     pub(super) reuse_count: u64,
@@ -42,8 +43,8 @@ pub(super) struct SegmentTag {
     pub(super) salt: u64,
 }
 
-/// The size of a segment's salt, which uses the spare bits of a record's header. 56 bits are too many to guess, even
-/// for a client that fills a whole segment with attempts.
+/// The size of a segment's salt, a random number in each record's header that keeps client values from being mistaken
+/// for records. A client cannot guess 56 bits, even if it fills a whole segment with attempts.
 pub(super) const SALT_BITS: u32 = 56;
 
 /// A record without its payload.
@@ -138,7 +139,8 @@ pub(super) fn parse_record(bytes: &[u8], tag: SegmentTag) -> Option<ParsedRecord
     })
 }
 
-/// Returns whether the bytes start like a record with this reuse count.
+/// Returns whether `bytes` begin with a record header that contains `reuse_count`. Checks no other field, so this also
+/// finds partly written records.
 pub(super) fn starts_like_record(bytes: &[u8], reuse_count: u64) -> bool {
     bytes.get(..HEADER).is_some_and(|header| read_u64_le(header, 8) == reuse_count)
 }

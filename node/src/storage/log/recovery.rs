@@ -107,8 +107,8 @@ fn list_segment_files(dir: &Path) -> Result<Vec<(u64, PathBuf)>, OpenError> {
     Ok(files)
 }
 
-/// Checks that the reuse counts of the segments in use are consecutive, and cover the range that the watermarks
-/// require.
+/// Checks that no segment is missing. The segments' reuse counts (their sequence numbers) must be consecutive, from the
+/// oldest segment that the control file names up to at least the last fsynced segment.
 fn check_no_segment_missing(dir: &Path, live: &[SegmentInUse], watermarks: &LogWatermarks) -> Result<(), OpenError> {
     let mut expected = watermarks.first_reuse_count;
     for candidate in live {
@@ -206,11 +206,12 @@ fn check_and_repair_tail(
         return Err(OpenError::corrupt(path, at as u64, "a record is corrupt, and valid newer records follow it"));
     }
 
-    // Otherwise, any trace of a record after the end of the log is a torn write.
+    // Nothing shows that the data after the last valid record was fsynced, so treat any trace of a record there as a
+    // torn write.
     let mut torn = strays == StrayRecords::SameGroup
         || record::starts_like_record(bytes.get(at..).unwrap_or_default(), header.tag.reuse_count);
-    // A partly written record may lack its reuse count, and so escape the checks above. The log's very first segment
-    // started out zeroed, so in that segment any nonzero byte after the last record is a torn write.
+    // The checks above miss a partly written record whose header did not reach the disk. The log's very first segment
+    // allows a stricter check: it started out zeroed, so any nonzero byte after its last record is a torn write.
     torn |= header.tag.reuse_count == 1 && bytes.get(at..).is_some_and(|rest| rest.iter().any(|&byte| byte != 0));
     repair_tail(candidate, bytes, unproven, torn).map_err(|error| OpenError::io("repair", path, error))
 }
@@ -252,8 +253,9 @@ enum StrayRecords {
     Later,
 }
 
-/// Searches for valid records after `at`. In an unsalted segment, an old client value may look like many records, so
-/// this skips implausible headers and limits how many bytes it checksums.
+/// Searches for valid records after the invalid record at offset `at`. Segments in the old format have no salt, so a
+/// leftover client value in them can look like many records. The search therefore skips implausible headers, and limits
+/// how many bytes it checksums.
 fn find_records_beyond_end(bytes: &[u8], at: usize, tag: SegmentTag, last: Option<u64>) -> StrayRecords {
     /// The search may checksum at most this multiple of the segment's size. Real records do not overlap, so a factor of
     /// 1 is enough for them. The rest is a margin for corrupt length fields.
@@ -269,8 +271,8 @@ fn find_records_beyond_end(bytes: &[u8], at: usize, tag: SegmentTag, last: Optio
         if !(FIRST_RECORD_OFFSET as usize..=stray).contains(&synced) || head.index > highest {
             continue;
         }
-        // Stop when the checksum budget is used up, which only forged or corrupt records can cause. Lost entries are
-        // still detected, through the watermarks in the control file.
+        // Stop once the search has checksummed too many bytes, which happens only with forged or corrupt records. This
+        // is safe, because the positions saved in the control file still reveal lost entries.
         let Some(rest) = left.checked_sub(record::HEADER + length) else { break };
         left = rest;
         if record::parse_record(&bytes[stray..], tag).is_some() {

@@ -42,7 +42,7 @@ struct Pool {
     ready: Vec<Arc<LogFile>>,
     /// Segments that are waiting to be deleted. Any that remain at exit are deleted after the next start.
     surplus: Vec<Arc<LogFile>>,
-    /// The number of the newest file.
+    /// The highest number that has been used in the name of a segment file.
     highest_file: u64,
     /// Whether the last attempt to create a segment failed.
     blocked: bool,
@@ -135,9 +135,10 @@ impl SpareSegments {
         self.changed.notify_all();
     }
 
-    /// Deletes one surplus segment, and returns false if there was none. The writer leaves this to the background
-    /// thread, because a deletion takes about 10 ms, and a vote could have to wait for hundreds of deletions. The lock
-    /// is released during the deletion, so that a hung disk does not block [`Self::ready_count`].
+    /// Deletes one surplus segment, and returns false if there was none. This runs on the background thread, because
+    /// deleting a file takes about 10 ms. On the writer thread, a Raft vote could be queued behind hundreds of such
+    /// deletions. The lock is released during the deletion, so that a hung disk does not block
+    /// [`Self::spare_segment_count`].
     pub(super) fn delete_one_surplus_segment(&self) -> bool {
         let (file, is_last) = {
             let mut pool = self.pool.lock();
@@ -154,7 +155,7 @@ impl SpareSegments {
     }
 
     /// Number of segments that are ready.
-    pub(super) fn ready_count(&self) -> u64 {
+    pub(super) fn spare_segment_count(&self) -> u64 {
         self.pool.lock().ready.len() as u64
     }
 
@@ -194,8 +195,8 @@ impl SpareSegments {
     /// Creates a segment if none is ready, and measures the free space.
     pub(super) fn preallocate_if_empty(&self) {
         let is_needed = self.pool.lock().ready.is_empty();
-        // Create a segment only if the disk reserve stays free. The state engine needs the reserve, because the engine
-        // must be reopened if a memtable flush runs out of space.
+        // Don't use the reserved disk space for a new segment. The storage engine needs that space for its memtable
+        // flushes: if a flush runs out of space, the engine stops and must be reopened.
         let has_space =
             free_bytes(&self.dir).is_none_or(|free| free >= self.disk.reserve_bytes().saturating_add(self.size));
         let created = if !is_needed {

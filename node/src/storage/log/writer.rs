@@ -143,8 +143,8 @@ impl Writer {
         if jobs.is_empty() && !state.committed_changed {
             return false;
         }
-        // Read the committed position under the same lock as the queue, so that every committed entry is either already
-        // written or in `jobs`.
+        // Read the committed position and take the queue under one lock. Every committed entry is then either on disk
+        // already or in `jobs`, so the saved position never points beyond the log.
         let committed = state.committed;
         state.committed_changed = false;
         drop(state);
@@ -177,32 +177,32 @@ impl Writer {
                 Some(Job::Append(records, _)) => {
                     // Cloning the records is cheap, because their payloads are reference-counted.
                     for record in records.clone() {
-                        self.add_record_to_group(Kind::Entry, record.position, &record.payload)?;
+                        self.buffer_record(Kind::Entry, record.position, &record.payload)?;
                     }
                 }
                 Some(Job::Truncate(last, _)) => {
                     let last = *last;
                     let position = Position { term: u64::from(last.is_some()), index: last.unwrap_or(0) };
-                    self.add_record_to_group(Kind::Truncate, position, &[])?;
-                    self.write_and_sync_group()?;
+                    self.buffer_record(Kind::Truncate, position, &[])?;
+                    self.write_and_sync_buffered_records()?;
                     self.shared.state.lock().index.truncate_after(last);
                     complete_jobs(waiting);
                 }
                 Some(Job::Purge(last, _)) => {
                     let last = *last;
-                    self.write_and_sync_group()?;
+                    self.write_and_sync_buffered_records()?;
                     self.purge(last)?;
                     complete_jobs(waiting);
                 }
                 Some(Job::Vote(vote, _)) => {
                     let vote = vote.clone();
-                    self.write_and_sync_group()?;
+                    self.write_and_sync_buffered_records()?;
                     self.control.write_vote(&vote, &|_| sleep_before_space_retry(&self.shared))?;
                     self.shared.state.lock().vote = Some(vote);
                     complete_jobs(waiting);
                 }
                 Some(Job::SyncWatermarks(_)) => {
-                    self.write_and_sync_group()?;
+                    self.write_and_sync_buffered_records()?;
                     self.watermarks.committed = committed;
                     self.control
                         .write_watermarks_synced(self.watermarks, &|_| sleep_before_space_retry(&self.shared))?;
@@ -210,7 +210,7 @@ impl Writer {
                 }
             }
         }
-        self.write_and_sync_group()?;
+        self.write_and_sync_buffered_records()?;
         complete_jobs(waiting);
         self.watermarks.committed = committed;
         // Save the committed position after the callbacks, because no job waits for this write, and losing it in a
@@ -223,10 +223,10 @@ impl Writer {
 
     /// Adds a record to the group of records that will be written together. Starts a new segment if the record does not
     /// fit into the current segment.
-    fn add_record_to_group(&mut self, kind: Kind, position: Position, payload: &[u8]) -> Result<(), StopReason> {
+    fn buffer_record(&mut self, kind: Kind, position: Position, payload: &[u8]) -> Result<(), StopReason> {
         let size = record::record_size_on_disk(payload.len()) as u64;
         if self.current.as_ref().is_none_or(|current| current.end + size > current.size) {
-            self.write_and_sync_group()?;
+            self.write_and_sync_buffered_records()?;
             self.start_next_segment(size)?;
         }
         let Some(current) = &mut self.current else { return Err(StopReason::Closed) };
@@ -243,11 +243,11 @@ impl Writer {
             self.group_entries.push((position, current.end));
         }
         current.end += size;
-        if self.group.len() >= MAX_GROUP_BYTES { self.write_and_sync_group() } else { Ok(()) }
+        if self.group.len() >= MAX_GROUP_BYTES { self.write_and_sync_buffered_records() } else { Ok(()) }
     }
 
     /// Writes and fsyncs the buffered group of records, and then adds its entries to the index.
-    fn write_and_sync_group(&mut self) -> Result<(), StopReason> {
+    fn write_and_sync_buffered_records(&mut self) -> Result<(), StopReason> {
         let Some(current) = &mut self.current else { return Ok(()) };
         if self.group.is_empty() {
             return Ok(());

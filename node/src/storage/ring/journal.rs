@@ -1,5 +1,5 @@
-//! Persists merged records: first to the write-ahead log, then to the engine. Records that arrive during an fsync form
-//! the next batch.
+//! Writes changed ring records to disk: first to the write-ahead log, then to the storage engine. Records that arrive
+//! during an fsync form the next batch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use muster_ring_core::Record;
 use tokio::sync::{mpsc, oneshot};
 
 use super::rows::{build_index_rows, live_key_row_name};
-use super::{RingKey, RingStoreFailure, StoreShared, ring_closed_error, to_io_error};
+use super::{RingKey, RingStoreFailure, StoreShared, ring_store_closed_error, to_io_error};
 use crate::storage::log::Record as LogEntry;
 use crate::storage::state::{APPLIED, AppliedState, Engine, StateError, read_applied_state};
 use crate::storage::{Position, run_blocking_in_place};
@@ -40,7 +40,8 @@ impl Batch {
     }
 }
 
-/// The result of a merge, encoded both as a log entry and as rows for the engine.
+/// A key's new record after a merge, encoded both as an entry for the write-ahead log and as rows for the storage
+/// engine.
 pub(super) struct EncodedMerge {
     entry: LogEntry,
     key: RingKey,
@@ -107,7 +108,7 @@ impl StoreShared {
         let (done, synced) = oneshot::channel();
         let entries = records.iter().map(|merged| merged.entry.clone()).collect();
         self.log.append(entries, Box::new(move |result| drop(done.send(result)))).map_err(to_io_error)?;
-        synced.await.map_err(|_| ring_closed_error())?.map_err(to_io_error)?;
+        synced.await.map_err(|_| ring_store_closed_error())?.map_err(to_io_error)?;
         let engine = self.generation.engine()?;
         let has_large_row = records
             .iter()
@@ -129,15 +130,15 @@ impl StoreShared {
         Ok(())
     }
 
-    /// Replays the log at startup: applies the entries that the engine lost in a crash, and adds the writes of all
-    /// entries to the table of recent writes that detects retries.
+    /// Replays the log at startup, to apply the entries that the engine lost in a crash. Also remembers the write ids
+    /// in all entries, so that retries of those writes are recognized.
     pub(super) fn replay_log(&self) -> Result<(), StateError> {
         let after = |position: Option<Position>| position.map_or(0, |position| position.index + 1);
         let applied = read_applied_state(&self.generation)?.position;
         let bounds = self.log.bounds();
         let corrupt = |reason: &str| StateError::InvalidData { path: self.dir.join("log"), reason: reason.to_owned() };
         if !(after(bounds.purged)..=after(bounds.last)).contains(&after(applied)) {
-            return Err(corrupt("the ring's log does not contain the position that its engine last applied"));
+            return Err(corrupt("the last entry applied to the ring's data is not in the ring's write-ahead log"));
         }
         self.generation.engine()?.set_initial_position(applied);
         let mut waiting = self.waiting.lock();
@@ -152,8 +153,9 @@ impl StoreShared {
                 waiting.recent.record_stored_writes(&record, self.recent_writes_epoch.elapsed());
                 if position.index >= after(applied) {
                     let key = RingKey(key);
-                    // The previous record is unknown, so assume that it had a live-key index row. A later sweep removes
-                    // any tombstone or expiry index rows that it had.
+                    // During replay, the key's previous record is unknown, and so are its index rows. Assume that the
+                    // key was in the index of live keys, so that a delete removes it from there. Outdated rows in the
+                    // tombstone and expiry indexes are removed by a later sweep.
                     let before = vec![(live_key_row_name(key.key()), Bytes::new())];
                     records.push(EncodedMerge::encode(position.index, key, &record, before)?);
                 }
@@ -174,7 +176,7 @@ impl StoreShared {
             rows.extend(lists.iter().cloned());
             let stored = match row {
                 Some(row) if engine.value_log().should_store_row_of_len(row.len()) => {
-                    Some(engine.move_to_value_log(row, &self.digest_for_stub(&key.0, row)?, &mut rows)?)
+                    Some(engine.move_to_value_log(row, &self.encode_record_digest(&key.0, row)?, &mut rows)?)
                 }
                 _ => row.clone(),
             };

@@ -12,14 +12,15 @@ use crate::storage::state::StateError;
 
 const MEMBER: &str = "member.json";
 
-/// The member of the ring that the records belong to.
+/// This node's identity in the ring, which is stored next to its ring data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RingMember {
     /// The id of the ring, which is also the seed for hashing keys.
     pub ring: Uuid,
     /// The member's number in the ring.
     pub number: NodeNumber,
-    /// The member that previously held these records, some of which may not have reached all their owners yet.
+    /// The member number under which this node's ring data was stored before, if the number has changed. Some of that
+    /// data may not have reached all its owners yet.
     pub succeeds: Option<NodeNumber>,
     /// A lower bound on timestamps: every timestamp that this member issues from now on is greater.
     pub promised: u64,

@@ -80,12 +80,13 @@ struct StoreShared {
     log: Log,
     generation: Generation,
     cache: Cache,
-    /// The instant from which times are measured for [`RecentWrites`], the table of recent writes that detects retries.
+    /// The zero point of the times in [`RecentWrites`], which remembers recent writes in order to detect retries.
     recent_writes_epoch: Instant,
     waiting: Mutex<MergeQueue>,
     /// Held while records are written to or removed from the engine.
     committing: Mutex<()>,
-    /// Tombstones with a timestamp before this value are removed whenever their record changes.
+    /// The timestamp before which tombstones are no longer needed. Whenever a record changes, its older tombstones are
+    /// removed.
     tombstone_horizon: AtomicU64,
     is_purging: AtomicBool,
     /// Whether records were removed since the last flush. Removals are not logged, so a crash would undo them.
@@ -109,7 +110,8 @@ pub struct RingStoreFailure {
 /// A half-open range of hashes. An end of `None` means unbounded.
 pub(crate) type HashBounds = (u64, Option<u64>);
 
-/// The record merges that have not reached the engine yet, and the bookkeeping that must change under the same lock.
+/// The changed records that have not been written to the engine yet. Also holds the digests and counters that must be
+/// updated under the same lock.
 struct MergeQueue {
     /// The index of the next entry in the log.
     next: u64,
@@ -144,7 +146,7 @@ impl Future for MergeFuture {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Some(done) = &mut self.0 else { return Poll::Ready(Ok(())) };
-        Pin::new(done).poll(context).map(|result| result.unwrap_or_else(|_| Err(ring_closed_error())))
+        Pin::new(done).poll(context).map(|result| result.unwrap_or_else(|_| Err(ring_store_closed_error())))
     }
 }
 
@@ -153,8 +155,8 @@ impl Future for MergeFuture {
 pub enum OfferResult {
     /// The offered record was accepted. The future resolves once it is durable.
     Accepted(MergeFuture),
-    /// The offered record lacks versions that this node has, or this node may have seen the same write before. Contains
-    /// this node's record, and whether the node has seen the write.
+    /// The offered record was refused, because it lacks versions that this node has, or because this node may have seen
+    /// the same write before. The fields are this node's own record, and whether the node has seen the write.
     Refused(Record, DedupStatus),
 }
 
@@ -162,8 +164,8 @@ impl RingStore {
     /// Opens or creates the store in `dir` for a member. `in_use` stays locked until the store is closed, and a failed
     /// write sets `failure`. Must be called within a tokio runtime. Blocks.
     ///
-    /// `closed_since` is a time after which no earlier store on this node received a write. This store therefore knows
-    /// every write that it was sent since then, and may vote on the retries of such writes.
+    /// `closed_since` is a time by which any previous store on this node had stopped receiving writes. The new store
+    /// knows every write that this node has received since then, so it can tell whether such a write is a retry.
     ///
     /// # Errors
     /// When the files cannot be used.
@@ -185,7 +187,7 @@ impl RingStore {
         let log = Log::open_with_monitor(&dir.join("log"), options.segment_bytes, disk, DiskUser::Ring)?;
         let generation = Generation::open_current(&dir.join("state"), options.cache_bytes)?;
         let engine = generation.engine().map_err(|error| OpenError::Io(error.to_string()))?;
-        engine.value_log().enable_formats_for_version(ClusterVersion::OLDEST);
+        engine.value_log().enable_if_supported_by(ClusterVersion::OLDEST);
         let is_new = log.bounds().last.is_none();
         let shared = StoreShared {
             dir: dir.to_owned(),
@@ -225,7 +227,7 @@ impl RingStore {
         let _: Result<_, _> = self.writing.await;
     }
 
-    /// Returns the member that the records belong to.
+    /// Returns this node's identity in the ring.
     pub fn member(&self) -> RingMember {
         *self.member.lock()
     }
@@ -288,7 +290,8 @@ impl RingStore {
     }
 
     /// Returns the latest record of `key`, and whether this node has seen the write `attempt` before. If `votes` is
-    /// set, also records this node's [vote](RecentWrites::vote_for_attempt) on the write.
+    /// set, this node also [votes](RecentWrites::vote_for_attempt) for this attempt. An owner votes for only one
+    /// attempt of each write, so that a retried write is applied only once.
     ///
     /// # Errors
     /// When the disk fails.
@@ -328,7 +331,7 @@ impl RingStore {
     ///
     /// # Errors
     /// The errors of [`Self::merge`].
-    pub fn merge_using_reserve(&self, key: RingKey, record: &Record) -> Result<MergeFuture, StateError> {
+    pub fn merge_using_reserved_disk_space(&self, key: RingKey, record: &Record) -> Result<MergeFuture, StateError> {
         if !self.shared.fits_in_disk_reserve(record) {
             return self.merge(key, record);
         }
@@ -395,8 +398,9 @@ impl RingStore {
             waiting.batch.push(EncodedMerge::encode(index, key.clone(), &own, lists)?);
             waiting.next += 1;
             waiting.backlog.written += own.size();
-            // Count the replaced record toward the maintenance work that frees it: a flush for a record in the value
-            // log, and a table merge for any other.
+            // Track the size of the replaced record, so that background maintenance knows when to free its space. A
+            // record in the value log can be freed after the next flush, so it counts as `written`. Any other record
+            // needs a table merge, so it counts as `replaced`.
             if self.shared.generation.engine()?.value_log().should_store_row_of_len(size) {
                 waiting.backlog.written += size;
             } else {
@@ -440,9 +444,10 @@ impl RingStore {
         merging.await
     }
 
-    /// Removes records that were handed off to their new owners, except records with pending merges. Does nothing
-    /// unless [`Self::range_digest`] has scanned `range` and the range's digest still equals `digest`. A crash can
-    /// resurrect the records until [`Self::persist_removals`] returns.
+    /// Removes records that were handed off to their new owners, except records with pending merges. Does nothing if
+    /// the range has changed since the handoff, meaning that its digest no longer equals `digest`, or if
+    /// [`Self::range_digest`] has not computed the digest yet. The removal is durable only after
+    /// [`Self::persist_removals`] returns.
     ///
     /// # Errors
     /// When the disk fails.
@@ -513,7 +518,7 @@ impl StoreShared {
 
     /// Returns the digest of a large record, to be stored in the stub that points to the record in the value log.
     /// Anti-entropy can then compare records without reading large values.
-    fn digest_for_stub(&self, name: &[u8], row: &Bytes) -> Result<Bytes, StateError> {
+    fn encode_record_digest(&self, name: &[u8], row: &Bytes) -> Result<Bytes, StateError> {
         let record = self.decode_row::<Record<&[u8]>>(row)?.into_slices_of(row);
         Ok(RingKey(Bytes::copy_from_slice(name)).record_digest(&record).to_le_bytes().to_vec().into())
     }
@@ -531,7 +536,7 @@ fn to_io_error(error: impl ToString) -> StateError {
     StateError::Io(error.to_string())
 }
 
-fn ring_closed_error() -> StateError {
+fn ring_store_closed_error() -> StateError {
     StateError::RingClosed
 }
 

@@ -10,7 +10,7 @@ use super::rows::{LIVE_KEY, LiveKeyEntry, live_key_row_name, row_range_for_hashe
 use super::{HashBounds, MergeQueue, RingKey, RingStore, StoreShared};
 use crate::storage::state::{Snapshot, StateError, Stub};
 
-/// The keys of a range, each with the digest of its record.
+/// The keys in a hash range, each with the digest of its record.
 pub type KeyDigests = BTreeMap<RingKey, u64>;
 
 /// Combines the digests of individual records into the digest of their range.
@@ -184,7 +184,7 @@ impl RingStore {
         Ok(digests)
     }
 
-    /// Returns the number of records, or `None` until the digests of all ranges are known.
+    /// Returns the number of records, or `None` until every hash range has been scanned once since startup.
     pub fn record_count(&self) -> Option<u64> {
         self.shared.waiting.lock().digests.iter().map(|sum| sum.is_complete.then_some(sum.records as u64)).sum()
     }

@@ -69,7 +69,7 @@ pub(super) fn timestamp_index_row_name(list: u8, timestamp: u64, key: &[u8]) -> 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct LiveKeyEntry {
     pub(super) hash: u64,
-    /// When the latest value of the key expires.
+    /// The timestamp at which the key's latest value expires, or `None` if it has no TTL.
     pub(super) expires: Option<u64>,
 }
 

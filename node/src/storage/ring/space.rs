@@ -95,8 +95,8 @@ impl StoreShared {
     /// Fails if the disk is full and `record` adds a new value. If the disk is critically full, also fails for deletes,
     /// to protect the space that is reserved for the engine.
     ///
-    /// Even a small write rewrites the whole record with all its siblings. That record and all pending records must fit
-    /// twice: once in the log and once in the engine.
+    /// The check counts the whole record with all its siblings, because even a small write rewrites all of it. It
+    /// counts that record and all pending records twice, because they are written to both the log and the engine.
     pub(super) fn check_disk_space(
         &self,
         waiting: &MergeQueue,

@@ -25,7 +25,7 @@ impl RingStore {
     pub async fn purge_tombstones(&self, horizon: u64) -> Result<(), StateError> {
         self.shared.tombstone_horizon.store(horizon, Ordering::Relaxed);
         self.shared.waiting.lock().recent.expire_old_writes(self.shared.recent_writes_epoch.elapsed());
-        self.sweep_index(TOMBSTONE, horizon, Record::remove_old_tombstones).await
+        self.update_records_indexed_before(TOMBSTONE, horizon, Record::remove_old_tombstones).await
     }
 
     /// Drops the values that have expired before `now`, see [`Record::expire_values`].
@@ -33,7 +33,7 @@ impl RingStore {
     /// # Errors
     /// When the disk fails.
     pub async fn expire_values(&self, now: u64) -> Result<(), StateError> {
-        self.sweep_index(EXPIRING, now, Record::expire_values).await
+        self.update_records_indexed_before(EXPIRING, now, Record::expire_values).await
     }
 
     /// Returns the timestamp of the oldest entry in the tombstone index. The deleted key may have been written again
@@ -45,7 +45,7 @@ impl RingStore {
         self.oldest_timestamp_in_index(TOMBSTONE).await
     }
 
-    /// Returns a lower bound for the next expiry, or `None` if no value expires.
+    /// Returns the earliest time at which a value may expire, or `None` if no value has a TTL.
     ///
     /// # Errors
     /// When the disk fails.
@@ -62,7 +62,12 @@ impl RingStore {
 
     /// Applies `change` to each record that has a timestamp before `end` in the index `list`, and removes those index
     /// rows.
-    async fn sweep_index(&self, list: u8, end: u64, change: fn(&mut Record, u64)) -> Result<(), StateError> {
+    async fn update_records_indexed_before(
+        &self,
+        list: u8,
+        end: u64,
+        change: fn(&mut Record, u64),
+    ) -> Result<(), StateError> {
         let mut first = vec![list];
         loop {
             let shared = self.shared.clone();

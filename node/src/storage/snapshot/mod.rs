@@ -49,8 +49,8 @@ const FRAMES_WAITING: usize = 2;
 
 /// A consistent view of the state, to be sent. It does not change with later writes.
 ///
-/// While the view exists, it keeps the engine from freeing its current memtables and tables, and any that are created
-/// later.
+/// Don't keep a view longer than needed. While it exists, the engine cannot free its current memtables and tables, nor
+/// those that it creates later.
 pub struct SnapshotView {
     pub(super) generation: Arc<Generation>,
     pub(super) snapshot: Snapshot,
@@ -71,9 +71,9 @@ pub struct SnapshotSize {
 }
 
 impl SnapshotSize {
-    /// Returns how many bytes of disk space a node must leave free while it receives a snapshot. A node that has
-    /// dropped its state to make room for the snapshot writes no tables, so it only has to avoid
-    /// [`DiskSpace::Critical`](super::DiskSpace::Critical).
+    /// Returns how many bytes of disk space a node must leave free while it receives a snapshot. Normally that is the
+    /// whole disk reserve. A node that has dropped its state to make room for the snapshot writes nothing else, so it
+    /// needs only half, enough to avoid [`DiskSpace::Critical`](super::DiskSpace::Critical).
     pub fn required_free_bytes(is_state_dropped: bool) -> u64 {
         if is_state_dropped { DISK_RESERVE_BYTES / 2 } else { DISK_RESERVE_BYTES }
     }
@@ -104,7 +104,8 @@ enum Stage {
     Done,
 }
 
-/// Receives and verifies frames, and writes them into a new generation next to the current state.
+/// Receives and verifies snapshot frames, and writes them to a new [`Generation`], which is a separate copy of the
+/// state.
 pub struct SnapshotWriter {
     dir: PathBuf,
     events: Arc<EventLog>,
@@ -124,7 +125,8 @@ pub struct SnapshotWriter {
     thread: Option<JoinHandle<Result<Generation, StateError>>>,
 }
 
-/// A complete, verified generation next to the current state. It is deleted on drop unless it has been installed.
+/// A snapshot that has been completely received and verified, but has not replaced the current state yet. Dropping it
+/// deletes its files.
 #[derive(Debug)]
 pub struct StagedSnapshot {
     pub(super) generation: Generation,

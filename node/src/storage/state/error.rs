@@ -26,7 +26,7 @@ pub enum StateError {
         /// The name of the row.
         row: Vec<u8>,
     },
-    /// The history contradicts itself or the keys.
+    /// The history is inconsistent, either in itself or with the current state of the keys.
     #[error("the history of this node is inconsistent; {ASK_DOCTOR}")]
     CorruptHistory,
     /// A file or directory has content that cannot be used.
@@ -68,7 +68,8 @@ pub enum StateError {
     /// The engine has been closed.
     #[error("the storage engine is closed")]
     Closed,
-    /// An earlier batch failed halfway, so the in-memory state of the engine in this directory cannot be trusted.
+    /// Applying earlier log entries failed halfway, so the in-memory state cannot be trusted. The field is the state's
+    /// directory.
     #[error(
         "{}: failed to apply log entries (see the earlier log messages); restart the node to apply them again",
         .0.display()

@@ -1,4 +1,5 @@
-//! Tracks the number of keys. A node counts them once per generation, and the applier reports each later change.
+//! Tracks the number of keys. A node counts them once after it starts or installs a snapshot, and then adjusts the
+//! count as writes are applied.
 
 use std::sync::OnceLock;
 use std::sync::atomic::AtomicI64;

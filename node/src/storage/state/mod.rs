@@ -158,7 +158,7 @@ impl State {
         let lessor = read::load_lessor(&generation).map_err(corrupt)?;
         let sessions = Sessions::load(&generation).map_err(corrupt)?;
         let ClusterRows { configuration, layout, users } = ClusterRows::read_latest(&generation).map_err(corrupt)?;
-        engine.value_log().enable_formats_for_version(ClusterVersion::from_configuration(&configuration));
+        engine.value_log().enable_if_supported_by(ClusterVersion::from_configuration(&configuration));
         let progress = to_apply_progress(&applied, generation.is_dropped);
         Ok(Self {
             dir: dir.to_owned(),
@@ -185,8 +185,8 @@ impl State {
 
     /// Returns a key's value and a revision. The result reflects every write up to that revision. Blocks.
     pub fn get(&self, key: &[u8]) -> Result<(Option<Versioned>, u64), ReadError> {
-        // Look up the generation only after the cache miss, so that rows of a replaced generation never enter the
-        // cache.
+        // Call `current_generation` inside the closure, which runs after the cache miss. If it were called earlier, a
+        // snapshot could be installed in between, and a row of the old state would enter the cache.
         let read = || read::read_row(&self.current_generation(), &rows::row_name(rows::KEY, key));
         if let Some((found, revision)) = self.get_through_cache(key, read)? {
             return Ok((Some(found), revision));
@@ -198,7 +198,7 @@ impl State {
     }
 
     /// Like [`Self::get`], but never touches the disk. Returns `None` on a cache miss.
-    pub fn get_cached(&self, key: &[u8]) -> Result<Option<(Versioned, u64)>, StateError> {
+    pub fn get_if_cached(&self, key: &[u8]) -> Result<Option<(Versioned, u64)>, StateError> {
         self.get_through_cache(key, || Ok(None))
     }
 
@@ -207,7 +207,7 @@ impl State {
         key: &[u8],
         read: impl FnOnce() -> Result<Option<Bytes>, StateError>,
     ) -> Result<Option<(Versioned, u64)>, StateError> {
-        // Take the revision before the read, so that the result reflects all writes up to it.
+        // Note the current revision before reading the key, so that the result reflects all writes up to that revision.
         let revision = self.progress.borrow().revision;
         // Call `may_use_cache` again after the lookup, because the applier may have begun a multi-key update in the
         // meantime.
@@ -313,8 +313,8 @@ impl State {
         let generation = self.current_generation();
         applier.applied = AppliedState { revision, log_time_ms, ..AppliedState::from_position(position) };
         let mut batch = Applier::new(self, &generation, &mut applier);
-        // Start at the previous cluster version. The first leader raises the version, unless `--hold-version` prevents
-        // the upgrade.
+        // Give the restored state the cluster version of the previous release. The first leader then raises it to the
+        // newest version, unless `--hold-version` prevents that.
         batch.raise_cluster_version(ClusterVersion::PREVIOUS)?;
         items(&mut |item| batch.load_backup_item(item))?;
         batch.commit()?;
@@ -394,7 +394,8 @@ impl State {
     }
 
     fn replace_generation(&self, applier: &mut ApplierState, generation: Generation) -> Result<(), StateError> {
-        // Load everything that is kept in memory first, so that an unreadable generation is never made current.
+        // Read the new generation's sessions, leases and settings first, so that a read error leaves the old generation
+        // in use.
         let applied = read_applied_state(&generation)?;
         let progress = to_apply_progress(&applied, generation.is_dropped);
         let sessions = Sessions::load(&generation)?;
@@ -402,9 +403,9 @@ impl State {
         let lessor = read::load_lessor(&generation)?;
         let version = ClusterVersion::from_configuration(&cluster.configuration);
         self.upgrade_data_format(version)?;
-        generation.engine()?.value_log().enable_formats_for_version(version);
-        // Make the new generation current on disk. Errors are passed through the old engine, so that it records whether
-        // the disk is full.
+        generation.engine()?.value_log().enable_if_supported_by(version);
+        // Make the new generation current on disk. On an error the old engine stays in use, so let that engine convert
+        // the error and record whether the disk is full.
         let current = self.current_generation();
         generation.make_current(&self.dir).map_err(|error| match current.engine() {
             Ok(engine) => engine.convert_error(error),

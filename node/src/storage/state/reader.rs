@@ -38,8 +38,8 @@ use crate::model::{
 const EVENT_READ_BYTES: usize = 2 << 10;
 /// The maximum total size of the results of a transaction's reads.
 const MAX_RESULTS: usize = 32 << 20;
-/// A transaction starts no further read once it has scanned this many bytes. The limit keeps a transaction with many
-/// large scans from occupying a thread much longer than a single scan would.
+/// A transaction fails instead of starting another read once it has scanned this many bytes. The limit keeps a
+/// transaction with many large scans from occupying a thread much longer than a single scan would.
 const MAX_SCANNED: u64 = 128 << 20;
 /// The maximum memory for the keys of a lease in one response.
 const MAX_LEASED_BYTES: usize = 64 << 20;
@@ -81,7 +81,7 @@ impl ScanBudget {
 
     /// Fails once more than [`MAX_SCANNED`] bytes have been scanned. Call it before each condition and each read of a
     /// transaction.
-    fn check_txn_limit(&self) -> Result<(), ReadError> {
+    fn check_txn_scan_limit(&self) -> Result<(), ReadError> {
         if self.total.abs_diff(self.left.load(Relaxed)) > MAX_SCANNED {
             let limit = MAX_SCANNED >> 20;
             return Err(ReadError::TooLarge(format!("the transaction scans more than {limit} MiB; split it")));
@@ -125,8 +125,8 @@ impl KeyRow<'_> {
 pub struct RevisionView<'a> {
     reader: &'a Reader,
     oldest: u64,
-    /// The revision at which to read the keys that the `earlier` steps of the transaction wrote. All other keys are
-    /// read at `oldest`.
+    /// The revision at which to read a key that one of the transaction's previous steps (`earlier`) has written. All
+    /// other keys are read at the revision `oldest`.
     newest: u64,
     earlier: &'a [&'a Step],
 }
@@ -362,11 +362,11 @@ impl Reader {
         steps: &'a [&'a Step],
         at: usize,
     ) -> Result<RevisionView<'a>, ReadError> {
-        self.budget.check_txn_limit()?;
+        self.budget.check_txn_scan_limit()?;
         let (oldest, newest, earlier) = match steps[at] {
             Step::Read(PageQuery { revision: Some(revision), .. }) => (*revision, *revision, &[][..]),
-            // A transaction changes each key at most once, so a key that an earlier step wrote already has its final
-            // state.
+            // Read the keys that earlier steps wrote at the transaction's own revision, and all other keys at the
+            // revision before. This is correct because a transaction changes each key at most once.
             _ => {
                 (outcome.revision.saturating_sub(outcome.changed_any_key(steps).into()), outcome.revision, &steps[..at])
             }
@@ -375,7 +375,7 @@ impl Reader {
     }
 
     fn evaluate_compare(&self, compare: &Compare) -> Result<bool, ReadError> {
-        self.budget.check_txn_limit()?;
+        self.budget.check_txn_scan_limit()?;
         let mut all = None;
         self.view_at_revision(None)?.scan(&compare.keys, None, |row| {
             let found = if compare.needs_value() { row.read()? } else { row.without_value() };
@@ -413,8 +413,8 @@ impl Reader {
         let unreadable = || self.generation.corrupt_row_error(key);
         let mut older: Bytes;
         let mut row = latest;
-        // The deletion of the key that precedes `row`. The engine stores the key's last deletion, and each delete event
-        // stores the previous deletion.
+        // The most recent delete of this key before `row` was written. The deletes of a key form a chain: the engine
+        // stores the last one, and the event of each delete stores the one before.
         let mut deletion = None;
         loop {
             // Follow the puts backwards, down to the put that created the key.
@@ -527,8 +527,8 @@ impl RevisionView<'_> {
         let mut next_deleted = deleted.next().transpose()?;
         loop {
             let is_done = match (&next, &next_deleted) {
-                // The next key in order exists now. If it also has a deletion row, skip that row, because the visit
-                // walks through the key's deletions anyway.
+                // The next key in order exists now. If it was also deleted in the past, skip it in the stream of
+                // deleted keys, because `visit` already follows the key's history through its deletes.
                 (Some((name, row)), _) if next_deleted.as_ref().is_none_or(|(other, _)| name[1..] <= other[1..]) => {
                     if next_deleted.as_ref().is_some_and(|(other, _)| name[1..] == other[1..]) {
                         next_deleted = deleted.next().transpose()?;

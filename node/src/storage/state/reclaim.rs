@@ -19,7 +19,7 @@ use super::{State, StateError};
 use crate::model::{ClusterVersion, ReadError};
 use crate::storage::{DiskSpace, DiskState, Position};
 
-/// The error message for reads of a dropped state.
+/// The error message for reads while the node has dropped its keys to make room for a snapshot.
 pub(super) const WAITING_FOR_SNAPSHOT: &str =
     "this node has dropped its outdated data to make room for a snapshot, and is waiting for it; use another node";
 
@@ -44,7 +44,7 @@ impl State {
         let generation = self.current_generation();
         let next_revision = applier.applied.revision + 1;
         self.truncate_history(applier, Some(next_revision), None)?;
-        // Report the disk as full, so that the collector frees as much as it can.
+        // Tell the garbage collector that the disk is full, so that it frees as much as it can.
         generation.engine()?.collect_value_garbage(DiskState { space: DiskSpace::Low, ..disk })
     }
 
@@ -56,8 +56,9 @@ impl State {
         if old.is_dropped || applier.applied.position >= Some(snapshot) {
             return Ok(());
         }
-        // Release 3.8 would mistake a dropped state for an empty store. Raise the format here, because this node may
-        // have missed the entry that raised the cluster version.
+        // Raise the data format so that release 3.8, which would mistake a dropped state for an empty store, refuses to
+        // open it. The format may still be old, because this lagging node may not have applied the entry that raised
+        // the cluster version.
         self.upgrade_data_format(ClusterVersion::V4_0)?;
 
         // Copy the rows that the node needs in order to remain a member of the cluster.

@@ -63,7 +63,8 @@ pub(super) const MEMBERSHIP: &[u8] = b"mmembership";
 pub(super) const MAX_HEADER: usize = 42;
 
 const NO_TYPE: u16 = u16::MAX;
-/// A flag in the stored create revision. It is set if the row's header also has the version, lease and address fields.
+/// A flag in the highest bit of a row's create revision. It is set if the row's header also has the version, lease and
+/// address fields.
 const EXTENDED: u64 = 1 << 63;
 const NO_ADDRESS: u64 = u64::MAX;
 
@@ -170,8 +171,9 @@ pub(super) fn encode_applied_state(applied: &AppliedState) -> Result<Bytes, Stat
 
 /// Parses the row with the applied position.
 pub(super) fn parse_applied_state(row: &[u8]) -> Option<AppliedState> {
-    /// The format up to release 3.0, in which only a prefix delete could be partially applied. The tables still contain
-    /// this format if release 3.8 took over such a data directory, and crashed before its first flush.
+    /// The row's format up to release 3.0, in which only a prefix delete could be partially applied. It must still be
+    /// readable: if release 3.8 upgraded a data directory from 3.0 but crashed before its first flush, the row still
+    /// has this format.
     type Old = (Option<Position>, u64, u64, Option<(u64, u64, u64)>);
     postcard::from_bytes(row).ok().or_else(|| {
         let (position, revision, log_time_ms, part): Old = postcard::from_bytes(row).ok()?;
@@ -253,8 +255,8 @@ pub(super) fn lease_keys_prefix(id: LeaseId) -> Vec<u8> {
     row_name(LEASED, id.0.get().to_be_bytes())
 }
 
-/// Returns the range of row names that consist of `prefix` followed by one of `keys`, starting after the key `after`.
-/// `prefix` must begin with the prefix byte of a row family.
+/// Returns the range of row names to scan for `keys`, where each name is `prefix` followed by a key. If `after` is
+/// given, the range starts after that key. `prefix` must begin with the prefix byte of a row family.
 pub(super) fn row_name_range(prefix: &[u8], keys: &Keys, after: Option<&[u8]>) -> Range<Vec<u8>> {
     let start = [prefix, keys.start()].concat().max(after.map(|key| next_row_name(prefix, key)).unwrap_or_default());
     let end = match keys {
@@ -299,7 +301,7 @@ pub(super) fn parse_expiry_row_name(row: &[u8]) -> Option<(u64, &str)> {
     Some((u64::from_be_bytes(*log_time), std::str::from_utf8(key).ok()?))
 }
 
-/// Returns the name of a session's row number `at`.
+/// Returns the name of one of the rows that store a session's outcomes. `at` is the row's number within the session.
 pub(super) fn session_row_name(session: u128, at: u64) -> Vec<u8> {
     let mut row = Vec::with_capacity(25);
     row.push(SESSION);

@@ -32,10 +32,10 @@ pub(crate) struct Config {
 /// A value of the configuration.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum Setting {
-    /// The number of voting members [default: 5]. Of five voters, two may fail
+    /// The number of voting members [default: 5]. Five voters tolerate two failures
     Voters,
-    /// Voters that are down keep their votes if fewer than this many would remain [default: 3]. With 5, every write
-    /// is on three disks
+    /// The minimum number of voters [default: 3]. A voter that is down is not demoted if that would leave fewer. With
+    /// 5, every write is stored on at least three disks
     #[value(alias = "min_voters")]
     MinVoters,
     /// How long a node must be down before its ring data moves to other nodes, at least 1s [default: 5m]
@@ -44,7 +44,8 @@ enum Setting {
     /// How long the history keeps a revision, at least 1s [default: 1h]
     #[value(alias = "history_keep")]
     HistoryKeep,
-    /// The size beyond which the history drops its oldest revisions earlier, at least 1MiB [default: 8GiB]
+    /// The size limit of the history, at least 1MiB. Above it, the oldest revisions are dropped before history-keep has
+    /// passed [default: 8GiB]
     #[value(alias = "history_size")]
     HistorySize,
 }

@@ -7,10 +7,10 @@ use muster_client::api::ErrorCode;
 use crate::failure::{Failure, Status};
 use crate::output;
 
-/// Finalize an upgrade that --hold-version holds back
+/// Finalize an upgrade of nodes that run with --hold-version
 ///
 /// This enables the features of the new release. Afterwards the previous release refuses the data, so the only way back
-/// is a backup. The nodes may keep the flag, which then holds the next upgrade.
+/// is a backup. You can leave --hold-version set, in which case the next upgrade must be finalized too.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:
   muster backup before.backup && muster finalize-upgrade")]

@@ -61,8 +61,8 @@ impl Leave {
         {
             // The request may have timed out while data was still moving. In that case, keep waiting.
             let nodes = client.ring().layout().await.map(|ring| ring.nodes).unwrap_or_default();
-            // Keep waiting only if the node is leaving, which shows as a live node without target slots. A dead node
-            // also loses its target slots, but is not leaving.
+            // Keep waiting only if the node is really leaving: it is alive, and the ring plans to move all its slots
+            // away (`target == 0`). The ring also moves the slots of a dead node, so both checks are needed.
             if !nodes.iter().any(|node| node.id == member.id && node.alive && node.target == 0) {
                 return Err(error.into());
             }

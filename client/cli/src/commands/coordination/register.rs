@@ -44,8 +44,8 @@ pub(crate) struct Register {
 impl Register {
     pub(crate) async fn run(self, client: &Client) -> Result<(), Failure> {
         let registering = self.build_registration(client)?;
-        // Each listener receives every signal: `signals` forwards it to the command, and `shutdown_signals` removes
-        // the keys.
+        // Use two signal listeners, each of which receives every signal. One forwards signals to the command, and the
+        // other triggers the removal of the keys.
         let mut shutdown_signals = TerminationSignals::install_handlers()?;
         let mut signals = TerminationSignals::install_handlers()?;
         let registration = tokio::select! {

@@ -32,7 +32,7 @@ pub(crate) struct Del {
     #[arg(long, value_name = "PREFIX", value_parser = crate::key_parser())]
     prefix: Option<Key>,
 
-    /// Confirm that an empty prefix is meant, which deletes every key
+    /// Confirm that you want to delete every key. Required with an empty prefix
     #[arg(long)]
     all: bool,
 

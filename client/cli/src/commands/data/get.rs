@@ -33,7 +33,7 @@ pub(crate) struct Get {
     #[command(flatten)]
     as_of: ReadRevisionArgs,
 
-    /// Accepted only to print a helpful error, because etcdctl has this flag.
+    /// `etcdctl get` has a --prefix flag. This command accepts it only to print an error that points to `muster list`.
     #[arg(long, hide = true)]
     prefix: bool,
 

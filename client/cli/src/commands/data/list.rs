@@ -29,7 +29,7 @@ pub(crate) struct List {
     #[arg(default_value = "", hide_default_value = true, value_parser = crate::key_parser())]
     prefix: Key,
 
-    /// The same as the argument, as in `del` and `watch`
+    /// An alternative to the PREFIX argument, for consistency with `del` and `watch`
     #[arg(long = "prefix", value_name = "PREFIX", conflicts_with = "prefix", value_parser = crate::key_parser())]
     prefix_flag: Option<Key>,
 

@@ -1,7 +1,8 @@
 //! `muster revert`
 //!
-//! The command compares two listings: at the target revision, and at the revision of the preview. It does so twice, for
-//! the preview and for the writes, so it keeps only one page of each listing in memory.
+//! The command lists the keys at the target revision and at the current revision, and compares the two listings. It
+//! keeps only one page of each listing in memory, so it runs the comparison twice: once to print a preview, and once to
+//! write the changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, IsTerminal};
@@ -55,7 +56,7 @@ pub(crate) struct Revert {
     #[arg(long, short)]
     yes: bool,
 
-    /// Only list all changes
+    /// List all planned changes without applying them
     #[arg(long, conflicts_with = "yes")]
     dry_run: bool,
 }
@@ -100,8 +101,8 @@ impl Revert {
         if self.dry_run {
             return Ok(());
         }
-        // Stop here if every key is skipped and the preview has listed all of them. If the preview was truncated, run
-        // the write pass anyway: it writes nothing, but prints every skipped key.
+        // If every key has to be skipped, there is nothing to write, so stop here. But continue if the preview was too
+        // short to list all skipped keys, because `write_reverted_keys` prints each of them.
         if skip == total && skip <= SHOWN_KEYS {
             return fail_if_skipped(skip);
         }
@@ -166,8 +167,9 @@ impl Revert {
         }
         if leased > 0 {
             let keys = output::format_count(leased, "key has", "keys have");
-            line +=
-                &format!("\n{keys} a TTL or a lease now. A revert ends a TTL, and a second revert cannot undo that.");
+            line += &format!(
+                "\n{keys} a TTL or a lease now. Reverting a key removes its TTL, and another revert cannot restore it."
+            );
         }
         let counts = json!({ "create": create, "change": change, "delete": delete, "skip": skip, "leased": leased });
         print_line_or_json(format, &line, counts)?;

@@ -84,7 +84,7 @@ struct Forget {
     #[arg(help = node::HELP)]
     node: String,
 
-    /// Forget the node although it still owns slots. Writes that only forgotten nodes had are lost
+    /// Forget the node even if it still owns slots. Writes that are stored only on forgotten nodes are lost
     #[arg(long)]
     force: bool,
 }
@@ -329,8 +329,8 @@ pub(crate) fn format_ring_summary(ring: &Layout) -> String {
     format!("the ring has {} slots with {copies} each{moves}; {failures}", ring.slots)
 }
 
-/// Returns a warning about zones with so few nodes that each owns at least a tenth more slots than average, or `None`
-/// if there are no such zones.
+/// Returns a warning that names the zones with too few nodes, or `None` if there are no such zones. A zone has too few
+/// nodes if a node in it must own over 10 % more slots than the average node.
 pub(crate) fn format_small_zones_warning(ring: &Layout) -> Option<String> {
     let owners: Vec<&RingNode> = ring.nodes.iter().filter(|node| node.target > 0).collect();
     let average = owners.iter().map(|node| node.target).sum::<usize>() / owners.len().max(1);

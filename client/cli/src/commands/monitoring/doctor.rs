@@ -47,7 +47,8 @@ impl Doctor {
             }
         }
         if !registered.is_empty() {
-            // List the members only to trigger discovery, which looks for a node behind a published Docker port.
+            // The result is not needed. This call only triggers the client's node discovery, which can find a node
+            // whose port Docker has published on localhost.
             let _: Result<_, _> = tokio::time::timeout(survey::NODE_TIMEOUT, client.members()).await;
         }
         let nodes = query_all_nodes(client, registered).await;
@@ -68,7 +69,7 @@ async fn query_registry(registry: &Registry, cluster: &str, anonymous: &Credenti
     let answer = registry::fetch_registry_view(registry, cluster)
         .await
         .map_err(|error| survey::format_error_without_address(&error));
-    // Check whether the registry serves anonymous clients. Without a trusted CA, try only plaintext.
+    // Check whether the registry serves anonymous clients. If no CA is configured, connect without TLS.
     let url = if anonymous.ca.is_some() { registry.endpoint() } else { survey::strip_scheme(registry.endpoint()) };
     let is_open = match Registry::with_credentials(url, anonymous) {
         Ok(unnamed) => answer.is_ok() && unnamed.clusters().await.is_ok(),
@@ -110,14 +111,14 @@ fn print_findings(evidence: &Evidence, findings: &[Finding], format: Format) -> 
             if healthy {
                 output::print_line(&output::colourize("All is well.", TextStyle::Good, colour))?;
             }
-            output::print_line(&describe_sources(evidence))?;
+            output::print_line(&format_response_counts(evidence))?;
         }
     }
     Ok(())
 }
 
 /// Describes how many nodes and registries the findings are based on.
-fn describe_sources(evidence: &Evidence) -> String {
+fn format_response_counts(evidence: &Evidence) -> String {
     let answered = evidence.nodes.iter().filter(|node| node.status.is_ok()).count();
     let nodes = format!("{answered} of {} responded", output::format_count(evidence.nodes.len(), "node", "nodes"));
     let answered = evidence.registries.iter().filter(|view| view.response.is_ok()).count();

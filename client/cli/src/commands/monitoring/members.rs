@@ -12,8 +12,8 @@ use crate::output::{self, Cell, Format, TextStyle};
 
 /// List the members as one node sees them
 ///
-/// STATE comes from gossip; for a suspect member, it names the members that suspect it. ROLE is the role in
-/// replication.
+/// STATE says whether gossip considers the member alive. For a suspect member, it also names the members that suspect
+/// it. ROLE is the member's Raft role.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster members

@@ -57,7 +57,7 @@ impl Top {
             }
             print_traffic(&traffic, format)?;
             if is_cut {
-                output::print_to_stderr("--limit shows more rows.");
+                output::print_to_stderr("Some rows are left out; raise --limit to see them.");
             }
             if !refreshes {
                 return Ok(());

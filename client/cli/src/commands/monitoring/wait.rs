@@ -18,8 +18,8 @@ use crate::failure::{Failure, Status};
 use crate::node;
 use crate::output::{self, Format};
 
-/// The default timeout. It is long enough for gossip to declare a dead member failed, which usually takes 6 s and at
-/// most 26 s.
+/// The default timeout of `muster wait`. It is long enough for gossip to declare a dead member failed, which usually
+/// takes 6 s and at most 26 s.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The default timeout for `safe-to-stop`. It is long because the slots of a stopped node only start moving after five
 /// minutes.
@@ -140,11 +140,11 @@ impl Condition {
                 let vote = output::format_count(names.len(), "member votes", "members vote");
                 let spare = status.failures_tolerated as usize;
                 let tolerated = output::format_count(spare, "failure is tolerated", "failures are tolerated");
-                // Require the full fault tolerance of `number` voters. It is lower while a voter is down, or until the
-                // membership change is committed.
+                // Require that the cluster tolerates as many failures as `number` voters should. It tolerates fewer
+                // while a voter is down, or until the membership change is committed.
                 let all_count = status.spare_voters() == (number - 1) / 2;
-                // Accept a lower fault tolerance if all voters are up and some merely report faults, since they are
-                // still alive.
+                // A voter with a fault, such as a full disk, also lowers the fault tolerance. Accept that case, because
+                // this condition only requires the voters to be alive.
                 let voters = || status.voters.iter().filter_map(|voter| status.health_of(voter.id));
                 let is_only_faulty = voters().all(|voter| voter.up) && voters().any(|voter| !voter.faults.is_empty());
                 let complete = names.len() == *number && (all_count || is_only_faulty);

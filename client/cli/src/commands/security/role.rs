@@ -11,8 +11,8 @@ use crate::output::{self, Format};
 
 /// List, add or change roles
 ///
-/// A role allows its users to read or write some keys. The role root allows everything, and only it may change the
-/// cluster, the users and the roles.
+/// A role allows its users to read or write some keys. The role root allows everything. Changing the cluster, the users
+/// or the roles requires that role.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster role add web

@@ -42,17 +42,18 @@ enum SecretCommand {
     /// Write a new secret to a file that only you can read
     New {
         file: PathBuf,
-        /// For a cluster that runs without a secret. It stays open until two steps of `muster secret rotate` secure it
+        /// Create the secret for a cluster that already runs without one. The cluster stays unsecured until you have
+        /// run `muster secret rotate` twice
         #[arg(long)]
         for_open_cluster: bool,
-        /// Keep a file that exists already
+        /// If the file already exists, keep it and succeed
         #[arg(long)]
         if_missing: bool,
     },
     /// Perform the next of the three rotation steps. Copy the file to all servers after each step
     Rotate {
         file: PathBuf,
-        /// Do not check that all nodes and the given registries have the file of the last step
+        /// Do not check that all nodes and the given registries have the secret file from the previous rotation step
         #[arg(long)]
         force: bool,
     },
@@ -105,14 +106,14 @@ async fn rotate_secret(file: &Path, force: bool, connect: &ConnectOptions) -> Re
         check_registries_have_secret(connect, &secrets).await?;
         wait_until_nodes_have_secret(&connect.build_client()?, &secrets, connect.timeout()).await?;
     }
-    if next.needs_release_4() {
+    if next.is_unreadable_by_release_3_8() {
         check_cluster_version(&connect.build_client_with_timeout(VERSION_TIMEOUT)?, force).await?;
     }
     write_private_file(file, &next.to_text())?;
     // Wait for the reload, so that servers that share this file accept new profiles once the command exits.
     tokio::time::sleep(RELOAD_DELAY).await;
     let (done, then) = match next.stage() {
-        Stage::Added => ("1 of 3: servers accept the new secret", " Then make all profiles again, and run this again."),
+        Stage::Added => ("1 of 3: servers accept the new secret", " Then recreate all profiles, and run this again."),
         Stage::Switched => ("2 of 3: servers use the new secret", " Then run this again."),
         Stage::Settled | Stage::Unknown => ("3 of 3: servers accept only the new secret", ""),
     };
@@ -165,7 +166,8 @@ async fn wait_until_nodes_have_secret(client: &Client, secrets: &Secrets, timeou
         let ClusterHealth { members, statuses, .. } = client.cluster_health().await?;
         let has_file = |id| {
             let status = statuses.iter().find(|status| status.id == id);
-            // Count a node only if it has a leader, because otherwise the member list may be incomplete.
+            // Ignore the status of a node that has no leader. Without a leader, the member list may be incomplete, so
+            // the check could miss a node that lacks the secret.
             let status = status.filter(|status| status.leader.is_some());
             status.and_then(|status| status.security.as_ref()).is_some_and(|it| it.secrets == secrets.secret_names())
         };

@@ -15,8 +15,8 @@ use crate::output::{self, Format};
 
 /// List, add or change users
 ///
-/// Without a secret, a cluster is open until its first user exists. That user must be root, who may do everything. A
-/// new password is read from the terminal, or from the first line of standard input.
+/// A cluster without a secret requires no authentication until its first user is added. That user must be root, who may
+/// do everything. A new password is read from the terminal, or from the first line of standard input.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   muster user add root                  from now on, every request needs a user
@@ -36,7 +36,8 @@ enum UserCommand {
     Add {
         /// The name of the user
         name: String,
-        /// The user logs in only with a profile, or a certificate that has this common name
+        /// Create the user without a password. The user then needs a profile, or a client certificate whose common name
+        /// is the user's name
         #[arg(long)]
         no_password: bool,
     },
@@ -53,16 +54,16 @@ enum UserCommand {
     Grant { name: String, role: String },
     /// Take a role from a user
     Revoke { name: String, role: String },
-    /// Allow requests without a user. The users and roles stay
+    /// Disable authentication. The users and roles are kept
     Disable,
-    /// Require a user again
+    /// Enable authentication again
     Enable,
 }
 
 /// Exchange a password for a token
 ///
-/// Prints the token. Give it to later commands with --token or MUSTER_TOKEN, and to curl as `Authorization: Bearer`. A
-/// new password ends all tokens of the user.
+/// Prints the token. Give it to later commands with --token or MUSTER_TOKEN, and to curl as `Authorization: Bearer`.
+/// Changing the user's password revokes all of the user's tokens.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:
   export MUSTER_TOKEN=$(muster login --user alice)")]

@@ -69,7 +69,7 @@ impl Changes {
         loop {
             // Compare the snapshots without holding the state's lock, which would block the task that updates the
             // cache.
-            if let Some(change) = self.take_change_of_contents().or_else(|| self.take_new_error()) {
+            if let Some(change) = self.take_unreported_change().or_else(|| self.take_new_error()) {
                 return change;
             }
             // The channel cannot close, because `self.cache` holds a sender.
@@ -82,7 +82,7 @@ impl Changes {
         unfold(self, async |mut changes| Some((changes.next().await, changes)))
     }
 
-    fn take_change_of_contents(&mut self) -> Option<Change> {
+    fn take_unreported_change(&mut self) -> Option<Change> {
         let snapshot = self.cache.snapshot()?;
         let Some(previous) = self.reported.replace(snapshot.clone()) else {
             return Some(Change::Keys { keys: snapshot.iter().map(|entry| entry.key.clone()).collect(), snapshot });

@@ -22,10 +22,10 @@ use crate::http::transport::target::RequestTarget;
 /// The initial backoff before the keys are listed again after a failure. It doubles up to [`MAX_PAUSE`].
 const MIN_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
-/// How often the feeder asks for the latest revision, to bound the age of the cache.
+/// How often the cache asks the cluster for its latest revision, to check that the cached keys are still current.
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
-/// The `max_staleness` of the read that fetches the latest revision. It lets any node respond, usually without asking
-/// the leader.
+/// The `max_staleness` of the periodic read through which the cache learns the cluster's latest revision. Allowing some
+/// staleness lets any node serve that read, usually without asking the leader.
 const CONFIRM_STALENESS: Duration = Duration::from_millis(500);
 
 pub(super) struct CacheFeeder {
@@ -75,9 +75,9 @@ impl CacheFeeder {
     /// Unlike a [`List`](crate::http::List), this method fails if the pages would come from different revisions or
     /// clusters.
     async fn list_keys(&self) -> Result<Snapshot, Error> {
-        // The first page is linearizable, so that a node that is behind cannot return data that is older than the
-        // cache.
-        let first = self.build_list_target(MAX_PAGE).with_query("consistency", "linearizable");
+        // Fetch the first page with a linearizable read, so that a node that is behind cannot return data that is older
+        // than the cache.
+        let first = self.build_list_path_and_query(MAX_PAGE).with_query("consistency", "linearizable");
         let (mut page, cluster_id) = self.fetch_page(first, Destination::Leader).await?;
         let mut listed = Snapshot::new(cluster_id, page.revision);
         loop {
@@ -85,7 +85,7 @@ impl CacheFeeder {
                 listed.insert(item);
             }
             let Some(after) = page.next else { return Ok(listed) };
-            let target = self.build_list_target(MAX_PAGE).with_query("revision", listed.revision);
+            let target = self.build_list_path_and_query(MAX_PAGE).with_query("revision", listed.revision);
             let (next, cluster_id) =
                 self.fetch_page(target.with_query_bytes("start_after", Some(&after)), Destination::Any).await?;
             check_same_cluster(listed.cluster_id, cluster_id)?;
@@ -123,7 +123,7 @@ impl CacheFeeder {
         loop {
             sleep(CONFIRM_INTERVAL).await;
             let confirmed = StalenessBound { at: ClockReading::now(), lag: CONFIRM_STALENESS };
-            let target = self.build_list_target(1).with_query("keys_only", true);
+            let target = self.build_list_path_and_query(1).with_query("keys_only", true);
             let target = target.with_query("max_staleness", Span(CONFIRM_STALENESS));
             let latest = match self.fetch_page(target, Destination::Any).await {
                 Ok((page, responding_cluster)) => {
@@ -138,7 +138,7 @@ impl CacheFeeder {
         }
     }
 
-    fn build_list_target(&self, limit: usize) -> RequestTarget {
+    fn build_list_path_and_query(&self, limit: usize) -> RequestTarget {
         RequestTarget::new("/kv").with_query_bytes("prefix", Some(&self.prefix)).with_query("limit", limit)
     }
 
@@ -149,8 +149,8 @@ impl CacheFeeder {
         Ok((response.into_json()?, cluster_id))
     }
 
-    /// Marks the contents as stale, and publishes `error` if an operator must fix it. Logs only the first of several
-    /// similar failures.
+    /// Marks the contents as stale, and publishes `error` if an operator must fix it. A failure that keeps repeating is
+    /// logged only once.
     fn report_failure(&self, error: CacheError, is_first_attempt: bool) {
         let needs_intervention = match &error {
             CacheError::Request(error) => error.needs_intervention(),

@@ -37,7 +37,8 @@ use crate::http::clock::ClockReading;
 use crate::http::error::Error;
 use crate::http::routing::pin::check_same_cluster;
 
-/// The age beyond which snapshots are marked as stale. The age of a healthy cache stays below half of this limit.
+/// Snapshots are marked as stale if the cluster has not confirmed for this long that the cache is current. A healthy
+/// cache gets a confirmation at least twice as often.
 const STALE_AFTER: Duration = Duration::from_secs(10);
 
 /// The options of a cache; await it to start the cache. See [`Client::cache`].
@@ -99,7 +100,8 @@ pub enum CacheError {
 /// The state that the background task publishes to the readers of the cache.
 #[derive(Debug, Default)]
 struct CacheState {
-    /// The cached keys. Here, `is_stale` only means that no watch is running. `current_snapshot` also checks the age.
+    /// The cached keys. This snapshot's `is_stale` flag is set only while no watch is running. `current_snapshot` also
+    /// sets the flag on its copy if the cache is too old.
     snapshot: Option<Snapshot>,
     confirmed: Option<StalenessBound>,
     has_listed: bool,
@@ -191,9 +193,9 @@ impl Cache {
         self.state.borrow().current_snapshot()
     }
 
-    /// Returns the time since the cluster last confirmed that the cache is current: every write that was acknowledged
-    /// longer ago is in the cache. The age is normally below five seconds, and is `None` until the keys have been
-    /// loaded.
+    /// Returns the time since the cluster last confirmed that the cache is current. The cache contains every write that
+    /// was acknowledged before that confirmation. The age is normally below five seconds, and is `None` until the keys
+    /// have been loaded.
     pub fn age(&self) -> Option<Duration> {
         self.state.borrow().age()
     }

@@ -12,7 +12,7 @@ const CLUSTER: ClusterHash = ClusterHash::from_bits(7);
 static KEY: LazyLock<Key> = LazyLock::new(|| Key::new([7; crate::keyring::KEY_LEN]));
 
 /// The dialler's and the acceptor's state after a Noise handshake. All runs share this state, because a handshake takes
-/// a hundred times as long as a record.
+/// a hundred times as long as encrypting a record.
 static ENDS: LazyLock<[Arc<StatelessTransportState>; 2]> = LazyLock::new(|| {
     let agree = || -> Result<_, HandshakeError> {
         let mut dialler = noise_builder(&KEY, &[])?.build_initiator().map_err(to_decryption_error)?;

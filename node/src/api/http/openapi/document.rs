@@ -67,8 +67,9 @@ fn generate() -> openapi::OpenApi {
     api
 }
 
-/// Gives each variant with data its own schema: `put` of `Operation` becomes `PutOperation`. Generated clients use
-/// these names, and openapi-python-client 0.29 fails on an unnamed variant that contains an object.
+/// Gives each enum variant that carries data its own named schema. For example, the variant `put` of `Operation`
+/// becomes `PutOperation`. Generated clients use these names, and openapi-python-client 0.29 fails on an unnamed
+/// variant that contains an object.
 fn name_variants(components: &mut Components) {
     let mut named = Vec::new();
     for (parent, schema) in &mut components.schemas {
@@ -86,7 +87,8 @@ fn name_variants(components: &mut Components) {
     components.schemas.extend(named);
 }
 
-/// An optional body may be absent, but not `null`. utoipa allows both.
+/// Removes `null` from the schema of an optional request body. utoipa allows `null` there, but the server only accepts
+/// an omitted body.
 fn refuse_null_body(operation: &mut Operation) {
     if let Some(RefOr::T(body)) = &mut operation.request_body
         && let Some(RefOr::T(content)) = body.content.get_mut("application/json")

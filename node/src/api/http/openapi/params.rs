@@ -23,8 +23,8 @@ pub(crate) struct RingKeyPath {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 pub(crate) struct Conditions {
-    /// `*`: the key exists. `"5"` or `"5", "7"`: its modify revision is one of these. `W/"5"` and `"5-gzip"`, which
-    /// compressing proxies make of `"5"`, count as `"5"`.
+    /// `*` requires that the key exists. A list such as `"5", "7"` requires that the key's modify revision is in the
+    /// list. Compressing proxies may rewrite `"5"` as `W/"5"` or `"5-gzip"`, so those forms also mean revision 5.
     #[param(
         rename = "If-Match",
         nullable = false,
@@ -32,8 +32,8 @@ pub(crate) struct Conditions {
         example = "\"5\""
     )]
     if_match: Option<String>,
-    /// `*`: the key is absent. Revisions: the key is at none of these. A read returns 304 if the condition fails. A
-    /// write cannot combine this header with If-Match.
+    /// `*` requires that the key is absent. A list of revisions requires that the key's modify revision is none of
+    /// them. A read returns 304 if the condition fails. A write cannot combine this header with If-Match.
     #[param(
         rename = "If-None-Match",
         nullable = false,
@@ -46,7 +46,8 @@ pub(crate) struct Conditions {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 pub(crate) struct IdempotencyKey {
-    /// Retries of a write with the same key apply once, for ten minutes. Visible ASCII text.
+    /// Makes a write safe to retry: for ten minutes, requests with the same idempotency key are applied only once.
+    /// Visible ASCII text.
     #[param(
         rename = "Idempotency-Key",
         nullable = false,
@@ -60,8 +61,9 @@ pub(crate) struct IdempotencyKey {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct Session {
-    /// Numbers the write in a session of the client, so that a retry applies once: `SESSION-NUMBER-SETTLED`. Not
-    /// together with `Idempotency-Key`.
+    /// Makes a write safe to retry by giving it a sequence number in a client session. The format is
+    /// `SESSION-NUMBER-SETTLED`, where the client promises not to retry writes numbered below `SETTLED`. Cannot be
+    /// combined with `Idempotency-Key`.
     #[param(pattern = "^[0-9a-f]{32}-[1-9][0-9]{0,17}-[1-9][0-9]{0,17}$")]
     session: Option<String>,
 }
@@ -72,10 +74,10 @@ pub(crate) struct Freshness {
     /// `linearizable`: the read includes every write that was acknowledged before it.
     #[param(inline, default = "local")]
     consistency: Option<Consistency>,
-    /// The data is at most this old. If the node cannot prove that, the read becomes linearizable.
+    /// The maximum age of the returned data. If the node cannot guarantee this bound, it performs a linearizable read.
     #[param(pattern = "^[0-9]{1,9}(ms|s|m|h)$")]
     max_staleness: Option<String>,
-    /// Wait until this node has applied this revision. So a client can read its own writes from every node.
+    /// Wait until this node has applied this revision. This lets a client read its own writes on any node.
     min_revision: Option<u64>,
 }
 
@@ -107,7 +109,7 @@ pub(crate) struct Listing {
     /// List only keys with this prefix.
     #[param(default = "")]
     prefix: Option<String>,
-    /// List only keys after this one: `next` of the previous page.
+    /// List only keys after this key. Pass the `next` field of the previous page.
     start_after: Option<String>,
     /// The maximum number of keys. A page also ends at 4 MiB.
     #[param(minimum = 1, maximum = 1000, default = 100)]
@@ -134,7 +136,7 @@ pub(crate) struct RingListing {
     /// List only keys with this prefix.
     #[param(default = "")]
     prefix: Option<String>,
-    /// List only keys after this one: `next` of the previous page.
+    /// List only keys after this key. Pass the `next` field of the previous page.
     start_after: Option<String>,
     /// The maximum number of keys.
     #[param(minimum = 1, maximum = 1000, default = 100)]
@@ -145,8 +147,8 @@ pub(crate) struct RingListing {
 #[into_params(parameter_in = Query)]
 pub(crate) struct RingConsistency {
     /// How many owners must respond: `one`, `quorum` (a majority), `all`, or a number. Reads and writes of a key are
-    /// linearizable only if both use a majority or more. With `one`, each side of a partition that has an owner takes
-    /// writes.
+    /// linearizable only if both use a majority or more. With `one`, writes succeed on every side of a network
+    /// partition that has an owner of the key.
     #[param(pattern = "^(one|quorum|all|[123])$", default = "quorum")]
     consistency: Option<String>,
 }
@@ -157,7 +159,7 @@ pub(crate) struct RingRead {
     /// Return all values: as `multipart/mixed` if `Accept` prefers that, and otherwise as JSON.
     #[param(inline)]
     siblings: Option<AllSiblings>,
-    /// The same as `consistency`, for a read. Send one of the two.
+    /// An alias for `consistency` in a read. Do not send both.
     #[param(pattern = "^(one|quorum|all|[123])$")]
     r: Option<String>,
 }
@@ -165,11 +167,13 @@ pub(crate) struct RingRead {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Header)]
 pub(crate) struct RingWriteHeaders {
-    /// The context from an earlier response. The write replaces the values that it covers, and newer values are kept as
-    /// siblings. With `none`, it replaces nothing. Without this header, it replaces all current values.
+    /// The `Muster-Context` of an earlier response, which identifies the values that the client has read. The write
+    /// replaces those values, and keeps newer values as siblings. With `none`, the write replaces nothing. Without this
+    /// header, it replaces all current values.
     #[param(rename = "Muster-Context", nullable = false)]
     muster_context: Option<String>,
-    /// Identifies the write. A retry with the same key applies once. Send `sent_before` with it. Visible ASCII text.
+    /// Identifies the write. Requests with the same idempotency key are applied only once. A retry must also send
+    /// `sent_before`. Visible ASCII text.
     #[param(
         rename = "Idempotency-Key",
         nullable = false,
@@ -183,11 +187,11 @@ pub(crate) struct RingWriteHeaders {
 #[derive(IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(crate) struct RingWrite {
-    /// Marks a retry: how long ago the write was first sent. Round up. Owners then check whether they have applied it
-    /// already. Needs the `Idempotency-Key` of the first attempt.
+    /// Set this on a retry to how long ago the write was first sent, rounded up. The key's owners then check whether
+    /// they have already applied the write. Requires the `Idempotency-Key` of the first attempt.
     #[param(pattern = "^[0-9]+(ms|s|m|h)$", example = "2s")]
     sent_before: Option<String>,
-    /// The same as `consistency`, for a write. Send one of the two.
+    /// An alias for `consistency` in a write. Do not send both.
     #[param(pattern = "^(one|quorum|all|[123])$")]
     w: Option<String>,
 }

@@ -52,7 +52,7 @@ errors! {
     DiskFull(507, [], "The disk is full. Nothing was applied."),
 }
 
-/// The headers of responses. A handler lists only their names.
+/// Returns the name, schema and description of each response header. Handlers refer to these headers by name.
 fn headers() -> Vec<(&'static str, ObjectBuilder, &'static str)> {
     let text = || ObjectBuilder::new().schema_type(Type::String);
     let uuid = || text().format(Some(SchemaFormat::KnownFormat(KnownFormat::Uuid)));

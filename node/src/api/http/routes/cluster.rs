@@ -49,7 +49,7 @@ pub(super) async fn list_members(app: &AppState, request: &HttpRequest) -> Resul
     Ok(response::ok_json(&app.admin.members()))
 }
 
-/// Show the LWW element set.
+/// Show gossip's membership state: the last-writer-wins sets of added and removed nodes.
 #[cfg_attr(test, utoipa::path(
     method(get, head), path = "/cluster/state", tag = "cluster", operation_id = "state",
     responses(
@@ -208,7 +208,7 @@ pub(super) async fn raise_revision(
     Ok(response::ok_json(&Revision { revision: caller.audit(Action::RaiseRevision(revision), skipped).await? }))
 }
 
-/// Finalize a held upgrade.
+/// Finalize an upgrade that `--hold-version` has delayed.
 ///
 /// Raises the cluster version even though nodes run with `--hold-version`. Afterwards, the previous release can no
 /// longer open the data. Fails with 409 while a member runs an older release.

@@ -139,12 +139,12 @@ fn liveness_response(request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     let check = Check::passed("the node responds to requests");
     match EtcdProbe::parse(request)? {
         Some(probe) => probe.respond(vec![("serializable_read", Some(&check))]),
-        None => Ok(health_as_json(&Health::new(Checks::from([("http".to_owned(), check)])))),
+        None => Ok(build_json_health_response(&Health::new(Checks::from([("http".to_owned(), check)])))),
     }
 }
 
 fn readiness_response(request: &HttpRequest, health: &Health, local_reads: &Check) -> Result<HttpResponse, ApiError> {
-    let Some(probe) = EtcdProbe::parse(request)? else { return Ok(health_as_json(health)) };
+    let Some(probe) = EtcdProbe::parse(request)? else { return Ok(build_json_health_response(health)) };
     let failure = health.checks.iter().find(|(name, check)| !check.ok && *name != "disk" && *name != "corruption");
     probe.respond(vec![
         ("data_corruption", health.checks.get("corruption")),
@@ -203,7 +203,7 @@ impl<'a> EtcdProbe<'a> {
     }
 }
 
-fn health_as_json(health: &Health) -> HttpResponse {
+fn build_json_health_response(health: &Health) -> HttpResponse {
     response::json(http_status(health.ok), health)
 }
 

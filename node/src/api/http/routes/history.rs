@@ -52,7 +52,7 @@ pub(super) async fn get_key_history(
     let (versions, more) = &reading.data;
     let events = versions.iter().map(|((revision, found), time)| Event {
         time: time.map(|time| time.to_string()),
-        ..response::event_to_json(&key, *revision, found.as_ref(), None)
+        ..response::to_api_event(&key, *revision, found.as_ref(), None)
     });
     let next = match versions.last() {
         Some(((revision, _), _)) if *more => Some(revision - 1),
@@ -111,8 +111,8 @@ pub(super) async fn get_revision(app: &AppState, request: &HttpRequest) -> Resul
 
 /// Pause history retention for an hour.
 ///
-/// During the pause, the history may grow to four times its size limit, and explicit compactions still apply. `muster
-/// revert` uses this call.
+/// During the pause, old revisions are not compacted because of their age, and the history may grow to four times its
+/// size limit. Explicit compactions still apply. `muster revert` uses this call.
 #[cfg_attr(test, utoipa::path(
     post, path = "/retention/pause", tag = "kv", operation_id = "pauseRetention",
     params(params::Timeout),

@@ -263,8 +263,9 @@ pub(super) async fn list_keys(app: &AppState, request: &HttpRequest) -> Result<H
     if let Some(time) = time {
         wanted.revision = Some(app.keyspace.find_revision_at_time(time, timeout).await?);
     }
-    // Get the history's bounds before reading the page. In the opposite order, history recording could begin between
-    // the two steps, and the response would wrongly suggest that later pages can be read at this page's revision.
+    // Get the history's bounds before reading the page. A client uses them to decide whether it can read later pages at
+    // the same revision. If the node started recording history only after the page was read, bounds fetched afterwards
+    // would wrongly suggest that it can.
     let history = app.keyspace.history_range();
     let permit = acquire_revision_wait_permit(app, request, freshness)?;
     let reading = app.keyspace.list(wanted, freshness, timeout).await?;
@@ -272,7 +273,7 @@ pub(super) async fn list_keys(app: &AppState, request: &HttpRequest) -> Result<H
     allow()?;
     // Check the memory budget before encoding the page as JSON, because encoding is much more expensive than reading.
     app.response_budget.check_capacity(request.peer_addr(), reading.data.size() / 3 * 4)?;
-    let mut response = response::ok_json(&response::page_to_json(&reading.data, keys_only));
+    let mut response = response::ok_json(&response::to_api_page(&reading.data, keys_only));
     response::set_freshness_headers(response.headers_mut(), &reading);
     if let Some(history) = history {
         response.headers_mut().insert(response::OLDEST_REVISION, history.oldest_readable_revision().into());
@@ -312,7 +313,7 @@ pub(super) async fn delete_prefix(app: &AppState, request: &HttpRequest) -> Resu
     query.reject_unknown_parameters()?;
     for header in [header::IF_MATCH, header::IF_NONE_MATCH] {
         if request.headers().contains_key(&header) {
-            return Err(ApiError::bad_request(format!("{header} cannot be combined with a prefix")));
+            return Err(ApiError::bad_request(format!("{header} cannot be used when deleting a prefix")));
         }
     }
     let operation = Operation::DeletePrefix(validate_delete_prefix(prefix.clone(), all)?);
@@ -360,8 +361,8 @@ impl WriteOptions {
         if let Some(RetryId::Key(mark)) = &mut mark
             && let Some(user) = author.name()
         {
-            // Prefix the idempotency key with the user name, so that the keys of different users cannot collide.
-            // Clients cannot forge the prefix, because their keys cannot contain `\u{2}`.
+            // Prefix the idempotency key with the user name, so that different users' idempotency keys cannot collide.
+            // Clients cannot forge the prefix, because the header cannot contain `\u{2}`.
             mark.key = format!("\u{2}{user}\u{2}{}", mark.key);
         }
         Ok(Origin { author, mark })
@@ -374,10 +375,10 @@ pub(super) async fn authorize_and_write(
     operation: Operation,
     options: WriteOptions,
 ) -> Result<Written, ApiError> {
-    // If the node has lost contact with the leader, its users may be outdated. Wait for a leader, and then authenticate
-    // the client again.
-    if !app.keyspace.has_current_users() {
-        Box::pin(app.keyspace.wait_for_current_users(options.timeout)).await?;
+    // If the node has lost contact with the leader, its copy of the users and roles may be outdated. Wait for a leader,
+    // and then authenticate the client again.
+    if !app.keyspace.is_auth_data_current() {
+        Box::pin(app.keyspace.wait_for_current_auth_data(options.timeout)).await?;
         if let Some((route, _)) = Route::match_path(request.uri().path()) {
             Box::pin(authenticate(app, request, route)).await?;
         }

@@ -67,7 +67,7 @@ pub(super) async fn get_ring_layout(app: &AppState, request: &HttpRequest) -> Re
         }
         (Some(_), Some(show)) => return Err(invalid_parameter("show", show, "leave out either `show` or `key`")),
         (None, None) => RingView::Overview(build_ring_overview(app).await?),
-        (None, Some("repair")) => RingView::Overview(overview_with_repair_state(app).await?),
+        (None, Some("repair")) => RingView::Overview(build_ring_overview_with_repair_state(app).await?),
         (None, Some("slots")) => RingView::Slots(build_slot_table(&app.ring.layout())),
         (None, Some(other)) => return Err(invalid_parameter("show", other, "expected repair or slots")),
     };
@@ -139,7 +139,7 @@ fn build_slot_table(layout: &Layout) -> SlotTable {
 }
 
 /// Returns the overview with each node's repair state. This is optional because it calls every live node.
-async fn overview_with_repair_state(app: &AppState) -> Result<Ring, RingError> {
+async fn build_ring_overview_with_repair_state(app: &AppState) -> Result<Ring, RingError> {
     let mut ring = build_ring_overview(app).await?;
     let live = ring.nodes.iter_mut().filter(|node| node.alive);
     join_all(live.map(|node| async move { node.repair = app.ring.fetch_repair_status(node.id).await })).await;

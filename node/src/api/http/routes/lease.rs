@@ -118,7 +118,7 @@ pub(super) async fn revoke_lease(
 
 /// Acquire a lock.
 ///
-/// To retry safely, send a `lease`. With `ttl`, the call refuses an Idempotency-Key.
+/// To retry safely, grant a lease first and send it as `lease`. A request with `ttl` cannot have an Idempotency-Key.
 #[cfg_attr(test, utoipa::path(
     post, path = "/locks/{name}", tag = "leases", operation_id = "lock",
     params(("name" = String, Path, description = "1 to 256 bytes."), params::Timeout),
@@ -237,8 +237,9 @@ fn authorize_lock(app: &AppState, request: &HttpRequest, name: &Key, access: Acc
     Ok(lock)
 }
 
-/// Describes the holder of a lock. The revision header lets a new holder read the writes of all earlier holders on any
-/// node. The token is too low for that, because it dates from when the holder joined the queue.
+/// Builds the response that describes a lock's holder. A new holder can pass the `Muster-Revision` header as
+/// `min_revision` to see all writes of earlier holders on any node. The fencing token cannot serve this purpose,
+/// because it is the older revision at which the holder joined the queue.
 fn holder_response(app: &AppState, Contender { token, lease, key, value, .. }: Contender) -> HttpResponse {
     let mut response = response::ok_json(&lease::Holder { token, lease, key: key.into(), value: Value(value) });
     response::set_revision_header(response.headers_mut(), app.keyspace.revision());

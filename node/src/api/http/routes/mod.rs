@@ -105,14 +105,15 @@ macro_rules! routes {
     };
 }
 
-// The first path that matches wins, so the most frequent paths come first. `part` is the variable part of the raw path.
-// It is one segment, or any text `with slashes`. The server omits the body of a response to HEAD.
+// Routes are tried in order, so the most frequent ones come first. `part` is the text that matched the placeholder in
+// the raw path. It is a single path segment, unless the route is declared `with slashes`. GET handlers also serve HEAD,
+// because the server omits the body.
 routes! {
     |app, request, payload, part|
 
-    // For speed, `http/mod.rs` calls `kv::get_key` directly. Writes have the admission class `Local` and wait for a
-    // leader inside `kv::authorize_and_write` instead, so that their bodies count against the memory budget during that
-    // wait.
+    // For speed, `http/mod.rs` calls `kv::get_key` directly. Writes use the admission class `Local` instead of `Write`,
+    // so they do not wait for a leader during admission. They wait later, in `kv::authorize_and_write`, when their
+    // bodies have been read and count against the memory budget.
     Key "/kv/{key}" with slashes {
         GET | HEAD by User as Local => kv::get_key(app, request, part),
         PUT | POST by User as Local => kv::put_key(app, request, payload, part),

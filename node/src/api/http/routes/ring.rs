@@ -76,14 +76,15 @@ pub(super) async fn get_ring_key(
             let values = versions.iter().filter_map(|version| version.value.as_ref());
             app.response_budget.check_capacity(request.peer_addr(), values.map(Bytes::len).sum::<usize>() / 3 * 4)?;
             let response = if prefers_multipart(request) {
-                siblings_as_multipart(versions)
+                build_multipart_siblings_response(versions)
             } else {
-                siblings_as_json(versions, context.clone(), app.ring.now_timestamp())
+                build_json_siblings_response(versions, context.clone(), app.ring.now_timestamp())
             };
             response::charge_to_memory_budget(response, request, &app.response_budget)?
         }
         [Version { value: Some(value), metadata: Metadata { content_type, .. }, .. }, siblings @ ..] => {
-            // Siblings share one buffer, so copy the value to keep an unread response from pinning all of them.
+            // A key's concurrent values (siblings) share one buffer. Copy the value, so that a slow client does not
+            // keep that whole buffer alive.
             let value = if siblings.is_empty() { value.clone() } else { Bytes::copy_from_slice(value) };
             let mut response = HttpResponse::Ok().body(app.response_budget.try_build_body(request.peer_addr(), value)?);
             set_value_headers(response.headers_mut(), content_type.as_deref().map(str::as_bytes));
@@ -95,7 +96,7 @@ pub(super) async fn get_ring_key(
     Ok(response)
 }
 
-fn siblings_as_json(versions: &[Version], context: String, now: u64) -> HttpResponse {
+fn build_json_siblings_response(versions: &[Version], context: String, now: u64) -> HttpResponse {
     let sibling = |version: &Version| Sibling {
         value: version.value.as_ref().map(|value| STANDARD.encode(value)),
         content_type: version.metadata.content_type.clone(),
@@ -115,7 +116,7 @@ fn prefers_multipart(request: &HttpRequest) -> bool {
 }
 
 /// Returns the siblings as Riak does: each is one part of a `multipart/mixed` message, with its own `Content-Type`.
-fn siblings_as_multipart(versions: &[Version]) -> HttpResponse {
+fn build_multipart_siblings_response(versions: &[Version]) -> HttpResponse {
     // A random boundary cannot occur in any value, because it is chosen after the values were written.
     let boundary = Uuid::new_v4().simple().to_string();
     let mut body = Vec::new();
@@ -411,7 +412,7 @@ mod tests {
             value: value.map(Bytes::from),
             metadata: Metadata { content_type: content_type.map(str::to_owned), expires: None },
         };
-        let response = siblings_as_multipart(&[
+        let response = build_multipart_siblings_response(&[
             version(Some("a\r\n--b"), Some("text/plain")),
             version(None, None),
             version(Some(""), None),

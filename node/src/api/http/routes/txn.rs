@@ -62,12 +62,11 @@ pub(super) async fn handle_txn(
             (Step::Delete(Keys::One(_)), StepResult::Existed(count)) => OperationResult::Delete { existed: *count > 0 },
             (_, StepResult::Existed(count)) => OperationResult::DeletePrefix { deleted: *count },
             (Step::Read(PageQuery { keys: Keys::One(_), .. }), StepResult::Read(page)) => {
-                OperationResult::Get(page.items.first().map(|(key, found)| response::item_to_json(key, found)))
+                OperationResult::Get(page.items.first().map(|(key, found)| response::to_api_item(key, found)))
             }
-            (step, StepResult::Read(page)) => OperationResult::List(response::page_to_json(
-                page,
-                matches!(step, Step::Read(query) if query.keys_only),
-            )),
+            (step, StepResult::Read(page)) => {
+                OperationResult::List(response::to_api_page(page, matches!(step, Step::Read(query) if query.keys_only)))
+            }
         });
     let succeeded = done.path.first() == Some(&true);
     let mut response =

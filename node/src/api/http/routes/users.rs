@@ -49,7 +49,7 @@ struct UsersChanged {
 pub(super) async fn list_users_and_roles(app: &AppState, request: &HttpRequest) -> Result<HttpResponse, ApiError> {
     Query::require_empty(request)?;
     security::enable_auth_if_required(app).await;
-    app.gate.wait_for_latest_users().await;
+    app.gate.wait_briefly_for_user_changes().await;
     let caller = caller(request);
     let all = app.gate.users();
     let rights = caller.rights(&all)?;
@@ -58,7 +58,9 @@ pub(super) async fn list_users_and_roles(app: &AppState, request: &HttpRequest) 
     let roles = all.roles.iter().filter(|(name, _)| is_shown(name));
     Ok(response::ok_json(&json::Users {
         enabled: all.enabled,
-        roles: roles.map(|(name, given)| (name.clone(), given.iter().map(Permission::to_json).collect())).collect(),
+        roles: roles
+            .map(|(name, given)| (name.clone(), given.iter().map(Permission::to_api_permission).collect()))
+            .collect(),
         users: users
             .map(|(name, user)| {
                 let generation = format!("{:016x}", fingerprint(&user.secrets.signer));
@@ -90,7 +92,7 @@ pub(super) async fn change_users_or_roles(
     let caller = caller(request);
     let (change, _share) = body::read_json(app, request, payload, MAX_CHANGE_BYTES).await?;
     security::enable_auth_if_required(app).await;
-    app.gate.wait_for_latest_users().await;
+    app.gate.wait_briefly_for_user_changes().await;
     app.gate.check_privilege(&caller, PrivilegeLevel::Root)?;
     let secrets = async |password: Option<String>| match password {
         Some(password) => app.gate.authenticator.hash_password(password).await.map(|hash| Secrets::new(Some(hash))),

@@ -56,9 +56,9 @@ const LAST_EVENT_ID: &str = "last-event-id";
 
 /// Watch a key, a prefix or a range.
 ///
-/// Server-Sent Events: `put` and `delete` carry an Event, and `progress` carries `revision`, `leader` and
-/// `cluster_id`. `id` is a revision whose events are complete. The stream ends after `compacted` or `error`, which
-/// carry an ErrorBody.
+/// Server-Sent Events: `put` and `delete` carry an Event, and `progress` carries `revision`, `leader` and `cluster_id`.
+/// An `id` line carries a revision, and means that all events up to that revision have been sent. The stream ends after
+/// `compacted` or `error`, which carry an ErrorBody.
 #[cfg_attr(test, utoipa::path(
     get, path = "/watch", tag = "kv", operation_id = "watch",
     params(
@@ -103,7 +103,7 @@ async fn start_watch(app: &Arc<AppState>, request: &HttpRequest) -> Result<HttpR
     let keys = take_watched_keys(&mut query)?;
     let previous = query.take_bool("previous")?;
     let wait = query.take_wait_duration("wait")?;
-    let from = resume_revision(request)?.or(query.take_number("from")?);
+    let from = revision_after_last_event_id(request)?.or(query.take_number("from")?);
     let every = query.take_wait_duration("progress")?.unwrap_or(DEFAULT_PROGRESS);
     let freshness = query.take_freshness()?;
     let timeout = query.take_timeout()?;
@@ -161,8 +161,8 @@ async fn reject_future_revision(
     app.keyspace.catch_up_to_revision(seen, deadline).await?;
     match app.keyspace.revision() {
         latest if latest >= seen => Ok(()),
-        // A browser is reconnecting. Report a compaction, which makes the web page list the keys again and start a new
-        // watch.
+        // `Last-Event-ID` means that a browser is reconnecting. Report a `compacted` error, to which a web page reacts
+        // by listing the keys again and starting a new watch.
         _ if request.headers().contains_key(LAST_EVENT_ID) => Err(Rejection::Compacted {
             oldest: app.keyspace.history_range().unwrap_or_default().oldest_watchable_revision(),
         }
@@ -189,7 +189,7 @@ fn take_watched_keys(query: &mut Query<'_>) -> Result<Keys, ApiError> {
 }
 
 /// Returns the revision at which a reconnecting client resumes: its `Last-Event-ID` plus one.
-fn resume_revision(request: &HttpRequest) -> Result<Option<u64>, ApiError> {
+fn revision_after_last_event_id(request: &HttpRequest) -> Result<Option<u64>, ApiError> {
     let Some(id) = request.headers().get(LAST_EVENT_ID) else { return Ok(None) };
     match id.to_str().unwrap_or_default().parse::<u64>() {
         Ok(revision) if revision < u64::MAX => Ok(Some(revision + 1)),
@@ -233,7 +233,7 @@ async fn long_poll_events(
                 return long_poll_response(app, request, Events { next: event.at.revision, events });
             }
             bytes += encode_event_cached(app, request.peer_addr(), &event, previous).len();
-            events.push(watch_event_to_json(&event, previous));
+            events.push(to_api_watch_event(&event, previous));
         }
         // If the last revision is too large, return the earlier ones, or fail if there are none.
         if bytes > MAX_POLL_BYTES
@@ -303,16 +303,17 @@ impl SseStream {
     }
 }
 
-fn watch_event_to_json(event: &Event, previous: bool) -> json::Event {
+fn to_api_watch_event(event: &Event, previous: bool) -> json::Event {
     let previous = if previous { event.previous.as_ref() } else { None };
-    response::event_to_json(&event.key, event.at.revision, event.current.as_ref(), previous)
+    response::to_api_event(&event.key, event.at.revision, event.current.as_ref(), previous)
 }
 
 /// Encodes the `event` and `data` lines of an event. The result is cached and shared by all watches.
 fn encode_event_cached<'a>(app: &AppState, client: RemoteAddr, event: &'a Event, previous: bool) -> &'a Bytes {
     event.as_text[usize::from(previous)].get_or_init(|| {
         let name = if event.current.is_some() { "put" } else { "delete" };
-        app.event_budget.charge_shared(client, encode_sse_lines(name, &watch_event_to_json(event, previous)).into())
+        app.event_budget
+            .charge_shared_buffer_once(client, encode_sse_lines(name, &to_api_watch_event(event, previous)).into())
     })
 }
 

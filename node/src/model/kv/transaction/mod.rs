@@ -87,7 +87,7 @@ pub struct TxnOutcome {
 }
 
 impl TxnOutcome {
-    /// Returns whether any step in `steps` changed a key. `steps` must be the first N executed steps, for some N.
+    /// Returns whether any step in `steps` changed a key. `steps` must be a prefix of [`Txn::executed_steps`].
     pub fn changed_any_key(&self, steps: &[&Step]) -> bool {
         steps.iter().zip(&self.existed).any(|(step, existed)| matches!(step, Step::Put(_)) || *existed > 0)
     }
@@ -191,11 +191,11 @@ impl Txn {
     }
 
     /// Returns the keys of the first step or, if there are no steps, of the first condition.
-    pub fn first_keys(&self) -> Option<Keys> {
+    pub fn first_key_range(&self) -> Option<Keys> {
         match self.then.first().or(self.otherwise.first()) {
             Some(Step::Put(put)) => Some(Keys::One(put.key.clone())),
             Some(Step::Delete(keys) | Step::Read(PageQuery { keys, .. })) => Some(keys.clone()),
-            Some(Step::Txn(nested)) => nested.first_keys(),
+            Some(Step::Txn(nested)) => nested.first_key_range(),
             None => self.compares.first().map(|compare| compare.keys.clone()),
         }
     }

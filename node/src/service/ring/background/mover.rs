@@ -23,8 +23,8 @@ use crate::storage::state::StateError;
 
 /// The delay before retrying after a failure, for example while an owner is down.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The timeout for fetching one page of records. It is long because the sender's throttle may delay the page until the
-/// pages for all other new owners have been sent.
+/// The timeout for fetching one page of records. It is long because the sender is rate-limited, and may first have to
+/// serve all other nodes that are copying slots from it.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The number of slots moved concurrently.
 const MAX_CONCURRENT_SLOTS: usize = 16;
@@ -50,7 +50,8 @@ impl Mover {
         self.copied_slots.lock().clone()
     }
 
-    /// Returns the last version of the layout for which this node has handed off all records that it does not own.
+    /// Returns the most recent layout version whose handoff is complete, meaning that this node has given away all
+    /// records that the layout assigns only to other nodes.
     pub(crate) fn last_handed_off_layout_version(&self) -> u64 {
         self.handed_off_version.load(Ordering::Relaxed)
     }
@@ -73,9 +74,10 @@ impl Mover {
                 log::warn!(keyspace = "ring", error:%; "failed to open the ring's storage: {error}");
             }
             self.copied_slots.lock().retain(|(at, epoch)| now.slots.get(*at).is_some_and(|slot| slot.epoch == *epoch));
-            // A member whose data the cluster has written off (`muster ring forget`) must not hand off its records,
-            // because that could resurrect deleted keys.
-            let hands_off = now.members.get(&me).is_some_and(Member::may_have_data) && self.shared.replica.has_store();
+            // Don't hand off records if the cluster has declared this node's data lost (`muster ring forget`). The
+            // records are outdated, and could resurrect deleted keys.
+            let hands_off =
+                now.members.get(&me).is_some_and(Member::may_have_data) && self.shared.replica.may_have_records();
 
             // Find the slots to copy from their owners, and the slots to hand off.
             let mut fills = Vec::new();
@@ -95,8 +97,8 @@ impl Mover {
             complete &= run_slot_moves(hand_offs).await;
             // The handoff is not complete while one of this node's slots is still moving.
             complete &= now.slots.iter().all(|slot| slot.next.is_none() || !slot.is_held_by(me));
-            // Make the removals durable first. Otherwise a crash could resurrect records that other owners go on to
-            // delete.
+            // Fsync the removal of the handed-off records before reporting the handoff as complete. Otherwise a crash
+            // could bring those records back after the new owners have deleted the keys.
             if complete && let Err(error) = self.shared.replica.persist_removals().await {
                 log::warn!(
                     keyspace = "ring", error:%;
@@ -134,7 +136,7 @@ impl Mover {
             }
             #[cfg(simulated)]
             let copied =
-                crate::service::ring::BrokenRule::FillsFromOne.select_value(copied, copied * slot.owners.len());
+                crate::service::ring::BrokenRule::FillsFromOne.pick_right_or_wrong(copied, copied * slot.owners.len());
             if copied >= majority(slot.owners.len()) {
                 self.shared.replica.get_or_open_store().await?.wait_for_merges().await?;
                 self.copied_slots.lock().insert((at, slot.epoch));
@@ -171,7 +173,7 @@ impl Mover {
             let merge = || {
                 // Stop if the move was cancelled in the meantime, or if the disk is full and must keep its reserved
                 // space for client requests.
-                if !self.shared.layout().is_in_epoch(layout.slot_hash_bounds(slot).0, epoch)
+                if !self.shared.layout().is_slot_in_epoch(layout.slot_hash_bounds(slot).0, epoch)
                     || !records.is_empty() && self.shared.replica.is_disk_full()
                 {
                     return Ok(None);
@@ -209,7 +211,8 @@ impl Mover {
             return Ok(RingResponse::Page { records: Vec::new(), more: false });
         }
         if after.is_none() {
-            // The copy must include all writes that were accepted in earlier epochs.
+            // Flush pending writes before sending the first page, so that the new owner receives every write that this
+            // node accepted before the move began.
             timeout(CALL_TIMEOUT, store.wait_for_merges()).await.map_err(|_| StateError::DiskTimeout)??;
         }
         let after = after.map(|key| self.shared.layouts.to_ring_key(&key));
@@ -244,11 +247,12 @@ impl Mover {
                 let remove = || {
                     // Remove nothing if the slot's epoch has changed. The slot may have moved back to this node, and if
                     // two nodes handed it off to each other, both would delete their copies.
-                    if !self.shared.layout().is_in_epoch(range.bounds().0, slot.epoch) {
+                    if !self.shared.layout().is_slot_in_epoch(range.bounds().0, slot.epoch) {
                         return Ok(false);
                     }
-                    // The removed records may include this node's own writes. A version-vector actor must know all of
-                    // its writes, so switch to a new actor id.
+                    // Switch to a new version-vector actor id, because the removed records may include this node's own
+                    // writes. An actor that has lost some of its writes would overwrite them unseen with its next
+                    // write.
                     self.shared.replica.actors.rotate_actor_id(range.bounds().0);
                     store.remove_handed_off(range, xor_key_digests(&records), records).map(|()| true)
                 };

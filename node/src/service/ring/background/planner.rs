@@ -161,7 +161,8 @@ impl Planner {
             let members = now.members.values().rev().filter(|member| member.left.is_none());
             let wanted = self.select_desired_owners(|id| !dead.contains(&id), members.map(|member| member.id));
 
-            // Reports cost a call to every member, so collect them only occasionally while nothing changes.
+            // Collecting progress reports takes a call to every member, so do it only occasionally while nothing
+            // changes.
             let is_unchanged = now.version == last_version && wanted == last_wanted && absent == last_absent;
             let leaves = |member: &Member| {
                 member.left.is_some() && member.may_have_data() && self.shared.is_node_alive(member.id)
@@ -175,7 +176,7 @@ impl Planner {
                 survivor: if self.shared.view.cluster_id() == Some(now.cluster) {
                     None
                 } else {
-                    self.shared.replica.last_node_number()
+                    self.shared.replica.read_stored_node_number()
                 },
                 ..self.build_planner_input(wanted.clone())
             };
@@ -194,8 +195,8 @@ impl Planner {
         }
     }
 
-    /// Records when each member and replica stopped responding to this leader. A new leader starts from scratch, which
-    /// only delays moves.
+    /// Records when each member and replica stopped responding to this leader. A new leader restarts these timers,
+    /// which is safe because it only delays moving slots away from dead nodes.
     fn track_unresponsive_nodes(&self, layout: &Layout, silent: &mut UnresponsiveSince) {
         let view = &self.shared.view;
         let ids = layout.members.values().map(|member| member.id).chain(view.voters()).chain(view.learners());
@@ -211,8 +212,9 @@ impl Planner {
     }
 
     /// Returns the unresponsive nodes that should not own slots. A node that is down keeps its slots for the
-    /// `replace-after` grace period, unless a new node is joining or has just joined to replace it. A node without
-    /// slots gets no grace period, because slots assigned to it could not move until the period ended.
+    /// `replace-after` grace period, unless a new node is joining or has just joined to replace it. A node that holds
+    /// no slots is excluded immediately. Otherwise the planner could assign slots to it, and those moves would be stuck
+    /// until the grace period ended.
     fn find_nodes_to_replace(
         &self,
         layout: &Layout,
@@ -270,7 +272,7 @@ impl Planner {
         let Some(me) = layout.node_number(self.shared.me) else { return Ok(report) };
         let owns = layout.slots.iter().any(|slot| slot.is_held_by(me));
         let is_in = layout.members.get(&me).is_some_and(|member| member.left.is_none());
-        if !self.shared.replica.has_store() {
+        if !self.shared.replica.may_have_records() {
             report.settled = if is_in || owns { 0 } else { NO_DATA };
             return Ok(report);
         }
@@ -282,7 +284,8 @@ impl Planner {
         }
         let compared = self.repairer.last_complete_round_start();
         if settled && compared > store.member().promised {
-            // Persist a lower bound for future timestamps, because the clock may be behind after a restart.
+            // Before reporting `compared`, persist it as a lower bound for this node's future write timestamps.
+            // Otherwise a clock that is behind after a restart could produce older timestamps.
             run_blocking_in_place(|| store.update_member(|member| member.promised = compared))?;
         }
         if settled && compared > 0 {

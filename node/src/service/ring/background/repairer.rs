@@ -88,7 +88,7 @@ impl Repairer {
             layout.slots.iter().any(|slot| slot.owners.contains(peer) && slot.owners.contains(&me)) && *peer != me
         };
         let peers = layout.members.iter().filter(|(peer, _)| shares_a_slot(peer)).collect::<Vec<_>>();
-        if peers.is_empty() && !self.shared.replica.has_store() {
+        if peers.is_empty() && !self.shared.replica.may_have_records() {
             return Ok(());
         }
         let store = self.shared.replica.get_or_open_store().await?;
@@ -103,7 +103,7 @@ impl Repairer {
         store.purge_tombstones(layout.horizon).await?;
         #[cfg(simulated)]
         store
-            .purge_tombstones(crate::service::ring::BrokenRule::NoHorizon.select_value(layout.horizon, u64::MAX))
+            .purge_tombstones(crate::service::ring::BrokenRule::NoHorizon.pick_right_or_wrong(layout.horizon, u64::MAX))
             .await?;
         // Compute all digests, which also counts the records after a restart.
         store
@@ -147,9 +147,9 @@ impl Repairer {
         Ok(())
     }
 
-    /// Returns the latest time that this node's clock and a majority of the clocks (counting this node and `peers`)
-    /// have reached, or `None` if no majority responded. Using this time for expiry means that one wrong clock can
-    /// neither delete a value early nor keep it forever.
+    /// Returns the time to use for expiring values: the latest time that a majority of the clocks (of this node and
+    /// `peers`) has reached, capped at this node's own time. A single wrong clock thus cannot delete a value early or
+    /// keep it forever. Returns `None` if no majority responded.
     ///
     /// The peers are queried directly, because the health monitor may not know their clock offsets. For example, nodes
     /// of release 3.8 do not report their clocks.
@@ -171,7 +171,7 @@ impl Repairer {
     pub(crate) async fn run_hinted_handoff(self: Arc<Self>) {
         loop {
             sleep(HINT_INTERVAL).await;
-            let owners = self.hints.prune_and_list_owners(&self.shared.layout());
+            let owners = self.hints.prune_and_list_owners_with_hints(&self.shared.layout());
             join_all(owners.into_iter().map(|owner| self.deliver_hints_to_owner(owner))).await;
         }
     }
@@ -224,8 +224,8 @@ impl Repairer {
 
     /// Handles [`RingCall::Versions`]: returns a range's keys and record digests, unless the range's digest matches.
     pub(crate) async fn handle_versions_request(&self, range: usize, digest: u64) -> Result<RingResponse, StateError> {
-        // If the caller has a different number of ranges, the nodes compare different keys, which only causes a few
-        // unnecessary transfers.
+        // The caller may divide the hash space into a different number of ranges, so that `range` means different keys
+        // on the two nodes. That is harmless, and only causes a few unnecessary transfers.
         let store = self.shared.replica.get_or_open_store().await?;
         let range = self.shared.layout().anti_entropy_range(range);
         let versions = if store.range_digest(range).await? == digest {
@@ -353,14 +353,14 @@ impl PeerComparison<'_> {
             return Ok(ExchangeOutcome::default());
         };
         self.shared.throttle.acquire_bytes(record_cost_bytes(&name, &theirs)).await;
-        // Drop the values that expired before the tombstone horizon. This node may already have removed the record, and
-        // merging those values would resurrect it.
+        // Drop the peer's values that expired before the tombstone horizon (the timestamp below which tombstones are
+        // purged). This node may already have purged the record, and merging those values would resurrect it.
         theirs.expire_values(self.layout.horizon.min(self.shared.now_timestamp()));
         self.store.load_into_cache(key).await?;
         let before = self.store.get_including_pending(key)?;
         let merging = {
             let layout = self.shared.layouts.borrow();
-            if !layout.is_in_epoch(key.hash(), epoch)
+            if !layout.is_slot_in_epoch(key.hash(), epoch)
                 || theirs.may_resurrect_deleted_value(self.layout.horizon, layout.horizon)
             {
                 return Ok(ExchangeOutcome::default());

@@ -26,7 +26,8 @@ use crate::service::ring::wire::{AttemptInfo, KeyState, RingCall, RingError, Rin
 
 /// The pause before a request tries the owners again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Each owner gets a quarter of the request's timeout before the next owner is tried, but at least this long.
+/// The minimum timeout for an attempt on one owner. Normally an attempt gets a quarter of the request's timeout, and
+/// then the next owner is tried.
 const MIN_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The memory budget for records that in-flight requests have read from disk. Each request holds its own copy of a
 /// record that is too large for the cache.
@@ -146,7 +147,8 @@ impl Coordinator {
                 }
                 // Give this owner only part of the time, so that the next owner can take over if it hangs.
                 request.timeout = (deadline - now).min(MIN_ATTEMPT_TIMEOUT.max(timeout / 4));
-                // The owners need the age of a retried write to tell whether they could have seen it before.
+                // Tell the owners how long ago a retried write was first sent. They remember writes only for a limited
+                // time, so they need the age to know whether they can still detect a duplicate.
                 if let Some(change) = &mut request.change {
                     change.sent_before = retries.effect.first_attempt_age_at(now);
                 }
@@ -272,8 +274,8 @@ impl Coordinator {
         if !slot.read_group().contains(&me) {
             return Err(RingError::NotOwner);
         }
-        // Reject a write that was sent before the slot's epoch last changed. The request may have been delayed, and the
-        // slot's previous owners may already have applied the write.
+        // Reject a write whose sender used a layout from before the slot's last change of owners. The request may have
+        // been delayed, and the previous owners may already have applied a retry of it.
         if change.is_some() && slot.epoch > this_try.version {
             return Err(RingError::Moved(layout.version));
         }
@@ -305,7 +307,8 @@ impl Coordinator {
 }
 
 impl WriteEffect {
-    /// Returns the age of the first attempt that may have been applied, if there is one.
+    /// Returns how long before `now` the write was first sent with an unknown outcome, or `None` if no attempt can have
+    /// been applied.
     fn first_attempt_age_at(self, now: Instant) -> Option<Duration> {
         match self {
             Self::NotApplied => None,

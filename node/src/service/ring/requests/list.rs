@@ -153,8 +153,8 @@ impl KeyListings {
         majority(layout.slots[at].read_group().len()).saturating_sub(self.responded_owners[at].len())
     }
 
-    /// Switches the slots that still lack a quorum to the `latest` layout. If a slot's epoch has changed, its responses
-    /// are discarded, because a quorum must come from a single epoch.
+    /// Updates `layout` to `latest`, but only for the slots that do not have a quorum of responses yet. If such a
+    /// slot's epoch has changed, its responses are discarded, because a quorum must come from a single epoch.
     fn update_layout(&mut self, layout: &mut Layout, latest: &Layout) {
         let mut next = latest.clone();
         if next.slots.len() != layout.slots.len() {
@@ -215,8 +215,8 @@ pub(crate) async fn handle_keys_request(shared: &RingShared, query: KeysQuery) -
         .await?
         .list_keys(&prefix, after.as_deref(), limit, shared.expiry_cutoff(), owns)
         .await?;
-    // Report the slots whose epoch changed during the scan, because their records may have been handed off. After a
-    // split, all slots count as changed, because they are renumbered.
+    // Report the slots whose epoch changed during the scan, because this node may have handed off their records. If the
+    // number of slots has changed, report all of them, because splitting slots renumbers them.
     let now = shared.layout();
     let is_unchanged =
         |at: &usize| now.slots.len() == slot_count && now.slots.get(*at).is_some_and(|slot| slot.epoch <= version);

@@ -49,7 +49,8 @@ pub(crate) struct RunningOperation {
     horizon: u64,
     me: NodeNumber,
     key: RingKey,
-    /// Identifies this attempt of the write, and gives the write's age at `began`. `None` for a read.
+    /// Identifies this attempt of the write, and says how long before `began` the write was first sent. `None` for a
+    /// read.
     attempt: Option<Attempt>,
     began: Instant,
     operation: Operation,
@@ -58,7 +59,8 @@ pub(crate) struct RunningOperation {
     local_record: Option<Record>,
     /// The in-flight requests to other owners.
     pending_calls: Vec<PendingCall>,
-    /// The pending write of this node's own copy, with its round and the reply to deliver when it completes.
+    /// The in-progress write to this node's own store. Also holds the phase of the operation that started the write,
+    /// and the reply to feed back to the operation when the write completes.
     pending_local_write: Option<(MergeFuture, u32, Reply)>,
     /// The reasons that owners gave for a failure.
     failure_reasons: Vec<(NodeNumber, String)>,
@@ -69,8 +71,9 @@ pub(crate) struct RunningOperation {
     _writing: Option<OwnedMutexGuard<()>>,
 }
 
-/// A guard that finishes a write with an unknown outcome in the background if the client gives up. Abandoning the write
-/// would require a new version-vector actor id, which permanently enlarges the key's record.
+/// A guard that keeps a write running in the background if the client gives up before the owners have acknowledged it.
+/// Abandoning the write would force this node to switch to a new version-vector actor id, which permanently enlarges
+/// the key's record.
 struct DetachOnDrop(Option<RunningOperation>);
 
 impl Drop for DetachOnDrop {
@@ -147,7 +150,9 @@ impl RunningOperation {
                 // The operation has a request for an owner. None of these arms waits.
                 Some(Output::Read(owner)) => self.request_record_from_owner(owner, false),
                 Some(Output::Vote(owner)) => self.request_record_from_owner(owner, true),
-                Some(Output::Offer(owner, record)) => self.send_record_to_owner(owner, &record, self.current_attempt()),
+                Some(Output::Offer(owner, record)) => {
+                    self.send_record_to_owner(owner, &record, self.attempt_with_updated_age())
+                }
                 Some(Output::Store(owner, record)) if owner == self.me => self.store_record_locally(&record),
                 Some(Output::Store(owner, record)) => self.send_record_to_owner(owner, &record, None),
                 // The operation has ended. If its slot has moved, it may restart in the new epoch.
@@ -180,7 +185,7 @@ impl RunningOperation {
                     Ok((owner, round, reply)) => {
                         let round_before = self.operation.phase_number();
                         self.operation.handle_reply(owner, round, reply);
-                        // Each round gets a fresh hedge delay.
+                        // The operation has entered its next phase, so restart the hedge delay.
                         if self.operation.phase_number() != round_before {
                             until = deadline.min(Instant::now() + HEDGE_DELAY);
                         }
@@ -194,14 +199,14 @@ impl RunningOperation {
         }
     }
 
-    /// Returns the write's attempt, with the time spent on this node added to its age.
-    fn current_attempt(&self) -> Option<Attempt> {
+    /// Returns the metadata of this write attempt, with its age brought up to date. Returns `None` for a read.
+    fn attempt_with_updated_age(&self) -> Option<Attempt> {
         self.attempt.map(|attempt| Attempt { age: attempt.age.saturating_add(self.began.elapsed()), ..attempt })
     }
 
     fn request_record_from_owner(&mut self, owner: NodeNumber, votes: bool) {
         let epoch = self.operation.epoch();
-        let attempt = self.current_attempt();
+        let attempt = self.attempt_with_updated_age();
         if owner != self.me {
             let digest = self.local_record.as_ref().map(|own| self.key.record_digest(own));
             return self.send_call_to_owner(
@@ -209,8 +214,8 @@ impl RunningOperation {
                 RingCall::Read { epoch, key: self.key.key_bytes(), attempt, votes, digest },
             );
         }
-        // If the slot has moved since the write was first sent, former owners may have voted for an earlier attempt, so
-        // this node cannot tell whether the write was applied.
+        // This node cannot tell whether a retried write was already applied if the slot has moved since the first
+        // attempt, because the slot's former owners may have voted for that attempt.
         let is_unsure = votes
             && attempt.is_some_and(|attempt| {
                 attempt.number != 0 && self.shared.layouts.version_used_ago(attempt.age) < epoch
@@ -225,7 +230,7 @@ impl RunningOperation {
         {
             self.local_record = Some(own.clone());
         }
-        let reply = self.response_to_reply(owner, Ok(response));
+        let reply = self.convert_peer_response_for_operation(owner, Ok(response));
         self.operation.handle_reply(owner, self.operation.phase_number(), reply);
     }
 
@@ -254,22 +259,23 @@ impl RunningOperation {
         let layout = self.shared.layouts.borrow();
         let round = self.operation.phase_number();
         let slot = layout.slot_for_hash(self.key.hash()).filter(|slot| slot.is_held_by(self.me));
-        let is_in_epoch = layout.is_in_epoch(self.key.hash(), self.operation.epoch());
+        let is_in_epoch = layout.is_slot_in_epoch(self.key.hash(), self.operation.epoch());
         let may_store = slot.is_some() && !record.may_resurrect_deleted_value(self.horizon, layout.horizon);
-        // On a full disk, a write may use the reserved space. A read repair may use the reserve only if an owner is
-        // down, because otherwise the read reaches its quorum without the local copy.
+        // Decide whether this merge may use the disk space that is reserved for when the disk is full. A client's write
+        // always may. A read repair may only if an owner is down, because otherwise the read can reach its quorum
+        // without the local copy.
         let lacks_an_owner =
             |slot: &Slot| slot.read_group().iter().any(|node| self.shared.node_id_if_alive(&layout, *node).is_none());
         let is_needed = self.attempt.is_some() || slot.is_some_and(lacks_an_owner);
-        let merge = if is_needed { RingStore::merge_using_reserve } else { RingStore::merge };
+        let merge = if is_needed { RingStore::merge_using_reserved_disk_space } else { RingStore::merge };
         match may_store.then(|| merge(&self.store, self.key.clone(), record)) {
             Some(Ok(merging)) => {
                 self.pending_local_write =
                     Some((merging, round, if is_in_epoch { Reply::Stored } else { Reply::NewerEpoch }));
             }
             Some(Err(_)) | None => {
-                // Another owner may store this write while this node has no record of it, so switch to a new
-                // version-vector actor id.
+                // The local write failed, but another owner may still store the new version. Switch to a new
+                // version-vector actor id, so that this node's next write does not overwrite that version unseen.
                 if self.attempt.is_some() {
                     self.shared.replica.actors.rotate_actor_id(self.key.hash());
                 }
@@ -296,12 +302,12 @@ impl RunningOperation {
         true
     }
 
-    /// Returns the next reply, with its owner and its round.
+    /// Returns the next reply, with the owner that sent it and the phase of the operation that it belongs to.
     fn poll_reply(&mut self, context: &mut Context<'_>) -> Poll<(NodeNumber, u32, Reply)> {
         for at in 0..self.pending_calls.len() {
             if let Poll::Ready(response) = self.pending_calls[at].response.poll_unpin(context) {
                 let PendingCall { owner, round, is_store_request: has_copy, .. } = self.pending_calls.swap_remove(at);
-                let reply = self.response_to_reply(owner, response);
+                let reply = self.convert_peer_response_for_operation(owner, response);
                 if has_copy && !matches!(reply, Reply::Stored | Reply::Copy(..)) {
                     self.hints.add(owner, self.key.key());
                 }
@@ -317,7 +323,11 @@ impl RunningOperation {
         Poll::Pending
     }
 
-    fn response_to_reply(&mut self, owner: NodeNumber, response: Result<RingResponse, RpcError>) -> Reply {
+    fn convert_peer_response_for_operation(
+        &mut self,
+        owner: NodeNumber,
+        response: Result<RingResponse, RpcError>,
+    ) -> Reply {
         match response {
             Ok(RingResponse::Copy(record, recall)) => Reply::Copy(record, recall),
             Ok(RingResponse::Same) if let Some(own) = &self.local_record => Reply::Copy(own.clone(), DedupStatus::New),
@@ -338,7 +348,7 @@ impl RunningOperation {
         let mut layout = self.shared.layouts.subscribe();
         let hash = self.key.hash();
         let epoch = self.operation.epoch();
-        let has_moved = timeout_at(deadline, layout.wait_for(|layout| !layout.is_in_epoch(hash, epoch)));
+        let has_moved = timeout_at(deadline, layout.wait_for(|layout| !layout.is_slot_in_epoch(hash, epoch)));
         let has_moved = matches!(has_moved.await, Ok(Ok(_)));
         self.layout = self.shared.layout();
         has_moved

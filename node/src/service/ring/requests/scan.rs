@@ -58,7 +58,7 @@ pub(crate) struct RingScan {
 /// The scan's position within one hash range. Each range was a single slot when the scan began.
 #[derive(Clone)]
 struct Cursor {
-    /// A hash in the slot of the next page.
+    /// A hash that identifies the slot from which the next page is read.
     hash: u64,
     /// The last key of that slot that the scan has returned.
     after: Option<Bytes>,
@@ -113,7 +113,8 @@ impl RingScan {
         }
         self.is_stale |= !page.has_majority;
         self.missing_slots += u64::from(page.copies == 0);
-        // Hashes spread the keys evenly, so the next pages are about as large as this page.
+        // Adjust the number of pages in flight to this page's size. Hashing spreads the keys evenly, so the next pages
+        // will be about as large.
         let bytes: usize = page.records.iter().map(|(key, record)| key.len() + record.size()).sum();
         self.window = (WINDOW_BYTES / bytes.max(1)).clamp(1, MAX_IN_FLIGHT).min(self.window + 1);
         Ok(Some(page.records))

@@ -1,8 +1,10 @@
 //! Allocates the version-vector actor ids and the timestamps for the versions that this node writes.
 //!
-//! An [`Actor`] must know all of its own writes to a key, because its next version supersedes them. An actor therefore
-//! handles one write per key at a time, and is replaced by a new actor whenever the node loses track of a write. Each
-//! actor adds 16 bytes to the records that it writes, so only the actor of the affected hash range is replaced.
+//! An [`Actor`] is the writer's identity in a version vector. Each new version from an actor supersedes that actor's
+//! earlier versions of the key, so the actor must have seen all of them. An actor therefore handles one write per key
+//! at a time, and the node switches to a new actor whenever it loses track of a write. Every additional actor adds 16
+//! bytes to the records that it writes. To limit this growth, each hash range has its own actor, which is replaced
+//! independently.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -13,7 +15,7 @@ use muster_ring_core::{Actor, HashRange, Layout, NodeNumber};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 /// This node's version-vector actor ids, one per hash range, and the last timestamp issued for any of them.
-pub(crate) struct Actors {
+pub(crate) struct VersionVectorActors {
     ranges: Vec<RangeActor>,
     last_timestamp: AtomicU64,
 }
@@ -25,7 +27,7 @@ struct RangeActor {
     incarnation: AtomicU32,
 }
 
-impl Actors {
+impl VersionVectorActors {
     pub(crate) fn new() -> Self {
         let start = world::random() as u32;
         let ranges =

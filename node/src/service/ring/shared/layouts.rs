@@ -78,9 +78,9 @@ impl LayoutTracker {
         self.recent.lock().back().map_or(Duration::ZERO, |(_, since)| since.elapsed())
     }
 
-    /// Publishes each committed layout to `used`, after fsyncing the Raft commit index that covers it. Other nodes rely
-    /// on the fsync: it ensures that even after a crash, this node never returns to an earlier step of a slot move or
-    /// to an earlier tombstone horizon.
+    /// Makes each committed layout the current one by sending it to `used`. The Raft commit index is fsynced first, so
+    /// that this node cannot fall back to an older layout after a crash. Other nodes rely on that when they advance a
+    /// slot move or purge tombstones.
     pub(crate) async fn publish_committed_layouts(
         self: Arc<Self>,
         storage: Arc<Storage>,

@@ -45,14 +45,15 @@ impl RingShared {
         timestamp_from_millis(self.view.clock.now().as_millis() as u64)
     }
 
-    /// Returns the timestamp up to which reads hide expired values. While the clocks disagree, reads hide nothing.
+    /// Returns the timestamp that reads compare expiry times against. This is the current time, or 0 while the nodes'
+    /// clocks disagree, so that no value counts as expired.
     pub(crate) fn expiry_cutoff(&self) -> u64 {
         if self.view.clock.clocks_disagree() { 0 } else { self.now_timestamp() }
     }
 
     /// Returns whether this node has just started, and has not yet compared its clock with the other nodes' clocks.
     /// Returns false below cluster version 4.0, because nodes of release 3.8 do not report their clocks.
-    pub(crate) fn is_clock_unchecked(&self) -> bool {
+    pub(crate) fn is_awaiting_first_clock_check(&self) -> bool {
         self.view.clock.is_awaiting_first_measurement() && self.view.cluster_version() >= ClusterVersion::V4_0
     }
 
@@ -73,8 +74,8 @@ impl RingShared {
             return false;
         }
         let layout = self.layout();
-        // A member whose data the cluster has written off (`muster ring forget`) must not send its records, because
-        // that could resurrect deleted keys.
+        // Don't send records if the cluster has declared this node's data lost (`muster ring forget`). The records are
+        // outdated, and could resurrect deleted keys.
         if !layout.members.get(&store.number).is_some_and(Member::may_have_data) {
             return false;
         }

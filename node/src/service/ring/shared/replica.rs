@@ -13,7 +13,7 @@ use tokio::sync::{Mutex, SetOnce};
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
-use super::actors::Actors;
+use super::actors::VersionVectorActors;
 use super::layouts::LayoutTracker;
 use crate::members::context::NodeContext;
 use crate::service::ring::wire::RingResponse;
@@ -21,22 +21,23 @@ use crate::storage::Storage;
 use crate::storage::ring::{OfferResult, RingKey, RingMember, RingStore, RingStoreFailure};
 use crate::storage::state::StateError;
 
-/// How often to check whether all users have released the previous store, which must be closed before it is reopened.
+/// How often to check whether all tasks have dropped their references to the record store, so that it can be closed and
+/// reopened.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// This node's copy of the ring's records.
 pub(crate) struct Replica {
     me: Uuid,
     layouts: Arc<LayoutTracker>,
-    pub(crate) actors: Actors,
+    pub(crate) actors: VersionVectorActors,
     /// Runs the task that opens the store.
     runtime: Handle,
     storage: Arc<Storage>,
     context: NodeContext,
     /// The record store, which is opened on first use.
     store: RwLock<Option<Arc<RingStore>>>,
-    /// Serializes attempts to open the store. The value is the time at which the previous store was closed, or the
-    /// process started: votes for writes that were cast before then are no longer remembered.
+    /// Serializes attempts to open the store. The value is when the previous store was closed, or else when the process
+    /// started. The node cannot detect duplicates of writes that it saw before that time.
     opening: Arc<Mutex<Instant>>,
     /// Set when opening the record store or writing to it has failed.
     failure: Arc<SetOnce<RingStoreFailure>>,
@@ -47,7 +48,7 @@ impl Replica {
         Self {
             me,
             layouts,
-            actors: Actors::new(),
+            actors: VersionVectorActors::new(),
             runtime: Handle::current(),
             storage,
             context,
@@ -142,9 +143,9 @@ impl Replica {
         noted.map_err(StateError::io)
     }
 
-    /// Returns the member metadata to store with the records. If the cluster has forgotten the member that stored the
-    /// existing records, quarantines those records first, because other nodes may have deleted those keys and already
-    /// removed the tombstones.
+    /// Returns the metadata that identifies which ring member the local records belong to. If the cluster has declared
+    /// the existing records lost, this quarantines them first. They could otherwise resurrect deleted keys whose
+    /// tombstones the other nodes have already purged.
     async fn load_or_reset_member_metadata(&self, layout: &Layout, me: NodeNumber) -> Result<RingMember, StateError> {
         let new = RingMember { ring: layout.ring, number: me, succeeds: None, promised: 0 };
         let Some(before) = self.storage.read_ring_member()? else { return Ok(new) };
@@ -163,23 +164,24 @@ impl Replica {
         if before.number == me {
             return Ok(before);
         }
-        // This node has rejoined under a new number, and takes over the records of its previous membership.
+        // This node has rejoined the ring under a new node number, and keeps the records that it stored under its old
+        // number.
         Ok(RingMember { succeeds: Some(before.number), promised: before.promised, ..new })
     }
 
     /// Returns the node number in the ring's layout that this node had when it last opened its store.
-    pub(crate) fn last_node_number(&self) -> Option<NodeNumber> {
+    pub(crate) fn read_stored_node_number(&self) -> Option<NodeNumber> {
         self.storage.read_ring_member().ok().flatten().map(|member| member.number)
     }
 
     /// Returns whether this node may have records.
-    pub(crate) fn has_store(&self) -> bool {
+    pub(crate) fn may_have_records(&self) -> bool {
         self.store.read().is_some() || self.storage.read_ring_member().is_ok_and(|member| member.is_some())
     }
 
     /// Returns the number of records on this node, or `None` if they have not been counted since startup.
     pub(crate) fn record_count(&self) -> Option<u64> {
-        if self.has_store() { self.store.read().as_ref()?.record_count() } else { Some(0) }
+        if self.may_have_records() { self.store.read().as_ref()?.record_count() } else { Some(0) }
     }
 
     /// Makes the removal of handed-off records durable.
@@ -218,7 +220,8 @@ impl Replica {
         })
     }
 
-    /// Returns this node's copy of a key. A read sees only durable data, while a write also sees pending merges.
+    /// Returns this node's copy of a key. For a client read, only fsynced data is returned. For a write (`attempt` is
+    /// set), the copy also includes changes that are not fsynced yet.
     pub(crate) fn read_local_record(
         &self,
         store: &RingStore,
@@ -228,7 +231,7 @@ impl Replica {
         votes: bool,
     ) -> RingResponse {
         let layout = self.layouts.borrow();
-        if !layout.is_in_epoch(key.hash(), epoch) {
+        if !layout.is_slot_in_epoch(key.hash(), epoch) {
             return RingResponse::Later;
         }
         let copy = match attempt {
@@ -257,11 +260,12 @@ impl Replica {
         store.load_into_cache(&key).await?;
         let offer = {
             let layout = self.layouts.borrow();
-            if !layout.is_in_epoch(key.hash(), epoch) {
+            if !layout.is_slot_in_epoch(key.hash(), epoch) {
                 return Ok(RingResponse::Later);
             }
             #[cfg(simulated)]
-            let horizon = crate::service::ring::BrokenRule::TakesLateCopies.select_value(horizon, layout.horizon);
+            let horizon =
+                crate::service::ring::BrokenRule::TakesLateCopies.pick_right_or_wrong(horizon, layout.horizon);
             // Reject a record from before the tombstone horizon, which could resurrect a deleted key. Such a request
             // was delayed, or comes from a member that has since been forgotten.
             if record.may_resurrect_deleted_value(horizon, layout.horizon) {

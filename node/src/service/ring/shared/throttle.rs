@@ -11,15 +11,15 @@ pub(crate) const MIN_RECORD_COST: usize = 128;
 /// How far work may run ahead of the rate limit without sleeping. Shorter sleeps are not possible, because timers have
 /// a resolution of one millisecond.
 const BURST: Duration = Duration::from_millis(2);
-/// The maximum pause after a batch of work. A batch that took longer was suspended or waiting for a hung disk, not
-/// using the CPU.
+/// The maximum pause after a batch of work. The pause normally equals the batch's duration, but a batch that took
+/// longer than this was suspended or waiting for a hung disk, not using the CPU.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// A rate limiter shared by all of the node's slot moves and repairs.
 #[derive(Debug)]
 pub(crate) struct Throttle {
     bytes_per_second: f64,
-    /// The time at which the rate limit will have covered all bytes charged so far.
+    /// The earliest time at which more work may start without exceeding the rate limit.
     next_free_at: Mutex<Instant>,
     /// The end of the pause that [`Self::run_batch_and_pause`] imposes after each batch of work.
     paused_until: Mutex<Instant>,

@@ -10,7 +10,7 @@ fn is_full(log: &Log) -> bool {
 fn begun(dir: &TempDir) -> Log {
     let log = open(dir);
     append(&log, vec![record(1, 0)]).unwrap();
-    eventually("a spare is ready", || log.shared.spares.ready_count() == 1);
+    eventually("a spare is ready", || log.shared.spares.spare_segment_count() == 1);
     log
 }
 

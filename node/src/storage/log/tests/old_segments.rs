@@ -29,7 +29,7 @@ fn forged_records_in_a_value_prevent_no_start() {
             append(&log, vec![long(index)]).unwrap();
         }
         // No fresh one comes in between: the recycled one is the next.
-        eventually("a spare is ready", || log.shared.spares.ready_count() == 1);
+        eventually("a spare is ready", || log.shared.spares.spare_segment_count() == 1);
         wait(|done| log.purge(Position { term: 1, index: 4 }, done)).unwrap();
         append(&log, vec![short.clone()]).unwrap();
         let state = log.shared.state.lock();

@@ -1,9 +1,9 @@
 //! Checks the [permissions](crate::model::auth::access) of a write against the users and leases at its position in the
 //! log.
 //!
-//! If a node crashes in the middle of a write, the check runs again after the restart and reaches the same result. That
-//! holds because a write that spans several batches never changes users, and any keys that it attaches to a lease are
-//! keys that its author may write.
+//! If a node crashes in the middle of a write, the check runs again after the restart and reaches the same result. The
+//! partly applied write cannot affect the check: a write that spans several batches never changes users, and it
+//! attaches to a lease only keys that its author may write.
 
 use muster_api::users::{Access, KeyspaceKind};
 

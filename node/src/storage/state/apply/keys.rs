@@ -16,7 +16,7 @@ use crate::storage::state::values::{full_row_len, len_in_value_log};
 /// The maximum number of rows to read at a time.
 pub(super) const ROWS_PER_READ: usize = 1024;
 
-/// A key's row or stub, and its parsed header.
+/// A key's row as the LSM tree stores it (a stub if the row is in the value log), and the row's parsed header.
 type Row = (Bytes, RowHeader);
 
 impl Applier<'_> {
@@ -49,7 +49,8 @@ impl Applier<'_> {
                 let deleted = self.delete_keys(&Keys::Prefix(prefix.clone()))?;
                 Outcome::PrefixDeleted { revision: self.finish_revision(), deleted }
             }
-            // A transaction that is resumed after a crash has already passed this check.
+            // Check the limit on the values read only when the transaction starts. A non-empty `part.path` means that
+            // it is being resumed after a crash, and has passed the check already.
             Operation::Txn(_) if self.part.path.is_empty() && self.exceeds_value_read_limit(operation)? => {
                 Outcome::Rejected(Rejection::TooManyKeys)
             }
@@ -85,7 +86,7 @@ impl Applier<'_> {
     /// because release 3.8 has no such limit and all replicas must reach the same result.
     fn exceeds_value_read_limit(&self, operation: &Operation) -> Result<bool, StateError> {
         let mut bytes = 0;
-        for key in operation.stored_reads().value_keys() {
+        for key in operation.data_read_when_applied().keys_whose_values_are_read() {
             bytes += self.read_key_row(key)?.and_then(|(stored, _)| rows::value_len(&stored)).unwrap_or(0);
         }
         Ok(bytes > MAX_STORED_BYTES && self.cluster_version()? >= ClusterVersion::V4_0)
@@ -115,7 +116,7 @@ impl Applier<'_> {
         // Run the steps, skipping any that completed before a crash. Read steps do nothing here: their results are read
         // from the history afterwards.
         for step in txn.executed_steps(&self.part.path).into_iter().skip(self.part.existed.len()) {
-            self.commit_mid_entry_if_large()?;
+            self.commit_partial_entry_if_batch_is_large()?;
             let existed = match step {
                 Step::Put(put) => {
                     let previous = self.read_key_row(&put.key)?;
@@ -146,8 +147,8 @@ impl Applier<'_> {
         let mut any = false;
         while !range.is_empty() {
             for (name, row) in self.read_next_rows(&mut range, ROWS_PER_READ)? {
-                // Count the full row size rather than the stub's, so that all replicas reach the same total whether or
-                // not they have moved the row to the value log.
+                // Count the row's full size, even if only a stub that points to the value log is stored here. Replicas
+                // may store the same row differently, but must all reach the same total.
                 *compared += name.len() + full_row_len(&row);
                 if *compared > MAX_STORED_BYTES
                     || !self.evaluate_compare_on_row(compare, &name, self.parse_row_header(&name, row)?)?
@@ -197,7 +198,8 @@ impl Applier<'_> {
         };
         self.move_key_between_leases(&put.key, before.and_then(|before| before.lease), lease)?;
         let revision = self.applier_state.applied.revision + 1;
-        // A key's version number increases only once the history is enabled. Until then, it is always 1.
+        // Until a `BeginHistory` entry has enabled the history, every key has version 1. After that, each put
+        // increments the version.
         let version = match before {
             Some(before) if self.applier_state.applied.history.is_some() => before.version + 1,
             _ => 1,
@@ -291,10 +293,10 @@ impl Applier<'_> {
         Ok(std::mem::take(&mut self.part.deleted))
     }
 
-    /// Deletes one key of a range or a lease, and counts it in `part.deleted`. May commit the batch first. After a
-    /// crash, the caller's scan finds the keys that remain.
+    /// Deletes one key of a range or a lease, and counts it in `part.deleted`. May first commit the batch in the middle
+    /// of the delete. That is safe, because after a crash the caller scans again and finds only the keys that remain.
     pub(super) fn delete_key_and_count(&mut self, key: &[u8], row: Row) -> Result<(), StateError> {
-        self.commit_mid_entry_if_large()?;
+        self.commit_partial_entry_if_batch_is_large()?;
         self.part.deleted += 1;
         self.delete_key(key, row)
     }
@@ -304,7 +306,8 @@ impl Applier<'_> {
         self.applier_state.applied.history.map(|history| history.end)
     }
 
-    /// Counts a key change toward the revision in progress, and adds its history event to the batch.
+    /// Adds the history event for one changed key to the batch. The event belongs to the revision that the current
+    /// write will get.
     fn record_event(&mut self, is_delete: bool, key: &[u8], row: &[u8], previous: &[u8]) {
         let at = Cursor { revision: self.applier_state.applied.revision + 1, index: self.part.events };
         self.part.events += 1;
@@ -324,8 +327,8 @@ impl Applier<'_> {
         }
     }
 
-    /// Advances the revision if any key changed, and returns the store's revision. Until the history is enabled, the
-    /// rule of release 3.0 applies: even a delete that found nothing advances the revision.
+    /// Advances the revision if any key changed, and returns the store's revision. Before a `BeginHistory` entry has
+    /// enabled the history, even a delete that found no key advances the revision, as it did in release 3.0.
     pub(super) fn finish_revision(&mut self) -> u64 {
         let applied = &mut self.applier_state.applied;
         if self.part.events > 0 || applied.history.is_none() {

@@ -52,7 +52,7 @@ impl Applier<'_> {
         }
     }
 
-    /// Starts or restarts a lease's TTL at the current entry.
+    /// Starts or restarts a lease's TTL, counting from the log time of the entry that is being applied.
     fn start_lease_ttl(&mut self, id: LeaseId, lease: Lease) -> Result<(), StateError> {
         let lease = Lease { index: self.position.index, log_time_ms: self.applier_state.applied.log_time_ms, ..lease };
         let mut timer = lease.start_timer();
@@ -88,7 +88,7 @@ impl Applier<'_> {
         match lease.keys {
             LeaseKeys::None => {}
             LeaseKeys::One(key) => {
-                self.commit_mid_entry_if_large()?;
+                self.commit_partial_entry_if_batch_is_large()?;
                 // Remove the lease first, so that deleting the key does not have to decode the lease again.
                 self.remove_lease(id);
                 return self.delete_keys(&Keys::One(key));

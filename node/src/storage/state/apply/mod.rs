@@ -4,7 +4,8 @@
 //! from both the engine and the pending batch, so it sees all earlier writes.
 //!
 //! An entry that changes too much for one batch is split across several batches. Each batch records how much of the
-//! entry is done, in a [`PartialEntry`]. Meanwhile readers use the history, so they never see half of a write.
+//! entry is done, in a [`PartialEntry`]. Until the write is complete, readers read the previous revision from the
+//! history, so they never see half of a write.
 
 mod access;
 mod keys;
@@ -83,7 +84,8 @@ pub(super) struct Applier<'a> {
 struct Batch {
     /// The changed rows. `None` removes a row.
     rows: BTreeMap<Vec<u8>, Option<Bytes>>,
-    /// The full rows of the keys for which `rows` holds only a stub. The row cache is updated with these full rows.
+    /// The complete contents of the rows that were moved to the value log, for which `rows` holds only a stub. They are
+    /// needed to update the row cache.
     full_rows: BTreeMap<Vec<u8>, Bytes>,
     /// The size in bytes of the changed rows, including the large values that they add or replace.
     bytes: usize,
@@ -128,8 +130,8 @@ impl<'a> Applier<'a> {
                 self.set_row(MEMBERSHIP.to_vec(), Some(membership.clone()));
                 Vec::new()
             }
-            // Ignore writes while the keys are dropped to make room for a snapshot. Earlier entries may still arrive,
-            // but the snapshot includes their effects.
+            // Ignore writes if this node has dropped its keys to make room for a snapshot. Any entry that is applied in
+            // the meantime precedes that snapshot, so the snapshot includes its effects.
             StateChange::Writes { .. } if self.generation.is_dropped => Vec::new(),
             StateChange::Writes { log_time_ms, writes } => self.apply_writes(*log_time_ms, writes)?,
         };
@@ -170,9 +172,8 @@ impl<'a> Applier<'a> {
         self.state.session_count.store(self.applier_state.sessions.count(), Ordering::Relaxed);
         let mut batch = std::mem::take(&mut self.batch);
         let engine = self.generation.engine()?;
-        // Append the events before committing the rows that point to them. If the history has grown far beyond its
-        // limit, also trim the history. Trimming blocks, so it is done only if the append has already blocked to write
-        // to disk.
+        // Append the events before committing the rows that point to them. Also trim the history if it has grown far
+        // beyond its size limit. Because trimming blocks, check for that only when the append had to block anyway.
         let mut excess = None;
         if let Some((start, records)) = batch.events {
             let may_block = engine.append_events(start, records.into())?;
@@ -224,7 +225,7 @@ impl<'a> Applier<'a> {
 
     /// Commits in the middle of an entry if the batch is large. Call this only at points where [`Self::part`] holds
     /// everything needed to resume after a crash.
-    fn commit_mid_entry_if_large(&mut self) -> Result<(), StateError> {
+    fn commit_partial_entry_if_batch_is_large(&mut self) -> Result<(), StateError> {
         if self.batch.size() > PART_BYTES {
             self.applier_state.applied.part = Some(self.part.clone());
             self.commit()?;
@@ -242,7 +243,7 @@ impl<'a> Applier<'a> {
         self.part = done.unwrap_or(PartialEntry { index, ..PartialEntry::default() });
         let mut outcomes = Vec::with_capacity(writes.len());
         for write in writes.iter().skip(self.part.writes as usize) {
-            self.commit_mid_entry_if_large()?;
+            self.commit_partial_entry_if_batch_is_large()?;
             outcomes.push(self.apply_deduplicated(write)?);
             self.part = PartialEntry { index, writes: self.part.writes + 1, ..PartialEntry::default() };
         }
@@ -309,7 +310,7 @@ impl<'a> Applier<'a> {
     /// Deletes the wall-clock times recorded before `revision`. If there are very many, the oldest are left for the
     /// next compaction.
     fn delete_wall_clock_times_before(&mut self, revision: u64) -> Result<(), StateError> {
-        // Keep the first row, which holds the time of `revision` itself.
+        // The rows are sorted newest first. Keep the first row, which holds the time of `revision` itself.
         for (row, _) in
             self.read_next_rows(&mut times::time_rows_up_to_revision(revision), usize::MAX)?.into_iter().skip(1)
         {
@@ -334,7 +335,7 @@ impl<'a> Applier<'a> {
     pub(super) fn raise_cluster_version(&mut self, version: ClusterVersion) -> Result<(), StateError> {
         if version > self.cluster_version()? {
             self.state.upgrade_data_format(version)?;
-            self.generation.engine()?.value_log().enable_formats_for_version(version);
+            self.generation.engine()?.value_log().enable_if_supported_by(version);
             self.set_row(CLUSTER_VERSION.to_vec(), Some(version.0.to_string().into()));
             self.cluster_rows_changed = true;
         }
@@ -379,7 +380,8 @@ impl<'a> Applier<'a> {
             return Ok(pending.clone());
         }
         let engine = self.generation.engine()?;
-        // The cache holds complete rows, so skip it for rows that are large enough to be stored as stubs.
+        // Use a cached row only if it is too small for the value log. For a larger row, the caller needs the stub from
+        // the engine, whereas the cache holds the complete row.
         if let Some(Ok(cached)) = row.strip_prefix(&[KEY]).map(|key| self.state.cache.get(key))
             && !engine.value_log().should_store_row_of_len(cached.len())
         {

@@ -14,7 +14,7 @@ use crate::storage::state::StateError;
 use crate::storage::state::rows::{self, EXPIRY, IDEMPOTENCY};
 
 /// How many idempotency records are added between two scans for expired records. Each scan removes up to twice that
-/// many records, which drains any backlog without noticeably delaying a single entry.
+/// many records. Removal thus outpaces insertion, while each scan stays too short to delay a write noticeably.
 const EXPIRE_EVERY: usize = 32;
 
 /// The progress of the incremental scan that removes expired idempotency records.
@@ -22,10 +22,11 @@ const EXPIRE_EVERY: usize = 32;
 pub(super) struct ExpiryScan {
     /// The number of records added since the last scan.
     remembered: usize,
-    /// A lower bound on the log time of all records.
+    /// No idempotency record is older than this log time, so a scan can be skipped until this time has left the retry
+    /// window.
     oldest_ms: u64,
-    /// The name of the last expiry row that was removed. The next scan starts after that row, to avoid reading
-    /// tombstones.
+    /// The last row that was removed from the expiry index. The next scan starts after that row, so that it does not
+    /// have to skip the LSM tombstones of the removed rows.
     last_removed: Option<Vec<u8>>,
 }
 
@@ -75,8 +76,9 @@ impl Applier<'_> {
             _ => SessionOwner::Unknown,
         };
         let may_write = match self.applier_state.sessions.owner(id.session) {
-            // Open an unknown session only if the client has not yet seen any of its writes complete. Otherwise the
-            // session may have expired, and this write could be a retry.
+            // The session is unknown, so it is either new or expired. Treat it as new only if the client has not yet
+            // seen any of its writes complete. In an expired session, this write could be a retry that can no longer be
+            // recognized.
             None => id.settled_below == 1 && self.applier_state.sessions.may_open_session(&client),
             Some(SessionOwner::Unknown) => true,
             Some(SessionOwner::Node) => false,
@@ -108,7 +110,7 @@ impl Applier<'_> {
         let log_time_ms = self.applier_state.applied.log_time_ms;
         if let Some(remembered) = self.get_decoded_row::<IdempotencyRecord>(&row)? {
             if !remembered.is_expired(log_time_ms) {
-                return Ok(remembered.outcome_for(idempotency.digest));
+                return Ok(remembered.outcome_for_retry(idempotency.digest));
             }
             self.set_row(rows::expiry_row_name(remembered.log_time_ms, &idempotency.key), None);
         }

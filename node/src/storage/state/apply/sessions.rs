@@ -22,8 +22,8 @@ const WRITES_PER_ROW: u64 = 32;
 #[derive(Debug, Default)]
 pub(in crate::storage::state) struct Sessions {
     by_id: HashMap<u128, StoredSession>,
-    /// One entry per session, ordered by a lower bound on the log time of its last write. The first entry is the next
-    /// candidate for expiry.
+    /// The sessions as `(log time, id)`, oldest first, for finding expired sessions. A write does not update this
+    /// index, so a session may have been used more recently than its entry says.
     by_age: BTreeSet<(u64, u128)>,
     /// The number of sessions of each known owner.
     by_owner: BTreeMap<SessionOwner, usize>,
@@ -36,11 +36,12 @@ pub(in crate::storage::state) struct Sessions {
 /// A row name and its new value. `None` removes the row.
 pub(in crate::storage::state) type RowChange = (Vec<u8>, Option<Bytes>);
 
-/// The first part of a session row: the lowest write number that the client may still retry, the log time of the
-/// session's last write, and the outcomes with their offsets in the row.
+/// The first part of a session row. The fields are: (1) the lowest write number that the client may still retry, (2)
+/// the log time of the session's last write, and (3) the outcomes, each with its offset in the row.
 type RowStart = (u64, u64, Vec<(u8, Outcome)>);
-/// The rest of a row: the owner, and a digest for each outcome. Rows that releases up to 3.3 wrote lack this part. An
-/// idle cluster can keep such rows indefinitely, because sessions expire only when a later write is applied.
+/// The second part of a session row: the session's owner, and the request digest of each write. Rows that releases up
+/// to 3.3 wrote lack this part. An idle cluster can keep such rows indefinitely, because sessions expire only when a
+/// later write is applied.
 type RowEnd = (SessionOwner, Vec<Option<u64>>);
 
 /// A session, and its rows on disk.

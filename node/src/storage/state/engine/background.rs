@@ -24,8 +24,8 @@ use crate::storage::state::values::ValueLog;
 /// The minimum size of a memtable. The minimum is small, so that a node with little data uses little memory.
 const MIN_MEMTABLE: u64 = 2 << 20;
 
-/// The memtable's size limit is the total size of the tables divided by this. Scaling the limit keeps a merge from
-/// rewriting much more than it adds.
+/// The memtable's size limit is the total size of the tables divided by this number. The limit grows with the data,
+/// because merging small memtables into large tables would cause high write amplification.
 const TABLES_SHARE: u64 = 16;
 
 /// The memtable's size limit is at most the cache size divided by this, and never above 32 MiB. This limit also bounds
@@ -37,8 +37,9 @@ const MAX_MEMTABLE: u64 = TARGET_TABLE_BYTES / 2;
 /// was 7.1 with 8 runs and 4.6 with 16. More runs would slow down reads.
 const L0_THRESHOLD: u8 = 16;
 
-/// If the value log is more than this many times as large as the tables, merges account for few of the disk writes.
-/// Level 0 is then merged as soon as it has [`L0_THRESHOLD_IF_CHEAP`] runs, because each run slows down scans.
+/// Table merges count as cheap if the value log is more than this many times as large as the tables, because they then
+/// cause only a small share of the disk writes. In that case, level 0 is merged as soon as it has
+/// [`L0_THRESHOLD_IF_CHEAP`] runs, which speeds up scans.
 const VALUES_FACTOR: u64 = 32;
 const L0_THRESHOLD_IF_CHEAP: u8 = 4;
 
@@ -50,15 +51,16 @@ const MAX_L0_RUNS: usize = 2 * L0_THRESHOLD as usize;
 const SLOWDOWN_L0_RUNS: usize = MAX_L0_RUNS * 3 / 4;
 const DELAY_PER_RUN: Duration = Duration::from_millis(2);
 
-/// The amount of unsynced events that triggers a background fsync.
+/// The event log is fsynced in the background once it has more than this many unsynced bytes.
 #[cfg(not(simulated))]
 const UNSYNCED_EVENTS: u64 = 256 << 10;
 
 /// The target size of a table.
 const TARGET_TABLE_BYTES: u64 = 64 << 20;
 
-/// The size of the largest merge, 3 GiB: level 0, with [`MAX_L0_RUNS`] memtables of up to twice their limit, plus the
-/// level below, which may grow to [`L0_THRESHOLD`] tables.
+/// The maximum size of a table merge, 3 GiB. The largest merge combines level 0 with the level below it. Level 0 holds
+/// up to [`MAX_L0_RUNS`] flushed memtables, each up to twice the memtable size limit. The level below holds up to
+/// [`L0_THRESHOLD`] tables.
 pub(in crate::storage::state) const MAX_MERGE_BYTES: u64 =
     2 * MAX_L0_RUNS as u64 * MAX_MEMTABLE + L0_THRESHOLD as u64 * TARGET_TABLE_BYTES;
 
@@ -95,8 +97,8 @@ pub(super) struct EngineStatus {
     pub(super) flushed: BatchPosition,
     /// Bytes of tables that were written since the engine was opened.
     pub(super) written: u64,
-    /// The batch count up to which [`super::Engine::flush`] has requested a flush. These batches are flushed even if
-    /// the memtable is small.
+    /// The number of batches that had been committed when [`super::Engine::flush`] last requested a flush. Until they
+    /// are all on disk, the memtable is flushed even if it is not full.
     pub(super) flush_requested_up_to: u64,
     /// Incremented on every change that may give the background threads work.
     pub(super) changes: u64,
@@ -156,7 +158,7 @@ impl EngineShared {
         self.values.sync()?;
         // Write the sealed rows to new tables.
         let number = self.sequence_numbers.next();
-        let mut steps = self.throttle.begin_step();
+        let mut steps = self.throttle.start_throttled_write();
         let rows = rows.iter().map(|(row, value)| {
             steps.record_write_and_throttle(row.len() + value.as_ref().map_or(0, Bytes::len))?;
             Ok(match value {
@@ -176,8 +178,8 @@ impl EngineShared {
         Ok(true)
     }
 
-    /// Fsyncs the event log and the value log as they grow. Always returns false, because an fsync creates no work for
-    /// other threads.
+    /// Fsyncs the event log and the value log as they grow. Always returns false, which tells the background loop that
+    /// the other threads need not be woken.
     #[cfg(not(simulated))]
     pub(super) fn sync_event_and_value_logs(&self) -> lsm_tree::Result<bool> {
         self.events.sync_if_unsynced_exceeds(UNSYNCED_EVENTS)?;
@@ -312,8 +314,8 @@ impl EngineShared {
         }
         let tables = self.dir.join("tables");
         let reason = format!("failed to read a table ({error:?})");
-        // Reporting `AnyTable` triggers a check of all tables to find the corrupt one. Skip the report if a corrupt
-        // table is already known.
+        // The error does not say which table is corrupt. Recording it as `AnyTable` triggers a check of all tables, so
+        // skip that if a corrupt table has already been identified.
         if self.corruption_marks.corrupt_data().iter().any(|subject| matches!(subject, CorruptData::Table { .. })) {
             return corruption::corrupt_file_error(&tables, &reason);
         }

@@ -44,8 +44,8 @@ use super::values::{self, ValueLog};
 use crate::storage::corruption::CorruptionMarks;
 use crate::storage::{OpenError, Position};
 
-/// The cache size is divided by this to get the size of the block cache, which serves scans and row cache misses. The
-/// remainder goes to the row cache.
+/// The block cache gets `--cache-size` divided by this number, and the row cache gets the rest. The block cache serves
+/// scans, and reads that miss the row cache.
 const BLOCK_CACHE_DIVISOR: u64 = 8;
 
 /// The number of table files to keep open, which is enough for gigabytes of data.
@@ -188,8 +188,9 @@ impl Engine {
         snapshot
     }
 
-    /// Appends a large row to the value log, adds the log's new end to `batch`, and returns the row's stub. The caller
-    /// must commit `batch` before any other writer calls this method. Blocks.
+    /// Appends a large row to the value log, and returns the stub that points to it. Also adds a row with the value
+    /// log's new end address to `batch`. The caller must commit `batch` before any other writer calls this method.
+    /// Blocks.
     pub(in crate::storage) fn move_to_value_log(
         &self,
         row: &[u8],
@@ -201,7 +202,8 @@ impl Engine {
         Ok(stub)
     }
 
-    /// Commits a batch that has no log entry. Waits only if the memtable is full.
+    /// Commits row changes that are not in the write-ahead log, and that a crash before the next flush therefore loses.
+    /// Waits only if the memtable is full.
     pub(in crate::storage) fn commit_without_log_entry(&self, rows: &Rows) -> Result<(), StateError> {
         self.commit(rows, None)
     }
@@ -328,7 +330,7 @@ impl Engine {
         let shared = &self.shared;
         let error = |error| shared.convert_error(&error);
         let mut ingestion = shared.tree.ingestion().map_err(error)?;
-        let mut steps = shared.throttle.begin_step();
+        let mut steps = shared.throttle.start_throttled_write();
         // This engine has no other writers yet, so there is no reason to pause between steps.
         shared.throttle.skip_pauses.store(true, Relaxed);
         fill(&mut |row, value| {

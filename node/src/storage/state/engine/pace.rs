@@ -25,7 +25,8 @@ const STEP: usize = 512 << 10;
 /// slow fsyncs keeps up.
 const HURRIED_STEP: usize = 2 << 20;
 
-/// The maximum pause after a step. A step takes longer than this only if the disk hangs.
+/// The maximum pause between two bursts of writes. A pause normally lasts as long as the preceding burst, so this limit
+/// matters only if the disk hangs.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The throttling state that all flushes and merges of an engine share.
@@ -53,7 +54,7 @@ impl WriteThrottle {
         Arc::new(Self { tables, skip_pauses: AtomicBool::new(false), is_closing: AtomicBool::new(false) })
     }
 
-    pub(super) fn begin_step(self: &Arc<Self>) -> ThrottledWrite {
+    pub(super) fn start_throttled_write(self: &Arc<Self>) -> ThrottledWrite {
         ThrottledWrite { pace: self.clone(), bytes: 0, began: Instant::now(), since: SystemTime::now() }
     }
 
@@ -76,7 +77,7 @@ impl WriteThrottle {
 }
 
 impl ThrottledWrite {
-    /// Counts a written row. After each full step, fsyncs the tables and pauses.
+    /// Counts the bytes of a written row. After every [`STEP`] bytes, fsyncs the tables and pauses.
     pub(super) fn record_write_and_throttle(&mut self, bytes: usize) -> io::Result<()> {
         self.bytes += bytes;
         let hurries = self.pace.skip_pauses.load(Relaxed) || self.pace.is_closing.load(Relaxed);
@@ -86,7 +87,7 @@ impl ThrottledWrite {
             if !hurries {
                 std::thread::sleep(self.began.elapsed().min(MAX_PAUSE));
             }
-            *self = self.pace.begin_step();
+            *self = self.pace.start_throttled_write();
         }
         Ok(())
     }
@@ -112,7 +113,10 @@ impl Factory for MergeFilterFactory {
     }
 
     fn make_filter(&self, _: &Context) -> Box<dyn CompactionFilter> {
-        Box::new(MergeFilter { steps: self.pace.begin_step(), deleted_before: self.deleted_before.load(SeqCst) })
+        Box::new(MergeFilter {
+            steps: self.pace.start_throttled_write(),
+            deleted_before: self.deleted_before.load(SeqCst),
+        })
     }
 }
 
@@ -127,8 +131,8 @@ impl CompactionFilter for MergeFilter {
             && let Some(deletion) = Deletion::parse(&value)
             && deletion.revision < self.deleted_before
         {
-            // Removing this row may expose an older deletion row of the same key. That is harmless, because the older
-            // row also predates the history, so readers ignore it.
+            // This row records a delete that is older than the retained history, so remove it. That may uncover an even
+            // older version of the row in a deeper level, which is harmless because readers ignore such old deletes.
             return Ok(Verdict::Destroy);
         }
         Ok(Verdict::Keep)

@@ -54,8 +54,8 @@ pub(super) struct Tables {
 impl Tables {
     pub(super) fn from_current_version(tree: &AnyTree) -> Self {
         let tables = tree.current_version();
-        // Range scans use this version, which is at least as new as `tables`. It contains only tables, because
-        // `lsm-tree`'s own memtable is never written to.
+        // Range scans need `lsm-tree`'s combined view of its memtables and tables, which is at least as new as
+        // `tables`. That view yields only rows from tables, because we never write to `lsm-tree`'s own memtable.
         let all = tree.get_version_history_lock().latest_version();
         Self {
             number: tables.id(),

@@ -51,8 +51,8 @@ struct Level {
 
 /// Returns whether a table merge would free enough space: at least [`MIN_GARBAGE_BYTES`] and, unless the disk is full,
 /// a quarter of the size of all tables. `replaced` is the size of the rows that this process has replaced or deleted
-/// since the last merge. To account for garbage from before a restart, each tombstone is assumed to hide an average
-/// row.
+/// since the last merge. Garbage from before a restart is estimated instead, as one row of average size for each
+/// tombstone.
 fn is_merge_worthwhile(levels: &[Level], replaced: u64, is_full: bool) -> bool {
     let sum = |of: fn(&Level) -> u64| levels.iter().map(of).sum::<u64>();
     let bytes = sum(|level| level.bytes);
@@ -107,7 +107,7 @@ impl Generation {
 
     /// Returns whether the live rows need at most half of `free` bytes. If so, a merge fits on the disk however large
     /// its input is, because a merge writes little besides live rows.
-    fn live_rows_fit(&self, free: u64) -> Result<bool, StateError> {
+    fn live_rows_fit_in_free_space(&self, free: u64) -> Result<bool, StateError> {
         // Count only flushed data, because a merge does not see the deletes that are still in the memtable.
         let snapshot = self.engine()?.flushed_snapshot();
         let mut bytes = 0;
@@ -129,7 +129,7 @@ impl Generation {
             let merged = self.level_statistics()?.into_iter().filter(|level| [from, to].contains(&level.number));
             let bytes: u64 = merged.map(|level| level.bytes).sum();
             let room = free.min(MAX_MERGE_BYTES);
-            if bytes > room && !self.live_rows_fit(room)? {
+            if bytes > room && !self.live_rows_fit_in_free_space(room)? {
                 return Ok(false);
             }
             engine.merge_tables(Arc::new(PullDown(from, to)))?;

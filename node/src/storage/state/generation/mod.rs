@@ -61,8 +61,9 @@ impl Generation {
             Err(error) => return Err(OpenError::io("read", &path, error)),
         };
         let Some(number) = number else {
-            // The first start may have crashed before writing `current`, leaving an empty and possibly incomplete
-            // generation. If any generation has data, however, `current` has been lost.
+            // The file `current` is missing. That is harmless if the node's first start crashed before writing it,
+            // because all generations are then empty. If any generation has data, the file was lost, which is
+            // corruption.
             for (other, dir) in list_generations(state_dir)? {
                 if path_exists(&dir.join("current"))? && !has_no_applied_entries(&Self::open(dir, other, cache_bytes)?)?
                 {
@@ -127,8 +128,8 @@ impl Generation {
     pub(super) fn make_current(&self, state_dir: &Path) -> std::io::Result<()> {
         // Clear `delete_on_drop` first, because the directory that `current` names must never be deleted.
         self.delete_on_drop.store(false, Ordering::SeqCst);
-        // Even a failed write may have replaced `current`, so `delete_on_drop` stays false after an error. The next
-        // start removes any leftovers.
+        // Leave `delete_on_drop` false even if this write fails, because the file `current` may have been replaced
+        // anyway. The next start removes whichever generation is not current.
         write_current_file(state_dir, self.number)
     }
 

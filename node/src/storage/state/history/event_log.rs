@@ -64,15 +64,15 @@ pub(in crate::storage) struct EventLog {
     pub(in crate::storage::state) deleted_before: Arc<AtomicU64>,
 }
 
-/// A point-in-time view of the log's records. Its files are not deleted while it exists.
+/// A point-in-time view of the event log's records. Its files are not deleted while it exists.
 #[derive(Debug, Clone, Default)]
 pub(in crate::storage) struct EventLogView {
     segments: VecDeque<Arc<Segment>>,
     recent: VecDeque<(EventLogPosition, Bytes)>,
     written: u64,
     end: u64,
-    /// The total size of the large values that the records before `written` keep alive (pin) in the value log. The
-    /// total is cumulative, so it includes deleted records.
+    /// The total size of the large values that the records on disk keep alive (pin) in the value log. This counter only
+    /// grows: deleting records does not reduce it.
     pinned_by_written: u64,
     /// Like `pinned_by_written`, but also including the records that are only in memory.
     pinned: u64,
@@ -84,7 +84,7 @@ pub(in crate::storage) struct EventLogView {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::storage) struct EventLogPosition {
     pub(in crate::storage) address: u64,
-    /// A revision such that the events of all later revisions are stored at or after `address`.
+    /// All events with a higher revision than this are stored at or after `address`.
     pub(in crate::storage) after_revision: u64,
 }
 
@@ -126,7 +126,8 @@ impl EventLog {
     /// nothing inside that range is missing.
     pub(in crate::storage) fn open(&self, history: History) -> Result<(), OpenError> {
         let io = |error| OpenError::io("open", &self.dir, error);
-        // Split off the segments that are ahead of the state after a crash, and those that were already compacted.
+        // Separate out the segments that must be deleted: those with events that the state lost in a crash, and those
+        // that were already compacted.
         let mut segments = list_segments(self).map_err(io)?;
         let uncommitted = segments.split_off(segments.partition_point(|segment| segment.start.address < history.end));
         let mut contents = EventLogView { segments, written: history.end, end: history.end, ..EventLogView::default() };
@@ -149,7 +150,8 @@ impl EventLog {
             }
         }
         if !uncommitted.is_empty() {
-            // New segments may begin at other addresses, so the removal must survive a power failure.
+            // Fsync the directory after removing the segments. If they reappeared after a power failure, they could
+            // overlap the segments that are written next.
             let removed = uncommitted.iter().try_for_each(|segment| fs::remove_file(&segment.path));
             removed.and_then(|()| sync_dir(&self.dir)).map_err(io)?;
         }
@@ -157,7 +159,7 @@ impl EventLog {
         // last segment has to be read to compute the total.
         if let Some(last) = contents.segments.back().cloned() {
             contents.pinned = last.pinned_before;
-            contents.count_pinned_bytes(&fs::read(&last.path).map_err(io)?);
+            contents.track_referenced_values(&fs::read(&last.path).map_err(io)?);
             contents.pinned_by_written = contents.pinned;
         }
         delete_segments_when_unreferenced(compacted);
@@ -178,7 +180,7 @@ impl EventLog {
             contents.written = start.address;
         }
         contents.end = start.address + records.len() as u64;
-        contents.count_pinned_bytes(&records);
+        contents.track_referenced_values(&records);
         contents.recent.push_back((if start.address == 0 { EventLogPosition::default() } else { start }, records));
         Ok(())
     }
@@ -203,7 +205,7 @@ impl EventLog {
         // Append to the last segment, or start a new segment if it is full.
         let last = last.filter(|last| last.history_bytes_up_to(start.address, pinned.start) < SEGMENT);
         let segment = last.unwrap_or_else(|| Segment::new(self, *start, pinned.start));
-        self.run_unless_failed(|| {
+        self.run_io_unless_poisoned(|| {
             if unsynced.last().is_none_or(|(address, _)| *address != segment.start.address) {
                 // Fail instead of recreating part of a data directory that has been deleted.
                 if let Some(parent) = self.dir.parent() {
@@ -245,7 +247,7 @@ impl EventLog {
             }
             (std::mem::take(&mut *unsynced), end)
         };
-        self.run_unless_failed(|| {
+        self.run_io_unless_poisoned(|| {
             // Skip the fsync in simulations, where the disk persists the whole directory once the engine has written a
             // table.
             if cfg!(not(simulated)) {
@@ -259,7 +261,7 @@ impl EventLog {
     }
 
     /// Runs a write or an fsync, unless an earlier write or fsync has failed.
-    fn run_unless_failed(&self, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    fn run_io_unless_poisoned(&self, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         if let Some(kind) = *self.failed.lock() {
             return Err(io::Error::new(kind, "an earlier write of the history has failed"));
         }
@@ -357,7 +359,7 @@ impl EventLogView {
         self.pinned.saturating_sub(self.segments.front().map_or(0, |first| first.pinned_before))
     }
 
-    fn count_pinned_bytes(&mut self, records: &[u8]) {
+    fn track_referenced_values(&mut self, records: &[u8]) {
         for record in record::parse_records_unchecked(records).filter(|record| record.len_in_value_log() > 0) {
             self.pinned += len_in_value_log(record.previous) as u64;
             self.last_with_stub = record.at.revision;
@@ -422,7 +424,8 @@ impl EventLogView {
     fn take_segments_before(&mut self, revision: u64) -> Vec<Arc<Segment>> {
         let needed = self.segments.partition_point(|segment| segment.start.after_revision < revision).saturating_sub(1);
         let taken = self.segments.drain(..needed).collect();
-        // Also drop these records from memory, because the value log's garbage collector may now free their values.
+        // Also drop the in-memory copies of the removed records, because the large values that they point to may now be
+        // garbage-collected.
         let first = self.start_address();
         self.recent.retain(|(start, _)| start.address >= first);
         taken

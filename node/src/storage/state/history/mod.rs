@@ -24,7 +24,8 @@ const EVENT_BATCH_BYTES: usize = if cfg!(test) { 256 } else { 128 << 10 };
 pub struct HistoryPosition {
     /// The revision, and the event's number within that revision.
     pub at: Cursor,
-    /// A generation number, and the address of the position in that generation's event log.
+    /// The cached location of `at`, as `(generation number, address in the event log)`. The address becomes invalid
+    /// when a snapshot installs a new generation of the state.
     address: Option<(u64, u64)>,
 }
 
@@ -54,7 +55,7 @@ impl EventBatch {
     }
 }
 
-/// The number of live [`HistoryGuard`] guards for each revision.
+/// The number of live [`HistoryGuard`]s for each revision.
 pub(super) type HistoryGuardCounts = Arc<Mutex<BTreeMap<u64, usize>>>;
 
 /// A guard that prevents compactions from deleting the events after a revision. The size limit of the history still
@@ -82,8 +83,8 @@ impl State {
         HistoryGuard { holds: self.history_guards.clone(), revision }
     }
 
-    /// Returns the oldest revision whose events must be kept, either because they had not been compacted at the time of
-    /// `earlier`, or because a [`HistoryGuard`] protects them.
+    /// Returns the oldest revision whose events must be kept. Events are kept if a [`HistoryGuard`] protects them, or
+    /// if they were not yet compacted in `earlier`, a previous state of this node.
     fn oldest_needed_revision(&self, earlier: &ApplyProgress) -> u64 {
         let held = self.history_guards.lock().keys().next().map_or(u64::MAX, |revision| revision.saturating_add(1));
         earlier.history.unwrap_or_default().oldest_watchable_revision().min(held)
@@ -99,13 +100,14 @@ impl State {
         generation.check_not_dropped()?;
         let history = progress.history.unwrap_or_default();
         let log = generation.engine()?.event_log();
-        // Pin the value files before reading records, so that every record that can be read also has its values.
+        // Take a view of the value log before reading any events. The view keeps the garbage collector from deleting
+        // the large values that those events point to.
         let values = generation.engine()?.value_log().view();
         let mut piece = EventBatch { from, to: from, events: Vec::new(), bytes: 0 };
         if from.at.revision > progress.revision {
             return Ok(piece);
         }
-        // Find the address to start from. A cached address is valid only within the same generation.
+        // Find the address to start from. A cached address is invalid if a snapshot has replaced the state since.
         let compacted =
             || Rejection::Compacted { oldest: history.oldest_watchable_revision().max(log.deleted_before_revision()) };
         let start = match from.address {
@@ -175,9 +177,10 @@ impl State {
         events.oldest_revision_within_size(limit - limit / 8)
     }
 
-    /// Like [`Self::revision_to_trim_to`], with enough slack that it triggers only when [`Self::delete_old_history`]
-    /// cannot keep up. The applier needs this fallback because deletes of many keys produce far more events than log
-    /// data, and are accepted even on a full disk. The disk reserve has room for the slack of four segments.
+    /// Returns the oldest revision to keep if the history is far above its size limit, which means that
+    /// [`Self::delete_old_history`] cannot keep up. The applier then trims the history itself. This is needed because
+    /// one small log entry can delete many keys, each of which adds an event, and deletes are accepted even on a full
+    /// disk. The tolerated excess includes four segments, which fit into the disk reserve.
     pub(super) fn emergency_revision_to_trim_to(&self) -> Option<u64> {
         self.revision_to_trim_to(4 * SEGMENT + self.history_limit.load(Ordering::Relaxed) / 8)
     }
@@ -195,8 +198,9 @@ impl State {
             || (events.deleted_before_revision() < oldest && engine.is_flushed())
     }
 
-    /// Deletes the events that were already compacted in `earlier`, a previous state of this node. If the history
-    /// exceeds its size limit, deletes newer events too, but none after `earlier.revision`. Blocks.
+    /// Deletes compacted events from disk. `earlier` is a previous state of this node, and only the compactions that it
+    /// had already applied count. If the history exceeds its size limit, deletes newer events too, but none after
+    /// `earlier.revision`. Blocks.
     pub fn delete_old_history(&self, earlier: &ApplyProgress) -> Result<(), StateError> {
         let applier = self.lock_applier()?;
         let by_size = self.revision_to_trim_to(0).map(|first| first.min(earlier.revision + 1));

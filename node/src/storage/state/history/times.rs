@@ -9,11 +9,11 @@ use crate::model::kv::times::TimeSearch;
 use crate::storage::state::rows::{self, TIME};
 use crate::storage::state::{Snapshot, StateError};
 
-/// The first and last wall-clock times that leaders logged between the previous revision and this row's revision, in
-/// seconds since 1970.
+/// The wall-clock times that are stored for one revision, in seconds since 1970. Leaders record the time in the Raft
+/// log. These are the first and the last time that they recorded between the previous revision and this one.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(in crate::storage::state) struct RevisionTimes {
-    /// A time at which the store was already at the previous revision.
+    /// The first time that was recorded after the previous revision had been written.
     pub(in crate::storage::state) first: u64,
     /// The wall-clock time of this row's revision, and of all later revisions up to the next row.
     pub(in crate::storage::state) last: u64,
@@ -43,7 +43,8 @@ pub(in crate::storage::state) fn time_of_revision(
     Ok(read_times_back_from(snapshot, revision).next().transpose()?.map(|(_, times)| times.last))
 }
 
-/// Returns the store's revision at the start of `second`, within a history from `oldest` to `latest`.
+/// Returns the revision that the store had at the wall-clock time `second`, given in seconds since 1970. Searches the
+/// revisions from `oldest` to `latest`.
 pub(in crate::storage::state) fn revision_at_time(
     snapshot: &Snapshot,
     second: u64,

@@ -93,7 +93,7 @@ fn a_dropped_state_serves_nothing_until_a_snapshot_is_installed() {
         );
 
         assert!(state.is_dropped() && disk_bytes(&state) < 10_000);
-        assert_eq!(state.get_cached(b"k000"), Ok(None));
+        assert_eq!(state.get_if_cached(b"k000"), Ok(None));
         assert!(matches!(state.get(b"k000"), Err(ReadError::NotReady(_))));
         assert!(matches!(state.reader(), Err(ReadError::NotReady(_))));
         assert!(matches!(

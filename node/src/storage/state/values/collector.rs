@@ -80,8 +80,8 @@ impl SpacePressure {
 struct FileGroup {
     files: Vec<Arc<ValueFile>>,
     live: Vec<Pointer>,
-    /// Whether the files contain a dead value that was found corrupt. Packing drops that value, which clears its
-    /// corruption mark.
+    /// Whether the files contain a corrupt value that is no longer referenced. Rewriting the files drops that value, so
+    /// that the node stops reporting them as corrupt.
     has_corrupt_garbage: bool,
 }
 
@@ -196,14 +196,15 @@ impl Engine {
 }
 
 impl ValueLog {
-    /// Returns the size of the replaced files that a snapshot, a backup or a scan still keeps on disk.
+    /// Returns the size of the files that the garbage collector has replaced but cannot delete yet, because a snapshot,
+    /// a backup or a scan still uses them.
     fn undeleted_replaced_bytes(&self) -> u64 {
         let mut replaced = self.replaced.lock();
         replaced.retain(|file| file.strong_count() > 0);
         replaced.iter().filter_map(Weak::upgrade).map(|file| file.bytes()).sum()
     }
 
-    /// Returns the leading files that are closed for appends and end at or before `end`.
+    /// Returns the files that lie entirely before the address `end`, except the file that is still being appended to.
     fn closed_files_before(&self, end: u64) -> Vec<Arc<ValueFile>> {
         let tail = self.tail.lock();
         let end = end.min(tail.open.as_ref().map_or(tail.end, |(file, _)| file.start));
@@ -237,8 +238,8 @@ impl ValueLog {
         let mut reader = self.view().into_sequential_reader();
         let mut packer = PackedFileWriter::create(&self.dir, first.start).map_err(failed)?;
         for pointer in live {
-            // Copy corrupt values too, so that they cannot prevent freeing space. The corruption mark follows the value
-            // into the new file.
+            // Copy a corrupt value as it is, because failing here would keep the garbage around it from ever being
+            // freed. The new file is then reported as corrupt instead of the old one.
             packer.add_value(pointer.address, &reader.read_even_if_corrupt(pointer)?).map_err(failed)?;
         }
         let packed = packer.finish(last.end()).map_err(failed)?;

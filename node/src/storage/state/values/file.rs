@@ -19,7 +19,7 @@ use super::Pointer;
 use crate::storage::OpenError;
 use crate::storage::log::{read_u32_le, read_u64_le};
 
-/// The name of a packed file until it is complete.
+/// The temporary name of a packed file (a value file without garbage) while it is being written.
 pub(super) const UNFINISHED: &str = "unfinished";
 /// The buffer size for copying values.
 pub(super) const BUFFER: usize = 256 << 10;
@@ -172,7 +172,7 @@ impl PackedFileWriter {
         total_extent_bytes(&self.extents).into()
     }
 
-    /// Adds a value at [`Self::end`] or later.
+    /// Appends a value. `address` must not be lower than [`Self::end`].
     pub(super) fn add_value(&mut self, address: u64, value: &[u8]) -> io::Result<()> {
         let new = Extent { address, offset: total_extent_bytes(&self.extents), length: value.len() as u32 };
         match self.extents.last_mut() {

@@ -55,8 +55,8 @@ impl LiveValues {
         events: EventLogView,
         first_event: u64,
     ) -> Result<Self, StateError> {
-        // Release the snapshot's value files. Otherwise files that the collector replaces would stay on disk until the
-        // search ends.
+        // The search reads no values, so drop the snapshot's references to the value files. Otherwise the files that
+        // the garbage collector replaces would stay on disk until the search ends.
         snapshot.values.files.clear();
         Ok(Self {
             remaining: 0..snapshot.value_log_end()?,

@@ -64,8 +64,8 @@ const MIN_ROW_BYTES: usize = if cfg!(simulated) {
 const FILE: u64 = if cfg!(any(test, simulated)) { 8 << 10 } else { 8 << 20 };
 /// The amount of unsynced data that triggers a background fsync. A long fsync would delay the Raft log.
 const SYNC_THRESHOLD: u64 = 1 << 20;
-/// The amount of unsynced data at which backpressure begins. For each further MiB, the writer sleeps
-/// [`NANOS_PER_EXCESS_MIB`] per byte, so it gradually slows down to the speed of the disk.
+/// The amount of unsynced data at which backpressure begins. Above it, each append sleeps in proportion to its own size
+/// and to the excess (see [`NANOS_PER_EXCESS_MIB`]), so the writer gradually slows down to the speed of the disk.
 const BACKPRESSURE_THRESHOLD: u64 = 16 << 20;
 const NANOS_PER_EXCESS_MIB: u64 = 2;
 /// The amount of unsynced data at which the writer fsyncs instead of sleeping, because the sleeps would already limit
@@ -125,8 +125,9 @@ impl ValueLog {
     /// a crash.
     pub(super) fn open(&self, end: u64) -> Result<(), OpenError> {
         let mut found = self.list_value_files()?;
-        // Select files that cover the addresses without a gap. A packed file sorts before the files that it replaced,
-        // so the packed file is selected and the replaced files are treated as leftovers.
+        // Select files that cover the addresses without a gap. A crash during garbage collection can leave both a
+        // packed file and the files that it replaces. The packed file sorts first, so it is selected, and the others
+        // are deleted.
         found.sort_by_key(|file| (file.start, Reverse(file.end()), file.bytes()));
         let mut files = Vec::new();
         let mut remains = Vec::new();
@@ -163,8 +164,8 @@ impl ValueLog {
         entries.iter().filter_map(|entry| ValueFile::open(entry.path()).transpose()).collect()
     }
 
-    /// Removes the leftover files, and truncates the log at `end`. New files will begin at other addresses, so the
-    /// removal and the truncation must survive a power failure.
+    /// Removes the leftover files, and truncates the log at `end`. Both changes are fsynced, because data that
+    /// reappeared after a power failure could overlap the files that are written next.
     fn truncate_and_remove_leftovers(
         &self,
         last: Option<&ValueFile>,
@@ -185,7 +186,7 @@ impl ValueLog {
     }
 
     /// Enables the value log if all nodes of a cluster at `version` can read it.
-    pub(in crate::storage) fn enable_formats_for_version(&self, version: ClusterVersion) {
+    pub(in crate::storage) fn enable_if_supported_by(&self, version: ClusterVersion) {
         self.is_enabled.fetch_or(version >= ClusterVersion::V3_7, SeqCst);
     }
 
@@ -306,7 +307,7 @@ pub(in crate::storage) struct ValueReceiver {
 
 impl ValueReceiver {
     pub(in crate::storage) fn add_value(&mut self, address: u64, value: &[u8]) -> io::Result<()> {
-        let mut packer = self.take_packer_for_address(address)?;
+        let mut packer = self.take_or_create_file_writer(address)?;
         if packer.bytes() >= FILE {
             packer.finish(address)?;
             packer = PackedFileWriter::create(&self.dir, address)?;
@@ -317,13 +318,13 @@ impl ValueReceiver {
     /// Completes the files for the addresses before `end`. The files are durable when this returns.
     pub(in crate::storage) fn finish(&mut self, end: u64) -> io::Result<()> {
         if end > 0 {
-            self.take_packer_for_address(end)?.finish(end)?;
+            self.take_or_create_file_writer(end)?.finish(end)?;
             sync_dir(&self.dir)?;
         }
         Ok(())
     }
 
-    fn take_packer_for_address(&mut self, address: u64) -> io::Result<PackedFileWriter> {
+    fn take_or_create_file_writer(&mut self, address: u64) -> io::Result<PackedFileWriter> {
         match self.packer.take() {
             Some(packer) if packer.end() <= address => Ok(packer),
             Some(_) => Err(io::Error::other("received values out of order")),

@@ -42,7 +42,8 @@ pub(crate) struct Backup {
 
     /// With a directory: afterwards delete all but the newest N backups of this cluster
     ///
-    /// Backups of other clusters are never deleted, and a partial or stale backup never displaces a full one.
+    /// Backups of other clusters are never deleted. A backup that is stale or lacks the ring never causes a full backup
+    /// to be deleted.
     #[arg(long, value_name = "N", value_parser = flags::parse_positive_count::<NonZeroUsize>)]
     keep: Option<NonZeroUsize>,
 
@@ -69,8 +70,8 @@ pub(crate) struct Verify {
 /// Restore a data directory from a backup or an etcd snapshot
 ///
 /// Restore the same file on one node or on all of them, and start the nodes with their usual flags. They bootstrap one
-/// new cluster. Its revision jumps ahead, so that watches and caches notice the restore. This command runs `muster-node
-/// restore`.
+/// new cluster. The new cluster starts at a much higher revision, so that watches and caches notice the restore. This
+/// command runs `muster-node restore`.
 #[derive(Debug, Args)]
 #[command(after_help = "Example:
   muster restore today.backup --data-dir /var/lib/muster")]
@@ -82,8 +83,8 @@ pub(crate) struct Restore {
     #[arg(long)]
     without_ring: bool,
 
-    /// Make a copy for inspection, which can run next to the real cluster. Its node ignores --registry-address and
-    /// --join
+    /// Restore a copy for inspection, which can run next to the real cluster. A node that starts on this copy ignores
+    /// --registry-address and --join
     #[arg(long)]
     isolated: bool,
 

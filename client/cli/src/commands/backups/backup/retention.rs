@@ -58,7 +58,7 @@ pub(super) fn delete_old_backups(
         let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
         if name.starts_with(PARTIAL_PREFIX) && name.ends_with(PARTIAL_SUFFIX) && is_abandoned_partial_file(&path) {
             to_delete.push(path);
-        } else if path != newest && is_generated_name(&name) {
+        } else if path != newest && is_generated_backup_name(&name) {
             backups.extend(read_summary(&path).map(|summary| (summary, path)));
         }
     }
@@ -82,8 +82,9 @@ fn select_outdated_backups(newest: &Summary, mut others: Vec<(Summary, PathBuf)>
     // Never delete a backup with a higher revision. It comes from a backup run that started later than the current run
     // but finished first.
     others.retain(|(summary, _)| summary.revision <= newest.revision);
-    // Sort oldest first. A backup dated after `newest` was made before the clock was set back, and is sorted as the
-    // oldest. Otherwise it would displace all new backups until the clock caught up.
+    // Sort oldest first. If a backup's timestamp is later than that of the backup just written, the clock has been set
+    // back since. Treat such a backup as the oldest, or it would be kept instead of newer backups until the clock
+    // caught up.
     others.sort_by_key(|(summary, _)| (summary.made <= newest.made, summary.made, summary.revision));
     let mut kept = vec![newest.clone()];
     let mut outdated = Vec::new();
@@ -111,7 +112,7 @@ fn is_at_least_as_complete(newer: &Summary, older: &Summary) -> bool {
 
 /// Returns whether `name` is a backup file name that this or an earlier release generates. Only such files are deleted,
 /// so a renamed backup is safe.
-fn is_generated_name(name: &str) -> bool {
+fn is_generated_backup_name(name: &str) -> bool {
     let Some(name) = name.strip_prefix("muster-").and_then(|rest| rest.strip_suffix(".backup")) else { return false };
     let name = name.strip_suffix("-stale").unwrap_or(name);
     let name = name.strip_suffix("-without-ring").unwrap_or(name);

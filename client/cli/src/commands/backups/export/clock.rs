@@ -23,11 +23,11 @@ impl ClusterClock {
 
     /// Returns the cluster's current time in milliseconds since the Unix epoch.
     pub(crate) fn now_ms(self) -> u64 {
-        self.expiry_in(Duration::ZERO)
+        self.unix_ms_after(Duration::ZERO)
     }
 
     /// Returns the time `ttl` from now, in milliseconds since the Unix epoch.
-    pub(crate) fn expiry_in(self, ttl: Duration) -> u64 {
+    pub(crate) fn unix_ms_after(self, ttl: Duration) -> u64 {
         self.time_ms.saturating_add((self.read_at.elapsed() + ttl).as_millis() as u64)
     }
 }

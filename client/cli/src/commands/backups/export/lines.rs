@@ -77,7 +77,8 @@ impl ExportedValue {
         self.expires_ms.is_some_and(|expires| expires <= clock.now_ms())
     }
 
-    /// Returns the remaining TTL, clamped to what a write accepts. A lease from etcd's API may be longer.
+    /// Returns the remaining TTL, clamped to the range that a write accepts. A lease that was granted through etcd's
+    /// API may exceed that range.
     pub(crate) fn remaining_ttl(&self, clock: ClusterClock) -> Option<Duration> {
         let left = Duration::from_millis(self.expires_ms?.saturating_sub(clock.now_ms()));
         Some(left.clamp(MIN_TTL, MAX_TTL))

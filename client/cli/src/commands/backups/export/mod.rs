@@ -54,7 +54,7 @@ impl Export {
         // Refuse to write to a terminal. With `docker exec -t`, standard error would be mixed into the export even if
         // the output is redirected.
         if io::stdout().is_terminal() {
-            let message = "a terminal would corrupt the export; redirect the output, and leave out -t in Docker";
+            let message = "a terminal would corrupt the export; redirect the output, and use `docker exec` without -t";
             return Err(Failure::new(Status::Usage, message));
         }
         let mut file = LineWriter::new(
@@ -140,7 +140,7 @@ impl Export {
 /// Returns when a lease will expire unless it is renewed.
 async fn fetch_lease_expiry(client: &Client, lease: LeaseId, clock: ClusterClock) -> Result<(LeaseId, u64), Error> {
     let remaining_ms = client.lease_info(lease, None).await?.map_or(0, |info| info.remaining_ms);
-    Ok((lease, clock.expiry_in(Duration::from_millis(remaining_ms))))
+    Ok((lease, clock.unix_ms_after(Duration::from_millis(remaining_ms))))
 }
 
 /// Converts the siblings of a ring key into an export line. Returns `None` if the key was deleted after it was listed.
@@ -149,7 +149,7 @@ fn line_from_siblings(latest_first: Vec<RingEntry>, clock: ClusterClock) -> Opti
     let content = |RingEntry { value, content_type, ttl, .. }| ExportedValue {
         value: value.map(Value),
         content_type,
-        expires_ms: ttl.map(|ttl| clock.expiry_in(ttl)),
+        expires_ms: ttl.map(|ttl| clock.unix_ms_after(ttl)),
     };
     let mut siblings: Vec<ExportedValue> = latest_first.into_iter().rev().map(content).collect();
     Some(KeyLine { key, latest: siblings.pop()?, siblings })

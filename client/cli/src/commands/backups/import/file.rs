@@ -1,7 +1,8 @@
 //! `muster import FILE`: writes the keys of an export, or the ring of a backup. It checks the whole file before its
 //! first write.
 //!
-//! Only the nodes know the maximum value size, so the import writes the largest value first to fail early.
+//! The client does not know the nodes' limit on the value size. So the import writes the largest value first: if that
+//! value is too large, the import fails before it has written other keys.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -63,7 +64,8 @@ pub(super) async fn import_file(client: &Client, path: &Path, to_ring: bool, for
     // Write the largest value first, so that a size limit stops the import early.
     let mut progress = Progress::for_keys("importing", Some(keys));
     progress.advance(usize::from(largest.is_some()));
-    // Each sibling is a separate write, so the key may be partly written when one of them is rejected.
+    // A ring key with siblings takes one write for each sibling. If one write fails, earlier writes may have succeeded,
+    // so the error must say that the import is incomplete.
     let has_siblings = largest.as_ref().is_some_and(|line| !line.siblings.is_empty());
     let written = write_to_keyspace(client, keyspace, largest.into_iter().map(Ok), clock).await;
     written.map_err(|failure| if has_siblings { failure.with_context(INCOMPLETE) } else { failure })?;
@@ -134,7 +136,7 @@ impl ImportFile {
             let line = line?;
             keys += 1;
             progress.advance(1);
-            let invalid = |why| io::Error::other(format!("invalid key number {keys}: {why}"));
+            let invalid = |why| io::Error::other(format!("entry {keys} of the file is invalid: {why}"));
             validate_key_line(&line, self.keyspace).map_err(invalid)?;
             if largest_value_size(&line, clock)
                 > largest.as_ref().map_or(0, |largest| largest_value_size(largest, clock))
@@ -183,7 +185,7 @@ fn validate_key_line(line: &KeyLine, keyspace: KeyspaceKind) -> Result<(), Box<d
     }
     match keyspace {
         _ if line.latest.value.is_none() && line.siblings.is_empty() => Err("missing field `value`".into()),
-        KeyspaceKind::Kv if !line.siblings.is_empty() => Err("only the ring has siblings; add --ring".into()),
+        KeyspaceKind::Kv if !line.siblings.is_empty() => Err("/kv cannot store siblings; add --ring".into()),
         KeyspaceKind::Kv => Ok(()),
         KeyspaceKind::Ring => Ok(Key::new(key)?.to_str().map(drop)?),
     }

@@ -1,7 +1,8 @@
 //! Copies leases from etcd. Each lease keeps its id in Muster, and the import renews it until it has ended in etcd.
 //!
-//! etcd has no history of leases and no events for them. So the TTL of a copy may be wrong: the lease may have ended,
-//! or a client may have granted its id again. [`LeaseCopier::reconcile`] corrects the TTLs at the end of the import.
+//! etcd has no history of leases and no events for them, so the import can only read a lease's current TTL. That TTL
+//! may be the wrong one: the original lease may have ended, or a client may have reused its id for a new lease.
+//! [`LeaseCopier::reconcile`] corrects the TTLs at the end of the import.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -24,8 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The minimum TTL of an imported lease in Muster, in seconds. etcd grants shorter leases only if its election timeout
 /// was lowered.
 const MIN_TTL: i64 = 2;
-/// The TTL in seconds for the copy of a lease that has already ended in etcd. The copy must last until the events that
-/// delete its keys arrive.
+/// The TTL in seconds that the import uses for a lease that has already ended in etcd. Muster still needs such a lease
+/// until the import has replayed etcd's deletes of the attached keys.
 const ENDED_TTL: i64 = 60;
 /// How many renewals are pipelined before their responses are read.
 const RENEWAL_BATCH: usize = 1_000;
@@ -133,8 +134,8 @@ impl LeaseCopier {
                 granted => granted.map(drop),
             }
         };
-        // Record the leases chunk by chunk, so that the first ones are renewed while later ones are still being
-        // granted.
+        // Add each chunk to `granted` as soon as it is done, so that the renewal task keeps those leases alive while
+        // later chunks are still being granted.
         for leases in leases.chunks(MAX_CONCURRENT_CALLS) {
             self.muster.call_each_with_retries(leases, &grant).await?;
             let granted = leases.iter().map(|&(id, ttl)| (id, CopiedLease { ttl, next_renewal: Instant::now() }));

@@ -37,7 +37,7 @@ use crate::output::{self, Format};
 
 /// In etcd's API, using this as both the key and the range end selects all keys.
 const ALL_KEYS: Bytes = Bytes::from_static(&[0]);
-/// The number of keys per page, which is up to 750 MiB with the largest values.
+/// The number of keys to read per range request. If all values have etcd's maximum size, one page takes 750 MiB.
 const PAGE_SIZE: i64 = 500;
 /// How far above etcd's revision Muster's revision starts. The gap keeps Muster's revision above every revision that
 /// etcd's clients have seen.
@@ -63,7 +63,7 @@ pub(crate) struct Import {
     #[arg(required_unless_present = "from_etcd", conflicts_with_all = ["from_etcd", "follow", "replace"])]
     file: Option<PathBuf>,
 
-    /// Write the file to the ring, wherever its keys come from
+    /// Import the keys into the ring, even if they were exported from /kv
     #[arg(long, conflicts_with = "from_etcd")]
     ring: bool,
 
@@ -71,11 +71,11 @@ pub(crate) struct Import {
     #[arg(long, value_name = "URL", value_delimiter = ',')]
     from_etcd: Vec<String>,
 
-    /// Keep up with etcd until ctrl-C or SIGTERM
+    /// After the copy, keep applying etcd's changes until ctrl-C or SIGTERM
     #[arg(long)]
     follow: bool,
 
-    /// Delete all keys and leases that Muster has. Without this flag, it must have none
+    /// First delete all keys and leases in Muster. Without this flag, an import from etcd requires an empty cluster
     #[arg(long)]
     replace: bool,
 
@@ -127,9 +127,10 @@ impl Import {
         client.members().await?;
         let mut muster = RetryingClient::for_muster(client.endpoints(), connect.load_credentials()?);
 
-        // Check both sides before changing anything.
-        let source = count_keys(&mut etcd).await?;
-        let target = count_keys(&mut muster).await?;
+        // Before changing anything, check that etcd and Muster are different clusters, and that Muster is empty unless
+        // `--replace` is given.
+        let source = fetch_key_count_and_revision(&mut etcd).await?;
+        let target = fetch_key_count_and_revision(&mut muster).await?;
         if source.header.as_ref().map(|header| header.cluster_id)
             == target.header.as_ref().map(|header| header.cluster_id)
         {
@@ -155,7 +156,8 @@ impl Import {
         let mut leases = LeaseCopier::new(etcd.clone(), muster.clone());
         leases.revoke(&old_leases).await?;
 
-        // Copy, follow and verify, while renewing the copied leases concurrently.
+        // Copy the keys, apply later changes if `--follow` is given, and verify the result. Keep renewing the copied
+        // leases meanwhile.
         let renewals = leases.clone().renew_until_failure();
         let mut copier = EtcdImporter { writes: WriteBuffer::new(muster.clone()), etcd, muster, leases };
         let copy = async {
@@ -209,8 +211,9 @@ impl EtcdImporter {
             let stream = match &mut watch {
                 Some(stream) => stream,
                 None => {
-                    // Start at the applied revision rather than the next one. If the next revision has been compacted,
-                    // etcd 3.5 would silently omit its deletes.
+                    // Start the watch at the last applied revision rather than the next one. If etcd 3.5 has compacted
+                    // at exactly the start revision, it silently omits that revision's deletes. Starting one revision
+                    // earlier turns this case into an error.
                     let create = WatchCreateRequest {
                         key: ALL_KEYS,
                         range_end: ALL_KEYS,
@@ -228,7 +231,7 @@ impl EtcdImporter {
             // Wait for events. The first signal fixes the revision to stop at, and a second signal aborts.
             let response = tokio::select! {
                 response = timeout(WATCH_IDLE_TIMEOUT, receive_event_batch(stream)) => response,
-                signal = signals.recv() => match end.replace(header_revision(&count_keys(&mut self.etcd).await?)) {
+                signal = signals.recv() => match end.replace(header_revision(&fetch_key_count_and_revision(&mut self.etcd).await?)) {
                     None => continue,
                     Some(_) => {
                         let message = format!("stopped at revision {applied} of etcd; the copy is incomplete");
@@ -253,8 +256,9 @@ impl EtcdImporter {
                 Ok(Ok(Some(response))) => {
                     let mut changes = Vec::from_iter(response.events.into_iter().filter_map(event_to_write));
                     changes.retain(|(_, kv)| kv.mod_revision > applied);
-                    // Sort by key within each revision. A large revision becomes several revisions in Muster, and the
-                    // final comparison expects keys that were created together to be in key order.
+                    // Sort by key within each revision. The final verification lists both stores by create revision and
+                    // then by key. A large etcd revision is split into several revisions in Muster, so the two lists
+                    // match only if its keys are written in key order.
                     changes.sort_by_key(|(_, kv)| (kv.mod_revision, kv.key.clone()));
                     applied = changes.last().map_or(applied, |(_, kv)| kv.mod_revision);
                     self.apply_changes(changes).await?;
@@ -284,14 +288,14 @@ impl EtcdImporter {
         )?;
         let same = expected.iter().zip(&found).take_while(|(expected, found)| expected == found).count();
         if let Some(first) = expected.get(same).or(found.get(same)) {
-            return Err(mismatch_failure(&format!("the key {}", first.key.escape_ascii())));
+            return Err(copy_mismatch_failure(&format!("the key {}", first.key.escape_ascii())));
         }
         let differing_lease = self.leases.reconcile().await?;
         output::print_line(&format!(
             "Muster has the {} that etcd had at revision {end}",
             output::format_count(same, "key", "keys")
         ))?;
-        let latest = header_revision(&count_keys(&mut self.etcd).await?);
+        let latest = header_revision(&fetch_key_count_and_revision(&mut self.etcd).await?);
         if latest > end {
             let why = format!(
                 "etcd has advanced to revision {latest}: a client is still writing, or a lease has ended. Muster lacks \
@@ -299,11 +303,11 @@ impl EtcdImporter {
             );
             return Err(Failure::new(Status::ConditionNotMet, why));
         }
-        differing_lease.map_or(Ok(()), |id| Err(mismatch_failure(&format!("the lease {id:x}"))))
+        differing_lease.map_or(Ok(()), |id| Err(copy_mismatch_failure(&format!("the lease {id:x}"))))
     }
 }
 
-fn mismatch_failure(place: &str) -> Failure {
+fn copy_mismatch_failure(place: &str) -> Failure {
     Failure::new(
         Status::Failed,
         format!("the copy differs from etcd at {place}; has another client written to Muster?"),
@@ -341,7 +345,7 @@ fn all_keys_request(revision: i64) -> RangeRequest {
 }
 
 /// Requests a store's number of keys. The response's header also has the store's current revision.
-async fn count_keys(store: &mut RetryingClient) -> Result<RangeResponse, Failure> {
+async fn fetch_key_count_and_revision(store: &mut RetryingClient) -> Result<RangeResponse, Failure> {
     store.call(Method::Range, &RangeRequest { count_only: true, ..all_keys_request(0) }).await
 }
 

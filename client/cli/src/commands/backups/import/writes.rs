@@ -1,8 +1,8 @@
 //! Writes keys to Muster in the order in which etcd created them. Locks, elections and queues depend on that order.
 //!
-//! Each create revision in etcd needs its own transaction. If they were sent one by one, each transaction would wait
-//! for an fsync. So the import pipelines them, and makes each transaction conditional on a key that the previous
-//! transaction creates:
+//! To preserve that order, keys with different create revisions in etcd must be written in separate transactions. If
+//! the transactions were sent one by one, each would wait for an fsync. So the import pipelines them, and makes each
+//! transaction conditional on a key that the previous transaction creates:
 //!
 //! ```text
 //! put z  |  if z exists: put y  |  if y exists: put x
@@ -27,8 +27,8 @@ use crate::failure::{Failure, Status};
 /// The maximum size of a transaction, unless a single operation is larger. Nodes accept this size with any
 /// `--max-value-size`.
 const MAX_BYTES: usize = 256 << 10;
-/// The size above which a transaction must be the last in its batch. HTTP/2 interleaves requests in frames of 16 KiB,
-/// so later transactions would overtake a transaction that spans several frames.
+/// The import pipelines no further transactions behind a transaction that is larger than this. HTTP/2 interleaves
+/// requests in frames of 16 KiB, so later transactions would overtake a transaction that spans several frames.
 const MAX_PIPELINED_BYTES: usize = 15 << 10;
 
 /// The kind of write that the import makes to a key.

@@ -31,9 +31,10 @@ const BUILD_ADVICE: &str = "for meaningful results, use `cargo build --profile d
 
 /// Measure the cluster's throughput and latency
 ///
-/// Each connection sends one request after another. Writes and linearizable reads go to the leader, local reads to all
-/// nodes. `write` rows measure writes as the client library sends them, `plain write` rows HTTP requests without a
-/// session or a key. Each row takes the given duration. The keys lie below `muster-bench/` and are deleted afterwards.
+/// Each connection sends one request after another. Writes and linearizable reads go to the leader, and local reads go
+/// to all nodes. The `write` row of the results measures deduplicated writes, as the client library sends them. The
+/// `plain write` row measures plain HTTP writes, which have no session or idempotency key. Each row is measured for
+/// --duration. The benchmark's keys start with `muster-bench/` and are deleted afterwards.
 ///
 /// Exits with 5 if no request succeeded.
 #[derive(Debug, Args)]
@@ -45,16 +46,16 @@ const BUILD_ADVICE: &str = "for meaningful results, use `cargo build --profile d
 Run it on a separate machine: on a node's machine, it takes processor time from the node.
 A latency is the time from sending a request to having read its whole response.")]
 pub(crate) struct Bench {
-    /// Number of concurrent requests. 64 keep a small cluster busy
+    /// Number of concurrent requests. The default is enough to keep a small cluster busy
     #[arg(long, env = "MUSTER_CONNECTIONS", value_name = "N", default_value = "64",
           value_parser = parse_positive_count::<NonZeroU32>)]
     connections: NonZeroU32,
 
-    /// Size of each value. 256 bytes hold a session or a setting
+    /// Size of each value. The default is typical of a user session or a configuration setting
     #[arg(long, env = "MUSTER_VALUE_SIZE", value_name = "SIZE", default_value = "256")]
     value_size: Size,
 
-    /// Number of different keys. 10,000 fit into the nodes' caches
+    /// Number of different keys. With the default, all keys fit into the nodes' caches
     #[arg(long, env = "MUSTER_KEYS", value_name = "N", default_value = "10000",
           value_parser = parse_positive_count::<NonZeroUsize>)]
     keys: NonZeroUsize,
@@ -67,7 +68,7 @@ pub(crate) struct Bench {
     #[arg(long, env = "MUSTER_CONSISTENCY", value_enum, default_value_t)]
     consistency: Consistency,
 
-    /// How long to measure each row
+    /// How long to run each measurement
     #[arg(long, env = "MUSTER_DURATION", value_name = "DURATION", default_value = "10s")]
     duration: Span,
 
@@ -108,7 +109,7 @@ impl Bench {
         }
         let mut plan = self.build_plan(client, credentials).await?;
         if self.mix != Mix::Write {
-            write_all_keys(&plan, format).await?;
+            preload_keys(&plan, format).await?;
         }
         let mut report = Report::default();
         plan.session = Some(Session::new(Uuid::new_v4().as_u128()));
@@ -118,7 +119,7 @@ impl Bench {
             self.run_load_and_record(&plan, &mut report, format).await;
         }
         report.print(format)?;
-        if report.is_empty() {
+        if report.has_no_successful_requests() {
             return Err(Failure::new(
                 Status::Unavailable,
                 "no request succeeded; run `muster doctor` to find the cause",
@@ -171,7 +172,7 @@ impl Bench {
 }
 
 /// Writes every key once, so that reads find values.
-async fn write_all_keys(plan: &BenchPlan, format: Format) -> Result<(), Failure> {
+async fn preload_keys(plan: &BenchPlan, format: Format) -> Result<(), Failure> {
     let bar = new_progress_bar(plan.keys, "writing the keys  {wide_bar} {pos}/{len}", format);
     let writers = BenchPlan { mix: Mix::Write, ..plan.clone() }.build_workers(PRELOAD_CONNECTIONS);
     let result = muster_load::send_each_key_once(writers, plan.keys, |done| bar.set_position(done)).await;

@@ -50,7 +50,7 @@ impl Report {
     }
 
     /// Whether no request succeeded.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(super) fn has_no_successful_requests(&self) -> bool {
         self.rows.is_empty()
     }
 
@@ -81,7 +81,7 @@ impl Report {
                 row.latency_percentiles_micros().map(|micros| Cell::from(format_millis(micros)));
             [row.name.into(), row.latencies.len().to_string().into(), rate, p50, p90, p99, p999, max]
         };
-        if !self.is_empty() {
+        if !self.has_no_successful_requests() {
             let rows: Vec<_> = self.rows.iter().map(cells).collect();
             output::print_table(["REQUEST", "DONE", "RATE", "P50", "P90", "P99", "P99.9", "MAX"], &rows, true)?;
         }

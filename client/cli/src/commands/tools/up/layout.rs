@@ -42,7 +42,7 @@ impl ProcessSpec {
     }
 
     /// Returns the URL for health checks, which use plain HTTP even in a secured cluster.
-    pub(super) fn probe_url(&self) -> String {
+    pub(super) fn health_check_url(&self) -> String {
         format!("http://127.0.0.1:{}", self.http)
     }
 
@@ -156,7 +156,8 @@ pub(crate) fn find_program(name: &str) -> Result<PathBuf, Failure> {
 
 /// The maximum number of attempts to bind a port.
 const MAX_BIND_ATTEMPTS: usize = 50;
-/// The pause between attempts to bind a busy port. In total, a killed cluster gets five seconds to release its ports.
+/// The pause between attempts to bind a busy port. The attempts take five seconds in total, which gives the processes
+/// of a previous `muster up` time to exit.
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Allocates free ports, without handing out a port twice.

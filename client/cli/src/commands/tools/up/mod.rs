@@ -60,7 +60,8 @@ pub(crate) struct Up {
     #[arg(long, value_name = "PORT", env = "MUSTER_REGISTRY_PORT", default_value_t = 8080)]
     registry_port: u16,
 
-    /// Make a secret in DIR, so that clients need TLS and credentials. Later starts keep it
+    /// Create a secret in DIR, so that clients need TLS and credentials. Later runs with the same DIR keep using the
+    /// secret
     #[arg(long, env = "MUSTER_SECURE")]
     secure: bool,
 }
@@ -137,7 +138,8 @@ async fn start_cluster<'a>(
             data.display()
         ));
     }
-    // Drop, and thereby kill, the nodes that have left. That is safe because the cluster no longer uses their data.
+    // Dropping a `Child` kills its process. That is safe for nodes that have left the cluster, because the cluster no
+    // longer uses their data.
     children.retain(|child| !left.contains(&child.spec.name));
     print_cluster_info(layout, children, ready, format)?;
     Ok(true)

@@ -39,10 +39,12 @@ pub(super) async fn wait_until_ready(
 }
 
 async fn poll_until_ready(layout: &ClusterSpec, show: bool) -> Result<Vec<String>, Failure> {
-    let registry = Registry::new(&layout.registry.probe_url())?;
+    let registry = Registry::new(&layout.registry.health_check_url())?;
     let nodes = layout.nodes.iter().map(|spec| {
-        let client =
-            Client::builder().endpoint(spec.probe_url()).discovery(false).attempt_timeout(Duration::from_secs(1));
+        let client = Client::builder()
+            .endpoint(spec.health_check_url())
+            .discovery(false)
+            .attempt_timeout(Duration::from_secs(1));
         Ok((spec.name.as_str(), client.build()?))
     });
     let nodes = nodes.collect::<Result<Vec<_>, muster_client::Error>>()?;
