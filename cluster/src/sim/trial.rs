@@ -90,7 +90,7 @@ fn check_convergence(sim: &mut Net) -> Result<Duration, String> {
         return Err(format!("long after the last fault, at {at:?}, host {host} reported {event:?}"));
     }
     let now = sim.time();
-    sim.observer.1.check_quiescent(now);
+    sim.observer.1.check_after_quiescence(now);
     sim.observer.1.ensure_no_violations()?;
     Ok(converged_in)
 }

@@ -92,7 +92,7 @@ fn heals(parameters: Parameters, shape: Shape, size: usize, seed: u64) -> Durati
         run_until_converged(&mut sim, bound).unwrap_or_else(|broken| panic!("{size} members, seed {seed}: {broken}"));
     let now = sim.time();
     sim.run(period * 40);
-    sim.observer.1.check_quiescent(now);
+    sim.observer.1.check_after_quiescence(now);
     if let Err(broken) = sim.observer.1.ensure_no_violations() {
         panic!("{size} members, seed {seed}: {broken}");
     }

@@ -43,7 +43,7 @@ pub enum DedupStatus {
     /// The owner has seen no other attempt of the write.
     #[default]
     New,
-    /// The owner has voted for another attempt, or may have done so and forgotten the vote.
+    /// The owner has already voted for a different attempt at this write, or might have done so and forgotten the vote.
     Unsure,
     /// The owner has already stored the write.
     Known,

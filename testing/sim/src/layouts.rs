@@ -123,7 +123,7 @@ fn may_follow(was: &Slot, slot: &Slot) -> bool {
         // A move begins, gets another target, or is rolled back.
         (None | Some(Step::Fill), Some(Step::Fill)) | (Some(Step::Fill), None) => slot.owners == was.owners,
         (Some(Step::Fill), Some(Step::Switch)) => slot.write_groups().eq(was.write_groups()),
-        (Some(Step::Switch), None) => slot.owners == was.latest_owners(),
+        (Some(Step::Switch), None) => slot.owners == was.owners_after_move(),
         (None, None | Some(Step::Switch)) | (Some(Step::Switch), Some(Step::Fill | Step::Switch)) => false,
     }
 }

@@ -39,7 +39,7 @@ impl Checker for FinalStates {
         Ok(())
     }
 
-    fn check_quiescent(&mut self, _: Duration) -> Result<(), String> {
+    fn check_after_quiescence(&mut self, _: Duration) -> Result<(), String> {
         for ((host, id), lives) in &self.reported {
             if *lives != self.member_by_host.values().any(|other| other == id) {
                 let (is, said) = if *lives { ("down", "is alive") } else { ("alive", "is down") };
@@ -59,12 +59,12 @@ mod tests {
     fn violations_are_detected() {
         let mut checker: FinalStates = of_two_hosts();
         assert_eq!(heard(&mut checker, 0, Event::Joined(member(2, 1))), Ok(()));
-        assert_eq!(checker.check_quiescent(Duration::ZERO), Ok(()));
+        assert_eq!(checker.check_after_quiescence(Duration::ZERO), Ok(()));
         assert_eq!(heard(&mut checker, 0, Event::Failed(member(2, 1))), Ok(()));
-        assert!(checker.check_quiescent(Duration::ZERO).is_err(), "it is alive");
+        assert!(checker.check_after_quiescence(Duration::ZERO).is_err(), "it is alive");
         assert_eq!(checker.observe(Duration::ZERO, &Observation::Ended { host: 1 }), Ok(()));
-        assert_eq!(checker.check_quiescent(Duration::ZERO), Ok(()));
+        assert_eq!(checker.check_after_quiescence(Duration::ZERO), Ok(()));
         assert_eq!(heard(&mut checker, 0, Event::Joined(member(2, 2))), Ok(()));
-        assert!(checker.check_quiescent(Duration::ZERO).is_err(), "it is down");
+        assert!(checker.check_after_quiescence(Duration::ZERO).is_err(), "it is down");
     }
 }

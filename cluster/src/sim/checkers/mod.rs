@@ -63,7 +63,7 @@ pub trait Checker: fmt::Debug {
     ///
     /// # Errors
     /// A description of the violation, if the property does not hold.
-    fn check_quiescent(&mut self, at: Duration) -> Result<(), String> {
+    fn check_after_quiescence(&mut self, at: Duration) -> Result<(), String> {
         let _ = at;
         Ok(())
     }
@@ -99,9 +99,9 @@ impl Checks {
     }
 
     /// Checks the end of a run, after a long time without faults.
-    pub fn check_quiescent(&mut self, at: Duration) {
+    pub fn check_after_quiescence(&mut self, at: Duration) {
         for checker in &mut self.checkers {
-            record_violation(&mut self.violations, at, checker.check_quiescent(at));
+            record_violation(&mut self.violations, at, checker.check_after_quiescence(at));
         }
     }
 

@@ -68,7 +68,7 @@ impl Checker for SuspicionEnds {
         Ok(())
     }
 
-    fn check_quiescent(&mut self, at: Duration) -> Result<(), String> {
+    fn check_after_quiescence(&mut self, at: Duration) -> Result<(), String> {
         self.check_no_suspicion_overdue(at)
     }
 }
@@ -83,15 +83,15 @@ mod tests {
         let mut checker = SuspicionEnds::new(Parameters::LAN);
         let hour = Duration::from_secs(3_600);
         assert_eq!(heard(&mut checker, 0, Event::Suspected(member(1, 1))), Ok(()));
-        assert_eq!(checker.check_quiescent(Duration::from_secs(1)), Ok(()));
-        assert!(checker.check_quiescent(hour).is_err(), "never ended");
+        assert_eq!(checker.check_after_quiescence(Duration::from_secs(1)), Ok(()));
+        assert!(checker.check_after_quiescence(hour).is_err(), "never ended");
         let late = Event::Failed(member(1, 1));
         assert!(checker.observe(hour, &Observation::EventEmitted { host: 0, event: &late }).is_err(), "ended late");
-        assert_eq!(checker.check_quiescent(hour), Ok(()));
+        assert_eq!(checker.check_after_quiescence(hour), Ok(()));
         assert_eq!(heard(&mut checker, 0, Event::Suspected(member(1, 1))), Ok(()));
         assert_eq!(checker.observe(Duration::ZERO, &Observation::StallChanged { host: 0, held: true }), Ok(()));
-        assert_eq!(checker.check_quiescent(hour), Ok(()), "the observer is suspended");
+        assert_eq!(checker.check_after_quiescence(hour), Ok(()), "the observer is suspended");
         assert_eq!(checker.observe(hour, &Observation::StallChanged { host: 0, held: false }), Ok(()));
-        assert!(checker.check_quiescent(2 * hour).is_err());
+        assert!(checker.check_after_quiescence(2 * hour).is_err());
     }
 }

@@ -226,9 +226,9 @@ impl Swim {
                     self.own.removal = Some(*removal);
                     self.record_own_removal(now.mono);
                 }
-                // Check for a rolled-back disk. If this process never issued the accused timestamp, an earlier process
-                // did. If that timestamp is also newer than the timestamp that we loaded at startup, our disk has lost
-                // it.
+                // Detect a rolled-back disk. The accusation carries one of our own timestamps. If this process did not
+                // issue that timestamp, an earlier process issued and saved it. So if the timestamp that we loaded at
+                // startup is older, the disk has lost a write.
                 let unknown = self.own.first.is_none_or(|first| timestamp < first || timestamp > ours);
                 if newer_than_disk && unknown {
                     self.report_rollback(timestamp);

@@ -297,9 +297,8 @@ pub enum Rejection {
     },
     /// The write would read more than [`MAX_STORED_BYTES`].
     #[error(
-        "transaction reads too much stored data; split it into smaller transactions, or use narrower key ranges. Its \
-         conditions may scan at most 16 MiB of key ranges. It may also load at most 16 MiB of existing values, which \
-         happens for puts with `ignore_value` and for comparing values with < or >"
+        "transaction reads too much stored data; split it or use narrower key ranges. Limits per transaction: 16 MiB \
+         scanned by conditions, and 16 MiB of existing values loaded by `ignore_value` puts and by < or > comparisons"
     )]
     TooManyKeys,
     /// The lease was created for the TTL of a single key.

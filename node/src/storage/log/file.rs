@@ -20,8 +20,8 @@ use super::driver::UnsyncedWrites;
 /// The buffer for zeroing segments. It is only 16 KiB, because Linux caches a larger write as one large page (folio),
 /// and every later fsync would scan that whole page.
 const ZEROS: &[u8] = &[0; 16 << 10];
-/// While a segment is zeroed, it is fsynced after this many bytes. Small steps keep the log's own fsyncs from waiting
-/// behind a large write.
+/// How many bytes to write between fsyncs when filling a segment with zeros. Small steps keep the log's own fsyncs from
+/// waiting behind a large write.
 const ZEROS_PER_SYNC: usize = 1 << 20;
 
 /// The disk faults that a test can inject.

@@ -53,7 +53,7 @@ fn missed_after_a_wiped_disk() -> usize {
     let cluster = &mut start(3, 3);
     cluster.stop(2, false);
     perform_all(cluster, 0, 0..KEYS, &put("value"));
-    let lost = layout(cluster).number(cluster.identity(1).unwrap()).unwrap();
+    let lost = layout(cluster).node_number(cluster.identity(1).unwrap()).unwrap();
     // The nodes lose their hints, and the next comparison is several seconds away.
     (0..2).for_each(|node| cluster.stop(node, false));
     cluster.wipe(1);
@@ -174,5 +174,5 @@ fn a_dead_voter_without_a_spare_loses_its_slots() {
 fn a_dead_learner_stays_the_third_owner() {
     let cluster = &mut lose_a_node(3, 1);
     run_for(cluster, 20_000);
-    assert_eq!(layout(cluster).slots.iter().find(|slot| slot.latest_owners().len() < 3), None);
+    assert_eq!(layout(cluster).slots.iter().find(|slot| slot.owners_after_move().len() < 3), None);
 }

@@ -108,7 +108,7 @@ fn an_old_value_that_one_owner_loses_is_repaired() {
     perform(cluster, 0, "other", DELETE);
     settle(cluster);
     wait_for_records(cluster, 1, 1);
-    assert!(records(cluster, 1)["key"].version_vector().latest() < layout(cluster).horizon);
+    assert!(records(cluster, 1)["key"].version_vector().max_timestamp() < layout(cluster).horizon);
     let nodes = cluster.requests.clone();
     spawn(cluster, async move { nodes.lose_ring_record(1, "key").await }).wait(cluster);
     assert!(stored(cluster, 1).is_empty());
