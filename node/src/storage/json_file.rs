@@ -86,7 +86,7 @@ mod tests {
     fn an_edited_file_is_read_once_its_checksum_is_removed() {
         assert_eq!(parse_and_verify(br#"{"format": 1}"#).unwrap(), (json!({"format": 1}), false));
         let edited = parse_and_verify(br#"{"format": 1, "sum": "00000000"}"#).unwrap_err().to_string();
-        assert!(edited.contains("remove `sum`"), "{edited}");
+        assert!(edited.contains("remove the field `sum`"), "{edited}");
         assert!(parse_and_verify(b"[]").is_err() && parse_and_verify(b"").is_err());
     }
 }

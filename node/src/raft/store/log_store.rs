@@ -445,7 +445,7 @@ mod tests {
         let mut store = LogStore::new(storage.log().clone(), storage.state().clone());
         append(&mut store, vec![entry(1, 0), entry(1, 1)]).await;
         let refused = store.purge(test_log_id::<TypeConfig>(1, NodeId::default(), 0)).await.unwrap_err();
-        assert!(refused.to_string().contains("not applied"), "{refused}");
+        assert!(refused.to_string().contains("has not been applied"), "{refused}");
         let change = state::StateChange::Nothing;
         let applied = state::StateEntry { position: Position { term: 1, index: 0 }, change };
         storage.state().apply(&[applied]).unwrap();

@@ -39,7 +39,7 @@ async fn malformed_requests_get_a_clear_error() {
         (
             one(PutRequest { key: vec![b'k'; 70_000].into(), ..Default::default() }.into()),
             Code::InvalidArgument,
-            "at most 16384 bytes",
+            "the limit is 16384 bytes",
         ),
         (one(RangeRequest { sort_order: -1, ..prefix("k") }.into()), Code::InvalidArgument, "invalid sort option"),
     ];

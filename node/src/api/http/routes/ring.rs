@@ -381,9 +381,9 @@ mod tests {
             assert_eq!(taken(query).unwrap(), consistency, "{query}");
         }
         for (query, why) in [
-            ("r=5", "`r`, `5`: a key has 3 owners; expected a number from 1 to 3"),
+            ("r=5", "`5` for query parameter `r`: a key has 3 owners; expected a number from 1 to 3"),
             ("r=0", "from 1 to 3"),
-            ("consistency=linearizable", "`consistency`, `linearizable`: a key"),
+            ("consistency=linearizable", "`linearizable` for query parameter `consistency`: a key"),
             ("r=2&consistency=one", "mean the same"),
         ] {
             let refused = format!("{:?}", taken(query).unwrap_err());
