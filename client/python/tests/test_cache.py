@@ -12,6 +12,13 @@ from harness import TIMEOUT, Proxy, Server, Servers, free_address, replace_clust
 from muster_client import Client, DataLossError, NotReadyError, Operation
 
 
+def test_a_snapshot_finds_a_key_that_is_given_as_bytes(client: Client, key: str) -> None:
+    binary = key.encode() + b"\xff"
+    client.put(binary, "1")
+    with client.cache(key) as cache:
+        assert cache.ready(TIMEOUT)[binary].text == "1"
+
+
 def test_a_cache_follows_its_prefix(client: Client, key: str) -> None:
     client.put(key + "b", "1")
     with client.cache(key) as cache:
@@ -108,7 +115,24 @@ def test_the_file_lets_a_cache_start_without_the_cluster(
         assert not cache.ready(TIMEOUT).is_stale
 
 
-@pytest.mark.parametrize("text", ["", "[]", '{"format": 2}', '{"format": 1, "prefix": "other/", "entries": []}'])
+def empty_file_with(**fields: object) -> str:
+    valid = {"format": 1, "cluster": "c", "prefix": "p/", "revision": 1, "saved_at_ms": 0, "entries": []}
+    return json.dumps(valid | fields)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "",
+        "[]",
+        '{"format": 2}',
+        pytest.param("[" * 100_000, id="deeply nested"),
+        pytest.param(empty_file_with(prefix="other/"), id="another prefix"),
+        pytest.param(empty_file_with(entries={}), id="entries are not a list"),
+        pytest.param(empty_file_with(revision=-1), id="negative revision"),
+        pytest.param(empty_file_with(saved_at_ms=10**400), id="huge time"),
+    ],
+)
 def test_an_unusable_file_is_ignored(text: str, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     file = tmp_path / "cache.json"
     file.write_text(text)

@@ -76,7 +76,7 @@ def resolve_settings(
     if timeout is None:
         timeout = arguments.parse_duration(environment.get("timeout") or "10s")
     if discovery is None:
-        discovery = (environment.get("no_discovery") or "false").lower() in ("false", "0", "no", "off", "n", "f")
+        discovery = not _parse_switch("MUSTER_NO_DISCOVERY", environment.get("no_discovery") or "false")
     attempt_timeout = arguments.check_timeout(attempt_timeout, "attempt_timeout")
     return Settings(
         endpoints=tuple(parse_endpoint(address, scheme) for address in endpoints),
@@ -161,9 +161,19 @@ def _default_scheme(endpoints: list[str], registries: list[str], *, has_certific
     return "https" if has_certificates else "http"
 
 
+def _parse_switch(name: str, text: str) -> bool:
+    if text.lower() in ("true", "1", "yes", "on", "y", "t"):
+        return True
+    if text.lower() in ("false", "0", "no", "off", "n", "f"):
+        return False
+    raise InvalidArgumentError(f"invalid value {text!r} for {name}; write true or false")
+
+
 def _check_cluster_name(name: str) -> str:
     if not 0 < len(name.encode()) <= 128 or name in (".", "..") or "/" in name or not name.isprintable():
-        raise InvalidArgumentError(f"invalid cluster name {name!r}; a name has 1 to 128 printable bytes and no slash")
+        raise InvalidArgumentError(
+            f"invalid cluster name {name!r}; it must be 1 to 128 printable bytes, without a slash"
+        )
     return name
 
 

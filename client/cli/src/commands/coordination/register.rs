@@ -29,7 +29,7 @@ SIGTERM and SIGINT remove the keys at once, while the command is still shutting 
 If several processes register the same key, the last one to start holds it.")]
 pub(crate) struct Register {
     /// One or more keys, each followed by its value
-    #[arg(required = true, value_name = "KEY VALUE")]
+    #[arg(required = true, value_name = "KEY VALUE", allow_negative_numbers = true)]
     pairs: Vec<OsString>,
 
     /// How long the keys outlive this process if it is killed or cut off

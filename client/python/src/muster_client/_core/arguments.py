@@ -2,6 +2,7 @@
 
 import math
 import re
+import sys
 from datetime import timedelta
 from typing import Protocol
 from urllib.parse import quote
@@ -76,10 +77,10 @@ def to_seconds(name: str, duration: Duration) -> float:
     """Returns a duration in seconds. It must be finite and not negative."""
     if isinstance(duration, bool) or not isinstance(duration, int | float | timedelta):
         raise TypeError(f"{name} must be a number of seconds or a timedelta, not {type(duration).__name__}")
-    seconds = duration.total_seconds() if isinstance(duration, timedelta) else float(duration)
-    if not 0 <= seconds < math.inf:
+    seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
+    if not 0 <= seconds <= sys.float_info.max:
         raise InvalidArgumentError(f"{name} is {seconds} s, but must be finite and not negative")
-    return seconds
+    return float(seconds)
 
 
 def check_wait(timeout: Duration | None) -> float:

@@ -35,8 +35,8 @@ class Snapshot(Mapping[str, Entry]):
     cluster_id: str | None
     is_stale: bool = False
 
-    def __getitem__(self, key: str) -> Entry:
-        return self._entries[key]
+    def __getitem__(self, key: str | bytes) -> Entry:
+        return self._entries[key.decode(errors="surrogateescape") if isinstance(key, bytes) else key]
 
     def __iter__(self) -> Iterator[str]:
         return iter(_in_byte_order(self._entries))

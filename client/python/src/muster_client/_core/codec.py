@@ -8,7 +8,7 @@ from ..types import Entry, Event, Holder, Page
 
 Json: TypeAlias = dict[str, Any]
 
-MALFORMED = (ValueError, LookupError, TypeError, AttributeError)
+MALFORMED = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
 
 
 def key_to_json(key: bytes) -> str | Json:

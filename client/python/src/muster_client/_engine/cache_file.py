@@ -64,6 +64,9 @@ class CacheFile:
             raise ValueError(f"it has format {contents['format']}, and this release reads only format {FORMAT}")
         if codec.key_from_json(contents["prefix"]) != self.prefix:
             raise ValueError(f"it belongs to the prefix {contents['prefix']}")
+        if not isinstance(contents["entries"], list):
+            raise TypeError("its entries are not a list")
+        revision = arguments.check_integer("revision", contents["revision"])
         prefix = arguments.encode_prefix(self.prefix)
         entries = {}
         for item in contents["entries"]:
@@ -72,7 +75,7 @@ class CacheFile:
                 raise ValueError(f"the entry {entry.key} has no value or lacks the prefix")
             entries[entry.key] = entry
         age = max(time.time() - contents["saved_at_ms"] / 1000, 0)
-        return CacheState(Snapshot(entries, int(contents["revision"]), contents["cluster"], is_stale=True), now() - age)
+        return CacheState(Snapshot(entries, revision, contents["cluster"], is_stale=True), now() - age)
 
 
 def _sync_directory(directory: Path) -> None:
