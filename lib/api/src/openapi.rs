@@ -42,7 +42,7 @@ pub struct OptionalBootstrapRecord {
 ///
 /// The version is the placeholder `VERSION`, which the server fills in when it serves the file. That way, the generated
 /// file does not change with each release.
-pub fn complete(api: &mut OpenApi, title: &str, introduction: &str) {
+pub fn add_info_and_components(api: &mut OpenApi, title: &str, introduction: &str) {
     api.info = Info::new(title, "VERSION");
     api.info.description = Some(format!("{introduction}\n\n{COMMON_RULES}"));
     let license = env!("CARGO_PKG_LICENSE");

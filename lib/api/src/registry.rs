@@ -12,7 +12,7 @@ pub const MAX_NAME: usize = 128;
 
 /// The error for an invalid cluster name or node name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a name has 1 to {MAX_NAME} bytes, no `/` and no control characters, and is not `.` or `..`")]
+#[error("a name must have 1 to {MAX_NAME} bytes, contain no `/` or control characters, and not be `.` or `..`")]
 pub struct NameError;
 
 /// Checks the name of a cluster or a node. It must fit into one segment of a path and one line of a log.

@@ -21,7 +21,7 @@ pub(super) async fn get_openapi(_: web::Query<NoQuery>) -> HttpResponse {
 
 #[cfg(test)]
 mod tests {
-    use muster_api::openapi::{calls, complete, operations};
+    use muster_api::openapi::{add_info_and_components, calls, operations};
     use muster_test_support::transcript;
     use utoipa::OpenApi;
     use utoipa::openapi::{Content, Ref, ResponseBuilder};
@@ -45,7 +45,7 @@ mod tests {
             operation.tags = None;
             operation.responses.responses.insert("400".to_owned(), malformed.clone().into());
         }
-        complete(&mut api, "Muster registry", INTRODUCTION);
+        add_info_and_components(&mut api, "Muster registry", INTRODUCTION);
         let text = api.to_pretty_json().unwrap() + "\n";
         transcript::assert_matches(concat!(env!("CARGO_MANIFEST_DIR"), "/openapi.json"), &text);
     }

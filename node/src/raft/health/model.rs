@@ -133,7 +133,7 @@ impl ClusterHealth {
         if nodes < MIN_VOTERS {
             blockers.push(Blocker::TooFewNodes(nodes));
         } else {
-            blockers.extend(self.find_voter_blocker());
+            blockers.extend(self.check_voters_allow_stop());
             blockers.extend(self.find_slot_move_blocker());
         }
         blockers.extend(self.lost_slots_blocker(|slot| self.has_too_few_owners_to_move(slot)));
@@ -281,7 +281,7 @@ impl ClusterHealth {
         blockers
     }
 
-    fn find_voter_blocker(&self) -> Option<Blocker> {
+    fn check_voters_allow_stop(&self) -> Option<Blocker> {
         let voters = self.voters();
         let down = self.down_nodes_among(&voters);
         let leaving = &voters & &self.departing;

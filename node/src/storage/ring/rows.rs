@@ -30,7 +30,8 @@ impl RingKey {
         self.0.get(1..).and_then(<[u8]>::first_chunk).map_or(0, |hash| u64::from_be_bytes(*hash))
     }
 
-    /// Returns a digest of this key and the versions of its record. The digest of an unknown key is 0.
+    /// Returns a digest of this key and the versions of its record. An empty record has the digest 0, the same as a key
+    /// that is not stored.
     pub fn record_digest(&self, record: &Record) -> u64 {
         let dots = record.versions().iter().map(|version| (version.dot.actor, version.dot.timestamp));
         record.version_vector().iter().chain(dots).fold(0, |digest, (actor, timestamp)| {

@@ -202,7 +202,7 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    /// Returns a timer for the lease that starts now.
+    /// Starts a timer for this lease and returns it.
     pub(super) fn start_timer(&self) -> Timer {
         Timer::new(Duration::from_millis(self.ttl_ms), self.is_key_ttl, self.log_time_ms, Instant::now())
     }

@@ -107,7 +107,7 @@ async fn print_prefix_history(client: &Client, prefix: &Key, limit: usize, forma
 /// Replays the history of a prefix. Returns its last `limit` events, newest first, and the number of older events.
 async fn fetch_newest_events(client: &Client, prefix: &Key, limit: usize) -> Result<(Vec<Event>, usize), Error> {
     let latest = client.revision_at(None).await?;
-    let mut replay = watch_from_oldest_revision(client, prefix, 1).await?;
+    let mut replay = watch_retained_history(client, prefix, 1).await?;
     let mut events = VecDeque::new();
     let mut omitted = 0;
     while replay.completed().is_none_or(|completed| completed < latest) {
@@ -115,7 +115,7 @@ async fn fetch_newest_events(client: &Client, prefix: &Key, limit: usize) -> Res
         match timeout(POLL_INTERVAL, replay.try_next()).await {
             Ok(Ok(Some(event))) => events.push_front(event),
             Ok(Ok(None)) => break,
-            Ok(Err(Error::Compacted { oldest })) => replay = watch_from_oldest_revision(client, prefix, oldest).await?,
+            Ok(Err(Error::Compacted { oldest })) => replay = watch_retained_history(client, prefix, oldest).await?,
             Ok(Err(error)) => return Err(error),
             Err(_) => {}
         }
@@ -126,7 +126,7 @@ async fn fetch_newest_events(client: &Client, prefix: &Key, limit: usize) -> Res
 }
 
 /// Watches a prefix from the oldest revision that the history still has, but not before `from`.
-async fn watch_from_oldest_revision(client: &Client, prefix: &Key, mut from: u64) -> Result<Watch, Error> {
+async fn watch_retained_history(client: &Client, prefix: &Key, mut from: u64) -> Result<Watch, Error> {
     loop {
         match client.watch(prefix).from(from).await {
             Err(Error::Compacted { oldest }) => from = oldest,

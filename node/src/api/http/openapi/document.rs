@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use muster_api::openapi::{calls, complete, operations};
+use muster_api::openapi::{add_info_and_components, calls, operations};
 use muster_test_support::transcript;
 use serde_json::Value;
 use utoipa::OpenApi;
@@ -63,7 +63,7 @@ fn generate() -> openapi::OpenApi {
             }
         }
     }
-    complete(&mut api, "Muster, client port of a node", INTRODUCTION);
+    add_info_and_components(&mut api, "Muster, client port of a node", INTRODUCTION);
     api
 }
 

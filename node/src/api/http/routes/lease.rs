@@ -238,8 +238,8 @@ fn authorize_lock(app: &AppState, request: &HttpRequest, name: &Key, access: Acc
 }
 
 /// Builds the response that describes a lock's holder. A new holder can pass the `Muster-Revision` header as
-/// `min_revision` to see all writes of earlier holders on any node. The fencing token cannot serve this purpose,
-/// because it is the older revision at which the holder joined the queue.
+/// `min_revision`, so that a read on any node sees all writes of earlier holders. The fencing token is too old for
+/// this: it is the revision at which the holder joined the queue.
 fn holder_response(app: &AppState, Contender { token, lease, key, value, .. }: Contender) -> HttpResponse {
     let mut response = response::ok_json(&lease::Holder { token, lease, key: key.into(), value: Value(value) });
     response::set_revision_header(response.headers_mut(), app.keyspace.revision());
