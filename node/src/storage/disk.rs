@@ -210,7 +210,7 @@ impl DiskMonitor {
             DiskSpace::Critical => {
                 log::error!(
                     event = "disk_full", free_bytes, needed_bytes;
-                    "the disk is full: {free} MiB are free, {needed} MiB are needed; applying no log entries"
+                    "the disk is full: {free} MiB are free, and nothing is applied until {needed} MiB are free"
                 );
             }
         }
