@@ -42,7 +42,7 @@ impl Clock {
 
     /// Returns the simulation time at which the monotonic clock shows `mono`. The result may be up to two nanoseconds
     /// late.
-    pub(super) fn to_simulation_time(&self, mono: Mono) -> u64 {
+    pub(super) fn to_simulation_time(self, mono: Mono) -> u64 {
         let shown = duration_to_nanos(mono.since_origin());
         if self.ppm == 0 {
             return shown.saturating_sub(self.since.1).saturating_add(self.since.0);
