@@ -57,7 +57,7 @@ impl Keyspace {
         self.read_with_freshness(query.revision, freshness, timeout, move |reader| reader.read_page(&query)).await
     }
 
-    /// Lists the changes of a key as [`Reader::list_key_versions`] does, each with its time. Waits up to `timeout` for
+    /// Lists the changes of a key as [`Reader::read_key_versions`] does, each with its time. Waits up to `timeout` for
     /// the requested freshness.
     pub async fn list_key_versions(
         &self,

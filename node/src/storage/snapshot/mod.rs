@@ -104,7 +104,7 @@ enum Stage {
     Done,
 }
 
-/// Receives and verifies snapshot frames, and writes them to a new [`Generation`], which is a separate copy of the
+/// Receives and verifies snapshot frames, and writes them to a new generation, which is a separate copy of the
 /// state.
 pub struct SnapshotWriter {
     dir: PathBuf,
