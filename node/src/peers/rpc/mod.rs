@@ -98,7 +98,7 @@ struct Job<Q: Request> {
     request: Q,
     responder: Responder<Q>,
     /// Resolves the race between sending and cancelling the request. The connection's task sets the flag before it
-    /// sends, and a caller sets it to cancel. Whoever sets it first wins.
+    /// sends, and a caller sets it to cancel. The first task to set the flag wins.
     claimed: Arc<AtomicBool>,
 }
 

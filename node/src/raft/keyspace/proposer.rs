@@ -71,7 +71,7 @@ struct Job {
     /// Whether the writes must be proposed on this node, usually because another node has already forwarded them.
     forwarded: bool,
     /// Resolves the race between proposing and cancelling the job. The batcher sets the flag before it proposes, and a
-    /// caller sets it when it times out. Whoever sets it first wins.
+    /// caller sets it when it times out. The first task to set the flag wins.
     claimed: Arc<AtomicBool>,
     response: oneshot::Sender<Result<Vec<Outcome>, Refusal>>,
 }

@@ -93,7 +93,7 @@ impl Replica {
 
     async fn close_and_reopen_store(&self, closed_since: &mut Instant) -> Result<Arc<RingStore>, StateError> {
         // Use the current layout. An older layout would lack members that joined later, and their data would be
-        // mistaken for that of a forgotten member.
+        // mistaken for the data of a forgotten member.
         let layout = self.layouts.current();
         let me = layout.node_number(self.me).ok_or(StateError::NotInRing)?;
         let mut previous = self.store.write().take();
