@@ -4,8 +4,8 @@
 //! are missing or that it has not written yet. The task then only renews the lease, until a renewal fails or a watch
 //! reports a change of a key.
 //!
-//! - Only a registration's first write of a key in a cluster may overwrite an existing value. After that it writes the
-//!   key only if it is absent, so two processes never fight over a key.
+//! - A registration may overwrite an existing value only until the cluster has acknowledged one of its writes of that
+//!   key. After that it writes the key only if it is absent, so two processes never fight over a key.
 //! - It removes keys only by revoking its own lease, so it never deletes a key that another process has taken over.
 
 use std::convert::Infallible;
