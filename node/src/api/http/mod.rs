@@ -36,6 +36,7 @@ pub(super) use routes::survey::ClusterReportCache;
 use routes::{Route, kv};
 use uuid::Uuid;
 
+use super::admission::CallClass;
 use super::gate::{Caller, PrivilegeLevel};
 use super::observer::RequestObserver;
 use super::{AppState, admission};
@@ -141,6 +142,11 @@ async fn admit_and_handle(
             "authentication was enabled on this node during the request; try again".to_owned(),
         )
         .into());
+    }
+    // Gossip delivers the members together with the news that they require authentication. If both arrived after the
+    // call was admitted, the response lists members that the client may not see.
+    if lacked_users && class == CallClass::Members {
+        admission::admit_call(app, class, peer.as_deref(), None, || Query::peek_timeout(request)).await?;
     }
     response
 }
