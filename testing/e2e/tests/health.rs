@@ -182,6 +182,10 @@ async fn saturating_writes_raise_no_false_alarm() {
     let mut cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     ask(&cluster, leader, &["config", "history-size", "256MiB"]).await.exits(0);
+    for node in &cluster.nodes {
+        let is_ready = async || cluster.http.get(node.url("/readyz")).send().await.ok().filter(|it| it.is_ok());
+        eventually("the node has finished joining", SOON, is_ready).await;
+    }
     let mut load = muster_e2e::Process::new(
         "bench",
         muster_e2e::binaries::program("muster"),
